@@ -73,7 +73,8 @@ class _Patience(requests.adapters.HTTPAdapter):
     def send(self, request: requests.PreparedRequest, *args: Any, **kwargs: Any) -> requests.Response:
         limit = kwargs["timeout"]
         deadline = time.monotonic() + limit
-        response = super().send(request, *args, **(kwargs | {"stream": True}))
+        kwargs["stream"] = True
+        response = super().send(request, *args, **kwargs)
         body = io.BytesIO()
         try:
             while piece := response.raw.read1(_PIECE, decode_content=True):

@@ -57,7 +57,7 @@ def find(nodes: Nodes, extra: Mapping[str, Scalar], policy: Policy) -> Iterator[
     for key in sorted(extra):
         label = _label(key, policy)
         value = _normal(extra[key])
-        yield nodes.memo.once(("need", label, type(value), value), partial(_found, nodes, key, label, value))
+        yield nodes.memo.once(("need", label, repr(value)), partial(_found, nodes, key, label, value))
 
 
 def _label(key: str, policy: Policy) -> str:
