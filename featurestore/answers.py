@@ -48,11 +48,11 @@ def latencies(runs: Runs) -> pa.Table:
 
     Node "" is the whole type.
     """
-    mine = np.flatnonzero(runs.evidence & np.isfinite(runs.execution))
-    function, kind = runs.function[mine].astype(np.int64), runs.node_type[mine].astype(np.int64)
+    mine = runs.evidence & np.isfinite(runs.execution)
+    function, kind = runs.function[mine], runs.node_type[mine]
     milliseconds = runs.execution[mine] * 1000
     tables = []
-    for node in (np.full(len(mine), -1), runs.node[mine].astype(np.int64)):
+    for node in (np.full(len(kind), -1, np.int8), runs.node[mine]):
         present, group = combinations(function, kind, node)
         found = quantiles(group, milliseconds, len(present), _LEVELS)
         tables.append(
@@ -77,16 +77,16 @@ def company(runs: Runs, exposure: Exposure) -> pa.Table:
     """
     names = numbers(runs.functions.to_pylist())
     who = of_runs(exposure.indptr, exposure.indices, exposure.values, names, SHARE)
-    mine = np.flatnonzero((runs.evidence & np.isfinite(runs.execution))[exposure.rows])
-    mine = mine[_often(runs.function[exposure.rows[mine]], who[mine])]
+    counts = np.where(runs.evidence & np.isfinite(runs.execution), runs.function, -1)
+    mine = _often(counts[exposure.rows], who)
     companies, who = numbered(who[mine])
     rows = exposure.rows[mine]
-    function, kind = runs.function[rows].astype(np.int64), runs.node_type[rows].astype(np.int64)
-    parts = []
-    for node in (np.full(len(rows), -1), runs.node[rows].astype(np.int64)):
+    function, kind = runs.function[rows], runs.node_type[rows]
+    parts, milliseconds = [], runs.execution[rows] * 1000
+    for node in (np.full(len(rows), -1, np.int8), runs.node[rows]):
         present, group = combinations(function, kind, node, who)
         count = np.bincount(group, minlength=len(present))
-        median = quantiles(group, runs.execution[rows] * 1000, len(present), (0.5,))[:, 0]
+        median = quantiles(group, milliseconds, len(present), (0.5,))[:, 0]
         met = count >= MET
         parts.append((present[met], count[met], median[met]))
     present, count, median = (np.concatenate(each) for each in zip(*parts, strict=True))
@@ -110,20 +110,25 @@ def of_runs(indptr: Ints, indices: Codes | Counts, values: Floats, functions: Nu
     found = np.zeros(len(indptr) - 1, np.uint64)
     for row in range(len(found)):
         for k in range(indptr[row], indptr[row + 1]):
-            if values[k] >= share:
-                found[row] += functions[indices[k]]
+            found[row] += functions[indices[k]] * np.uint64(values[k] >= share)
     return found.view(np.int64)
 
 
+@compiled
 def _often(function: Codes, who: Ints) -> npt.NDArray[np.bool_]:
     """Return which runs [n] may be of a company *who* that their function met `MET` times: all that are, few others.
 
-    Most companies are rare. Counted is how many fall into one of some millions of places, without sorting.
+    Most companies are rare. Counted is how many fall into one of some millions of places, without sorting. Runs
+    of the function -1 do not count.
     """
     places = max(8, int(np.ceil(np.log2(len(who) + 1))) + 1)
-    key = who.view(np.uint64) * _ODD + function.astype(np.uint64)
-    place = ((key ^ (key >> np.uint64(32))) * _ODD >> np.uint64(64 - places)).astype(np.int64)
-    found: npt.NDArray[np.bool_] = (np.bincount(place, minlength=1 << places) >= MET)[place]
+    place, count = np.empty(len(who), np.uint32), np.zeros(1 << places, np.uint8)
+    for row in range(len(who)):
+        key = np.uint64(who[row]) * _ODD + np.uint64(function[row])
+        place[row] = (key ^ (key >> np.uint64(32))) * _ODD >> np.uint64(64 - places)
+    for row in range(len(who)):
+        count[place[row]] = min(count[place[row]] + 1, MET)
+    found: npt.NDArray[np.bool_] = (count[place] >= MET) & (function >= 0)
     return found
 
 
@@ -140,10 +145,10 @@ def busyness(runs: Runs, until: int, placements: pa.Table) -> pa.Table:
     *placements*, null where none is known: what ran in pods that were there for ten minutes ran in a sixth of a pod.
     """
     first = until - HOUR
-    overlap = np.minimum(runs.end, until) - np.maximum(runs.start, first)
-    mine = np.flatnonzero((runs.node >= 0) & (overlap > 0))
+    mine = np.flatnonzero((runs.end > first) & (runs.start < until) & (runs.end > runs.start) & (runs.node >= 0))
+    overlap = np.minimum(runs.end[mine], until) - np.maximum(runs.start[mine], first)
     present, group = combinations(runs.node[mine], runs.function[mine])
-    running = np.bincount(group, weights=overlap[mine], minlength=len(present)) / HOUR
+    running = np.bincount(group, weights=overlap, minlength=len(present)) / HOUR
     return pa.table(
         {
             "node": named(present[:, 0], runs.nodes),
@@ -255,8 +260,8 @@ def answered(runs: Runs) -> dict[tuple[str, str], tuple[int, float | None, float
         (names[code], ""): (int(number[code]), None, None) for code in np.flatnonzero(number).tolist()
     }
     success = runs.evidence & np.isfinite(runs.execution)
-    function, milliseconds = runs.function[success].astype(np.int64), runs.execution[success] * 1000
-    for kind in (np.zeros(len(function), np.int64), runs.node_type[success] + 1):
+    function, milliseconds = runs.function[success], runs.execution[success] * 1000
+    for kind in (np.zeros(len(function), np.int8), runs.node_type[success] + 1):
         present, group = combinations(function, kind)
         levels = quantiles(group, milliseconds, len(present), _LEVELS)
         count = np.bincount(group, minlength=len(present))

@@ -108,26 +108,25 @@ def combinations(*columns: npt.NDArray[np.integer]) -> tuple[Ints, Ints]:
     code, number = np.zeros(len(columns[0]), np.int64), 1
     for column in columns if len(code) else ():
         low, width = int(column.min()), int(column.max()) - int(column.min()) + 1
-        own = column.astype(np.int64)
+        own = column
         if number * width > _looked_up(len(code)):
             number, code = ranked(code)
-            width, own = ranked(own)
-        elif low:
-            own -= low
-        if number > 1:
-            code *= width
-            own += code
-        code, number = own, number * width
-    _, code = ranked(code)
-    first = np.full(int(code.max(initial=-1)) + 1, -1, np.int64)
-    first[code] = np.arange(len(code))
+            low, (width, own) = 0, ranked(column.astype(np.int64))
+        for some in _parts(len(code)) if width > 1 else ():
+            code[some] = code[some] * width + np.subtract(own[some], low, dtype=np.int64)
+        number *= width
+    number, code = ranked(code, code)
+    first = np.empty(number, np.int64)
+    for some in _parts(len(code)):
+        first[code[some]] = np.arange(some.start, some.stop)
     return np.stack([column[first].astype(np.int64) for column in columns], axis=1), code
 
 
-def ranked(value: Ints) -> tuple[int, Ints]:
+def ranked(value: Ints, room: Ints | None = None) -> tuple[int, Ints]:
     """Return how many different integers there are, and which of them, in order, each *value* is (n,).
 
-    Codes lie close together: they are looked up in a table and not sorted.
+    Codes lie close together: they are looked up in a table and not sorted. The answer may take the place of
+    *room* (n,), which may be *value* itself.
     """
     if not len(value):
         return 0, value
@@ -136,9 +135,17 @@ def ranked(value: Ints) -> tuple[int, Ints]:
         present, code = numbered(value)
         return len(present), code
     there = np.zeros(high - low + 1, bool)
-    there[value - low] = True
-    place = np.cumsum(there) - 1
-    return int(place[-1]) + 1, place[value - low]
+    for some in _parts(len(value)):
+        there[value[some] - low] = True
+    place = np.cumsum(there)
+    found = np.empty(len(value), np.int64) if room is None else room
+    for some in _parts(len(value)):
+        found[some] = place[value[some] - low] - 1
+    return int(place[-1]), found
+
+
+def _parts(rows: int) -> list[slice]:
+    return [slice(at, min(at + PART, rows)) for at in range(0, rows, PART)]
 
 
 def _looked_up(rows: int) -> int:

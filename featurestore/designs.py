@@ -43,6 +43,8 @@ def pressed(runs: Runs, usage: pa.Table, step: int) -> Runs:
 #: So many concurrencies are worked out in one sweep at most (4 bytes each), or so many for each run, so that passing
 #: over all runs takes no more than the values; unless one victim has more. What comes next is made ready meanwhile.
 _VALUES, _VALUES_OF_RUN = 8_000_000, 6
+#: Of a whole cluster's runs so many count there for each one at hand, at most: memory follows these.
+_AMONG = 20
 
 #: A victim's evidence, the runs that it is of, and the functions that they met.
 _Waiting = tuple[VictimDesign, Ints, Ints]
@@ -59,7 +61,8 @@ def designs(
     *among*: the events of the whole cluster, and which activation of theirs each of *runs* is; None: there are no
     other runs.
     """
-    parts = _parts(_alone(runs, exposure, every), least, max(_VALUES, _VALUES_OF_RUN * len(runs)))
+    passed = len(runs) if among is None else min(len(among[0].function), _AMONG * len(runs))
+    parts = _parts(_alone(runs, exposure, every), least, max(_VALUES, _VALUES_OF_RUN * passed))
     places = None if among is None else among[1]
 
     def following(known: Events) -> deque[tuple[VictimDesign, Ints]]:
@@ -112,29 +115,28 @@ def _around(known: Events, some: Sequence[_Waiting], places: Ints | None) -> Ite
 
 def _alone(runs: Runs, exposure: Exposure, every: bool) -> Iterator[tuple[VictimDesign, Ints]]:
     """Yield designs without concurrencies, and which runs they are of."""
-    in_turn = in_order(exposure, len(runs))
-    own = exposure.rows[in_turn]
-    victim = np.where(runs.evidence[own], runs.function[own], -1).astype(np.int32)
-    by_victim, offsets = group(victim + 1)
+    line = _lines(exposure, len(runs))
+    by_victim, offsets = group(
+        np.where(runs.evidence & (line >= 0), runs.function + 1, 0).astype(np.int32, copy=False)
+    )
     for code in range(len(runs.functions)) if every else np.flatnonzero(np.diff(offsets[1:])).tolist():
         some = by_victim[offsets[code + 1] : offsets[code + 2]] if code + 2 < len(offsets) else by_victim[:0]
-        yield design(code, runs, exposure, in_turn[some]), own[some].astype(np.int64)
+        yield design(code, runs, exposure, line[some]), some.astype(np.int64)
 
 
-def in_order(exposure: Exposure, runs: int) -> Codes:
-    """Return the rows of an exposure in order of their runs, of which there are so many."""
-    place = np.full(runs, -1, np.int32)
-    place[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
-    found: Codes = place[place >= 0]
+def _lines(exposure: Exposure, runs: int) -> Codes:
+    """Return which row of an exposure each of so many runs has, -1: none."""
+    found = np.full(runs, -1, np.int32)
+    found[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
     return found
 
 
 def design(victim: int, runs: Runs, exposure: Exposure, rows: Codes) -> VictimDesign:
-    """Return what the *rows* of an exposure (k,), in order of its runs (`in_order`), say of one *victim*."""
+    """Return what the *rows* of an exposure (k,), in order of its runs, say of one *victim*."""
     indptr, indices, values, ending = _taken(
         rows, exposure.indptr, exposure.indices, exposure.values, exposure.ending
     )
-    own = exposure.rows[rows]
+    own = exposure.rows[rows].astype(np.int64)
     return VictimDesign(
         victim=victim,
         functions=len(runs.functions),
@@ -219,8 +221,13 @@ def _taken(
     taken = np.empty(starts[-1], np.float64)
     known = len(ending) > 0
     last = np.empty(starts[-1] if known else 0, np.uint16)
+    for r in range(len(rows)):  # the first of all rows, before any is looked at: many are on their way at once
+        if starts[r + 1] > starts[r]:
+            columns[starts[r]], taken[starts[r]] = indices[indptr[rows[r]]], values[indptr[rows[r]]]
+            if known:
+                last[starts[r]] = ending[indptr[rows[r]]]
     for r in range(len(rows)):
-        for k in range(indptr[rows[r]], indptr[rows[r] + 1]):
+        for k in range(indptr[rows[r]] + 1, indptr[rows[r] + 1]):
             to = starts[r] + k - indptr[rows[r]]
             while to > starts[r] and columns[to - 1] > indices[k]:
                 columns[to], taken[to] = columns[to - 1], taken[to - 1]

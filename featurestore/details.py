@@ -82,9 +82,9 @@ def compared(runs: Runs, exposure: Exposure, fits: Sequence[Told], threads: int 
             base[fit.victim, kind] = seconds  # -1, of no known type, is the last
     own = exposure.rows
     found = compare(
-        runs.function[own].astype(np.int64),
-        np.where(runs.evidence[own], runs.execution[own], np.nan),
-        runs.node_type[own].astype(np.int64),
+        runs.function[own],
+        np.where(runs.evidence, runs.execution, np.nan)[own],
+        runs.node_type[own],
         runs.cold[own],
         (exposure.indptr, exposure.indices, exposure.values),
         learned,

@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 
 from featurestore.arrays import Floats
-from featurestore.compiled import compiled
+from featurestore.compiled import compiled, span
 
 
 def quantiles(group: npt.NDArray[np.integer], value: Floats, groups: int, levels: Sequence[float]) -> Floats:
@@ -37,39 +37,53 @@ def _selected(group: npt.NDArray[np.integer], value: Floats, groups: int, levels
         own = held[first[number] : first[number + 1]]
         if len(own):
             for column in range(len(levels)):
-                position = levels[column] * (len(own) - 1)
-                low = int(np.floor(position))
-                share = position - low
-                below = _select(own, 0, low)
-                above = _select(own, low + 1, low + 1) if low + 1 < len(own) else below
-                found[number, column] = (1 - share) * below + share * above
+                found[number, column] = quantile(own, levels[column])
     return found
 
 
 @compiled
-def _select(value: Floats, first: int, place: int) -> float:
-    """Return what would stand at *place* were *value* in order from *first* on; what comes before is less anyway.
+def quantile(value: Floats, level: float) -> float:
+    """Return a quantile of *value* (n,), n > 0, as `quantiles` does; the values are moved about."""
+    position = level * (len(value) - 1)
+    low = int(position)
+    share, below = position - low, _select(value, low)
+    if share == 0.0:
+        return below
+    above: float = value[low + 1]
+    for at in span(low + 2, len(value)):
+        above = min(above, value[at])
+    return below if above == below else (1 - share) * below + share * above
 
-    *value* is moved about: what is less comes to stand before the place, what is more behind it.
-    """
-    low, high = first, len(value) - 1
-    while low < high:
-        one, middle, other = value[low], value[(low + high) // 2], value[high]
-        pivot = max(min(one, middle), min(max(one, middle), other))
-        i, j = low, high
-        while i <= j:
-            while value[i] < pivot:
-                i += 1
-            while value[j] > pivot:
-                j -= 1
-            if i <= j:
-                value[i], value[j] = value[j], value[i]
-                i += 1
-                j -= 1
-        if place <= j:
-            high = j
-        elif place >= i:
-            low = i
-        else:
-            break
+
+@compiled
+def _select(value: Floats, place: int) -> float:
+    """Return what would stand at *place* were *value* in order; what is less comes to stand before it, what is more
+    behind it."""
+    low, high, drawn = 0, len(value), 1
+    while high - low > 1:
+        drawn = drawn * 48_271 % 2_147_483_647  # Lehmer's numbers: no order that times come in is a slow one
+        pivot = value[low + drawn % (high - low)]
+        less = _parted(value, low, high, pivot)
+        if place < less:
+            high = less
+        elif less > low:
+            low = less
+        else:  # the least, of which there may be many
+            low = _parted(value, low, high, np.nextafter(pivot, np.inf))
+            if place < low or low == less:  # or infinite, or no number
+                return float(pivot)
     return float(value[place])
+
+
+@compiled
+def _parted(value: Floats, low: int, high: int, pivot: float) -> int:
+    """Put first what is less than *pivot* of ``value[low:high]``, and return where that ends.
+
+    Each value is moved, less or not: a branch would be foreseen wrongly every other time.
+    """
+    for at in span(low, high):
+        own = value[at]
+        value[at] = value[np.uint64(low)]
+        value[np.uint64(low)] = own
+        low += own < pivot
+    return low

@@ -12,12 +12,12 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-from threadpoolctl import threadpool_limits
 
 from featurestore.compiled import compiled
 from featurestore.interference.blocks import Block, Linearisation
 from featurestore.interference.evidence import Floats, Ints, Predictions
 from featurestore.interference.fold import faded, fold
+from featurestore.interference.lapack import one_thread
 
 #: The number of the layout of what is packed; states of another are not read.
 LAYOUT = 2
@@ -114,7 +114,7 @@ def folded(state: Blocks, steps: Iterable[Step], memory: float) -> dict[int, Blo
     that the step has nothing of; else those are as they were.
     """
     found = dict(state.items())
-    with threadpool_limits(1, "blas"):  # a fold is .2 ms: threads that wait for each other make half a second of it
+    with one_thread():
         for step in steps:
             for victim, block in step.blocks.items():
                 found[victim] = fold(found.get(victim, Block()), block, memory)
@@ -179,7 +179,7 @@ def unpack_blocks(parts: Iterable[bytes]) -> dict[int, Block]:
     found: dict[int, Block] = {}
     for part in parts:
         table = pa.ipc.open_stream(part).read_all()
-        lists = {name: _parts(table[name]) for name in _BLOCK_LISTS}
+        lists = {name: _parts(table[name], copy=name != "gram") for name in _BLOCK_LISTS}
         plain = {name: table[name].to_pylist() for name in ("victim", *_BLOCK_VALUES)}
         kernels = table["kernels"].to_pylist()
         for row, victim in enumerate(plain["victim"]):
@@ -237,10 +237,7 @@ _POINT_LISTS = ("types", "base", "columns", "slowdown", "widening", "crowd")
 def _block_table(rows: Sequence[tuple[int, Block]]) -> pa.Table:
     columns: dict[str, pa.Array] = {"victim": pa.array([victim for victim, _ in rows], pa.int64())}
     for name in _BLOCK_LISTS:
-        triangle = name == "gram"
-        columns[name] = _lists(
-            [_triangle(np.ascontiguousarray(block.gram)) if triangle else getattr(block, name) for _, block in rows]
-        )
+        columns[name] = (_triangles if name == "gram" else _lists)([getattr(block, name) for _, block in rows])
     for name in _BLOCK_VALUES:
         columns[name] = pa.array([getattr(block, name) for _, block in rows])
     columns["kernels"] = pa.array([block.kernels for _, block in rows], pa.list_(pa.string()))
@@ -257,14 +254,21 @@ def _point_table(rows: Sequence[tuple[int, Linearisation]]) -> pa.Table:
     return pa.table(columns)
 
 
+def _triangles(grams: Sequence[Floats]) -> pa.Array:
+    offsets = np.cumsum([0, *(len(gram) * (len(gram) + 1) // 2 for gram in grams)])
+    values = np.empty(offsets[-1])
+    for gram, at in zip(grams, offsets.tolist(), strict=False):
+        _triangle(np.ascontiguousarray(gram), values, at)
+    return pa.LargeListArray.from_arrays(pa.array(offsets, pa.int64()), pa.array(values))
+
+
 @compiled
-def _triangle(gram: Floats) -> Floats:
-    """Return the lower triangle of a matrix, row by row."""
-    found, at = np.empty(len(gram) * (len(gram) + 1) // 2), 0
+def _triangle(gram: Floats, found: Floats, at: int) -> None:
+    """Put the lower triangle of a matrix, row by row, into *found* from *at* on."""
     for row in range(len(gram)):
-        found[at : at + row + 1] = gram[row, : row + 1]
+        for other in range(row + 1):
+            found[np.uint64(at + other)] = gram[row, other]
         at += row + 1
-    return found
 
 
 @compiled
@@ -273,7 +277,7 @@ def _square(triangle: Floats, size: int) -> Floats:
     found, at = np.empty((size, size)), 0
     for row in range(size):
         for other in range(row + 1):
-            found[row, other] = found[other, row] = triangle[at + other]
+            found[row, other] = found[other, row] = triangle[np.uint64(at + other)]
         at += row + 1
     return found
 
@@ -283,10 +287,10 @@ def _lists(arrays: Sequence[Floats | Ints]) -> pa.Array:
     return pa.LargeListArray.from_arrays(pa.array(offsets, pa.int64()), pa.array(np.concatenate(arrays)))
 
 
-def _parts(column: pa.ChunkedArray) -> list[Any]:
-    whole = column.combine_chunks()
+def _parts(column: pa.ChunkedArray, *, copy: bool = True) -> list[Any]:
+    whole = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
     values, offsets = whole.values.to_numpy(), whole.offsets.to_numpy()
-    return [values[first:last].copy() for first, last in pairwise(offsets)]
+    return [np.array(values[first:last], copy=copy) for first, last in pairwise(offsets)]
 
 
 def _stream(table: pa.Table) -> bytes:

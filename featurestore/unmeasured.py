@@ -9,7 +9,8 @@ from scipy import sparse
 from featurestore import classes, profiles
 from featurestore.classes import Classes
 from featurestore.columnar import codes, floats
-from featurestore.exposure.kernels import Floats, Ints
+from featurestore.compiled import compiled
+from featurestore.exposure.kernels import Codes, Floats
 from featurestore.interference.evidence import Told
 from featurestore.profiles import RESOURCES, Profiles
 from featurestore.quantiles import quantiles
@@ -59,10 +60,9 @@ def _hurt(fits: Sequence[Told], number: int) -> sparse.coo_matrix:
 
 def _limits(runs: Runs, activations: pa.Table) -> Floats:
     """Return memory and time limit (logs) and the runtime [F, 2 + kinds] of each function."""
-    function = codes(activations["function"], runs.functions).astype(np.int64)
-    mine = function >= 0
+    function = codes(activations["function"], runs.functions)
     found = [
-        np.log(np.maximum(_mean(function[mine], floats(activations[name])[mine], len(runs.functions)), 1.0))
+        np.log(np.maximum(_mean(function, floats(activations[name]), len(runs.functions)), 1.0))
         for name in ("memory_mb", "timeout_ms")
     ]
     if "kind" in activations.column_names:
@@ -70,21 +70,24 @@ def _limits(runs: Runs, activations: pa.Table) -> Floats:
         names, counts = np.unique(kind.to_numpy(), return_counts=True)
         for name in names[np.argsort(-counts, kind="stable")[:_KINDS]]:
             is_it = (kind.to_numpy() == name).astype(np.float64)
-            found.append(_mean(function[mine], is_it[mine], len(runs.functions)))
+            found.append(_mean(function, is_it, len(runs.functions)))
     return np.stack(found, axis=1)
 
 
-def _mean(group: Ints, values: Floats, groups: int) -> Floats:
-    """Return the mean by group of what is known and not negative; NaN where nothing is."""
-    seen = np.isfinite(values) & (values >= 0)
-    count = np.bincount(group[seen], minlength=groups)
-    total = np.bincount(group[seen], weights=values[seen], minlength=groups)
+@compiled
+def _mean(group: Codes, values: Floats, groups: int) -> Floats:
+    """Return the mean by group (-1: none) of what is known and not negative; NaN where nothing is."""
+    count, total = np.zeros(groups), np.zeros(groups)
+    for row in range(len(group)):
+        if group[row] >= 0 and 0 <= values[row] < np.inf:
+            count[group[row]] += 1
+            total[group[row]] += values[row]
     return np.where(count > 0, total / np.maximum(count, 1), np.nan)
 
 
 def _durations(runs: Runs) -> Floats:
     """Return the median of the execution and how far its tail reaches (logs) [F, 2]."""
     own = runs.evidence & np.isfinite(runs.execution)
-    levels = quantiles(runs.function[own].astype(np.int64), runs.execution[own], len(runs.functions), (0.5, 0.95))
+    levels = quantiles(np.where(own, runs.function, -1), runs.execution, len(runs.functions), (0.5, 0.95))
     usual = np.log(np.maximum(levels[:, 0], 1e-4))
     return np.stack([usual, np.log(np.maximum(levels[:, 1], 1e-4)) - usual], axis=1)

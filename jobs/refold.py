@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import numpy as np
-from threadpoolctl import threadpool_limits
 
 from featurestore.engines.candidate import Inputs, prepare
 from featurestore.engines.folding import block
+from featurestore.interference.lapack import one_thread
 from featurestore.states import Blocks, Step, folded
 from featurestore.store import states, windows
 from featurestore.store.duck import Store
@@ -40,7 +40,7 @@ def again(settings: Settings, store: Store, cluster: str) -> float:
         inputs = Inputs(**tables, since=step.since, until=micros(last))
         whole = prepare(inputs, replace(given, use_since_us=step.until), state.head.names, state.head.node_types)
         ready = whole.fitted
-        with threadpool_limits(1, "blas"):
+        with one_thread():
             found = block(ready.runs, step.since, step.until, state.points_of(step.since), given)
         steps.append(found.step)
     return _difference(folded(state.aged, steps, given.memory), dict(state.current.items()))

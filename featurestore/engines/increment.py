@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from threadpoolctl import threadpool_limits
 
 from featurestore import answers, profiles
 from featurestore.columnar import codes
@@ -35,6 +34,7 @@ from featurestore.exposure.kernels import Codes, Ints
 from featurestore.exposure.sweep import OPEN
 from featurestore.interference import solution
 from featurestore.interference.evidence import Told
+from featurestore.interference.lapack import one_thread
 from featurestore.runs import Runs
 from featurestore.states import Blocks, Packed, State, Step, folded
 
@@ -83,7 +83,7 @@ def advance(
     closing = [cut for cut in cuts if cut[1] <= inputs.settled]
     seen = [round(state.head.rows) + int(own.sum()), int(runs.end[own].max(initial=carried.metrics["seen"][1]))]
     news = seen != carried.metrics["seen"]
-    with threadpool_limits(1, "blas"):
+    with one_thread():
         days, current = list[Reduced](), state.current
         for day in _days(ready, closing, inputs, options, state):
             current = folded(current, [day.step], options.memory)

@@ -26,6 +26,17 @@ _LONG_AGO = int(np.iinfo(np.int64).min)
 
 
 @compiled
+def counted(code: Codes, groups: int) -> Ints:
+    """Return how often each of so many codes occurs; numpy's own would copy them first, twice as wide."""
+    found = np.zeros(groups, np.int64)
+    for each in code:
+        if each < 0:
+            raise ValueError("a code is negative")
+        found[each] += 1
+    return found
+
+
+@compiled
 def grouped(code: Codes, at: Ints) -> Codes:
     """Return the stable order that groups equal codes; *at* holds where each group starts and is used up."""
     order = np.empty(len(code), np.int32)

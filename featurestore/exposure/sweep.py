@@ -21,7 +21,7 @@ import numpy as np
 
 from featurestore.arrays import OPEN as OPEN
 from featurestore.compiled import compiled
-from featurestore.exposure.kernels import Codes, Counts, Floats, Ints, advance, grouped, prepare
+from featurestore.exposure.kernels import Codes, Counts, Floats, Ints, advance, counted, grouped, prepare
 
 #: Times may lie this far apart (microseconds; 36,000 years), so that no sum of theirs overflows.
 _REACH = 1 << 60
@@ -98,7 +98,7 @@ def group(code: Codes) -> tuple[Codes, Ints]:
     """Return the stable order that groups equal codes, int32 (n,), and where each group starts, (max + 2,)."""
     groups = int(code.max(initial=-1)) + 1
     offsets = np.zeros(groups + 1, np.int64)
-    np.cumsum(np.bincount(code, minlength=groups), out=offsets[1:])
+    np.cumsum(counted(code, groups), out=offsets[1:])
     return grouped(code, offsets.copy()), offsets
 
 

@@ -2,11 +2,14 @@
 
 import numpy as np
 
-from featurestore.compiled import compiled
+from featurestore.compiled import compiled, span
 from featurestore.interference.cholesky import inverted
-from featurestore.interference.ends import Ends, drifts, leaned
+from featurestore.interference.ends import LEAST, Ends, drifts, leaned
 from featurestore.interference.evidence import Bools, Floats
-from featurestore.interference.normal import Columns, Rows, along, crossed, joined, pulled, square, width
+from featurestore.interference.lapack import add_square
+from featurestore.interference.matrices import mirror, put
+from featurestore.interference.normal import Columns, Rows, along, crossed, joined, pulled, square, stretched, width
+from featurestore.quantiles import quantile
 
 #: Standard deviation of a block's own level: wide, since load and inputs change over a day. A tight one would read
 #: what differs between days as slowdowns.
@@ -37,24 +40,15 @@ def equations(
     indptr, indices, exposed = exposure.indptr, exposure.indices, exposure.values
     n, m, q = len(y), len(believed), width(controls)
     kinds, kept = kinds_kept
-    k, passing = kinds + m + q - kept, 1 + kept - kinds
-    slope = np.empty(len(exposed))
-    residual, target, squares, totals = np.empty(n), np.empty(n), np.zeros(n), np.empty(n)
-    aside = np.empty(n)
+    totals, slope = stretched(indptr, indices, exposed, believed, stretch, LEAST)
+    residual, target, squares, aside = np.empty(n), np.empty(n), np.empty(n), np.empty(n)
     for row in range(n):
-        total = 1.0
-        for at in range(indptr[row], indptr[row + 1]):
-            own, slowdown = exposed[at], believed[indices[at]]
-            by = 1.0 + slowdown * max(0.0, 1.0 - own) if stretch else 1.0
-            total += own * slowdown / by
-            slope[at] = own / by / by
-        totals[row] = total
-        residual[row] = y[row] - base[row] - np.log(total)
-        target[row] = aside[row] = residual[row] + base[row]
-        for at in range(indptr[row], indptr[row + 1]):
-            slope[at] /= total
-            target[row] += slope[at] * believed[indices[at]]
-            squares[row] += slope[at] ** 2
+        linear = steep = 0.0
+        for entry in span(indptr[row], indptr[row + 1]):
+            linear += slope[entry] * believed[np.uint64(indices[entry])]
+            steep += slope[entry] ** 2
+        aside[row] = y[row] - np.log(totals[row])
+        residual[row], target[row], squares[row] = aside[row] - base[row], aside[row] + linear, steep
     weight, lean = _weights(residual, cold, huber_noise[0])
     weight /= huber_noise[1] ** 2
     lean *= ends.known
@@ -63,30 +57,44 @@ def equations(
     cross, inner = crossed(controls, indptr, indices, slope, weight, m, moved_by, lean)
     more = leaned(ends, exposure, slope, believed, totals, stretch, lean, q)
     known = joined(square(controls, np.arange(n), weight), cross, inner, controls)
-    sums, whole = along(controls, weight), along(controls, drawn) + more[:q]
-    product, pull = np.empty((k + passing, k + passing)), np.empty(k + passing)
-    # Where the control columns stand: types, then, after the slowdowns, placebos, the day's level, its own columns.
-    to = np.empty(q, np.int64)
-    for at in range(q):
-        to[at] = at if at < kinds else (k + 1 + at - kinds if at < kept else kinds + m + at - kept)
-    for at in range(q):
-        pull[to[at]] = whole[at]
-        product[k, to[at]] = product[to[at], k] = sums[at]
-        for other in range(q):
-            product[to[at], to[other]] = known[at, other]
-        for b in range(m):
-            product[kinds + b, to[at]] = product[to[at], kinds + b] = known[q + b, at]
-    product[kinds : kinds + m, kinds : kinds + m] = known[q:, q:]
-    level = pulled(indptr, indices, slope, weight, m)
-    product[k, kinds : kinds + m] = level
-    product[kinds : kinds + m, k] = level
-    product[k, k] = weight.sum()
-    pull[kinds : kinds + m] = pulled(indptr, indices, slope, weight * aside, m) + inner @ believed + more[q:]
-    pull[k] = drawn.sum()
-    factor, _ = inverted(np.ascontiguousarray(product[k:, k:]), penalty)
-    half = np.ascontiguousarray(product[:k, k:]) @ factor
-    gram = product[:k, :k] - half @ half.T
-    return gram, pull[:k] - half @ (np.ascontiguousarray(factor.T) @ pull[k:]), residual, weight, squares
+    pull = np.concatenate(
+        (along(controls, drawn), pulled(indptr, indices, slope, weight * aside, m) + inner @ believed)
+    )
+    gram, left = _lasting(known, pull + more, kinds, kept, q, penalty)
+    return gram, left, residual, weight, squares
+
+
+@compiled
+def _lasting(known: Floats, pull: Floats, kinds: int, kept: int, q: int, penalty: Floats) -> tuple[Floats, Floats]:
+    """Return gram and pull over [types, slowdowns, placebos], given those over q controls and the slowdowns.
+
+    The block's level and its own controls, those from *kinds* to *kept*, are integrated out under their *penalty*.
+    Each row is of one type, so that the level's column is the sum of theirs.
+    """
+    p, passing = len(pull), 1 + kept - kinds
+    lasts = np.concatenate((np.arange(kinds), np.arange(q, p), np.arange(kept, q))).astype(np.uint64)
+    whole = np.zeros((p + 2, passing))  # with what passes: of all columns, of the level, and the pull
+    for row in range(p + 2):
+        given = known[row] if row < p else (whole[:p, 0].copy() if row == p else pull)
+        for kind in range(kinds):
+            whole[row, 0] += given[kind]
+        for at in range(kept - kinds):
+            whole[row, 1 + at] = given[np.uint64(kinds + at)]
+    own, cross = np.empty((passing, passing)), np.empty((len(lasts), passing))
+    put(own, 0, 0, whole[p : p + 1])
+    put(own, 1, 0, whole[kinds:kept])
+    for row in range(len(lasts)):
+        for at in range(passing):
+            cross[row, at] = whole[lasts[row], at]
+    factor, _ = inverted(own, penalty)
+    half = factor.T @ cross.T
+    gram = np.zeros((len(lasts), len(lasts)))
+    add_square(half, gram)
+    for row in range(len(lasts)):
+        for at in range(row + 1):
+            gram[row, at] = known[lasts[row], lasts[at]] - gram[row, at]
+    mirror(gram)
+    return gram, pull[lasts] - (whole[p + 1] @ factor) @ half
 
 
 @compiled
@@ -98,7 +106,7 @@ def _weights(residual: Floats, cold: Bools, limit: float) -> tuple[Floats, float
     for kind in range(2):
         own = residual[cold == (kind == 1)]
         if len(own):
-            middle[kind] = np.median(own)
+            middle[kind] = quantile(own, 0.5)
     found, total, square = np.empty(len(residual)), 0.0, 0.0
     for row in range(len(residual)):
         centred = residual[row] - middle[1 if cold[row] else 0]

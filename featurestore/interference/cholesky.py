@@ -2,12 +2,12 @@
 
 import numpy as np
 
-from featurestore.compiled import compiled
+from featurestore.compiled import compiled, fused, span, summed
 from featurestore.interference.evidence import Floats
 from featurestore.interference.lapack import factored, invert
 
 
-@compiled
+@fused
 def inverted(matrix: Floats, more: Floats) -> tuple[Floats, Floats]:
     """Return a factor [p, p] of the inverse of *matrix* [p, p] with *more* [p] on its diagonal, and the ridge [p].
 
@@ -21,8 +21,9 @@ def inverted(matrix: Floats, more: Floats) -> tuple[Floats, Floats]:
     added = np.empty(p)
     for row in range(p):
         added[row] = ridge * size[row] ** 2
-        for other in range(row, p):
-            upper[row, other] /= size[row]
+        by = 1.0 / size[row]
+        for other in span(row, p):
+            upper[row, other] *= by
     return upper, added
 
 
@@ -43,25 +44,23 @@ def conditional(matrix: Floats, more: Floats, pull: Floats, first: int) -> tuple
     return _leaned(upper, size, pull), last.T @ last
 
 
-@compiled
+@fused
 def _leaned(upper: Floats, size: Floats, pull: Floats) -> Floats:
     """Return the *pull* [p] times the inverse of the matrix of which *upper* [p, p] and *size* [p] are the factor."""
     p = len(pull)
     found: Floats = pull / size
     for row in range(p):
-        found[row] /= upper[row, row]
-        for other in range(row + 1, p):
-            found[other] -= upper[row, other] * found[row]
+        found[row] = own = found[row] / upper[row, row]
+        for other in span(row + 1, p):
+            found[other] -= upper[row, other] * own
     for row in range(p - 1, -1, -1):
-        for other in range(row + 1, p):
-            found[row] -= upper[row, other] * found[other]
-        found[row] /= upper[row, row]
+        found[row] = (found[row] - dot(row + 1, upper[row], found)) / upper[row, row]
     for row in range(p):
         found[row] /= size[row]
     return found
 
 
-@compiled
+@fused
 def _factor(matrix: Floats, more: Floats) -> tuple[Floats, Floats, float]:
     """Return the factor [p, p] of the scaled matrix, the scale [p] and the ridge that it took.
 
@@ -71,38 +70,45 @@ def _factor(matrix: Floats, more: Floats) -> tuple[Floats, Floats, float]:
     size = np.empty(p)
     for row in range(p):
         size[row] = np.sqrt(max(matrix[row, row] + more[row], 1e-12))
-    upper = np.empty((p, p))
+    upper, by = np.empty((p, p)), 1.0 / size
     for ridge in (1e-11, 1e-8, 1e-5, 1e-2):
         for row in range(p):
             for other in range(row):
                 upper[row, other] = 0.0
-            for other in range(row, p):
-                upper[row, other] = matrix[row, other] / (size[row] * size[other])
+            for other in span(row, p):
+                upper[row, other] = matrix[row, other] * (by[row] * by[other])
             upper[row, row] = (matrix[row, row] + more[row]) / (size[row] * size[row]) + ridge
         if factored(upper):
             return upper, size, ridge
     return np.eye(p), size, 0.0
 
 
-@compiled
+@fused
 def solved(factor: Floats, pull: Floats) -> Floats:
     """Return the inverse of which `inverted` gave the *factor* [p, p], times *pull* [p]."""
     p = len(pull)
     lean, found = np.zeros(p), np.zeros(p)
     for row in range(p):
-        for other in range(row, p):
+        for other in span(row, p):
             lean[other] += factor[row, other] * pull[row]
     for row in range(p):
-        for other in range(row, p):
-            found[row] += factor[row, other] * lean[other]
+        found[row] = dot(row, factor[row], lean)
     return found
 
 
-@compiled
+@fused
 def squared(factor: Floats) -> Floats:
     """Return the diagonal [p] of the inverse of which `inverted` gave the *factor* [p, p]."""
     found = np.zeros(len(factor))
     for row in range(len(factor)):
-        for other in range(row, len(factor)):
-            found[row] += factor[row, other] ** 2
+        found[row] = dot(row, factor[row], factor[row])
+    return found
+
+
+@summed
+def dot(first: int, some: Floats, others: Floats) -> float:
+    """Return the sum of the products of two rows [p] from place *first* on."""
+    found = 0.0
+    for at in span(first, len(some)):
+        found += some[at] * others[at]
     return found

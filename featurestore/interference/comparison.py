@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from featurestore.compiled import compiled
+from featurestore.compiled import fused, span
 from featurestore.exposure.sweep import group
 from featurestore.interference.evidence import Bools, Codes, Counts, Floats, Ints
 
@@ -45,9 +45,9 @@ class Comparison:
 
 
 def compare(
-    victim: Ints,
+    victim: Codes | Ints,
     execution: Floats,
-    node_type: Ints,
+    node_type: Codes | Ints,
     cold: Bools,
     exposure: tuple[Ints, Codes | Counts | Ints, Floats],
     slowdown: Sequence[tuple[Ints, Floats]],
@@ -64,11 +64,9 @@ def compare(
     """
     functions = len(slowdown)
     taken = np.isfinite(execution) & (execution > 0)
-    seconds = np.log(np.where(taken, execution, 1.0))
     known = np.isfinite(base) & (base > 0)
     level = np.full(base.shape, np.nan)
     level[known] = np.log(base[known])
-    columns = (seconds, level[victim, node_type], cold)
     rows, first = group(np.where(taken, victim, -1).astype(np.int32) + np.int32(1))
     first = np.append(first, np.full(max(0, functions + 2 - len(first)), first[-1]))  # the last may have no runs
     alone = np.zeros(functions, np.int64)
@@ -77,6 +75,7 @@ def compare(
         learned, sums, whole = np.zeros(functions), np.zeros((functions, 6)), np.zeros(6)
         learned[slowdown[own][0]] = np.nan_to_num(slowdown[own][1], nan=0.0)
         mine = rows[first[own + 1] : first[own + 2]]
+        columns = (np.log(execution[mine]), level[own][node_type[mine]], cold[mine])
         alone[own] = _sum(mine, columns, exposure, learned, sums, whole)
         both = np.flatnonzero((sums[:, _RUNS] > 0) & (sums[:, _RUNS] < whole[_RUNS]))
         return np.stack([np.full(len(both), own), both], axis=1), sums[both], whole - sums[both]
@@ -108,7 +107,7 @@ def compare(
     )
 
 
-@compiled
+@fused
 def _sum(
     rows: Codes,
     columns: tuple[Floats, Floats, Bools],
@@ -117,35 +116,35 @@ def _sum(
     beside: Floats,
     whole: Floats,
 ) -> int:
-    """Add up what `_RUNS` .. `_COLD` say of one victim's *rows*, run by run, into *beside* [F, 6] and *whole* [6],
-    which has the factor of all aggressors under `_OTHERS`; return how many runs met nobody."""
+    """Add up what `_RUNS` .. `_COLD` say of one victim's *rows* and their *columns* into *beside* [F, 6] and
+    *whole* [6], which has the factor of all aggressors under `_OTHERS`; return how many runs met nobody."""
     seconds, base, cold = columns
     indptr, indices, values = exposure
     alone = 0
-    for i in rows:
+    for at, i in enumerate(rows):
         total = 1.0
         met = False
-        for k in range(indptr[i], indptr[i + 1]):
+        for k in span(indptr[i], indptr[i + 1]):
             s = slowdown[indices[k]]
             total += s * values[k] / (1.0 + s * max(0.0, 1.0 - values[k]))
             met = met or values[k] > 0
         whole[_RUNS] += 1
-        whole[_TIME] += seconds[i]
-        whole[_BASE] += base[i]
+        whole[_TIME] += seconds[at]
+        whole[_BASE] += base[at]
         told = np.log(max(total, _LEAST))
         whole[_OTHERS] += told
-        whole[_COLD] += cold[i]
+        whole[_COLD] += cold[at]
         alone += not met
-        for k in range(indptr[i], indptr[i + 1]):
+        for k in span(indptr[i], indptr[i + 1]):
             if values[k] > 0:
                 s = slowdown[indices[k]]
                 part = s * values[k] / (1.0 + s * max(0.0, 1.0 - values[k]))
                 left = np.log(max(total - part, _LEAST)) if part != 0.0 else told
                 other = indices[k]
                 beside[other, _RUNS] += 1
-                beside[other, _TIME] += seconds[i]
-                beside[other, _BASE] += base[i]
+                beside[other, _TIME] += seconds[at]
+                beside[other, _BASE] += base[at]
                 beside[other, _OWN] += told - left
                 beside[other, _OTHERS] += left
-                beside[other, _COLD] += cold[i]
+                beside[other, _COLD] += cold[at]
     return alone

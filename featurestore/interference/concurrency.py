@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from featurestore.arrays import Codes
-from featurestore.compiled import compiled
+from featurestore.compiled import compiled, fused, span
 from featurestore.exposure.kernels import grouped
 
 Floats = NDArray[np.float64]
@@ -71,8 +71,8 @@ def _micros(seconds: Floats) -> Ints:
 
 class Events(NamedTuple):
     """All starts and ends of n activations in order of time: the *activation* of each event, when it is (*moment*),
-    and in *what* four times the function plus what happens: 0 a start, 1 an end, 2 where a short one is taken to end.
-    *function*, *start* and *end* [n] are the activations', microseconds, of so many *functions*.
+    and in *what* four times the function plus what happens: 0 a start, 1 an end, 2 where a short one is taken to end,
+    3 where it did. *function* [n] is that of each activation, of so many *functions*.
     """
 
     functions: int
@@ -80,8 +80,6 @@ class Events(NamedTuple):
     what: Numbers
     moment: Ints
     function: Codes
-    start: Ints
-    end: Ints
 
 
 class Met(NamedTuple):
@@ -99,13 +97,24 @@ def events(function: Codes, start: Ints, end: Ints, functions: int) -> Events:
     end = np.maximum(start, end)
     short = np.flatnonzero(end - start < SHORTEST)
     moment = np.concatenate([start, end, start[short] + SHORTEST])
-    order = np.argsort(moment)
-    kind = order // max(len(start), 1)
-    kind[kind > 1] = 2
-    activation = np.where(kind < 2, order - kind * len(start), 0).astype(np.int32)
-    activation[kind == 2] = short[order[kind == 2] - 2 * len(start)]
-    what = (4 * function[activation].astype(np.int64) + kind).astype(np.uint32)
-    return Events(functions, activation, what, moment[order], function, start, end)
+    order = np.argsort(moment, kind="stable")  # runs that are in order already are merged, and not sorted
+    activation, what = np.empty(len(order), np.int32), np.empty(len(order), np.uint32)
+    _happened(order, moment, function, short, activation, what)
+    return Events(functions, activation, what, order, function)
+
+
+@compiled
+def _happened(order: Ints, moment: Ints, function: Codes, short: Ints, activation: Codes, what: Numbers) -> None:
+    """Fill *activation* and *what* of the events in *order*, in whose place their moments come to stand; *moment* has
+    all starts, all ends, and where the *short* ones are taken to end."""
+    n = len(function)
+    for event in range(len(order)):
+        at = order[event]
+        kind = int(at >= n) + int(at >= 2 * n)
+        own = short[at - 2 * n] if kind == 2 else at - kind * n
+        if len(short) and kind == 1 and moment[at] - moment[own] < SHORTEST:
+            kind = 3
+        activation[event], what[event], order[event] = own, 4 * function[own] + kind, moment[at]
 
 
 def swept(known: Events, met: Met) -> tuple[Floats, Singles]:
@@ -118,7 +127,7 @@ def swept(known: Events, met: Met) -> tuple[Floats, Singles]:
     """
     width = np.diff(met.offsets)[met.victim]
     at = np.concatenate([[0], np.cumsum(width)])
-    row = np.full(len(known.start), -1, np.int32)
+    row = np.full(len(known.function), -1, np.int32)
     row[met.activation] = np.arange(len(met.activation))
     asked = np.zeros(known.functions, np.bool_)
     asked[known.function[met.activation]] = True
@@ -127,57 +136,51 @@ def swept(known: Events, met: Met) -> tuple[Floats, Singles]:
     return everywhere, beside
 
 
-@compiled
+@fused
 def _sweep(
     known: Events, asked: Bools, row: Codes, met: Met, columns: Numbers, at: Ints, everywhere: Floats, beside: Singles
 ) -> None:
     """Fill *everywhere* [r] and *beside* [values] at the ends of activations with the means since their starts;
     *asked* [F] are the functions whose activations have a *row* [n] of theirs (else -1)."""
     # What ran up to a moment is how many run times the moment, plus all ends so far less all starts.
-    ran = np.zeros(2 * known.functions, np.int64)
+    running, before = np.zeros(known.functions, np.int64), np.zeros(known.functions, np.int64)
     whole, others = 0, 0
-    steps = np.array([1, -1, 0, 0])
-    one, two = np.uint32(1), np.uint32(2)  # places that cannot be negative are not looked at for that
-    kept_everywhere = everywhere.view(np.int64)  # an integral waits in its mean's place
-    # Those of the functions that were met wait in a place that is another's after it: few run at once, so that little
-    # of what there is place for is ever touched. A place that is free holds where the next one of its victim's is.
-    waiting, used = np.empty(len(beside), np.int64), 0
+    steps = np.array([1, -1, 0, -1])
+    # Integrals at a start wait, behind its moment, in a place that is another's after it: few run at once, so that
+    # little of what there is place for is ever touched. A free place holds where the next one of its victim's is.
+    waiting, used = np.empty(len(beside) + 2 * len(everywhere), np.int64), 0
     free = np.full(len(met.offsets) - 1, -1)
     place = np.empty(len(at) - 1, np.int64)
+    origin = known.moment[0] if len(known.moment) else 0
     for event in range(len(known.what)):
-        now = known.moment[event] - known.moment[0]
-        f, kind = known.what[event] >> two, known.what[event] & np.uint32(3)
-        if asked[f] and row[known.activation[event]] >= 0:
-            i = known.activation[event]
-            r = row[i]
+        now = known.moment[event] - origin
+        f, kind = known.what[event] >> np.uint32(2), known.what[event] & np.uint32(3)
+        if asked[f] and kind != 3 and row[known.activation[event]] >= 0:
+            r = row[known.activation[event]]
             victim = met.victim[r]
-            first, own, width = met.offsets[victim], at[r], at[r + 1] - at[r]
-            some, found = columns[first : first + width], beside[own : own + width]
-            length = known.end[i] - known.start[i]
+            first, width = np.uint64(met.offsets[victim]), met.offsets[victim + 1] - met.offsets[victim]
             if kind == 0:
-                kept_everywhere[r] = whole * now + others
-                if width > 0:
-                    if free[victim] >= 0:
-                        place[r] = free[victim]
-                        free[victim] = waiting[place[r]]
-                    else:
-                        place[r] = used
-                        used += width
-                    kept = waiting[place[r] : place[r] + width]
-                    for k in range(width):
-                        other = some[k] << one
-                        kept[k] = ran[other] * now + ran[other + one]
-            elif kind == 2 or length >= SHORTEST:
-                length = max(length, SHORTEST)
-                everywhere[r] = (whole * now + others - kept_everywhere[r]) / length
-                if width > 0:
-                    kept = waiting[place[r] : place[r] + width]
-                    for k in range(width):
-                        other = some[k] << one
-                        found[k] = (ran[other] * now + ran[other + one] - kept[k]) / length
-                    waiting[place[r]], free[victim] = free[victim], place[r]
+                if free[victim] >= 0:
+                    place[r] = free[victim]
+                    free[victim] = waiting[place[r]]
+                else:
+                    place[r] = used
+                    used += 2 + width
+                waiting[place[r]], waiting[place[r] + 1] = now, whole * now + others
+                kept = np.uint64(place[r] + 2)
+                for k in span(0, width):
+                    other = columns[first + k]
+                    waiting[kept + k] = running[other] * now + before[other]
+            else:
+                length = now - waiting[place[r]]
+                everywhere[r] = (whole * now + others - waiting[place[r] + 1]) / length
+                kept, own, by = np.uint64(place[r] + 2), np.uint64(at[r]), 1.0 / length
+                for k in span(0, width):
+                    other = columns[first + k]
+                    beside[own + k] = (running[other] * now + before[other] - waiting[kept + k]) * by
+                waiting[place[r]], free[victim] = free[victim], place[r]
         step = steps[kind]
-        ran[f << one] += step
-        ran[(f << one) + one] -= step * now
+        running[f] += step
+        before[f] -= step * now
         whole += step
         others -= step * now

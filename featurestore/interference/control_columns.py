@@ -8,10 +8,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from featurestore.compiled import compiled, summed
+from featurestore.compiled import compiled, span, summed
 from featurestore.interference.evidence import Bools, Floats, Ints, Singles
 from featurestore.interference.normal import Columns
 from featurestore.interference.paces import pace
+from featurestore.quantiles import quantile
 
 #: The groups of columns in their order: first the levels, in few of which a row is, the others are dense.
 GROUPS = 12
@@ -19,6 +20,8 @@ GROUPS = 12
 #: The groups that are not penalised.
 FIXED = (TYPE, COLD, VERSION, SERIES)
 _DAY = 86400.0
+#: Times are nearly in order where each is so many places from its own on average.
+_NEARLY = 16
 #: Levels of the load above which more of it counts.
 _KNOTS = (0.6, 0.85, 0.95)
 
@@ -82,7 +85,7 @@ def laid_out(rows: Runs, blocks: int, beside: int) -> Layout:
     sizes[NODE] = len(nodes) if len(nodes) > 1 else 0
     sizes[SPELL] = len(spells) if days > 1 else 0
     sizes[SERIES] = rows.series.shape[1]
-    begun, ended = np.argsort(rows.start, kind="mergesort"), np.argsort(rows.end, kind="mergesort")
+    begun, ended = in_time(rows.start), in_time(rows.end)
     load = _lasting(rows.start, rows.end, node_of, len(nodes), rows.load, begun, ended)
     kind = 2 * type_of + rows.cold
     about = pace(rows.time, rows.start, rows.end, node_of, len(nodes), kind, begun, ended)
@@ -103,8 +106,8 @@ def laid_out(rows: Runs, blocks: int, beside: int) -> Layout:
     by = scales(rows.everywhere) if clustered else np.ones(2)
     knots = np.zeros(0)
     if sizes[LOAD]:
-        ordered = np.sort(load)
-        knots = np.array([_quantile(ordered, each) for each in _KNOTS])
+        moved = load.copy()
+        knots = np.array([quantile(moved, each) for each in _KNOTS])
     for row in range(n):
         level[row, own[TYPE]], share[row, own[TYPE]] = at[TYPE] + type_of[row], 1.0
         if sizes[COLD] and rows.cold[row]:
@@ -127,18 +130,19 @@ def laid_out(rows: Runs, blocks: int, beside: int) -> Layout:
         for column in range(sizes[LOAD]):
             dense[row, at[LOAD] - levels + column] = max(0.0, load[row] - knots[column])
         if sizes[HOUR]:
-            angle = 2 * np.pi * (rows.start[row] % _DAY) / _DAY
+            angle = 2 * np.pi * (rows.start[row] - np.floor(rows.start[row] / _DAY) * _DAY) / _DAY
             sine, cosine = np.sin(angle), np.cos(angle)
-            hour = dense[row, at[HOUR] - levels :]
-            hour[0], hour[1] = sine, cosine  # once a day, then twice
-            hour[2], hour[3] = 2 * sine * cosine, 1.0 - 2 * sine**2
+            hour = at[HOUR] - levels
+            dense[row, hour], dense[row, hour + 1] = sine, cosine  # once a day, then twice
+            dense[row, hour + 2], dense[row, hour + 3] = 2 * sine * cosine, 1.0 - 2 * sine**2
         if clustered:
             dense[row, at[CLUSTER] - levels] = rows.everywhere[row] * by[0]
             dense[row, at[CLUSTER] - levels + 1] = np.sqrt(rows.everywhere[row]) * by[1]
     mean = np.zeros(levels)
     for row in range(n):
-        for column in range(own[SLOW], own[SERIES]):
-            mean[level[row, column]] += share[row, column] / n
+        for column in span(own[SLOW], own[SERIES]):
+            mean[np.uint64(level[row, column])] += share[row, column]
+    mean /= n
     mean[: at[SLOW]] = 0.0
     columns = Columns(level, share, mean, len(types), dense)
     return Layout(columns, sizes, types, ranked(rows.node * blocks + block)[1], block)
@@ -219,25 +223,32 @@ def ranked(codes: Ints) -> tuple[Ints, Ints]:
 
 
 @compiled
-def _quantile(ordered: Floats, level: float) -> float:
-    """Return a quantile of *ordered* values, linear between order statistics."""
-    position = level * (len(ordered) - 1)
-    low = int(position)
-    high = min(low + 1, len(ordered) - 1)
-    share = position - low
-    step: float = ordered[high] - ordered[low]
-    found: float = ordered[low] + step * share if share < 0.5 else ordered[high] - step * (1.0 - share)
-    return found
+def in_time(times: Floats) -> Ints:
+    """Return the stable order [n] of *times*; O(n log n), and O(n) where they are nearly in order, as runs are."""
+    order, moves = np.arange(len(times)), 0
+    for row in range(len(times)):
+        at = row
+        while at > 0 and times[order[at - 1]] > times[row]:
+            order[at] = order[at - 1]
+            at -= 1
+        order[at] = row
+        moves += row - at
+        if moves > _NEARLY * len(times):
+            return np.argsort(times, kind="mergesort")
+    return order
 
 
 @compiled
 def copied(dense: Singles, first: int, given: Singles, rows: Ints, place: Ints) -> None:
     """Put *rows* of the columns *place* of what is *given* [any, c] into *dense* [n, d] from column *first* on."""
     places = place.astype(np.uint64)  # what cannot be negative is not looked at for that
+    every = np.array_equal(place, np.arange(len(place)))
     for row in range(len(rows)):
-        own, to = given[rows[row]], dense[row, first:]
-        for column in range(len(places)):
-            to[column] = own[places[column]]
+        own = rows[row]
+        for column in range(len(places) if every else 0):
+            dense[row, np.uint64(first + column)] = given[own, column]
+        for column in range(0 if every else len(places)):
+            dense[row, np.uint64(first + column)] = given[own, places[column]]
 
 
 @compiled
@@ -265,7 +276,6 @@ def spreads(columns: Columns, beta: Floats, own: Ints, number: int) -> Floats:
     edges = np.concatenate((np.zeros(1, np.int64), edges, np.full(1, len(own) - h)))
     total, square, each = np.zeros(number), np.zeros(number), np.zeros(number)
     for row in range(n):
-        each[:] = 0.0
         for k in range(level.shape[1]):
             column = level[row, k]
             if own[column] >= 0:
@@ -273,11 +283,11 @@ def spreads(columns: Columns, beta: Floats, own: Ints, number: int) -> Floats:
         for k in range(len(edges) - 1):
             first, last, did = edges[k], edges[k + 1], 0.0
             if first < last and own[h + first] >= 0:
-                by, much = beta[h + first : h + last], values[row, first:last]
-                for column in range(last - first):
-                    did += by[column] * much[column]
+                for at in span(first, last):
+                    did += beta[np.uint64(h + at)] * values[row, at]
                 each[own[h + first]] += did
         for kind in range(number):
             total[kind] += each[kind]
             square[kind] += each[kind] ** 2
+            each[kind] = 0.0
     return np.sqrt(np.maximum(square / n - (total / n) ** 2, 0.0))

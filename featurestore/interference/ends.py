@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from featurestore.compiled import compiled
+from featurestore.compiled import compiled, fused, span
 from featurestore.interference.evidence import Bools, Floats, Ints
 from featurestore.interference.normal import Rows
 
@@ -70,7 +70,7 @@ def leaned(
     return found[0]  # type: ignore[no-any-return]  # indexing an array is untyped
 
 
-@compiled
+@fused
 def lean_sums(
     sums: Floats,
     cluster: Ints,
@@ -86,36 +86,31 @@ def lean_sums(
     """Add to the *sums* [clusters, q + m] what the ends of each *cluster* [n] of rows add to the pull (`leaned`)."""
     if lean == 0.0:
         return
-    most = 0
+    indptr, indices, values, numbers, loads = rows.indptr, rows.indices, rows.values, ends.number, ends.more
+    steep = np.empty(len(slowdown))  # a row has each aggressor once
     for row in range(len(total)):
-        most = max(most, rows.indptr[row + 1] - rows.indptr[row])
-    steep = np.empty(most)
-    for row in range(len(total)):
-        found = sums[cluster[row]]
-        first, last, by = rows.indptr[row], rows.indptr[row + 1], 1.0 / total[row]
+        to, first, last, by = cluster[row], indptr[row], indptr[row + 1], 1.0 / total[row]
         rate, rise = 1.0, 0.0
-        for k in range(first, last):
-            own, exposure, number = slowdown[np.uint64(rows.indices[k])], rows.values[k], ends.number[k]
+        for k in span(first, last):
+            at = np.uint64(indices[k])
+            own, exposure, number = slowdown[at], values[k], numbers[k]
+            stretching = own * np.float64(stretch & (exposure < 1.0))  # no branch: none could be foreseen
+            wide = 1.0 / (1.0 + stretching * (1.0 - exposure))
             rate += own * number
-            if stretch and exposure < 1.0:
-                wide = 1.0 / (1.0 + own * (1.0 - exposure))
-                rise += own * (1.0 + own) * wide * wide * (number - exposure)
-                steep[k - first] = (1.0 + 2.0 * own * exposure * wide) * wide * wide
-            else:
-                rise += own * (number - exposure)
-                steep[k - first] = 1.0
+            rise += own * (1.0 + stretching) * wide * wide * (number - exposure)
+            steep[at] = (1.0 + 2.0 * stretching * exposure * wide) * wide * wide
         rise *= by
         rate = lean * max(rate, LEAST) * by
-        for k in range(first, last):
-            at, more = np.uint64(rows.indices[k]), ends.number[k] - rows.values[k]
-            found[np.uint64(q) + at] -= rate * (by * steep[k - first] * more - slope[k] * rise)
-            if at < ends.neighbours:
-                found[np.uint64(ends.beside) + at] -= rate * more
-        for column in range(ends.more.shape[1]):
-            found[ends.cluster + column] -= rate * ends.more[row, column]
+        for k in span(first, last):
+            at, more = np.uint64(indices[k]), numbers[k] - values[k]
+            sums[to, np.uint64(q) + at] -= rate * (by * steep[at] * more - slope[k] * rise)
+            if indices[k] < ends.neighbours:
+                sums[to, np.uint64(ends.beside) + at] -= rate * more
+        for column in range(loads.shape[1]):
+            sums[to, np.uint64(ends.cluster + column)] -= rate * loads[row, column]
 
 
-@compiled
+@fused
 def drifts(ends: Ends, rows: Rows, slope: Floats, slowdown: Floats) -> Floats:
     """Return by how much each slope is above its mean over the run [values] when the run ends.
 
@@ -125,24 +120,24 @@ def drifts(ends: Ends, rows: Rows, slope: Floats, slowdown: Floats) -> Floats:
     found = np.empty(len(slope))
     for row in range(len(rows.indptr) - 1):
         rate = 1.0
-        for k in range(rows.indptr[row], rows.indptr[row + 1]):
+        for k in span(rows.indptr[row], rows.indptr[row + 1]):
             rate += slowdown[np.uint64(rows.indices[k])] * ends.number[k]
         by = 1.0 / max(rate, LEAST)
-        for k in range(rows.indptr[row], rows.indptr[row + 1]):
+        for k in span(rows.indptr[row], rows.indptr[row + 1]):
             found[k] = ends.number[k] * by - slope[k]
     return found
 
 
-@compiled
+@fused
 def products(rows: Rows, drifts: Floats, inside: Bools, columns: int) -> Floats:
     """Return the products [m, m] of the *drifts* (`drifts`) of those rows that are *inside* [n]."""
     found = np.zeros((columns, columns))
     for row in range(len(inside)):
         if inside[row]:
-            for k in range(rows.indptr[row], rows.indptr[row + 1]):
-                to = found[np.uint64(rows.indices[k])]
-                for other in range(rows.indptr[row], k + 1):
-                    to[np.uint64(rows.indices[other])] += drifts[k] * drifts[other]
+            for k in span(rows.indptr[row], rows.indptr[row + 1]):
+                to = np.uint64(rows.indices[k])
+                for other in span(rows.indptr[row], k + 1):
+                    found[to, np.uint64(rows.indices[other])] += drifts[k] * drifts[other]
     for row in range(columns):  # of each two one place has their product
         for column in range(row):
             found[row, column] = found[column, row] = found[row, column] + found[column, row]

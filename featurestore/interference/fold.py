@@ -15,7 +15,7 @@ import numpy as np
 
 from featurestore.compiled import compiled
 from featurestore.interference.blocks import Block, beforehand, information
-from featurestore.interference.cholesky import mean
+from featurestore.interference.cholesky import dot, mean
 from featurestore.interference.evidence import Floats, Ints
 from featurestore.interference.gaussian import inverse
 
@@ -161,19 +161,21 @@ def _places(block: _Sums, types: Ints, columns: Ints) -> Ints:
 @compiled
 def _add_lasting(gram: Floats, pull: Floats, at: Ints, keep: Floats, old: Floats, believed: Floats) -> None:
     """Add what lasts of an *old* gram [k, k] to *gram* at *at* [k], and that times the *believed* [k] to *pull*."""
+    kept = keep * believed
     for row in range(len(at)):
+        to, own = at[row], keep[row]
+        pull[to] += own * dot(0, old[row], kept)
         for other in range(len(at)):
-            lasting = old[row, other] * (keep[row] * keep[other])
-            gram[at[row], at[other]] += lasting
-            pull[at[row]] += lasting * believed[other]
+            gram[to, np.uint64(at[other])] += old[row, other] * (own * keep[other])
 
 
 @compiled
 def _add(gram: Floats, pull: Floats, at: Ints, more: Floats, pulled: Floats) -> None:
     for row in range(len(at)):
-        pull[at[row]] += pulled[row]
+        to = at[row]
+        pull[to] += pulled[row]
         for other in range(len(at)):
-            gram[at[row], at[other]] += more[row, other]
+            gram[to, np.uint64(at[other])] += more[row, other]
 
 
 def _both(state: Block, day: Block, left: float) -> tuple[tuple[str, ...], Floats]:

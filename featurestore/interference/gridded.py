@@ -6,7 +6,7 @@ over all pairs takes. Cells that are less likely than the best by `NEXT_TO_NONE`
 
 import numpy as np
 
-from featurestore.compiled import compiled, summed
+from featurestore.compiled import compiled, span, summed
 from featurestore.interference.evidence import Floats, Ints
 
 #: The log of the likelihood of a cell, less that of the best, from which on it counts.
@@ -73,11 +73,9 @@ def quantiles(
 @summed
 def tilted(middle: float, precision: float, prior: Floats, grid: Floats) -> tuple[float, float]:
     """Return mean and mean square of *prior* [G] on *grid* [G], ascending, times a normal likelihood."""
-    nearest = _nearest(middle, grid)
-    reach = np.sqrt(nearest - 2 * NEXT_TO_NONE / precision)
-    first, last = np.searchsorted(grid, middle - reach), np.searchsorted(grid, middle + reach)
+    nearest, first, last = _within(middle, 1.0 / precision, grid)
     total, mean, square = 0.0, 0.0, 0.0
-    for cell in range(first, last):
+    for cell in span(first, last):
         left = middle - grid[cell]
         mass = exponential(-0.5 * precision * (left * left - nearest)) * prior[cell]
         total += mass
@@ -89,11 +87,20 @@ def tilted(middle: float, precision: float, prior: Floats, grid: Floats) -> tupl
 
 @summed
 def _likelihood(estimate: float, variance: float, grid: Floats, found: Floats) -> None:
-    nearest, each = _nearest(estimate, grid), -0.5 / variance
-    for cell in range(len(grid)):
+    nearest, first, last = _within(estimate, variance, grid)
+    each = -0.5 / variance
+    found[:] = 0.0
+    for cell in span(first, last):
         left = estimate - grid[cell]
-        level = each * (left * left - nearest)
-        found[cell] = exponential(max(level, NEXT_TO_NONE)) if level > NEXT_TO_NONE else 0.0
+        found[cell] = exponential(each * (left * left - nearest))
+
+
+@compiled
+def _within(middle: float, variance: float, grid: Floats) -> tuple[float, int, int]:
+    """Return `_nearest`, and from which cell of *grid* up to which a normal likelihood counts."""
+    nearest = _nearest(middle, grid)
+    reach = np.sqrt(nearest - 2 * NEXT_TO_NONE * variance)
+    return nearest, int(np.searchsorted(grid, middle - reach)), int(np.searchsorted(grid, middle + reach))
 
 
 @summed

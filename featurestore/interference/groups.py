@@ -65,7 +65,8 @@ class TwoGroups:
 
     def mixed(self, prior: Floats) -> Floats:
         """Return masses [k, G] of slowdowns that interfere with probability *prior* [k]."""
-        return prior[:, None] * self.interfering + (1 - prior[:, None]) * self.null
+        found: Floats = np.stack([prior, 1 - prior], axis=1) @ np.stack([self.interfering, self.null])
+        return found
 
 
 def benjamini_hochberg(p: Floats, level: float) -> Bools:
@@ -148,11 +149,11 @@ def two_groups(
     for turn in range((1 if widening else _ROUNDS) if len(x) else 0):
         if turn:
             wider = _widening(x, s, weight0 @ nulls, weight1 @ slabs, special.expit(odds + special.logit(share)))
-        below, above = np.empty((len(x), len(nulls))), np.empty((len(x), len(slabs)))
+        below, above = np.empty((len(nulls), len(x))), np.empty((len(slabs), len(x)))
         for first in range(0, len(x), _ROWS):
             part = slice(first, first + _ROWS)
             table = likelihood(x[part], s[part] * wider)
-            below[part], above[part] = table @ nulls.T, table @ slabs.T
+            below[:, part], above[:, part] = nulls @ table.T, slabs @ table.T
         share = _mixed(below, above, odds, worth0, worth1, weight0, weight1, share)
     return TwoGroups(weight0 @ nulls, weight1 @ slabs, share, wider)
 
@@ -170,29 +171,22 @@ def _mixed(
 ) -> float:
     """Take all turns of EM and return the share; the parts' weights [parts] are changed in place.
 
-    *below* and *above* [k, parts] are the likelihoods of the pairs in the parts of each group, *odds* [k] their log
+    *below* and *above* [parts, k] are the likelihoods of the pairs in the parts of each group, *odds* [k] their log
     odds less the typical ones, *worth0* and *worth1* what the parts are worth beforehand. Compiled, since a turn is
     little work in many steps.
     """
+    against = np.exp(-odds)
     for _ in range(_TURNS):
         level, curve, slope = np.log(share / (1 - share)), 1 / _SHIFT_SD**2, 0.0
-        gain0, gain1 = np.zeros(len(weight0)), np.zeros(len(weight1))
+        by0, by1 = weight0 @ below, weight1 @ above
         for k in range(len(odds)):
-            chance = 1.0 / (1.0 + np.exp(-odds[k] - level))
-            f0, f1 = 0.0, 0.0
-            for j in range(len(weight0)):
-                f0 += below[k, j] * weight0[j]
-            for j in range(len(weight1)):
-                f1 += above[k, j] * weight1[j]
+            chance, f0, f1 = share / (share + against[k] * (1 - share)), by0[k], by1[k]
             inside = chance * f1 / max(chance * f1 + (1 - chance) * f0, 1e-300)
-            for j in range(len(weight0)):
-                gain0[j] += (1 - inside) / max(f0, 1e-300) * below[k, j]
-            for j in range(len(weight1)):
-                gain1[j] += inside / max(f1, 1e-300) * above[k, j]
+            by0[k], by1[k] = (1 - inside) / max(f0, 1e-300), inside / max(f1, 1e-300)
             curve += chance * (1 - chance)
             slope += inside - chance
-        weight0[:] = weight0 * gain0 + worth0
-        weight1[:] = weight1 * gain1 + worth1
+        weight0[:] = weight0 * (below @ by0) + worth0
+        weight1[:] = weight1 * (above @ by1) + worth1
         weight0 /= weight0.sum()
         weight1 /= weight1.sum()
         shift = level - np.log(TYPICAL / (1 - TYPICAL))

@@ -8,10 +8,10 @@ for an aggressor is its likelihood with all others integrated out under their pr
 import numpy as np
 
 from featurestore.compiled import compiled
+from featurestore.interference.cholesky import inverted, solved, squared
 from featurestore.interference.evidence import Floats, impossible
 from featurestore.interference.gaussian import inverse
 from featurestore.interference.gridded import tilted
-from featurestore.interference.lapack import factored, invert
 
 #: Rounds at most, and by what share of its error each aggressor's likelihood may still move in the last.
 _ROUNDS = 8
@@ -87,28 +87,5 @@ def _moments(precision: Floats, more: Floats, pull: Floats) -> tuple[Floats, Flo
     As `gaussian.inverse`: scaled to a unit diagonal, with the least ridge that a Cholesky factor exists of. Only the
     diagonal of the inverse is made: a sixth of the work of all of it.
     """
-    m = len(more)
-    size = np.empty(m)
-    for row in range(m):
-        size[row] = np.sqrt(max(precision[row, row] + more[row], 1e-12))
-    upper = np.empty((m, m))
-    mean, variance = np.zeros(m), np.zeros(m)
-    for ridge in (1e-11, 1e-8, 1e-5, 1e-2):
-        for row in range(m):
-            for other in range(row, m):
-                upper[row, other] = precision[row, other] / (size[row] * size[other])
-            upper[row, row] = (precision[row, row] + more[row]) / (size[row] * size[row]) + ridge
-        if factored(upper):
-            invert(upper)
-            for row in range(m):  # upper @ upper.T is the inverse of what was scaled
-                for other in range(row, m):
-                    mean[other] += upper[row, other] * pull[row] / size[row]
-            for row in range(m):
-                lean = 0.0
-                for other in range(row, m):
-                    lean += upper[row, other] * mean[other]
-                    variance[row] += upper[row, other] ** 2
-                mean[row] = lean / size[row]  # not needed any more by the rows that follow
-                variance[row] /= size[row] ** 2
-            return mean, variance
-    return pull / size**2, 1.0 / size**2
+    factor, _ = inverted(precision, more)
+    return solved(factor, pull), squared(factor)

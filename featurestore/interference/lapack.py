@@ -6,15 +6,19 @@ Matrices are rows of C order: what is an upper triangle here is a lower one for 
 """
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import cache
 from typing import cast
 
 import numpy as np
 from llvmlite import binding
 from numba import types
 from numba.extending import get_cython_function_address
+from threadpoolctl import ThreadpoolController
 
-from featurestore.compiled import compiled
+from featurestore.compiled import compiled, fused, span
 from featurestore.interference.evidence import Floats
+from featurestore.interference.matrices import cut, put
 
 _pointer = cast(Callable[[object], object], types.CPointer)
 _D, _I, _C = _pointer(types.float64), _pointer(types.int32), _pointer(types.uint8)
@@ -34,6 +38,16 @@ _potrf = _outside("lapack", "dpotrf", _C, _I, _D, _I, _I)
 _L, _R, _U, _N = ord("L"), ord("R"), ord("U"), ord("N")
 #: Triangles of so many rows stay in the processor's cache.
 _ROWS = 48
+
+
+#: Looked for once, which takes longer than many a fold; numpy's and scipy's are loaded by this module.
+_libraries = cache(ThreadpoolController)
+
+
+def one_thread() -> AbstractContextManager[object]:
+    """Return a context within which BLAS has one thread: matrices are small and many, and threads that wait for each
+    other on a busy machine take 30 times as long."""
+    return cast(AbstractContextManager[object], _libraries().limit(limits=1, user_api="blas"))
 
 
 @compiled
@@ -78,12 +92,12 @@ def invert(upper: Floats) -> None:
     values = upper.reshape(p * p)
     for low in range(0, p, _ROWS):
         high = min(low + _ROWS, p)
-        own = upper[low:high, low:high].copy()
+        own = cut(upper, low, high, low, high)
         invert_small(own)
         if low:  # the columns above: those rows' inverse, times them, times this inverse
             _times(_R, high - low, low, -1.0, values, p, values[low:], p)
             _times(_L, high - low, low, 1.0, own.reshape(own.size), high - low, values[low:], p)
-        upper[low:high, low:high] = own
+        put(upper, low, low, own)
 
 
 @compiled
@@ -106,19 +120,19 @@ def _times(side: int, rows: int, columns: int, by: float, triangle: Floats, step
     )
 
 
-@compiled
+@fused
 def invert_small(upper: Floats) -> None:
     """As `invert`, by loops that become vector instructions: of few rows the calls would take longer."""
     p = len(upper)
     own = np.empty(p)
     for row in range(p - 1, -1, -1):
-        for at in range(row, p):
+        for at in span(row, p):
             own[at] = upper[row, at]
             upper[row, at] = 0.0
         upper[row, row] = 1.0
         k = row + 1
         while k < p and (p - k) % 4:
-            for at in range(k, p):
+            for at in span(k, p):
                 upper[row, at] -= own[k] * upper[k, at]
             k += 1
         while k < p:
@@ -126,13 +140,13 @@ def invert_small(upper: Floats) -> None:
             upper[row, k] -= a * upper[k, k]
             upper[row, k + 1] -= a * upper[k, k + 1] + b * upper[k + 1, k + 1]
             upper[row, k + 2] -= a * upper[k, k + 2] + b * upper[k + 1, k + 2] + c * upper[k + 2, k + 2]
-            for at in range(k + 3, p):
+            for at in span(k + 3, p):
                 upper[row, at] -= (
                     a * upper[k, at] + b * upper[k + 1, at] + c * upper[k + 2, at] + d * upper[k + 3, at]
                 )
             k += 4
         a = 1.0 / own[row]
-        for at in range(row, p):
+        for at in span(row, p):
             upper[row, at] *= a
         for at in range(row):
             upper[row, at] = 0.0

@@ -9,9 +9,10 @@ from typing import NamedTuple
 import numpy as np
 from scipy import sparse
 
-from featurestore.compiled import compiled, summed
+from featurestore.compiled import compiled, fused, span, summed
 from featurestore.interference.evidence import Bools, Codes, Floats, Ints, Singles
 from featurestore.interference.lapack import add_square
+from featurestore.interference.matrices import cut, mirror, put
 
 #: Rows that are squared at once: those of all parts stay in the processor's cache.
 _ROWS = 128
@@ -91,46 +92,51 @@ def square(columns: Columns, rows: Ints, weight: Floats) -> Floats:
     return found
 
 
-@compiled
+@fused
 def squares(columns: Columns, rows: Ints, weight: Floats, part: Ints, parts: int) -> Floats:
     """Return the products [parts, q, q] of the *rows* of each *part* [n], of *weight* [n], their means not yet taken
     off: those of the dense columns some rows at a time."""
     level, share, dense = columns.level, columns.share, columns.dense
     h, d, each = len(columns.mean), dense.shape[1], level.shape[1]
-    inner, outer = np.zeros((parts, d, d)), np.zeros((parts, h, h + d))
-    waiting = np.empty((parts, min(len(rows), _ROWS), d))
+    inner, levels, outer = np.zeros((parts, d, d)), np.zeros((parts, h, h)), np.zeros((parts, h, _whole(d)))
+    waiting, given = np.empty((parts, min(len(rows), _ROWS), d)), np.zeros(_whole(d))
     held = np.zeros(parts, np.int64)
     for row in rows:
         own, by = part[row], weight[row]
-        root, given = np.sqrt(by), dense[row]
-        kept = waiting[own, held[own]]
+        root, at = np.sqrt(by), held[own]
         for c in range(d):
-            kept[c] = root * given[c]
+            given[c] = dense[row, c]
+            waiting[own, at, c] = root * given[c]
         held[own] += 1
         if held[own] == _ROWS:
             add_square(waiting[own], inner[own])
             held[own] = 0
         for k in range(each):
-            much = by * share[row, k]
+            much, to = by * share[row, k], np.uint64(level[row, k])
             if much != 0.0:
-                to = outer[own, np.uint64(level[row, k])]
                 for other in range(each):
-                    to[np.uint64(level[row, other])] += much * share[row, other]
-                rest = to[h:]
-                for c in range(d):
-                    rest[c] += much * given[c]
+                    levels[own, to, np.uint64(level[row, other])] += much * share[row, other]
+                for c in range(len(given)):
+                    outer[own, to, c] += much * given[c]
     found = np.empty((parts, h + d, h + d))
     for own in range(parts):
         add_square(waiting[own, : held[own]], inner[own])
-        found[own, :h] = outer[own]
-        found[own, h:, :h] = outer[own, :, h:].T
-        for row in range(d):
-            for c in range(row + 1):
-                found[own, h + row, h + c] = found[own, h + c, h + row] = inner[own, row, c]
+        put(found[own], 0, 0, levels[own])
+        put(found[own], h, h, inner[own])
+        for c in range(d):
+            for k in range(h):
+                found[own, h + c, k] = outer[own, k, c]
+        mirror(found[own])
     return found
 
 
 @compiled
+def _whole(count: int) -> int:
+    """Return the length of a row of so many numbers that is taken four at a time to its end."""
+    return -(-count // 4) * 4
+
+
+@fused
 def along(columns: Columns, value: Floats) -> Floats:
     """Return the sums [q] of the rows by their *value* [n]."""
     level, share, mean, dense = columns.level, columns.share, columns.mean, columns.dense
@@ -140,6 +146,12 @@ def along(columns: Columns, value: Floats) -> Floats:
     for row in range(len(value)):
         for k in range(level.shape[1]):
             found[np.uint64(level[row, k])] += value[row] * share[row, k]
+    fours = len(value) - len(value) % 4
+    for row in range(0, fours, 4):  # the sums are fetched and put back once for four rows
+        v0, v1, v2, v3 = value[row], value[row + 1], value[row + 2], value[row + 3]
+        for c in range(d):
+            rest[c] += v0 * dense[row, c] + v1 * dense[row + 1, c] + v2 * dense[row + 2, c] + v3 * dense[row + 3, c]
+    for row in range(fours, len(value)):
         for c in range(d):
             rest[c] += value[row] * dense[row, c]
     one = found[: columns.types].sum()
@@ -166,7 +178,7 @@ def product(columns: Columns, beta: Floats) -> Floats:
     return found
 
 
-@compiled
+@fused
 def stretched(
     indptr: Ints, indices: Ints, exposure: Floats, slowdown: Floats, stretch: bool, least: float
 ) -> tuple[Floats, Floats]:
@@ -175,19 +187,19 @@ def stretched(
     slope = np.empty(len(exposure))
     for i in range(len(total)):
         found = 1.0
-        for k in range(indptr[i], indptr[i + 1]):
+        for k in span(indptr[i], indptr[i + 1]):
             own = slowdown[np.uint64(indices[k])]
             by = 1.0 / (1.0 + own * max(0.0, 1.0 - exposure[k])) if stretch else 1.0
             found += exposure[k] * by * own
             slope[k] = exposure[k] * by * by
         total[i] = max(found, least)
         by = 1.0 / total[i]
-        for k in range(indptr[i], indptr[i + 1]):
+        for k in span(indptr[i], indptr[i + 1]):
             slope[k] *= by
     return total, slope
 
 
-@compiled
+@fused
 def crossed(
     columns: Columns,
     indptr: Ints,
@@ -203,26 +215,22 @@ def crossed(
     row has each of its *aggressors* once."""
     level, share, dense = columns.level, columns.share, columns.dense
     h, d, each = len(columns.mean), dense.shape[1], level.shape[1]
-    cross = np.zeros((aggressors, h + d))
-    inner = np.zeros((aggressors, aggressors))
-    places, shares = np.empty(each, np.uint64), np.empty(each)  # what cannot be negative is not looked at for that
+    cross, rest = np.zeros((aggressors, h + d)), np.zeros((aggressors, _whole(d)))
+    inner, given = np.zeros((aggressors, aggressors)), np.zeros(_whole(d))
     for i in range(len(weight)):
         if weight[i] == 0.0:
             continue
-        given = dense[i]
-        for own in range(each):
-            places[own], shares[own] = np.uint64(level[i, own]), weight[i] * share[i, own]
-        for k in range(indptr[i], indptr[i + 1]):
-            by = weight[i] * slope[k]
-            to, beside = cross[np.uint64(indices[k])], inner[np.uint64(indices[k])]
-            drift = much * drifts[k]
+        for c in range(d):
+            given[c] = dense[i, c]
+        for k in span(indptr[i], indptr[i + 1]):
+            to, by, drift = np.uint64(indices[k]), weight[i] * slope[k], much * drifts[k]
             for own in range(each):
-                to[places[own]] += shares[own] * slope[k]
-            rest = to[h:]
-            for c in range(d):
-                rest[c] += by * given[c]
-            for other in range(indptr[i], k + 1):
-                beside[np.uint64(indices[other])] += by * slope[other] + drift * drifts[other]
+                cross[to, np.uint64(level[i, own])] += by * share[i, own]
+            for other in span(indptr[i], k + 1):
+                inner[to, np.uint64(indices[other])] += by * slope[other] + drift * drifts[other]
+            for c in range(len(given)):
+                rest[to, c] += by * given[c]
+    put(cross, 0, h, cut(rest, 0, aggressors, 0, d))
     for row in range(aggressors):  # of each two neighbours of a run one place has their product
         for c in range(row):
             inner[row, c] = inner[c, row] = inner[row, c] + inner[c, row]
@@ -235,40 +243,40 @@ def joined(own: Floats, cross: Floats, inner: Floats, columns: Columns) -> Float
     [m, q] and with each other *inner* [m, m], the means of the levels taken off."""
     q, m, mean = len(own), len(inner), columns.mean
     found = np.empty((q + m, q + m))
-    found[:q, :q] = own
-    found[q:, :q] = cross
-    centre(found[:, :q], columns)
-    found[:q, q:] = found[q:, :q].T
-    for k in range(columns.types, len(mean)):
+    put(found, 0, 0, own)
+    put(found, q, 0, cross)
+    put(found, q, q, inner)
+    centre(found, columns)
+    for k in span(columns.types, len(mean)):
         for row in range(columns.types):
-            for c in range(q):
+            for c in range(k + 1):
                 found[k, c] -= mean[k] * found[row, c]
-    found[q:, q:] = inner
+    mirror(found)
     return found
 
 
 @compiled
 def centre(sums: Floats, columns: Columns) -> None:
-    """Take off from *sums* [any, q] over the columns what the means of the levels make of them."""
+    """Take off from *sums* [any, q or more] over the columns what the means of the levels make of them."""
     mean, types = columns.mean, columns.types
     for row in range(len(sums)):
         one = 0.0
         for k in range(types):
             one += sums[row, k]
-        for k in range(types, len(mean)):
+        for k in span(types, len(mean)):
             sums[row, k] -= mean[k] * one
 
 
-@compiled
+@fused
 def pulled(indptr: Ints, indices: Ints, slope: Floats, value: Floats, columns: int) -> Floats:
     found = np.zeros(columns)
     for i in range(len(value)):
-        for k in range(indptr[i], indptr[i + 1]):
+        for k in span(indptr[i], indptr[i + 1]):
             found[np.uint64(indices[k])] += value[i] * slope[k]
     return found
 
 
-@compiled
+@fused
 def _summed(
     columns: Columns, exposure: Rows, slope: Floats, value: Floats, cluster: Ints, clusters: int, aggressors: int
 ) -> Floats:
@@ -277,13 +285,12 @@ def _summed(
     h, d = len(columns.mean), dense.shape[1]
     found = np.zeros((clusters, h + d + aggressors))
     for i in range(len(value)):
-        to = found[cluster[i]]
-        rest, beside = to[h : h + d], to[h + d :]
+        to, by = cluster[i], value[i]
         for k in range(level.shape[1]):
-            to[np.uint64(level[i, k])] += value[i] * share[i, k]
+            found[to, np.uint64(level[i, k])] += by * share[i, k]
         for c in range(d):
-            rest[c] += value[i] * dense[i, c]
-        for k in range(indptr[i], indptr[i + 1]):
-            beside[np.uint64(indices[k])] += value[i] * slope[k]
+            found[to, np.uint64(h + c)] += by * dense[i, c]
+        for k in span(indptr[i], indptr[i + 1]):
+            found[to, np.uint64(h + d + indices[k])] += by * slope[k]
     centre(found, columns)
     return found

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import sparse, special
 
-from featurestore.interference.evidence import Floats, Ints
+from featurestore.compiled import fused, span
+from featurestore.interference.evidence import Codes, Floats, Ints
 from featurestore.interference.gaussian import inverse
 
 _TURNS = 12
@@ -24,7 +25,6 @@ _DAMPING = 0.8
 _PSEUDO = 10.0
 #: The spread of u over all pairs that the start assumes, and the precision of the constant beforehand.
 _SPREAD, _LEVEL = 1.22, 4.0
-_ROWS = 4000
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,12 +120,23 @@ def _regrouped(theta: Floats, covariance: Floats, group: Ints, variance: Floats,
 
 
 def _reach(columns: sparse.csr_matrix, covariance: Floats) -> Floats:
-    """Return the variance [n] of ``columns @ theta``, a few thousand rows at a time."""
-    found = np.zeros(columns.shape[0])
-    for first in range(0, len(found), _ROWS):
-        rows = columns[first : first + _ROWS]
-        found[first : first + _ROWS] = np.asarray(rows.multiply(rows @ covariance).sum(axis=1)).ravel()
-    return np.maximum(found, 0.0)
+    """Return the variance [n] of ``columns @ theta``."""
+    return _quadratic(columns.indptr, columns.indices, columns.data, np.ascontiguousarray(covariance))
+
+
+@fused
+def _quadratic(indptr: Codes, indices: Codes, values: Floats, covariance: Floats) -> Floats:
+    """Return `_reach` of sparse rows: of the *covariance* [p, p] only the places of a row's own columns are read."""
+    found = np.empty(len(indptr) - 1)
+    for row in range(len(found)):
+        total = 0.0
+        for k in span(indptr[row], indptr[row + 1]):
+            own, before = np.uint64(indices[k]), 0.0
+            for other in span(indptr[row], k):
+                before += covariance[own, np.uint64(indices[other])] * values[other]
+            total += values[k] * (2.0 * before + covariance[own, own] * values[k])
+        found[row] = max(total, 0.0)
+    return found
 
 
 def _gram(columns: sparse.csr_matrix, weight: Floats) -> Floats:

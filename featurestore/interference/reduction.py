@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from featurestore.compiled import compiled
+from featurestore.compiled import compiled, span
 from featurestore.interference import controls
 from featurestore.interference.block_equations import LEVEL_SD, equations
 from featurestore.interference.blocks import NO_CODES, Block, Linearisation
@@ -41,6 +41,7 @@ from featurestore.interference.evidence import (
     Singles,
     VictimDesign,
 )
+from featurestore.interference.matrices import put
 from featurestore.interference.normal import Rows
 
 #: Functions that a block met for less than this have no column in it: they are counted, and teach nothing.
@@ -237,7 +238,7 @@ def _reduced(
     kinds, kept = sizes[TYPE], sizes.sum() - sizes[BESIDE]
     y, base = np.empty(len(rows)), np.empty(len(rows))
     for r in range(len(rows)):
-        y[r] = np.log(max(day.execution[rows[r]], HALF_MILLISECOND))
+        y[r] = taken[r]
         if len(everywhere):
             y[r] -= point.crowd[0] * everywhere[r] + point.crowd[1] * np.sqrt(everywhere[r]) - point.crowd[2]
         base[r] = point.base[np.searchsorted(point.types, day.node_type[rows[r]])]
@@ -270,12 +271,10 @@ def _reduced(
         penalty,
         huber_noise,
     )
-    size, k = kinds + 2 * m, len(pull)
-    whole, pulled_whole = np.zeros((size, size)), np.zeros(size)
-    for row in range(k):  # the placebos are those of all columns, or none
-        pulled_whole[row] = pull[row]
-        for other in range(k):
-            whole[row, other] = (gram[row, other] + gram[other, row]) / 2
+    whole, size = gram, kinds + 2 * m
+    if len(pull) < size:  # the placebos are those of all columns, or none
+        whole, pull = np.zeros((size, size)), np.concatenate((pull, np.zeros(m)))
+        put(whole, 0, 0, gram)
     warm = len(rows) - cold.sum()
     gap = heavy = total = 0.0
     for r in range(len(rows)):
@@ -289,7 +288,7 @@ def _reduced(
             there[code] = True
             under[code] += told
     return _Reduced(
-        *counted, laid.types, columns, whole, pulled_whole, len(rows), gap, heavy, there, under / max(total, 1e-300)
+        *counted, laid.types, columns, whole, pull, len(rows), gap, heavy, there, under / max(total, 1e-300)
     )
 
 
@@ -299,15 +298,11 @@ def _exposures(
 ) -> tuple[Floats, Floats, Ints, Ints, Floats, Floats]:
     """Return the sums [r] of *rows* of a sparse matrix, over the runs and, by *ending* (empty: not known), at their
     ends, and of these as sparse rows (indptr, indices, values, at the ends) what has a *column* [values], not -1."""
-    found = 0
-    for row in range(len(rows)):
-        for k in range(indptr[rows[row]], indptr[rows[row] + 1]):
-            found += column[k] >= 0
     load, last, starts = np.zeros(len(rows)), np.zeros(len(rows)), np.zeros(len(rows) + 1, np.int64)
-    indices, kept, number = np.empty(found, np.int64), np.empty(found), np.zeros(found)
+    indices, kept, number = np.empty(len(values), np.int64), np.empty(len(values)), np.zeros(len(values))
     at = 0
     for row in range(len(rows)):
-        for k in range(indptr[rows[row]], indptr[rows[row] + 1]):
+        for k in span(indptr[rows[row]], indptr[rows[row] + 1]):
             load[row] += values[k]
             if len(ending):
                 last[row] += ending[k]
@@ -317,4 +312,4 @@ def _exposures(
                     number[at] = ending[k]
                 at += 1
         starts[row + 1] = at
-    return load, last, starts, indices, kept, number
+    return load, last, starts, indices[:at], kept[:at], number[:at]

@@ -9,7 +9,7 @@ a victim beside all of its slowdowns. The turns that would follow are left out.
 import numpy as np
 
 from featurestore.compiled import compiled
-from featurestore.interference.cholesky import mean, solved
+from featurestore.interference.cholesky import dot, mean, solved
 from featurestore.interference.evidence import Bools, Floats, Ints
 
 
@@ -54,8 +54,7 @@ def _beside(factor: Floats, whole: Floats, held: Ints) -> Floats:
     moves = np.zeros((count, p))  # the inverse's rows of those that are held
     for a in range(count):
         for row in range(p):
-            for k in range(max(row, held[a]), p):
-                moves[a, row] += factor[row, k] * factor[held[a], k]
+            moves[a, row] = dot(max(row, held[a]), factor[row], factor[held[a]])
     given = mean(moves[:, held].copy(), np.zeros(count), whole[held])
     for a in range(count):
         for row in range(p):

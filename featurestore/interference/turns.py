@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from featurestore.compiled import compiled
+from featurestore.compiled import compiled, fused
 from featurestore.interference.cholesky import inverted, mean, squared
 from featurestore.interference.ends import LEAST, Ends, drifts, leaned
 from featurestore.interference.evidence import Floats, Ints
@@ -25,6 +25,7 @@ from featurestore.interference.normal import (
     width,
 )
 from featurestore.interference.steps import bounded, mixed
+from featurestore.quantiles import quantile
 
 LEAST_SLOWDOWN = -0.5
 NOISE_FLOOR = 1e-6
@@ -36,6 +37,8 @@ KIND_ROWS = 20
 PLAIN_ROWS = 10.0
 #: Of twice as many rows or more, so many evenly taken are fitted first.
 SOME_ROWS = 3_000
+#: Their steps end below this share of a standard error: all rows together lie a whole one from them anyway.
+ROUGH = 0.5
 #: Degrees of freedom left are no smaller a share of the rows, where the ends are weighed.
 _LEAST_DEGREES = 0.2
 #: What the ends are weighed by is at most so many times the square of the plain noise.
@@ -112,7 +115,7 @@ def settled(given: Given, columns: int, limits: Limits) -> Settled:
     if every == 1:
         return _turned(given, columns, parts, theta, variance, plain, limits, False)
     some = _some(given, np.flatnonzero(chosen))
-    first = _turned(some, columns, own, theta, variance, plain, limits, False)
+    first = _turned(some, columns, own, theta, variance, plain, limits._replace(tolerance=ROUGH), False)
     return _turned(given, columns, parts, first.theta, first.variance, plain, limits, True)
 
 
@@ -139,12 +142,13 @@ def _turned(
     halves = leveled(parts, given.part, ratio)
     scale, degrees, lean = spread(residual), float(n), 0.0
     rows = Rows(given.indptr, given.indices, given.exposure)
-    known = np.empty((0, 0))
+    known, made = np.empty((0, 0)), -SAME_GRAM
     last, moved, alike, far = np.zeros(p), np.zeros(p), False, False
     for turn in range(limits.iterations):
         weight = huber(residual, scale, limits.huber)
         lean = leaning_of(given, weight, residual, degrees, plain)
-        if far or (turn < OWN_GRAM and not near) or turn % SAME_GRAM == 0:
+        if far or (turn < OWN_GRAM and not near) or turn - made >= SAME_GRAM:
+            made = turn
             moved_by = drifts(given.ends, rows, slope, theta[q:])
             known = gram(given, columns, halves[0] + halves[1], slope, weight, ratio, moved_by, lean)
         penalty = penalties(given.group, variance, scale, columns, limits.prior_sd)
@@ -226,7 +230,7 @@ def _begun(given: Given, whole: Floats, columns: int) -> Floats:
     return found
 
 
-@compiled
+@fused
 def leveled(parts: Floats, part: Ints, ratio: Floats) -> Floats:
     """Return the squares [2, q, q] of both halves over *ratio* [n], given those of each *part* [n] at ratio one."""
     level = np.zeros(PARTS)
@@ -234,7 +238,9 @@ def leveled(parts: Floats, part: Ints, ratio: Floats) -> Floats:
         level[part[row]] = 1.0 / ratio[row] ** 2
     found = np.zeros((2, parts.shape[1], parts.shape[2]))
     for own in range(PARTS):
-        found[own % 2] += level[own] * parts[own]
+        for row in range(parts.shape[1]):
+            for column in range(parts.shape[2]):
+                found[own % 2, row, column] += level[own] * parts[own, row, column]
     return found
 
 
@@ -296,7 +302,7 @@ def huber(residual: Floats, scale: float, limit: float) -> Floats:
 @compiled
 def spread(residual: Floats) -> float:
     """Return the standard deviation by the median absolute residual, or by the mean square where that is zero."""
-    found: float = np.median(np.abs(residual)) / 0.6745
+    found: float = quantile(np.abs(residual), 0.5) / 0.6745
     if not found > 0:
         found = np.sqrt(np.mean(residual**2))
     return max(found, NOISE_FLOOR)
@@ -320,7 +326,7 @@ def penalties(group: Ints, variance: Floats, scale: float, columns: int, prior_s
     return found
 
 
-@compiled
+@fused
 def _loss(residual: Floats, theta: Floats, scale: float, penalty: Floats, limit: float) -> float:
     cut, found = limit * scale, 0.0
     for row in range(len(residual)):

@@ -29,7 +29,7 @@ the variances of the groups of random controls; Liang and Zeger, Biometrika 73 (
 import numpy as np
 from scipy import sparse
 
-from featurestore.compiled import compiled
+from featurestore.compiled import compiled, span
 from featurestore.interference import controls as control
 from featurestore.interference.evidence import NO_ENDING, Counts, Floats, Ints, Options, VictimDesign, VictimFit, sure
 from featurestore.interference.regression import Problem, fit
@@ -138,7 +138,7 @@ def _exposures(
     found, known = 0, len(ending) > 0
     for row in range(n):
         own = 0.0
-        for k in range(indptr[rows[row]], indptr[rows[row] + 1]):
+        for k in span(indptr[rows[row]], indptr[rows[row] + 1]):
             load[row] += values[k]
             last[row] += ending[k] if known else 0
             if column[k] >= 0:
@@ -152,7 +152,7 @@ def _exposures(
     indices, kept, number = np.empty(found + n, np.int64), np.empty(found + n), np.empty(found + n)
     at = 0
     for row in range(n):
-        for k in range(indptr[rows[row]], indptr[rows[row] + 1]):
+        for k in span(indptr[rows[row]], indptr[rows[row] + 1]):
             if column[k] >= 0:
                 indices[at], kept[at], number[at] = column[k], values[k], ending[k] if known else 0
                 at += 1
@@ -161,7 +161,7 @@ def _exposures(
             at += 1
         starts[row + 1] = at
     width = columns + 1 if more else columns
-    return load, last, starts, indices[:at].copy(), kept[:at].copy(), number[:at].copy(), width
+    return load, last, starts, indices[:at], kept[:at], number[:at], width
 
 
 def _hopeless(y: Floats, columns: Ints, options: Options) -> str:

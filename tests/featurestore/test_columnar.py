@@ -3,12 +3,14 @@
 import numpy as np
 import pytest
 
+from featurestore import columnar
 from featurestore.columnar import combinations, ranked
 from featurestore.quantiles import quantiles
 
 
 @pytest.mark.parametrize("rows", [0, 1, 500])
-def test_combinations_are_the_distinct_rows_in_order(rows):
+def test_combinations_are_the_distinct_rows_in_order(rows, monkeypatch):
+    monkeypatch.setattr(columnar, "PART", 64)
     draw = np.random.default_rng(rows)
     columns = [
         draw.integers(-2, 5, rows),
@@ -54,3 +56,10 @@ def test_selected_quantiles_are_those_of_sorted_values(values):
     found = quantiles(group, value, 3, (0.95, 0.0, 0.5, 1.0))
     for code in range(3):
         np.testing.assert_allclose(found[code], np.quantile(value[group == code], (0.95, 0.0, 0.5, 1.0)), rtol=1e-15)
+
+
+def test_a_selection_ends_among_values_that_are_not_finite():
+    group = np.repeat([0, 1, 2], 5)
+    value = np.array([np.inf, 1.0, np.inf, 2.0, np.inf, *[np.nan] * 5, -np.inf, 4.0, np.inf, -np.inf, 3.0])
+
+    np.testing.assert_array_equal(quantiles(group, value, 3, (0.5,)), [[np.inf], [np.nan], [3.0]])

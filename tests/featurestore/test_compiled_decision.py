@@ -71,7 +71,7 @@ def test_the_mixture_by_em():
     for step in (groups._mixed, groups._mixed.py_func):
         weights = [np.full(len(parts), 1 / len(parts)) for parts in (nulls, slabs)]
         worth = [np.full(len(parts), 1.0) for parts in (nulls, slabs)]
-        share = step(table @ nulls.T, table @ slabs.T, odds, *worth, *weights, 0.12)
+        share = step(nulls @ table.T, slabs @ table.T, odds, *worth, *weights, 0.12)
         found.append(np.concatenate([[share], *weights]))
     np.testing.assert_allclose(*found, rtol=1e-9, atol=1e-12)
 

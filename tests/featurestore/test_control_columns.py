@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from featurestore.interference.control_columns import HOUR, SERIES, Runs, laid_out, spreads
+from featurestore.interference.control_columns import HOUR, SERIES, Runs, in_time, laid_out, spreads
 from tests.support.columns import mixed
 
 N = 400
@@ -33,3 +33,9 @@ def test_each_kind_moves_by_the_spread_of_what_its_columns_come_to():
 
     expected = [np.std(whole[:, own == kind] @ beta[own == kind]) for kind in range(4)]
     np.testing.assert_allclose(found, expected, rtol=1e-9)
+
+
+def test_times_are_put_in_stable_order_however_far_from_it_they_are():
+    for spread in (0, 5, 5_000):
+        times = np.round((np.arange(1_000) + np.random.default_rng(0).uniform(0, spread, 1_000)) / 3)
+        assert in_time(times).tolist() == sorted(range(1_000), key=times.__getitem__)
