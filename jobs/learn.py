@@ -75,17 +75,26 @@ def run(
     memory.lean()
     opened = store or Store(settings.store.path, settings.store.deadline)
     with opened.session() as held, tracing.span("learn", {"cluster": cluster, "full": full}) as tell:
-        attempt = 0
-        while True:
-            attempt, began = attempt + 1, time.monotonic()
-            with contextlib.suppress(claims.Outdated):  # another run was faster: learn what it has left
-                _pass(held, settings, cluster, now, progress)
-                found = _once(held, settings, cluster, now, full, progress)
-                tell({"model": found.model, "activations": found.activations, "evidence": found.evidence})
-                tell({"functions": found.functions, "snapshot": found.snapshot, "held_back": found.held_back})
-                return found
-            # Two that begin again at once would take the claim from each other for ever.
-            time.sleep(random.uniform(0.0, attempt * (time.monotonic() - began)))
+
+        def left() -> Outcome:
+            _pass(held, settings, cluster, now, progress)
+            return _once(held, settings, cluster, now, full, progress)
+
+        found = until_saved(left)
+        tell({"model": found.model, "activations": found.activations, "evidence": found.evidence})
+        tell({"functions": found.functions, "snapshot": found.snapshot, "held_back": found.held_back})
+        return found
+
+
+def until_saved(work: Callable[[], Outcome]) -> Outcome:
+    """Return what *work* does, which is begun again as often as another run saved before it (`claims.Outdated`)."""
+    attempt = 0
+    while True:
+        attempt, began = attempt + 1, time.monotonic()
+        with contextlib.suppress(claims.Outdated):
+            return work()
+        # Two that begin again at once would take the claim from each other for ever.
+        time.sleep(random.uniform(0.0, attempt * (time.monotonic() - began)))
 
 
 def _pass(

@@ -1,16 +1,19 @@
 """``colocate learn --engine spark``: a full fit on a Spark cluster out of exported tables, saved like any other."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from featurestore.engines.spark import learn as engine
 from featurestore.engines.spark.session import session
 from featurestore.engines.spark.window import Asked
-from featurestore.store import queries, windows
+from featurestore.store import queries, states, windows
+from featurestore.store.claims import Outdated
 from featurestore.store.duck import Store
-from jobs import learn, planning
+from jobs import beside, learn, planning
 from jobs.config import Settings
 from jobs.learn import Outcome
 from jobs.planning import micros, time
@@ -49,9 +52,13 @@ def run_in(
     store: Store,
     progress: Callable[[int, int], None] = lambda done, of: None,
 ) -> Outcome:
-    """Do what `run` does in a session that is open."""
+    """Do what `run` does in a session that is open.
+
+    The fit rests on no state: it takes the place of one that a service has learned meanwhile, too.
+    """
     started = now()
     plan = store.read(lambda con: planning.plan(con, cluster, started, settings, code_version(), full=True))
+    plan = replace(plan, state=None)  # another one is begun
     name = f"{started.astimezone(UTC):%Y%m%dT%H%M%S}{started.microsecond // 1000:03d}Z"
     asked = Asked(
         tables,
@@ -66,7 +73,12 @@ def run_in(
     def told(step: str) -> None:
         progress(engine.STEPS.index(step) + 1, len(engine.STEPS))
 
-    learned, inputs = engine.learn(spark, asked, learn.options(settings, name, plan), told)
+    unchanged = partial(states.unchanged, cluster=cluster, serial=plan.serial)
+    claim = None
+    with beside.Bodies(store, cluster, name, plan.state, unchanged) as ahead:
+        learned, inputs = engine.learn(spark, asked, learn.options(settings, name, plan), told, ahead.begin)
+        with suppress(Outdated):
+            claim = ahead.claim()
     metrics = {} if plan.newest is None else plan.newest.metrics
     made = replace(
         plan,
@@ -74,4 +86,12 @@ def run_in(
         span=Window(time(inputs.since), time(inputs.until)),
         use_settled=time(metrics[planning.USE_SETTLED]) if planning.USE_SETTLED in metrics else plan.use_settled,
     )
-    return learn.conclude(store, settings, cluster, made, learned, name, (started, now()))
+    with suppress(Outdated):
+        return learn.conclude(store, settings, cluster, made, learned, name, (started, now()), claim)
+
+    def in_its_place() -> Outcome:
+        head = store.read(lambda con: states.head(con, cluster))
+        newer = replace(made, serial=0 if head is None else head.serial)
+        return learn.conclude(store, settings, cluster, newer, learned, name, (started, now()))
+
+    return learn.until_saved(in_its_place)

@@ -26,8 +26,8 @@ class Found:
     """What an engine found in the runs of a window.
 
     *fits* of all functions in order; *days* reduced at their points, *several* the victims that ran in several
-    versions; *measured* profiles; *known* the `unmeasured.facts`, *counted* the `answers.answered`; the
-    *tables* latencies, company, busyness; *compared* waits for the details of that name. *ran* functions have runs,
+    versions; *measured* profiles; *known* the `unmeasured.facts`, *counted* the `answers.answered`; *tables* waits
+    for latencies, company and busyness, *compared* for the details of that name. *ran* functions have runs,
     *exposures* counts pairs of runs and functions that met; *first* and *last* (microseconds) are the start of the
     first and the end of the last run that was fitted, None where there is none.
     """
@@ -38,7 +38,7 @@ class Found:
     measured: profiles.Profiles
     known: Floats
     counted: answers.Answered
-    tables: Mapping[str, pa.Table]
+    tables: Callable[[], Mapping[str, pa.Table]]
     compared: Callable[[], Mapping[str, pa.Table]]
     ran: int
     exposures: int
@@ -87,7 +87,7 @@ def conclude(
     weighed = pairs.weigh(begun.fits, options.estimation, prior)
     kept = pairs.reliability(found.fits, options.estimation, prior, weighed)
     known = Known(begun.fits, prior, first, found.last, kept, weighed)
-    learned = candidate(ready, known, options, {"functions": functions, **found.tables}, metrics)
+    learned = candidate(ready, known, options, {"functions": functions, **found.tables()}, metrics)
     return replace(learned, state=state, details={**learned.details, **found.compared()})
 
 

@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
-from threadpoolctl import threadpool_limits
 
 from featurestore import answers, details, profiles, unmeasured
 from featurestore.designs import expose
@@ -23,6 +22,7 @@ from featurestore.engines.past import Past, recall
 from featurestore.engines.victims import Days, Said, Share, apart, firsts, placed, said, shared, steps
 from featurestore.exposure.sweep import OPEN, Exposure
 from featurestore.interference.evidence import Told
+from featurestore.interference.lapack import one_thread
 from featurestore.runs import Runs
 from featurestore.states import State
 
@@ -49,17 +49,15 @@ def learn(
     ready = replace(ready, runs=replace(runs, evidence=runs.evidence & (runs.end >= past.since)))
     runs, ready = ready.runs, ready.fitted
     measured = profiles.measure(runs, inputs.placements, ready.usage, inputs.nodes, options.step_us)
-    # Small matrices, many times: BLAS threads that wait for each other on a busy machine take 30 times as long.
-    with threadpool_limits(1, "blas"):
+    with one_thread():
         exposure = expose(runs, options.threads)
         exposures = len(exposure.values)
         with ThreadPoolExecutor(1) as beside:  # what no fit decides; most of each holds no lock
-            company = beside.submit(answers.company, runs, exposure)
-            latencies = beside.submit(answers.latencies, runs)
             counted = beside.submit(answers.answered, runs)
             known = beside.submit(unmeasured.facts, runs, inputs.activations)
             fits, days = _fitted(ready.runs, exposure, past, inputs.until, options, progress)
             compared = beside.submit(details.compared, ready.runs, exposure, fits)
+            tables = beside.submit(_tables, runs, exposure, inputs)  # now: what follows leaves a core idle at times
             seen = ready.runs.evidence
             found = Found(
                 fits=fits,
@@ -68,18 +66,22 @@ def learn(
                 measured=measured,
                 known=known.result(),
                 counted=counted.result(),
-                tables={
-                    "latencies": latencies.result(),
-                    "company": company.result(),
-                    "busyness": answers.busyness(runs, inputs.until, inputs.placements),
-                },
+                tables=tables.result,
                 compared=compared.result,
                 ran=int(np.count_nonzero(np.bincount(runs.function))),
                 exposures=exposures,
-                first=int(runs.start[seen].min()) if seen.any() else None,
-                last=int(runs.end[seen].max()) if seen.any() else None,
+                first=int(runs.start.min(where=seen, initial=OPEN)) if seen.any() else None,
+                last=int(runs.end.max(where=seen, initial=-OPEN)) if seen.any() else None,
             )
             return conclude(found, ready, inputs, options, past, before, told)
+
+
+def _tables(runs: Runs, exposure: Exposure, inputs: Inputs) -> dict[str, pa.Table]:
+    return {
+        "latencies": answers.latencies(runs),
+        "company": answers.company(runs, exposure),
+        "busyness": answers.busyness(runs, inputs.until, inputs.placements),
+    }
 
 
 def _fitted(

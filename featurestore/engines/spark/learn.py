@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-from threadpoolctl import threadpool_limits
 
 from featurestore import answers, details, profiles
 from featurestore.attribution.methods import CERTAIN, METHODS
@@ -24,6 +23,8 @@ from featurestore.engines.spark import fitting, gathered, tasks, work
 from featurestore.engines.spark.reading import Export
 from featurestore.engines.spark.tries import Tries
 from featurestore.engines.spark.window import PLACED, Asked, given_of, groups, together
+from featurestore.interference.lapack import one_thread
+from featurestore.states import State
 from featurestore.used import USE
 
 #: What `learn` tells that it has done.
@@ -31,10 +32,15 @@ STEPS = ("attribution", "fit", "fold")
 
 
 def learn(
-    spark: Any, asked: Asked, options: Options, progress: Callable[[str], None] = lambda step: None
+    spark: Any,
+    asked: Asked,
+    options: Options,
+    progress: Callable[[str], None] = lambda step: None,
+    told: Callable[[State], None] = lambda state: None,
 ) -> tuple[Learned, Inputs]:
     """Learn from the export in full, as `engines.local.learn` does without a state from before; also return the
-    window and what is declared. *progress* is told the steps that are done.
+    window and what is declared. *progress* is told the steps that are done, *told* the state, before pairs are
+    decided.
 
     What single activations used is not in the answer. Raises `BadInput` where the export has no activations.
     """
@@ -44,7 +50,7 @@ def learn(
     given, inputs, activations, counted = given_of(export, asked, options, cores)
     number = groups(counted[0], PLACED, cores)
     parcels = together(export, activations, given, number, cores)
-    placed = tasks.worked(parcels, number, work.place, given=given).persist()
+    placed = tasks.kept(tasks.worked(parcels, number, work.place, given=given))
     try:
         said = tasks.told(placed.filter(f"part = '{work.TOLD}'").toArrow())
         activations.unpersist()
@@ -68,7 +74,7 @@ def learn(
         measured=profiles.shared(*gathered.measured(said), given.specs, given.node_types),
         known=gathered.known(said, len(given.functions)),
         counted={key: value for each in said for key, value in each.counted.items()},
-        tables={
+        tables=lambda: {
             "latencies": gathered.ordered([each.latencies for each in said], ("node", "function", "node_type")),
             "company": answers.most_met(gathered.ordered(found.company, ("node", "function"))),
             "busyness": gathered.ordered([each.busyness for each in said], ("node", "function")),
@@ -86,8 +92,8 @@ def learn(
     on_nodes = round(sum(methods[METHODS[code]] for code in CERTAIN))
     nowhere = fitting.nowhere(given)
     ready = Prepared(nowhere, inputs.usage, USE.empty_table(), methods, *counted, on_nodes, np.zeros(0, bool))
-    with threadpool_limits(1, "blas"):
-        learned = conclude(everything, ready, inputs, options, past, None)
+    with one_thread():
+        learned = conclude(everything, ready, inputs, options, past, None, told)
     where = [*(each.where for each in said), *found.where, *folds]
     return replace(learned, metrics={**learned.metrics, "engine": _engine(spark, where, again)}), inputs
 

@@ -111,9 +111,13 @@ def table(rows: Iterable[tuple[int, str, Any]]) -> pa.Table:
 
 def bodies(parcels: pa.Table | pa.RecordBatch, part: str) -> Iterator[memoryview]:
     """Yield the bytes of the parcels of one part, not copied."""
-    for name, body in zip(parcels["part"].to_pylist(), parcels["body"], strict=True):
-        if name == part:
-            yield memoryview(body.as_buffer())
+    for batch in parcels.to_batches() if isinstance(parcels, pa.Table) else [parcels]:
+        column = batch["body"].cast(pa.large_binary())  # a value of its own would be a copy
+        _, offsets, held = column.buffers()
+        for row, name in enumerate(batch["part"].to_pylist(), column.offset):
+            if name == part:
+                first, last = np.frombuffer(offsets, np.int64, 2, 8 * row)
+                yield memoryview(held)[first:last]
 
 
 def records(found: Iterable[Any], schema: pa.Schema) -> pa.Table:

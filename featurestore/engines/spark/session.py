@@ -26,6 +26,11 @@ _SETTINGS = {
     "spark.sql.adaptive.coalescePartitions.enabled": "false",
     # What victims say comes to the driver as a whole.
     "spark.driver.maxResultSize": "0",
+    # A row is a parcel, of megabytes: ten thousand of them at a time would be all that a task has.
+    "spark.sql.inMemoryColumnarStorage.batchSize": "16",
+    # What one victim needed stays with the process for the next.
+    "spark.executorEnv.MALLOC_MMAP_THRESHOLD_": str(32 * 1024**2),
+    "spark.executorEnv.MALLOC_TRIM_THRESHOLD_": str(256 * 1024**2),
     **{f"spark.executorEnv.{name}": "1" for name in _THREADS},
 }
 

@@ -9,14 +9,29 @@ import pyarrow as pa
 from featurestore.engines.spark import work
 from featurestore.engines.spark.rows import DDL, bodies
 
-#: There are as many tasks a group as `_TASKS`, so that groups seldom share one, and `_MOST` at most but a group each.
-_TASKS, _MOST = 4, 2_000
+#: Of so many numbers a task all but surely one is hashed to it; where none is, two groups share a task.
+_TRIED = 20
 
 
 def worked(parcels: Any, number: int, function: Callable[..., pa.Table], **given: object) -> Any:
-    """Return what *function* makes of each of so many groups of *parcels*, as parcels."""
-    tasks = max(number, min(_TASKS * number, _MOST))
-    return parcels.repartition(tasks, "key").groupBy("key").applyInArrow(work.bound(function, **given), DDL)
+    """Return what *function* makes of each of so many groups of *parcels* (keys from 0), as parcels.
+
+    Spark deals out by a hash, so that some tasks would get several groups and others none. Each key is therefore
+    given a number that is hashed to the task of its own.
+    """
+    hashed = f"transform(sequence(0, {_TRIED * number}), n -> pmod(hash(n), {number}))"
+    [tasks] = parcels.sparkSession.sql(f"SELECT {hashed} FROM VALUES (0)").first()
+    slots = {task: slot for slot, task in enumerate(tasks)}
+    slot = f"array({', '.join(str(slots.get(key, -1 - key)) for key in range(number))})[key] AS slot"
+    dealt = parcels.selectExpr("*", slot).repartition(number, "slot")
+    return dealt.groupBy("slot").applyInArrow(work.bound(function, **given), DDL)
+
+
+def kept(parcels: Any) -> Any:
+    """Return *parcels* that are made once, until `unpersist`; on disk, as a heap would copy them again and again."""
+    from pyspark import StorageLevel
+
+    return parcels.persist(StorageLevel.DISK_ONLY)
 
 
 def told(answered: pa.Table) -> list[Any]:

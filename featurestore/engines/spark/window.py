@@ -11,7 +11,7 @@ from featurestore import profiles
 from featurestore.columnar import distinct
 from featurestore.engines.candidate import Inputs, Options
 from featurestore.engines.folding import DAY
-from featurestore.engines.spark import files, work
+from featurestore.engines.spark import files, tasks, work
 from featurestore.engines.spark.reading import Export
 from featurestore.engines.spark.rows import DDL, bodies
 from pipeline.errors import BadInput
@@ -68,10 +68,10 @@ def given_of(
     small, large = export.files("activations", _day(low))
     within = f"start >= timestamp_micros({low}) AND start < timestamp_micros({until})"
     large = large.filter(within).selectExpr(f"{files.group('function', _FINE * cores)} AS key", "*")
-    activations = (
-        small.mapInArrow(work.bound(files.activations, since=low, until=until, groups=_FINE * cores), DDL)
-        .unionByName(large.mapInArrow(work.bound(work.pack, part="activations"), DDL))
-        .persist()
+    activations = tasks.kept(
+        small.mapInArrow(
+            work.bound(files.activations, since=low, until=until, groups=_FINE * cores), DDL
+        ).unionByName(large.mapInArrow(work.bound(work.pack, part="activations"), DDL))
     )
     said = [pickle.loads(body) for body in bodies(activations.filter(f"part = '{work.TOLD}'").toArrow(), work.TOLD)]
     count, composites = (sum(each[name] for each in said) for name in ("count", "composites"))

@@ -19,7 +19,6 @@ from zipimport import zipimporter
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from threadpoolctl import threadpool_limits
 
 from featurestore import answers, details, node_kernels, profiles, unmeasured
 from featurestore.attribution.attribute import attribute
@@ -38,6 +37,7 @@ from featurestore.held import set_aside
 from featurestore.interference.blocks import Linearisation
 from featurestore.interference.concurrency import SHORTEST, Events
 from featurestore.interference.evidence import Told
+from featurestore.interference.lapack import one_thread
 from featurestore.runs import read
 from featurestore.states import pack_blocks
 
@@ -201,7 +201,7 @@ def fit(
     every, offsets = events()
     among, options = (every, offsets[runs.function] + row), replace(given.options, threads=1)
     fits, blocks = list[Told](), list[tuple[int, str, bytes]]()
-    with threadpool_limits(1, "blas"):
+    with one_thread():
         for own, share in shared(said(fitted, exposure, edges, left, {}, options, False, among), _VICTIMS):
             first = own[0].victim * (len(edges) - 1)
             blocks += [(first + day, BLOCKS, part) for day, parts in share.items() for part in parts]
@@ -221,7 +221,7 @@ def fold(
     [key] = set(table_["key"].to_pylist())
     runs, _, fitted, _ = joined(bodies(table_, RUNS), given.functions, given.nodes, given.node_types)
     runs = replace(runs, evidence=fitted, kernels=node_kernels.read(given.specs, given.nodes))
-    with threadpool_limits(1, "blas"):
+    with one_thread():
         step = block(runs, int(edges[key]), int(edges[key + 1]), points, replace(given.options, threads=1)).step
     rows = sorted(step.blocks.items())
     parts = [pack_blocks(dict(rows[at : at + _VICTIMS])) for at in range(0, len(rows), _VICTIMS)]
