@@ -268,9 +268,13 @@ def _reserved(seen: Seen, pending: Iterable[Reservation], nodes: Nodes, function
     listed = list(pending)
     if not listed:
         return seen
-    requests = {name: (list(rows), list(asked)) for name, (rows, asked) in seen.requests.items()}
+    more: dict[str, tuple[list[int], list[float]]] = {}
     for row, each in enumerate(listed, start=len(seen.node)):
-        ask(requests, row, each.requests.items())
+        ask(more, row, each.requests.items())
+    requests = dict(seen.requests)
+    for name, (rows, asked) in more.items():
+        before = requests.get(name, ((), ()))
+        requests[name] = np.append(np.asarray(before[0], np.int64), rows), np.append(before[1], asked)
     node = [nodes.index.get(each.node, -1) for each in listed]
     function = [functions.index.get(each.function, -1) for each in listed]
     return replace(
