@@ -63,13 +63,14 @@ def run(scale: float) -> list[Figure]:
         empty, full = configuration(directory, "noop"), configuration(directory, "full")
         published.write(snapshot(nodes, pods, functions, 10 * functions), directory / "full.snapshot", columns)
         return [
-            *_loading(full),
+            *loading(full),
             *_answering(empty, full, functions),
             *webhook_churn.run(directory, (nodes, pods, functions)),
         ]
 
 
-def _loading(config: Path) -> list[Figure]:
+def loading(config: Path) -> list[Figure]:
+    """Measure what it takes to load and lay out the snapshot of *config*, in a process of its own."""
     command = [sys.executable, "-m", "benchmarks.webhook_server", "load", str(config), str(ROUNDS)]
     found = msgspec.json.decode(subprocess.run(command, check=True, capture_output=True).stdout)
     seconds, size = timing(found["seconds"]), timing(found["bytes"])

@@ -18,6 +18,7 @@ import msgspec
 import numpy as np
 
 from benchmarks.figures import Figure, timing
+from benchmarks.webhook import loading
 from benchmarks.webhook_client import Asked, Target, cpu_of
 from benchmarks.webhook_world import configuration, publish, templates
 from benchmarks.workers_memory import memory
@@ -27,8 +28,8 @@ NAME = "workers"
 ROUNDS = 7
 #: Requests a round, connections at once, and functions that are asked about.
 REQUESTS, CONNECTIONS, ASKED = 3_000, 8, 200
-#: Snapshots that are swapped while answers are timed, and seconds of asking after each.
-SWAPS, SECONDS = 3, 6.0
+#: Snapshots that are swapped while answers are timed, and seconds of asking after each: both have it by then.
+SWAPS, SECONDS = 3, 10.0
 _MIB = 2.0**20
 _GRACE, _PATIENCE = 30.0, 180.0
 #: Seconds between two new connections.
@@ -109,8 +110,8 @@ def serving(count: int, config: Path) -> Iterator[Served]:
 
 
 def run(scale: float) -> list[Figure]:
-    """Measure at *scale* of 5,000 nodes, 50,000 pods, 10,000 functions."""
-    nodes, pods, functions = (max(10, int(full * scale)) for full in (5_000, 50_000, 10_000))
+    """Measure at *scale* of 5,000 nodes, 150,000 pods, 10,000 functions."""
+    nodes, pods, functions = (max(10, int(full * scale)) for full in (5_000, 150_000, 10_000))
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         for number in range(SWAPS + 1):
@@ -152,12 +153,14 @@ def _memory(directory: Path, made: Path) -> list[Figure]:
     own = float(np.mean([late["private"] - early["private"] for early, late in zip(before, after, strict=True)]))
     whole = float(np.mean([late["all"] - early["all"] for early, late in zip(before, after, strict=True)]))
     bare = float(np.mean([each["private"] for each in before]))
+    size = made.stat().st_size
     return [
-        Figure("the snapshot's file", made.stat().st_size / _MIB, "MiB"),
+        Figure("the snapshot's file", size / _MIB, "MiB"),
+        *loading(configs[0]),
         Figure("private memory of a serving process without a snapshot", bare / _MIB, "MiB"),
-        Figure("private memory that the snapshot adds to each of two", own / _MIB, "MiB", whole / _MIB, own / whole,
-               goal="at most .20 of all memory that it adds", met=own <= 0.2 * whole,
-               note="floor: with the pages that both map"),
+        Figure("private memory that the snapshot adds to each of two", own / _MIB, "MiB", size / _MIB, own / size,
+               goal="at most .20 of the snapshot", met=own <= 0.2 * size,
+               note=f"floor: its file; {whole / _MIB:.1f} MiB with the pages that both map"),
     ]  # fmt: skip
 
 
