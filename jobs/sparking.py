@@ -60,6 +60,11 @@ def run_in(
     plan = store.read(lambda con: planning.plan(con, cluster, started, settings, code_version(), full=True))
     plan = replace(plan, state=None)  # another one is begun
     name = f"{started.astimezone(UTC):%Y%m%dT%H%M%S}{started.microsecond // 1000:03d}Z"
+
+    def stored(since: int, until: int) -> int:
+        span = Window(time(since), time(max(since, until)))
+        return int(store.read(lambda con: windows.by_hour(con, cluster, "start", span))[1].sum())
+
     asked = Asked(
         tables,
         cluster,
@@ -68,6 +73,7 @@ def run_in(
         lag=micros(plan.span.until) - micros(plan.settled),
         first=micros(windows.FIRST),
         collected=store.read(lambda con: queries.oldest(con, cluster, "activations")) is not None,
+        stored=stored,
     )
 
     def told(step: str) -> None:

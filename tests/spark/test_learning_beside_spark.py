@@ -1,7 +1,7 @@
-"""A service learns every few minutes, and a fit on Spark takes longer than that; each group has a task of its own."""
+"""A store goes on while tables lie and Spark fits them; and each group has a task of its own."""
 
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,8 @@ from featurestore.store.duck import Store
 from jobs import beside, learn, sparking
 from jobs.config import Settings, StoreSettings
 from jobs.exporting.parquet import export
-from tests.support.history import fill, history
+from pipeline.errors import BadInput
+from tests.support.history import BEGIN, ended, fill, history, placed, put
 
 
 @pytest.fixture(scope="module")
@@ -28,12 +29,51 @@ def now() -> datetime:
     return datetime.now(UTC)
 
 
+def installed(home: Path) -> tuple[Settings, Store]:
+    return Settings(store=StoreSettings(path=home / "store", snapshot=home / "snapshot")), Store(home / "store")
+
+
+def exported_before(home: Path, first: tuple[int, int], then: tuple[int, int]) -> tuple[Settings, Store, int]:
+    """Return a store of two spans of hours, the first of which is exported, and how many activations it has."""
+    (settings, store), given = installed(home), history(hours=52, an_hour=15)
+    placed(store, given)
+    put(store, "activations", ended(given, *first), hour(52))
+    export(store, home / "tables")
+    put(store, "activations", ended(given, *then), hour(52))
+    return settings, store, given.activations.num_rows
+
+
+def hour(number: int) -> datetime:
+    return BEGIN + timedelta(hours=number)
+
+
+def test_what_came_after_the_export_is_folded_by_the_next_learning(spark: Any, tmp_path: Path) -> None:
+    settings, store, count = exported_before(tmp_path, (0, 44), (44, 52))
+    sparking.run_in(spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(53), store=store)
+    assert store.read(lambda con: states.head(con, "c1")).closed == hour(24).timestamp() * 1e6
+    assert learn.run(settings, "c1", now=lambda: hour(54)).evidence == count
+
+
+def test_an_export_that_lacks_earlier_days_is_refused(spark: Any, tmp_path: Path) -> None:
+    settings, store, _ = exported_before(tmp_path, (30, 52), (0, 30))
+    with pytest.raises(BadInput, match=r"tables: lacks at least 3,600 of .* export again"):  # 30 hours of 8 x 15
+        sparking.run_in(spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(60), store=store)
+    assert store.read(lambda con: models.saved(con, "c1")) == []
+
+
+def test_a_history_without_nodes_is_told_so(spark: Any, tmp_path: Path) -> None:
+    settings, store = installed(tmp_path)
+    put(store, "activations", history(hours=1, an_hour=15).activations, hour(1))
+    export(store, tmp_path / "tables")
+    found = sparking.run_in(spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store)
+    assert "120 of 120 activations have no certain node" in found.message
+
+
 def test_a_fit_is_saved_though_another_learned_meanwhile(
     spark: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(beside, "BYTES_AT_ONCE", -1)  # as of a large state, which is begun to be written early
-    settings = Settings(store=StoreSettings(path=tmp_path / "store", snapshot=tmp_path / "snapshot"))
-    store = Store(settings.store.path)
+    settings, store = installed(tmp_path)
     fill(store, history(slowdown=0.6, hours=12, an_hour=40))
     export(store, tmp_path / "tables")
     others = []

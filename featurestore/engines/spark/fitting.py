@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore import node_kernels
+from featurestore import answers, details, node_kernels
 from featurestore.designs import design
 from featurestore.engines.folding import HOUR, cuts
 from featurestore.engines.spark import gathered, shared, tasks, work
@@ -81,8 +81,8 @@ def fitted(spark: Any, runs: Any, said: Sequence[work.Placed], given: work.Given
         fits[code] = told(fit_victim(nothing, given.options.estimation))
     return Fitted(
         [fits[code] for code in range(len(counts))],
-        [company for _, company, *_ in found],
-        [compared for _, _, compared, *_ in found],
+        [company for _, company, *_ in found] or [answers.empty()["company"]],
+        [compared for _, _, compared, *_ in found] or [details.empty()],
         sum(exposures for *_, exposures, _ in found),
         [where for *_, where in found],
         _days(answered, given, edges, hours, ended),

@@ -1,6 +1,7 @@
 """What of an export a fit on Spark learns from: the window, who is in it, and what is attributed together."""
 
 import pickle
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -23,13 +24,16 @@ PLACED, _SWEPT = 250_000, 500_000
 _SPREAD = 4
 #: So many keys a core are given to functions before it is known how many activations there are.
 _FINE = 64
+#: An export may lack this share of what the store has of its time: some records always come late.
+_LACKING = 0.01
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
     """Which *cluster* of the export at *place* is learned from: the last *window* (microseconds) up to *until*, None:
     up to its newest activation; where nothing is *collected* the last that is there. Days that end *lag* before that
-    are folded for good. What started before *first* is of a clock that was centuries behind."""
+    are folded for good. What started before *first* is of a clock that was centuries behind. *stored* counts
+    the activations, composites apart, that the store has of starts from one time to another: exports grow old."""
 
     place: str
     cluster: str
@@ -38,6 +42,7 @@ class Asked:
     lag: int
     first: int
     collected: bool = True
+    stored: Callable[[int, int], int] = lambda since, until: 0
 
 
 def groups(runs: int, each: int, cores: int) -> int:
@@ -50,7 +55,7 @@ def given_of(
 ) -> tuple[work.Given, Inputs, Any, tuple[int, int]]:
     """Return what all steps are given, the inputs without what is large, the activations, and how many there are,
     composites apart. The activations are parcels, read once and kept (`unpersist`): files are many and small."""
-    since, until = _span(export, asked)
+    since, until, ended = _span(export, asked)
     first = since
     for _ in range(2):  # all that ended since, and all that they ran beside: as `store.states.reach` reads
         [begun] = (
@@ -100,14 +105,30 @@ def given_of(
         workflows=export.small("workflows"),
         since=since,
         until=until,
-        settled=until - asked.lag,
+        settled=_settled(asked, (low, until, ended), count - composites),
     )
     return given, inputs, activations, (count, composites)
 
 
-def _span(export: Export, asked: Asked) -> tuple[int, int]:
+def _settled(asked: Asked, times: tuple[int, int, int], count: int) -> int:
+    """Return up to when days are folded for good: none that the store has more of, or nobody would learn that.
+
+    *times*: from when and until when so many activations were read, and where the export ends. Raises `BadInput`
+    where it lacks what the store has of before that.
+    """
+    low, until, ended = times
+    settled = (ended if asked.stored(ended, until) else until) - asked.lag
+    if (lacking := asked.stored(low, settled) - count) > _LACKING * count:
+        raise BadInput(
+            f"{asked.place}: lacks at least {lacking:,} of the activations that the store has of the window;"
+            " export again (colocate export parquet)"
+        )
+    return settled
+
+
+def _span(export: Export, asked: Asked) -> tuple[int, int, int]:
     """Return where the window begins and ends (as `store.windows.window`): it ends as *asked*, or after the newest
-    activation where that is older than the window.
+    activation where that is older than the window. And where the export ends.
 
     Newest is sought among the last days first, which is a part of the export. What started later than asked is of a
     clock that is ahead, and must not hide a history that ended long ago.
@@ -122,7 +143,7 @@ def _span(export: Export, asked: Asked) -> tuple[int, int]:
         raise BadInput(f"{asked.place}: no activations of cluster {asked.cluster!r} (colocate export parquet)")
     ended = int(newest) + 1_000_000
     until = ended if asked.until is None or newest < asked.until - asked.window else asked.until
-    return (until if asked.collected else min(ended, until)) - asked.window, until
+    return (until if asked.collected else min(ended, until)) - asked.window, until, ended
 
 
 def together(export: Export, activations: Any, given: work.Given, number: int, cores: int) -> Any:
