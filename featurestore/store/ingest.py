@@ -91,6 +91,9 @@ def ingest(
     with staging(store.spill) as con:
         *parts, last = _prepare(con, cluster, batch, collected, overlap, source)
         written = Written()
+        if source == FILES and batch.table == "activations" and (batch.rows is not None or batch.files):
+            told, differ = reconciled(store, con, cluster, collected)
+            written = Written(rows=told, duplicates=-told, differ=differ)
         for part in parts:
             written += store.write(part, prepared=con)
         return store.write(lambda con: finish(con, written + last(con)), prepared=con)
@@ -167,13 +170,7 @@ def _activations(
 
     seen = Written(duplicates=good, refused=sum(verdicts.values()), noise=noise)
     *parts, end = [partial(work, first=first, last=last) for first, last in _ranges(con, good - twice)]
-    begin: list[Work] = [partial(_reconciled, cluster=cluster, collected=collected)] if source == FILES else []
-    return [*begin, *parts, lambda con: seen + end(con)]
-
-
-def _reconciled(con: DuckDBPyConnection, cluster: str, collected: datetime) -> Written:
-    told, differ = reconciled(con, cluster, collected)
-    return Written(rows=told, duplicates=-told, differ=differ)
+    return [*parts, lambda con: seen + end(con)]
 
 
 # Only the batch's own range of starts is looked through, which the zone maps of the large table find quickly.

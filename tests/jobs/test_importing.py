@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from featurestore.store import queries
+from featurestore.store import queries, reconciling
 from featurestore.store.duck import Store
 from jobs import importing
 from jobs.config import Settings
@@ -245,6 +245,19 @@ def test_what_contradicts_a_known_run_is_told_and_changes_nothing(bring, file, s
     assert note.startswith("2 activations are known with another start, end, function, status or node")
     found = store.read(lambda con: con.execute("SELECT activation_id, node FROM activations ORDER BY 1").fetchall())
     assert found == [("a", "n1"), ("b", "n1"), ("c", "n1"), ("d", "n1")]
+
+
+def test_a_long_history_is_looked_through_in_slices_and_each_run_found_once(bring, file, store, monkeypatch):
+    bring("activations", file("a.csv", HEAD + rows("a,1,n1", "b,2,", "c,3,n1", "d,3,", "e,5,n1")))
+    monkeypatch.setattr(reconciling, "SLICE", 2)
+    assert [cut.hour for cut in store.read(lambda con: reconciling._cuts(con, "c1"))] == [3, 5]
+    told = bring(
+        "activations", file("b.csv", HEAD + rows("a,7,n1", "b,2,n2", "c,3,n2", "d,3,n3", "e,0,n1", "f,4,n4"))
+    )
+    assert (told.rows, told.duplicates) == (3, 3)
+    assert told.notes[0].startswith("3 activations are known with another")
+    found = store.read(lambda con: con.execute("SELECT node FROM activations ORDER BY activation_id").fetchall())
+    assert [node for (node,) in found] == ["n1", "n2", "n1", "n3", "n1", "n4"]
 
 
 def test_one_run_that_contradicts_is_told_as_one(bring, file):
