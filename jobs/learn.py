@@ -77,8 +77,10 @@ def run(
     with opened.session() as held, tracing.span("learn", {"cluster": cluster, "full": full}) as tell:
 
         def left() -> Outcome:
-            _pass(held, settings, cluster, now, progress)
-            return _once(held, settings, cluster, now, full, progress)
+            parts = _pass(held, settings, cluster, now, progress)
+            last = _once(held, settings, cluster, now, full, progress)
+            said = f"learned in {parts + 1} parts (learn.activations); counts and seconds may be of the last alone"
+            return replace(last, message="; ".join(filter(None, (last.message, said)))) if parts else last
 
         found = until_saved(left)
         tell({"model": found.model, "activations": found.activations, "evidence": found.evidence})
@@ -103,10 +105,11 @@ def _pass(
     cluster: str,
     now: Callable[[], datetime],
     progress: Callable[[int, int], None],
-) -> None:
-    """Learn, part by part, what is more than is learned from together, up to where the rest is not."""
+) -> int:
+    """Learn, part by part, what is more than is learned from together, up to where the rest is not; count the parts."""
     known = held.read(lambda con: states.head(con, cluster))
     closed, beyond = 0 if known is None else known.closed, None
+    parts = 0
 
     def following(con: DuckDBPyConnection) -> passing.Part | None:
         return passing.part(con, cluster, now(), settings, beyond)
@@ -119,6 +122,8 @@ def _pass(
         # Blocks are cut by evidence, of which there is less than was counted: one may end an hour later.
         beyond = next_part.closed if known is None or known.closed <= closed else None
         closed = closed if known is None else known.closed
+        parts += 1
+    return parts
 
 
 def _once(

@@ -63,6 +63,7 @@ def reasons(store):
 def test_a_long_history_is_read_a_part_at_a_time(in_parts, given):
     """Four days end with a part each; what is left after them is learned as always."""
     _, store, outcome = in_parts
+    assert "learned in 5 parts" in outcome.message
     counts = store.read(lambda con: con.execute("SELECT rows FROM runs WHERE source = 'learn'").fetchall())
     assert len(counts) == 5
     # What ran beside the first runs of a part, and its last hour, were read before.
