@@ -106,7 +106,7 @@ def _pass(
     now: Callable[[], datetime],
     progress: Callable[[int, int], None],
 ) -> int:
-    """Learn, part by part, what is more than is learned from together, up to where the rest is not; count the parts."""
+    """Learn, part by part, what is too much to learn from together, until the rest is not; count the parts."""
     known = held.read(lambda con: states.head(con, cluster))
     closed, beyond = 0 if known is None else known.closed, None
     parts = 0
