@@ -16,7 +16,7 @@ from featurestore.store.duck import PAUSE, Store
 from featurestore.store.merging import changed
 
 #: Known activations that one transaction looks through, about; and how many starts of them tell where to cut.
-SLICE, _SAMPLED = 4_000_000, 100
+SLICE, _SAMPLED = 4_000_000, 8
 _EVER = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 _KNOWN = 'a.cluster = $cluster AND a."start" >= $since AND a."start" < $until'
 
@@ -58,8 +58,10 @@ def reconciled(store: Store, staged: DuckDBPyConnection, cluster: str, collected
 def _cuts(con: DuckDBPyConnection, cluster: str) -> list[datetime]:
     """Return starts, ascending, between which about `SLICE` activations are known."""
     every = max(SLICE // _SAMPLED, 1)
-    asked = 'SELECT "start" FROM activations WHERE cluster = ? AND rowid % ? = 0 ORDER BY 1'
-    starts = con.execute(asked, [cluster, every]).fetchall()
+    [[last]] = con.execute("SELECT coalesce(max(rowid), 0) FROM activations").fetchall()
+    rows = ", ".join(map(str, range(0, last + 1, every)))  # named one by one, or all others are read as well
+    asked = f'SELECT "start" FROM activations WHERE cluster = ? AND rowid IN ({rows}) ORDER BY 1'
+    starts = con.execute(asked, [cluster]).fetchall()
     return [start for (start,) in starts[:: SLICE // every][1:]]
 
 
