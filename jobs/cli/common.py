@@ -147,16 +147,16 @@ def advance(
     """Return what moves a bar called *name* to how many of how many *what* are done.
 
     Without a terminal it is a plain line on standard error every `_A_LINE` seconds, so that work that takes long is
-    seen to go on, and short work says nothing.
+    seen to go on and to end, and short work says nothing.
     """
     task = bar.add_task(name, total=None)
-    said = clock()
+    said, open_ended = clock(), False
 
     def moved(done: int, of: int) -> None:
-        nonlocal said
+        nonlocal said, open_ended
         bar.update(task, completed=done, total=of)
-        if bar.disable and clock() - said >= _A_LINE:
-            said = clock()
+        if bar.disable and (clock() - said >= _A_LINE or (open_ended and done == of)):
+            said, open_ended = clock(), done < of
             say(f"{name}: {done:,} of {of:,} {what}")
 
     return moved

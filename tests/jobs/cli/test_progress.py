@@ -36,6 +36,12 @@ def test_without_a_terminal_long_work_says_every_half_minute_how_far_it_is(
     ]
 
 
+def test_work_that_was_told_of_tells_of_its_end_however_soon(capsys: pytest.CaptureFixture[str]) -> None:
+    bar, _ = _bar(terminal=False)
+    _moved(bar, [31, 32, 33])
+    assert capsys.readouterr().err.splitlines() == ["learning c1: 1 of 3 functions", "learning c1: 3 of 3 functions"]
+
+
 def test_short_work_says_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     bar, _ = _bar(terminal=False)
     _moved(bar, [1, 2, 3])
