@@ -8,7 +8,7 @@ ran beside, however much more was read: the same block comes out the same, bit f
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 import numpy as np
@@ -23,6 +23,7 @@ from featurestore.interference.concurrency import SHORTEST
 from featurestore.interference.evidence import Bools, VictimDesign
 from featurestore.interference.fold import fold
 from featurestore.interference.reduction import LEAST_OVERLAP, reduce, strangers
+from featurestore.interference.victim import overlaps
 from featurestore.runs import Runs
 from featurestore.states import Packed, Step
 
@@ -40,11 +41,13 @@ Given = TypeVar("Given")
 @dataclass(frozen=True, slots=True)
 class Reduced:
     """A block of all victims as a *step* of the fold; *strange* are its runs on node types that no point knows, and
-    *pointless* those of victims without a point: what asks for a full fit."""
+    *pointless* those of victims without a point: what asks for a full fit. Of these, *alone* are by victim the runs
+    of those that met nobody for long enough to be fitted."""
 
     step: Step
     strange: int = 0
     pointless: int = 0
+    alone: Mapping[int, int] = field(default_factory=dict)
 
 
 def edges(end: Ints, since: int, until: int, most: int = MOST) -> list[int]:
@@ -113,12 +116,15 @@ def block(runs: Runs, since: int, until: int, points: Mapping[int, Linearisation
     near = np.flatnonzero(end >= start[own].min())
     part = replace(runs.take(low + near), evidence=own[near])
     strange = pointless = 0
+    alone: dict[int, int] = {}
 
     def wanted() -> Iterator[tuple[VictimDesign, Ints]]:
         nonlocal strange, pointless
         for design, rows in designs(part, expose(part), LEAST_OVERLAP, every=False):
             if design.victim not in points:
                 pointless += len(design.execution)
+                if overlaps(design)[0].max() < options.estimation.column_overlaps:
+                    alone[design.victim] = len(design.execution)
                 continue
             strange += strangers(design.node_type, points[design.victim].types)
             yield design, rows
@@ -129,7 +135,7 @@ def block(runs: Runs, since: int, until: int, points: Mapping[int, Linearisation
 
     found = dict(in_turn(one, wanted(), options.threads))
     running = part.kernels.during(since, until) if found and until < OPEN else ()
-    return Reduced(Step(since, until, float(rows), found, running), strange, pointless)
+    return Reduced(Step(since, until, float(rows), found, running), strange, pointless, alone)
 
 
 def reduced(design: VictimDesign, rows: Ints, runs: Runs, point: Linearisation, options: Options) -> Block:

@@ -83,6 +83,9 @@ def advance(
     closing = [cut for cut in cuts if cut[1] <= inputs.settled]
     seen = [round(state.head.rows) + int(own.sum()), int(runs.end[own].max(initial=carried.metrics["seen"][1]))]
     news = seen != carried.metrics["seen"]
+    may_refit = news and not passing and inputs.until - state.head.made >= _PAUSE
+    if may_refit and (reason := _grown(seen[0], state)):  # a count tells it: no day is reduced for nothing
+        return reason
     with one_thread():
         days, current = list[Reduced](), state.current
         for day in _days(ready, closing, inputs, options, state):
@@ -92,7 +95,7 @@ def advance(
         if news and not passing:
             days += _days(ready, cuts[len(closing) :], inputs, options, state)
         if passing:
-            if reason := _left_out(days):
+            if reason := _left_out(days, state):
                 return reason
             metrics = {**carried.metrics, **counted(ready, carried.tables["pairs"])}
             passed = _advanced(state, done, current, runs, options) if done else None
@@ -101,7 +104,7 @@ def advance(
         if news:
             final = folded(current, [day.step for day in days[len(closing) :]], options.memory)
             fits = _fits(range(len(runs.functions)), final, state, len(runs.functions), options)
-            if inputs.until - state.head.made >= _PAUSE and (reason := _outgrown(days, seen[0], fits, runs, state)):
+            if may_refit and (reason := _left_out(days, state) or _moved(fits, runs, state)):
                 return reason
             known = Known(
                 fits,
@@ -161,26 +164,31 @@ def _advanced(state: State, done: Sequence[Step], current: Blocks, runs: Runs, o
     return replace(state, head=head, points=points, current=Packed.of(current), steps=done, former=former)
 
 
-def _outgrown(days: Sequence[Reduced], rows: int, fits: Sequence[Told], runs: Runs, state: State) -> str:
-    """Return why a full fit is needed, "" where none is."""
-    if reason := _left_out(days):
-        return reason
+def _grown(rows: int, state: State) -> str:
+    """Return why so many *rows* of evidence ask for a full fit, "" where they do not."""
     fitted, known = state.head.fitted + state.head.past, rows + state.head.past
     if known >= _MOST_GROWN * max(fitted, 1):
         return f"evidence grew from {fitted:,.0f} to {known:,.0f} activations"
+    return ""
+
+
+def _moved(fits: Sequence[Told], runs: Runs, state: State) -> str:
+    """Return why victims that left their points ask for a full fit, "" where they are too few."""
     left = _left(fits, runs, state)
     if left and sum(fit.rows for fit in fits if fit.victim in left) >= _MOST_LEFT * sum(fit.rows for fit in fits):
         return next(iter(left.values()))
     return ""
 
 
-def _left_out(days: Sequence[Reduced]) -> str:
+def _left_out(days: Sequence[Reduced], state: State) -> str:
     """Return why too many runs of *days* cannot take part, "" where they can."""
     recent = sum(day.step.rows for day in days)
     least = max(_LEAST_LEFT_OUT, _MOST_LEFT_OUT * recent)
     if sum(day.strange for day in days) >= least:
         return "a node type that the last full fit did not know"
-    if sum(day.pointless for day in days) >= least:
+    # A known function that has its nodes to itself would get no point from another fit, however often it is made.
+    alone = sum(runs for day in days for victim, runs in day.alone.items() if victim < len(state.head.names))
+    if sum(day.pointless for day in days) - alone >= least:
         return "functions that the last full fit did not know run often"
     return ""
 
