@@ -136,10 +136,10 @@ def _once(
     part: passing.Part | None = None,
 ) -> Outcome:
     started = now()
-    at, come = (started, None) if part is None else (part.until, started)
+    at, come, begins = (started, None, None) if part is None else (part.until, started, part.since)
 
     def prepare(con: DuckDBPyConnection) -> tuple[Plan, windows.Copied]:
-        made = planning.plan(con, cluster, at, settings, code_version(), full=full, come=come)
+        made = planning.plan(con, cluster, at, settings, code_version(), full=full, come=come, begins=begins)
         return made, _begun(con, cluster, made)
 
     plan, begun = held.read(prepare)

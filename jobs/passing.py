@@ -24,10 +24,12 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Learn up to *until*: then what ended before *closed* is folded for good."""
+    """Learn up to *until*: then what ended before *closed* is folded for good. All from *since* on is read;
+    None after a part that closed nothing, since parts without any evidence would grow with the history."""
 
     until: datetime
     closed: datetime
+    since: datetime | None = None
 
 
 def part(
@@ -53,7 +55,7 @@ def part(
     ends = [end for end in ends if beyond is None or end > beyond]
     small = [end for end in ends if _before(hours, counts, end + wait) <= most]
     chosen = small[-1:] or ends[:1]
-    return Part(chosen[0] + wait, chosen[0]) if chosen else None
+    return Part(chosen[0] + wait, chosen[0], since if beyond is None else None) if chosen else None
 
 
 def _anew(con: DuckDBPyConnection, cluster: str, head: Head) -> bool:

@@ -66,6 +66,7 @@ def plan(
     *,
     full: bool,
     come: datetime | None = None,
+    begins: datetime | None = None,
 ) -> Plan:
     """Return what a run at *now* is to do; *full* says that a person asked for a full fit.
 
@@ -74,9 +75,11 @@ def plan(
     nothing is looked at that is older than as many activations as are learned from together.
 
     *come* is for parts of a long history, up to a *now* that is gone by: all that happened up to then has come.
+    Where one *begins* it is read from, however many activations that are.
     """
     whole = windows.window(con, cluster, now, settings.learn.window)
     span = windows.window(con, cluster, now, settings.learn.window, settings.learn.activations)
+    span = span if begins is None else Window(min(begins, span.since), span.until)
     overlap, step = settings.schedule.overlap, settings.schedule.step
     newest = next(iter(models.saved(con, cluster)), None)
     series = queries.watermark(con, cluster, "usage", "pod")
@@ -98,7 +101,7 @@ def plan(
         reason=damaged or ("asked for in full" if full else ""),
         span=span,
         first=span.since,
-        since=span.since,
+        since=span.since if state is None else _closed(state.head, whole, span),
         settled=settled,
         use_since=min(known, default=None),
         use_settled=use_settled,
@@ -115,10 +118,9 @@ def plan(
     if reason or state is None or newest is None:
         made = replace(made, use_since=None if full else made.use_since, retold="" if full else retold)
         return refit(con, cluster, made, reason, settings)
-    closed = _closed(state.head, span)
-    first = min(states.reach(con, cluster, min([closed, *known])), span.until - timedelta(hours=1)) - 2 * step
+    first = min(states.reach(con, cluster, min([made.since, *known])), span.until - timedelta(hours=1)) - 2 * step
     tables = {name: models.table(con, newest, name) for name in models.LEARNED}
-    return replace(made, first=first, since=closed, tables=tables)
+    return replace(made, first=first, tables=tables)
 
 
 def refit(con: DuckDBPyConnection, cluster: str, found: Plan, reason: str, settings: Settings) -> Plan:
@@ -154,8 +156,7 @@ def _reason(made: Plan, settings: Settings, code_version: str, retold: str) -> s
     if changed := [name for name in wanted if head.basis.get(name) != wanted[name]]:
         name = changed[0]
         return f"setting {name} changed from {head.basis.get(name, 'none')} to {wanted[name]}"
-    closed = _closed(head, made.span)
-    if min(made.span.since, made.span.until - settings.learn.window) > closed or made.span.until < closed:
+    if min(made.span.since, made.span.until - settings.learn.window) > made.since or made.span.until < made.since:
         return "the history does not go on from where the state ends"
     if retold:
         return retold
@@ -171,7 +172,7 @@ def _retold(con: DuckDBPyConnection, cluster: str, made: Plan) -> str:
         return ""
     # The first part of a long history counts those that came with it: what parts close is known by then.
     head, known = made.state.head, max(made.newest.created, time(made.state.head.read))
-    late = states.late(con, cluster, _closed(head, made.span), known)
+    late = states.late(con, cluster, made.since, known)
     if late >= max(_LATE, _LATE_SHARE * head.rows):
         return f"{late:,} activations came late, for days that were closed"
     # What follows from nothing cannot be folded: there is no point to fold it at.
@@ -201,10 +202,14 @@ def imported(con: DuckDBPyConnection, cluster: str, head: Head, newest: models.M
     return ""
 
 
-def _closed(head: Head, span: Window) -> datetime:
-    """Return up to when a state is folded for good: one without any evidence goes on from where the window begins."""
+def _closed(head: Head, whole: Window, span: Window) -> datetime:
+    """Return up to when a state is folded for good.
+
+    One that has closed nothing yet keeps its place within the *whole* window: of a busy cluster *span*, which is
+    learned from together, moves on before a block in it is settled. One without any evidence goes on from there.
+    """
     closed = time(head.closed)
-    return closed if head.rows or head.aged else max(closed, span.since)
+    return closed if head.rows or head.aged else max(closed, (whole if head.fitted else span).since)
 
 
 def lasting(settings: Settings) -> timedelta:
