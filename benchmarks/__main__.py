@@ -24,6 +24,7 @@ BENCHMARKS = (
     "interference",
     "learning",
     "learning_at_once",
+    "learning_at_rate",
     "spark",
     "demo_slowdowns",
     "disk_plans",
