@@ -119,7 +119,7 @@ def _pass(
         memory.release(cycles=True)
         passing.age(held, cluster, settings, planning.options(settings).memory)
         known = held.read(lambda con: states.head(con, cluster))
-        # Blocks are cut by evidence, of which there is less than was counted: one may end an hour later.
+        # A full fit cuts blocks by evidence, of which there is less than was counted: one may end an hour later.
         beyond = next_part.closed if known is None or known.closed <= closed else None
         closed = closed if known is None else known.closed
         parts += 1
@@ -136,9 +136,10 @@ def _once(
     part: passing.Part | None = None,
 ) -> Outcome:
     started = now()
-    at, come, begins = (started, None, None) if part is None else (part.until, started, part.since)
+    at, come = (started, None) if part is None else (part.until, started)
 
     def prepare(con: DuckDBPyConnection) -> tuple[Plan, windows.Copied]:
+        begins = passing.begins(con, cluster, at, settings) if part is None else part.since
         made = planning.plan(con, cluster, at, settings, code_version(), full=full, come=come, begins=begins)
         return made, _begun(con, cluster, made)
 

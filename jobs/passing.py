@@ -25,7 +25,7 @@ _log = structlog.get_logger(__name__)
 @dataclass(frozen=True, slots=True)
 class Part:
     """Learn up to *until*: then what ended before *closed* is folded for good. All from *since* on is read;
-    None after a part that closed nothing, since parts without any evidence would grow with the history."""
+    None after a part that closed nothing: the state says where it goes on."""
 
     until: datetime
     closed: datetime
@@ -43,8 +43,10 @@ def part(
     most = settings.learn.activations
     span = windows.window(con, cluster, now, settings.learn.window)
     head = states.head(con, cluster)
-    anew = head is None or _anew(con, cluster, head)
-    since = span.since if head is None or anew else max(span.since, min(time(head.closed), span.until))
+    since = span.since
+    if head is not None and not _anew(con, cluster, head):
+        closed = min(time(head.closed), span.until)
+        since = closed if head.rows or head.aged else max(since, closed)  # what left the window unfolded is read too
     hours, counts = windows.by_hour(con, cluster, "end", Window(since, span.until))
     if counts.sum() <= most:
         return None
@@ -56,6 +58,12 @@ def part(
     small = [end for end in ends if _before(hours, counts, end + wait) <= most]
     chosen = small[-1:] or ends[:1]
     return Part(chosen[0] + wait, chosen[0], since if beyond is None else None) if chosen else None
+
+
+def begins(con: DuckDBPyConnection, cluster: str, now: datetime, settings: Settings) -> datetime | None:
+    """Return from when on all is read where no `part` is left: the whole window for a first model, since no state
+    keeps what it left out; else None."""
+    return None if states.head(con, cluster) else windows.window(con, cluster, now, settings.learn.window).since
 
 
 def _anew(con: DuckDBPyConnection, cluster: str, head: Head) -> bool:

@@ -75,10 +75,11 @@ def plan(
     nothing is looked at that is older than as many activations as are learned from together.
 
     *come* is for parts of a long history, up to a *now* that is gone by: all that happened up to then has come.
-    Where one *begins* it is read from, however many activations that are.
+    All from where one *begins* is read, however many activations that are.
     """
     whole = windows.window(con, cluster, now, settings.learn.window)
     span = windows.window(con, cluster, now, settings.learn.window, settings.learn.activations)
+    crowded = span.since > whole.since  # the window holds more than is learned from together
     span = span if begins is None else Window(min(begins, span.since), span.until)
     overlap, step = settings.schedule.overlap, settings.schedule.step
     newest = next(iter(models.saved(con, cluster)), None)
@@ -88,7 +89,7 @@ def plan(
     known = [time(newest.metrics[USE_SETTLED])] if newest is not None and USE_SETTLED in newest.metrics else []
     if known and newest is not None and (touched := use.touched(con, cluster, newest.created - overlap)) is not None:
         known.append(max(touched, windows.FIRST))
-    if span.since > whole.since:  # it holds more than is learned from together
+    if crowded:
         known = [max(each, span.since) for each in known]
     came = min([span.until, *(mark for mark in (series, queries.oldest(con, cluster, "activations")) if mark)])
     settled = max(came, span.until - _MOST_LAG, *([min(come, span.until)] if come else [])) - lasting(settings)
@@ -97,20 +98,20 @@ def plan(
         state = states.load(con, cluster)
     except bodies.Damaged as error:
         state, damaged = None, lost(error)
+    since = span.since if state is None else _closed(state.head, whole, span)
+    aside = state is not None and state.head.basis.get("holdout") == "True"
     made = Plan(
         reason=damaged or ("asked for in full" if full else ""),
         span=span,
         first=span.since,
-        since=span.since if state is None else _closed(state.head, whole, span),
+        since=since,
         settled=settled,
         use_since=min(known, default=None),
         use_settled=use_settled,
         serial=0 if head is None else head.serial,
         newest=newest,
         state=state,
-        holdout=heldout.enough(
-            con, cluster, span, aside=state is not None and state.head.basis.get("holdout") == "True"
-        ),
+        holdout=heldout.enough(con, cluster, Window(min(since, span.since), span.until), aside=aside),
         passing=come is not None,
     )
     retold = _retold(con, cluster, made)

@@ -81,6 +81,8 @@ def advance(
     most = options.most if passing else MOST
     cuts = list(pairwise(edges(runs.end[own], inputs.since, inputs.until, most)))
     closing = [cut for cut in cuts if cut[1] <= inputs.settled]
+    if passing and not closing and inputs.since < inputs.settled:  # parts are cut by what is stored, evidence or not
+        closing = [(inputs.since, inputs.settled)]
     seen = [round(state.head.rows) + int(own.sum()), int(runs.end[own].max(initial=carried.metrics["seen"][1]))]
     news = seen != carried.metrics["seen"]
     may_refit = news and not passing and inputs.until - state.head.made >= _PAUSE

@@ -64,7 +64,7 @@ class LearnSettings(Group):
     activations: int = Field(
         MOST_FITTED,
         ge=1,
-        description="activations that are fitted together, in memory, at most; older ones stay known as folded",
+        description="activations fitted together, in memory (two hours at least); older ones stay known as folded",
     )
     full_every: Span = Field(timedelta(days=1), description="how long increments go on before all is fitted in full")
     min_overlaps: float = Field(

@@ -8,11 +8,13 @@ import pytest
 
 from benchmarks import histories, simulator
 from featurestore.engines import increment
-from featurestore.store import published, states
+from featurestore.store import heldout, models, published, states
 from featurestore.store.duck import Store
+from featurestore.store.ingest import ingest
 from jobs import learn, planning
 from jobs.config import LearnSettings, Settings, StoreSettings
-from tests.support.history import BEGIN, put
+from pipeline.records import Batch
+from tests.support.history import BEGIN
 
 HOUR = dt.timedelta(hours=1)
 HOURS, AN_HOUR = 6, 2_000
@@ -35,14 +37,15 @@ def given():
     )
 
 
-def learned(place, given, most, after):
+def learned(place, given, most, after, **learning):
     """Learn *after* each of so many hours; return the runs that met by pair, the hours closed, and the most read."""
     paths = StoreSettings(path=place / "history.duckdb", snapshot=place / "snapshot")
-    settings, store = Settings(store=paths, learn=LearnSettings(activations=most)), Store(paths.path)
+    settings, store = Settings(store=paths, learn=LearnSettings(activations=most, **learning)), Store(paths.path)
     for since, until in zip((0, *after), after, strict=False):
         at = BEGIN + until * HOUR
         come = (pc.field("end") >= BEGIN + since * HOUR) & (pc.field("end") < at)
-        put(store, "activations", given.filter(come), at)
+        batch = Batch("activations", rows=given.filter(come), watermark=at)
+        ingest(store, "c1", batch, collected=at, overlap=settings.schedule.overlap)
         learn.run(settings, "c1", now=lambda at=at: at, store=store)
     pairs = published.load(paths.snapshot)["pairs"].to_pylist()
     met = {(row["victim"], row["aggressor"]): row["activations"] for row in pairs if row["activations"]}
@@ -58,7 +61,9 @@ def at_once(tmp_path_factory, given):
 
 @pytest.mark.parametrize("most", [AN_HOUR // 2, 5 * AN_HOUR // 2], ids=["blocks of an hour", "of two"])
 @pytest.mark.parametrize(
-    "after", [[6], [1, 2, 3, 4, 5, 6], [0, 0.25, 1.25, 2.25, 6]], ids=["all there", "hourly", "from nothing, a pause"]
+    "after",
+    [[6], [1, 2, 3, 4, 5, 6], [0, 0.25, 1.25, 2.25, 6], [2, 6]],
+    ids=["all there", "hourly", "from nothing, a pause", "first before a block is settled"],
 )
 def test_as_many_runs_met_as_where_all_is_fitted_at_once(tmp_path, given, at_once, most, after):
     """Read are `learn.activations` and the rest of a block that these cut, of two hours, at most."""
@@ -66,3 +71,29 @@ def test_as_many_runs_met_as_where_all_is_fitted_at_once(tmp_path, given, at_onc
     assert met == at_once != {}
     assert closed >= HOURS - 2
     assert read <= most + 2 * AN_HOUR
+
+
+@pytest.mark.parametrize("since", [0, 1], ids=["at first", "after evidence"])
+def test_hours_without_nodes_are_not_read_again_and_again(tmp_path, given, at_once, since):
+    """All hours are alike, and two of the six are evidence."""
+    during = (pc.field("end") >= BEGIN + since * HOUR) & (pc.field("end") < BEGIN + (since + 4) * HOUR)
+    hidden = given.filter(during).drop_columns("node")
+    rows = pa.concat_tables([given.filter(~during), hidden], promote_options="default").sort_by("start")
+    met, _, read = learned(tmp_path, rows, AN_HOUR // 2, [6])
+    assert met == {pair: runs // 3 for pair, runs in at_once.items()}
+    assert read <= 2.5 * AN_HOUR
+
+
+def test_a_pause_of_more_than_the_window_is_learned_in_parts(tmp_path, given, at_once):
+    met, _, read = learned(tmp_path, given, AN_HOUR // 2, [2, 6], window=2 * HOUR)
+    assert met == at_once
+    assert read <= 2.5 * AN_HOUR
+
+
+def test_an_hour_that_has_just_begun_does_not_end_setting_aside(tmp_path, given, monkeypatch):
+    """It has some twenty runs, of the 200 that would be needed."""
+    monkeypatch.setattr(heldout, "LEAST_BLOCKS", 2)
+    monkeypatch.setattr(heldout, "LEAST_ACTIVATIONS", 400)
+    learned(tmp_path, given, AN_HOUR // 2, [2, 2.01])
+    newest = Store(tmp_path / "history.duckdb").read(lambda con: models.saved(con, "c1"))[0]
+    assert newest.reason.startswith("newer history")
