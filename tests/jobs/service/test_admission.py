@@ -2,11 +2,13 @@
 
 import base64
 import json
-import socket
+import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import httpx
 import jsonpatch
@@ -203,24 +205,32 @@ def test_latency_is_counted_once_a_review(client: httpx.Client, fakes: Fakes) ->
 
 
 def test_reviews_that_waited_too_long_are_admitted_unchanged_and_counted(fakes: Fakes, served: object) -> None:
-    """Eight at once, each of which takes .2 s: those at the end are not looked at."""
+    """Eight come while the process decides on another, so that it reads them together: the first takes longer than
+    anybody may wait, and those behind it are not looked at."""
+    busy, sent = threading.Event(), threading.Event()
 
     def slowly(request: AdmissionRequest) -> Decided:
-        time.sleep(0.2)
+        if request.uid == "before":
+            busy.set()
+            sent.wait(60)
+        else:
+            time.sleep(0.6)
         return decided(request)
 
     fakes.deciding = slowly
     with running(fakes.parts()) as url, ExitStack() as stack:
-        port = int(url.rpartition(":")[2])
-        clients = [stack.enter_context(socket.create_connection(("127.0.0.1", port))) for _ in range(8)]
-        body = encoded(review())
-        head = b"POST /mutate HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: %d\r\n\r\n" % len(body)
-        for each in clients:
-            each.sendall(head + body)
-        answers = [b"".join(iter(lambda client=each: client.recv(65536), b"")) for each in clients]
-    responses = [json.loads(answer.partition(b"\r\n\r\n")[2])["response"] for answer in answers]
+        first, *others = (stack.enter_context(closing(HTTPConnection(urlsplit(url).netloc))) for _ in range(9))
+        for each in (first, *others):  # connections that are new are taken up some at a time
+            each.request("GET", "/healthz")
+            each.getresponse().read()
+        first.request("POST", "/mutate", encoded(review(uid="before")))
+        assert busy.wait(60)
+        for each in others:
+            each.request("POST", "/mutate", encoded(review()))
+        sent.set()
+        responses = [json.load(each.getresponse())["response"] for each in others]
     assert all(response["allowed"] for response in responses)
     unchanged = [response for response in responses if "patch" not in response]
-    assert 1 <= len(unchanged) < 8
+    assert len(unchanged) in (7, 8)  # a busy machine may keep the first waiting as well
     assert fakes.tally.errors == {"overload": len(unchanged)}
-    assert len(fakes.kept) == 8 - len(unchanged)
+    assert len(fakes.kept) == 9 - len(unchanged)
