@@ -40,9 +40,10 @@ def test_rows_that_are_not_inside_are_not_there(parts, outside, much):
 
 
 def test_squares_of_parts_are_those_of_their_rows():
-    rows, part = np.random.default_rng(6).normal(size=(3_000, Q)), np.arange(3_000) % 7 // 3
+    kept, rows = columns_of(np.random.default_rng(6).normal(size=(3_000, Q)))
+    part = np.arange(3_000) % 7 // 3
 
-    found = squares(columns_of(rows)[0], np.arange(3_000), np.ones(3_000), part, 4)
+    found = squares(kept, np.arange(3_000), np.ones(3_000), part, 4)
 
     for own in range(4):
         np.testing.assert_allclose(found[own], rows[part == own].T @ rows[part == own], rtol=1e-10, atol=1e-10)

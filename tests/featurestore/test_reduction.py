@@ -7,6 +7,7 @@ from scipy.sparse import csr_matrix
 from featurestore.interference.block_equations import equations
 from featurestore.interference.ends import Ends, unknown
 from featurestore.interference.normal import Columns, Rows
+from tests.support.columns import singles
 
 N, M, KINDS, PASSING = 90, 4, 2, 5
 
@@ -21,7 +22,7 @@ def test_the_equations_are_those_of_a_dense_regression_with_the_days_own_columns
     more = draw.normal(size=(N, 2))  # of the last two columns of the day
     believed, place, cold = draw.uniform(0, 0.5, M), draw.integers(0, KINDS, N), draw.random(N) < 0.2
     base, y = draw.normal(size=N), draw.normal(size=N)
-    day, placebo = draw.normal(size=(N, PASSING - 1)), draw.normal(size=(N, M))
+    day, placebo = singles(draw.normal(size=(N, PASSING - 1))), singles(draw.normal(size=(N, M)))
     types, penalty = np.eye(KINDS)[place], draw.uniform(1, 5, PASSING)
     level, whole = place[:, None].astype(np.int32), np.ones((N, 1))
     values = Columns(level, whole, np.zeros(KINDS), KINDS, np.concatenate([day, placebo], axis=1))

@@ -97,6 +97,7 @@ def test_what_cannot_be_written_is_said(store, monkeypatch):
 def test_a_run_that_died_after_it_was_written_is_made_good_by_the_next(tmp_path, store, monkeypatch):
     settings = Settings(store=StoreSettings(path=store.path, snapshot=tmp_path / "snapshot"))
     fill(store, history(hours=4))
+    monkeypatch.setattr(use, "PART", 250)
     run = partial(learn.run, settings, "c1", store=store)
 
     def die(*_, **__):
@@ -106,7 +107,7 @@ def test_a_run_that_died_after_it_was_written_is_made_good_by_the_next(tmp_path,
         dying.setattr(learn, "conclude", die)
         run(now=lambda: NOW)
     written = stored(store)
-    assert written.num_rows % 10 == 0 < written.num_rows
+    assert written.num_rows % 250 == 0 < written.num_rows
     assert not select(store, "SELECT model FROM models")
     first = run(now=lambda: NOW)
     kept = stored(store)

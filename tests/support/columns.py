@@ -5,11 +5,16 @@ import numpy as np
 from featurestore.interference.normal import Columns
 
 
+def singles(values):
+    """Return *values* as dense columns are kept: of any others all kernels would be compiled once more."""
+    return np.ascontiguousarray(values, np.float32)
+
+
 def columns_of(dense):
-    """Return *dense* [n, q] as control columns without levels, and as it is."""
-    dense = np.ascontiguousarray(dense, float)
+    """Return *dense* [n, q] as control columns without levels, and the matrix that they stand for."""
+    dense = singles(dense)
     none = np.zeros((len(dense), 0))
-    return Columns(none.astype(np.int32), none, np.zeros(0), 0, dense), dense
+    return Columns(none.astype(np.int32), none, np.zeros(0), 0, dense), dense.astype(float)
 
 
 def mixed(draw, n, d, nodes):
@@ -21,7 +26,7 @@ def mixed(draw, n, d, nodes):
     whole[rows, kind] = 1.0
     whole[rows, 2 + own], whole[rows, 3 + own] = share, 1.0 - share
     whole[:, 2 : 2 + nodes] -= (mean := whole[:, 2 : 2 + nodes].mean(axis=0))
-    whole[:, 2 + nodes :] = dense = draw.normal(size=(n, d))
+    whole[:, 2 + nodes :] = dense = singles(draw.normal(size=(n, d)))
     level = np.stack([kind, 2 + own, 3 + own], axis=1).astype(np.int32)
     shares = np.stack([np.ones(n), share, 1.0 - share], axis=1)
-    return Columns(level, shares, np.concatenate([np.zeros(2), mean]), 2, dense.copy()), whole
+    return Columns(level, shares, np.concatenate([np.zeros(2), mean]), 2, dense), whole
