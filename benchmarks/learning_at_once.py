@@ -7,16 +7,19 @@ needs none of them, and what activations used, is worked on and written beside t
 """
 
 import importlib
+import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
+import numpy as np
+
 from benchmarks import histories
-from benchmarks.figures import Figure
+from benchmarks.figures import Figure, timing
 from benchmarks.ingestion import alone, peak
 from featurestore.store.duck import Store
 from featurestore.store.ingest import ingest
@@ -28,6 +31,7 @@ from pipeline.records import Batch
 ACTIVATIONS, DAYS, MOST_SECONDS = 10_000_000, 10, 60.0
 #: Seconds that one transaction may hold the store's file: collection goes on beside.
 MOST_HELD = 2.0
+ROUNDS = 7
 
 _HELD = "longest transaction"
 _END = datetime(2024, 6, 3, 12, tzinfo=UTC)
@@ -51,27 +55,54 @@ Taken = dict[str, tuple[float, float]]
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Measure learning 10,000,000 x *scale* activations of 1,000 functions."""
+    """Measure learning 10,000,000 x *scale* activations of 1,000 functions, each round from a copy of one store."""
     count = 0
+    rounds, peaks, floors = list[Taken](), list[float](), list[float]()
     with tempfile.TemporaryDirectory(prefix="learning-at-once-") as directory:
-        place = Path(directory)
-        store = Store(_settings(place, 1).store.path)
+        filled, place = Path(directory, "filled"), Path(directory, "learned")
+        filled.mkdir()
+        store = Store(_settings(filled, 1).store.path)
         for rows in histories.history(round(ACTIVATIONS * scale), _END, days=DAYS):
             batch = Batch("activations", rows=rows, watermark=_END)
             ingest(store, "bench", batch, collected=_END, overlap=timedelta(minutes=10), started=_END)
             count += rows.num_rows
-        taken, most = alone(_learn, place, count)
-    seconds, busy = taken.pop("")
-    held = taken.pop(_HELD)[0]
-    whole = scale >= 1
+        for number in range(ROUNDS + 1):
+            shutil.copytree(filled, place)
+            taken, most = alone(_learn, place, count)
+            shutil.rmtree(place)
+            if number:  # the first compiles what is not yet
+                rounds.append(taken)
+                peaks.append(most)
+                floors.append(_sorted(count))
+    return _figures(count, rounds, max(peaks), timing(floors).median, scale >= 1)
+
+
+def _sorted(count: int) -> float:
+    """Return the seconds that one core takes to order the starts and ends of so many runs: how quick it is now."""
+    moments = np.random.default_rng(1).integers(0, 1 << 40, 2 * count)
+    began = time.perf_counter()
+    np.argsort(moments, kind="stable")
+    return time.perf_counter() - began
+
+
+def _figures(count: int, rounds: Sequence[Taken], most: float, floor: float, whole: bool) -> list[Figure]:
+    """Return the medians of the *rounds*, with goals where the size is the *whole*."""
+    clock = {name: timing([taken[name][0] for taken in rounds]) for name in rounds[0]}
+    busy = {name: timing([taken[name][1] for taken in rounds]).median for name in rounds[0]}
+    every, held = clock.pop(""), max(clock.pop(_HELD).seconds)
+    seconds = every.median
     return [
         Figure(
             f"learning {count:,} activations of {histories.FUNCTIONS:,} functions at once",
             seconds,
             "s",
+            floor,
+            seconds / floor,
+            every.spread,
             goal=f"at most {MOST_SECONDS:g} s" if whole else "",
             met=seconds <= MOST_SECONDS if whole else None,
-            note=f"processor {busy:.1f} s, store to snapshot",
+            note=f"store to snapshot, {ROUNDS} rounds of {min(every.seconds):.1f} to {max(every.seconds):.1f} s,"
+            f" processor {busy['']:.1f} s; floor: a stable sort of their starts and ends",
         ),
         Figure("peak memory of that", most, "MB"),
         Figure(
@@ -82,8 +113,16 @@ def run(scale: float = 1.0) -> list[Figure]:
             met=held <= MOST_HELD if whole else None,
         ),
         *(
-            Figure(f"{name}, of that", step, "s", seconds, step / seconds, note=f"processor {own:.1f} s")
-            for name, (step, own) in taken.items()
+            Figure(
+                f"{name}, of that",
+                step.median,
+                "s",
+                seconds,
+                step.median / seconds,
+                step.spread,
+                note=f"processor {busy[name]:.1f} s",
+            )
+            for name, step in clock.items()
         ),
     ]
 
