@@ -16,6 +16,7 @@ from featurestore.exposure.kernels import Codes, Counts, Floats, Ints
 from featurestore.exposure.sweep import Exposure, group, sweep
 from featurestore.interference.concurrency import Events, Met, events, swept
 from featurestore.interference.evidence import NO_ENDING, Around, VictimDesign
+from featurestore.recycling import Recycled
 from featurestore.runs import Runs
 
 
@@ -62,11 +63,12 @@ def designs(
     other runs.
     """
     passed = len(runs) if among is None else min(len(among[0].function), _AMONG * len(runs))
-    parts = _parts(_alone(runs, exposure, every), least, max(_VALUES, _VALUES_OF_RUN * passed))
+    most = max(_VALUES, _VALUES_OF_RUN * passed)
+    parts, room = _parts(_alone(runs, exposure, every), least, most), Recycled(most)
     places = None if among is None else among[1]
 
     def following(known: Events) -> deque[tuple[VictimDesign, Ints]]:
-        return deque(_around(known, next(parts, []), places))
+        return deque(_around(known, next(parts, []), places, room))
 
     with ThreadPoolExecutor(1) as ahead:
         known = events(runs.function, runs.start, runs.end, len(runs.functions)) if among is None else among[0]
@@ -92,7 +94,9 @@ def _parts(given: Iterable[tuple[VictimDesign, Ints]], least: float, most: int) 
         yield waiting
 
 
-def _around(known: Events, some: Sequence[_Waiting], places: Ints | None) -> Iterator[tuple[VictimDesign, Ints]]:
+def _around(
+    known: Events, some: Sequence[_Waiting], places: Ints | None, room: Recycled
+) -> Iterator[tuple[VictimDesign, Ints]]:
     """Yield designs and their runs, given with the functions that they met, with the concurrencies of these;
     *places*, if any, are which activations the runs are."""
     if not some:
@@ -104,7 +108,7 @@ def _around(known: Events, some: Sequence[_Waiting], places: Ints | None) -> Ite
         np.concatenate([[0], np.cumsum([len(columns) for *_, columns in some])]),
         np.concatenate([columns for *_, columns in some]),
     )
-    everywhere, beside = swept(known, met)
+    everywhere, beside = swept(known, met, room)
     row = at = 0
     for found, rows, columns in some:
         n, c = len(rows), len(columns)

@@ -10,13 +10,11 @@ import pyarrow as pa
 
 from featurestore.columnar import named
 from featurestore.detailed import DETAILS
-from featurestore.exposure.kernels import Floats, Ints
-from featurestore.exposure.sweep import Exposure
+from featurestore.exposure.kernels import Floats
 from featurestore.interference.backwards import apart
-from featurestore.interference.comparison import compare
+from featurestore.interference.comparison import Comparison
 from featurestore.interference.decision import PairTable
 from featurestore.interference.evidence import Told
-from featurestore.runs import Runs
 
 #: What only a fit over whole runs tells: it stays with the models that are folded from it.
 OF_FULL_FITS = ("controls", "comparisons")
@@ -69,38 +67,26 @@ def fitted(functions: pa.Array, node_types: pa.Array, fits: Sequence[Told], tabl
     }
 
 
-def compared(runs: Runs, exposure: Exposure, fits: Sequence[Told], threads: int = 1) -> dict[str, pa.Table]:
-    """Return `controls` and `comparisons` of a full fit: *fits* of all functions of *runs*, in order; so many victims
-    as *threads* are compared at once. What is said of a victim follows from its own fit alone, as it is: others may
-    not be at hand."""
-    f, kinds = len(runs.functions), len(runs.node_types)
-    base = np.full((f, kinds + 1), np.nan)
-    learned: list[tuple[Ints, Floats]] = [(np.zeros(0, np.int64), np.zeros(0))] * f
-    for fit in fits:
-        learned[fit.victim] = (fit.met, np.maximum(fit.slowdown, 0.0))
-        for kind, seconds in fit.base.items():
-            base[fit.victim, kind] = seconds  # -1, of no known type, is the last
-    own = exposure.rows
-    found = compare(
-        runs.function[own],
-        np.where(runs.evidence, runs.execution, np.nan)[own],
-        runs.node_type[own],
-        runs.cold[own],
-        (exposure.indptr, exposure.indices, exposure.values),
-        learned,
-        base,
-        threads,
-    )
+def compared(functions: pa.Array, fits: Sequence[Told], found: Sequence[Comparison]) -> dict[str, pa.Table]:
+    """Return `controls` and `comparisons` of a full fit: the *fits* of some of *functions*, and what was *found* by
+    comparing the runs of each."""
+    if not fits:
+        return {name: DETAILS[name].empty_table() for name in OF_FULL_FITS}
+    many = [len(each.aggressor) for each in found]
+
+    def of_pairs(name: str) -> pa.Array:
+        return _known(np.concatenate([getattr(each, name) for each in found]))
+
     moved = [(fit.victim, name, float(by)) for fit in fits for name, by in fit.controls.items()]
     pairs = {
-        "victim": named(found.victim, runs.functions),
-        "aggressor": named(found.aggressor, runs.functions),
-        "alone": pa.array(found.alone[found.victim]),
-        **{name: _known(getattr(found, name)) for name in ("naive", "cold_beside", "cold_without")},
-        **{f"{part}_part": _known(getattr(found, part)) for part in ("own", "others", "node_types", "rest")},
+        "victim": named(np.repeat([fit.victim for fit in fits], many), functions),
+        "aggressor": named(np.concatenate([each.aggressor for each in found]), functions),
+        "alone": pa.array(np.repeat([each.alone for each in found], many)),
+        **{name: of_pairs(name) for name in ("naive", "cold_beside", "cold_without")},
+        **{f"{part}_part": of_pairs(part) for part in ("own", "others", "node_types", "rest")},
     }
     controls = {
-        "function": named(np.array([victim for victim, _, _ in moved], np.int64), runs.functions),
+        "function": named(np.array([victim for victim, _, _ in moved], np.int64), functions),
         "control": pa.array([name for _, name, _ in moved], pa.string()),
         "moved": pa.array([by for _, _, by in moved], pa.float64()),
     }

@@ -2,7 +2,7 @@
 
 What activations used is written beside the fits: of ten million it takes a core for ten seconds. It says nothing of
 what was learned, and a run that dies, or learns anew, finds the same rows to be there already. A state's bodies are
-written beside the decision over all pairs, which needs nothing of them: of a thousand functions some seconds. They
+written beside predictions and the decision, which need nothing of them: of a thousand functions some seconds. They
 count for nothing before the model is saved (`featurestore.store.claims`).
 """
 
@@ -55,7 +55,7 @@ def writing(store: Store, cluster: str) -> Iterator[Callable[[pa.Table], pa.Tabl
 
 def _write(store: Store, cluster: str, parts: list[pa.Table], failed: Event) -> None:
     """Write *parts*, the last one first, until something *failed*; those that are written are taken off."""
-    with store.session(threads=1) as own:  # two that wait for each other take half as much again of the processor
+    with store.session(beside=True) as own:
         while parts and not failed.is_set():
             own.write(partial(use.write, cluster=cluster, rows=parts[-1]))
             parts.pop()
@@ -108,7 +108,7 @@ class Bodies:
         return None
 
     def _write(self, found: list[bytes]) -> Claim:
-        with self._store.session(threads=1) as own:
+        with self._store.session(beside=True) as own:
             return claims.begun(own, self._cluster, self._model, found, self._unchanged, self._wanted)
 
     def _wanted(self) -> bool:

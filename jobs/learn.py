@@ -3,7 +3,7 @@
 `jobs.planning` says whether what is new is folded into the state or the window fitted in full. The store's file is
 held for the copy and for the saving only, slice by slice; learning itself runs on the copy.
 What activations used is kept along with the model, of those of which more is known than the last time; of a full fit
-it is written while victims are fitted, and a large state while pairs are decided (`jobs.beside`).
+it is written while victims are fitted, and a large state while pairs are predicted (`jobs.beside`).
 """
 
 import contextlib
@@ -196,7 +196,6 @@ def _learned(
             return made, _begun(con, cluster, made)
 
         plan, begun = held.read(prepare)
-    inputs = _inputs(held, cluster, plan, begun)
     before = None
     try:
         before = None if plan.state is None else states.filled(held, cluster, plan.state)
@@ -204,8 +203,13 @@ def _learned(
         plan = replace(plan, reason=planning.lost(error))
     plan = replace(plan, state=None if before is None else before.emptied())
     unchanged = partial(states.unchanged, cluster=cluster, serial=plan.serial)
-    with beside.writing(held, cluster) as keep, beside.Bodies(held, cluster, name, plan.state, unchanged) as ahead:
-        learned = learn(inputs, options(settings, name, plan), progress, before, keep, ahead.begin)
+    with (
+        memory.roomy(begun.activations),
+        beside.writing(held, cluster) as keep,
+        beside.Bodies(held, cluster, name, plan.state, unchanged) as ahead,
+    ):
+        chosen = options(settings, name, plan)
+        learned = learn(_inputs(held, cluster, plan, begun), chosen, progress, before, keep, ahead.begin)
         return plan, learned, ahead.claim()
 
 

@@ -4,18 +4,24 @@ import contextlib
 import ctypes
 import gc
 import os
+from collections.abc import Iterator, Mapping
 from functools import cache
 
 import pyarrow as pa
 
-#: Numbers of glibc's ``mallopt``: how much a heap keeps that is free at its end, from which size on an allocation has
-#: pages of its own, and how many heaps exist.
-_KEPT, _OF_ITS_OWN, _HEAPS = -1, -3, -8
+#: Numbers of glibc's ``mallopt``: how much a heap keeps that is free at its end, by how much more than is asked for
+#: it grows, from which size on an allocation has pages of its own, and how many heaps exist.
+_KEPT, _MORE, _OF_ITS_OWN, _HEAPS = -1, -2, -3, -8
 #: Packed states are arrays of tens of megabytes: each goes back once freed. With 128 KiB fits take a tenth more.
 _LARGE = 4 * 1024**2
 #: Where a heap ends changes with every victim: with 128 KiB it goes back each time, and learning takes a twelfth
 #: more.
 _END = 64 * 1024**2
+_LEAN = {_OF_ITS_OWN: _LARGE, _KEPT: _END, _MORE: 128 * 1024}
+#: The most that glibc takes from a heap, and so much at its end that no thread's heap is made anew for each victim.
+_ROOMY = {_OF_ITS_OWN: 32 * 1024**2, _KEPT: 8 * _END, _MORE: _END}
+#: A fit of so many activations takes gigabytes, beside which what heaps keep is little.
+_MANY = 2_000_000
 
 
 @cache
@@ -25,11 +31,26 @@ def lean() -> None:
     Left alone it has eight, with holes in them, and what is freed once makes larger allocations be kept: a fifth of
     what learning needs. Nothing where the C library has no such settings.
     """
+    _set({**_LEAN, _HEAPS: os.cpu_count() or 1})
+
+
+@contextlib.contextmanager
+def roomy(activations: int) -> Iterator[None]:
+    """Have heaps keep what is freed during a fit, where it is of very many *activations*: the arrays of one victim
+    then take the place of those of the last, and no page of them is cleared by the system first."""
+    if activations >= _MANY:
+        _set(_ROOMY)
+    try:
+        yield
+    finally:
+        _set(_LEAN)
+
+
+def _set(settings: Mapping[int, int]) -> None:
     with contextlib.suppress(AttributeError, OSError):
         library = ctypes.CDLL(None)
-        library.mallopt(_OF_ITS_OWN, _LARGE)
-        library.mallopt(_KEPT, _END)
-        library.mallopt(_HEAPS, os.cpu_count() or 1)
+        for number, value in settings.items():
+            library.mallopt(number, value)
 
 
 def release(*, cycles: bool = False) -> None:

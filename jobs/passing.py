@@ -91,7 +91,7 @@ def age(store: Store, cluster: str, settings: Settings, memory: float) -> None:
 
         def forget(con: DuckDBPyConnection) -> None:
             claims.check(con, claim)
-            states.forget(con, cluster, old, rows, claim.first)
+            states.forget(con, cluster, old, rows, claim.entries)
             claims.end(con, cluster)
 
         store.write(forget)

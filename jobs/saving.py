@@ -44,7 +44,8 @@ def saved(
     """Write what was learned, all or nothing of the model and the state, and publish: the one place where a
     candidate becomes a model. Return the model that was learned, or stays, whether it answers, and the snapshot.
 
-    *begun* is the claim under which the long bodies of the state were written already (`beside.Bodies`)."""
+    *begun* is the claim under which the long bodies of the state, but predictions, were written already
+    (`beside.Bodies`)."""
     started, finished = times
     *parts, last = use.parts(learned.used)
     held.write_each(partial(use.write, cluster=cluster, rows=part) for part in parts)
@@ -66,7 +67,7 @@ def saved(
             models.carry(con, cluster, model.model, [each for each in DETAILS if each not in learned.details])
         if learned.state is not None:
             known = replace(learned.state.head, read=micros(started))
-            states.save(con, cluster, known, rows, 0 if claim is None else claim.first)
+            states.save(con, cluster, known, rows, range(0) if claim is None else claim.entries)
         count = int(learned.metrics["activations"])
         run = queries.Run(cluster, "learn", started, finished, count, outcome=promotion.outcome)
         queries.record_run(con, replace(run, reason=promotion.reason, message=promotion.message))

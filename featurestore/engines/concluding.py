@@ -17,7 +17,7 @@ from featurestore.engines.past import Past
 from featurestore.engines.victims import Days
 from featurestore.exposure.kernels import Floats
 from featurestore.interference import pairs, solution
-from featurestore.interference.evidence import OF_AGGRESSORS, Bools, Predictions, Told
+from featurestore.interference.evidence import OF_AGGRESSORS, Bools, Told
 from featurestore.states import Head, State
 
 
@@ -27,7 +27,7 @@ class Found:
 
     *fits* of all functions in order; *days* reduced at their points, *several* the victims that ran in several
     versions; *measured* profiles; *known* the `unmeasured.facts`, *counted* the `answers.answered`; *tables* waits
-    for latencies, company and busyness, *compared* for the details of that name. *ran* functions have runs,
+    for latencies, company and busyness, *compared* are the details of that name. *ran* functions have runs,
     *exposures* counts pairs of runs and functions that met; *first* and *last* (microseconds) are the start of the
     first and the end of the last run that was fitted, None where there is none.
     """
@@ -39,7 +39,7 @@ class Found:
     known: Floats
     counted: answers.Answered
     tables: Callable[[], Mapping[str, pa.Table]]
-    compared: Callable[[], Mapping[str, pa.Table]]
+    compared: Mapping[str, pa.Table]
     ran: int
     exposures: int
     first: int | None
@@ -58,10 +58,12 @@ def conclude(
     """Return the candidate: the state begun, pairs predicted and decided, classes told.
 
     Of *ready* only names and counts are read, of *inputs* what is declared, and until when. *told* is given the state
-    before pairs are decided.
+    as soon as days are folded, still without predictions.
     """
     names, kinds = ready.runs.functions.to_pylist(), ready.runs.node_types.to_pylist()
     begun = begin(found.fits, found.days, found.several, past, inputs.settled, options)
+    state = _state(begun, found, ready, inputs, options, past, before)
+    told(state)
     profile = _profile_matrix(names, found.measured, inputs.declared)
     prior = pairs.predictions(begun.fits, profile, options.estimation)
     prior = None if prior is None else prior.among(_known(names, found.counted, begun.fits, profile, options))
@@ -71,8 +73,7 @@ def conclude(
     functions, _ = answers.functions(
         names, kinds, found.counted, found.measured, inputs.declared, stated, guessed.predicted
     )
-    state = _state(begun, found, ready, inputs, options, past, prior, before)
-    told(state)
+    state = replace(state, predictions=prior)
     metrics = {
         "functions": found.ran,
         "evidence": begun.rows,
@@ -88,7 +89,7 @@ def conclude(
     kept = pairs.reliability(found.fits, options.estimation, prior, weighed)
     known = Known(begun.fits, prior, first, found.last, kept, weighed)
     learned = candidate(ready, known, options, {"functions": functions, **found.tables()}, metrics)
-    return replace(learned, state=state, details={**learned.details, **found.compared()})
+    return replace(learned, state=state, details={**learned.details, **found.compared})
 
 
 def _known(
@@ -109,7 +110,6 @@ def _state(
     inputs: Inputs,
     options: Options,
     past: Past,
-    prior: Predictions | None,
     before: State | None,
 ) -> State:
     runs = ready.runs
@@ -130,7 +130,7 @@ def _state(
         past=past.rows if past.aged else 0.0,
         drift={runs.functions[fit.victim].as_py(): fit.drift for fit in begun.fits if np.isfinite(fit.drift)},
     )
-    return State(head, begun.points, begun.current, prior, begun.steps, past.aged)
+    return State(head, begun.points, begun.current, None, begun.steps, past.aged)
 
 
 def _strayed(before: State | None, begun: Begun, state: State) -> dict[str, float]:

@@ -21,6 +21,7 @@ from featurestore.engines.folding import blocks, edges
 from featurestore.engines.past import Past, recall
 from featurestore.engines.victims import Days, Said, Share, apart, firsts, placed, said, shared, steps
 from featurestore.exposure.sweep import OPEN, Exposure
+from featurestore.interference.comparison import Comparison
 from featurestore.interference.evidence import Told
 from featurestore.interference.lapack import one_thread
 from featurestore.runs import Runs
@@ -40,8 +41,9 @@ def learn(
     *before* is the state so far with all its steps: what it knows from before the window, or of activations that are
     gone, stays known. *progress* is told after each victim how many of how many are done; *keep* is given what
     activations used, before anything is fitted, and returns what of it the candidate still has to have; *told* the
-    state, before pairs are decided.
-    Deterministic, independent of the rows' order.
+    state, before anything is predicted.
+    Deterministic, independent of the rows' order. Where the caller keeps no name for *inputs*, their activations are
+    freed before the fits: a fifth of the peak.
     """
     ready = prepare(inputs, options)
     ready = replace(ready, used=keep(ready.used))
@@ -55,9 +57,10 @@ def learn(
         with ThreadPoolExecutor(1) as beside:  # what no fit decides; most of each holds no lock
             counted = beside.submit(answers.answered, runs)
             known = beside.submit(unmeasured.facts, runs, inputs.activations)
-            fits, days = _fitted(ready.runs, exposure, past, inputs.until, options, progress)
-            compared = beside.submit(details.compared, ready.runs, exposure, fits)
+            inputs = replace(inputs, activations=inputs.activations.schema.empty_table())
+            fits, compared, days = _fitted(ready.runs, exposure, past, inputs.until, options, progress)
             tables = beside.submit(_tables, runs, exposure, inputs)  # now: what follows leaves a core idle at times
+            del exposure
             seen = ready.runs.evidence
             found = Found(
                 fits=fits,
@@ -67,7 +70,7 @@ def learn(
                 known=known.result(),
                 counted=counted.result(),
                 tables=tables.result,
-                compared=compared.result,
+                compared=details.compared(runs.functions, fits, compared),
                 ran=int(np.count_nonzero(np.bincount(runs.function))),
                 exposures=exposures,
                 first=int(runs.start.min(where=seen, initial=OPEN)) if seen.any() else None,
@@ -86,8 +89,9 @@ def _tables(runs: Runs, exposure: Exposure, inputs: Inputs) -> dict[str, pa.Tabl
 
 def _fitted(
     runs: Runs, exposure: Exposure, past: Past, until: int, options: Options, progress: Callable[[int, int], None]
-) -> tuple[list[Told], Days]:
-    """Return the fits of all victims in order, and the days of their *runs*, reduced; the last has no end."""
+) -> tuple[list[Told], list[Comparison], Days]:
+    """Return the fits and comparisons of all victims in order, and the days of their *runs*, reduced; the last has no
+    end."""
     start, end = runs.start[runs.evidence], runs.end[runs.evidence]
     cuts = np.array([*edges(end, past.since, until, options.most)[:-1], OPEN])
     left = apart(runs.start, runs.end, cuts, firsts(start, end, cuts))
@@ -97,9 +101,10 @@ def _fitted(
             progress(done, len(runs.functions))
             yield each
 
-    fits, shares = list[Told](), list[Share]()
-    for own, share in shared(counted()):
+    fits, compared, shares = list[Told](), list[Comparison](), list[Share]()
+    for own, comparisons, share in shared(counted()):
         fits += own
+        compared += comparisons
         shares.append(share)
     counts = np.bincount(placed(end, cuts), minlength=len(cuts) - 1)
     days = Days(steps(counts, cuts, runs.kernels, shares), shares)
@@ -107,4 +112,4 @@ def _fitted(
         asked = [(int(cuts[day]), int(cuts[day + 1])) for day in left]
         others = blocks(runs, asked, points_of(fits, past), options)
         days = days.beside({day: found.step for day, found in zip(left.tolist(), others, strict=True)})
-    return fits, days
+    return fits, compared, days

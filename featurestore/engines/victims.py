@@ -1,4 +1,4 @@
-"""All that the evidence of one victim says, read once: its fit, and its days reduced at the point of that fit.
+"""All that the evidence of one victim says, read once: its fit, its runs compared, and its days reduced at that fit.
 
 What a day says is what `folding.block` says of it, bit for bit: which other days were read with it changes nothing.
 Days of which that is not so (`apart`) are left to it.
@@ -15,6 +15,7 @@ from featurestore.engines.folding import DAY, in_turn, reduced
 from featurestore.exposure.kernels import Ints
 from featurestore.exposure.sweep import OPEN, Exposure
 from featurestore.interference.blocks import Block, Linearisation
+from featurestore.interference.comparison import Comparison, compare
 from featurestore.interference.concurrency import Events
 from featurestore.interference.evidence import Told, VictimDesign, told
 from featurestore.interference.reduction import LEAST_OVERLAP
@@ -29,8 +30,8 @@ _AHEAD = 16
 #: Blocks of so many victims are packed together at most, and of fewer where each has many.
 _BLOCKS = 10 * PART
 
-#: What a victim's evidence says: its fit, and its blocks by the number of the day.
-Said = tuple[Told, Mapping[int, Block]]
+#: What a victim's evidence says: its fit, its runs compared, and its blocks by the number of the day.
+Said = tuple[Told, Comparison, Mapping[int, Block]]
 #: All blocks of some victims, packed (`states.pack_blocks`), by the number of the day.
 Share = Mapping[int, Sequence[bytes]]
 
@@ -113,7 +114,7 @@ def said(
     every: bool = True,
     among: tuple[Events, Ints] | None = None,
 ) -> Iterator[Said]:
-    """Yield the fit of each function in order, and its blocks between *edges* but those *left* to others.
+    """Yield what each function says, in order: its blocks are those between *edges* but those *left* to others.
 
     These are reduced at the point of the fit; where nothing is fitted at that of *points*, if there is one. *every*
     and *among* as in `designs.designs`.
@@ -124,30 +125,32 @@ def said(
     def one(given: tuple[VictimDesign, Ints]) -> Said:
         design, rows = given
         fit = told(fit_victim(design, options.estimation))
+        compared = compare(design, fit.met, fit.slowdown, fit.base)
         point = points.get(design.victim) if fit.reason else linearise(fit)
         if point is None:
-            return fit, {}
+            return fit, compared, {}
         day_of, found = placed(runs.end[rows], edges), {}
         for day in np.setdiff1d(day_of, left).tolist():
             own = np.flatnonzero(day_of == day)
             found[day] = reduced(taken(design, own), rows[own], runs, point, options)
-        return fit, found
+        return fit, compared, found
 
     return in_turn(one, designs(runs, exposure, least, every, among), options.threads, _AHEAD)
 
 
-def shared(given: Iterator[Said], most: int = PART) -> Iterator[tuple[list[Told], Share]]:
-    """Yield the fits and the share of some victims at a time, of *most* at most."""
-    fits = list[Told]()
+def shared(given: Iterator[Said], most: int = PART) -> Iterator[tuple[list[Told], list[Comparison], Share]]:
+    """Yield the fits, the comparisons and the share of some victims at a time, of *most* at most."""
+    fits, compared = list[Told](), list[Comparison]()
     blocks: dict[int, dict[int, Block]] = {}
     held = 0
-    for fit, found in given:
+    for fit, comparison, found in given:
         fits.append(fit)
+        compared.append(comparison)
         for day, block in found.items():
             blocks.setdefault(day, {})[fit.victim] = block
         held += len(found)
         if len(fits) >= most or held >= _BLOCKS:
-            yield fits, {day: pack_blocks(own) for day, own in blocks.items()}
-            fits, blocks, held = [], {}, 0
+            yield fits, compared, {day: pack_blocks(own) for day, own in blocks.items()}
+            fits, compared, blocks, held = [], [], {}, 0
     if fits:
-        yield fits, {day: pack_blocks(own) for day, own in blocks.items()}
+        yield fits, compared, {day: pack_blocks(own) for day, own in blocks.items()}

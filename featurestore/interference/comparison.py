@@ -6,15 +6,13 @@ runs, by what was learned: the aggressor itself, other co-runners, node types, a
 node, chance). Source: the decomposition of Oaxaca, Int. Econ. Rev. 14 (1973) 693.
 """
 
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
 
 from featurestore.compiled import fused, span
-from featurestore.exposure.sweep import group
-from featurestore.interference.evidence import Bools, Codes, Counts, Floats, Ints
+from featurestore.interference.evidence import Bools, Floats, Ints, VictimDesign
 
 #: Smallest admitted 1 + sum of slowdowns, as in the fit.
 _LEAST = 0.2
@@ -25,14 +23,13 @@ _RUNS, _TIME, _BASE, _OWN, _OTHERS, _COLD = range(6)
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """Of each pair [k] whose *victim* [k] ran both with and without the *aggressor* [k], in their order.
+    """Of each *aggressor* [k] that a victim ran both with and without, in their order.
 
     *naive* is the slowdown of the obvious comparison; log(1 + naive) is the sum of *own*, *others*, *node_types* and
-    *rest*. *cold_beside* and *cold_without* are the shares of cold starts among both kinds of runs. *alone* [F]
-    counts the victim's runs that met nobody.
+    *rest*. *cold_beside* and *cold_without* are the shares of cold starts among both kinds of runs. *alone* counts
+    the victim's runs that met nobody.
     """
 
-    victim: Ints
     aggressor: Ints
     naive: Floats
     own: Floats
@@ -41,61 +38,34 @@ class Comparison:
     rest: Floats
     cold_beside: Floats
     cold_without: Floats
-    alone: Ints
+    alone: int
 
 
-def compare(
-    victim: Codes | Ints,
-    execution: Floats,
-    node_type: Codes | Ints,
-    cold: Bools,
-    exposure: tuple[Ints, Codes | Counts | Ints, Floats],
-    slowdown: Sequence[tuple[Ints, Floats]],
-    base: Floats,
-    threads: int = 1,
-) -> Comparison:
-    """Compare the runs [n] of all victims with and without each aggressor; a few victims at a time, so that memory is
-    O(n + F + pairs that met). Time O(n + non-zeros + F^2).
+def compare(design: VictimDesign, met: Ints, slowdown: Floats, base: Mapping[int, float]) -> Comparison:
+    """Compare the runs of one victim with and without each aggressor. Time O(n + non-zeros + F).
 
-    *execution* seconds (others than finite and positive take no part), *exposure* CSR (indptr [n + 1], indices,
-    values), *slowdown* [F] of each victim the aggressors and what was learned of them (NaN counts as none), *base*
-    [F, T + 1] the undisturbed seconds on each node type, NaN where not known; its last column is for runs on nodes of
-    no known type (*node_type* -1).
+    Runs whose execution is not finite and positive take no part. *slowdown* [m] is what was learned of the aggressors
+    *met* [m] (NaN and less than none count as none), *base* the undisturbed seconds by node type, where known.
     """
-    functions = len(slowdown)
-    taken = np.isfinite(execution) & (execution > 0)
-    known = np.isfinite(base) & (base > 0)
-    level = np.full(base.shape, np.nan)
-    level[known] = np.log(base[known])
-    rows, first = group(np.where(taken, victim, -1).astype(np.int32) + np.int32(1))
-    first = np.append(first, np.full(max(0, functions + 2 - len(first)), first[-1]))  # the last may have no runs
-    alone = np.zeros(functions, np.int64)
-
-    def one(own: int) -> tuple[Ints, Floats, Floats]:
-        learned, sums, whole = np.zeros(functions), np.zeros((functions, 6)), np.zeros(6)
-        learned[slowdown[own][0]] = np.nan_to_num(slowdown[own][1], nan=0.0)
-        mine = rows[first[own + 1] : first[own + 2]]
-        columns = (np.log(execution[mine]), level[own][node_type[mine]], cold[mine])
-        alone[own] = _sum(mine, columns, exposure, learned, sums, whole)
-        both = np.flatnonzero((sums[:, _RUNS] > 0) & (sums[:, _RUNS] < whole[_RUNS]))
-        return np.stack([np.full(len(both), own), both], axis=1), sums[both], whole - sums[both]
-
-    pairs, beside, apart = [np.zeros((0, 2), np.int64)], [np.zeros((0, 6))], [np.zeros((0, 6))]
-    with ThreadPoolExecutor(threads) as pool:
-        for met, with_some, without_some in pool.map(one, np.flatnonzero(np.diff(first)[1:]).tolist()):
-            pairs.append(met)
-            beside.append(with_some)
-            apart.append(without_some)
-    found = np.concatenate(pairs)
-    with_it, without = np.concatenate(beside), np.concatenate(apart)
+    learned = np.zeros(design.functions)
+    learned[met] = np.fmax(slowdown, 0.0)
+    level = np.full(int(design.node_type.max(initial=-1)) + 2, np.nan)  # -1, of no known type, is the last
+    for kind, seconds in base.items():
+        if kind < len(level) - 1 and 0 < seconds < np.inf:
+            level[kind] = np.log(seconds)
+    rows = np.flatnonzero(np.isfinite(design.execution) & (design.execution > 0))
+    columns = (np.log(design.execution[rows]), level[design.node_type[rows]], design.cold[rows])
+    sums, whole = np.zeros((design.functions, 6)), np.zeros(6)
+    alone = _sum(rows, columns, (design.indptr, design.indices, design.values), learned, sums, whole)
+    both = np.flatnonzero((sums[:, _RUNS] > 0) & (sums[:, _RUNS] < whole[_RUNS]))
+    with_it, without = sums[both], whole - sums[both]
     without[:, _OTHERS] -= with_it[:, _OWN]  # the whole has the factor of all, the aggressor's included
     without[:, _OWN] = 0.0
     mean, mean_without = with_it / with_it[:, :1], without / without[:, :1]
     difference = mean - mean_without
     total, own, others, types = (difference[:, at] for at in (_TIME, _OWN, _OTHERS, _BASE))
     return Comparison(
-        victim=found[:, 0],
-        aggressor=found[:, 1],
+        aggressor=both,
         naive=np.expm1(total),
         own=own,
         others=others,
@@ -109,9 +79,9 @@ def compare(
 
 @fused
 def _sum(
-    rows: Codes,
+    rows: Ints,
     columns: tuple[Floats, Floats, Bools],
-    exposure: tuple[Ints, Codes | Counts | Ints, Floats],
+    exposure: tuple[Ints, Ints, Floats],
     slowdown: Floats,
     beside: Floats,
     whole: Floats,

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from featurestore.arrays import Codes
 from featurestore.compiled import compiled, fused, span
 from featurestore.exposure.kernels import grouped
+from featurestore.recycling import Recycled
 
 Floats = NDArray[np.float64]
 Singles = NDArray[np.float32]
@@ -117,13 +118,14 @@ def _happened(order: Ints, moment: Ints, function: Codes, short: Ints, activatio
         activation[event], what[event], order[event] = own, 4 * function[own] + kind, moment[at]
 
 
-def swept(known: Events, met: Met) -> tuple[Floats, Singles]:
+def swept(known: Events, met: Met, room: Recycled | None = None) -> tuple[Floats, Singles]:
     """Return how many ran on average, over each activation of *met*, of all functions together [r], and of those that
     it is asked about, one activation after the other. The activation itself counts.
 
     One pass over all events, in which each function's integral so far is at hand: of many activations and functions
     a small part of what looking each up takes. Integrals are whole microseconds, exact whatever comes together.
-    Time O(events + values); beside the values memory for those of the activations that run at once.
+    Time O(events + values); beside the values memory for those of the activations that run at once. The values
+    take their memory from *room*.
     """
     width = np.diff(met.offsets)[met.victim]
     at = np.concatenate([[0], np.cumsum(width)])
@@ -131,7 +133,7 @@ def swept(known: Events, met: Met) -> tuple[Floats, Singles]:
     row[met.activation] = np.arange(len(met.activation))
     asked = np.zeros(known.functions, np.bool_)
     asked[known.function[met.activation]] = True
-    everywhere, beside = np.empty(len(met.activation)), np.empty(at[-1], np.float32)
+    everywhere, beside = np.empty(len(met.activation)), (room or Recycled(0)).empty(int(at[-1]))
     _sweep(known, asked, row, met, met.columns.astype(np.uint32), at, everywhere, beside)
     return everywhere, beside
 

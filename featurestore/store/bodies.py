@@ -5,6 +5,7 @@ Each function takes the connection that `Store.read` or `Store.write` hands to i
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 from duckdb import DuckDBPyConnection
 
@@ -75,15 +76,14 @@ def read(
     ]
 
 
-def write(con: DuckDBPyConnection, cluster: str, rows: Sequence[Row], first: int = 0) -> None:
-    """Add *rows*. The pieces of their long bodies were written under the entries from *first* on; 0: they are
-    written here."""
-    waiting = long(rows)
-    if waiting and not first:
-        first = pieces.last(con) + 1
-        for part in pieces.cut(waiting, first):
-            pieces.write(con, part)
-    entries = iter(range(first, first + len(waiting)))
+def write(con: DuckDBPyConnection, cluster: str, rows: Sequence[Row], written: range = range(0)) -> None:
+    """Add *rows*. The pieces of the first of their long bodies were *written* under these entries; those of the
+    others are written here."""
+    waiting = long(rows)[len(written) :]
+    first = pieces.last(con) + 1 if waiting else 0
+    for part in pieces.cut(waiting, first):
+        pieces.write(con, part)
+    entries = chain(written, range(first, first + len(waiting)))
     for row in rows:
         entry = next(entries) if _is_long(row) else 0
         body = None if entry else row.body

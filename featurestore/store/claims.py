@@ -38,6 +38,11 @@ class Claim:
     first: int
     last: int
 
+    @property
+    def entries(self) -> range:
+        """The entries of its bodies, in order."""
+        return range(self.first, self.last + 1)
+
 
 def claim(con: DuckDBPyConnection, cluster: str, model: str, bodies: int) -> Claim:
     """Return the claim for *model* with so many *bodies*; whoever had that of *cluster* has it no more."""

@@ -153,6 +153,7 @@ class Store:
         self.path = Path(path)
         self.deadline = deadline
         self._con: DuckDBPyConnection | None = None
+        self._beside = False
 
     @property
     def spill(self) -> Path:
@@ -185,15 +186,16 @@ class Store:
             return self._transact(con, work, read_only=True)
 
     @contextmanager
-    def session(self, threads: int = _THREADS) -> Iterator["Store"]:
+    def session(self, *, beside: bool = False) -> Iterator["Store"]:
         """Yield the same store for the many calls of one thread, which share one connection to prepare work in.
 
         To make that takes longer than a short transaction. The file is opened and closed at each call nevertheless.
-        DuckDB works on each call in so many *threads*.
+        A session *beside* other work of the process has one thread of DuckDB's, and gives no memory back after each
+        call: the heap is the others' too, who would have to get each page anew.
         """
-        with staging(self.spill, threads) as con:
+        with staging(self.spill, 1 if beside else _THREADS) as con:
             same = copy.copy(self)
-            same._con = con
+            same._con, same._beside = con, beside
             yield same
 
     def _staged(self) -> AbstractContextManager[DuckDBPyConnection]:
@@ -274,7 +276,8 @@ class Store:
         con.execute("USE memory")
         con.execute("DETACH store")
         held = time.monotonic() - opened
-        con.execute(_LIMIT)
+        if not self._beside:
+            con.execute(_LIMIT)
         if held > HOLD.total_seconds():
             _log.warning("store held long", path=str(self.path), seconds=round(held, 2))
 

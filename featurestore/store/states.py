@@ -121,9 +121,9 @@ def older(con: DuckDBPyConnection, cluster: str, rows: float) -> Older | None:
     return Older(known.serial, old[-1], list(_steps(con, cluster, old[-1]).values()), _aged(con, cluster))
 
 
-def forget(con: DuckDBPyConnection, cluster: str, old: Older, aged: Sequence[Row], first: int = 0) -> None:
+def forget(con: DuckDBPyConnection, cluster: str, old: Older, aged: Sequence[Row], written: range) -> None:
     """Put *aged* (`aged_rows`), what the *old* steps were folded into, in their place; nothing where the state has
-    changed since. *first* as for `save`."""
+    changed since. *written* as for `save`."""
     known = head(con, cluster)
     if known is None or known.serial != old.serial:
         return
@@ -133,8 +133,8 @@ def forget(con: DuckDBPyConnection, cluster: str, old: Older, aged: Sequence[Row
     )
     until = max(step.until for step in old.steps)
     con.execute("DELETE FROM folded WHERE cluster = ? AND kind = 'former' AND until <= ?", [cluster, until])
-    serial = known.serial + 1
-    bodies.write(con, cluster, [*aged, _head_row(replace(known, serial=serial, aged=max(known.aged, until)))], first)
+    later = replace(known, serial=known.serial + 1, aged=max(known.aged, until))
+    bodies.write(con, cluster, [*aged, _head_row(later)], written)
 
 
 def aged_rows(aged: Mapping[int, Block]) -> list[Row]:
@@ -153,7 +153,7 @@ def laid(state: State, before: State | None) -> list[Row]:
     """Return what is new of *state* beside the one *before*, packed, but for its head; steps are counted from 1.
 
     Of a state of the same full fit these are the steps, the sum of all, and where some moved the points; of another
-    one all that it holds.
+    one all that it holds. Predictions come last: all else may be written before there are any.
     """
     rows: list[Row] = []
     another = before is None or before.head.model != state.head.model
@@ -161,7 +161,6 @@ def laid(state: State, before: State | None) -> list[Row]:
         rows += _packed("point", pack_points(state.points))
     if another:
         rows += aged_rows(state.aged)
-        rows += _packed("predictions", pack_predictions(state.predictions))
     rows += _packed("current", pack_blocks(state.current))
     for number, step in enumerate(state.steps, start=1):
         of = Row("step", 0, b"", number, step.since, step.until, step.rows)
@@ -171,15 +170,16 @@ def laid(state: State, before: State | None) -> list[Row]:
     for until, points in state.former.items():
         parts = _packed("former", pack_points(points))
         rows += [replace(row, number=len(state.steps), until=until) for row in parts]
+    if another:
+        rows += _packed("predictions", pack_predictions(state.predictions))
     return rows
 
 
-def save(con: DuckDBPyConnection, cluster: str, known: Head, rows: Sequence[Row], first: int = 0) -> None:
+def save(con: DuckDBPyConnection, cluster: str, known: Head, rows: Sequence[Row], written: range = range(0)) -> None:
     """Write a state under the next serial: what is *known* as its head, and its *rows* (`laid`).
 
-    A state of the same full fit has its new steps added; another one takes the place of all that was. The pieces of
-    its long bodies were written under the entries from *first* on; 0: they are written here. Pieces that are not
-    needed any more are left to `pieces.clear`.
+    A state of the same full fit has its new steps added; another one takes the place of all that was. *written*: see
+    `bodies.write`. Pieces that are not needed any more are left to `pieces.clear`.
     """
     stored = head(con, cluster)
     if stored is None or stored.model != known.model:
@@ -191,7 +191,7 @@ def save(con: DuckDBPyConnection, cluster: str, known: Head, rows: Sequence[Row]
     ).fetchall()
     head_row = _head_row(replace(known, serial=(0 if stored is None else stored.serial) + 1))
     new = [replace(row, number=last + row.number) if row.number else row for row in rows]
-    bodies.write(con, cluster, [*new, head_row], first)
+    bodies.write(con, cluster, [*new, head_row], written)
 
 
 def reach(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime:

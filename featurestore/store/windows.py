@@ -102,6 +102,11 @@ class Copied:
     tables: Mapping[str, pa.Table]
     slices: Mapping[str, Sequence[Window]]
 
+    @property
+    def activations(self) -> int:
+        """About how many there are, in whole slices."""
+        return len(self.slices["activations"]) * PART
+
 
 def copy(store: Store, cluster: str, span: Window, part: int = PART) -> Mapping[str, pa.Table]:
     """Copy what learning needs of *span*: activations, placements, nodes, usage (of pods), declared, workflows.

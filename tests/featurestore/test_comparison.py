@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from featurestore.interference.comparison import compare
+from featurestore.interference.evidence import VictimDesign
 
 
 def sparse(dense):
@@ -16,22 +17,24 @@ def sparse(dense):
 
 
 def compared(seconds, exposure, slowdown, *, base=((1.0, np.nan),), node_type=None, cold=None, victim=None):
+    """Compare the runs of each victim of which there are *slowdown* and *base*; the answers as squares."""
     n, functions = len(seconds), np.shape(exposure)[1]
-    whole, levels = np.full((functions, functions), np.nan), np.full((functions, np.shape(base)[1]), np.nan)
-    whole[: len(slowdown)], levels[: len(base)] = slowdown, base
-    found = compare(
-        np.zeros(n, np.int64) if victim is None else np.asarray(victim),
-        np.asarray(seconds, float),
-        np.zeros(n, np.int64) if node_type is None else np.asarray(node_type),
-        np.zeros(n, bool) if cold is None else np.asarray(cold),
-        sparse(exposure),
-        [(np.arange(functions), row) for row in whole],
-        levels,
-    )
-    square = {"alone": found.alone}
-    for name in ("naive", "own", "others", "node_types", "rest", "cold_beside", "cold_without"):
-        square[name] = np.full((functions, functions), np.nan)
-        square[name][found.victim, found.aggressor] = getattr(found, name)
+    victim, node_type = (np.zeros(n, np.int64) if each is None else np.asarray(each) for each in (victim, node_type))
+    cold = np.zeros(n, bool) if cold is None else np.asarray(cold)
+    names = ("naive", "own", "others", "node_types", "rest", "cold_beside", "cold_without")
+    square = {"alone": np.zeros(functions), **{name: np.full((functions, functions), np.nan) for name in names}}
+    for code, (learned, levels) in enumerate(zip(slowdown, base, strict=True)):
+        own = victim == code
+        execution, kind = np.asarray(seconds, float)[own], node_type[own]
+        indptr, indices, values = sparse(np.asarray(exposure)[own])
+        design = VictimDesign(
+            victim=code, functions=functions, execution=execution, start=np.zeros(len(kind)), end=execution,
+            cold=cold[own], node=kind, node_type=kind, indptr=indptr, indices=indices, values=values,
+        )  # fmt: skip
+        found = compare(design, np.arange(functions), np.asarray(learned), dict(enumerate(levels)))
+        square["alone"][code] = found.alone
+        for name in names:
+            square[name][code, found.aggressor] = getattr(found, name)
     return SimpleNamespace(**square)
 
 

@@ -9,9 +9,12 @@ import threading
 from itertools import pairwise
 from unittest import mock
 
+import numpy as np
 import pytest
 
 from featurestore.engines import candidate
+from featurestore.interference import pairs
+from featurestore.interference.evidence import Predictions
 from featurestore.states import pack_blocks
 from featurestore.store import bodies, claims, models, pieces, published, states
 from featurestore.store.duck import Store
@@ -197,6 +200,22 @@ def test_bodies_are_written_before_pairs_are_decided(first, tmp_path):
     assert begun == [True]
     assert left(directory) == [0, 0, 0]
     assert state(directory) != former
+
+
+def test_predictions_that_come_after_the_bodies_written_ahead_are_saved_with_the_model(first, tmp_path):
+    square = np.random.default_rng(1).uniform(0.05, 0.2, (5, 5))
+    found = []
+    for ahead in (True, False):
+        directory = shutil.copytree(first, tmp_path / f"{ahead}")
+        with in_small_parts(ahead), mock.patch.object(pairs, "predictions", lambda *_: Predictions.of(square)):
+            again(directory)
+        store = Store(made(directory).store.path)
+        assert select(store, "SELECT count(*) FROM folded WHERE kind = 'predictions' AND entry > 0")[0][0] > 0
+        stored = store.read(lambda con: states.whole(con, "c1")).predictions
+        np.testing.assert_array_equal(stored.probability, square)
+        assert left(directory) == [0, 0, 0]
+        found.append(state(directory))
+    assert found[0] == found[1]
 
 
 def test_where_others_have_the_file_for_too_long_bodies_are_written_with_the_rows(first, second, tmp_path):

@@ -35,6 +35,7 @@ from featurestore.exposure.kernels import Floats, Ints
 from featurestore.exposure.sweep import OPEN, group
 from featurestore.held import set_aside
 from featurestore.interference.blocks import Linearisation
+from featurestore.interference.comparison import Comparison
 from featurestore.interference.concurrency import SHORTEST, Events
 from featurestore.interference.evidence import Told
 from featurestore.interference.lapack import one_thread
@@ -200,14 +201,17 @@ def fit(
     fitted = replace(runs, evidence=seen, kernels=node_kernels.read(given.specs, given.nodes))
     every, offsets = events()
     among, options = (every, offsets[runs.function] + row), replace(given.options, threads=1)
-    fits, blocks = list[Told](), list[tuple[int, str, bytes]]()
+    fits, compared, blocks = list[Told](), list[Comparison](), list[tuple[int, str, bytes]]()
     with one_thread():
-        for own, share in shared(said(fitted, exposure, edges, left, {}, options, False, among), _VICTIMS):
+        victims = said(fitted, exposure, edges, left, {}, options, False, among)
+        for own, comparisons, share in shared(victims, _VICTIMS):
             first = own[0].victim * (len(edges) - 1)
             blocks += [(first + day, BLOCKS, part) for day, parts in share.items() for part in parts]
             fits += own
-        company, compared = answers.company(runs, exposure), details.compared(fitted, exposure, fits)
-    told = (fits, company, compared, len(exposure.values), here("fit", len(fits)))
+            compared += comparisons
+        company = answers.company(runs, exposure)
+    tables = details.compared(given.functions, fits, compared)
+    told = (fits, company, tables, len(exposure.values), here("fit", len(fits)))
     return table([(key, TOLD, pickle.dumps(told)), *blocks])
 
 

@@ -72,7 +72,7 @@ def by_victims(runs, cuts, points, threads=1):
     counts = np.bincount(victims.placed(end, at), minlength=len(cuts))
     options = Options(threads=threads)
     given = victims.said(runs, designs.expose(runs), at, left, {}, options)
-    shares = [share for _, share in victims.shared(given, 3)]
+    shares = [share for *_, share in victims.shared(given, 3)]
     days = victims.Days(victims.steps(counts, at, runs.kernels, shares), shares)
     others = blocks(runs, [(int(at[day]), int(at[day + 1])) for day in left], points, options)
     days = days.beside({day: found.step for day, found in zip(left.tolist(), others, strict=True)})
@@ -138,10 +138,10 @@ def test_a_block_is_apart_where_a_run_of_more_than_a_day_before_was_beside_its_e
 def test_few_blocks_are_packed_together_where_victims_have_many(monkeypatch):
     monkeypatch.setattr(victims, "_BLOCKS", 6)
     fits = [SimpleNamespace(victim=victim) for victim in range(5)]
-    given = [(fit, {day: Block(rows=10.0 * fit.victim + day) for day in range(2)}) for fit in fits]
+    given = [(fit, None, {day: Block(rows=10.0 * fit.victim + day) for day in range(2)}) for fit in fits]
     found = list(victims.shared(iter(given), 4))
-    assert [[fit.victim for fit in own] for own, _ in found] == [[0, 1, 2], [3, 4]]
-    days = victims.Days([Step(0, 1, 0.0, {}), Step(1, 2, 0.0, {})], [share for _, share in found])
+    assert [[fit.victim for fit in own] for own, *_ in found] == [[0, 1, 2], [3, 4]]
+    days = victims.Days([Step(0, 1, 0.0, {}), Step(1, 2, 0.0, {})], [share for *_, share in found])
     assert {victim: block.rows for victim, block in days.whole(1).blocks.items()} == {
         0: 1,
         1: 11,
