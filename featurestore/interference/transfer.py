@@ -173,21 +173,25 @@ def _joined(ridge: Floats, odds: Floats, weight: Floats, known: Bools, resources
 
 
 def _trees(label: Floats, weight: Floats, known: Bools, resources: Floats, score: Floats) -> Floats:
-    """Return what ExtraTrees predict [F, F], out of bag where known."""
+    """Return what ExtraTrees predict [F, F], out of bag where known; of a pair that weighs so much that it is in
+    every bag, the probability of its *score*."""
     size = len(label)
     victim, aggressor = np.divmod(np.arange(size * size), size)
     own, other = resources[victim], resources[aggressor]
     table = np.concatenate([own, other, own * other, score.reshape(-1, 1)], axis=1)
     rows = np.flatnonzero(known.ravel())
     forest = ExtraTreesRegressor(
-        100, min_samples_leaf=8, max_features=0.5, bootstrap=True, oob_score=True, random_state=0, n_jobs=_THREADS
+        100, min_samples_leaf=8, max_features=0.5, bootstrap=True, random_state=0, n_jobs=_THREADS
     )
     forest.fit(table[rows], label.ravel()[rows], sample_weight=weight.ravel()[rows])
-    found = np.zeros(len(table))
+    total, trees = np.zeros(len(table)), np.zeros(len(table))
     whole = table.astype(np.float32)
     with ThreadPoolExecutor(_THREADS) as pool:  # the forest itself adds trees up in the order in which they are done
-        for told in pool.map(lambda tree: tree.tree_.predict(whole)[:, 0], forest.estimators_):
-            found += told
-    found /= len(forest.estimators_)
-    found[rows] = forest.oob_prediction_
+        predicted = pool.map(lambda tree: tree.tree_.predict(whole)[:, 0], forest.estimators_)
+        for told, bag in zip(predicted, forest.estimators_samples_, strict=True):
+            outside = np.ones(len(table), bool)
+            outside[rows[bag]] = False
+            total += told * outside
+            trees += outside
+    found: Floats = np.where(trees > 0, total / np.maximum(trees, 1), special.expit(score.ravel()))
     return found.reshape(size, size)

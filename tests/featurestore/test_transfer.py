@@ -1,6 +1,8 @@
 """Pairs never seen together: predicted from profiles where these say something, and from nothing else."""
 
 import numpy as np
+import pytest
+from sklearn.ensemble import ExtraTreesRegressor
 
 from featurestore.interference import transfer
 from featurestore.interference.evidence import Evidence
@@ -98,3 +100,20 @@ def test_profiles_are_scaled_by_resource_and_the_unknown_is_the_mean():
     np.testing.assert_allclose(made.mean(axis=0), 0, atol=1e-12)
     assert made[2, 1] == 0
     assert scaled(np.full((3, 2), np.nan)).shape == (3, 0)
+
+
+@pytest.mark.filterwarnings("error")
+def test_trees_say_of_known_pairs_what_is_out_of_bag_and_nothing_of_one_that_is_in_every_bag():
+    draw = np.random.default_rng(3)
+    label, resources, score = draw.random((12, 12)), draw.random((12, 4)), draw.normal(size=(12, 12))
+    known, weight = np.ones((12, 12), bool), np.ones((12, 12))
+    own, other = np.repeat(resources, 12, axis=0), np.tile(resources, (12, 1))
+    forest = ExtraTreesRegressor(
+        100, min_samples_leaf=8, max_features=0.5, bootstrap=True, oob_score=True, random_state=0
+    ).fit(np.column_stack([own, other, own * other, score.ravel()]), label.ravel(), weight.ravel())
+    found = transfer._trees(label, weight, known, resources, score)
+    np.testing.assert_allclose(found.ravel(), forest.oob_prediction_, rtol=1e-12)
+
+    weight[2, 3] = 100.0
+    found = transfer._trees(label, weight, known, resources, score)
+    assert found[2, 3] == pytest.approx(1 / (1 + np.exp(-score[2, 3])))
