@@ -7,6 +7,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
+from featurestore.engines.spark import window
 from featurestore.engines.spark.session import session
 from featurestore.store.duck import Store
 from jobs.cli import main
@@ -46,9 +47,27 @@ def test_a_machine_without_java(
     home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(home))
+    monkeypatch.delenv("JAVA_HOME", raising=False)
+    assert learned(home, "local[1]", home / "tables") == BAD
+    assert "--engine spark: there is no Java in PATH" in capsys.readouterr().err.splitlines()[-1]
+
+
+def test_a_home_without_java_counts_though_the_path_has_one(
+    home: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("JAVA_HOME", str(home))
     assert learned(home, "local[1]", home / "tables") == BAD
-    assert "--engine spark: there is no Java" in capsys.readouterr().err.splitlines()[-1]
+    [line] = capfd.readouterr().err.splitlines()
+    assert f"there is no Java in JAVA_HOME ({home})" in line
+
+
+def test_more_activations_than_the_driver_can_number(
+    home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(window, "MOST", 3)
+    assert learned(home, "local[1]", home / "tables") == BAD
+    assert capsys.readouterr().err.splitlines()[-1].endswith("of 3 that one fit takes; shorten learn.window")
+    assert not (home / "snapshot").exists()
 
 
 def test_a_master_of_no_known_kind(home: Path, capsys: pytest.CaptureFixture[str]) -> None:

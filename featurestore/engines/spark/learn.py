@@ -39,8 +39,8 @@ def learn(
     told: Callable[[State], None] = lambda state: None,
 ) -> tuple[Learned, Inputs]:
     """Learn from the export in full, as `engines.local.learn` does without a state from before; also return the
-    window and what is declared. *progress* is told the steps that are done, *told* the state, before pairs are
-    decided.
+    window and what is declared. *progress* is told the steps that are done, *told* the state, before anything is
+    predicted.
 
     What single activations used is not in the answer. Raises `BadInput` where the export has no activations.
     """

@@ -97,9 +97,11 @@ def line(said: str) -> str:
 
 
 def _find_java() -> None:
+    """Find Java where Spark looks for it: in the path only where no home is named."""
     home = os.environ.get("JAVA_HOME")
-    if not (home and (Path(home) / "bin" / "java").exists()) and shutil.which("java") is None:
-        raise BadInput("--engine spark: there is no Java: neither in JAVA_HOME nor in PATH; Spark needs 17 or newer")
+    if not (shutil.which("java", path=Path(home, "bin")) if home else shutil.which("java")):
+        where = f"JAVA_HOME ({home})" if home else "PATH, and JAVA_HOME is not set"
+        raise BadInput(f"--engine spark: there is no Java in {where}; Spark needs 17 or newer")
 
 
 def _reach(master: str) -> None:

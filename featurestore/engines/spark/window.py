@@ -26,6 +26,8 @@ _SPREAD = 4
 _FINE = 64
 #: An export may lack this share of what the store has of its time: some records always come late.
 _LACKING = 0.01
+#: The driver numbers all runs of the window with four bytes (`concurrency.Events`).
+MOST = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +84,11 @@ def given_of(
     count, composites = (sum(each[name] for each in said) for name in ("count", "composites"))
     if count == composites:
         raise BadInput(f"{asked.place}: no activations of cluster {asked.cluster!r} but those of compositions")
+    if count - composites > MOST:
+        raise BadInput(
+            f"{asked.place}: {count - composites:,} activations in the window, of {MOST:,} that one fit takes;"
+            " shorten learn.window"
+        )
     names = {name: pa.chunked_array([each[name] for each in said]) for name in work.NAMES}
     specs = export.small("nodes")
     there = export.table("placements").select("node").distinct().toArrow()
