@@ -55,7 +55,7 @@ def writing(store: Store, cluster: str) -> Iterator[Callable[[pa.Table], pa.Tabl
 
 def _write(store: Store, cluster: str, parts: list[pa.Table], failed: Event) -> None:
     """Write *parts*, the last one first, until something *failed*; those that are written are taken off."""
-    with store.session(beside=True) as own:
+    with store.session(threads=1) as own:  # two that wait for each other take half as much again of the processor
         while parts and not failed.is_set():
             own.write(partial(use.write, cluster=cluster, rows=parts[-1]))
             parts.pop()
@@ -108,7 +108,7 @@ class Bodies:
         return None
 
     def _write(self, found: list[bytes]) -> Claim:
-        with self._store.session(beside=True) as own:
+        with self._store.session(threads=1) as own:
             return claims.begun(own, self._cluster, self._model, found, self._unchanged, self._wanted)
 
     def _wanted(self) -> bool:

@@ -204,9 +204,9 @@ def _learned(
     plan = replace(plan, state=None if before is None else before.emptied())
     unchanged = partial(states.unchanged, cluster=cluster, serial=plan.serial)
     with (
-        memory.roomy(begun.activations),
-        beside.writing(held, cluster) as keep,
-        beside.Bodies(held, cluster, name, plan.state, unchanged) as ahead,
+        memory.roomy(held, begun.activations) as meanwhile,
+        beside.writing(meanwhile, cluster) as keep,
+        beside.Bodies(meanwhile, cluster, name, plan.state, unchanged) as ahead,
     ):
         chosen = options(settings, name, plan)
         learned = learn(_inputs(held, cluster, plan, begun), chosen, progress, before, keep, ahead.begin)
@@ -224,7 +224,9 @@ def _inputs(held: Store, cluster: str, plan: Plan, begun: windows.Copied) -> Inp
 
 
 def _news(learned: Learned, newest: models.Model) -> str:
-    return f"{max(0, learned.metrics['evidence'] - newest.metrics['evidence']):,} activations more"
+    if (more := learned.metrics["evidence"] - newest.metrics["evidence"]) > 0:
+        return f"{more:,} activations more"
+    return "days were closed" if learned.state is not None else "how busy functions were in the last hour"
 
 
 def follow(store: Store, at: datetime) -> int:

@@ -9,6 +9,8 @@ from functools import cache
 
 import pyarrow as pa
 
+from featurestore.store.duck import Store
+
 #: Numbers of glibc's ``mallopt``: how much a heap keeps that is free at its end, by how much more than is asked for
 #: it grows, from which size on an allocation has pages of its own, and how many heaps exist.
 _KEPT, _MORE, _OF_ITS_OWN, _HEAPS = -1, -2, -3, -8
@@ -35,13 +37,18 @@ def lean() -> None:
 
 
 @contextlib.contextmanager
-def roomy(activations: int) -> Iterator[None]:
+def roomy(store: Store, activations: int) -> Iterator[Store]:
     """Have heaps keep what is freed during a fit, where it is of very many *activations*: the arrays of one victim
-    then take the place of those of the last, and no page of them is cleared by the system first."""
-    if activations >= _MANY:
-        _set(_ROOMY)
+    then take the place of those of the last, and no page of them is cleared by the system first.
+
+    Yields the *store* for what is written meanwhile.
+    """
+    if activations < _MANY:
+        yield store
+        return
+    _set(_ROOMY)
     try:
-        yield
+        yield store.keeping()
     finally:
         _set(_LEAN)
 

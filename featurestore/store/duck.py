@@ -153,7 +153,7 @@ class Store:
         self.path = Path(path)
         self.deadline = deadline
         self._con: DuckDBPyConnection | None = None
-        self._beside = False
+        self._keeping = False
 
     @property
     def spill(self) -> Path:
@@ -186,17 +186,23 @@ class Store:
             return self._transact(con, work, read_only=True)
 
     @contextmanager
-    def session(self, *, beside: bool = False) -> Iterator["Store"]:
+    def session(self, threads: int = _THREADS) -> Iterator["Store"]:
         """Yield the same store for the many calls of one thread, which share one connection to prepare work in.
 
         To make that takes longer than a short transaction. The file is opened and closed at each call nevertheless.
-        A session *beside* other work of the process has one thread of DuckDB's, and gives no memory back after each
-        call: the heap is the others' too, who would have to get each page anew.
+        DuckDB works on each call in so many *threads*.
         """
-        with staging(self.spill, 1 if beside else _THREADS) as con:
+        with staging(self.spill, threads) as con:
             same = copy.copy(self)
-            same._con, same._beside = con, beside
+            same._con = con
             yield same
+
+    def keeping(self) -> "Store":
+        """Return the same store, which gives no memory back to the system after each call: the heap is that of all
+        threads, and those that work beside it would have to get each page anew."""
+        same = copy.copy(self)
+        same._keeping = True
+        return same
 
     def _staged(self) -> AbstractContextManager[DuckDBPyConnection]:
         return staging(self.spill) if self._con is None else nullcontext(self._con)
@@ -276,7 +282,7 @@ class Store:
         con.execute("USE memory")
         con.execute("DETACH store")
         held = time.monotonic() - opened
-        if not self._beside:
+        if not self._keeping:
             con.execute(_LIMIT)
         if held > HOLD.total_seconds():
             _log.warning("store held long", path=str(self.path), seconds=round(held, 2))
@@ -305,7 +311,10 @@ def _abandon(con: DuckDBPyConnection) -> None:
 
 
 def _line(error: Exception) -> str:
-    return str(error).splitlines()[0]
+    """Return the first line of an error, and its cause where that stands behind it, as of a file that is closed."""
+    first, _, rest = str(error).partition("\n")
+    cause = rest.partition("Original error: ")[2].partition("\n")[0]
+    return f"{first.rstrip()} {cause}" if cause else first
 
 
 def _explained(path: Path, error: duckdb.Error) -> ColocationError:

@@ -284,3 +284,12 @@ def test_the_state_is_compact_and_keyed_by_names(stepped):
         assert len(block.columns) <= 5
         assert block.gram.shape == (len(block.types) + 2 * len(block.columns),) * 2
         assert np.array_equal(block.gram, block.gram.T)
+
+
+def test_a_model_without_more_activations_says_what_is_new(given, tmp_path):
+    settings, store = made(tmp_path, full_every=dt.timedelta(days=9))
+    placed(store, given)
+    step(settings, store, given, 0, 23)
+    for hours, news in ((23.5, "how busy functions were in the last hour"), (50, "days were closed")):
+        learn.run(settings, "c1", now=lambda at=BEGIN + hours * HOUR: at, store=store)
+        assert reasons(store)[-1] == f"newer history: {news}"

@@ -18,7 +18,7 @@ from featurestore.interference.evidence import Predictions
 from featurestore.states import pack_blocks
 from featurestore.store import bodies, claims, models, pieces, published, states
 from featurestore.store.duck import Store
-from jobs import beside, learn, saving
+from jobs import beside, learn, memory, saving
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.errors import Temporary
 from tests.support.history import BEGIN, fill, history
@@ -216,6 +216,14 @@ def test_predictions_that_come_after_the_bodies_written_ahead_are_saved_with_the
         assert left(directory) == [0, 0, 0]
         found.append(state(directory))
     assert found[0] == found[1]
+
+
+def test_a_fit_that_keeps_its_memory_saves_the_same(first, second, tmp_path):
+    directory = shutil.copytree(first, tmp_path / "copy")
+    with in_small_parts(ahead=True), mock.patch.object(memory, "_MANY", 0):
+        again(directory)
+    assert told(directory) == told(second)
+    assert state(directory) == state(second)
 
 
 def test_where_others_have_the_file_for_too_long_bodies_are_written_with_the_rows(first, second, tmp_path):

@@ -248,6 +248,15 @@ def test_a_full_disk_is_one_line_and_costs_nothing_that_was_committed(tmp_path: 
     assert remembered(store) == ["first", "second"]
 
 
+def test_a_disk_that_has_room_for_the_log_alone_is_told_with_its_cause(tmp_path: Path) -> None:
+    """The transaction is committed, and the file cannot take it in when it is closed."""
+    store = Store(tmp_path / "s.duckdb")
+    store.write(remember("first"))
+    with pytest.raises(Permanent, match=r"during DETACH failed.*File too large"), files_no_longer_than(1 << 20):
+        store.write(lambda con: con.execute("CREATE TABLE big AS SELECT random() FROM range(100000)").fetchall())
+    assert select(store, "SELECT count(*) FROM big") == [(100_000,)]
+
+
 def test_a_full_disk_or_memory_while_preparing_is_one_line(tmp_path: Path) -> None:
     sorting = "CREATE TEMP TABLE big AS SELECT uuid()::VARCHAR t FROM range(1000000) ORDER BY t"
     with pytest.raises(Permanent) as caught, staging() as con:
