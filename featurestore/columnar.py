@@ -55,6 +55,15 @@ def codes(column: pa.ChunkedArray, names: pa.Array) -> Codes:
     return found
 
 
+def encoded(table: pa.Table) -> pa.Table:
+    """Return *table* in one piece, with texts that recur in dictionaries: all but the ids of activations."""
+    table = table.combine_chunks()
+    for index, field in enumerate(table.schema):
+        if pa.types.is_string(field.type) and field.name != "activation_id":
+            table = table.set_column(index, field.name, table[index].dictionary_encode())
+    return table
+
+
 def texts(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Return a column of texts as it is, in a dictionary or not; one without a type, all null, as texts."""
     return column.cast(pa.string()) if pa.types.is_null(column.type) else column

@@ -12,6 +12,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore import chronological
+from featurestore.columnar import encoded
 from featurestore.exposure.kernels import Ints
 from featurestore.store import queries, regions
 from featurestore.store.duck import Store
@@ -32,8 +33,6 @@ FIRST = datetime(200, 1, 1, tzinfo=UTC)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIMES: Mapping[str, str] = {"activations": '"start"', "usage": '"at"'}
 
-#: Texts that are all different: no dictionary.
-_UNIQUE = ("activation_id",)
 #: The columns of activations that learning has a use for.
 _USED = (
     'activation_id, function, version, "start", "end", duration_ms, init_ms, status_code, memory_mb, timeout_ms,'
@@ -216,10 +215,7 @@ def _owned(table: pa.Table) -> pa.Table:
 
     What DuckDB hands over is freed as a whole: one column that is kept would keep the texts of all.
     """
-    table = table.combine_chunks()
-    for index, field in enumerate(table.schema):
-        if pa.types.is_string(field.type) and field.name not in _UNIQUE:
-            table = table.set_column(index, field.name, table[index].dictionary_encode())
+    table = encoded(table)
     order = chronological.order(table) if "activation_id" in table.schema.names else None
     return table.take(pa.array(np.arange(len(table), dtype=np.int32) if order is None else order))
 

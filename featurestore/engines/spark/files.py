@@ -41,7 +41,8 @@ def _keyed(batches: Iterator[pa.RecordBatch], since: int, until: int, groups: in
         for node, path, content in zip(*(batch[name] for name in COLUMNS), strict=True):
             rows = _read(path.as_py(), node.as_py(), content.as_buffer())
             start = rows["start"].cast(pa.int64())
-            rows = rows.filter(pc.and_(pc.greater_equal(start, since), pc.less(start, until)))
+            inside = pc.and_(pc.greater_equal(start, since), pc.less(start, until))
+            rows = rows if pc.all(inside, skip_nulls=False).as_py() else rows.filter(inside)
             function = rows["function"].combine_chunks().dictionary_encode()
             of = np.array([zlib.crc32(name.encode()) % groups for name in function.dictionary.to_pylist()], np.int32)
             yield from rows.add_column(0, "key", pa.array(of[function.indices.to_numpy()])).to_batches()

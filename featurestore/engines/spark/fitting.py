@@ -16,6 +16,7 @@ from featurestore import answers, details, node_kernels
 from featurestore.designs import design
 from featurestore.engines.folding import HOUR, cuts
 from featurestore.engines.spark import gathered, shared, tasks, work
+from featurestore.engines.spark.calls import bound
 from featurestore.engines.spark.rows import DDL
 from featurestore.engines.spark.window import groups
 from featurestore.engines.victims import Days, apart, firsts, placed, steps
@@ -112,7 +113,7 @@ def beside(
     first = np.full(len(found.first), OPEN)
     first[found.left] = found.first[found.left]
     near = runs.filter(f"part = '{work.RUNS}'").mapInArrow(
-        work.bound(work.near, given=given, edges=found.edges, firsts=first), DDL
+        bound(work.near, given=given, edges=found.edges, firsts=first), DDL
     )
     answered = tasks.worked(near, len(first), work.fold, given=given, edges=found.edges, points=points).toArrow()
     said = {day: pickle.loads(body) for day, body in tasks.parts(answered, work.TOLD)}

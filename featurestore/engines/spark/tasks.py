@@ -7,6 +7,7 @@ from typing import Any
 import pyarrow as pa
 
 from featurestore.engines.spark import work
+from featurestore.engines.spark.calls import bound
 from featurestore.engines.spark.rows import DDL, bodies
 
 #: Of so many numbers a task all but surely one is hashed to it; where none is, two groups share a task.
@@ -24,7 +25,7 @@ def worked(parcels: Any, number: int, function: Callable[..., pa.Table], **given
     slots = {task: slot for slot, task in enumerate(tasks)}
     slot = f"array({', '.join(str(slots.get(key, -1 - key)) for key in range(number))})[key] AS slot"
     dealt = parcels.selectExpr("*", slot).repartition(number, "slot")
-    return dealt.groupBy("slot").applyInArrow(work.bound(function, **given), DDL)
+    return dealt.groupBy("slot").applyInArrow(bound(function, **given), DDL)
 
 
 def kept(parcels: Any) -> Any:

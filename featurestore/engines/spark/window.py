@@ -13,6 +13,7 @@ from featurestore.columnar import distinct
 from featurestore.engines.candidate import Inputs, Options
 from featurestore.engines.folding import DAY
 from featurestore.engines.spark import files, tasks, work
+from featurestore.engines.spark.calls import bound
 from featurestore.engines.spark.reading import Export
 from featurestore.engines.spark.rows import DDL, bodies
 from pipeline.errors import BadInput
@@ -76,9 +77,9 @@ def given_of(
     within = f"start >= timestamp_micros({low}) AND start < timestamp_micros({until})"
     large = large.filter(within).selectExpr(f"{files.group('function', _FINE * cores)} AS key", "*")
     activations = tasks.kept(
-        small.mapInArrow(
-            work.bound(files.activations, since=low, until=until, groups=_FINE * cores), DDL
-        ).unionByName(large.mapInArrow(work.bound(work.pack, part="activations"), DDL))
+        small.mapInArrow(bound(files.activations, since=low, until=until, groups=_FINE * cores), DDL).unionByName(
+            large.mapInArrow(bound(work.pack, part="activations"), DDL)
+        )
     )
     said = [pickle.loads(body) for body in bodies(activations.filter(f"part = '{work.TOLD}'").toArrow(), work.TOLD)]
     count, composites = (sum(each[name] for each in said) for name in ("count", "composites"))
@@ -181,7 +182,7 @@ def together(export: Export, activations: Any, given: work.Given, number: int, c
     )
     packed = activations.filter(f"part <> '{work.TOLD}'").selectExpr(f"key % {number} AS key", "part", "body")
     for part, rows in (("placements", pods), ("usage", samples)):
-        packed = packed.unionByName(rows.mapInArrow(work.bound(work.pack, part=part), DDL))
+        packed = packed.unionByName(rows.mapInArrow(bound(work.pack, part=part), DDL))
     return packed
 
 

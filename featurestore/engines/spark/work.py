@@ -8,13 +8,10 @@ import os
 import pickle
 import resource
 import socket
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import pairwise
-from typing import Any, TypeVar
-from zipimport import zipimporter
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -23,7 +20,7 @@ import pyarrow.compute as pc
 from featurestore import answers, details, node_kernels, profiles, unmeasured
 from featurestore.attribution.attribute import attribute
 from featurestore.chronological import by_start
-from featurestore.columnar import codes, distinct, floats, integers
+from featurestore.columnar import codes, distinct, encoded, floats, integers
 from featurestore.designs import expose, pressed
 from featurestore.engines.beginning import renewed
 from featurestore.engines.candidate import Options
@@ -41,8 +38,6 @@ from featurestore.interference.evidence import Told
 from featurestore.interference.lapack import one_thread
 from featurestore.runs import read
 from featurestore.states import pack_blocks
-
-T = TypeVar("T")
 
 #: Records that are packed together, and victims whose blocks are.
 _RECORDS, _VICTIMS = 300_000, 40
@@ -125,7 +120,7 @@ def place(table_: pa.Table, given: Given) -> pa.Table:
     """Attribute the runs of some functions, and measure what their pods used: the runs by node, and a `Placed`."""
     options = given.options
     parts = {part: records(bodies(table_, part), TABLES[part]) for part in ("activations", "placements", "usage")}
-    activations = by_start(parts["activations"])
+    activations = by_start(encoded(parts.pop("activations")))
     if activations.num_rows == 0:
         return table(())
     placements = parts["placements"].sort_by([("started", "ascending"), ("uid", "ascending")])
@@ -255,25 +250,6 @@ def reached(start: Ints, end: Ints, edges: Ints, firsts: Ints) -> tuple[Ints, In
     return row[kept], block[kept]
 
 
-def bound(function: Callable[..., T], **given: object) -> Callable[[Any], T]:
-    """Return *function* of one thing alone, a table or batches, with all else given, as Spark calls it."""
-    work = partial(function, **given)
-
-    def called(alone: Any) -> T:
-        _keep_archives()
-        return work(alone)
-
-    return called
-
-
-def _keep_archives() -> None:
-    """Let the archives that modules come from be known as they are: before each task Spark asks Python to look for
-    new modules, and it reads the directory of an archive anew each time, for longer than many a task takes."""
-    for path, finder in list(sys.path_importer_cache.items()):
-        if isinstance(finder, zipimporter):
-            del sys.path_importer_cache[path]  # found again by what was read of it, when something is imported
-
-
 def _packed(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
     rows = pa.Table.from_batches(batches).combine_chunks()
     if part == "activations":
@@ -282,7 +258,7 @@ def _packed(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch
             "count": rows.num_rows,
             "composites": rows.num_rows - int(pc.sum(single.cast(pa.int64())).as_py() or 0),
         }
-        rows = rows.filter(single)
+        rows = rows.filter(single) if names["composites"] else rows
         yield from table(
             [(-1, TOLD, pickle.dumps({**names, **{name: distinct(rows[name]) for name in NAMES}}))]
         ).to_batches()
