@@ -7,6 +7,7 @@ needs none of them, and what activations used, is worked on and written beside t
 """
 
 import importlib
+import os
 import shutil
 import tempfile
 import time
@@ -68,6 +69,7 @@ def run(scale: float = 1.0) -> list[Figure]:
             count += rows.num_rows
         for number in range(ROUNDS + 1):
             shutil.copytree(filled, place)
+            os.sync()  # or the first transaction waits for the disk to take the copy
             taken, most = alone(_learn, place, count)
             shutil.rmtree(place)
             if number:  # the first compiles what is not yet

@@ -22,8 +22,8 @@ import shutil
 import tempfile
 import time
 import traceback
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -31,9 +31,9 @@ from typing import Any
 import numpy as np
 
 from benchmarks import histories
-from benchmarks.figures import Figure
+from benchmarks.figures import Figure, timing
 from benchmarks.ingestion import peak
-from benchmarks.learning_at_once import DAYS
+from benchmarks.learning_at_once import ACTIVATIONS, DAYS, ROUNDS
 from featurestore.engines.spark.session import session
 from featurestore.store import models
 from featurestore.store.duck import Store
@@ -43,9 +43,9 @@ from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.exporting.parquet import export
 from pipeline.records import Batch
 
-#: Activations at scale 1 of 1,000 functions on 100 nodes, which are fewer as well at a smaller scale; ten times as
-#: many are asked for: scale 10, the history of `learning_at_once`. The small history has so many.
-ACTIVATIONS, SMALL = 1_000_000, 20_000
+#: Activations of the small history; the large one is that of `learning_at_once`. Of less than a tenth of it there are
+#: fewer functions and nodes as well.
+SMALL = 20_000
 MASTER = "local-cluster[2,1,4096]"
 #: Of virtual machines that live for minutes, and only hand bytes on: compiling it well takes longer than it all does.
 SHORT = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
@@ -68,21 +68,22 @@ END = datetime(2024, 6, 3, 12, tzinfo=UTC)
 @dataclass(frozen=True, slots=True)
 class Fit:
     """What one fit took: *seconds*, the *start* of Spark before, the *peak* of process *pid* in MB; or how it
-    *failed*."""
+    *failed*. Of several rounds the *spread* of their seconds."""
 
     seconds: float = 0.0
     start: float = 0.0
     peak: float = 0.0
     pid: int = 0
     failed: str = ""
+    spread: float | None = None
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Measure 1,000,000 x *scale* activations; nothing where the extra ``[spark]`` or Java is missing."""
+    """Measure 10,000,000 x *scale* activations; nothing where the extra ``[spark]`` or Java is missing."""
     if importlib.util.find_spec("pyspark") is None or shutil.which("java") is None:
         print("\nspark: left out, for it needs the extra [spark] and Java")
         return []
-    size = min(scale, 1.0)
+    size = min(10 * scale, 1.0)
     functions, nodes = max(20, int(histories.FUNCTIONS * size)), max(3, int(histories.NODES * size))
     with tempfile.TemporaryDirectory(prefix="spark-") as directory:
         place = Path(directory)
@@ -94,10 +95,13 @@ def run(scale: float = 1.0) -> list[Figure]:
                 raise RuntimeError(f"not even the small history is learned: {failed}")
         name = f"{round(ACTIVATIONS * scale)}"
         count = _filled(stores, name, round(ACTIVATIONS * scale), functions, nodes)
-        _lent(place, stores, "small", name)
-        local = _apart(_locally, place, name)
-        _lent(place, stores, "small")
-        spark = _apart(_on_spark, place, name)
+        here, there = list[Fit](), list[Fit]()
+        while len(here) < ROUNDS and not any(each.failed for each in here + there):
+            _lent(place, stores, "small", name)
+            here.append(_apart(_locally, place, name))
+            _lent(place, stores, "small")
+            there.append(_apart(_on_spark, place, name))
+        local, spark = _usual(here), _usual(there)
         told: Mapping[str, Any] = {"steps": {}}
         apart = math.nan
         if not (local.failed or spark.failed):
@@ -112,6 +116,15 @@ def run(scale: float = 1.0) -> list[Figure]:
             _lent(place, stores, "small", name)
             bounded = _apart(_locally, place, name, largest, patience=60 + 3 * local.seconds)
     return _figures(f"{count:,} activations of {functions:,} functions", scale, (local, spark, bounded), told, apart)
+
+
+def _usual(rounds: Sequence[Fit]) -> Fit:
+    """Return the last of the *rounds*, which may have failed, with the median times and the largest peak of all."""
+    if rounds[-1].failed:
+        return rounds[-1]
+    taken, start = (timing([getattr(each, name) for each in rounds]) for name in ("seconds", "start"))
+    most = max(each.peak for each in rounds)
+    return replace(rounds[-1], seconds=taken.median, start=start.median, peak=most, spread=taken.spread)
 
 
 def _figures(
@@ -134,9 +147,10 @@ def _figures(
             "s",
             local.seconds or None,
             ratio,
+            spark.spread,
             goal=f"ratio <= {GOAL:g}",
             met=ratio <= GOAL,
-            note=failed or f"{what}; floor: the local engine",
+            note=failed or f"{what}; floor: the local engine, {ROUNDS} rounds in turn",
         ),
         Figure("workers' processes that ran the kernels", len(processes), "", goal=">= 2", met=len(processes) >= 2),
         Figure("of them the driver", len(driver), "", goal="0", met=not driver),
@@ -150,8 +164,8 @@ def _figures(
             "the local engine fails where its process has no more than the larger of these",
             float(bool(bounded.failed)),
             "",
-            goal="1" if scale >= 10 else "",
-            met=bool(bounded.failed) and bool(max(spark.peak, worker)) if scale >= 10 else None,
+            goal="1" if scale >= 1 else "",
+            met=bool(bounded.failed) and bool(max(spark.peak, worker)) if scale >= 1 else None,
             note=bounded.failed or f"learned, its peak {bounded.peak:.0f} MB",
         ),
     ]
@@ -181,11 +195,12 @@ def _lent(place: Path, stores: Path, *names: str) -> None:
         own.mkdir()
         shutil.copy(stores / name / "history.duckdb", own / "history.duckdb")
         (own / "tables").symlink_to((stores / name / "tables").resolve())
+    os.sync()  # or who learns next waits for the disk to take the copies
 
 
 def _settings(place: Path) -> Settings:
     store = StoreSettings(path=place / "history.duckdb", snapshot=place / "snapshot")
-    return Settings(store=store, learn=LearnSettings(activations=100 * ACTIVATIONS))
+    return Settings(store=store, learn=LearnSettings(activations=10 * ACTIVATIONS))
 
 
 def _apart(work: Callable[..., Fit], *arguments: object, patience: float | None = None) -> Fit:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from benchmarks.spark import Fit, _apart, _figures
+from benchmarks.spark import Fit, _apart, _figures, _usual
 
 STEPS = {"steps": {"fit": {"parts": 2, "retried": 0, "processes": ["a:1", "a:2"], "peak_mb": 400.0}}}
 
@@ -53,7 +53,7 @@ def test_what_a_part_says_comes_from_a_process_of_its_own() -> None:
 def test_each_part_is_told_where_another_failed() -> None:
     local, spark = Fit(100.0, peak=800.0, pid=7), Fit(150.0, start=9.0, peak=500.0, pid=8)
     bounded = Fit(failed="MemoryError: ")
-    whole = {each.name: each for each in _figures("1 activation", 10, (local, spark, bounded), STEPS, 0.0)}
+    whole = {each.name: each for each in _figures("1 activation", 1, (local, spark, bounded), STEPS, 0.0)}
     learning, last = (
         "learning on Spark, two workers",
         "the local engine fails where its process has no more than the larger of these",
@@ -64,8 +64,14 @@ def test_each_part_is_told_where_another_failed() -> None:
     assert whole[last].met
 
     broken = Fit(failed="Permanent: spark")
-    part = {each.name: each for each in _figures("1 activation", 10, (local, broken, Fit()), {"steps": {}}, math.nan)}
+    part = {each.name: each for each in _figures("1 activation", 1, (local, broken, Fit()), {"steps": {}}, math.nan)}
     assert part["peak memory of the local engine"].value == 800.0
     assert part[learning].met is False
     assert part[learning].note == "Spark: Permanent: spark"
     assert part[last].met is False
+
+
+def test_rounds_are_told_by_their_median_unless_one_failed() -> None:
+    rounds = [Fit(90.0, 4.0, 700.0, 1), Fit(130.0, 9.0, 500.0, 2), Fit(100.0, 5.0, 600.0, 3)]
+    assert _usual(rounds) == Fit(100.0, 5.0, 700.0, 3, spread=(115 - 95) / 100)
+    assert _usual([*rounds, Fit(failed="no memory")]).failed == "no memory"
