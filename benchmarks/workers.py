@@ -32,8 +32,8 @@ REQUESTS, CONNECTIONS, ASKED = 3_000, 8, 200
 SWAPS, SECONDS = 3, 10.0
 _MIB = 2.0**20
 _GRACE, _PATIENCE = 30.0, 180.0
-#: Seconds between two new connections.
-_GAP = 0.05
+#: Seconds after which all processes know that connections were closed.
+_CLOSED = 0.5
 
 
 class Served:
@@ -48,10 +48,8 @@ class Served:
         """Connect anew: the first connections went to whoever was there first."""
         for target in self._targets:
             target.close()
-        self._targets = []
-        for _ in range(CONNECTIONS):  # not at once: whoever wakes up first would take several
-            time.sleep(_GAP)
-            self._targets.append(Target(self._port))
+        time.sleep(_CLOSED)
+        self._targets = [Target(self._port) for _ in range(CONNECTIONS)]
 
     def cpu(self) -> list[float]:
         """Seconds of CPU that each has used."""
@@ -202,11 +200,13 @@ def _answering(directory: Path, made: Sequence[Path], functions: int) -> list[Fi
         slowest = _swapping(two, asked, configs[2].with_suffix(".snapshot"), made[1:])
     ours, floor = timing(cpu[2]), timing(cpu[1])
     ratios = timing([many / few for many, few in zip(cpu[2], cpu[1], strict=True)])
+    share = timing(shares).median
     fast = {count: timing(each) for count, each in rate.items()}
     return [
         Figure("CPU a request, two serving processes (floor: one)", ours.median * 1e6, "us", floor.median * 1e6,
                ours.median / floor.median, ratios.spread, "at most 1.15 times", ours.median <= 1.15 * floor.median,
-               f"{REQUESTS:,} a round; the less busy of both had {np.median(shares):.0%}"),
+               f"{REQUESTS:,} a round"),
+        Figure("share of that of the less busy of both", share, "", goal="at least .4", met=share >= 0.4),
         Figure("answers a second, two serving processes beside who asks (floor: one)", fast[2].median, "/s",
                fast[1].median, fast[2].median / fast[1].median, fast[2].spread),
         Figure("private memory of a process of two, all functions worked out", float(np.mean(own)) / _MIB, "MiB"),

@@ -11,7 +11,7 @@ from pipeline.errors import BadInput
 _TLS_PORT, _PLAIN_PORT = 8443, 8080
 
 #: Connections that wait on the socket at most.
-QUEUE: Final = 2048
+_QUEUE: Final = 2048
 
 
 def check(settings: ServeSettings) -> None:
@@ -55,9 +55,9 @@ def bind(settings: ServeSettings) -> socket.socket:
     host = settings.host or ("" if guarded(settings) else "127.0.0.1")
     try:
         if not host and socket.has_dualstack_ipv6():
-            return socket.create_server(("", number), family=socket.AF_INET6, dualstack_ipv6=True, backlog=QUEUE)
+            return socket.create_server(("", number), family=socket.AF_INET6, dualstack_ipv6=True, backlog=_QUEUE)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host, number), family=family, backlog=QUEUE)
+        return socket.create_server((host, number), family=family, backlog=_QUEUE)
     except OSError as error:
         where = f"{host or '*'}:{number}"
         if error.errno == errno.EADDRINUSE:

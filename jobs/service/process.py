@@ -23,6 +23,7 @@ from jobs.service.accepting import Server
 from jobs.service.ahead import Ahead
 from jobs.service.app import Parts, create_app
 from jobs.service.auth import Token
+from jobs.service.connections import Connections
 from jobs.service.desk import Desk
 from jobs.service.disks.controller import Running
 from jobs.service.disks.desk import DiskDesk
@@ -80,6 +81,7 @@ class Process:
         cluster = served.name
         policy = wire.policy(settings, cluster)
         self._tls = context_of(serve)
+        self._connections = Connections(directory, slot, serve.workers)
         patience = time.monotonic() + _FIRST_SNAPSHOT if settings.replica.writer is not None else 0.0
         token = Token(_revealed(serve.token), serve.token_file)
         replicas = Token(_revealed(serve.replica_token), serve.replica_token_file, "serve.replica_token")
@@ -217,10 +219,9 @@ class Process:
             server_header=False,
             timeout_graceful_shutdown=5,
             timeout_keep_alive=75,
-            backlog=1,  # see `Server`
             ssl_context_factory=(lambda _config, _default: tls) if tls is not None else None,
         )
-        return Server(config)
+        return Server(config, self._connections)
 
     def _retired(self, retiring: Retiring) -> Callable[[View, View], None]:
         def retire(former: View, view: View) -> None:

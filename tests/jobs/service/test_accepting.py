@@ -1,44 +1,131 @@
-"""Serving processes share one socket: each takes one connection at a time, and its queue keeps its length."""
+"""Serving processes share one socket: a new connection goes to who has the fewest, and none waits for ever."""
 
+import errno
 import socket
-import struct
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 from threading import Thread
+from typing import Any
 
-import httpx
 import pytest
+import uvicorn
+from starlette.responses import PlainTextResponse
 
-from jobs.config import Settings
-from jobs.service import listening
-from jobs.service.process import Process
+from jobs.service.accepting import PATIENCE, Server
+from jobs.service.connections import Connections
+from jobs.service.protocol import Protocol
 from tests.support.service import wait_until
 
-#: Where ``struct tcp_info`` of Linux has, of a listening socket, how many connections may wait (``tcpi_sacked``).
-_MOST = 28
-_SYSTEM = Path("/proc/sys/net/core/somaxconn")
+#: So patient that no busy machine makes a server take what is another's.
+_EVER = 60.0
 
 
-def _queue(sock: socket.socket) -> int:
-    found: int = struct.unpack_from("I", sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 104), _MOST)[0]
-    return found
+@pytest.fixture
+def listening() -> Iterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        yield sock
 
 
-@pytest.mark.skipif(not _SYSTEM.exists(), reason="Linux tells how long a socket's queue is")
-def test_a_server_that_takes_one_at_a_time_lets_as_many_wait(tmp_path: Path) -> None:
-    store = {"path": tmp_path / "db", "snapshot": tmp_path / "snapshot", "spool": tmp_path / "spool"}
-    settings = Settings.model_validate({"store": store, "serve": {"port": 0}})
-    most = min(listening.QUEUE, int(_SYSTEM.read_text()))
-    with listening.bind(settings.serve) as sock:
-        assert _queue(sock) == most
-        server = Process(settings, None, 0).server()
-        thread = Thread(target=server.run, kwargs={"sockets": [sock]})
-        thread.start()
-        try:
-            wait_until(lambda: server.started)
-            assert _queue(sock) == most
-            assert {each._backlog for each in server.servers} == {1}  # type: ignore[attr-defined]
-            url = f"http://127.0.0.1:{sock.getsockname()[1]}/healthz"
-            assert [httpx.get(url).status_code for _ in range(3)] == [200] * 3
-        finally:
-            server.should_exit = True
-            thread.join(30)
+def _server(name: str, connections: Connections, patience: float) -> Server:
+    """A server that answers its *name*."""
+    app = PlainTextResponse(name)
+    config = uvicorn.Config(app, http=Protocol, ws="none", lifespan="off", interface="asgi3", log_config=None,
+                            timeout_keep_alive=60)  # fmt: skip
+    return Server(config, connections, patience)
+
+
+@contextmanager
+def _serving(sock: socket.socket, server: Server) -> Iterator[Server]:
+    thread = Thread(target=server.run, kwargs={"sockets": [sock]})
+    thread.start()
+    try:
+        wait_until(lambda: server.started)
+        yield server
+    finally:
+        server.should_exit = True
+        thread.join(30)
+
+
+def _connected(sock: socket.socket, stack: ExitStack) -> HTTPConnection:
+    connection = HTTPConnection(*sock.getsockname(), timeout=30)
+    connection.connect()
+    stack.callback(connection.close)
+    return connection
+
+
+def _who(connection: HTTPConnection) -> str:
+    connection.request("GET", "/")
+    return connection.getresponse().read().decode()
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+def test_connections_that_stay_are_shared(listening: socket.socket, tmp_path: Path, at_once: bool) -> None:
+    with ExitStack() as stack:
+        for slot, name in enumerate("abc"):
+            stack.enter_context(_serving(listening.dup(), _server(name, Connections(tmp_path, slot, 3), _EVER)))
+        opened = (_connected(listening, stack) for _ in range(9))
+        had = Counter(map(_who, list(opened) if at_once else opened))
+    assert had == {"a": 3, "b": 3, "c": 3}
+
+
+def test_who_lost_its_connections_gets_the_next(listening: socket.socket, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        for slot, name in enumerate("ab"):
+            stack.enter_context(_serving(listening.dup(), _server(name, Connections(tmp_path, slot, 2), _EVER)))
+        opened = [_connected(listening, stack) for _ in range(6)]
+        for connection in [each for each in opened if _who(each) == "b"]:
+            connection.close()
+        wait_until(lambda: Connections(tmp_path, 0, 2).beyond_share(1))
+        assert [_who(_connected(listening, stack)) for _ in range(3)] == ["b"] * 3
+
+
+def test_nobody_waits_for_a_process_that_is_gone(listening: socket.socket, tmp_path: Path) -> None:
+    with _serving(listening.dup(), _server("a", Connections(tmp_path, 0, 2), PATIENCE)), ExitStack() as stack:
+        assert [_who(_connected(listening, stack)) for _ in range(4)] == ["a"] * 4
+
+
+class _Failing(socket.socket):
+    """A listening socket whose first `accept` raises."""
+
+    error: Exception | None = None
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        error, self.error = self.error, None
+        if error is not None:
+            raise error
+        return super().accept()
+
+
+@pytest.mark.parametrize("number", [errno.EMFILE, errno.ECONNABORTED])
+def test_connections_are_taken_again_after_the_system_refused_one(listening: socket.socket, number: int) -> None:
+    failing = _Failing(fileno=listening.dup().detach())
+    failing.error = OSError(number, "refused")
+    with _serving(failing, _server("a", Connections(None, 0, 1), PATIENCE)), ExitStack() as stack:
+        assert _who(_connected(listening, stack)) == "a"
+    assert failing.error is None
+
+
+def test_a_server_that_takes_no_more_connections_ends(listening: socket.socket) -> None:
+    failing = _Failing(fileno=listening.dup().detach())
+    failing.error = RuntimeError("a fault")
+    with socket.create_connection(listening.getsockname()), pytest.raises(RuntimeError, match="a fault"):
+        _server("a", Connections(None, 0, 1), PATIENCE).run([failing])
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "beyond"),
+    [(0, [0, 0], False), (1, [1, 0], True), (2, [2, 5], False), (10, [8, 9], False), (11, [8, 20], True)],
+)
+def test_a_share_is_a_quarter_more_than_the_fewest(tmp_path: Path, own: int, others: list[int], beyond: bool) -> None:
+    for slot, count in zip((0, 2), others, strict=True):
+        Connections(tmp_path, slot, 3).tell(count)
+    assert Connections(tmp_path, 1, 3).beyond_share(own) is beyond
+
+
+def test_who_cannot_tell_its_count_takes_all(tmp_path: Path) -> None:
+    connections = Connections(tmp_path / "gone", 0, 2)
+    connections.tell(5)
+    assert not connections.beyond_share(5)
