@@ -15,8 +15,8 @@ from jobs.service.connections import Connections
 
 _log = structlog.get_logger(__name__)
 
-#: Seconds for which new connections are left to a process that has fewer: it may be busy, or gone.
-PATIENCE: Final = 0.01
+#: Seconds for which new connections are left to a process that has fewer: it may be too busy for them.
+PATIENCE: Final = 0.05
 #: Seconds after which the socket is looked at again meanwhile, and after the system had no means for a connection.
 _AGAIN, _EXHAUSTED = 0.001, 1.0
 
@@ -36,11 +36,12 @@ class Server(uvicorn.Server):
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Begin to take connections from *sockets*, which listen already."""
+        self._connections.tell(0)
         await super().startup([])
         self._accepting = [asyncio.create_task(self._accept(each)) for each in sockets or ()]
 
     async def on_tick(self, counter: int) -> bool:
-        """Tell of connections that were closed; return whether to end, as is due where none are taken any more."""
+        """Tell the others of this process; return whether to end, as is due where no connection is taken any more."""
         self._connections.tell(self._count())
         return await super().on_tick(counter) or any(task.done() for task in self._accepting)
 

@@ -1,13 +1,17 @@
 """How many connections each serving process has, in a small file that all of them read."""
 
 import os
-from array import array
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from struct import Struct
 from typing import Final
 
-_TYPE: Final = "I"
-_WIDTH: Final = array(_TYPE).itemsize
+#: What a process tells: its count, and when, by the clock that all processes of a machine share.
+_TOLD: Final = Struct("Qd")
+#: Seconds after which a process that told nothing more is taken for stopped or gone; it tells ten times a second.
+_SILENT: Final = 0.3
 #: Among many connections a few more or less do not matter, and nobody waits for them.
 _TOLERATED: Final = 1.25
 
@@ -18,27 +22,33 @@ class Connections:
     A process that is alone, or cannot use the file, never has more than its share.
     """
 
-    def __init__(self, directory: Path | None, slot: int, processes: int) -> None:
+    def __init__(
+        self, directory: Path | None, slot: int, processes: int, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self._path = directory / "connections" if directory is not None and processes > 1 else None
-        self._slot, self._processes = slot, processes
-        self._told: int | None = None
+        self._slot, self._size, self._clock = slot, processes * _TOLD.size, clock
 
     def tell(self, count: int) -> None:
-        """Let the others know that this process has *count* connections."""
-        if self._path is None or count == self._told:
+        """Let the others know that this process is there, and has *count* connections."""
+        if self._path is None:
             return
-        with suppress(OSError), os.fdopen(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-            os.pwrite(file.fileno(), array(_TYPE, [count]).tobytes(), self._slot * _WIDTH)
-            self._told = count
+        with suppress(OSError):
+            file = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
+            try:
+                os.pwrite(file, _TOLD.pack(count, self._clock()), self._slot * _TOLD.size)
+            finally:
+                os.close(file)
 
     def beyond_share(self, count: int) -> bool:
-        """Return whether another process has clearly fewer connections than *count*; who told nothing has none."""
+        """Return whether another process that is there has clearly fewer connections than *count*."""
         if self._path is None or not count:
             return False
         try:
-            told = self._path.read_bytes()
+            told = self._path.read_bytes().ljust(self._size, b"\0")[: self._size]
         except OSError:
             return False
-        size = self._processes * _WIDTH
-        others = array(_TYPE, told.ljust(size, b"\0")[:size])
-        return any(count > _TOLERATED * other for slot, other in enumerate(others) if slot != self._slot)
+        now = self._clock()
+        return any(
+            slot != self._slot and abs(now - at) < _SILENT and count > _TOLERATED * other
+            for slot, (other, at) in enumerate(_TOLD.iter_unpack(told))
+        )

@@ -29,6 +29,11 @@ def listening() -> Iterator[socket.socket]:
         yield sock
 
 
+def _connections(directory: Path | None, slot: int, processes: int, now: float = 100.0) -> Connections:
+    """Counts under a clock that stands still, so that no busy machine makes a process seem gone."""
+    return Connections(directory, slot, processes, lambda: now)
+
+
 def _server(name: str, connections: Connections, patience: float) -> Server:
     """A server that answers its *name*."""
     app = PlainTextResponse(name)
@@ -65,7 +70,7 @@ def _who(connection: HTTPConnection) -> str:
 def test_connections_that_stay_are_shared(listening: socket.socket, tmp_path: Path, at_once: bool) -> None:
     with ExitStack() as stack:
         for slot, name in enumerate("abc"):
-            stack.enter_context(_serving(listening.dup(), _server(name, Connections(tmp_path, slot, 3), _EVER)))
+            stack.enter_context(_serving(listening.dup(), _server(name, _connections(tmp_path, slot, 3), _EVER)))
         opened = (_connected(listening, stack) for _ in range(9))
         had = Counter(map(_who, list(opened) if at_once else opened))
     assert had == {"a": 3, "b": 3, "c": 3}
@@ -74,17 +79,26 @@ def test_connections_that_stay_are_shared(listening: socket.socket, tmp_path: Pa
 def test_who_lost_its_connections_gets_the_next(listening: socket.socket, tmp_path: Path) -> None:
     with ExitStack() as stack:
         for slot, name in enumerate("ab"):
-            stack.enter_context(_serving(listening.dup(), _server(name, Connections(tmp_path, slot, 2), _EVER)))
+            stack.enter_context(_serving(listening.dup(), _server(name, _connections(tmp_path, slot, 2), _EVER)))
         opened = [_connected(listening, stack) for _ in range(6)]
         for connection in [each for each in opened if _who(each) == "b"]:
             connection.close()
-        wait_until(lambda: Connections(tmp_path, 0, 2).beyond_share(1))
+        wait_until(lambda: _connections(tmp_path, 0, 2).beyond_share(1))
         assert [_who(_connected(listening, stack)) for _ in range(3)] == ["b"] * 3
 
 
-def test_nobody_waits_for_a_process_that_is_gone(listening: socket.socket, tmp_path: Path) -> None:
-    with _serving(listening.dup(), _server("a", Connections(tmp_path, 0, 2), PATIENCE)), ExitStack() as stack:
+def test_what_a_busy_process_leaves_is_taken(listening: socket.socket, tmp_path: Path) -> None:
+    _connections(tmp_path, 1, 2).tell(0)
+    with _serving(listening.dup(), _server("a", _connections(tmp_path, 0, 2), PATIENCE)), ExitStack() as stack:
         assert [_who(_connected(listening, stack)) for _ in range(4)] == ["a"] * 4
+
+
+def test_the_others_share_without_a_process_that_is_gone(listening: socket.socket, tmp_path: Path) -> None:
+    _connections(tmp_path, 2, 4, now=99.0).tell(0)  # and the fourth never came
+    with ExitStack() as stack:
+        for slot, name in enumerate("ab"):
+            stack.enter_context(_serving(listening.dup(), _server(name, _connections(tmp_path, slot, 4), _EVER)))
+        assert Counter(_who(_connected(listening, stack)) for _ in range(6)) == {"a": 3, "b": 3}
 
 
 class _Failing(socket.socket):
@@ -103,7 +117,7 @@ class _Failing(socket.socket):
 def test_connections_are_taken_again_after_the_system_refused_one(listening: socket.socket, number: int) -> None:
     failing = _Failing(fileno=listening.dup().detach())
     failing.error = OSError(number, "refused")
-    with _serving(failing, _server("a", Connections(None, 0, 1), PATIENCE)), ExitStack() as stack:
+    with _serving(failing, _server("a", _connections(None, 0, 1), PATIENCE)), ExitStack() as stack:
         assert _who(_connected(listening, stack)) == "a"
     assert failing.error is None
 
@@ -112,7 +126,7 @@ def test_a_server_that_takes_no_more_connections_ends(listening: socket.socket) 
     failing = _Failing(fileno=listening.dup().detach())
     failing.error = RuntimeError("a fault")
     with socket.create_connection(listening.getsockname()), pytest.raises(RuntimeError, match="a fault"):
-        _server("a", Connections(None, 0, 1), PATIENCE).run([failing])
+        _server("a", _connections(None, 0, 1), PATIENCE).run([failing])
 
 
 @pytest.mark.parametrize(
@@ -121,11 +135,11 @@ def test_a_server_that_takes_no_more_connections_ends(listening: socket.socket) 
 )
 def test_a_share_is_a_quarter_more_than_the_fewest(tmp_path: Path, own: int, others: list[int], beyond: bool) -> None:
     for slot, count in zip((0, 2), others, strict=True):
-        Connections(tmp_path, slot, 3).tell(count)
-    assert Connections(tmp_path, 1, 3).beyond_share(own) is beyond
+        _connections(tmp_path, slot, 3).tell(count)
+    assert _connections(tmp_path, 1, 3).beyond_share(own) is beyond
 
 
 def test_who_cannot_tell_its_count_takes_all(tmp_path: Path) -> None:
-    connections = Connections(tmp_path / "gone", 0, 2)
+    connections = _connections(tmp_path / "gone", 0, 2)
     connections.tell(5)
     assert not connections.beyond_share(5)
