@@ -2,6 +2,7 @@
 
 import errno
 import socket
+import struct
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -14,13 +15,18 @@ import pytest
 import uvicorn
 from starlette.responses import PlainTextResponse
 
+from jobs.config import ServeSettings
 from jobs.service.accepting import PATIENCE, Server
 from jobs.service.connections import Connections
+from jobs.service.listening import bind
 from jobs.service.protocol import Protocol
 from tests.support.service import wait_until
 
 #: So patient that no busy machine makes a server take what is another's.
 _EVER = 60.0
+#: Where ``struct tcp_info`` of Linux has, of a listening socket, how many connections may wait (``tcpi_sacked``).
+_MOST = 28
+_SYSTEM = Path("/proc/sys/net/core/somaxconn")
 
 
 @pytest.fixture
@@ -143,3 +149,11 @@ def test_who_cannot_tell_its_count_takes_all(tmp_path: Path) -> None:
     connections = _connections(tmp_path / "gone", 0, 2)
     connections.tell(5)
     assert not connections.beyond_share(5)
+
+
+@pytest.mark.skipif(not _SYSTEM.exists(), reason="Linux tells how long a socket's queue is")
+def test_the_queue_of_the_socket_keeps_its_length() -> None:
+    server = _server("a", _connections(None, 0, 1), PATIENCE)
+    with bind(ServeSettings(port=0)) as sock, _serving(sock.dup(), server):
+        told = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 104)
+    assert struct.unpack_from("I", told, _MOST)[0] == min(2048, int(_SYSTEM.read_text()))
