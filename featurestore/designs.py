@@ -16,6 +16,7 @@ from featurestore.exposure.kernels import Codes, Counts, Floats, Ints
 from featurestore.exposure.sweep import Exposure, group, sweep
 from featurestore.interference.concurrency import Events, Met, events, swept
 from featurestore.interference.evidence import NO_ENDING, Around, VictimDesign
+from featurestore.interference.victim import overlaps
 from featurestore.recycling import Recycled
 from featurestore.runs import Runs
 
@@ -83,7 +84,7 @@ def _parts(given: Iterable[tuple[VictimDesign, Ints]], least: float, most: int) 
     """Yield the victims that are swept together, of *most* values."""
     waiting, values = list[_Waiting](), 0
     for found, rows in given:
-        met = np.bincount(found.indices, weights=found.values, minlength=found.functions)
+        met, _ = overlaps(found)
         columns = np.flatnonzero((met >= least) & (met > 0))
         values += len(rows) * len(columns)
         if waiting and values > most:
@@ -219,26 +220,34 @@ def _taken(
     """Copy *rows* of a sparse matrix, each in order of columns: that of a sweep depends on what ran long before.
     *ending* is [0] where it is not known."""
     starts = np.zeros(len(rows) + 1, np.int64)
+    first = np.empty(len(rows), np.int64)
     for r in range(len(rows)):
-        starts[r + 1] = starts[r] + indptr[rows[r] + 1] - indptr[rows[r]]
+        first[r] = indptr[rows[r]]
+        starts[r + 1] = starts[r] + indptr[rows[r] + 1] - first[r]
     columns = np.empty(starts[-1], np.int32)
     taken = np.empty(starts[-1], np.float64)
     known = len(ending) > 0
     last = np.empty(starts[-1] if known else 0, np.uint16)
-    for r in range(len(rows)):  # the first of all rows, before any is looked at: many are on their way at once
-        if starts[r + 1] > starts[r]:
-            columns[starts[r]], taken[starts[r]] = indices[indptr[rows[r]]], values[indptr[rows[r]]]
-            if known:
-                last[starts[r]] = ending[indptr[rows[r]]]
+    source = np.zeros(starts[-1] + 1, np.int64)  # by how much further each entry lies than the one before
     for r in range(len(rows)):
-        for k in range(indptr[rows[r]] + 1, indptr[rows[r] + 1]):
-            to = starts[r] + k - indptr[rows[r]]
-            while to > starts[r] and columns[to - 1] > indices[k]:
+        source[starts[r]] += first[r] - starts[r]
+        source[starts[r + 1]] -= first[r] - starts[r]
+    further = 0
+    for k in range(len(columns)):  # one loop whose course is foreseen: many are on their way from memory at once
+        further += source[k]
+        at = np.uint64(k + further)
+        columns[k], taken[k] = indices[at], values[at]
+        if known:
+            last[k] = ending[at]
+    for r in range(len(rows)):
+        for k in range(starts[r] + 1, starts[r + 1]):
+            to, column, value, number = k, columns[k], taken[k], last[k] if known else np.uint16(0)
+            while to > starts[r] and columns[to - 1] > column:
                 columns[to], taken[to] = columns[to - 1], taken[to - 1]
                 if known:
                     last[to] = last[to - 1]
                 to -= 1
-            columns[to], taken[to] = indices[k], values[k]
+            columns[to], taken[to] = column, value
             if known:
-                last[to] = ending[k]
+                last[to] = number
     return starts, columns, taken, last

@@ -77,7 +77,6 @@ def amounts(runs: Runs, placements: pa.Table, usage: pa.Table, step_us: int) -> 
     """
     cells = _cells(runs, placements, usage, step_us)
     functions, types = len(runs.functions), len(runs.node_types)
-    seconds = _mean_execution(runs)
     keys: list[Ints] = []
     parts: list[tuple[Floats, Floats]] = []
     for all_types in (True, False):
@@ -96,7 +95,8 @@ def amounts(runs: Runs, placements: pa.Table, usage: pa.Table, step_us: int) -> 
     function, node_type = key // (types + 1), key % (types + 1) - 1
     p50 = np.concatenate([part[0] for part in parts])
     p95 = np.concatenate([part[1] for part in parts])
-    invocation = p50 * np.where(np.arange(4) == 1, 1.0, seconds[function][:, None])
+    seconds = _mean_execution(runs)[function] if len(function) else np.zeros(0)
+    invocation = p50 * np.where(np.arange(4) == 1, 1.0, seconds[:, None])
     most = np.array([cells[amount].total.max(initial=0.0) for amount in AMOUNTS])
     return Profiles(function, node_type, p50, p95, invocation, np.full_like(p50, np.nan)), most
 

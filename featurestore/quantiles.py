@@ -15,11 +15,12 @@ def quantiles(group: npt.NDArray[np.integer], value: Floats, groups: int, levels
     Of a negative group nothing is told. Linear between order statistics (Hyndman and Fan's type 7), which are found
     by Hoare's selection (Commun. ACM 4 (1961) 321); O(n).
     """
-    return _selected(group, np.asarray(value, np.float64), groups, np.array(levels, np.float64))
+    held = np.empty(len(value))  # numpy asks for large pages, compiled code does not
+    return _selected(group, np.asarray(value, np.float64), groups, np.array(levels, np.float64), held)
 
 
 @compiled
-def _selected(group: npt.NDArray[np.integer], value: Floats, groups: int, levels: Floats) -> Floats:
+def _selected(group: npt.NDArray[np.integer], value: Floats, groups: int, levels: Floats, held: Floats) -> Floats:
     first = np.zeros(groups + 1, np.int64)
     for code in group:
         if code >= 0:
@@ -27,7 +28,6 @@ def _selected(group: npt.NDArray[np.integer], value: Floats, groups: int, levels
     for number in range(groups):
         first[number + 1] += first[number]
     at = first.copy()
-    held = np.empty(first[groups])
     for i in range(len(value)):
         if group[i] >= 0:
             held[at[group[i]]] = value[i]

@@ -57,19 +57,19 @@ def measure(
     run touches.
     """
     start, end = micros(activations["start"]), micros(activations["end"])
-    last = np.where(end == OPEN, start, np.maximum(start, end))
+    last = np.maximum(start, end)
+    np.copyto(last, start, where=end == OPEN)
     single = ~flags(activations["composite"])
-    wanted = single & (last >= (since_us if since_us is not None else last))
+    near = wanted = single
     if since_us is not None:
+        wanted = single & (last >= since_us)
         # Who shares a step with a wanted run counts too; the steps of earlier runs do not.
         first = int(start[wanted].min(initial=OPEN)) - step_us
-        near = np.flatnonzero(single & (last >= first))
+        near = single & (last >= first)
         usage = usage.filter(pc.greater(usage["at"], pa.scalar(first, pa.int64()).cast(TIME)))
-    else:
-        near = np.flatnonzero(single)
-    if len(near) < activations.num_rows:
-        activations, attributed = activations.take(near), attributed.take(near)
-    start, end, last, wanted = start[near], end[near], last[near], wanted[near]
+    if not near.all():
+        activations, attributed = activations.filter(pa.array(near)), attributed.filter(pa.array(near))
+        start, end, last, wanted = start[near], end[near], last[near], wanted[near]
 
     placed = placements.filter(pc.is_valid(placements["function"]))
     by_pods = _by_pods(activations, attributed, placed, usage, (start, end, last), step_us) if len(placed) else {}
@@ -225,8 +225,7 @@ def _latency(activations: pa.Table, start: Ints, end: Ints) -> Floats:
     untold = np.flatnonzero(~np.isfinite(found))
     first, last = start[untold], end[untold]
     found[untold] = np.where(last != OPEN, (np.maximum(first, last) - first) / 1000, np.nan)
-    cold = np.flatnonzero(flags(activations["init_ms"].is_valid()))
-    found[cold] -= np.nan_to_num(floats(activations["init_ms"].take(pa.array(cold))))
+    found[flags(activations["init_ms"].is_valid())] -= np.nan_to_num(floats(activations["init_ms"].drop_null()))
     return found
 
 

@@ -29,6 +29,9 @@ _REACH = 1 << 60
 _FEW = 100_000
 #: The codes of so many functions take two bytes each.
 _SHORT = 1 << 16
+#: Room for so many non-zeros an activation is asked for at once. What is never written takes no memory, and to grow
+#: an array clears it, in small pages and with the interpreter's lock held.
+_ROOM = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,15 +68,16 @@ def sweep(
     and *end* are microseconds, *end* `OPEN` where a run has none. *horizon* is where the window of the data ends;
     default: the last time in it. Nodes are swept by so many *threads*, which change nothing of the answer. Memory
     beside the input: 12 bytes a non-zero (14 of more than 65,536 functions), as much again of the part of a thread,
-    16 an activation, and about 100 an activation of a thread's largest node. Raises `ValueError` for arrays that do
-    not fit together.
+    16 an activation, and about 100 an activation of a thread's largest node; addresses for `_ROOM` non-zeros an
+    activation at least. Raises `ValueError` for arrays that do not fit together.
     """
     _check(node, start, end, function, functions)
     end = closed(start, end, horizon)
     members, offsets = group(node)
 
     def swept(nodes: Ints) -> _Growing:
-        out = _Growing(int(nodes[-1] - nodes[0]), functions)
+        n = int(nodes[-1] - nodes[0])
+        out = _Growing(n, _ROOM * (n if nodes[0] else len(start)), functions)  # the first takes all others' rows
         local = np.full(functions, -1, np.int32)
         for first, last in pairwise(nodes):
             if first < last:
@@ -140,12 +144,12 @@ def _codes(n: int, functions: int) -> Codes | Counts:
 class _Growing:
     """The output, grown in place, so that the large arrays are never held twice."""
 
-    def __init__(self, n: int, functions: int) -> None:
+    def __init__(self, n: int, room: int, functions: int) -> None:
         self.rows = np.empty(n, np.int32)
         self.indptr = np.zeros(n + 1, np.int64)
-        self.indices = _codes(n, functions)
-        self.values = np.empty(n, np.float64)
-        self.ending = np.empty(n, np.uint16)
+        self.indices = _codes(room, functions)
+        self.values = np.empty(room, np.float64)
+        self.ending = np.empty(room, np.uint16)
         self.cursor = np.zeros(3, np.int64)  # rows written, non-zeros written, room that the next row needs
 
     def grow(self) -> None:
@@ -162,9 +166,9 @@ class _Growing:
         """Put the rows of *other* behind these."""
         rows, own = (int(each.cursor[0]) for each in (self, other))
         found, more = (int(each.cursor[1]) for each in (self, other))
-        self._resize(found + more)
+        self._resize(max(found + more, len(self.indices)))
         for name in ("indices", "values", "ending"):
-            getattr(self, name)[found:] = getattr(other, name)[:more]
+            getattr(self, name)[found : found + more] = getattr(other, name)[:more]
         self.rows = np.concatenate([self.rows[:rows], other.rows[:own]])
         self.indptr = np.concatenate([self.indptr[: rows + 1], other.indptr[1 : own + 1] + found])
         self.cursor[:2] = rows + own, found + more

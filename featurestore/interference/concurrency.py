@@ -9,9 +9,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from featurestore.arrays import Codes
+from featurestore.arrays import OPEN, Codes
 from featurestore.compiled import compiled, fused, span
-from featurestore.exposure.kernels import grouped
+from featurestore.exposure.kernels import grouped, sorted_order
 from featurestore.recycling import Recycled
 
 Floats = NDArray[np.float64]
@@ -97,25 +97,33 @@ def events(function: Codes, start: Ints, end: Ints, functions: int) -> Events:
     """Return the events of the activations that `build` takes, whose times are microseconds here. Time O(n log n)."""
     end = np.maximum(start, end)
     short = np.flatnonzero(end - start < SHORTEST)
-    moment = np.concatenate([start, end, start[short] + SHORTEST])
-    order = np.argsort(moment, kind="stable")  # runs that are in order already are merged, and not sorted
-    activation, what = np.empty(len(order), np.int32), np.empty(len(order), np.uint32)
-    _happened(order, moment, function, short, activation, what)
-    return Events(functions, activation, what, order, function)
+    count = 2 * len(start) + len(short)
+    found = Events(
+        functions, np.empty(count, np.int32), np.empty(count, np.uint32), np.empty(count, np.int64), function
+    )
+    if count:
+        widened = short[np.argsort(start[short], kind="stable")]
+        _merged(start, end, sorted_order(start), sorted_order(end), widened, found)
+    return found
 
 
 @compiled
-def _happened(order: Ints, moment: Ints, function: Codes, short: Ints, activation: Codes, what: Numbers) -> None:
-    """Fill *activation* and *what* of the events in *order*, in whose place their moments come to stand; *moment* has
-    all starts, all ends, and where the *short* ones are taken to end."""
-    n = len(function)
-    for event in range(len(order)):
-        at = order[event]
-        kind = int(at >= n) + int(at >= 2 * n)
-        own = short[at - 2 * n] if kind == 2 else at - kind * n
-        if len(short) and kind == 1 and moment[at] - moment[own] < SHORTEST:
-            kind = 3
-        activation[event], what[event], order[event] = own, 4 * function[own] + kind, moment[at]
+def _merged(start: Ints, end: Ints, by_start: Codes, by_end: Codes, short: Ints, found: Events) -> None:
+    """Fill what is *found* with the starts and ends [n], given the order of each, and with where the *short* ones,
+    in order of start, are taken to end. Of one moment starts come first."""
+    n, begun, ended, widened = len(start), 0, 0, 0
+    for event in range(len(found.what)):
+        first, last = by_start[min(begun, n - 1)], by_end[min(ended, n - 1)]
+        begins, ends = start[first] if begun < n else OPEN, end[last] if ended < n else OPEN
+        starting = begun < n and begins <= ends
+        own, now = (first, begins) if starting else (last, ends)
+        if widened < len(short) and start[short[widened]] + SHORTEST < now:
+            own, now, kind = short[widened], start[short[widened]] + SHORTEST, 2
+            widened += 1
+        else:
+            kind = 0 if starting else 3 if len(short) and now - start[own] < SHORTEST else 1
+            begun, ended = begun + starting, ended + (not starting)
+        found.activation[event], found.what[event], found.moment[event] = own, 4 * found.function[own] + kind, now
 
 
 def swept(known: Events, met: Met, room: Recycled | None = None) -> tuple[Floats, Singles]:

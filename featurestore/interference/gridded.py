@@ -71,6 +71,16 @@ def quantiles(
 
 
 @summed
+def mixtures(chance: Floats, null: Floats, interfering: Floats) -> Floats:
+    """Return the masses [k, G] of pairs that have those of *interfering* [G] by *chance* [k], else of *null* [G]."""
+    found = np.empty((len(chance), len(null)))
+    for k in range(len(chance)):
+        for cell in range(len(null)):
+            found[k, cell] = chance[k] * interfering[cell] + (1 - chance[k]) * null[cell]
+    return found
+
+
+@summed
 def tilted(middle: float, precision: float, prior: Floats, grid: Floats) -> tuple[float, float]:
     """Return mean and mean square of *prior* [G] on *grid* [G], ascending, times a normal likelihood."""
     nearest, first, last = _within(middle, 1.0 / precision, grid)

@@ -12,7 +12,7 @@ from scipy import special
 
 from featurestore.compiled import compiled, summed
 from featurestore.interference.evidence import Bools, Floats
-from featurestore.interference.gridded import NEXT_TO_NONE, likelihoods, quantiles
+from featurestore.interference.gridded import NEXT_TO_NONE, likelihoods, mixtures, quantiles
 from featurestore.interference.narrowing import FLOOR
 
 #: The share of interfering pairs that prior probabilities are relative to.
@@ -65,8 +65,7 @@ class TwoGroups:
 
     def mixed(self, prior: Floats) -> Floats:
         """Return masses [k, G] of slowdowns that interfere with probability *prior* [k]."""
-        found: Floats = np.stack([prior, 1 - prior], axis=1) @ np.stack([self.interfering, self.null])
-        return found
+        return mixtures(prior, self.null, self.interfering)
 
 
 def benjamini_hochberg(p: Floats, level: float) -> Bools:

@@ -8,7 +8,7 @@ for an aggressor is its likelihood with all others integrated out under their pr
 import numpy as np
 
 from featurestore.compiled import compiled
-from featurestore.interference.cholesky import inverted, solved, squared
+from featurestore.interference.cholesky import dot, inverted, solved, squared
 from featurestore.interference.evidence import Floats, impossible
 from featurestore.interference.gaussian import inverse
 from featurestore.interference.gridded import tilted
@@ -42,11 +42,26 @@ def integrated(
                 estimate[kept], inverse(covariance[np.ix_(kept, kept)]), prior[kept], grid, common_sd
             )
             return middle, spread
+    return _rounds(*_begun(estimate, np.ascontiguousarray(precision), prior, grid, common_sd), prior, grid)
+
+
+@compiled
+def _begun(
+    estimate: Floats, precision: Floats, prior: Floats, grid: Floats, common_sd: float
+) -> tuple[Floats, Floats, Floats, Floats]:
+    """Return the precision [m, m] less what all share, its pull [m], and the first sites (`_rounds`): the priors'."""
+    m, squares = len(estimate), grid**2
     weight = precision.sum(axis=1)
-    shared = precision - np.outer(weight, weight) / (1.0 / common_sd**2 + weight.sum())
-    mean, square = prior @ grid, prior @ grid**2
-    site = 1.0 / np.maximum(square - mean**2, 1e-6)
-    return _rounds(shared, shared @ estimate, site, site * mean, prior, grid)
+    by = 1.0 / (1.0 / common_sd**2 + weight.sum())
+    shared, pull, site, lean = np.empty((m, m)), np.empty(m), np.empty(m), np.empty(m)
+    for row in range(m):
+        for other in range(m):
+            shared[row, other] = precision[row, other] - weight[row] * weight[other] * by
+        pull[row] = dot(0, shared[row], estimate)
+        mean = dot(0, prior[row], grid)
+        site[row] = 1.0 / max(dot(0, prior[row], squares) - mean**2, 1e-6)
+        lean[row] = site[row] * mean
+    return shared, pull, site, lean
 
 
 @compiled

@@ -94,7 +94,8 @@ def _errors(problem: Problem, equations: Equations, state: Settled, options: Opt
         equations.weighed(state.slope, level * part, inside, whole, drift, state.lean)
         for part, whole in zip(parts, state.squares, strict=False)
     ]
-    factor, _ = inverted(np.sum(grams, axis=0), penalty)
+    both = sum(grams[1:], grams[0])
+    factor, _ = inverted(both, penalty)
     variance = noise(float(np.sum(psi**2)), state.plain, state.degrees) ** 2 / max(float(np.mean(inside)), 0.1)
     model = squared(factor) * variance
     # Sums of the clusters of each half, so that both halves' pulls are theirs.
@@ -102,7 +103,7 @@ def _errors(problem: Problem, equations: Equations, state: Settled, options: Opt
     of = 2 * problem.cluster + half
     scores = equations.summed(state.slope, psi / state.ratio, of, 2 * clusters)
     if state.lean > 0.0:
-        alone = np.sum(grams, axis=0)
+        alone = both.copy()
         alone[q:, q:] -= state.lean * products(equations.exposure, drift, inside, m)
         if _contradicted(alone, penalty, scores.sum(axis=0) - penalty * state.theta, variance, q):
             return None

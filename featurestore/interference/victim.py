@@ -42,9 +42,16 @@ _WIDEST = 10.0
 
 def overlaps(design: VictimDesign) -> tuple[Floats, Ints]:
     """Return effective overlaps [F] (sums of exposures) and the number of runs [F] that met each function."""
-    met = design.values > 0
-    effective = np.bincount(design.indices, weights=design.values, minlength=design.functions).astype(np.float64)
-    return effective, np.bincount(design.indices[met], minlength=design.functions).astype(np.int64)
+    return _overlaps(design.indices, design.values, design.functions)
+
+
+@compiled
+def _overlaps(indices: Ints, values: Floats, functions: int) -> tuple[Floats, Ints]:
+    effective, met = np.zeros(functions), np.zeros(functions, np.int64)
+    for k in range(len(values)):
+        effective[indices[k]] += values[k]
+        met[indices[k]] += values[k] > 0
+    return effective, met
 
 
 def fit_victim(design: VictimDesign, options: Options | None = None) -> VictimFit:
@@ -73,7 +80,7 @@ def fit_victim(design: VictimDesign, options: Options | None = None) -> VictimFi
     load, last, indptr, indices, values, number, width = _exposures(
         rows,
         design.indptr,
-        place[design.indices],
+        place.take(design.indices),
         design.values,
         NO_ENDING if ending is None else ending,
         len(columns),

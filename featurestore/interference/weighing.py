@@ -230,7 +230,12 @@ def _integrated(
         middle[at], spread[at] = integrated(raw, precision, groups.mixed(base[at]), LOG_GRID, options.common_sd)
 
     chosen = [k for k, fit in enumerate(fits) if len(fit.columns) and (half is None or fit.halves)]
+
+    def some(first: int) -> None:
+        for k in chosen[first::_THREADS]:
+            one(fits[k], int(ends[k]))
+
     with ThreadPoolExecutor(_THREADS) as pool:  # most of it is compiled, and holds no lock
-        for _ in pool.map(lambda k: one(fits[k], int(ends[k])), chosen):
+        for _ in pool.map(some, range(_THREADS)):
             pass
     return middle, spread
