@@ -209,7 +209,7 @@ def _learned(
         beside.Bodies(meanwhile, cluster, name, plan.state, unchanged) as ahead,
     ):
         chosen = options(settings, name, plan)
-        learned = learn(_inputs(held, cluster, plan, begun), chosen, progress, before, keep, ahead.begin)
+        learned = learn(_inputs(meanwhile, cluster, plan, begun), chosen, progress, before, keep, ahead.begin)
         return plan, learned, ahead.claim()
 
 

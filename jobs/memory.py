@@ -24,6 +24,9 @@ _LEAN = {_OF_ITS_OWN: _LARGE, _KEPT: _END, _MORE: 128 * 1024}
 _ROOMY = {_OF_ITS_OWN: 32 * 1024**2, _KEPT: 8 * _END, _MORE: _END}
 #: A fit of so many activations takes gigabytes, beside which what heaps keep is little.
 _MANY = 2_000_000
+#: During such a fit all objects are searched for cycles after so many searches of the young ones: each time all
+#: threads wait for a tenth of a second, and a fit makes none.
+_SELDOM = 1_000
 
 
 @cache
@@ -47,9 +50,12 @@ def roomy(store: Store, activations: int) -> Iterator[Store]:
         yield store
         return
     _set(_ROOMY)
+    young, older, oldest = gc.get_threshold()
+    gc.set_threshold(young, older, _SELDOM)
     try:
         yield store.keeping()
     finally:
+        gc.set_threshold(young, older, oldest)
         _set(_LEAN)
 
 

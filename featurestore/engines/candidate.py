@@ -2,9 +2,10 @@
 
 import hashlib
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -108,23 +109,23 @@ class Prepared:
 
 
 def prepare(
-    inputs: Inputs, options: Options, functions: Sequence[str] = (), node_types: Sequence[str] = ()
+    inputs: Inputs,
+    options: Options,
+    functions: Sequence[str] = (),
+    node_types: Sequence[str] = (),
+    keep: Callable[[pa.Table], pa.Table] = lambda used: used,
 ) -> Prepared:
-    """Attribute the activations and read them as runs; *functions* and *node_types* come first among the names."""
+    """Attribute the activations and read them as runs; *functions* and *node_types* come first among the names.
+
+    *keep* is given what they used as soon as that is known, and returns what of it is to stay.
+    """
     activations = by_start(inputs.activations)
     usage = inputs.usage.filter(pc.is_finite(inputs.usage["value"]))
     cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
     attributed = attribute(activations, inputs.placements, cpu, skew_us=options.skew_us, step_us=options.step_us)
     with ThreadPoolExecutor(1) as beside:  # most of it holds no lock
-        used = beside.submit(
-            use.measure,
-            activations,
-            attributed,
-            inputs.placements,
-            usage,
-            step_us=options.step_us,
-            since_us=options.use_since_us,
-        )
+        measure = partial(use.measure, step_us=options.step_us, since_us=options.use_since_us)
+        used = beside.submit(lambda: keep(measure(activations, attributed, inputs.placements, usage)))
         runs = read(activations, attributed, inputs.nodes, inputs.placements, inputs.until, functions, node_types)
         runs = pressed(runs, usage, options.step_us)
         composites = int(flags(activations["composite"]).sum())

@@ -6,7 +6,7 @@ after its fit. Activations are only ever handled as columns; the evidence of few
 """
 
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 
 import numpy as np
@@ -40,49 +40,53 @@ def learn(
 
     *before* is the state so far with all its steps: what it knows from before the window, or of activations that are
     gone, stays known. *progress* is told after each victim how many of how many are done; *keep* is given what
-    activations used, before anything is fitted, and returns what of it the candidate still has to have; *told* the
+    activations used as soon as that is known, and returns what of it the candidate still has to have; *told* the
     state, before anything is predicted.
     Deterministic, independent of the rows' order. Where the caller keeps no name for *inputs*, their activations are
     freed before the fits: a fifth of the peak.
     """
-    ready = prepare(inputs, options)
-    ready = replace(ready, used=keep(ready.used))
+    ready = prepare(inputs, options, keep=keep)
     past, runs = recall(before, ready.runs, inputs.since, options.memory)
     ready = replace(ready, runs=replace(runs, evidence=runs.evidence & (runs.end >= past.since)))
     runs, ready = ready.runs, ready.fitted
-    measured = profiles.measure(runs, inputs.placements, ready.usage, inputs.nodes, options.step_us)
-    with one_thread():
+    with one_thread(), ThreadPoolExecutor(1) as beside:  # what no fit decides; most of each holds no lock
+        known = beside.submit(unmeasured.facts, runs, inputs.activations)
+        inputs = replace(inputs, activations=inputs.activations.schema.empty_table())
+        measured = profiles.measure(runs, inputs.placements, ready.usage, inputs.nodes, options.step_us)
         exposure = expose(runs, options.threads)
         exposures = len(exposure.values)
-        with ThreadPoolExecutor(1) as beside:  # what no fit decides; most of each holds no lock
-            counted = beside.submit(answers.answered, runs)
-            known = beside.submit(unmeasured.facts, runs, inputs.activations)
-            inputs = replace(inputs, activations=inputs.activations.schema.empty_table())
-            fits, compared, days = _fitted(ready.runs, exposure, past, inputs.until, options, progress)
-            tables = beside.submit(_tables, runs, exposure, inputs)  # now: what follows leaves a core idle at times
-            del exposure
-            seen = ready.runs.evidence
-            found = Found(
-                fits=fits,
-                days=days,
-                several=renewed(ready.runs),
-                measured=measured,
-                known=known.result(),
-                counted=counted.result(),
-                tables=tables.result,
-                compared=details.compared(runs.functions, fits, compared),
-                ran=int(np.count_nonzero(np.bincount(runs.function))),
-                exposures=exposures,
-                first=int(runs.start.min(where=seen, initial=OPEN)) if seen.any() else None,
-                last=int(runs.end.max(where=seen, initial=-OPEN)) if seen.any() else None,
-            )
-            return conclude(found, ready, inputs, options, past, before, told)
+        counted = beside.submit(answers.answered, runs)
+        fits, compared, days = _fitted(ready.runs, exposure, past, inputs.until, options, progress)
+        # Folding leaves a core idle at times, and so does what follows it: each has something beside it.
+        company, tables = beside.submit(answers.company, runs, exposure), list[Future[dict[str, pa.Table]]]()
+        del exposure
+
+        def folded(state: State) -> None:
+            tables.append(beside.submit(_tables, runs, company, inputs))
+            told(state)
+
+        seen = ready.runs.evidence
+        found = Found(
+            fits=fits,
+            days=days,
+            several=renewed(ready.runs),
+            measured=measured,
+            known=known.result(),
+            counted=counted.result(),
+            tables=lambda: tables[0].result(),
+            compared=details.compared(runs.functions, fits, compared),
+            ran=int(np.count_nonzero(np.bincount(runs.function))),
+            exposures=exposures,
+            first=int(runs.start.min(where=seen, initial=OPEN)) if seen.any() else None,
+            last=int(runs.end.max(where=seen, initial=-OPEN)) if seen.any() else None,
+        )
+        return conclude(found, ready, inputs, options, past, before, folded)
 
 
-def _tables(runs: Runs, exposure: Exposure, inputs: Inputs) -> dict[str, pa.Table]:
+def _tables(runs: Runs, company: Future[pa.Table], inputs: Inputs) -> dict[str, pa.Table]:
     return {
         "latencies": answers.latencies(runs),
-        "company": answers.company(runs, exposure),
+        "company": company.result(),
         "busyness": answers.busyness(runs, inputs.until, inputs.placements),
     }
 

@@ -1,7 +1,7 @@
 """The window that a learning run looks at, copied out in slices, so that nobody waits long for the file."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -146,14 +146,13 @@ def rest(store: Store, cluster: str, begun: Copied) -> Mapping[str, pa.Table]:
 
 
 def _each_owned(store: Store, reads: Iterable[Callable[[DuckDBPyConnection], pa.Table]]) -> list[pa.Table]:
-    """Return the answers to *reads* as `_owned`: one is made so while the next is read, no more than two wait."""
-    found, last = list[pa.Table](), list[Future[pa.Table]]()
-    with ThreadPoolExecutor(1, "copies") as beside:
+    """Return the answers to *reads* as `_owned`: they are made so while the next is read, no more than three wait."""
+    found = list[Future[pa.Table]]()
+    with ThreadPoolExecutor(2, "copies") as beside:
         for read in reads:
-            answer = store.read(read)
-            found += [each.result() for each in last]
-            last = [beside.submit(_owned, answer)]
-        return found + [each.result() for each in last]
+            found.append(beside.submit(_owned, store.read(read)))
+            wait(found[-3:-2])
+        return [each.result() for each in found]
 
 
 def _sliced(read: _Read, cluster: str, span: Window, con: DuckDBPyConnection) -> pa.Table:
