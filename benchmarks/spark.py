@@ -54,7 +54,8 @@ SETTINGS = {
     "spark.driver.memory": "2g",
     "spark.driver.host": "127.0.0.1",
     "spark.driver.extraJavaOptions": SHORT,
-    "spark.executor.extraJavaOptions": SHORT,
+    # A heap that begins small is searched as a whole each time that it grows.
+    "spark.executor.extraJavaOptions": f"{SHORT} -Xms1g -Xmn300m",
 }
 #: Most that Spark may take of what the local engine takes, and that a number of theirs may differ by.
 GOAL, SAME = 2.0, 1e-9

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from featurestore.arrays import Body
 from featurestore.compiled import compiled
 from featurestore.interference.blocks import Block, Linearisation
 from featurestore.interference.evidence import Floats, Ints, Predictions
@@ -129,7 +130,7 @@ class Packed(Mapping[int, Block]):
     Many days' blocks exist at once in this form alone: a third of the memory, and what is stored in the end.
     """
 
-    def __init__(self, parts: Sequence[bytes]) -> None:
+    def __init__(self, parts: Sequence[Body]) -> None:
         self.parts = list(parts)
 
     @classmethod
@@ -166,7 +167,7 @@ class _Items(ItemsView[int, Block]):
             yield from unpack_blocks([part]).items()
 
 
-def pack_blocks(blocks: Blocks) -> list[bytes]:
+def pack_blocks(blocks: Blocks) -> list[Body]:
     """Return *blocks* as Arrow streams of at most `PART` victims each; grams as their lower triangles."""
     if isinstance(blocks, Packed):
         return blocks.parts
@@ -174,7 +175,7 @@ def pack_blocks(blocks: Blocks) -> list[bytes]:
     return [_stream(_block_table(rows[at : at + PART])) for at in range(0, len(rows), PART)]
 
 
-def unpack_blocks(parts: Iterable[bytes]) -> dict[int, Block]:
+def unpack_blocks(parts: Iterable[Body]) -> dict[int, Block]:
     """Return what `pack_blocks` packed."""
     found: dict[int, Block] = {}
     for part in parts:
@@ -197,7 +198,7 @@ def pack_points(points: Points) -> list[bytes]:
     return [_stream(_point_table(part)) for part in tables]
 
 
-def unpack_points(parts: Iterable[bytes]) -> dict[int, Linearisation]:
+def unpack_points(parts: Iterable[Body]) -> dict[int, Linearisation]:
     """Return what `pack_points` packed; points that once were packed without what the load did, or
     without whether ends take part, know nothing of it."""
     found: dict[int, Linearisation] = {}
@@ -219,7 +220,7 @@ def pack_predictions(found: Predictions | None) -> list[bytes]:
     return [_stream(pa.table({"value": values})) for values in (found.functions, found.probability.ravel())]
 
 
-def unpack_predictions(parts: Sequence[bytes]) -> Predictions | None:
+def unpack_predictions(parts: Sequence[Body]) -> Predictions | None:
     """Return what `pack_predictions` packed; a square without functions is of all of them, as states once had it."""
     if not parts:
         return None

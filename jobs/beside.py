@@ -16,6 +16,7 @@ import numpy as np
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.arrays import Body
 from featurestore.states import State
 from featurestore.store import bodies, claims, states, use
 from featurestore.store.claims import Claim
@@ -107,7 +108,7 @@ class Bodies:
             return None if self._begun is None else self._begun.result()
         return None
 
-    def _write(self, found: list[bytes]) -> Claim:
+    def _write(self, found: list[Body]) -> Claim:
         with self._store.session(threads=1) as own:
             return claims.begun(own, self._cluster, self._model, found, self._unchanged, self._wanted)
 

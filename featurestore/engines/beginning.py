@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from featurestore.arrays import Body
 from featurestore.engines.candidate import Options
 from featurestore.engines.folding import in_turn
 from featurestore.engines.past import Past
@@ -92,8 +93,8 @@ def _with_past(shares: Sequence[Share], past: Past) -> Iterator[tuple[Share, dic
 class _Folded:
     """What some victims say: packed blocks, the *said* fits and moved *points* by victim, and *gaps* (`Begun`)."""
 
-    current: list[bytes]
-    corrections: list[bytes]
+    current: list[Body]
+    corrections: list[Body]
     said: Mapping[int, Told]
     points: Points
     gaps: list[Floats]

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from featurestore.arrays import Body
 from featurestore.designs import designs, taken
 from featurestore.engines.candidate import Options
 from featurestore.engines.folding import DAY, in_turn, reduced
@@ -26,14 +27,14 @@ from featurestore.runs import Runs
 from featurestore.states import PART, Packed, Step, pack_blocks
 
 #: So many victims are fitted ahead of the one that is told next: the largest takes a second, most a fiftieth of that.
-_AHEAD = 16
+_AHEAD = 48
 #: Blocks of so many victims are packed together at most, and of fewer where each has many.
 _BLOCKS = 10 * PART
 
 #: What a victim's evidence says: its fit, its runs compared, and its blocks by the number of the day.
 Said = tuple[Told, Comparison, Mapping[int, Block]]
 #: All blocks of some victims, packed (`states.pack_blocks`), by the number of the day.
-Share = Mapping[int, Sequence[bytes]]
+Share = Mapping[int, Sequence[Body]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,8 +130,8 @@ def said(
         point = points.get(design.victim) if fit.reason else linearise(fit)
         if point is None:
             return fit, compared, {}
-        day_of, found = placed(runs.end[rows], edges), {}
-        for day in np.setdiff1d(day_of, left).tolist():
+        day_of, found = placed(runs.end.take(rows), edges), {}
+        for day in np.setdiff1d(np.flatnonzero(np.bincount(day_of)), left).tolist():
             own = np.flatnonzero(day_of == day)
             found[day] = reduced(taken(design, own), rows[own], runs, point, options)
         return fit, compared, found

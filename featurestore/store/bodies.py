@@ -9,6 +9,7 @@ from itertools import chain
 
 from duckdb import DuckDBPyConnection
 
+from featurestore.arrays import Body
 from featurestore.store import pieces
 from pipeline.errors import Permanent
 
@@ -22,7 +23,7 @@ class Row:
 
     kind: str
     part: int
-    body: bytes
+    body: Body
     number: int = 0
     since: int = 0
     until: int = 0
@@ -38,7 +39,7 @@ class Damaged(Permanent):
         )
 
 
-def long(rows: Sequence[Row]) -> list[bytes]:
+def long(rows: Sequence[Row]) -> list[Body]:
     """Return the bodies of *rows* that stand in pieces, in order."""
     return [row.body for row in rows if _is_long(row)]
 

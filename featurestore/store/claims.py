@@ -15,6 +15,7 @@ from itertools import takewhile
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.arrays import Body
 from featurestore.store import models, pieces
 from featurestore.store.duck import Store
 
@@ -75,7 +76,7 @@ def in_parts(
     store: Store,
     cluster: str,
     model: str,
-    bodies: Sequence[bytes],
+    bodies: Sequence[Body],
     tables: Mapping[str, pa.Table],
     before: Callable[[DuckDBPyConnection], None],
 ) -> Claim:
@@ -89,7 +90,7 @@ def begun(
     store: Store,
     cluster: str,
     model: str,
-    bodies: Sequence[bytes],
+    bodies: Sequence[Body],
     before: Callable[[DuckDBPyConnection], None],
     wanted: Callable[[], bool] = lambda: True,
 ) -> Claim:

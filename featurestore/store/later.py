@@ -4,13 +4,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import TypeVar
 
+from featurestore.arrays import Body
+
 T = TypeVar("T")
 
 
 class Later(Mapping[int, T]):
     """What *unpack* makes of *parts*, by victim; unpacked once."""
 
-    def __init__(self, parts: Sequence[bytes], unpack: Callable[[Iterable[bytes]], dict[int, T]]) -> None:
+    def __init__(self, parts: Sequence[Body], unpack: Callable[[Iterable[Body]], dict[int, T]]) -> None:
         self._parts, self._unpack = parts, unpack
 
     @cached_property

@@ -12,6 +12,8 @@ import numpy as np
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
+from featurestore.arrays import Body
+
 #: Bytes of a piece.
 SIZE = 256
 #: Pieces that one transaction writes: a whole row group of DuckDB, 31 MB.
@@ -22,7 +24,7 @@ _SCHEMA = pa.schema(
 )
 
 
-def cut(bodies: Sequence[bytes], first: int = 1) -> Iterator[pa.Table]:
+def cut(bodies: Sequence[Body], first: int = 1) -> Iterator[pa.Table]:
     """Yield the pieces of *bodies*, the first of which has the entry *first*, as tables of at most `PART` rows.
 
     Columns: entry, place (of the piece in its body, from 0), body. Nothing is copied.
@@ -90,7 +92,7 @@ def last(con: DuckDBPyConnection) -> int:
     return int(found)
 
 
-def _pieces(entry: int, body: bytes) -> pa.RecordBatch:
+def _pieces(entry: int, body: Body) -> pa.RecordBatch:
     number = -(-len(body) // SIZE)
     ends = np.minimum(np.arange(number + 1, dtype=np.int64) * SIZE, len(body))
     pieces = pa.Array.from_buffers(pa.large_binary(), number, [None, pa.py_buffer(ends), pa.py_buffer(body)])

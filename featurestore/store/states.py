@@ -12,6 +12,7 @@ from functools import partial
 import msgspec
 from duckdb import DuckDBPyConnection
 
+from featurestore.arrays import Body
 from featurestore.interference.blocks import Block
 from featurestore.states import (
     LAYOUT,
@@ -250,7 +251,7 @@ def _head_row(known: Head) -> Row:
     return Row("head", 0, msgspec.json.encode({"layout": LAYOUT, "head": asdict(known)}))
 
 
-def _packed(kind: str, bodies: Sequence[bytes]) -> list[Row]:
+def _packed(kind: str, bodies: Sequence[Body]) -> list[Row]:
     return [Row(kind, part, body) for part, body in enumerate(bodies)]
 
 
@@ -260,7 +261,7 @@ def _aged(con: DuckDBPyConnection, cluster: str) -> Mapping[int, Block]:
 
 def _former(con: DuckDBPyConnection, cluster: str) -> dict[int, Points]:
     """Return the points that moved, by the time up to which they held."""
-    found: dict[int, list[bytes]] = {}
+    found: dict[int, list[Body]] = {}
     for row in bodies.read(con, cluster, ("former",)):
         found.setdefault(row.until, []).append(row.body)
     return {until: unpack_points(parts) for until, parts in found.items()}
@@ -293,12 +294,12 @@ def _numbers(con: DuckDBPyConnection, cluster: str) -> dict[int, bool]:
     )
 
 
-def _parts_of(step: Step | None) -> Sequence[bytes]:
+def _parts_of(step: Step | None) -> Sequence[Body]:
     return step.blocks.parts if step is not None and isinstance(step.blocks, Packed) else ()
 
 
-def _parts(con: DuckDBPyConnection, cluster: str, kinds: Sequence[str]) -> Mapping[str, list[bytes]]:
-    found: dict[str, list[bytes]] = {}
+def _parts(con: DuckDBPyConnection, cluster: str, kinds: Sequence[str]) -> Mapping[str, list[Body]]:
+    found: dict[str, list[Body]] = {}
     for row in bodies.read(con, cluster, kinds):
         found.setdefault(row.kind, []).append(row.body)
     return found

@@ -4,6 +4,7 @@ import pickle
 import tempfile
 import uuid
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -68,13 +69,15 @@ def fitted(spark: Any, runs: Any, said: Sequence[work.Placed], given: work.Given
     )
     with tempfile.TemporaryDirectory(prefix="colocate-") as scratch:
         path = Path(scratch) / f"events-{uuid.uuid4().hex}"
-        function = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
-        every = events(function, start, end, len(counts))
-        shared.write(every, np.cumsum(counts) - counts, path)
-        del every, function, start, end
-        spark.sparkContext.addFile(str(path))
         whole = partial(shared.sent, path.name)
-        answered = tasks.worked(swept, number, work.fit, given=given, events=whole, edges=edges, left=left).toArrow()
+        fitting = tasks.worked(swept, number, work.fit, given=given, events=whole, edges=edges, left=left)
+        with ThreadPoolExecutor(1) as meanwhile:
+            writing = meanwhile.submit(_write_events, counts, start, end, path)
+            del start, end
+            tasks.deal(fitting)
+            writing.result()
+        spark.sparkContext.addFile(str(path))
+        answered = fitting.toArrow()
     found = tasks.told(answered)
     fits = {fit.victim: fit for own, *_ in found for fit in own}
     for code in set(range(len(counts))) - fits.keys():  # of no evidence at all
@@ -93,12 +96,18 @@ def fitted(spark: Any, runs: Any, said: Sequence[work.Placed], given: work.Given
     )
 
 
+def _write_events(counts: Ints, start: Ints, end: Ints, path: Path) -> None:
+    """Write the events of all runs [n], of which each function has its *counts* [F], for the workers."""
+    function = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
+    shared.write(events(function, start, end, len(counts)), np.cumsum(counts) - counts, path)
+
+
 def _days(answered: pa.Table, given: work.Given, edges: Ints, hours: Ints, ended: Ints) -> Days:
     """Return the days between *edges* of which the blocks are *answered*; in each of *hours* so many runs *ended*."""
-    shares: dict[int, dict[int, list[bytes]]] = {}
+    shares: dict[int, dict[int, list[memoryview]]] = {}
     for key, body in tasks.parts(answered, work.BLOCKS):
         share, day = divmod(key, len(edges) - 1)
-        shares.setdefault(share, {}).setdefault(day, []).append(bytes(body))
+        shares.setdefault(share, {}).setdefault(day, []).append(body)
     own = [shares[share] for share in sorted(shares)]
     counts = np.bincount(placed(hours * HOUR, edges), weights=ended, minlength=len(edges) - 1)
     return Days(steps(counts, edges, node_kernels.read(given.specs, given.nodes), own), own)

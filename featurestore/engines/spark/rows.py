@@ -5,6 +5,7 @@ virtual machine more than the kernels do.
 """
 
 import pickle
+import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -13,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.designs import _taken
-from featurestore.exposure.kernels import Codes, Counts, Floats, Ints
+from featurestore.exposure.kernels import Codes, Counts, Floats, Ints, sorted_order
 from featurestore.exposure.sweep import Exposure, group
 from featurestore.runs import Bools, Runs
 
@@ -28,6 +29,8 @@ MOST = 100_000
 #: The columns of `Runs` that travel.
 _COLUMNS = ("function", "node", "node_type", "start", "end", "execution", "cold", "evidence")
 _SERIES = ("throttled", "pressure")
+
+_CODEC, _LENGTH = pa.Codec("zstd", 1), struct.Struct("<q")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +61,7 @@ def parcels(key: Ints, runs: Runs, row: Codes, fitted: Bools, exposure: Exposure
         line[exposure.rows] = np.arange(len(exposure.rows))
     for to in np.flatnonzero(np.diff(offsets[1:])).tolist():
         for first in range(int(offsets[to + 1]), int(offsets[to + 2]), MOST):
-            own = rows[first : min(first + MOST, int(offsets[to + 2]))]
+            own = rows[first : min(first + MOST, int(offsets[to + 2]))].astype(np.intp)
             met: tuple[Any, ...] = ()
             if exposure is not None:
                 starts, *entries = _taken(
@@ -80,10 +83,12 @@ def joined(
     sent.sort(key=lambda each: (each.columns["function"][0], each.row[0]))
     columns = {name: _together([each.columns[name] for each in sent]) for name in (*_COLUMNS, "version")}
     row, fitted = _together([each.row for each in sent]), _together([each.fitted for each in sent])
-    order = np.lexsort((row, columns["start"]))
+    order = sorted_order(row.astype(np.int64))
+    order = order[sorted_order(columns["start"][order])].astype(np.intp)
     versions, columns["version"] = _renamed(sent, columns["version"])
     for name in _SERIES:
-        columns[name] = _together([each.columns.get(name, np.full(len(each.row), np.nan)) for each in sent])
+        if any(name in each.columns for each in sent):
+            columns[name] = _together([each.columns.get(name, np.full(len(each.row), np.nan)) for each in sent])
     exposure = None
     if sent[0].widths is not None:
         indptr = np.concatenate([[0], np.cumsum(_together([each.widths for each in sent]))]).astype(np.int64)
@@ -120,12 +125,25 @@ def bodies(parcels: pa.Table | pa.RecordBatch, part: str) -> Iterator[memoryview
                 yield memoryview(held)[first:last]
 
 
+def written(rows: pa.Table) -> bytes:
+    """Return records as the body of a parcel: the length of their Arrow stream, and that compressed to under half.
+
+    The virtual machine copies each byte many times on its way.
+    """
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, rows.schema) as stream:
+        stream.write_table(rows)
+    whole = sink.getvalue()
+    body: bytes = _CODEC.compress(whole, asbytes=True)
+    return _LENGTH.pack(whole.size) + body
+
+
 def records(found: Iterable[Any], schema: pa.Schema) -> pa.Table:
-    """Return the records whose Arrow streams are *found*."""
-    parts = [pa.ipc.open_stream(body).read_all() for body in found]
-    return pa.concat_tables(
-        [schema.empty_table(), *(part.select(schema.names).cast(schema) for part in parts)]
-    ).combine_chunks()
+    """Return the records of the bodies that are *found* (`written`)."""
+    streams = (_CODEC.decompress(body[_LENGTH.size :], *_LENGTH.unpack_from(body)) for body in found)
+    parts = (pa.ipc.open_stream(stream).read_all() for stream in streams)
+    alike = (part if part.schema == schema else part.select(schema.names).cast(schema) for part in parts)
+    return pa.concat_tables([schema.empty_table(), *alike]).combine_chunks()
 
 
 def _renamed(sent: list[Sent], version: Codes) -> tuple[tuple[str, ...], Ints]:

@@ -28,6 +28,14 @@ def worked(parcels: Any, number: int, function: Callable[..., pa.Table], **given
     return dealt.groupBy("slot").applyInArrow(bound(function, **given), DDL)
 
 
+def deal(parcels: Any) -> None:
+    """Have all done that *parcels* of `worked` wait for, up to where their groups are dealt out.
+
+    Spark plans a stage once those before it are done, and does these only once: to ask for the plan does them.
+    """
+    parcels.rdd.getNumPartitions()
+
+
 def kept(parcels: Any) -> Any:
     """Return *parcels* that are made once, until `unpersist`; on disk, as a heap would copy them again and again."""
     from pyspark import StorageLevel

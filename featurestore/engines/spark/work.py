@@ -18,14 +18,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore import answers, details, node_kernels, profiles, unmeasured
+from featurestore.arrays import Body
 from featurestore.attribution.attribute import attribute
 from featurestore.chronological import by_start
-from featurestore.columnar import codes, distinct, encoded, floats, integers
+from featurestore.columnar import codes, distinct, encoded, floats, integers, numbered
 from featurestore.designs import expose, pressed
 from featurestore.engines.beginning import renewed
 from featurestore.engines.candidate import Options
 from featurestore.engines.folding import DAY, HOUR, block
-from featurestore.engines.spark.rows import bodies, joined, parcels, records, table
+from featurestore.engines.spark.rows import bodies, joined, parcels, records, table, written
 from featurestore.engines.victims import said, shared
 from featurestore.exported import TABLES
 from featurestore.exposure.kernels import Floats, Ints
@@ -139,7 +140,7 @@ def place(table_: pa.Table, given: Given) -> pa.Table:
     row = np.empty(len(runs), np.int32)
     row[rows] = np.arange(len(runs)) - np.repeat(offsets[:-1], np.diff(offsets))
     seen = replace(runs, evidence=fitted)
-    hours, hour = np.unique(runs.end[fitted] // HOUR, return_inverse=True)
+    hours, hour = numbered(runs.end[fitted] // HOUR)
     begun = np.full(len(hours), OPEN)
     np.minimum.at(begun, hour, runs.start[fitted])
     found = Placed(
@@ -196,7 +197,7 @@ def fit(
     fitted = replace(runs, evidence=seen, kernels=node_kernels.read(given.specs, given.nodes))
     every, offsets = events()
     among, options = (every, offsets[runs.function] + row), replace(given.options, threads=1)
-    fits, compared, blocks = list[Told](), list[Comparison](), list[tuple[int, str, bytes]]()
+    fits, compared, blocks = list[Told](), list[Comparison](), list[tuple[int, str, Body]]()
     with one_thread():
         victims = said(fitted, exposure, edges, left, {}, options, False, among)
         for own, comparisons, share in shared(victims, _VICTIMS):
@@ -263,15 +264,12 @@ def _packed(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch
             [(-1, TOLD, pickle.dumps({**names, **{name: distinct(rows[name]) for name in NAMES}}))]
         ).to_batches()
     key = integers(rows["key"], 0)
-    order = np.argsort(key, kind="stable")
+    order = group(key.astype(np.int32))[0]
     rows, key = rows.drop_columns("key").take(pa.array(order)), key[order]
     edges = [0, *(np.flatnonzero(np.diff(key)) + 1).tolist(), len(key)] if len(key) else []
-    for first, last in pairwise(edges):
-        sink = pa.BufferOutputStream()
-        own = rows.slice(first, last - first).combine_chunks()
-        with pa.ipc.new_stream(sink, own.schema) as stream:
-            stream.write_table(own)
-        yield from table([(int(key[first]), part, sink.getvalue().to_pybytes())]).to_batches()
+    if edges:
+        sent = ((int(key[first]), part, written(rows.slice(first, last - first))) for first, last in pairwise(edges))
+        yield from table(sent).to_batches()
 
 
 def _counted(method: pa.ChunkedArray) -> Mapping[str, int]:

@@ -3,6 +3,7 @@
 import datetime as dt
 import pickle
 import zlib
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -104,6 +105,19 @@ def test_large_groups_are_several_parcels(monkeypatch):
     runs, rank, _, exposure = rows.joined([body for _, body in reversed(sent)], NAMES, NODES, TYPES)
     assert runs.start.tolist() == rank.tolist() == list(range(8))
     assert exposure is None
+
+
+def test_a_series_is_unknown_for_the_parcels_that_lack_it_and_absent_where_all_do():
+    early, late = runs_of([1, 2], [3, 4], [2, 2], [0, 0]), runs_of([5], [6], [3], [0])
+    sent = [
+        body
+        for given in (replace(early, throttled=np.array([0.25, 0.5])), late)
+        for n in [len(given)]
+        for _, body in rows.parcels(np.zeros(n, np.int64), given, np.arange(n, dtype=np.int32), np.ones(n, bool))
+    ]
+    runs, *_ = rows.joined(sent, NAMES, NODES, TYPES)
+    np.testing.assert_array_equal(runs.throttled, [0.25, 0.5, np.nan])
+    assert runs.pressure is None
 
 
 def test_records_travel_by_their_keys(monkeypatch):
