@@ -1,7 +1,9 @@
 """What ``colocate doctor`` says of the files: the history, and the snapshot that answers."""
 
+import shutil
 from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 from featurestore.attribution.methods import TELLS, unplaced
@@ -12,6 +14,9 @@ from jobs.finding import Finding, Verdict
 from pipeline.errors import ColocationError, Damaged, Temporary
 from pipeline.moments import minute
 
+#: Free bytes: a day's sums of a thousand functions take a third of the first, DuckDB's log alone may take the second.
+_LITTLE, _NONE = 256 * 1024**2, 16 * 1024**2
+
 
 def files(settings: Settings, now: datetime) -> Iterator[Finding]:
     """Look at the files; a replica has no history, and its snapshot from its writer."""
@@ -21,11 +26,24 @@ def files(settings: Settings, now: datetime) -> Iterator[Finding]:
             yield from _history(settings, now)
         except ColocationError as error:
             yield _unread(error)
+        yield from _room(settings.store.path)
     renew = "see the writer below" if replica else "run colocate learn"
     try:
         yield from _snapshot(settings, now, renew)
     except ColocationError as error:
         yield Finding("", "store", "snapshot", "failed", str(error), renew)
+
+
+def _room(path: Path) -> Iterator[Finding]:
+    """Tell where the disk of the history is full, or nearly; what hinders asking is told of the file."""
+    try:
+        free = shutil.disk_usage(path.parent).free
+    except OSError:
+        return
+    if free < _LITTLE:
+        said = f"{path.parent}: {free // 1024**2:,} MiB are free"
+        fix = "make room, or keep less (store.retain_activations, store.retain_usage)"
+        yield Finding("", "store", "disk", "failed" if free < _NONE else "warning", said, fix)
 
 
 def _unread(error: ColocationError) -> Finding:

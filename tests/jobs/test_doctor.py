@@ -4,6 +4,7 @@ import itertools
 import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import duckdb
 import pytest
@@ -207,3 +208,14 @@ def test_learning_looks_at_some_activations_anew_and_adds_none(
     found = _verdicts(settings)
     assert found["edge", "learn", "history"][1] == "last run ok, 1,500 activations"
     assert found["edge", "placements", "history"][1] == "last run ok, 3,000 rows in all"
+
+
+@pytest.mark.parametrize(("mebibytes", "verdict"), [(0, "failed"), (15, "failed"), (16, "warning"), (256, None)])
+def test_a_disk_that_is_full_or_nearly_is_told(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mebibytes: int, verdict: str | None
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=mebibytes * 1024**2))
+    found = _verdicts(Settings()).get(("", "store", "disk"))
+    assert (found and found[0]) == verdict
+    assert found is None or found[1].endswith(f": {mebibytes} MiB are free")
