@@ -78,9 +78,9 @@ def distinct(*columns: pa.ChunkedArray) -> pa.Array:
 
 
 def named(code: npt.NDArray[np.integer], names: pa.Array | Sequence[str]) -> pa.DictionaryArray:
-    """Return the dictionary column of *code* into *names*, null where a code is negative."""
+    """Return the dictionary column of *code* into *names*, null where a code is negative; it may keep *code*."""
     values = names if isinstance(names, pa.Array) else pa.array(names, pa.string())
-    return pa.DictionaryArray.from_arrays(pa.array(code.astype(np.int32), mask=code < 0), values)
+    return pa.DictionaryArray.from_arrays(pa.array(np.asarray(code, np.int32), mask=code < 0), values)
 
 
 def _values(unique: pa.Array) -> pa.Array:

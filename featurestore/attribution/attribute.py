@@ -18,6 +18,7 @@ samples did not serve it. The samples must cover the run for every candidate.
 """
 
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import numpy as np
@@ -43,6 +44,7 @@ def attribute(
     *,
     skew_us: int,
     step_us: int = DEFAULT_STEP,
+    threads: int = 1,
 ) -> pa.Table:
     """Return one row an activation, in their order: *node*, *pod*, *method* (dictionaries), *skew_us* (int64).
 
@@ -50,7 +52,7 @@ def attribute(
     columns of the store's table; *cpu* namespace, name, at and value (cores, mean over the step before *at*) of pods.
     *skew_us* of the answer is the least difference between clocks that explains the placement, null where nothing
     was placed. A run whose end is not known is placed by its start. O((n + pods) log n + n * pods of a function alive
-    at once).
+    at once), by so many *threads*, which change nothing of the answer.
     """
     placed = placements.filter(pc.is_valid(placements["function"]))
     nodes = distinct(placed["node"], texts(activations["node"]))
@@ -64,13 +66,17 @@ def attribute(
         samples(placed, cpu, step_us),
     )
     n = activations.num_rows
-    node, pod, method = (np.full(n, -1, np.int32) for _ in range(3))
-    skew = np.zeros(n, np.int64)
-    for first in range(0, n, PART):  # what is worked out on the way stays small, whatever is attributed at once
+    node, pod, method = (np.empty(n, np.int32) for _ in range(3))
+    skew = np.empty(n, np.int64)
+
+    def part(first: int) -> None:  # what is worked out on the way stays small, whatever is attributed at once
         some = slice(first, first + PART)
         node[some], pod[some], method[some], skew[some] = _attributed(
             activations.slice(first, PART), known, functions, pods, nodes, skew_us
         )
+
+    with ThreadPoolExecutor(threads) as pool:
+        list((pool.map if n > PART and threads > 1 else map)(part, range(0, n, PART)))
     return pa.table(
         {
             "node": named(node, nodes),

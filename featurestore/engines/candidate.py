@@ -122,7 +122,9 @@ def prepare(
     activations = by_start(inputs.activations)
     usage = inputs.usage.filter(pc.is_finite(inputs.usage["value"]))
     cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
-    attributed = attribute(activations, inputs.placements, cpu, skew_us=options.skew_us, step_us=options.step_us)
+    attributed = attribute(
+        activations, inputs.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
+    )
     with ThreadPoolExecutor(1) as beside:  # most of it holds no lock
         measure = partial(use.measure, step_us=options.step_us, since_us=options.use_since_us)
         used = beside.submit(lambda: keep(measure(activations, attributed, inputs.placements, usage)))

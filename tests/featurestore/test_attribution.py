@@ -224,8 +224,9 @@ def test_in_parts_the_same(monkeypatch):
     activations = pa.concat_tables([runs(*wanted), *named])
     whole = attribute(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND)
     monkeypatch.setattr("featurestore.attribution.attribute.PART", 4)
-    parts = attribute(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND)
-    assert parts.to_pylist() == whole.to_pylist()
+    for threads in (1, 3):
+        parts = attribute(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND, threads=threads)
+        assert parts.to_pylist() == whole.to_pylist()
     methods = whole["method"].to_pylist()
     assert [methods.count(method) for method in ("exact", "given", None)] == [counts(whole)["exact"], 3, 1]
     assert whole["node"].to_pylist()[-4:] == ["n1", "n1", "n2", None]

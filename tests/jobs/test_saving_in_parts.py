@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime as dt
+import gc
 import shutil
 import subprocess
 import sys
@@ -220,8 +221,10 @@ def test_predictions_that_come_after_the_bodies_written_ahead_are_saved_with_the
 
 def test_a_fit_that_keeps_its_memory_saves_the_same(first, second, tmp_path):
     directory = shutil.copytree(first, tmp_path / "copy")
+    searching = gc.get_threshold()
     with in_small_parts(ahead=True), mock.patch.object(memory, "_MANY", 0):
         again(directory)
+    assert gc.get_threshold() == searching
     assert told(directory) == told(second)
     assert state(directory) == state(second)
 
