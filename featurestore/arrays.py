@@ -13,5 +13,5 @@ Floats: TypeAlias = npt.NDArray[np.float64]
 #: The end of a run that has none.
 OPEN: Final = int(np.iinfo(np.int64).max)
 
-#: What is packed: a view where it came among other things, as to copy the days of a large fit takes seconds.
+#: Packed blocks or points. Those that Spark brings are views of its answer: to copy them would take seconds.
 Body: TypeAlias = bytes | memoryview

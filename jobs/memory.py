@@ -44,7 +44,7 @@ def roomy(store: Store, activations: int) -> Iterator[Store]:
     """Have heaps keep what is freed during a fit, where it is of very many *activations*: the arrays of one victim
     then take the place of those of the last, and no page of them is cleared by the system first.
 
-    Yields the *store* for what is written meanwhile.
+    Yields the *store* for what is read and written meanwhile.
     """
     if activations < _MANY:
         yield store

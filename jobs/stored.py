@@ -37,12 +37,13 @@ def files(settings: Settings, now: datetime) -> Iterator[Finding]:
 def _room(path: Path) -> Iterator[Finding]:
     """Tell where the disk of the history is full, or nearly; what hinders asking is told of the file."""
     try:
-        free = shutil.disk_usage(path.parent).free
-    except OSError:
+        place = path.resolve().parent
+        free = shutil.disk_usage(place).free
+    except (OSError, RuntimeError):  # the second of links that lead round in a circle
         return
     if free < _LITTLE:
-        said = f"{path.parent}: {free // 1024**2:,} MiB are free"
-        fix = "make room, or keep less (store.retain_activations, store.retain_usage)"
+        said = f"{place}: {free // 1024**2:,} MiB are free"
+        fix = "make room; the file grows less with shorter store.retain_activations and store.retain_usage"
         yield Finding("", "store", "disk", "failed" if free < _NONE else "warning", said, fix)
 
 

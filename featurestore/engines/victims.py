@@ -27,7 +27,7 @@ from featurestore.runs import Runs
 from featurestore.states import PART, Packed, Step, pack_blocks
 
 #: So many victims are fitted ahead of the one that is told next: the largest takes a second, most a fiftieth of that.
-_AHEAD = 48
+_AHEAD = 16
 #: Blocks of so many victims are packed together at most, and of fewer where each has many.
 _BLOCKS = 10 * PART
 

@@ -46,6 +46,8 @@ _WEIGHED = (
 
 #: Victims that are weighed at once.
 _THREADS = min(4, os.cpu_count() or 1)
+#: Victims that a thread is handed at a time: one takes hardly longer than to hand it over.
+_TOGETHER = 25
 
 #: Pairs that are weighed at once: their likelihoods are 1.5 kB each, and stay in the cache.
 _ROWS = 1_000
@@ -232,10 +234,10 @@ def _integrated(
     chosen = [k for k, fit in enumerate(fits) if len(fit.columns) and (half is None or fit.halves)]
 
     def some(first: int) -> None:
-        for k in chosen[first::_THREADS]:
+        for k in chosen[first : first + _TOGETHER]:
             one(fits[k], int(ends[k]))
 
     with ThreadPoolExecutor(_THREADS) as pool:  # most of it is compiled, and holds no lock
-        for _ in pool.map(some, range(_THREADS)):
+        for _ in pool.map(some, range(0, len(chosen), _TOGETHER)):
             pass
     return middle, spread

@@ -1,7 +1,7 @@
 """The window that a learning run looks at, copied out in slices, so that nobody waits long for the file."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -151,7 +151,8 @@ def _each_owned(store: Store, reads: Iterable[Callable[[DuckDBPyConnection], pa.
     with ThreadPoolExecutor(2, "copies") as beside:
         for read in reads:
             found.append(beside.submit(_owned, store.read(read)))
-            wait(found[-3:-2])
+            if len(found) > 2:
+                found[-3].result()
         return [each.result() for each in found]
 
 

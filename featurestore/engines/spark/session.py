@@ -28,8 +28,7 @@ _SETTINGS = {
     "spark.driver.maxResultSize": "0",
     # A row is a parcel, of megabytes: ten thousand of them at a time would be all that a task has.
     "spark.sql.inMemoryColumnarStorage.batchSize": "16",
-    # Records are compressed already; of runs it halves 160 bytes for each 20 microseconds that they take to fit.
-    "spark.shuffle.compress": "false",
+    # Only parcels are kept, and those of records are compressed already.
     "spark.sql.inMemoryColumnarStorage.compressed": "false",
     # What one victim needed stays with the process for the next.
     "spark.executorEnv.MALLOC_MMAP_THRESHOLD_": str(32 * 1024**2),
