@@ -2,8 +2,8 @@
 
 By some functions: attribution, and what needs one function's runs and its pods' samples. By some nodes: exposure. By
 some victims: the fits, and their days; by block the days beside which something ran that is older. The driver holds
-names, one row a function, node or pair, what the days say, packed, and some 150 bytes a run for the concurrency of the
-whole cluster.
+names, one row a function, node or pair, what the days say, packed, and some 150 bytes a run for the concurrency of
+the whole cluster.
 """
 
 from collections.abc import Callable, Mapping, Sequence
