@@ -25,13 +25,24 @@ SELECT u.node, u.function, u."start", u."end", u.latency_ms, b.hour,
 FROM activation_use AS u
 JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."start") // $block
 JOIN activations AS a ON a.cluster = u.cluster AND a.activation_id = u.activation_id AND a."start" = u."start"
-WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until AND u."end" IS NOT NULL
+WHERE u.cluster = $cluster AND u."start" >= $first AND u."start" < $until AND u."end" IS NOT NULL
+    AND a."start" >= $first
 UNION ALL BY NAME
 SELECT u.node, u.function, u."start", u."end", NULL AS latency_ms, b.hour, false AS cold, false AS success
 FROM activation_use AS u JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."end") // $block
-WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until
+WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until AND u."end" >= $first
     AND epoch_us(u."start") // $block < epoch_us(u."end") // $block
 ORDER BY hour DESC, "start" DESC LIMIT $most
+"""
+
+# From when on the newest are enough: to look all of a window up among the activations holds the file for seconds.
+_FIRST = """
+SELECT make_timestamptz(max(hour) * $block) FROM (
+    SELECT b.hour, sum(count(*)) OVER (ORDER BY b.hour DESC) AS runs
+    FROM activation_use AS u JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."start") // $block
+    WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until AND u."end" IS NOT NULL
+    GROUP BY b.hour
+) WHERE runs >= $most
 """
 
 
@@ -49,7 +60,8 @@ def runs(con: DuckDBPyConnection, cluster: str, span: Window, most: int = MOST) 
     blocks = {"node": pa.array(names, pa.string()).take(pa.array(chosen // len(hours))), "hour": at[chosen] // BLOCK}
     con.register("blocks", pa.table(blocks))
     given = {"cluster": cluster, "since": span.since, "until": span.until, "block": BLOCK, "most": most}
-    found = arrow(con, _RUNS, given)
+    [[first]] = con.execute(_FIRST, given).fetchall()
+    found = arrow(con, _RUNS, {**given, "first": max(span.since, first or span.since)})
     con.unregister("blocks")
     return found
 

@@ -1,0 +1,51 @@
+"""The runs of the hold-out: the newest of those that touch a block that is set aside."""
+
+from datetime import UTC, datetime
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from featurestore.columnar import TIME, micros
+from featurestore.interference.spared import BLOCK, aside, keys
+from featurestore.store import heldout
+from featurestore.store.duck import Store
+from pipeline.records import Window
+
+#: The window begins in the middle of a block, and runs begin before it.
+SINCE, UNTIL = 480_000 * BLOCK + BLOCK // 2, 480_060 * BLOCK
+START = np.arange(SINCE - BLOCK, UNTIL, BLOCK // 50) + 7
+END = START + BLOCK // 5
+NODES = [f"n{number % 7}" for number in range(len(START))]
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    def fill(con):
+        ids = [str(number) for number in range(len(START))]
+        times = {"start": pa.array(START).cast(TIME), "end": pa.array(END).cast(TIME)}
+        con.register("given", pa.table({"activation_id": ids, "node": NODES, **times}))
+        con.execute("INSERT INTO activation_use BY NAME SELECT 'c' AS cluster, 'f' AS function, * FROM given")
+        con.execute(
+            "INSERT INTO activations BY NAME"
+            " SELECT 'c' AS cluster, 'f' AS function, '' AS version, '' AS kind, false AS composite,"
+            " 0 AS status_code, '' AS caused_by, now() AS collected, * FROM given"
+        )
+
+    found = Store(tmp_path_factory.mktemp("heldout") / "history.duckdb")
+    found.write(fill)
+    return found
+
+
+@pytest.mark.parametrize("most", [1, 7, 8, 50, 170, 10_000])
+def test_the_newest_are_copied_however_few_are_asked_for(store, most):
+    touching = {
+        (int(at[row] // BLOCK), int(START[row]))
+        for at in (START, END)
+        for row in np.flatnonzero(aside(keys(NODES), at) & (START >= SINCE) & (at < UNTIL + BLOCK))
+    }
+    assert 170 < len(touching) < 10_000
+    span = Window(*(datetime.fromtimestamp(at / 1e6, UTC) for at in (SINCE, UNTIL)))
+    found = store.read(lambda con: heldout.runs(con, "c", span, most))
+    copied = zip(found["hour"].to_pylist(), micros(found["start"]).tolist(), strict=True)
+    assert list(copied) == sorted(touching, reverse=True)[:most]
