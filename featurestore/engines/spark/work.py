@@ -263,13 +263,13 @@ def _packed(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch
         yield from table(
             [(-1, TOLD, pickle.dumps({**names, **{name: distinct(rows[name]) for name in NAMES}}))]
         ).to_batches()
-    key = integers(rows["key"], 0)
-    order = group(key.astype(np.int32))[0]
-    rows, key = rows.drop_columns("key").take(pa.array(order)), key[order]
-    edges = [0, *(np.flatnonzero(np.diff(key)) + 1).tolist(), len(key)] if len(key) else []
-    if edges:
-        sent = ((int(key[first]), part, written(rows.slice(first, last - first))) for first, last in pairwise(edges))
-        yield from table(sent).to_batches()
+    order, offsets = group(integers(rows["key"], 0).astype(np.int32))
+    rows = rows.drop_columns("key").take(pa.array(order))
+    yield from table(
+        (key, part, written(rows.slice(first, last - first)))
+        for key, (first, last) in enumerate(pairwise(offsets.tolist()))
+        if first < last
+    ).to_batches()
 
 
 def _counted(method: pa.ChunkedArray) -> Mapping[str, int]:
