@@ -25,7 +25,7 @@ _ROOMY = {_OF_ITS_OWN: 32 * 1024**2, _KEPT: 8 * _END, _MORE: _END}
 #: A fit of so many activations takes gigabytes, beside which what heaps keep is little.
 _MANY = 2_000_000
 #: During such a fit all objects are searched for cycles after so many searches of the young ones: each time all
-#: threads wait for a tenth of a second, and a fit makes none.
+#: threads wait for a tenth of a second.
 _SELDOM = 1_000
 
 
