@@ -22,6 +22,8 @@ State: TypeAlias = tuple[Ints, Ints, Codes, Codes, Codes, Codes, Ints, Ints, Int
 MOST = 65_535
 
 _DIGIT = 11
+#: The longest step back among breakpoints.
+_FAR = 256
 _LONG_AGO = int(np.iinfo(np.int64).min)
 
 
@@ -152,10 +154,11 @@ def prepare(members: Codes, start: Ints, end: Ints, function: Codes, local: Code
 
 
 @compiled
-def integral(points: Ints, base: int, head: int, since: int, until: int) -> int:
+def integral(points: Ints, base: int, head: int, top: int, since: int, until: int) -> int:
     """Return the integral over [since, until] of what runs; the newest breakpoint *head* is not after *until*.
 
-    Gallops back from *head*, then halves: O(log k) for k breakpoints after *since*.
+    Gallops back from *head*, then halves: O(log k) for k breakpoints after *since*. Of very many, all the room from
+    *base* to *top* is halved: the first places asked are then the same for every run, and in the processor's cache.
     """
     total = points[head, 1] + points[head, 2] * (until - points[head, 0])
     low = head
@@ -166,10 +169,13 @@ def integral(points: Ints, base: int, head: int, since: int, until: int) -> int:
         while points[low, 0] > since:
             high = low
             step *= 2
+            if step > _FAR:
+                low, high = base, top
+                break
             low = max(base, low - step)
         while high - low > 1:
             middle = (low + high) // 2
-            if points[middle, 0] > since:
+            if middle >= head or points[middle, 0] > since:
                 high = middle
             else:
                 low = middle
@@ -257,7 +263,7 @@ def advance(
             length = ends[i] - begin
             for at in range(live):
                 b = running[at]
-                total = integral(points, base[b], head[b], begin, now)
+                total = integral(points, base[b], head[b], base[b + 1], begin, now)
                 if b == own:
                     total -= length
                     if total == 0:
@@ -268,7 +274,7 @@ def advance(
                 out += 1
             b = older[seen]
             while b != seen and points[head[b], 0] > begin:
-                total = integral(points, base[b], head[b], begin, now)
+                total = integral(points, base[b], head[b], base[b + 1], begin, now)
                 if b == own:
                     total -= length
                 if total != 0:

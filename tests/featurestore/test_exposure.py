@@ -114,6 +114,20 @@ def test_one_long_run_beside_many_short_ones():
     assert (table[1:] == [1, 0]).all()
 
 
+@pytest.mark.parametrize("longest", [300, 3_000, 30_000])
+def test_runs_beside_thousands_of_starts_and_ends_have_the_sum_of_their_overlaps(longest):
+    """Starts are sought near the end, far from it, and both; many runs start or end at the same moment."""
+    draw, n = np.random.default_rng(longest), 3_000
+    start, function = draw.integers(0, 4_000, n), draw.integers(0, 2, n).astype(np.int32)
+    end = start + draw.integers(1, longest, n)
+    together = np.maximum(np.minimum.outer(end, end) - np.maximum.outer(start, start), 0)
+    np.fill_diagonal(together, 0)
+
+    found = dense(sweep(np.zeros(n, np.int32), start, end, function, functions=2))
+
+    np.testing.assert_array_equal(found, together @ np.eye(2)[function] / (end - start)[:, None])
+
+
 def test_arrays_that_do_not_fit_are_refused():
     one = np.zeros(1, np.int32)
     with pytest.raises(ValueError, match="length"):
