@@ -133,14 +133,15 @@ class _Given:
         alone = folded(held, young, memory)
         several = self.several | _faded(named)
         alike = [fit for victim in alone if victim not in several and not (fit := self.fits[victim]).reason]
-        corrected = {fit.victim: self._corrected(fit, alone[fit.victim]) for fit in alike}
-        points = {victim: point for victim, (_, _, point) in corrected.items()}
-        corrections = {
-            victim: solution.hung(correction, held[victim])
-            for victim, (_, correction, _) in corrected.items()
-            if victim in held
+        corrected = {
+            fit.victim: solution.corrected(alone[fit.victim], fit, self.points[fit.victim], self.options.estimation)
+            for fit in alike
         }
-        gaps = [gap for gap, _, _ in corrected.values()]
+        points = {victim: own.point for victim, own in corrected.items()}
+        corrections = {
+            victim: solution.hung(own.block, held[victim]) for victim, own in corrected.items() if victim in held
+        }
+        gaps = [own.gaps for own in corrected.values()]
         drift = {fit.victim: alone[fit.victim].drift for fit in alike if fit.victim not in known}
         del alone, corrected
         correcting = [Step(self.closed, self.closed, 0.0, corrections)] if corrections else []
@@ -153,12 +154,6 @@ class _Given:
             if (moved := points.get(victim, self.points.get(victim))) is not None:
                 said[victim] = solution.solve(final[victim], moved, self.functions, self.options.estimation)
         return _Folded(pack_blocks(current), pack_blocks(corrections), said, points, gaps)
-
-    def _corrected(self, fit: Told, alone: Block) -> tuple[Floats, Block, Linearisation]:
-        """Return how far the days *alone* lie from the *fit*, the correction to it, and the point with its errors."""
-        point = self.points[fit.victim]
-        gap = solution.gaps(solution.solve(alone, point, self.functions, self.options.estimation), fit)
-        return gap, *solution.corrected(alone, fit, point)
 
 
 def _without(blocks: Blocks, victims: Collection[int]) -> dict[int, Block]:

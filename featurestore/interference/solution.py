@@ -1,6 +1,7 @@
 """What a folded state says, in the form of a fit; the point that a full fit records, and the fold corrected to it."""
 
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -48,9 +49,19 @@ def moved_to(fit: VictimFit | Told, point: Linearisation) -> Linearisation:
     )
 
 
-def corrected(state: Block, fit: VictimFit | Told, point: Linearisation) -> tuple[Block, Linearisation]:
-    """Return the block that makes the state say what the full *fit* over the same days says, and the point with the
-    factors by which the fit's errors are wider.
+class Correction(NamedTuple):
+    """The *block* that moves a state to a full fit, the *point* with the factors by which the fit's errors are wider,
+    and the *gaps* that there were between both (as of `gaps`)."""
+
+    block: Block
+    point: Linearisation
+    gaps: Floats
+
+
+def corrected(
+    state: Block, fit: VictimFit | Told, point: Linearisation, options: Options | None = None
+) -> Correction:
+    """Return what makes the state say what the full *fit* over the same days says.
 
     The day blocks lose a little against the one-shot fit, each having nuisance coefficients of its own. The block
     holds no information, only the pull that moves the solution; it fades with the evidence that it belongs to.
@@ -77,7 +88,9 @@ def corrected(state: Block, fit: VictimFit | Told, point: Linearisation) -> tupl
     known = np.isfinite(ratio)
     usual = float(np.clip(np.median(ratio[known]), 0.5, 3.0)) if known.any() else 1.0
     widening = np.clip(np.where(known, ratio, usual), 0.25, 5.0)
-    return block, replace(point, widening=widening, usual=usual)
+    folded = _slowdowns(state, point, theta, variance, options or Options())
+    gap = np.abs(folded.slowdown - slowdown)[folded.said] / se[folded.said]
+    return Correction(block, replace(point, widening=widening, usual=usual), gap[np.isfinite(gap)])
 
 
 def hung(correction: Block, state: Block) -> Block:
@@ -105,12 +118,7 @@ def solve(state: Block, point: Linearisation, functions: int, options: Options |
     options = options or Options()
     kinds, m = len(state.types), len(state.columns)
     theta, variance = _posterior(state)
-    widening = valued(point.columns, point.widening, state.columns, point.usual)
-    slowdown = np.maximum(theta[kinds : kinds + m], -0.5)
-    deviation = np.sqrt(variance)
-    se = deviation[kinds : kinds + m] * widening
-    enough = valued(state.met, state.overlaps, state.columns, 0.0) >= options.column_overlaps
-    said = enough & sure(slowdown, se, options)
+    slowdown, se, widening, enough, said = _slowdowns(state, point, theta, variance, options)
     shown = np.diag(state.gram)[kinds + m :] > 0
     own = np.flatnonzero(enough)
     growth = (1.0 + slowdown[own]) / widening[own]
@@ -131,7 +139,7 @@ def solve(state: Block, point: Linearisation, functions: int, options: Options |
         slowdown=of_columns(slowdown, said),
         se=of_columns(se, said),
         placebo=of_columns(theta[kinds + m :], shown),
-        placebo_se=of_columns(deviation[kinds + m :], shown),
+        placebo_se=of_columns(np.sqrt(variance[kinds + m :]), shown),
         effective_overlaps=valued(state.met, state.overlaps, met, 0.0),
         activations=valued(state.met, runs, met, 0.0).astype(np.int64),
         columns=state.columns[own],
@@ -172,6 +180,25 @@ def moved(found: VictimFit | Told, point: Linearisation, options: Options | None
     now = np.log1p(np.maximum(own.slowdown[enough], 0.0))
     beyond = np.abs(now - before) - 3 * own.se[enough] * np.exp(-before)
     return float(np.max(beyond, initial=0.0))
+
+
+class _Slowdowns(NamedTuple):
+    """Of each column [m] of a state the *slowdown* and its error *se*, of which the *widening* is a factor; whether
+    it was met *enough*, and whether anything is *said* of it."""
+
+    slowdown: Floats
+    se: Floats
+    widening: Floats
+    enough: Bools
+    said: Bools
+
+
+def _slowdowns(state: Block, point: Linearisation, theta: Floats, variance: Floats, options: Options) -> _Slowdowns:
+    own = slice(len(state.types), len(state.types) + len(state.columns))
+    widening = valued(point.columns, point.widening, state.columns, point.usual)
+    slowdown, se = np.maximum(theta[own], -0.5), np.sqrt(variance[own]) * widening
+    enough = valued(state.met, state.overlaps, state.columns, 0.0) >= options.column_overlaps
+    return _Slowdowns(slowdown, se, widening, enough, enough & sure(slowdown, se, options))
 
 
 def _posterior(state: Block) -> tuple[Floats, Floats]:

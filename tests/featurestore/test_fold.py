@@ -116,12 +116,20 @@ def test_a_day_without_runs_changes_nothing(week):
 def test_the_correction_makes_the_fold_say_what_the_full_fit_says(week):
     whole = fit_victim(made(week))
     state, point = folded(week, linearise(whole)), linearise(whole)
-    block, point = corrected(state, whole, point)
+    block, point, _ = corrected(state, whole, point)
     found = solve(fold(state, block), point, 4)
     known = np.isfinite(whole.se)
     np.testing.assert_allclose(found.slowdown[known], np.maximum(whole.slowdown[known], -0.5), atol=1e-6)
     np.testing.assert_allclose(found.se[known], whole.se[known], rtol=1e-6)
     np.testing.assert_allclose(fold(state, block).gram, state.gram)  # the correction is no evidence
+
+
+def test_the_correction_tells_how_far_the_fold_lay_from_the_full_fit(week):
+    whole = fit_victim(made(week))
+    state, point = folded(week[:3], linearise(whole)), linearise(whole)
+    expected = np.abs(solve(state, point, 4).slowdown - whole.slowdown) / whole.se
+    assert np.nanmax(expected) > 0.1
+    np.testing.assert_allclose(corrected(state, whole, point).gaps, expected[np.isfinite(expected)], rtol=1e-12)
 
 
 def test_a_block_says_the_same_whatever_the_order_of_its_rows(week):
@@ -184,7 +192,7 @@ def test_a_correction_moves_only_what_the_days_folded_for_good_have_evidence_of(
     last = (*day(9, absent=(1, 3))[:3], np.full(400, 4))
     whole = fit_victim(made([*week, last]))
     point = linearise(whole)
-    correction, point = corrected(folded([*week, last], point), whole, point)
+    correction, point, _ = corrected(folded([*week, last], point), whole, point)
     closed = folded([last], point)
     block = solution.hung(correction, closed)
     assert set(block.columns) == set(closed.columns) < set(correction.columns)

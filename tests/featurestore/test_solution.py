@@ -42,7 +42,7 @@ def test_a_state_is_solved_as_the_inverse_of_its_gram():
         found.precision, np.linalg.inv(covariance[np.ix_(at, at)]) * np.outer(growth, growth), rtol=1e-7
     )
 
-    more, _ = corrected(state, found, point)  # what it says itself needs no correction, but where it was cut off
+    more = corrected(state, found, point).block  # what it says itself needs no correction, but where it was cut off
     moved = np.linalg.solve(root.T @ root + belief, pull + more.pull) - theta
     wanted = np.zeros(size)
     wanted[KINDS : KINDS + M] = np.where(enough, slowdown - theta[KINDS : KINDS + M], 0)
