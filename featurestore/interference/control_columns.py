@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from featurestore.compiled import compiled, span, summed
+from featurestore.compiled import compiled, span
 from featurestore.interference.evidence import Bools, Floats, Ints, Singles
 from featurestore.interference.normal import Columns
 from featurestore.interference.paces import pace
@@ -266,28 +266,16 @@ def centred(dense: Singles, first: int) -> None:
             dense[row, column] -= mean[column]
 
 
-@summed
-def spreads(columns: Columns, beta: Floats, own: Ints, number: int) -> Floats:
+def spreads(whole: Floats, types: int, beta: Floats, own: Ints, number: int) -> Floats:
     """Return the standard deviation over the rows of what *beta* [q] makes of the columns of each of so many kinds;
-    *own* [q] is the kind of each column, -1: none."""
-    level, share, values = columns.level, columns.share, columns.dense
-    n, h = len(values), len(columns.mean)
-    edges = np.flatnonzero(np.diff(own[h:])) + 1  # columns of one kind stand together
-    edges = np.concatenate((np.zeros(1, np.int64), edges, np.full(1, len(own) - h)))
-    total, square, each = np.zeros(number), np.zeros(number), np.zeros(number)
-    for row in range(n):
-        for k in range(level.shape[1]):
-            column = level[row, k]
-            if own[column] >= 0:
-                each[own[column]] += beta[column] * share[row, k]
-        for k in range(len(edges) - 1):
-            first, last, did = edges[k], edges[k + 1], 0.0
-            if first < last and own[h + first] >= 0:
-                for at in span(first, last):
-                    did += beta[np.uint64(h + at)] * values[row, at]
-                each[own[h + first]] += did
-        for kind in range(number):
-            total[kind] += each[kind]
-            square[kind] += each[kind] ** 2
-            each[kind] = 0.0
-    return np.sqrt(np.maximum(square / n - (total / n) ** 2, 0.0))
+    *own* [q] is the kind of each column, -1: none.
+
+    *whole* [q, q] are the products of the columns (`normal.squares`). Every row is in one of the first *types*, so
+    that their products are the sums of all columns, and no row is read again.
+    """
+    by_kind = np.where(own == np.arange(number)[:, None], beta, 0.0)
+    sums = whole[:types].sum(axis=0)
+    rows = sums[:types].sum()
+    square = np.sum(by_kind @ whole * by_kind, axis=1) / rows
+    found: Floats = np.sqrt(np.maximum(square - (by_kind @ sums / rows) ** 2, 0.0))
+    return found

@@ -179,12 +179,13 @@ def crowded(known: Controls, did: Floats) -> Floats:
     return found
 
 
-def moved(known: Controls, beta: Floats) -> dict[str, float]:
+def moved(known: Controls, whole: Floats, beta: Floats) -> dict[str, float]:
     """Return by how much each control moved the log times: the standard deviation of what *beta* [q] makes of it.
 
-    The node type is not among them (its levels are the base), nor are the neighbours on other nodes (the placebos).
+    *whole* [q, q] are the products of their columns (`normal.squares`). The node type is not among them (its levels
+    are the base), nor are the neighbours on other nodes (the placebos).
     """
     names = [name for name in dict.fromkeys(known.name) if name not in (NODE_TYPE, PLACEBO)]
     own = np.array([names.index(name) if name in names else -1 for name in known.name], np.int64)
-    found = layout.spreads(known.columns, beta, own, len(names))
+    found = layout.spreads(whole, known.columns.types, beta, own, len(names))
     return dict(zip(names, found.tolist(), strict=True))

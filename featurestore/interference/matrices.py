@@ -1,9 +1,14 @@
 """Parts of matrices copied by plain loops: numba assigns to a slice number by number, with a division each."""
 
+from typing import TypeVar
+
 import numpy as np
+from numpy.typing import NDArray
 
 from featurestore.compiled import compiled
-from featurestore.interference.evidence import Floats
+from featurestore.interference.evidence import Floats, Ints
+
+_T = TypeVar("_T", bound=np.generic)
 
 
 @compiled
@@ -21,6 +26,16 @@ def cut(matrix: Floats, top: int, bottom: int, left: int, right: int) -> Floats:
     for row in range(bottom - top):
         for column in range(right - left):
             found[row, column] = matrix[top + row, np.uint64(left + column)]
+    return found
+
+
+@compiled
+def chosen(matrix: NDArray[_T], rows: Ints) -> NDArray[_T]:
+    """Return a copy of some *rows* [r] of *matrix*."""
+    found = np.empty((len(rows), matrix.shape[1]), matrix.dtype)
+    for at, row in enumerate(rows):
+        for column in range(matrix.shape[1]):
+            found[at, column] = matrix[row, column]
     return found
 
 

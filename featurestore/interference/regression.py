@@ -48,7 +48,8 @@ class Estimate:
     """*beta* [q], *slowdown* [m], the *variance* [q + m] of both by the model, the slowdowns' *precision* [m, m] and
     the *inflation* [m] of their variances by the clustering; *noise* is the standard deviation of the usual kind.
     *halves* are the slowdowns and their precision by each half of the evidence alone, one step from the whole. *ends*
-    tells whether who was there when runs ended has a part in it."""
+    tells whether who was there when runs ended has a part in it. *products* [q, q] are those of the controls,
+    all rows weighing alike (`normal.squares`)."""
 
     beta: Floats
     slowdown: Floats
@@ -59,6 +60,7 @@ class Estimate:
     inflation: Floats
     halves: tuple[tuple[Floats, Floats], ...]
     ends: bool
+    products: Floats
 
 
 def fit(problem: Problem, options: Options) -> Estimate:
@@ -131,6 +133,7 @@ def _errors(problem: Problem, equations: Equations, state: Settled, options: Opt
         inflation=ratio,
         halves=tuple(halves),
         ends=ends.known,
+        products=state.products,
     )
 
 

@@ -11,6 +11,7 @@ from featurestore.compiled import compiled, fused
 from featurestore.interference.cholesky import inverted, mean, squared
 from featurestore.interference.ends import LEAST, Ends, drifts, leaned
 from featurestore.interference.evidence import Floats, Ints
+from featurestore.interference.matrices import chosen
 from featurestore.interference.normal import (
     Columns,
     Rows,
@@ -82,8 +83,8 @@ class Settled(NamedTuple):
     """Where the turns ended: the coefficients *theta* [p], the groups' *variance* [g], a row's noise over that of the
     usual kind *ratio* [n], the noise *plain* if nothing mattered, the *degrees* of freedom left, the *scale*, the
     *residual* over ratio [n], the *slope* of the model by the slowdowns, where there is exposure, the *squares*
-    [2, q, q] of the controls of each half over ratio (`normal.squares`), the stretched times *total* [n], and by how
-    much the ends *lean*."""
+    [2, q, q] of the controls of each half over ratio (`normal.squares`), the stretched times *total* [n], by how much
+    the ends *lean*, and the *products* [q, q] of the controls with all rows weighing alike."""
 
     theta: Floats
     variance: Floats
@@ -96,6 +97,7 @@ class Settled(NamedTuple):
     squares: Floats
     total: Floats
     lean: float
+    products: Floats
 
 
 def settled(given: Given, columns: int, limits: Limits) -> Settled:
@@ -106,17 +108,19 @@ def settled(given: Given, columns: int, limits: Limits) -> Settled:
     n = len(given.y)
     variance = given.sd**2
     every = max(n // SOME_ROWS, 1)
-    chosen = np.arange(n) % every == 0
-    own = squares(given.controls, np.flatnonzero(chosen), np.ones(n), given.part, PARTS)
-    parts = own + squares(given.controls, np.flatnonzero(~chosen), np.ones(n), given.part, PARTS)
-    theta = _begun(given, parts.sum(axis=0), columns)
+    rows, ones = np.arange(0, n, every), np.ones(n)
+    parts = own = squares(given.controls, rows, ones, given.part, PARTS)
+    if every > 1:
+        parts = own + squares(given.controls, np.delete(np.arange(n), rows), ones, given.part, PARTS)
+    whole = parts.sum(axis=0)
+    theta = _begun(given, whole, columns)
     level = product(given.controls, theta[: width(given.controls)])
-    plain = spread(placed(given, theta, level, np.ones(n), limits)[0])
+    plain = spread(placed(given, theta, level, ones, limits)[0])
     if every == 1:
-        return _turned(given, columns, parts, theta, variance, plain, limits, False)
-    some = _some(given, np.flatnonzero(chosen))
-    first = _turned(some, columns, own, theta, variance, plain, limits._replace(tolerance=ROUGH), False)
-    return _turned(given, columns, parts, first.theta, first.variance, plain, limits, True)
+        return _turned(given, columns, parts, whole, theta, variance, plain, limits, False)
+    some = _some(given, rows)
+    first = _turned(some, columns, own, whole, theta, variance, plain, limits._replace(tolerance=ROUGH), False)
+    return _turned(given, columns, parts, whole, first.theta, first.variance, plain, limits, True)
 
 
 @compiled
@@ -124,6 +128,7 @@ def _turned(
     given: Given,
     columns: int,
     parts: Floats,
+    whole: Floats,
     theta: Floats,
     variance: Floats,
     plain: float,
@@ -185,7 +190,7 @@ def _turned(
                 halves = leveled(parts, given.part, ratio)
             residual, slope, total = placed(given, theta, level, ratio, limits)
             scale, alike = spread(residual), False
-    return Settled(theta, variance, ratio, plain, degrees, scale, residual, slope, halves, total, lean)
+    return Settled(theta, variance, ratio, plain, degrees, scale, residual, slope, halves, total, lean, whole)
 
 
 @compiled
@@ -203,7 +208,13 @@ def _some(given: Given, rows: Ints) -> Given:
             indices[starts[k] + at], exposure[starts[k] + at] = given.indices[first + at], given.exposure[first + at]
     return Given(
         given.y[rows],
-        Columns(columns.level[rows], columns.share[rows], columns.mean, columns.types, columns.dense[rows]),
+        Columns(
+            chosen(columns.level, rows),
+            chosen(columns.share, rows),
+            columns.mean,
+            columns.types,
+            chosen(columns.dense, rows),
+        ),
         given.group,
         given.sd,
         starts,
@@ -220,7 +231,12 @@ def _begun(given: Given, whole: Floats, columns: int) -> Floats:
     """Return coefficients [p] of which those that are not penalised fit the times best, the others being zero;
     *whole* [q, q] is the gram of the controls."""
     free = np.flatnonzero(given.group == 0)
-    pull = along(given.controls, given.y)
+    controls = given.controls
+    if np.all(free < len(controls.mean)):  # to read the dense columns takes longer than all else here
+        controls = Columns(
+            controls.level, controls.share, controls.mean, controls.types, controls.dense[:, :0].copy()
+        )
+    pull = along(controls, given.y)
     gram = np.empty((len(free), len(free)))
     for row in range(len(free)):
         for other in range(len(free)):

@@ -126,7 +126,7 @@ def fit_victim(design: VictimDesign, options: Options | None = None) -> VictimFi
         base,
         found.noise,
         _drift(found.residual, known.block),
-        control.moved(known, found.beta),
+        control.moved(known, found.products, found.beta),
         control.crowd(known, found.beta),
         tuple(_half(own[:m], found.slowdown[:m], known[:m, :m], growth) for own, known in found.halves),
         found.ends,

@@ -3,6 +3,7 @@
 import numpy as np
 
 from featurestore.interference.control_columns import HOUR, SERIES, Runs, in_time, laid_out, spreads
+from featurestore.interference.normal import square
 from tests.support.columns import mixed
 
 N = 400
@@ -29,7 +30,7 @@ def test_each_kind_moves_by_the_spread_of_what_its_columns_come_to():
     own = np.array([0, 0, 1, 1, -1, 1, 1, 2, 2, -1, 2, 3, 1])
     beta = draw.normal(size=len(own))
 
-    found = spreads(columns, beta, own, 4)
+    found = spreads(square(columns, np.arange(N), np.ones(N)), columns.types, beta, own, 4)
 
     expected = [np.std(whole[:, own == kind] @ beta[own == kind]) for kind in range(4)]
     np.testing.assert_allclose(found, expected, rtol=1e-9)
