@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -23,16 +24,12 @@ from featurestore.runs import Runs
 
 def expose(runs: Runs, threads: int = 1) -> Exposure:
     """Sweep the nodes by so many *threads*: exposures of all runs on known nodes; *rows* are positions in *runs*."""
+    swept_of = partial(sweep, functions=len(runs.functions), threads=threads)
+    if runs.node.min(initial=0) >= 0:  # nothing to leave out, and so nothing to copy
+        return swept_of(runs.node, runs.start, runs.end, runs.function)
     placed = np.flatnonzero(runs.node >= 0).astype(np.int32)
-    found = sweep(
-        runs.node[placed],
-        runs.start[placed],
-        runs.end[placed],
-        runs.function[placed],
-        functions=len(runs.functions),
-        threads=threads,
-    )
-    return Exposure(placed[found.rows], found.indptr, found.indices, found.values, found.ending)
+    found = swept_of(runs.node[placed], runs.start[placed], runs.end[placed], runs.function[placed])
+    return replace(found, rows=placed[found.rows])
 
 
 def pressed(runs: Runs, usage: pa.Table, step: int) -> Runs:

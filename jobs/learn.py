@@ -72,7 +72,7 @@ def run(
     reason says which. *progress* is told how many of how many functions are fitted. Without news there is no new
     model. Raises `BadInput` where the store or the snapshot cannot be written.
     """
-    memory.lean()
+    memory.lean(settings.learn.activations)
     opened = store or Store(settings.store.path, settings.store.deadline)
     with opened.session() as held, tracing.span("learn", {"cluster": cluster, "full": full}) as tell:
 

@@ -30,13 +30,14 @@ _SELDOM = 1_000
 
 
 @cache
-def lean() -> None:
+def lean(activations: int) -> None:
     """Have what is large go back to the system once it is freed, and this process have a heap for each core.
 
     Left alone it has eight, with holes in them, and what is freed once makes larger allocations be kept: a fifth of
-    what learning needs. Nothing where the C library has no such settings.
+    what learning needs. Where very many *activations* may be fitted together the eight stay: they are a twentieth of
+    that memory, and threads that share a heap seek longer in it. Nothing where the C library has no such settings.
     """
-    _set({**_LEAN, _HEAPS: os.cpu_count() or 1})
+    _set(_LEAN if activations >= _MANY else {**_LEAN, _HEAPS: os.cpu_count() or 1})
 
 
 @contextlib.contextmanager

@@ -144,7 +144,7 @@ def reduced(design: VictimDesign, rows: Ints, runs: Runs, point: Linearisation, 
     Where it had several versions in it, each is reduced by itself, and what they say folded (`fold.fold`).
     """
     found = Block()
-    for version, own, evidence in _by_version(design, runs.version[rows]):
+    for version, own, evidence in _by_version(design, runs.version[rows[:1] if design.version is None else rows]):
         under = None
         if runs.kernels.names:
             mine = rows[own]
@@ -172,9 +172,10 @@ def in_turn(work: Callable[[Given], T], given: Iterator[Given], threads: int, ah
 
 
 def _by_version(design: VictimDesign, version: Ints) -> Iterator[tuple[int, Ints, VictimDesign]]:
-    """Yield each version of the victim, its rows and its evidence by itself; the version that ran last comes last."""
+    """Yield each version of the victim, its rows and its evidence by itself; the version that ran last comes last.
+    *version* is that of each row, or [1] that of all."""
     if np.all(version == version[0]):
-        yield int(version[0]), np.arange(len(version)), replace(design, version=None)
+        yield int(version[0]), np.arange(len(design.end)), replace(design, version=None)
         return
     present, last = np.unique(version[::-1], return_index=True)
     for code in present[np.argsort(-last)].tolist():
