@@ -46,7 +46,7 @@ class ScheduleSettings(Group):
         timedelta(days=1), description="how often nodes are listed; changes are watched while serving"
     )
     learn: Span = Field(
-        timedelta(minutes=15), description="how often the model is refitted and the snapshot published"
+        timedelta(minutes=15), description="how often what is new is learned and the snapshot published"
     )
     overlap: Span = Field(timedelta(minutes=10), description="how much before the watermark a collection reads again")
     first_window: Span = Field(timedelta(hours=24), description="how far back the first collection reads")
