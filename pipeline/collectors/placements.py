@@ -2,6 +2,8 @@
 
 from datetime import datetime
 
+import msgspec
+
 from pipeline.collectors.objects import read, table, text
 from pipeline.columns import PLACEMENTS
 from pipeline.mangling import Index
@@ -24,10 +26,14 @@ def collect(
 
     Raises `pipeline.errors.SourceError` where the list itself fails.
     """
-    pods, refused = read("pods", list_objects(PATH, field_selector="spec.nodeName!=").items, pod)
     index = known or Index()
-    rows = [row(each, at, function_labels, index) for each in pods if each.node]
-    return Batch("placements", table(PLACEMENTS, rows), refused=refused, watermark=at)
+
+    def placed(item: msgspec.Raw) -> tuple[object, ...] | None:
+        each = pod(item)  # not kept: every search for cycles would go through all pods read so far
+        return row(each, at, function_labels, index) if each.node else None
+
+    rows, refused = read("pods", list_objects(PATH, field_selector="spec.nodeName!=").items, placed)
+    return Batch("placements", table(PLACEMENTS, [each for each in rows if each]), refused=refused, watermark=at)
 
 
 def row(
