@@ -68,7 +68,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     figures: list[Figure] = []
     broken = []
     for name in names:
-        module = importlib.import_module(f"benchmarks.{name}")
+        try:
+            module = importlib.import_module(f"benchmarks.{name}")
+        except ModuleNotFoundError as error:
+            print(f"\n## {name}\nneeds {error.name}, which `make test` installs", flush=True)
+            broken.append(name)
+            continue
         job = getattr(module, "soak", None) if given.soak else module.run
         if job is None:
             continue

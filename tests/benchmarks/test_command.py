@@ -37,6 +37,19 @@ def test_after_one_that_breaks_the_others_run(capsys: pytest.CaptureFixture[str]
 
 
 @pytest.mark.usefixtures("benchmarks")
+def test_after_one_that_lacks_a_package_the_others_run(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(command, "BENCHMARKS", ("webhook_client", "meets"))
+    monkeypatch.delitem(sys.modules, "benchmarks.webhook_client", raising=False)
+    monkeypatch.setitem(sys.modules, "jsonpatch", None)
+    assert command.main(["--all"]) == 1
+    printed = capsys.readouterr().out
+    assert "## webhook_client\nneeds jsonpatch, which `make test` installs\n" in printed
+    assert "| speed | 2 /s |" in printed
+
+
+@pytest.mark.usefixtures("benchmarks")
 @pytest.mark.parametrize(("name", "code"), [("meets", 0), ("misses", 1), ("breaks", 1)])
 def test_a_goal_that_is_missed_and_a_benchmark_that_breaks_fail_the_command(name: str, code: int) -> None:
     assert command.main([name]) == code
