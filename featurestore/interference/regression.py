@@ -15,8 +15,9 @@ from featurestore.interference.ends import Ends, contradicted, drifts, lean_sums
 from featurestore.interference.evidence import Floats, Ints, Options
 from featurestore.interference.lapack import invert
 from featurestore.interference.normal import Columns, Equations
+from featurestore.interference.robust import huber, noise
 from featurestore.interference.steps import upward
-from featurestore.interference.turns import Given, Limits, Settled, huber, noise, penalties, settled
+from featurestore.interference.turns import Given, Limits, Settled, penalties, settled
 
 #: A fit that leaves so many times the plain noise went astray.
 _ASTRAY = 1.5

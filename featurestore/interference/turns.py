@@ -25,17 +25,12 @@ from featurestore.interference.normal import (
     stretched,
     width,
 )
+from featurestore.interference.robust import huber, noise, spread, weigh_kinds
 from featurestore.interference.steps import bounded, mixed
-from featurestore.quantiles import quantile
 
 LEAST_SLOWDOWN = -0.5
-NOISE_FLOOR = 1e-6
 #: Kinds of runs (warm, cold) times halves of the evidence.
 PARTS = 4
-#: A kind of run (cold, warm) with fewer rows has no noise of its own.
-KIND_ROWS = 20
-#: What the noise is believed to be beforehand counts as so many rows.
-PLAIN_ROWS = 10.0
 #: Of twice as many rows or more, so many evenly taken are fitted first.
 SOME_ROWS = 3_000
 #: Their steps end below this share of a standard error: all rows together lie a whole one from them anyway.
@@ -142,7 +137,7 @@ def _turned(
     ratio = np.ones(n)
     level = product(given.controls, theta[:q])
     residual, slope, total = placed(given, theta, level, ratio, limits)
-    if near and _weigh_kinds(given.kind, residual, ratio):
+    if near and weigh_kinds(given.kind, residual, ratio):
         residual, slope, total = placed(given, theta, level, ratio, limits)
     halves = leveled(parts, given.part, ratio)
     scale, degrees, lean = spread(residual), float(n), 0.0
@@ -186,7 +181,7 @@ def _turned(
         if small and (near or turn >= 2):
             break
         if turn == 1 and not near:
-            if _weigh_kinds(given.kind, residual, ratio):
+            if weigh_kinds(given.kind, residual, ratio):
                 halves = leveled(parts, given.part, ratio)
             residual, slope, total = placed(given, theta, level, ratio, limits)
             scale, alike = spread(residual), False
@@ -310,28 +305,6 @@ def leaning_of(given: Given, weight: Floats, residual: Floats, degrees: float, p
 
 
 @compiled
-def huber(residual: Floats, scale: float, limit: float) -> Floats:
-    """Return Huber's weights [n]."""
-    return np.minimum(1.0, limit * scale / np.maximum(np.abs(residual), 1e-300))
-
-
-@compiled
-def spread(residual: Floats) -> float:
-    """Return the standard deviation by the median absolute residual, or by the mean square where that is zero."""
-    found: float = quantile(np.abs(residual), 0.5) / 0.6745
-    if not found > 0:
-        found = np.sqrt(np.mean(residual**2))
-    return max(found, NOISE_FLOOR)
-
-
-@compiled
-def noise(squares: float, plain: float, degrees: float) -> float:
-    """Return the standard deviation behind a sum of squares; few degrees of freedom lean on the *plain* noise."""
-    found: float = np.sqrt((squares + PLAIN_ROWS * plain**2) / (degrees + PLAIN_ROWS))
-    return max(found, NOISE_FLOOR)
-
-
-@compiled
 def penalties(group: Ints, variance: Floats, scale: float, columns: int, prior_sd: float) -> Floats:
     """Return the penalty [p] of each coefficient: controls by their *group*, then the slowdowns."""
     q = len(group)
@@ -395,20 +368,3 @@ def _regroup(given: Given, variance: Floats, theta: Floats, known: Floats, pseud
     for g in range(1, groups):
         used = max(members[g] - known_of[g] / variance[g], 0.0)
         variance[g] = (size[g] + pseudo * given.sd[g] ** 2) / (used + pseudo)
-
-
-@compiled
-def _weigh_kinds(kind: Ints, residual: Floats, ratio: Floats) -> bool:
-    """Give each kind of run the noise that its residuals show, relative to the kind with most rows."""
-    counts = np.bincount(kind)
-    usual = np.argmax(counts)
-    reference = spread(residual[kind == usual])
-    changed = False
-    for other in range(len(counts)):
-        if other != usual and counts[other] >= KIND_ROWS and reference > NOISE_FLOOR:
-            own = min(max(spread(residual[kind == other]) / reference, 0.5), 3.0)
-            for row in range(len(kind)):
-                if kind[row] == other:
-                    ratio[row] = own
-                    changed = True
-    return changed
