@@ -9,35 +9,35 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import results
-from benchmarks.figures import Figure, table
+from benchmarks import reporting
+from benchmarks.reporting import Figure, table
 
 #: Every benchmark, a module of this package with ``run(scale) -> list[Figure]``; soaks have ``soak(scale)``.
-BENCHMARKS = (
-    "ingestion",
-    "exposure",
-    "cluster_reading",
-    "advice",
-    "hpa",
-    "webhook",
-    "workers",
-    "interference",
-    "learning",
-    "learning_at_once",
-    "learning_at_rate",
-    "spark",
-    "demo_slowdowns",
-    "disk_plans",
-    "simulated_placement",
-    "regions",
-    "host_constraints",
-    "binding",
-    "growth",
-    "retention",
-    "cycle",
-    "long_history",
-    "help",
-)
+BENCHMARKS = {
+    "ingestion": "collection.ingestion",
+    "exposure": "training.exposure",
+    "cluster_reading": "collection.cluster_reading",
+    "advice": "placement.advice",
+    "hpa": "placement.hpa",
+    "webhook": "serving.webhook",
+    "workers": "serving.workers",
+    "interference": "interference.accuracy",
+    "learning": "training.incremental",
+    "learning_at_once": "training.full_fit",
+    "learning_at_rate": "training.sustained_rate",
+    "spark": "training.spark",
+    "demo_slowdowns": "interference.demo_slowdowns",
+    "disk_plans": "placement.disk_plans",
+    "simulated_placement": "placement.policies",
+    "regions": "regions.throughput",
+    "host_constraints": "placement.host_constraints",
+    "binding": "placement.binding",
+    "growth": "training.scaling",
+    "retention": "collection.retention",
+    "cycle": "collection.cycle",
+    "long_history": "training.long_history",
+    "help": "cli_startup",
+}
 #: Where tables are kept that are worth keeping.
 RESULTS = Path(__file__).with_name("RESULTS.md")
 #: Where what is drawn of them is kept, for those that have ``picture(figures) -> str``.
@@ -69,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     broken = []
     for name in names:
         try:
-            module = importlib.import_module(f"benchmarks.{name}")
+            module = importlib.import_module(f"benchmarks.{BENCHMARKS[name]}")
         except ModuleNotFoundError as error:
             print(f"\n## {name}\nneeds {error.name}, which `make test` installs", flush=True)
             broken.append(name)
@@ -90,7 +90,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 *(["soak"] if given.soak else ()),
                 *([f"scale {given.scale:g}"] if given.scale != 1 else ()),
             )
-            results.keep(RESULTS, ", ".join(parts), machine, table(found))
+            reporting.keep(RESULTS, ", ".join(parts), machine, table(found))
             if (draw := getattr(module, "picture", None)) is not None and ", ".join(parts) == module.PICTURED:
                 (PICTURES / f"{name}.svg").write_text(draw(found), encoding="utf-8")
         figures += found

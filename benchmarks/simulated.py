@@ -1,6 +1,6 @@
 """A simulated history as a file to import: ``python -m benchmarks.simulated [N] [--seed S] > history.csv``.
 
-N activations (default 60,000) of 40 functions on 8 nodes of two types, as `benchmarks.simulator` runs them.
+N activations (default 60,000) of 40 functions on 8 nodes of two types, as `benchmarks.simulation.cluster` runs them.
 """
 
 import argparse
@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from typing import TextIO
 
-from benchmarks import simulator
+from benchmarks.simulation import cluster
 
 #: The columns that `colocate import activations` reads.
 COLUMNS = (
@@ -25,12 +25,12 @@ def name(function: int) -> str:
     return f"guest/f{function:03d}"
 
 
-def write(world: simulator.World, out: TextIO) -> int:
+def write(world: cluster.World, out: TextIO) -> int:
     """Write what *world* would have recorded; returns the number of activations.
 
     Where nobody knows the node, none is named.
     """
-    records = simulator.run(world)
+    records = cluster.run(world)
     writer = csv.writer(out)
     writer.writerow(COLUMNS)
     shift = _BEGIN_MS - int(records.start.min() * 1000)
@@ -62,7 +62,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("activations", nargs="?", type=int, default=60_000, help="how many, about (default 60,000)")
     parser.add_argument("--seed", type=int, default=1, help="another seed, another cluster (default 1)")
     given = parser.parse_args(arguments)
-    write(simulator.world(given.seed, simulator.Setting(activations=given.activations)), sys.stdout)
+    write(cluster.world(given.seed, cluster.Setting(activations=given.activations)), sys.stdout)
     return 0
 
 

@@ -1,6 +1,6 @@
 """The immutable snapshot that answers are given from: Arrow tables and what they were made of.
 
-Pure values; reading and publishing the file is `featurestore.store.published`.
+Pure values; reading and publishing the file is `featurestore.registry.snapshot_file`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias
 import numpy.typing as npt
 import pyarrow as pa
 
-from pipeline.columns import TIME, schema
+from pipeline.schemas import TIME, schema
 
 #: So many rows become Python values at once: a millisecond or two.
 _PART: Final = 250

@@ -2,24 +2,70 @@
 
 Safe to run at any time, any number at once: what is already known is not added again, and the watermark of a source
 moves in the same transaction as its rows.
+
+Directories for pages on their way into the store; what killed collections left behind is cleared away.
 """
 
+import fcntl
+import shutil
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import decisions, ingest, queries
-from featurestore.store.duck import Store
+from featurestore.store import ingest, queries, spool
+from featurestore.store.database import Store
 from featurestore.store.ingest import Written
-from jobs import pages, tracing
 from jobs.config import ClusterSettings, Settings
-from jobs.wire import SOURCES, Source, sources
+from jobs.config.wiring import SOURCES, Source, sources
+from jobs.runtime import tracing
 from pipeline.errors import BadInput, ColocationError, SourceError
 from pipeline.records import Batch, Window
+
+_PREFIX = "pages-"
+_LOCK = "lock"
+
+
+def prepare(spool: Path) -> None:
+    """Make *spool* and clear away what dead processes left in it; `BadInput` where it cannot be used."""
+    try:
+        spool.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
+    for left in spool.glob(f"{_PREFIX}*"):
+        try:
+            with (left / _LOCK).open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                shutil.rmtree(left, ignore_errors=True)
+        except OSError:  # in use, or gone meanwhile
+            continue
+
+
+@contextmanager
+def directory(spool: Path, name: str) -> Iterator[Path]:
+    """Make a directory in *spool* that goes when the block is left; where the process dies in it, by `prepare`.
+
+    Raises `BadInput` naming *spool* where none can be made.
+    """
+    try:
+        made = Path(tempfile.mkdtemp(prefix=f".{name}-", dir=spool))
+        lock = (made / _LOCK).open("w")
+        fcntl.flock(lock, fcntl.LOCK_EX)  # the system gives it back when this process ends, however it does
+        made = made.rename(spool / f"{_PREFIX}{made.name[1:]}")  # only what is locked has the name of what is cleared
+    except OSError as error:
+        raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
+    with lock:
+        try:
+            yield made
+        finally:
+            shutil.rmtree(made, ignore_errors=True)
+
 
 _log = structlog.get_logger(__name__)
 
@@ -64,7 +110,7 @@ def run(
     chosen = _chosen(settings, clusters)
     held = store or Store(settings.store.path, settings.store.deadline)
     held.read(lambda con: None)  # a file that cannot be used is said once, before any source is asked
-    pages.prepare(settings.store.spool)
+    prepare(settings.store.spool)
     work = [
         (cluster, source)
         for cluster in chosen
@@ -83,7 +129,7 @@ def run(
         started = now()
         outcomes = list(pool.map(one, work))
     _remember(held, outcomes, started, now())
-    decisions.flush(held, settings.store.spool)  # also where no supervisor does
+    spool.flush(held, settings.store.spool)  # also where no supervisor does
     return outcomes
 
 
@@ -130,7 +176,7 @@ def _collect(settings: Settings, cluster: str, source: Source, store: Store, now
     started = now()
     told = _Told(source.idle)
     try:
-        with pages.directory(settings.store.spool, source.name) as spool, source.client() as collector:
+        with directory(settings.store.spool, source.name) as spool, source.client() as collector:
             windows_ = list(_planned(settings, cluster, source, store, started))
             for window in windows_:
                 batch = collector(window, spool)

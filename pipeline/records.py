@@ -2,12 +2,15 @@
 
 Few-per-cluster things (nodes, pods, workflows) are structs; what comes in millions (usage, activations) travels as
 columns, a `Batch`.
+
+Where each kind of Kubernetes object keeps the template of its pods.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -218,3 +221,15 @@ class Batch:
     scope: str = ""
     failures: tuple[SourceError, ...] = ()
     whole: bool = True
+
+
+#: Path from the object to the template; the pod's own specification stands under ``spec`` of that.
+TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
+    "Deployment": ("spec", "template"),
+    "StatefulSet": ("spec", "template"),
+    "DaemonSet": ("spec", "template"),
+    "ReplicaSet": ("spec", "template"),
+    "ReplicationController": ("spec", "template"),
+    "Job": ("spec", "template"),
+    "CronJob": ("spec", "jobTemplate", "spec", "template"),
+}

@@ -10,21 +10,20 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rules.advice import Advice, BestOf, NodeNeed, NodeWish, PodFields, Reason, Rendered, Settled, Term
-from rules.affinity.emission import additions
-from rules.affinity.merge import merge
-from rules.affinity.naming import bounded, implied, named
-from rules.affinity.patch import json_patch
-from rules.affinity.pod_rules import NAME as POD_RULES
+from rules.affinity.json_patch import json_patch
+from rules.affinity.merge import additions, merge
+from rules.affinity.node_terms import bounded, implied, named
 from rules.affinity.ranking import ranking
-from rules.asking import Ask, Cause, in_turn
-from rules.candidates import Combined, combine, share
-from rules.policy import Mode, Policy
-from rules.remarks import missing, remarks
-from rules.request import Request
-from rules.scoring import shown
-from rules.table import RULES
-from rules.view import View
+from rules.affinity.warnings import missing, remarks
+from rules.framework.advice import Advice, BestOf, NodeNeed, NodeWish, PodFields, Reason, Rendered, Settled, Term
+from rules.framework.candidates import Combined, combine, share
+from rules.framework.request import Request
+from rules.framework.scoring import shown
+from rules.plugins.pod_affinity import NAME as POD_RULES
+from rules.registry import RULES
+from rules.runner import Ask, Cause, in_turn
+from rules.view.policy import Mode, Policy
+from rules.view.view import View
 
 
 class RankedNode(msgspec.Struct, frozen=True, gc=False):

@@ -12,20 +12,21 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from featurestore import answers, details, profiles, unmeasured
-from featurestore.designs import expose
-from featurestore.engines.beginning import points_of, renewed
-from featurestore.engines.candidate import Inputs, Learned, Options, prepare
-from featurestore.engines.concluding import Found, conclude
-from featurestore.engines.folding import blocks, edges
-from featurestore.engines.past import Past, recall
+from featurestore.engines import output_tables
+from featurestore.engines.base import Inputs, Learned, Options, prepare
+from featurestore.engines.carry_over import Past, points_of, recall, renewed
+from featurestore.engines.finalize import Found, conclude
+from featurestore.engines.partitions import blocks, edges
 from featurestore.engines.victims import Days, Said, Share, apart, firsts, placed, said, shared, steps
-from featurestore.exposure.sweep import OPEN, Exposure
-from featurestore.interference.comparison import Comparison
-from featurestore.interference.evidence import Told
-from featurestore.interference.lapack import one_thread
-from featurestore.runs import Runs
-from featurestore.states import State
+from featurestore.evaluation import diagnostics
+from featurestore.evaluation.naive import Comparison
+from featurestore.features import classifier, profiles
+from featurestore.features.activations import Runs
+from featurestore.features.design_matrix import expose
+from featurestore.features.exposure import OPEN, Exposure
+from featurestore.model.incremental.checkpoint import State
+from featurestore.model.types import Told
+from featurestore.numeric.linalg import one_thread
 
 
 def learn(
@@ -50,15 +51,15 @@ def learn(
     ready = replace(ready, runs=replace(runs, evidence=runs.evidence & (runs.end >= past.since)))
     runs, ready = ready.runs, ready.fitted
     with one_thread(), ThreadPoolExecutor(1) as beside:  # what no fit decides; most of each holds no lock
-        known = beside.submit(unmeasured.facts, runs, inputs.activations)
+        known = beside.submit(classifier.facts, runs, inputs.activations)
         inputs = replace(inputs, activations=inputs.activations.schema.empty_table())
         measured = profiles.measure(runs, inputs.placements, ready.usage, inputs.nodes, options.step_us)
         exposure = expose(runs, options.threads)
         exposures = len(exposure.values)
-        counted = beside.submit(answers.answered, runs)
+        counted = beside.submit(output_tables.answered, runs)
         fits, compared, days = _fitted(ready.runs, exposure, past, inputs.until, options, progress)
         # Folding leaves a core idle at times, and so does what follows it: each has something beside it.
-        company, tables = beside.submit(answers.company, runs, exposure), list[Future[dict[str, pa.Table]]]()
+        company, tables = beside.submit(output_tables.company, runs, exposure), list[Future[dict[str, pa.Table]]]()
         del exposure
 
         def folded(state: State) -> None:
@@ -74,7 +75,7 @@ def learn(
             known=known.result(),
             counted=counted.result(),
             tables=lambda: tables[0].result(),
-            compared=details.compared(runs.functions, fits, compared),
+            compared=diagnostics.compared(runs.functions, fits, compared),
             ran=int(np.count_nonzero(np.bincount(runs.function))),
             exposures=exposures,
             first=int(runs.start.min(where=seen, initial=OPEN)) if seen.any() else None,
@@ -85,9 +86,9 @@ def learn(
 
 def _tables(runs: Runs, company: Future[pa.Table], inputs: Inputs) -> dict[str, pa.Table]:
     return {
-        "latencies": answers.latencies(runs),
+        "latencies": output_tables.latencies(runs),
         "company": company.result(),
-        "busyness": answers.busyness(runs, inputs.until, inputs.placements),
+        "busyness": output_tables.busyness(runs, inputs.until, inputs.placements),
     }
 
 

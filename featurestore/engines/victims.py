@@ -9,22 +9,21 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from featurestore.arrays import Body
-from featurestore.designs import designs, taken
-from featurestore.engines.candidate import Options
-from featurestore.engines.folding import DAY, in_turn, reduced
-from featurestore.exposure.kernels import Ints
-from featurestore.exposure.sweep import OPEN, Exposure
-from featurestore.interference.blocks import Block, Linearisation
-from featurestore.interference.comparison import Comparison, compare
-from featurestore.interference.concurrency import Events
-from featurestore.interference.evidence import Told, VictimDesign, told
-from featurestore.interference.reduction import LEAST_OVERLAP
-from featurestore.interference.solution import linearise
-from featurestore.interference.victim import fit_victim
-from featurestore.node_kernels import NodeKernels
-from featurestore.runs import Runs
-from featurestore.states import PART, Packed, Step, pack_blocks
+from featurestore.array_types import Body
+from featurestore.engines.base import Options
+from featurestore.engines.partitions import DAY, in_turn, reduced
+from featurestore.evaluation.naive import Comparison, compare
+from featurestore.features.activations import NodeKernels, Runs
+from featurestore.features.concurrency import Events
+from featurestore.features.design_matrix import designs, taken
+from featurestore.features.exposure import OPEN, Exposure
+from featurestore.features.exposure_jit import Ints
+from featurestore.model.incremental.checkpoint import PART, Packed, Step, pack_blocks
+from featurestore.model.incremental.solve import linearise
+from featurestore.model.incremental.statistics import Block, Linearisation
+from featurestore.model.incremental.summarize import LEAST_OVERLAP
+from featurestore.model.regression.victim import fit_victim
+from featurestore.model.types import Told, VictimDesign, told
 
 #: So many victims are fitted ahead of the one that is told next: the largest takes a second, most a fiftieth of that.
 _AHEAD = 16

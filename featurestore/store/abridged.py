@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import structs
 
-from featurestore.store.decision import Decision, Line
+from featurestore.store.decisions import Decision, Line
 
 #: Names as short as these may stand in a document by chance: such decisions are written whole.
 _SHORT: Final = 32

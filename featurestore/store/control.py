@@ -1,6 +1,13 @@
 """The control store: what was asked for, by many small writers, in SQLite with a write-ahead log.
 
-The same shape of helper as `featurestore.store.duck`: open, one transaction, close.
+The same shape of helper as `featurestore.store.database`: open, one transaction, close.
+
+Items of a tree in the control store: each has a path, and exists under its parent alone.
+
+Functions of one connection, for `Control.write` and `Control.read`: whoever checks and changes in one of these does
+both in one transaction, so that of two writers the later one sees what the earlier one did.
+
+The control store as one document, for replicas that only read it: every row, as it stands.
 """
 
 import json
@@ -12,10 +19,12 @@ from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
+
+import msgspec
 
 from featurestore.store import migrations
-from pipeline.errors import BadInput, ColocationError, Permanent, Temporary
+from pipeline.errors import NOT_JSON, BadInput, ColocationError, Permanent, Temporary
 
 T = TypeVar("T")
 
@@ -207,3 +216,162 @@ def set_setting(con: sqlite3.Connection, key: str, value: str) -> None:
     con.execute(
         "INSERT INTO settings VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value", [key, value]
     )
+
+
+_CHANGES: Final = "resources.changes"
+
+
+class Missing(ColocationError):
+    """The item, or one of its parents, does not exist."""
+
+
+class Taken(ColocationError):
+    """The item exists already, or something else stands in the way of the change."""
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """One item: its *path*, and its *body* as plain JSON values."""
+
+    path: str
+    body: Any
+
+    @property
+    def name(self) -> str:
+        """The last part of the path."""
+        return self.path.rpartition("/")[2]
+
+
+def add(con: sqlite3.Connection, parent: str, collection: str, path: str, body: object, at: datetime) -> None:
+    """Create an item below *parent* ("" for none); raises `Missing` without the parent, `Taken` where it exists."""
+    need(con, parent)
+    if _exists(con, path):
+        raise Taken(f"{path}: exists already")
+    con.execute(
+        "INSERT INTO resources (path, parent, collection, body, updated, revision) VALUES (?, ?, ?, ?, ?, 1)",
+        [path, parent or None, collection, json.dumps(body, allow_nan=False), microseconds(at)],
+    )
+    _changed(con)
+
+
+def put_tree(con: sqlite3.Connection, path: str, body: object, at: datetime, *, childless: bool) -> None:
+    """Replace the body of an item; raises `Missing`, and with *childless* `Taken` where it has children."""
+    need(con, path)
+    if childless:
+        _no_children(con, path)
+    con.execute(
+        "UPDATE resources SET body = ?, updated = ?, revision = revision + 1 WHERE path = ?",
+        [json.dumps(body, allow_nan=False), microseconds(at), path],
+    )
+    _changed(con)
+
+
+def remove(con: sqlite3.Connection, path: str) -> None:
+    """Delete an item; raises `Missing`, and `Taken` where it has children."""
+    need(con, path)
+    _no_children(con, path)
+    con.execute("DELETE FROM resources WHERE path = ?", [path])
+    _changed(con)
+
+
+def need(con: sqlite3.Connection, path: str) -> None:
+    """Raise `Missing` where there is no item at *path*; "" is the root, which is always there."""
+    if path and not _exists(con, path):
+        raise Missing(f"{path}: does not exist")
+
+
+def one(con: sqlite3.Connection, path: str) -> Item:
+    """Return one item; raises `Missing`."""
+    found = next(_items(con, "path = ?", path), None)
+    if found is None:
+        raise Missing(f"{path}: does not exist")
+    return found
+
+
+def listed_tree(con: sqlite3.Connection, collection: str) -> list[Item]:
+    """Return the items of a collection, in order of their names."""
+    return list(_items(con, "collection = ? ORDER BY path", collection))
+
+
+def below(con: sqlite3.Connection, path: str) -> list[Item]:
+    """Return everything below *path* ("" for everything there is), parents before their children."""
+    if not path:
+        return list(_items(con, "path > ? ORDER BY path", ""))
+    # "0" is the character that follows "/": a range, which the primary key answers.
+    return list(_items(con, "path > ? AND path < ? ORDER BY path", f"{path}/", f"{path}0"))
+
+
+def changes(con: sqlite3.Connection) -> int:
+    """Return a number that grows with every change of any item."""
+    return int(setting(con, _CHANGES) or 0)
+
+
+def _changed(con: sqlite3.Connection) -> None:
+    set_setting(con, _CHANGES, str(changes(con) + 1))
+
+
+def _exists(con: sqlite3.Connection, path: str) -> bool:
+    return con.execute("SELECT 1 FROM resources WHERE path = ?", [path]).fetchone() is not None
+
+
+def _no_children(con: sqlite3.Connection, path: str) -> None:
+    child = con.execute("SELECT path FROM resources WHERE parent = ? ORDER BY path LIMIT 1", [path]).fetchone()
+    if child is not None:
+        raise Taken(f"{path}: has {child[0].removeprefix(path)[1:]} below it, which has to be deleted first")
+
+
+def _items(con: sqlite3.Connection, where: str, *values: str) -> Iterator[Item]:
+    for path, body in con.execute(f"SELECT path, body FROM resources WHERE {where}", values):
+        yield Item(path, json.loads(body))
+
+
+_FOLDER_COPIED: Final = "control"
+
+
+class _Copy(msgspec.Struct, array_like=True):
+    schema: int
+    settings: list[tuple[str, str]] = []
+    documents: list[tuple[str, str, str, int, int]] = []
+    resources: list[tuple[str, str | None, str, str, int, int]] = []
+
+
+#: What is copied, in the order in which a parent comes before its children.
+_COLUMNS: Final = {
+    "settings": "key, value",
+    "documents": "kind, name, body, updated, revision",
+    "resources": "path, parent, collection, body, updated, revision",
+}
+
+
+def dump(control: Control) -> bytes:
+    """Return all rows as JSON, the same bytes for the same rows; a store that is not there yet has none."""
+    if not control.path.exists():
+        return msgspec.json.encode(_Copy(migrations.newest(_FOLDER_COPIED)))
+
+    def work(con: sqlite3.Connection) -> bytes:
+        rows = (con.execute(f"SELECT {columns} FROM {name} ORDER BY 1, 2") for name, columns in _COLUMNS.items())
+        return msgspec.json.encode([migrations.newest(_FOLDER_COPIED), *(each.fetchall() for each in rows)])
+
+    return control.read(work)
+
+
+def restore(control: Control, content: bytes) -> None:
+    """Make the store hold the rows of *content* and no others, in one transaction.
+
+    Raises `BadInput` where *content* is no such document or of another version, and as `Control.write` does.
+    """
+    try:
+        copy = msgspec.json.decode(content, type=_Copy)
+    except NOT_JSON:
+        raise BadInput("the copy of the control store cannot be read") from None
+    if copy.schema != (known := migrations.newest(_FOLDER_COPIED)):
+        raise BadInput(f"the copy of the control store is of schema {copy.schema}, this version knows {known}")
+
+    def work(con: sqlite3.Connection) -> None:
+        con.execute("PRAGMA defer_foreign_keys = ON")
+        for name, columns in _COLUMNS.items():
+            con.execute(f"DELETE FROM {name}")
+            places = ", ".join("?" for _ in columns.split(","))
+            con.executemany(f"INSERT INTO {name} ({columns}) VALUES ({places})", getattr(copy, name))
+
+    control.write(work)

@@ -1,251 +1,142 @@
-"""Decisions on their way into the store: spooled as JSON lines by whoever decides, flushed in batches by the writer.
+"""One decision as it is kept, and as a line of a spool.
 
-A process appends to a file of its own, ``*.part``, which it holds locked, and renames it to ``*.jsonl`` when it is
-done with it. A flush inserts what it finds and then removes the file; being killed in between inserts nothing twice,
-since the decisions' ids are compared with those stored.
+What became of decisions: which node the pod got, and how its function fared there; one join of what is stored.
+
+A decision's pod is the first of its name that started after it and before the next decision about that name, within
+`WAITS`. A pod whose name was made up after admission (generateName), and one that was never created, stay without.
+A run counts for the pod that it is known to be of, else for the pod of its function that started last on its node.
 """
 
-import contextlib
-import fcntl
-import os
-import secrets
-import time
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from datetime import UTC
-from pathlib import Path
-from typing import IO, Any
+from datetime import datetime, timedelta
+from typing import Annotated
 
 import msgspec
 import pyarrow as pa
-import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store.abridged import Abridging, whole
-from featurestore.store.decision import Decision, Line
-from featurestore.store.duck import Store, staging
 from featurestore.store.queries import arrow
-from pipeline.errors import BadInput
-
-_log = structlog.get_logger(__name__)
 
 
-#: What is told of a decision, and what that is read from.
-_TOLD = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, followed, activations, p50_ms,
-    usual_ms, snapshot, cluster"""
-_FOLLOWED = """decisions LEFT JOIN (
-    SELECT cluster, decision, node, followed, activations, p50_ms, usual_ms FROM decision_outcomes
-) USING (cluster, decision)"""
+class Decision(msgspec.Struct, frozen=True, gc=False):
+    """One decision as the store keeps it.
 
-
-#: The decisions of a file may stand for so many times its size: whoever takes it up holds all of them.
-_WHOLE = 8
-
-_ENCODER = msgspec.json.Encoder()
-_DECODER = msgspec.json.Decoder(Line)
-
-
-class Spool:
-    """Appends decisions to files in *directory*; one owner a spool, any number of spools a directory.
-
-    A file is handed over after *seconds* or at *size* bytes, whichever is first, or where its decisions come to
-    several times as much in full, and at `close`. What was appended
-    survives the death of the process. Raises `BadInput` naming the directory where it cannot be written.
+    *document* is the recommendation: anything msgspec makes JSON of, or what many have in common
+    (`featurestore.store.abridged`).
     """
 
-    def __init__(self, directory: Path, *, seconds: float = 5.0, size: int = 4 << 20) -> None:
-        self._directory = directory
-        self._seconds = seconds
-        self._size = size
-        self._file: IO[bytes] | None = None
-        self._path = directory
-        self._opened = 0.0
-        self._abridge = Abridging()
-
-    def append(self, decisions: Iterable[Decision]) -> None:
-        """Append *decisions*, in one write."""
-        lines = b"".join(_ENCODER.encode(self._abridge(decision)) + b"\n" for decision in decisions)
-        if lines:
-            try:
-                file = self._file or self._open()
-                file.write(lines)
-                file.flush()
-            except OSError as error:
-                self._abridge = Abridging()  # what was not written cannot be named
-                raise BadInput(f"{self._directory}: cannot be written: {error.strerror}") from error
-        self.rotate(only_due=True)
-
-    def rotate(self, *, only_due: bool = False) -> None:
-        """Hand the current file over to the next flush; with *only_due* only where it is old or large enough."""
-        if self._file is None:
-            return
-        large = self._file.tell() >= self._size or self._abridge.size >= _WHOLE * self._size
-        due = large or time.monotonic() - self._opened >= self._seconds
-        if due or not only_due:
-            self._path.replace(self._path.with_suffix(".jsonl"))
-            self._file.close()
-            self._file = None
-            self._abridge = Abridging()
-
-    def close(self) -> None:
-        """Hand over what is left."""
-        self.rotate()
-
-    def _open(self) -> IO[bytes]:
-        self._directory.mkdir(parents=True, exist_ok=True)
-        self._path = self._directory / f"decisions-{time.time_ns():020d}-{os.getpid()}-{secrets.token_hex(4)}.part"
-        self._file = self._path.open("xb")
-        fcntl.flock(self._file, fcntl.LOCK_EX)
-        self._opened = time.monotonic()
-        return self._file
+    decision: str
+    at: Annotated[datetime, msgspec.Meta(tz=True)]
+    cluster: str
+    namespace: str
+    pod: str
+    function: str
+    mode: str
+    snapshot: str
+    satisfiable: bool
+    outcome: str
+    document: object
 
 
-@dataclass(frozen=True, slots=True)
-class Flushed:
-    """What a flush did: *rows* new, *duplicates* stored before, *refused* lines that are no decision."""
+class Line(Decision, frozen=True, gc=False):
+    """A decision as it is read, its document not looked into."""
 
-    rows: int = 0
-    duplicates: int = 0
-    refused: int = 0
+    document: msgspec.Raw
 
 
-def flush(store: Store, directory: Path, *, files: int = 256) -> Flushed:
-    """Move what was handed over in *directory* into the store, at most *files* files at once; any number may flush.
+#: A pod that has waited longer for its node is not looked for any more.
+WAITS = timedelta(days=1)
+#: Runs of a pod that has ended come to be known for so long.
+LATE = timedelta(hours=1)
+#: A pod's creation is told in whole seconds, by a clock that may differ by another.
+SLACK = timedelta(seconds=2)
 
-    Files left behind by a process that died are taken too. Raises as `Store.write` does, and then leaves all files.
+_ASKED = """
+CREATE OR REPLACE TEMP TABLE asked AS
+SELECT d.cluster, d.decision, d."at", d.namespace, d.pod, d.function, d.document
+FROM decisions AS d LEFT JOIN decision_outcomes AS o ON o.cluster = d.cluster AND o.decision = d.decision
+WHERE d.pod <> '' AND (
+    (o.decision IS NULL AND d."at" >= $now - $waits)
+    OR (o.decision IS NOT NULL AND (o.ended IS NULL OR o.ended >= o.updated - $late))
+)
+"""
+
+# All decisions about a name part its pods among them, settled ones too.
+_PLACED = """
+CREATE OR REPLACE TEMP TABLE placed AS
+WITH about AS (
+    SELECT cluster, namespace, pod, decision, "at", "at" - $slack AS since FROM decisions
+    SEMI JOIN asked USING (cluster, namespace, pod)
+), pods AS (
+    SELECT p.cluster, p.uid, p.pod, p.node, p.function, p.started, p.ended, about.decision
+    FROM placements AS p ASOF JOIN about ON about.cluster = p.cluster AND about.namespace = p.namespace
+        AND about.pod = p.pod AND p.started >= about.since
+    WHERE p.started <= about."at" + $waits
+    QUALIFY row_number() OVER (PARTITION BY p.cluster, about.decision ORDER BY p.started, p.uid) = 1
+)
+SELECT pods.* EXCLUDE (function), coalesce(pods.function, asked.function) AS function, asked."at",
+    from_json(json_extract(asked.document, '$.nodes'), '[{"name": "VARCHAR", "score": "DOUBLE"}]') AS ranked
+FROM pods JOIN asked ON asked.cluster = pods.cluster AND asked.decision = pods.decision
+"""
+
+_INSERT = """
+INSERT INTO decision_outcomes
+WITH runs AS (
+    SELECT p.cluster, p.decision, u.latency_ms FROM activation_use AS u ASOF JOIN placed AS p
+        ON p.cluster = u.cluster AND p.node = u.node AND p.pod = u.pod AND u."start" >= p.started
+    WHERE u."start" >= (SELECT min(started) FROM placed) AND u."start" <= coalesce(p.ended, $now)
+    UNION ALL
+    SELECT p.cluster, p.decision, u.latency_ms FROM activation_use AS u ASOF JOIN placed AS p
+        ON p.cluster = u.cluster AND p.node = u.node AND p.function = u.function AND u."start" >= p.started
+    WHERE u.pod IS NULL AND u."start" >= (SELECT min(started) FROM placed) AND u."start" <= coalesce(p.ended, $now)
+), fared AS (
+    SELECT cluster, decision, count(*) AS activations, median(latency_ms) AS p50_ms FROM runs GROUP BY ALL
+), usual AS (
+    SELECT f.cluster, f.function, f.p50_ms AS usual_ms FROM function_profiles AS f
+    JOIN models AS m ON m.cluster = f.cluster AND m.model = f.model AND m.promoted WHERE f.node_type = ''
+), seen AS (
+    SELECT *, list_position(list_transform(ranked, lambda one: one.name), node) AS place FROM placed
+)
+SELECT seen.cluster, seen.decision, seen."at", uid, node, started, ended,
+    CASE WHEN coalesce(len(ranked), 0) = 0 THEN NULL
+        WHEN place IS NOT NULL AND place > 0 THEN ranked[place].score = ranked[1].score
+        WHEN ranked[-1].score = ranked[1].score THEN NULL  -- the list is cut among the best
+        ELSE false END,
+    coalesce(activations, 0), p50_ms, usual_ms, $now
+FROM seen LEFT JOIN fared ON fared.cluster = seen.cluster AND fared.decision = seen.decision
+    LEFT JOIN usual ON usual.cluster = seen.cluster AND usual.function = seen.function
+"""
+
+
+_SUMMARY = """
+SELECT o.cluster, d.mode,
+    CASE WHEN o.followed THEN 'yes' WHEN NOT o.followed THEN 'no' ELSE 'unknown' END AS followed,
+    count(*) AS pods, median(o.p50_ms / o.usual_ms) FILTER (o.usual_ms > 0) AS latency_ratio
+FROM decision_outcomes AS o JOIN decisions AS d ON d.cluster = o.cluster AND d.decision = o.decision
+WHERE $until::TIMESTAMPTZ IS NULL OR o."at" <= $until
+GROUP BY ALL ORDER BY ALL
+"""
+
+
+def summary(con: DuckDBPyConnection, until: datetime | None = None) -> pa.Table:
+    """Return what became of the decisions that are kept, of those made up to *until* where it is given.
+
+    Columns: cluster, mode, *followed* (yes, no, unknown), *pods*, *latency_ratio*: the median over the pods of their
+    median run time over what is usual for their function, null where none ran.
     """
-    adopt(directory)
-    taken = sorted(directory.glob("decisions-*.jsonl"))[:files]
-    decisions: list[Line] = []
-    refused = 0
-    for path in taken:
-        found, bad = _read(path)
-        decisions += found
-        refused += bad
-    if not taken:
-        return Flushed()
-    if refused:
-        _log.warning("lines that are no decision", lines=refused)
-    unique = {decision.decision: decision for decision in decisions}
-    with staging(store.spill) as con:
-        con.register("spooled", _table(list(unique.values())))
-        rows = store.write(_insert, prepared=con) if unique else 0
-    for path in taken:
-        path.unlink(missing_ok=True)
-    return Flushed(rows, len(decisions) - rows, refused)
+    return arrow(con, _SUMMARY, {"until": until})
 
 
-def recent(
-    con: DuckDBPyConnection,
-    *,
-    limit: int,
-    cluster: str | None = None,
-    namespace: str | None = None,
-    pod: str | None = None,
-    function: str | None = None,
-    mode: str | None = None,
-    outcome: str | None = None,
-) -> pa.Table:
-    """Return stored decisions, the newest first, of which each given column has just that value.
+def follow(con: DuckDBPyConnection, now: datetime) -> int:
+    """Join decisions with their pods as far as they are known at *now*; return how many now have a pod.
 
-    Columns: those of the table ``decisions``, the document left out, and of the pod that came of it, where one was
-    seen: its *node*, whether that is one ranked first (*followed*), *activations*, *p50_ms*, the function's
-    *usual_ms*.
+    Looked at again are decisions of the last `WAITS` without a pod, and those whose pod lives, or lived until lately.
     """
-    given = {
-        "cluster": cluster,
-        "namespace": namespace,
-        "pod": pod,
-        "function": function,
-        "mode": mode,
-        "outcome": outcome,
-    }
-    return arrow(
-        con,
-        f"""
-        SELECT {_TOLD} FROM {_FOLLOWED}
-        WHERE ($cluster IS NULL OR cluster = $cluster) AND ($namespace IS NULL OR namespace = $namespace)
-            AND ($pod IS NULL OR pod = $pod) AND ($function IS NULL OR function = $function)
-            AND ($mode IS NULL OR mode = $mode) AND ($outcome IS NULL OR outcome = $outcome)
-        ORDER BY "at" DESC, decision LIMIT $limit
-        """,
-        {**given, "limit": limit},
+    con.execute(_ASKED, {"now": now, "waits": WAITS, "late": LATE})
+    con.execute(_PLACED, {"slack": SLACK, "waits": WAITS})
+    con.execute(
+        "DELETE FROM decision_outcomes USING placed WHERE decision_outcomes.cluster = placed.cluster"
+        " AND decision_outcomes.decision = placed.decision"
     )
-
-
-def one(con: DuckDBPyConnection, decision: str) -> dict[str, Any] | None:
-    """Return a stored decision with the columns of `recent` and its *document*, a text of JSON; None for none."""
-    found = arrow(
-        con, f"SELECT {_TOLD}, document FROM {_FOLLOWED} WHERE decision = $decision", {"decision": decision}
-    )
-    rows: list[dict[str, Any]] = found.slice(0, 1).to_pylist()
-    return rows[0] if rows else None
-
-
-def _insert(con: DuckDBPyConnection) -> int:
-    [[rows]] = con.execute(
-        """
-        INSERT INTO decisions SELECT spooled.* FROM spooled ANTI JOIN (
-            SELECT decision FROM decisions
-            WHERE "at" BETWEEN (SELECT min("at") FROM spooled) AND (SELECT max("at") FROM spooled)
-        ) AS known USING (decision)
-        """
-    ).fetchall()
-    return int(rows)
-
-
-def adopt(directory: Path) -> None:
-    """Hand over the files of processes that died: nobody holds their locks any more."""
-    for path in directory.glob("decisions-*.part"):
-        with contextlib.suppress(OSError), path.open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if file.read(1) or time.time() - path.stat().st_mtime > 60:  # a new one is empty before it is locked
-                path.replace(path.with_suffix(".jsonl"))
-
-
-def _read(path: Path) -> tuple[list[Line], int]:
-    found: list[Line] = []
-    refused = 0
-    try:
-        content = path.read_bytes()
-    except FileNotFoundError:  # another flush was faster
-        return [], 0
-    for decision in whole(map(_decoded, content.splitlines())):
-        if decision is None:
-            refused += 1
-        else:
-            found.append(decision)
-    return found, refused
-
-
-def in_full(content: bytes) -> Iterator[bytes]:
-    """Yield the lines of a spool's file with the document in each; what is no decision stays as it is."""
-    given = content.splitlines(keepends=True)
-    for line, decision in zip(given, whole(map(_decoded, given)), strict=True):
-        yield line if decision is None else _ENCODER.encode(decision) + b"\n"
-
-
-def is_decision(line: bytes) -> bool:
-    """Whether a flush would take *line*."""
-    return _decoded(line) is not None
-
-
-def _decoded(line: bytes) -> Line | None:
-    try:
-        decision = _DECODER.decode(line)
-        _ = bytes(decision.document).decode()
-    except (msgspec.MsgspecError, UnicodeError):
-        return None
-    return decision
-
-
-def _table(decisions: list[Line]) -> pa.Table:
-    text = ("decision", "cluster", "namespace", "pod", "function", "mode", "snapshot", "outcome")
-    columns: dict[str, pa.Array] = {
-        name: pa.array([getattr(decision, name) for decision in decisions], pa.string()) for name in text
-    }
-    columns["at"] = pa.array([each.at.astimezone(UTC) for each in decisions], pa.timestamp("us", tz="UTC"))
-    columns["satisfiable"] = pa.array([each.satisfiable for each in decisions], pa.bool_())
-    columns["document"] = pa.array([bytes(each.document).decode() for each in decisions], pa.string())
-    order = ("decision", "at", "cluster", "namespace", "pod", "function", "mode", "snapshot", "satisfiable")
-    return pa.table({name: columns[name] for name in (*order, "outcome", "document")})
+    row = con.execute(_INSERT, {"now": now}).fetchone()
+    con.execute("DROP TABLE asked; DROP TABLE placed")
+    return int(row[0]) if row is not None else 0

@@ -2,15 +2,21 @@
 
 Each function takes the connection that `Store.read` or `Store.write` hands to its work. Copies are Arrow tables with
 times as ``timestamp[us, UTC]``, so that the file is free again before anything long is done with them.
+
+All that is stored of one cluster is deleted, a table at a time: others get the file between.
+
+Objects about disks in the store: kept as they were last listed, and copied out for plans.
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
+
+from featurestore.store.database import Listed, Store, changed
 
 _EVER = datetime(9999, 1, 1, tzinfo=UTC)
 
@@ -40,7 +46,7 @@ def usage(
 ) -> pa.Table:
     """Copy the samples of *scope* (``node`` or ``pod``) in [since, until): namespace, name, metric, at, value.
 
-    Units are those of `pipeline.columns.METRICS`; *metrics* empty means all of them.
+    Units are those of `pipeline.schemas.METRICS`; *metrics* empty means all of them.
     """
     return arrow(
         con,
@@ -89,7 +95,7 @@ def workflows(con: DuckDBPyConnection, cluster: str) -> pa.Table:
 
 
 def declared_profiles(con: DuckDBPyConnection, cluster: str) -> pa.Table:
-    """Copy the declared profiles: `pipeline.columns.PROFILES` and *seen*."""
+    """Copy the declared profiles: `pipeline.schemas.PROFILES` and *seen*."""
     return arrow(
         con,
         "SELECT * EXCLUDE (cluster) FROM declared_profiles WHERE cluster = ? ORDER BY function, node_type",
@@ -240,3 +246,81 @@ def retain(con: DuckDBPyConnection, now: datetime, retention: Retention) -> dict
         row = con.execute(f"DELETE FROM {table} WHERE {older}", [now - getattr(retention, span)]).fetchone()
         gone[table] = int(row[0]) if row is not None else 0
     return gone
+
+
+_TABLES = """
+SELECT table_name FROM duckdb_columns()
+WHERE database_name = current_database() AND column_name = 'cluster' ORDER BY table_name
+"""
+
+
+def known(con: DuckDBPyConnection) -> list[str]:
+    """Return the clusters of which anything is stored, sorted."""
+    return [cluster for (cluster,) in con.execute(" UNION ".join(map(_of, _tables(con))) + " ORDER BY 1").fetchall()]
+
+
+def forget(store: Store, cluster: str, told: Callable[[int, int], None] = lambda done, of: None) -> dict[str, int]:
+    """Delete all of *cluster*; return how many rows by table, where there were any. A run that is killed is mended by
+    the next. *told* hears of how many tables how many are done."""
+    tables, gone = store.read(_tables), dict[str, int]()
+    for done, table in enumerate(tables, 1):
+
+        def delete(con: DuckDBPyConnection, table: str = table) -> int:
+            return changed(con, f"DELETE FROM {table} WHERE cluster = $cluster", {"cluster": cluster})
+
+        if rows := store.write(delete):
+            gone[table] = rows
+        told(done, len(tables))
+    return gone
+
+
+def _tables(con: DuckDBPyConnection) -> list[str]:
+    return [name for (name,) in con.execute(_TABLES).fetchall()]
+
+
+def _of(table: str) -> str:
+    return f"SELECT cluster FROM {table}"
+
+
+KEYS = "kind, namespace, name"
+
+
+def merge(con: DuckDBPyConnection, listed: Listed) -> int:
+    """Keep the objects as they were last listed; a list older than what is stored changes nothing.
+
+    Only the last state matters, so that all rows of the cluster but those that nobody could read are replaced.
+    """
+    values: dict[str, object] = {"cluster": listed.cluster, "at": listed.at}
+    [[newer]] = con.execute("SELECT count(*) FROM disks WHERE cluster = $cluster AND seen > $at", values).fetchall()
+    if newer:
+        return 0
+    rows = changed(
+        con,
+        """
+        DELETE FROM disks WHERE cluster = $cluster AND NOT EXISTS (
+            FROM listed AS l WHERE l.kind = disks.kind AND l.namespace = disks.namespace AND l.name = disks.name
+                AND l.document = disks.document
+        ) AND NOT EXISTS (FROM spared AS s WHERE s.namespace = disks.namespace AND s.name = disks.name)
+        """,
+        {"cluster": listed.cluster},
+    )
+    rows = max(
+        rows,
+        changed(
+            con,
+            f"""
+            INSERT INTO disks SELECT $cluster, {KEYS}, $at, document FROM listed
+            ANTI JOIN (SELECT {KEYS} FROM disks WHERE cluster = $cluster) AS known USING ({KEYS})
+            """,
+            values,
+        ),
+    )
+    con.execute("UPDATE disks SET seen = $at WHERE cluster = $cluster", values)
+    return rows
+
+
+def known_disks(con: DuckDBPyConnection, cluster: str) -> bool:
+    """Say whether any drive of *cluster* is known."""
+    query = "SELECT count(*) FROM (FROM disks WHERE cluster = ? AND kind = 'Drive' LIMIT 1)"
+    [[found]] = con.execute(query, [cluster]).fetchall()
+    return bool(found)

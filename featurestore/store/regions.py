@@ -6,7 +6,7 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import queries
-from featurestore.store.merging import Listed
+from featurestore.store.database import Listed
 
 #: What makes two rows of a batch the same region.
 KEYS = "namespace, name"
@@ -35,7 +35,7 @@ FROM (
 
 
 def merge(con: DuckDBPyConnection, listed: Listed) -> int:
-    """Put what is ``listed`` in the place of what was, as `featurestore.store.objects` says; add new spans.
+    """Put what is ``listed`` in the place of what was, as `featurestore.store.upserts` says; add new spans.
 
     A list older than what is stored changes no state.
     """

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from jobs.cli.output import Format
-from jobs.plain import line
+from jobs.runtime.json import line
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
@@ -34,10 +34,10 @@ Output = Annotated[Format, typer.Option("--output", "-o", help="form of the answ
 
 def named(given: Any) -> Any:
     """Return what an option ``--cluster`` was *given*, a name, several or none: the same names in all commands."""
-    from jobs import clusters
+    from jobs.config import wiring
 
     for name in [given] if isinstance(given, str) else given or ():
-        clusters.named(name)
+        wiring.named(name)
     return given
 
 
@@ -51,7 +51,8 @@ Clusters = Annotated[
 
 def settings(context: typer.Context) -> "Settings":
     """Read the settings that the command was given, and log as they say."""
-    from jobs import config, logs
+    from jobs import config
+    from jobs.runtime import logs
 
     root = context.find_root()
     held = config.load(root.obj if isinstance(root.obj, Path) else None)
@@ -67,11 +68,11 @@ def utc_now() -> datetime:
 
 def snapshot(held: "Settings") -> "Snapshot":
     """Map the published snapshot; an empty one, with a warning on standard error, where none was published."""
+    from featurestore.registry import snapshot_file
     from featurestore.snapshot import empty
-    from featurestore.store import published
 
     if held.store.snapshot.exists():
-        return published.load(held.store.snapshot)
+        return snapshot_file.load(held.store.snapshot)
     brings = "colocate collect or import, then colocate learn"
     warn(f"{held.store.snapshot}: no snapshot yet ({brings}); answering from nothing")
     return empty(utc_now())
@@ -115,9 +116,9 @@ def cluster_of(name: str | None, held: "Settings", known: "Snapshot") -> str:
 
 def there(name: str, held: "Settings", known: "Snapshot") -> str:
     """Return the *name* of a cluster; raises `BadInput` where it is none of those known, if any is."""
-    from jobs import clusters
+    from jobs.config import wiring
 
-    return clusters.there(name, clusters.configured(held), known.clusters)
+    return wiring.there(name, wiring.configured(held), known.clusters)
 
 
 def _ambiguous(names: list[str]) -> str:

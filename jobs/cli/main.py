@@ -1,6 +1,11 @@
-"""The root of the command line: what is common to all commands, and how a command ends."""
+"""The root of the command line: what is common to all commands, and how a command ends.
 
+What a command does, in the half line that the list of commands has for it.
+"""
+
+import inspect
 import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -8,22 +13,45 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.cli.answering import register as answering
-from jobs.cli.bootstrapping import register as bootstrapping
-from jobs.cli.brief import shorten
-from jobs.cli.collecting import register as collecting
+from jobs.cli.collect import register as collecting
 from jobs.cli.common import BAD, DONE, PARTLY, warn
 from jobs.cli.disks import register as disks
-from jobs.cli.examples import commands, shown
-from jobs.cli.exporting import register as exporting
-from jobs.cli.hardware import register as hardware
-from jobs.cli.hosting import register as hosting
-from jobs.cli.learning import register as learning
-from jobs.cli.listing import register as listing
+from jobs.cli.export import register as exporting
+from jobs.cli.help import commands, shown
+from jobs.cli.hosts import register as hosting
+from jobs.cli.hpa import register as hardware
+from jobs.cli.learn import register as learning
+from jobs.cli.recommend import register as answering
 from jobs.cli.regions import register as regions
-from jobs.cli.serving import register as serving
-from jobs.cli.simulating import register as simulating
+from jobs.cli.serve import register as serving
+from jobs.cli.serve import register_bootstrapping as bootstrapping
+from jobs.cli.show import register as listing
+from jobs.cli.simulate import register as simulating
 from pipeline.errors import ColocationError, Temporary
+
+#: Characters beside the longest name of a command in 80 columns.
+_ROOM = 62
+
+
+def shorten(app: typer.Typer) -> None:
+    """Give every command of *app* and of its groups a brief of its docstring's first sentence."""
+    for command in app.registered_commands:
+        if command.callback is not None:
+            command.short_help = brief(command.callback)
+    for group in app.registered_groups:
+        if group.typer_instance is not None:
+            shorten(group.typer_instance)
+
+
+def brief(command: Callable[..., object]) -> str:
+    """Return what *command* says first, up to where it goes into detail; of a longer clause the parts that fit."""
+    said = " ".join(inspect.cleandoc(command.__doc__ or "").split("\n\n")[0].split())
+    clause = re.split(r"[:;.] | \(|\.$", said)[0]
+    parts = clause.split(", ")
+    while len(", ".join(parts)) > _ROOM and len(parts) > 1:
+        parts.pop()
+    return ", ".join(parts)
+
 
 #: The errors of wrong words: click's own class, which newer versions of typer bring along under their own name.
 _WRONG_WORDS: tuple[type[BaseException], ...] = tuple(
@@ -89,7 +117,7 @@ def _logged(run: Callable[..., object], verbose: bool) -> Callable[..., object]:
     """Set up the log when a command runs, and not when only its help is asked for: that import takes long."""
 
     def command(*given: object, **named: object) -> object:
-        from jobs import logs
+        from jobs.runtime import logs
 
         logs.configure(logs.LEVELS["info" if verbose else "warning"])
         return run(*given, **named)

@@ -18,15 +18,15 @@ if TYPE_CHECKING:
 
 def _job_name(value: str | None) -> str | None:
     """Refuse, as a parameter, what no job can be named."""
-    from jobs.regions import names
+    from jobs.regions import resources
 
-    return value if value is None else names.job(value, "job")
+    return value if value is None else resources.job(value, "job")
 
 
 def _namespace_name(value: str | None) -> str | None:
-    from jobs.regions import names
+    from jobs.regions import resources
 
-    return value if value is None else names.namespace(value, "--namespace")
+    return value if value is None else resources.namespace(value, "--namespace")
 
 
 _JOB = Annotated[str, typer.Argument(metavar="JOB", help="name of the stream job", callback=_job_name)]
@@ -58,12 +58,12 @@ def apply(
     output: Output = Format.table,
 ) -> None:
     """Create or change the regions of a job and the resource of their operator."""
-    from jobs.regions import applying, job
+    from jobs.regions import apply as regions_apply
 
-    read = job.read(file)
+    read = regions_apply.read(file)
     client = _client(context, cluster)
-    done = list(applying.apply(client, read, namespace or read.namespace or "default"))
-    typer.echo(rows(applying.Applied._fields, (each._asdict() for each in done), output), nl=False)
+    done = list(regions_apply.apply(client, read, namespace or read.namespace or "default"))
+    typer.echo(rows(regions_apply.Applied._fields, (each._asdict() for each in done), output), nl=False)
 
 
 def list_(
@@ -76,10 +76,10 @@ def list_(
     output: Output = Format.table,
 ) -> None:
     """The regions with their states, ids and times."""
-    from jobs.regions import reading
+    from jobs.regions import client as regions_client
 
-    found = list(reading.rows(_client(context, cluster), namespace, job))
-    typer.echo(rows(reading.COLUMNS, found, output, title="regions"), nl=False)
+    found = list(regions_client.rows(_client(context, cluster), namespace, job))
+    typer.echo(rows(regions_client.COLUMNS, found, output, title="regions"), nl=False)
 
 
 def show(
@@ -91,11 +91,11 @@ def show(
     output: Output = Format.yaml,
 ) -> None:
     """One region, whole."""
-    from jobs.regions import reading
+    from jobs.regions import client as regions_client
 
     if output not in (Format.json, Format.yaml):
         raise BadInput(f"--output: {output.value}: a region is shown as json or yaml")
-    typer.echo(document(reading.one(_client(context, cluster), namespace, job, region), output), nl=False)
+    typer.echo(document(regions_client.one(_client(context, cluster), namespace, job, region), output), nl=False)
 
 
 def reset(
@@ -109,15 +109,15 @@ def reset(
     output: Output = Format.table,
 ) -> None:
     """Have a region reset to its last completed checkpoint."""
-    from jobs.regions import reading
+    from jobs.regions import client as regions_client
 
     client = _client(context, cluster)
-    found = reading.one(client, namespace, job, region)
+    found = regions_client.one(client, namespace, job, region)
     state = (found.get("status") or {}).get("state", "STARTED")
     refused = state == "MAXIMUM_RESET_ATTEMPTS_REACHED" and not force
     why = f"region {region} of {job} has used up its attempts: only --force resets it" if refused else ""
     request = {"request": {"operator": "colocate", "force": str(force).lower()}}
-    reading.ask(client, url, namespace, job, f"region/{region}/reset", request)
+    regions_client.ask(client, url, namespace, job, f"region/{region}/reset", request)
     _asked("reset", (namespace, job, region), state, why, output)
 
 
@@ -135,10 +135,10 @@ def drain(
 
     PEs are not told: the operator itself begins the drain. Without it the drain times out and the region is reset.
     """
-    from jobs.regions import reading
+    from jobs.regions import client as regions_client
 
     client = _client(context, cluster)
-    found = reading.one(client, namespace, job, region)
+    found = regions_client.one(client, namespace, job, region)
     spec, status = found.get("spec") or {}, found.get("status") or {}
     state = status.get("state", "STARTED")
     why = ""
@@ -153,7 +153,7 @@ def drain(
     if chosen not in known:
         raise BadInput(f"--operator: name one of {', '.join(known) or 'none'}")
     request = {"request": {"seqId": str(status.get("currentSeqID", 1)), "operator": chosen}}
-    reading.ask(client, url, namespace, job, f"region/{region}/drain", request)
+    regions_client.ask(client, url, namespace, job, f"region/{region}/drain", request)
     _asked("drain", (namespace, job, region), state, "", output)
 
 
@@ -211,10 +211,9 @@ def serve(
     cluster: Cluster = None,
 ) -> None:
     """Run the operator of one job: one acts, others wait for its lease."""
-    from jobs import logs
-    from jobs.ending import on_signals
-    from jobs.regions.operator import Operator, Options
-    from jobs.regions.told import Told
+    from jobs.regions.operator import Operator, Options, Told
+    from jobs.runtime import logs
+    from jobs.runtime.signals import on_signals
 
     try:
         pe_address.format(job=job, pe=0, namespace=namespace, high=0, low=1)
@@ -245,8 +244,7 @@ def serve(
 
 def _client(context: typer.Context, cluster: str | None, timeout: float | None = None) -> "KubernetesClient":
     """Reach the cluster that is meant; without any configured, the one of the kubeconfig or the pod."""
-    from jobs import wire
-    from jobs.config import KubernetesSettings
+    from jobs.config import KubernetesSettings, wiring
 
     held = settings(context)
     with_api = {each.name: each.kubernetes for each in held.clusters if each.kubernetes is not None}
@@ -259,4 +257,4 @@ def _client(context: typer.Context, cluster: str | None, timeout: float | None =
     chosen = with_api[cluster] if cluster is not None else next(iter(with_api.values()), KubernetesSettings())
     if timeout is not None:
         chosen = chosen.model_copy(update={"timeout": timedelta(seconds=timeout)})
-    return wire.kubernetes(chosen)
+    return wiring.kubernetes(chosen)

@@ -4,7 +4,7 @@ A wrong setting is one line that names the field and the file; a secret is a `Se
 variable, and never printed.
 """
 
-from jobs.config.serving import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
+from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
 from jobs.config.settings import Settings, admitted, load
 from jobs.config.sources import (
     ClusterSettings,
@@ -13,8 +13,7 @@ from jobs.config.sources import (
     OpenWhiskSettings,
     PrometheusSettings,
 )
-from jobs.config.values import File, Group, Span
-from jobs.config.work import (
+from jobs.config.tasks import (
     AdviceSettings,
     DiskSettings,
     HostsSettings,
@@ -23,6 +22,7 @@ from jobs.config.work import (
     ScheduleSettings,
     StoreSettings,
 )
+from jobs.config.types import File, Group, Span
 
 __all__ = [
     "AdviceSettings",

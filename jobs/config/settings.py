@@ -16,10 +16,9 @@ from pydantic_settings import (
     SettingsError,
 )
 
-from jobs import taken
-from jobs.config.serving import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
+from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
 from jobs.config.sources import ClusterSettings
-from jobs.config.work import (
+from jobs.config.tasks import (
     AdviceSettings,
     DiskSettings,
     HostsSettings,
@@ -28,6 +27,7 @@ from jobs.config.work import (
     ScheduleSettings,
     StoreSettings,
 )
+from pipeline import files
 from pipeline.errors import BadInput
 
 
@@ -112,7 +112,7 @@ def load(path: Path | None) -> Settings:
     given: dict[str, Any] = {}
     if path is not None or "COLOCATE_CONFIG" in os.environ or where.exists():
         try:
-            given = tomllib.loads(taken.text(_in_full(where), _LONGEST))
+            given = tomllib.loads(files.text(_in_full(where), _LONGEST))
         except tomllib.TOMLDecodeError as error:
             raise BadInput(f"{where}: {str(error).splitlines()[0]}") from None
         except ValueError:  # of Python's, that reads no number of thousands of digits

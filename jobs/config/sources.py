@@ -5,7 +5,7 @@ from typing import Annotated
 
 from pydantic import Field, SecretStr, model_validator
 
-from jobs.config.values import Bearer, File, Group, Headers, Span, base_url
+from jobs.config.types import Bearer, File, Group, Headers, Span, base_url
 
 
 class KubernetesSettings(Group):

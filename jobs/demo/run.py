@@ -9,15 +9,17 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from featurestore.store import published
-from jobs import collect, config, learn, wire
-from jobs.demo import recorded, region, show
-from jobs.demo.findings import findings, strongest
-from jobs.demo.replay import CLUSTER, moment, replay
-from jobs.demo.result import Result
-from jobs.manifests import Manifest
-from jobs.recommending import answer
-from jobs.service import listening
+from featurestore.registry import snapshot_file
+from featurestore.training import trainer
+from jobs import collect, config
+from jobs.config import wiring
+from jobs.demo import output, regions
+from jobs.demo import recording as demo_recording
+from jobs.demo.environment import CLUSTER, moment, replay
+from jobs.demo.output import Result, findings, strongest
+from jobs.recommend import answer
+from jobs.runtime import listener
+from jobs.runtime.manifests import Manifest
 
 
 def demo(*, directory: Path | None, serve: bool, port: int | None = None, swap: tuple[str, str] | None = None) -> int:
@@ -27,20 +29,20 @@ def demo(*, directory: Path | None, serve: bool, port: int | None = None, swap: 
     on *port* or the usual one. With *swap* two functions' names are exchanged in what is replayed, and the answer
     must follow.
     """
-    recording = recorded.load(swap)
+    recording = demo_recording.load(swap)
     with _directory(directory) as home, _own_settings_only(), replay(recording, home, port=port) as path:
         settings = config.load(path)
         if serve:
-            listening.bind(settings.serve).close()  # a port that is taken is told before all else is shown
-        show.opening(recording)
-        result = run(recording, settings, told=show.step)
-        show.step("Playing a consistent region of simulated PEs")
-        show.region(region.told())
-        show.show(result, kept=path if directory is not None else None)
+            listener.bind(settings.serve).close()  # a port that is taken is told before all else is shown
+        output.opening(recording)
+        result = run(recording, settings, told=output.step)
+        output.step("Playing a consistent region of simulated PEs")
+        output.region(regions.told())
+        output.show(result, kept=path if directory is not None else None)
         if serve:
             from jobs.supervisor.main import serve as keep_up
 
-            number = listening.port(settings.serve)
+            number = listener.port(settings.serve)
             where = f"http://127.0.0.1:{number}/" if number else "/ on the port that is logged"
             sys.stdout.write(f"\nThe page: {where}   Beside it /v1/interference and the like, and /metrics.\n")
             sys.stdout.write(f"Serving with the settings in {path}. Interrupt to end.\n")
@@ -50,7 +52,7 @@ def demo(*, directory: Path | None, serve: bool, port: int | None = None, swap: 
 
 
 def run(
-    recording: recorded.Recording, settings: config.Settings, *, told: Callable[[str], None] = lambda said: None
+    recording: demo_recording.Recording, settings: config.Settings, *, told: Callable[[str], None] = lambda said: None
 ) -> Result:
     """Take the recorded cluster, which *settings* reach, through the whole pipeline; *told* hears what begins."""
     at = moment(recording)
@@ -58,9 +60,9 @@ def run(
     outcomes = collect.run(settings, now=lambda: at)
     told("Learning which functions disturb which")
     # What was collected counts from then on, so that learning comes after it.
-    learn.run(settings, CLUSTER, now=lambda: at + timedelta(seconds=1))
-    snapshot = published.load(settings.store.snapshot)
-    policy = wire.policy(settings, CLUSTER, mode="prefer")
+    trainer.run(settings, CLUSTER, now=lambda: at + timedelta(seconds=1))
+    snapshot = snapshot_file.load(settings.store.snapshot)
+    policy = wiring.policy(settings, CLUSTER, mode="prefer")
     found = findings(snapshot, CLUSTER, recording.measured, policy)
     worst = strongest(found)
     function = worst.evidence.victim if worst is not None else min(recording.manifest["functions"])

@@ -1,4 +1,4 @@
-"""The exact solver behind `rules.hosts.problem`: CP-SAT of OR-tools, with a deadline.
+"""The exact solver behind `rules.hosts.search`: CP-SAT of OR-tools, with a deadline.
 
 It lives here and not with the rules because it looks at a clock. One worker and a fixed seed: the same question gets
 the same answer, unless time runs out.
@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 
-from rules.hosts.cluster import bits
-from rules.hosts.problem import Answer, Problem, Solve
+from rules.hosts.nodes import bits
+from rules.hosts.search import Answer, Problem, Solve
 
 
 def within(limit: timedelta, clock: Callable[[], float] = time.monotonic) -> Solve:

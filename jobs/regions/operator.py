@@ -1,29 +1,65 @@
-"""The operator of one job: watches, queue, consumer, REST, metrics, and the lease that lets it act."""
+"""The operator of one job: watches, queue, consumer, REST, metrics, and the lease that lets it act.
+
+What an operator is told of its job when it is started, held against the job's own resource.
+"""
 
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import msgspec
 import structlog
 
-from jobs.ending import Ending
-from jobs.regions import paths
-from jobs.regions.boards import Boards
-from jobs.regions.consumer import Consumer
-from jobs.regions.gauges import Gauges
-from jobs.regions.inbox import Gone, Inbox, Listed, Seen
-from jobs.regions.lease import Lease
-from jobs.regions.messenger import Addresses, Messenger
+from jobs.regions import resources as regions_resources
+from jobs.regions.api import Rest, metrics
+from jobs.regions.health_watch import Surroundings
+from jobs.regions.metrics import Gauges
+from jobs.regions.notifier import Addresses, Boards, Messenger
+from jobs.regions.queue import Gone, Inbox, Listed, Seen
+from jobs.regions.reconciler import Consumer
 from jobs.regions.resources import Conflict, Resource, Resources, Started, read
-from jobs.regions.rest import Rest, metrics
-from jobs.regions.surroundings import Surroundings
-from jobs.regions.told import NOTHING, Told
-from jobs.regions.web import Web
+from jobs.runtime.http_limits import Web
+from jobs.runtime.signals import Ending
 from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.clients.lease import Lease
 from pipeline.clients.watch import Watcher
 from pipeline.errors import BadInput, Temporary
 from pipeline.objects.wire import name_of
+
+_log_told = structlog.get_logger(__name__)
+
+
+class Told(NamedTuple):
+    """The number of regions, the uid of the job and the job's generation; None and "" where nothing was said.
+
+    A Deployment that was made of the resource says so in variables; where they differ it is not of that resource.
+    """
+
+    regions: int | None = None
+    job_id: str = ""
+    generation: int | None = None
+
+    def check(self, started: Started, name: str) -> None:
+        """Raise `BadInput` where the resource *name* is that of another job, or has other regions.
+
+        Another generation alone is only logged: it may differ in nothing that an operator does.
+        """
+        if self.job_id and started.job_id and self.job_id != started.job_id:
+            raise BadInput(
+                f"STREAMS_JOB_ID (--job-id): {self.job_id[:60]!r}, but {name} is of the job {started.job_id!r}"
+            )
+        if self.regions is not None and self.regions != started.regions:
+            raise BadInput(
+                f"NUM_CONSISTENT_REGIONS (--regions): {self.regions}, but {name} says numRegions {started.regions}"
+            )
+        if self.generation is not None and started.generation not in ("", str(self.generation)):
+            _log_told.warning("started for another generation", told=self.generation, resource=started.generation)
+
+
+#: An operator that a person starts is told nothing.
+NOTHING = Told()
+
 
 _log = structlog.get_logger(__name__)
 
@@ -33,7 +69,7 @@ _PAUSES = (0.2, 10.0)
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What an operator is told: *address* is the template of a PE's host (`jobs.regions.messenger.Addresses`)."""
+    """What an operator is told: *address* is the template of a PE's host (`jobs.regions.notifier.Addresses`)."""
 
     job: str
     namespace: str
@@ -66,10 +102,10 @@ class Operator:
         """Wait for the lease, act until stopped or until the lease is lost; raises `BadInput`, `SourceError`."""
         options = self.options
         resources = Resources(self.client, options.namespace, options.job)
-        name = paths.operator_name(options.job)
+        name = regions_resources.operator_name(options.job)
         lease = Lease(
             self.client,
-            paths.leases(options.namespace),
+            regions_resources.leases(options.namespace),
             name,
             options.identity,
             seconds=options.lease_seconds,
@@ -109,7 +145,7 @@ class Operator:
         while not self._stopped.is_set():
             try:
                 found = resources.operator()
-                self.options.told.check(found, paths.operator_name(self.options.job))
+                self.options.told.check(found, regions_resources.operator_name(self.options.job))
                 return found
             except Temporary as error:
                 self._pause(error, tries)
@@ -198,13 +234,18 @@ def _watchers(
 
     kinds: tuple[tuple[str, str, Callable[..., None], Callable[..., None]], ...] = (
         (
-            paths.elements(options.namespace),
-            paths.elements_of(options.job),
+            regions_resources.elements(options.namespace),
+            regions_resources.elements_of(options.job),
             surroundings.replace_elements,
             surroundings.element,
         ),
-        (paths.pods(options.namespace), paths.pods_of(options.job), surroundings.replace_pods, surroundings.pod),
-        (paths.regions(options.namespace), f"{paths.JOB}={options.job}", listed, event),
+        (
+            regions_resources.pods(options.namespace),
+            regions_resources.pods_of(options.job),
+            surroundings.replace_pods,
+            surroundings.pod,
+        ),
+        (regions_resources.regions(options.namespace), f"{regions_resources.JOB}={options.job}", listed, event),
     )
     return [
         Watcher(

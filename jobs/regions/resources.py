@@ -1,14 +1,93 @@
-"""The resources of one job as the operator reads and writes them: whole statuses, held to a version."""
+"""The resources of one job as the operator reads and writes them: whole statuses, held to a version.
 
+Names and paths of what belongs to one stream job in the Kubernetes API.
+
+Names of jobs and namespaces, checked before they become part of a path, a label or the name of a Service.
+"""
+
+import re
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from jobs.regions import paths
 from pipeline.errors import NOT_JSON, BadInput, Permanent, SourceError
-from rules.regions.region import Region, RegionSpec, RegionStatus
-from rules.regions.resource import API_VERSION, OPERATOR, REGION, region_of, wire
+from rules.regions.model import Region, RegionSpec, RegionStatus
+from rules.regions.resource import (
+    API_VERSION,
+    ELEMENTS,
+    GROUP,
+    OPERATOR,
+    OPERATORS,
+    REGIONS,
+    VERSION,
+    region_of,
+    wire,
+)
+from rules.regions.resource import REGION as REGION_RESOURCE
+
+_API = f"/apis/{GROUP}/{VERSION}"
+
+#: Labels of the resources, processing elements and pods of a job.
+JOB, GENERATION, REGION = "streams.ibm.com/job", "streams.ibm.com/generation", "streams.ibm.com/cr"
+ELEMENT, LAUNCH = "streams.ibm.com/pe", "streams.ibm.com/launch-count"
+
+ALL_REGIONS, ALL_OPERATORS = f"{_API}/{REGIONS}", f"{_API}/{OPERATORS}"
+
+
+def regions(namespace: str) -> str:
+    return f"{_API}/namespaces/{namespace}/{REGIONS}"
+
+
+def operators(namespace: str) -> str:
+    return f"{_API}/namespaces/{namespace}/{OPERATORS}"
+
+
+def elements(namespace: str) -> str:
+    return f"{_API}/namespaces/{namespace}/{ELEMENTS}"
+
+
+def jobs(namespace: str) -> str:
+    return f"{_API}/namespaces/{namespace}/streamsjobs"
+
+
+def pods(namespace: str) -> str:
+    return f"/api/v1/namespaces/{namespace}/pods"
+
+
+def services(namespace: str) -> str:
+    return f"/api/v1/namespaces/{namespace}/services"
+
+
+def deployments(namespace: str) -> str:
+    return f"/apis/apps/v1/namespaces/{namespace}/deployments"
+
+
+def leases(namespace: str) -> str:
+    return f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
+
+
+def region_name(job: str, index: int) -> str:
+    return f"{job}-cr{index}"
+
+
+def operator_name(job: str) -> str:
+    """The name of the operator's resource, its Deployment and its Lease."""
+    return f"{job}-consistent-region-operator"
+
+
+def service_name(job: str) -> str:
+    return f"streams-{job}-consistentregion-api"
+
+
+def elements_of(job: str) -> str:
+    """The selector of a job's processing elements that are in some region."""
+    return f"{REGION}=true,{JOB}={job}"
+
+
+def pods_of(job: str) -> str:
+    return f"app=streams,svc=pe,{elements_of(job)}"
+
 
 _UNREADABLE: tuple[type[Exception], ...] = (*NOT_JSON, KeyError, TypeError)
 
@@ -67,7 +146,7 @@ class Resources:
 
     def region(self, name: str) -> Resource:
         """Read a region's resource as it is now."""
-        return read(self._api.get(f"{paths.regions(self._namespace)}/{name}"))
+        return read(self._api.get(f"{regions(self._namespace)}/{name}"))
 
     def write(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
         """Replace the status of a region at *version*; return the new version.
@@ -75,13 +154,13 @@ class Resources:
         Raises `Conflict` where the resource is at another version, `SourceError` otherwise; after a `Temporary`
         nobody knows whether it was written.
         """
-        path = f"{paths.regions(self._namespace)}/{name}/status"
+        path = f"{regions(self._namespace)}/{name}/status"
         parts = {"spec": wire(spec), "status": wire(status)}
-        return _version(self._replace(path, REGION, name, version, parts))
+        return _version(self._replace(path, REGION_RESOURCE, name, version, parts))
 
     def operator(self) -> Started:
         """Read the operator's own resource; raises `Permanent` (``status_404``) where the job has none."""
-        path = f"{paths.operators(self._namespace)}/{paths.operator_name(self._job)}"
+        path = f"{operators(self._namespace)}/{operator_name(self._job)}"
         try:
             body = _decoded(self._api.get(path), path)
         except Permanent as error:
@@ -93,20 +172,20 @@ class Resources:
         spec, status = body.get("spec") or {}, body.get("status") or {}
         regions = spec.get("numRegions")
         if not isinstance(regions, int) or regions < 0:
-            raise BadInput(f"{OPERATOR} {paths.operator_name(self._job)}: spec.numRegions: {regions!r} is no number")
+            raise BadInput(f"{OPERATOR} {operator_name(self._job)}: spec.numRegions: {regions!r} is no number")
         meta = body["metadata"]
         return Started(
             regions,
             status.get("hasStarted") is True,
             str(meta["resourceVersion"]),
             str(spec.get("jobId") or ""),
-            str((meta.get("labels") or {}).get(paths.GENERATION, "")),
+            str((meta.get("labels") or {}).get(GENERATION, "")),
         )
 
     def mark_started(self, started: Started) -> None:
         """Note that an operator runs: whatever runs after it starts again. Raises `Conflict`, `SourceError`."""
-        name = paths.operator_name(self._job)
-        path = f"{paths.operators(self._namespace)}/{name}/status"
+        name = operator_name(self._job)
+        path = f"{operators(self._namespace)}/{name}/status"
         parts = {
             "spec": {"jobName": self._job, "numRegions": started.regions},
             "status": {"hasStarted": True},
@@ -136,3 +215,31 @@ def _decoded(raw: bytes, path: str) -> dict[str, Any]:
     if not isinstance(body, dict) or not isinstance(body.get("metadata"), dict):
         raise Permanent("kubernetes", "not_json", f"{path}: the answer is no object")
     return body
+
+
+#: The longest name of an object that DNS knows; that of the job's Service leaves less to the job.
+_MOST: Final = 63
+_MOST_OF_JOB: Final = _MOST - len(service_name(""))
+_LABEL: Final = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?")
+
+
+def job(name: object, where: str) -> str:
+    """Return the name of a job; raises `BadInput` naming *where* if its objects could not be named after it."""
+    return _checked(name, where, _MOST_OF_JOB)
+
+
+def namespace(name: object, where: str) -> str:
+    """Return the name of a namespace; raises `BadInput` naming *where* for what cannot be one."""
+    return _checked(name, where, _MOST)
+
+
+def _checked(name: object, where: str, most: int) -> str:
+    if not isinstance(name, str):
+        raise BadInput(f"{where}: {str(name)[:60]!r} is no text")
+    if not _LABEL.fullmatch(name) or len(name) > most:
+        raise BadInput(
+            f"{where}: {name[:60]!r}: only a-z, 0-9 and - within, {most} characters at most"
+            if name
+            else f"{where}: empty"
+        )
+    return name

@@ -10,9 +10,9 @@ from typing import Protocol
 
 import numpy as np
 
-from featurestore.replay import kernel
-from featurestore.replay.kernel import Floats, Ints, State
-from jobs.simulation.world import Bools, World
+from featurestore.evaluation import replay as evaluation_replay
+from featurestore.evaluation.replay import Floats, Ints, State
+from jobs.simulation.scenario import Bools, World
 
 #: Seconds between two attempts to place what waits: the scheduler's longest pause after a failure.
 RETRY = 10.0
@@ -130,7 +130,7 @@ class _Run:
         if function >= 0:
             company = self.cluster.company[function]
             company[node] = company.get(node, 0) + 1
-            kernel.place(self.world.load, self.state, pod, node, at)
+            evaluation_replay.place(self.world.load, self.state, pod, node, at)
         self.policy.came(pod, node)
         return True
 
@@ -145,7 +145,7 @@ class _Run:
             company[node] -= 1
             if not company[node]:
                 del company[node]
-            kernel.leave(self.world.load, self.state, pod, at)
+            evaluation_replay.leave(self.world.load, self.state, pod, at)
         self.policy.went(pod, node)
 
     def retry(self, at: float) -> None:
@@ -175,7 +175,7 @@ def replay(world: World, make: Make, *, seed: int = 0, step: float = 300.0) -> R
     held = np.zeros((len(nodes), 3))
     rank = np.random.default_rng(seed).permutation(len(nodes)).astype(np.int64)
     cluster = Cluster(world, rank, held, np.full(len(pods), -1, np.int64), [{} for _ in world.functions])
-    run = _Run(world, cluster, make(cluster), kernel.begin(world.load), np.full(len(pods), np.nan))
+    run = _Run(world, cluster, make(cluster), evaluation_replay.begin(world.load), np.full(len(pods), np.nan))
     meter = _Meter(run.state, max(step, world.length / _MEASURES))
     waited = np.zeros(len(pods), np.bool_)
     came, went = np.argsort(pods.came, kind="stable"), np.argsort(pods.went, kind="stable")
@@ -187,7 +187,7 @@ def replay(world: World, make: Make, *, seed: int = 0, step: float = 300.0) -> R
         at = min(next_came, next_went, next_retry, meter.due)
         if at > world.length:
             break
-        kernel.advance(world.load, run.state, at)
+        evaluation_replay.advance(world.load, run.state, at)
         if at == next_went:
             run.remove(int(went[j]), at)
             freed, j = True, j + 1
@@ -204,7 +204,7 @@ def replay(world: World, make: Make, *, seed: int = 0, step: float = 300.0) -> R
                 run.waiting[pod] = None
         if freed and run.waiting and retried + RETRY < at:
             retried = at - RETRY
-    kernel.advance(world.load, run.state, kernel.NEVER)
+    evaluation_replay.advance(world.load, run.state, evaluation_replay.NEVER)
     return Replayed(run.state, cluster.node, run.placed, waited)
 
 
@@ -220,7 +220,7 @@ class _Meter:
     def read(self, at: float) -> Measured:
         """Return what happened since the last reading."""
         state, gone = self._state, at - self._last
-        kernel.note(state, at)
+        evaluation_replay.note(state, at)
         use = (state.use_seconds - self._seconds) / gone
         squares = (state.use_squares - self._squares) / gone
         served = state.busy - self._busy

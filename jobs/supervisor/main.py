@@ -15,24 +15,23 @@ from pathlib import Path
 
 import structlog
 
-from featurestore.store import decisions, followed, queries
-from featurestore.store.duck import Store
-from jobs import logs, tracing
+from featurestore.store import decisions, queries, spool
+from featurestore.store.database import Store
 from jobs.config import Settings, admitted
-from jobs.ending import Ending, on_signals
-from jobs.regions.instance import Instance
-from jobs.service import listening, unwritten
-from jobs.service.health import from_table
-from jobs.service.periodic import Periodic
-from jobs.service.tls import context_of
-from jobs.supervisor import children, status
-from jobs.supervisor.board import Board
-from jobs.supervisor.clockwork import Clockwork, Job, names
-from jobs.supervisor.renewing import Renewal
+from jobs.regions.manager import Instance
+from jobs.runtime import listener, logs, status, tracing
+from jobs.runtime.periodic import Periodic
+from jobs.runtime.signals import Ending, on_signals
+from jobs.runtime.status import from_table
+from jobs.runtime.tls import context_of
+from jobs.server.webhook import unwritten
+from jobs.supervisor import processes
+from jobs.supervisor.processes import Servers
 from jobs.supervisor.replica import Replica
-from jobs.supervisor.schedule import plan
-from jobs.supervisor.servers import Servers
-from jobs.supervisor.watching import Watches
+from jobs.supervisor.republish import Renewal
+from jobs.supervisor.scheduler import Clockwork, Job, names, plan
+from jobs.supervisor.status_writer import Board
+from jobs.supervisor.watches import Watches
 from pipeline.errors import Temporary
 
 _log = structlog.get_logger(__name__)
@@ -57,7 +56,7 @@ def serve(settings: Settings, config_path: Path | None, *, schedule: bool) -> in
     schedule = schedule and settings.schedule.built_in and settings.replica.writer is None
     jobs = plan(settings, config_path) if schedule else []
     with (
-        listening.bind(settings.serve) as sock,
+        listener.bind(settings.serve) as sock,
         # What is still being written into it must not make the end an error.
         tempfile.TemporaryDirectory(prefix=f"colocate-serve-{os.getpid()}-", ignore_cleanup_errors=True) as name,
     ):
@@ -134,13 +133,13 @@ class _Supervisor:
         for each in ending:
             each.result()
 
-    def _start_server(self, slot: int) -> children.Process:
+    def _start_server(self, slot: int) -> processes.Process:
         config = ("--config", str(self._config_path)) if self._config_path is not None else ()
         given = ("--descriptor", str(self._descriptor), "--directory", str(self._directory), "--slot", str(slot))
         if (shared := self._unwritten) is None:
-            return children.start("jobs.service.process", (*config, *given), (self._descriptor,))
+            return processes.start("jobs.server.main", (*config, *given), (self._descriptor,))
         more = ("--unwritten", str(shared))
-        return children.start("jobs.service.process", (*config, *given, *more), (self._descriptor, shared))
+        return processes.start("jobs.server.main", (*config, *given, *more), (self._descriptor, shared))
 
     def _report(self) -> None:
         """Say how the sources fare as soon as a collection has ended, not only with the next snapshot."""
@@ -153,12 +152,12 @@ class _Supervisor:
         if self._store.path.exists():
             # Numbers that change with the learning can wait for who holds the store; ending must not wait for them.
             with contextlib.suppress(Temporary):
-                found = Store(self._store.path, _PATIENCE).read(followed.summary)
+                found = Store(self._store.path, _PATIENCE).read(decisions.summary)
                 self._board.outcomes([status.OutcomeStatus(**row) for row in found.to_pylist()])
 
     def _flush(self) -> None:
         try:
-            self._board.flushed(decisions.flush(self._store, self._spool).rows)
+            self._board.flushed(spool.flush(self._store, self._spool).rows)
         except Exception:
             self._board.flush_failed()
             raise

@@ -18,14 +18,15 @@ import httpx
 import msgspec
 import structlog
 
-from featurestore.store import copied, handed, published
+from featurestore.registry import snapshot_file
+from featurestore.store import control, spool
 from featurestore.store.control import Control
-from featurestore.store.handed import Received
+from featurestore.store.spool import Received
 from jobs.config import ReplicaSettings, Settings
-from jobs.service.replication import digests
-from jobs.service.replication.operations import PREFIX
-from jobs.supervisor.status import WriterStatus
-from pipeline.clients.urls import plain
+from jobs.runtime.status import WriterStatus
+from jobs.server.api import replication
+from jobs.server.api.replication import PREFIX
+from pipeline.clients.http import plain
 from pipeline.errors import BadInput, ColocationError, Temporary
 
 _log = structlog.get_logger(__name__)
@@ -72,17 +73,17 @@ class Replica:
 
     def hand_back(self) -> None:
         """Hand decisions that wait to the writer, the oldest first; each file is deleted when the writer has it."""
-        if lost := handed.shed(self._spool, _ROOM):
+        if lost := spool.shed(self._spool, _ROOM):
             self._count(lost=lost)
             _log.error("decisions given up: too many wait for the writer", decisions=lost)
         self._try("decisions", self._hand_back)
         with self._lock:
-            self._status.waiting = sum(_size(path) for path in handed.waiting(self._spool))
+            self._status.waiting = sum(_size(path) for path in spool.waiting(self._spool))
             self._report(deepcopy(self._status))
 
     def _mine(self) -> str:
         """The digest of the snapshot on disk, which may be an earlier run's, or of the one refused since."""
-        return self._refused[0] if self._refused else digests.of_path(self._snapshot)
+        return self._refused[0] if self._refused else replication.of_path(self._snapshot)
 
     def _fetch(self, what: str, take: Callable[[httpx.Response, str], None], known: str) -> None:
         headers = {"If-None-Match": f'"{known}"'} if known else {}
@@ -95,7 +96,7 @@ class Replica:
                 self._counted(what, "none")  # a new installation: the writer has not learned yet
             else:
                 _refuse(answer)
-                take(answer, digests.stated(answer.headers))
+                take(answer, replication.stated(answer.headers))
                 self._counted(what, "changed")
 
     def _take_snapshot(self, answer: httpx.Response, digest: str) -> None:
@@ -112,10 +113,10 @@ class Replica:
                     file.write(block)
                 file.flush()
                 os.fsync(file.fileno())
-            if digests.of_path(aside) != digest:
+            if replication.of_path(aside) != digest:
                 raise BadInput("the snapshot that came is not the one that was sent: its SHA-256 differs")
             try:
-                published.load(aside)
+                snapshot_file.load(aside)
             except BadInput as error:
                 self._refused = digest, str(error).replace(str(aside), f"{self._url}snapshot")
                 if not path.exists():
@@ -130,18 +131,18 @@ class Replica:
 
     def _take_control(self, answer: httpx.Response, digest: str) -> None:
         content = answer.read()
-        if digests.of(content) != digest:
+        if replication.of(content) != digest:
             raise BadInput("the copy of the control store is not the one that was sent: its SHA-256 differs")
-        copied.restore(self._control, content)
+        control.restore(self._control, content)
         self._copy = digest
 
     def _hand_back(self) -> None:
-        files = handed.waiting(self._spool)
+        files = spool.waiting(self._spool)
         if not files:
             return
         with connect(self._settings) as client:
             for path in files:
-                for batch in handed.batches(path, _BATCH):
+                for batch in spool.batches(path, _BATCH):
                     with client.stream("POST", self._url + "decisions", content=batch) as answer:
                         _refuse(answer)
                         received = _RECEIVED.decode(answer.read())

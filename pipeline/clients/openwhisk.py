@@ -16,8 +16,7 @@ from urllib.parse import quote
 import httpx
 import msgspec
 
-from pipeline.clients.certificates import unverified
-from pipeline.clients.urls import http_date, one_line, split, without_credentials
+from pipeline.clients.http import http_date, one_line, split, unverified, without_credentials
 from pipeline.errors import NOT_JSON, BadInput, Permanent, SourceError, Temporary
 
 SOURCE = "openwhisk"

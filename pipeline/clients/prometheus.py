@@ -2,27 +2,107 @@
 
 The library retries three times behind one's back, hides the status that made it give up, and puts whole bodies into
 its errors. Here nothing is retried (the next collection is), and each error is one line: URL and a short reason.
+
+Prometheus' answers as series: strings to numbers, windows joined, replicas merged.
 """
 
 import io
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 import requests
 import urllib3
 from prometheus_api_client.exceptions import PrometheusApiClientException
 from prometheus_api_client.prometheus_connect import PrometheusConnect
 
-from pipeline.clients import series as answers
-from pipeline.clients.certificates import Unverified, unverified
-from pipeline.clients.urls import one_line, plain, split, without_credentials
+from pipeline.clients.http import Unverified, one_line, plain, split, unverified, without_credentials
 from pipeline.errors import NOT_JSON, BadInput, Permanent, SourceError, Temporary
 from pipeline.records import Refusal, Series
+
+
+def parse(result: Sequence[Any]) -> tuple[list[Series], list[Refusal]]:
+    """Read ``data.result`` of a vector, matrix or scalar answer; native histograms are refused, one by one.
+
+    NaN and infinities stay what they are. Raises `ValueError`, `TypeError` or `LookupError` where *result* is of no
+    such form.
+    """
+    if len(result) == 2 and not isinstance(result[0], Mapping):
+        return [_series({}, [result])], []
+    labelled: list[dict[str, str]] = []
+    sampled: list[Sequence[Any]] = []
+    refused: list[Refusal] = []
+    for item in result:
+        labels = {str(name): str(value) for name, value in item["metric"].items()}
+        if "histogram" in item or "histograms" in item:
+            refused.append(Refusal(_name(labels), "native histogram: not a number at each time"))
+        samples = item["values"] if "values" in item else [item["value"]] if "value" in item else []
+        if samples:
+            labelled.append(labels)
+            sampled.append(samples)
+        elif "histogram" not in item and "histograms" not in item:
+            raise LookupError("a series without values")
+    return _together(labelled, sampled), refused
+
+
+def _together(labelled: Sequence[Mapping[str, str]], sampled: Sequence[Sequence[Any]]) -> list[Series]:
+    """Return a series for each, as parts of two arrays: hundreds of thousands have a few samples each."""
+    times = np.array([float(time) for samples in sampled for time, _ in samples])
+    values = np.array([float(value) for samples in sampled for _, value in samples])
+    found, first = [], 0
+    for labels, samples in zip(labelled, sampled, strict=True):
+        last = first + len(samples)
+        found.append(Series(labels, times[first:last], values[first:last]))
+        first = last
+    return found
+
+
+def _series(labels: Mapping[str, str], samples: Sequence[Any]) -> Series:
+    times = np.fromiter((float(time) for time, _ in samples), np.float64, len(samples))
+    values = np.fromiter((float(value) for _, value in samples), np.float64, len(samples))
+    return Series(labels, times, values)
+
+
+def _name(labels: Mapping[str, str]) -> str:
+    inner = ",".join(f'{name}="{value}"' for name, value in sorted(labels.items()) if name != "__name__")
+    return f"{labels.get('__name__', '')}{{{inner}}}"
+
+
+def merge(series: Iterable[Series], replica_labels: Sequence[str]) -> list[Series]:
+    """Join the series that differ in nothing but *replica_labels*: every time once, ascending.
+
+    Where several have a value at one time, a finite one wins over NaN and infinities, then the one whose replica
+    labels sort first; so the answer does not depend on the order of the series. Sorted by labels.
+    """
+    replicas = frozenset(replica_labels)
+    ranking = sorted(replicas)
+    groups: dict[tuple[tuple[str, str], ...], list[tuple[list[str], Series]]] = {}
+    for one in series:
+        key = tuple(sorted((name, value) for name, value in one.labels.items() if name not in replicas))
+        rank = [one.labels.get(name, "") for name in ranking]
+        groups.setdefault(key, []).append((rank, one))
+    return [_join(dict(key), groups[key]) for key in sorted(groups)]
+
+
+def _join(labels: Mapping[str, str], members: list[tuple[list[str], Series]]) -> Series:
+    times = members[0][1].times
+    if len(members) == 1 and bool((times[1:] > times[:-1]).all()):  # as nearly all are
+        return Series(labels, times, members[0][1].values)
+    ranks = {tuple(rank): place for place, rank in enumerate(sorted(rank for rank, _ in members))}
+    times = np.concatenate([one.times for _, one in members])
+    values = np.concatenate([one.values for _, one in members])
+    preference = np.concatenate([np.full(len(one.times), ranks[tuple(rank)]) for rank, one in members])
+    order = np.lexsort((preference, ~np.isfinite(values), times))
+    times, values = times[order], values[order]
+    first = np.ones(len(times), dtype=np.bool_)
+    first[1:] = times[1:] != times[:-1]
+    return Series(labels, times[first], values[first])
+
 
 SOURCE = "prometheus"
 
@@ -146,12 +226,12 @@ class PrometheusClient:
                     promql, start, end, str(int(step.total_seconds()))
                 )
             )
-        return answers.merge(parts, self._replica_labels)
+        return merge(parts, self._replica_labels)
 
     def instant(self, promql: str, at: datetime | None = None) -> list[Series]:
         """Evaluate *promql* at *at* (default: the server's now); each series has one value."""
         params = {} if at is None else {"time": repr(at.timestamp())}
-        return answers.merge(self._ask(lambda: self._connect.custom_query(promql, params)), self._replica_labels)
+        return merge(self._ask(lambda: self._connect.custom_query(promql, params)), self._replica_labels)
 
     def now(self) -> datetime | None:
         """Return the server's time by its own clock; None where it gives none."""
@@ -169,7 +249,7 @@ class PrometheusClient:
 
     def _ask(self, query: Any) -> list[Series]:
         try:
-            series, refused = answers.parse(query())
+            series, refused = parse(query())
         except SourceError:
             raise
         except requests.exceptions.SSLError as error:

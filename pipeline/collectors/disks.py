@@ -10,14 +10,14 @@ from typing import Final
 
 import msgspec
 
-from pipeline.collectors.objects import read, table, text
-from pipeline.columns import DISKS
+from pipeline.collectors.base import read, table, text
 from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput, SourceError
 from pipeline.objects import disks as wire
 from pipeline.objects.wire import name_of
 from pipeline.ports import ListObjects
 from pipeline.records import Batch, Refusal
+from pipeline.schemas import DISKS
 
 _DRIVER: Final = f"/apis/{wire.GROUP}/v1"
 

@@ -3,12 +3,12 @@
 from datetime import datetime
 from functools import partial
 
-from pipeline.collectors.objects import read, table, text
-from pipeline.columns import NODES
+from pipeline.collectors.base import read, table, text
 from pipeline.objects import node
 from pipeline.objects.nodes import BANDWIDTH_LABEL, DISK_LABEL
 from pipeline.ports import ListObjects
 from pipeline.records import Batch, Node
+from pipeline.schemas import NODES
 
 PATH = "/api/v1/nodes"
 
@@ -27,7 +27,7 @@ def collect(
 
 
 def row(each: Node, at: datetime) -> tuple[object, ...]:
-    """One node in the order of `pipeline.columns.NODES`; cores, memory and pods are the allocatable ones."""
+    """One node in the order of `pipeline.schemas.NODES`; cores, memory and pods are the allocatable ones."""
     return (
         each.name,
         each.uid,

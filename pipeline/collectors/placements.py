@@ -4,12 +4,12 @@ from datetime import datetime
 
 import msgspec
 
-from pipeline.collectors.objects import read, table, text
-from pipeline.columns import PLACEMENTS
-from pipeline.mangling import Index
+from pipeline.collectors.base import read, table, text
+from pipeline.function_names import Index
 from pipeline.objects import pod
 from pipeline.ports import ListObjects
 from pipeline.records import Batch, Pod
+from pipeline.schemas import PLACEMENTS
 
 PATH = "/api/v1/pods"
 FUNCTION_LABELS = ("openwhisk/namespace", "openwhisk/action")
@@ -39,7 +39,7 @@ def collect(
 def row(
     each: Pod, at: datetime, function_labels: tuple[str, str], known: Index, *, gone: bool = False
 ) -> tuple[object, ...]:
-    """One pod in the order of `pipeline.columns.PLACEMENTS`; one that is *gone* was deleted at *at*.
+    """One pod in the order of `pipeline.schemas.PLACEMENTS`; one that is *gone* was deleted at *at*.
 
     When its label came is not to be seen of a pod: *function_from* is null.
     """

@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
-from pipeline.collectors.objects import read, table, text
-from pipeline.columns import REGIONS
+from pipeline.collectors.base import read, table, text
 from pipeline.errors import SourceError
 from pipeline.objects.regions import Region, Span, region
 from pipeline.ports import ListObjects
 from pipeline.records import Batch
+from pipeline.schemas import REGIONS
 
 PATH = "/apis/streams.ibm.com/v1/streamscrs"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -11,10 +11,10 @@ from datetime import timedelta
 import numpy as np
 import pyarrow as pa
 
-from pipeline.columns import METRICS, USAGE
 from pipeline.errors import BadInput, Permanent, SourceError
 from pipeline.ports import RangeQuery
 from pipeline.records import Batch, Labels, Refusal, Series, Window
+from pipeline.schemas import METRICS, USAGE
 
 #: Interfaces that carry what another one carries too, or nothing that leaves the node.
 VIRTUAL = (

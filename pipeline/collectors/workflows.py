@@ -2,12 +2,12 @@
 
 from datetime import datetime
 
-from pipeline.collectors.objects import read, table, text
-from pipeline.columns import WORKFLOWS
+from pipeline.collectors.base import read, table, text
 from pipeline.errors import SourceError
 from pipeline.objects import workflow
 from pipeline.ports import ListObjects
 from pipeline.records import Batch
+from pipeline.schemas import WORKFLOWS
 
 PATH = "/apis/wp5.physics-faas.eu/v1alpha1/workflows"
 

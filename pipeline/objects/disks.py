@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import msgspec
 
-from pipeline import quantity
 from pipeline.disk_records import (
     DRIVER,
     Capacity,
@@ -25,6 +24,7 @@ from pipeline.disk_records import (
     Volume,
 )
 from pipeline.errors import BadInput
+from pipeline.objects import quantity
 
 GROUP: Final = "csi-baremetal.dell.com"
 #: Where a node says how the driver knows it: a label or an annotation.

@@ -7,9 +7,8 @@ from typing import Any
 
 import msgspec
 
-from pipeline import quantity
 from pipeline.errors import BadInput
-from pipeline.objects import wire
+from pipeline.objects import quantity, wire
 from pipeline.records import Labels, Node, Taint
 
 BANDWIDTH_LABEL = "colocation.internal/network-bandwidth"

@@ -6,8 +6,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from pipeline import quantity
 from pipeline.errors import NOT_JSON, BadInput
+from pipeline.objects import quantity
 
 Amount = str | int | float | None
 Amounts = dict[str, Amount] | None

@@ -12,10 +12,9 @@ from typing import Any
 
 import msgspec
 
-from pipeline import quantity
 from pipeline.errors import NOT_JSON, BadInput
-from pipeline.mangling import spelled
-from pipeline.objects import flat
+from pipeline.function_names import spelled
+from pipeline.objects import quantity, yaml_io
 from pipeline.objects.wire import name_of, reason
 from pipeline.records import Action, Workflow
 
@@ -55,7 +54,7 @@ def workflow_texts(text: str, where: str) -> Iterator[Workflow]:
 
     A key that stands twice in one mapping is refused: which of the two was meant is lost.
     """
-    for document in flat.documents(text, where):
+    for document in yaml_io.documents(text, where):
         kind = document.get("kind")
         for each in _list(document, "items") if kind in ("List", "WorkflowList") else [document]:
             yield workflow_of(each)

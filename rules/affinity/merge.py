@@ -3,13 +3,70 @@
 Required node terms are ORed and the expressions in one are ANDed, so our need is ANDed into each of the user's terms;
 an added term would weaken their rule. A term without any requirement matches nothing and stays as it is: with ours in
 it it would begin to match. Preferred terms go behind the user's own.
+
+Terms to the affinity that Kubernetes reads: what is to be added to a pod, in plain JSON values.
+
+Whether a pod that is asked about once more still has what it was given, though other nodes are the best by now.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import product
 from typing import Any, Final
 
-from rules.advice import Json, Rendered, fingerprint
-from rules.affinity.emission import Additions
+from rules.framework.advice import Json, NodeNeed, PodFields, Rendered, Settled, fingerprint, node_term
+
+
+@dataclass(frozen=True, slots=True)
+class Additions:
+    """*alternatives* is an OR of required node terms; of the others most are lists of terms. *node* "" sets none."""
+
+    alternatives: tuple[Json, ...] = ()
+    node_preferred: tuple[Rendered, ...] = ()
+    pod_required: tuple[Rendered, ...] = ()
+    pod_preferred: tuple[Rendered, ...] = ()
+    anti_required: tuple[Rendered, ...] = ()
+    anti_preferred: tuple[Rendered, ...] = ()
+    labels: dict[str, str | None] = field(default_factory=dict)
+    tolerations: tuple[Json, ...] = ()
+    node: str = ""
+
+
+def additions(terms: Iterable[Settled], labels: dict[str, str | None]) -> Additions:
+    """Sort *terms* into the lists of an affinity, each once; *labels* are the pod's own to set, None to remove."""
+    needs: list[NodeNeed] = []
+    fields: list[PodFields] = []
+    lists: dict[str, list[Rendered]] = {}
+    prints: set[str] = set()
+    for term in terms:
+        if isinstance(term, NodeNeed):
+            needs.append(term)
+            continue
+        if isinstance(term, PodFields):
+            fields.append(term)
+            continue
+        rendered = term if isinstance(term, Rendered) else term.rendered
+        found = lists.setdefault(rendered.place, [])
+        if rendered.fingerprint not in prints or rendered not in found:
+            prints.add(rendered.fingerprint)
+            found.append(rendered)
+    return Additions(
+        alternatives=_alternatives(dict.fromkeys(needs)),
+        labels={**labels, **{key: value for each in fields for key, value in each.labels.items()}},
+        tolerations=tuple(toleration for each in fields for toleration in each.tolerations),
+        node=next((each.node for each in fields if each.node), ""),
+        **{name: tuple(found) for name, found in lists.items()},
+    )
+
+
+def _alternatives(needs: Iterable[NodeNeed]) -> tuple[Json, ...]:
+    """Multiply out: every need has to hold, each by one of its alternatives."""
+    combined = [
+        tuple(dict.fromkeys(expression for alternative in chosen for expression in alternative))
+        for chosen in product(*(need.alternatives for need in needs))
+    ]
+    return tuple(node_term(chosen) for chosen in dict.fromkeys(combined) if chosen)
+
 
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
@@ -137,3 +194,37 @@ def _put(parent: Json, key: str, value: Json) -> None:
     """Set *key*, but leave out an empty object where there was none."""
     if value or parent.get(key):
         parent[key] = value
+
+
+_REQUIRED_REPEATED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+_PREFERRED_REPEATED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
+_CHANGEABLE: Final = ("/spec/affinity", "/metadata/annotations")
+
+
+def unbroken(
+    pod: Mapping[str, Any], affinity: Mapping[str, Any], patch: Iterable[Mapping[str, Any]], prefix: str
+) -> bool:
+    """Whether *pod* holds every term that its annotations say it was given, and what is stated now anyway.
+
+    *affinity* is what it would become by *patch*. What nodes have to have, labels, and all but the affinity must not
+    differ; wishes and rules about other pods may, since these follow a cluster that changes from pod to pod.
+    """
+    metadata = pod.get("metadata") or {}
+    given = str((metadata.get("annotations") or {}).get(f"{prefix}/applied", ""))
+    if not given or not all(each["path"].startswith(_CHANGEABLE) for each in patch):
+        return False
+    own = (pod.get("spec") or {}).get("affinity") or {}
+    if _needs(own) != _needs(affinity):
+        return False
+    standing = {
+        fingerprint(term)
+        for kind in ("nodeAffinity", "podAffinity", "podAntiAffinity")
+        for strength in (_REQUIRED_REPEATED, _PREFERRED_REPEATED)
+        if (kind, strength) != ("nodeAffinity", _REQUIRED_REPEATED)
+        for term in (own.get(kind) or {}).get(strength) or []
+    }
+    return standing.issuperset(given.split(","))
+
+
+def _needs(affinity: Mapping[str, Any]) -> object:
+    return (affinity.get("nodeAffinity") or {}).get(_REQUIRED_REPEATED)

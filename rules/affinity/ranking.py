@@ -8,12 +8,12 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from rules.advice import Expression, NodeWish
-from rules.affinity.describe import HOSTNAME, parts
-from rules.candidates import Combined, Scores
-from rules.nodes import Nodes
-from rules.policy import Policy
-from rules.scoring import PERCENT
+from rules.affinity.node_terms import HOSTNAME, parts
+from rules.framework.advice import Expression, NodeWish
+from rules.framework.candidates import Combined, Scores
+from rules.framework.scoring import PERCENT
+from rules.view.nodes import Nodes
+from rules.view.policy import Policy
 
 #: More terms, or sets of nodes, than this cost the scheduler more than they tell it.
 _TERMS: Final = 5

@@ -7,7 +7,7 @@ from itertools import combinations
 from typing import Final, Literal
 
 from pipeline.errors import BadInput
-from rules.labels import short
+from rules.view.labels import short
 
 _AFFINITY: Final = "affinity.volumes.csi-baremetal.dell.com/"
 _ANTI: Final = "antiaffinity.volumes.csi-baremetal.dell.com/"

@@ -49,7 +49,7 @@ class Columns:
 
     *node* numbers *nodes*. *shared* and *whole* are the bytes that a volume of a group, and one that takes the drive,
     can have under all bookings. *taint* has the texts of taints ("": none), *holder* the applications on the drive as
-    in `rules.disks.state.Disks`.
+    in `rules.disks.inventory.Disks`.
     """
 
     capacities: tuple[Capacity, ...]

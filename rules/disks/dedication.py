@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from pipeline.disk_records import Capacity
-from rules.disks.state import Disks
+from rules.disks.inventory import Disks
 from rules.disks.taints import TAINT, encoded
 
 #: The annotation that names the reservation for which a capacity was dedicated.

@@ -12,8 +12,8 @@ import numpy as np
 from pipeline.disk_records import DiskPod
 from rules.disks.annotations import Affinities
 from rules.disks.columns import Columns, Kind, Mask, Numbers
+from rules.disks.inventory import Disks, room
 from rules.disks.requests import Asked
-from rules.disks.state import Disks, room
 
 #: Says of a number, of a capacity or of a node, why it is left out.
 Why = Callable[[int], str]
@@ -23,7 +23,7 @@ Why = Callable[[int], str]
 class Question:
     """What is asked of every node: *pod*'s volumes under *affinities*.
 
-    *avoided*, *barred* and *loud* say of capacities what keeps the pod off (`rules.disks.neighbours`); *own* is the
+    *avoided*, *barred* and *loud* say of capacities what keeps the pod off (`rules.disks.filters`); *own* is the
     taint of its application, "" where no label names it; *reservation* its own, which holds nothing against it.
     *sacrifices* are the sets of preferences to give up, in the order in which they are tried.
     """

@@ -12,15 +12,15 @@ import numpy as np
 
 from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput
-from rules.disks import neighbours, taints
+from rules.disks import filters, taints
 from rules.disks.annotations import TYPES, Affinities, parse
 from rules.disks.columns import Mask, Numbers
 from rules.disks.filters import FILTERS
 from rules.disks.fitting import TRIES, Budget, fit
+from rules.disks.inventory import Disks
 from rules.disks.offers import Offer, Question, offer
 from rules.disks.requests import Asked, requests
 from rules.disks.sizes import grouped
-from rules.disks.state import Disks
 
 #: Scores go from 0 to this, as the scheduler's extenders give them.
 HIGHEST: Final = 10
@@ -72,9 +72,9 @@ def plan(
         disks=disks,
         own=(taints.named(pod) if affinities.automatic else taints.own(pod)) or "",
         reservation=_own_reservation(pod, disks),
-        avoided=neighbours.avoided(pod, affinities, disks),
-        barred=neighbours.barred(pod, disks) if symmetric else {},
-        loud=neighbours.loud(pod, disks) if affinities.quiet else {},
+        avoided=filters.avoided(pod, affinities, disks),
+        barred=filters.barred(pod, disks) if symmetric else {},
+        loud=filters.loud(pod, disks) if affinities.quiet else {},
         sacrifices=affinities.sacrifices(),
     )
     waits = asked.missing or (tuple(_ahead(question)) if sequential else ())

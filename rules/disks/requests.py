@@ -1,10 +1,13 @@
-"""What volumes a pod asks for, and which of its claims are bound already."""
+"""What volumes a pod asks for, and which of its claims are bound already.
+
+What a pod asks of disks.
+"""
 
 from dataclasses import dataclass
 
 from pipeline.disk_records import DRIVER, STORAGE_GROUP, CapacityRequest, DiskPod, Volume
+from rules.disks.inventory import Disks
 from rules.disks.sizes import class_of
-from rules.disks.state import Disks
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,3 +46,12 @@ def requests(pod: DiskPod, disks: Disks) -> Asked:
             group = claim.labels.get(STORAGE_GROUP, "")
             found.append(CapacityRequest(name, class_of(known.media), claim.size, group))
     return Asked(tuple(found), tuple(bound), tuple(dict.fromkeys(missing)))
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Volumes:
+    """The volumes that *pod* mounts, and the *disks* that they are looked for on; *symmetric* as in `plan`."""
+
+    pod: DiskPod
+    disks: Disks
+    symmetric: bool = False

@@ -1,4 +1,7 @@
-"""A stream job as it is placed: operators with their constraints, fused into processing elements (PEs), and pools."""
+"""A stream job as it is placed: operators with their constraints, fused into processing elements (PEs), and pools.
+
+Transitive groups: what shares a token, directly or over others, is one.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -160,3 +163,25 @@ def told(pes: Iterable[Pe]) -> str:
     """Name *pes* for a message: ``PE 0 (Source)``; of many only the first."""
     parts = [f"PE {pe.id} ({', '.join(pe.names)})" if pe.names else f"PE {pe.id}" for pe in pes]
     return ", ".join(parts) if len(parts) <= 6 else f"{', '.join(parts[:5])} and {len(parts) - 5} more"
+
+
+def joined(tokens: Iterable[Iterable[str]]) -> list[list[int]]:
+    """Group the numbers of *tokens* (those of one thing each) by what they share; in order of the first of each."""
+    parent: list[int] = []
+    first: dict[str, int] = {}
+
+    def root(number: int) -> int:
+        while parent[number] != number:
+            parent[number] = parent[parent[number]]
+            number = parent[number]
+        return number
+
+    for number, mine in enumerate(tokens):
+        parent.append(number)
+        for token in mine:
+            other, here = root(first.setdefault(token, number)), root(number)
+            parent[max(other, here)] = min(other, here)
+    groups: dict[int, list[int]] = {}
+    for number in range(len(parent)):
+        groups.setdefault(root(number), []).append(number)
+    return list(groups.values())

@@ -1,17 +1,21 @@
-"""One answer for one job: the nodes of its pools and what each pod gets, or every reason why it cannot be placed."""
+"""One answer for one job: the nodes of its pools and what each pod gets, or every reason why it cannot be placed.
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+What pools ask of nodes: labels of members and indices, taints of exclusive ones; and what is left of a job's.
+"""
 
-from rules.hosts import conflicts, contradictions
-from rules.hosts.cluster import Cluster
-from rules.hosts.marks import labels
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from pipeline.records import Node
+from rules.framework.advice import Json
+from rules.hosts import conflicts
+from rules.hosts import labels as hosts_labels
 from rules.hosts.model import Conflict, Job, Pe, PeId, conflict, told
-from rules.hosts.podrules import PodRules
-from rules.hosts.pods import emitted
+from rules.hosts.nodes import Cluster
+from rules.hosts.pod_rules import PodRules
+from rules.hosts.pods import emitted, labels
 from rules.hosts.pools import Kept, candidates, kept, preferred, settled
-from rules.hosts.problem import Places, Solve, solved
-from rules.hosts.search import by_turns
+from rules.hosts.search import Places, Solve, by_turns, solved
 from rules.hosts.units import Unit, pools_of, units, users_of
 
 #: So many tokens are left out in turn to find which are to blame; with more all are told.
@@ -53,13 +57,13 @@ def plan(job: Job, cluster: Cluster, solve: Solve, before: Kept | None = None) -
     found = [*conflicts.of_operators(job), *conflicts.of_pools(job, cluster, open_to, users), *wrong]
     placed = units(job, cluster, spots)
     marks = labels(job, placed)
-    found += contradictions.with_others(job, cluster, placed, marks)
+    found += conflicts.with_others(job, cluster, placed, marks)
     homeless = {pe for each in found if each.conflict not in _OF_TOKENS for pe in each.pes}
     for unit in placed:
-        found += contradictions.within(job, unit, homeless)
+        found += conflicts.within(job, unit, homeless)
     sound = [unit for unit in placed if unit.nodes]
-    found += contradictions.between(cluster, sound)
-    found += contradictions.crowded(job, sound, found)
+    found += conflicts.between(cluster, sound)
+    found += conflicts.crowded(job, sound, found)
     if found:
         return Refused(tuple(dict.fromkeys(found)))
     chosen = _chosen(job, cluster, {pool.name: open_to[pool.name] for pool in pools_of(job)}, before, placed, solve)
@@ -96,7 +100,7 @@ def _blamed(job: Job, placed: Sequence[Unit], places: Places, solve: Solve) -> C
         fewer = tuple(token for token in tokens if token != each), tuple(name for name in isolated if name != each)
         if solved(_only(placed, *fewer), places, solve) == "impossible":
             tokens, isolated = fewer
-    pes: Sequence[Pe] = contradictions.involved(placed, tokens, isolated) or job.pes
+    pes: Sequence[Pe] = conflicts.involved(placed, tokens, isolated) or job.pes
     causes = [f'hostExlocation("{token}")' for token in tokens] + [f"hostIsolation of {name}" for name in isolated]
     causes += [f"pool {pool.name}" for pool in places.pools]
     message = f"no placement meets all of {', '.join(causes) or 'the hosts'} for {told(pes)}"
@@ -116,3 +120,98 @@ def _only(placed: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]
 
 def _tokens(placed: Sequence[Unit]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(token for unit in placed for token in unit.exlocations))
+
+
+@dataclass(frozen=True, slots=True)
+class NodeAction:
+    """What node *name* is to carry, whether it does already or not, and the *stale* keys of labels that are to go.
+
+    *untaint* says that the job's exclusive taint is to go.
+    """
+
+    name: str
+    labels: Mapping[str, str] = field(default_factory=dict)
+    taints: tuple[Json, ...] = ()
+    stale: tuple[str, ...] = ()
+    untaint: bool = False
+
+    @property
+    def json(self) -> Json:
+        """The action as it is printed."""
+        shown: Json = {"name": self.name, "labels": dict(self.labels), "taints": list(self.taints)}
+        if self.stale or self.untaint:
+            shown["remove"] = {"labels": list(self.stale), "taints": [hosts_labels.EXCLUSIVE] if self.untaint else []}
+        return shown
+
+    def inverse(self, node: Node) -> "NodeAction":
+        """Return what makes *node* again of what the action made of it."""
+        touched = (*self.labels, *self.stale)
+        taints = tuple(
+            {"key": each.key, "value": each.value, "effect": each.effect}
+            for each in node.taints
+            if each.key == hosts_labels.EXCLUSIVE
+        )
+        return NodeAction(
+            self.name,
+            labels={key: node.labels[key] for key in touched if key in node.labels},
+            taints=taints if self.untaint or self.taints else (),
+            stale=tuple(key for key in touched if key not in node.labels),
+            untaint=bool(self.taints) and not taints,
+        )
+
+    def changes(self, node: Node) -> bool:
+        """Whether *node* is not yet as it is to be."""
+        if any(node.labels.get(key) != value for key, value in self.labels.items()):
+            return True
+        if any(key in node.labels for key in self.stale):
+            return True
+        mine = [taint for taint in node.taints if taint.key == hosts_labels.EXCLUSIVE]
+        wanted = [taint["value"] for taint in self.taints]
+        return (self.untaint and bool(mine)) or any(value not in [each.value for each in mine] for value in wanted)
+
+
+def wanted(plan: Plan, nodes: Iterable[Node]) -> list[NodeAction]:
+    """Return what the pools of *plan* ask of *nodes*; labels of the job that nobody asks for any more are stale."""
+    job = plan.job
+    indices = {(host.pool, host.index) for pe in job.pes for host in pe.hosts if host.index is not None}
+    labels: dict[str, dict[str, str]] = {}
+    exclusive: set[str] = set()
+    for name, members in plan.pools.items():
+        for index, node in enumerate(members):
+            mine = labels.setdefault(node, {})
+            mine[hosts_labels.member(job.name, name)] = job.name
+            if (name, index) in indices:
+                mine[hosts_labels.member(job.name, name, index)] = job.name
+            if job.pools[name].exclusive:
+                exclusive.add(node)
+    found = []
+    for each in sorted(nodes, key=lambda node: node.name):
+        ours = labels.get(each.name, {})
+        taints = (
+            ({"key": hosts_labels.EXCLUSIVE, "value": job.name, "effect": "NoSchedule"},)
+            if each.name in exclusive
+            else ()
+        )
+        stale = tuple(key for key in _labels_of(each, job.name) if key not in ours)
+        untaint = not taints and _tainted(each, job.name)
+        if ours or stale or untaint:
+            found.append(NodeAction(each.name, ours, taints, stale, untaint))
+    return found
+
+
+def released(job: str, nodes: Iterable[Node]) -> list[NodeAction]:
+    """Return what is to go from *nodes* when *job* goes."""
+    found = []
+    for each in sorted(nodes, key=lambda node: node.name):
+        stale, tainted = tuple(_labels_of(each, job)), _tainted(each, job)
+        if stale or tainted:
+            found.append(NodeAction(each.name, stale=stale, untaint=tainted))
+    return found
+
+
+def _labels_of(node: Node, job: str) -> list[str]:
+    return [key for key, value in node.labels.items() if key.startswith(hosts_labels.MEMBER) and value == job]
+
+
+def _tainted(node: Node, job: str) -> bool:
+    return any(taint.key == hosts_labels.EXCLUSIVE and taint.value == job for taint in node.taints)

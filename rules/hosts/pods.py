@@ -3,22 +3,47 @@
 Pods that name their node pass by the scheduler, which then checks neither their terms nor taints. So that constraints
 hold in whatever order pods start, the others are told of such nodes: those of the same group go there, those that
 must be apart stay away.
+
+The labels of each pod of a job: by these the terms of the others find it.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from pipeline.records import Taint
-from rules.advice import Expression, Json, NodeNeed, PodTerm
-from rules.affinity.emission import additions
-from rules.affinity.merge import merge
-from rules.affinity.usable import untolerated
-from rules.hosts import keys
-from rules.hosts.cluster import Cluster, bits, tag_expressions
-from rules.hosts.marks import as_group
+from rules.affinity.merge import additions, merge
+from rules.framework.advice import Expression, Json, NodeNeed, PodTerm
+from rules.hosts import labels as hosts_labels
 from rules.hosts.model import Job, Pe, PeId
-from rules.hosts.podrules import PodRules
+from rules.hosts.nodes import Cluster, bits, tag_expressions
+from rules.hosts.pod_rules import PodRules
 from rules.hosts.units import Spot, Unit
+from rules.plugins.schedulable import untolerated
+
+
+def labels(job: Job, units: Sequence[Unit]) -> dict[PeId, dict[str, str]]:
+    """Return the labels that each PE's pod gets."""
+    isolated = [
+        (hosts_labels.isolation(name), hosts_labels.sanitised(name), unit.number)
+        for unit in units
+        for name in unit.isolated
+    ]
+    found = {}
+    for unit in units:
+        from_others = {key: value for key, value, of in isolated if of != unit.number}
+        of_group = {hosts_labels.group(unit.tokens): unit.tokens[0]} if as_group(job, unit) else {}
+        for pe in unit.pes:
+            mine = {hosts_labels.JOB: job.name, hosts_labels.PE: f"{job.name}-{pe.id}"}
+            mine |= {hosts_labels.colocation(token): token for token in pe.colocations}
+            mine |= {hosts_labels.exlocation(token): token for token in pe.exlocations}
+            found[pe.id] = {**mine, **from_others, **of_group}
+    return found
+
+
+def as_group(job: Job, unit: Unit) -> bool:
+    """Whether the members of *unit* find each other by the label of the group instead of by tokens."""
+    return not job.preferred and unit.grouped
+
 
 _NAME: Final = "metadata.name"
 _WISH: Final = 100
@@ -27,7 +52,7 @@ _WISH: Final = 100
 def manifest(job: Job, pe: Pe, rules: PodRules) -> Json:
     """Return the pod of *pe*: its template with *rules* merged into it."""
     metadata, spec = dict(pe.template.get("metadata") or {}), dict(pe.template.get("spec") or {})
-    metadata.setdefault("name", keys.pod_name(job.name, pe.id))
+    metadata.setdefault("name", hosts_labels.pod_name(job.name, pe.id))
     metadata["namespace"] = job.namespace
     metadata["labels"] = {"app": "streams", **(metadata.get("labels") or {})}
     spec.setdefault("containers", [])
@@ -66,18 +91,18 @@ def _rules(
 
 def _terms(job: Job, unit: Unit, pe: Pe) -> Iterator[PodTerm]:
     together = (
-        [(keys.group(unit.tokens), unit.tokens[0])]
+        [(hosts_labels.group(unit.tokens), unit.tokens[0])]
         if as_group(job, unit)
-        else [(keys.colocation(token), token) for token in pe.colocations]
+        else [(hosts_labels.colocation(token), token) for token in pe.colocations]
     )
-    apart = [(keys.exlocation(token), token) for token in pe.exlocations]
-    apart += [(keys.isolation(name), keys.sanitised(name)) for name in pe.isolated]
-    inside = () if job.by_token else (Expression(keys.JOB, "In", (job.name,)),)
+    apart = [(hosts_labels.exlocation(token), token) for token in pe.exlocations]
+    apart += [(hosts_labels.isolation(name), hosts_labels.sanitised(name)) for name in pe.isolated]
+    inside = () if job.by_token else (Expression(hosts_labels.JOB, "In", (job.name,)),)
     for key, value in together:
         selected = (Expression(key, "In", (value,)), *inside)
-        yield PodTerm(False, selected, keys.HOSTNAME, _WISH if job.preferred else None)
+        yield PodTerm(False, selected, hosts_labels.HOSTNAME, _WISH if job.preferred else None)
     for key, value in apart:
-        yield PodTerm(True, (Expression(key, "In", (value,)), *inside), keys.HOSTNAME, None)
+        yield PodTerm(True, (Expression(key, "In", (value,)), *inside), hosts_labels.HOSTNAME, None)
 
 
 def _needs(
@@ -90,10 +115,12 @@ def _needs(
             yield need
     if away and not bound:
         yield NodeNeed((tuple(Expression(_NAME, "NotIn", (name,), field=True) for name in away),))
-    if not exclusive and not untolerated((Taint(keys.EXCLUSIVE, "NoSchedule", job.name),), _tolerations(pe)):
+    if not exclusive and not untolerated((Taint(hosts_labels.EXCLUSIVE, "NoSchedule", job.name),), _tolerations(pe)):
         closed = [pool.name for pool in job.pools.values() if pool.chosen and pool.exclusive]
         if closed:
-            yield NodeNeed((tuple(Expression(keys.member(job.name, name), "DoesNotExist") for name in closed),))
+            yield NodeNeed(
+                (tuple(Expression(hosts_labels.member(job.name, name), "DoesNotExist") for name in closed),)
+            )
 
 
 def _need(job: Job, cluster: Cluster, spot: Spot, pinned: bool) -> NodeNeed | None:
@@ -101,7 +128,7 @@ def _need(job: Job, cluster: Cluster, spot: Spot, pinned: bool) -> NodeNeed | No
     if spot.pinned and pinned:
         return None
     if spot.pool:
-        return NodeNeed(((Expression(keys.member(job.name, spot.pool, spot.index), "In", (job.name,)),),))
+        return NodeNeed(((Expression(hosts_labels.member(job.name, spot.pool, spot.index), "In", (job.name,)),),))
     pool = job.pools.get(spot.host.pool)
     if pool is not None and not pool.literal:
         return NodeNeed((tag_expressions(pool.tags),)) if pool.tags else None
@@ -135,7 +162,7 @@ def _away(unit: Unit, pins: Sequence[tuple[str, Unit]]) -> list[str]:
 
 
 def _toleration(job: str) -> Json:
-    return {"key": keys.EXCLUSIVE, "operator": "Equal", "value": job, "effect": "NoSchedule"}
+    return {"key": hosts_labels.EXCLUSIVE, "operator": "Equal", "value": job, "effect": "NoSchedule"}
 
 
 def _tolerations(pe: Pe) -> tuple[Mapping[str, Any], ...]:

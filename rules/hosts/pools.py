@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from rules.hosts import keys
-from rules.hosts.cluster import Cluster, NodeSet, bits
+from rules.hosts import labels
 from rules.hosts.model import Job, Pe, Pool
+from rules.hosts.nodes import Cluster, NodeSet, bits
 from rules.hosts.units import Unit, pools_of
 
 #: The nodes that each pool had before, in order; None where a place had none that is known.
@@ -36,8 +36,8 @@ def kept(job: Job, cluster: Cluster) -> Kept:
     found: dict[str, Sequence[str | None]] = {}
     for pool in pools_of(job):
         places: list[str | None] = [None] * (pool.size or 0)
-        labelled = {key: at for at in range(len(places)) for key in [keys.member(job.name, pool.name, at)]}
-        whole = keys.member(job.name, pool.name)
+        labelled = {key: at for at in range(len(places)) for key in [labels.member(job.name, pool.name, at)]}
+        whole = labels.member(job.name, pool.name)
         members = [node for node in cluster.records if node.labels.get(whole) == job.name]
         rest = []
         for node in members:

@@ -3,11 +3,10 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rules.hosts import keys
-from rules.hosts.cluster import Cluster, NodeSet
-from rules.hosts.groups import joined
-from rules.hosts.job import DEFAULT_POOL
-from rules.hosts.model import Host, Job, Pe, Pool
+from rules.hosts import labels
+from rules.hosts.model import Host, Job, Pe, Pool, joined
+from rules.hosts.nodes import Cluster, NodeSet
+from rules.hosts.parse import DEFAULT_POOL
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,10 +123,10 @@ def beside_others(job: Job, cluster: Cluster, unit: Unit) -> NodeSet:
     """Return the nodes that pods of other jobs leave to *unit*, whose tokens reach beyond its job."""
     nodes = cluster.every
     for token in unit.exlocations:
-        nodes &= ~cluster.carrying(job.namespace, keys.exlocation(token), token)
+        nodes &= ~cluster.carrying(job.namespace, labels.exlocation(token), token)
     for name in unit.isolated:
-        nodes &= ~cluster.carrying(job.namespace, keys.isolation(name), keys.sanitised(name))
+        nodes &= ~cluster.carrying(job.namespace, labels.isolation(name), labels.sanitised(name))
     if not job.preferred and not unit.grouped:
         for token in unit.tokens:
-            nodes &= cluster.carrying(job.namespace, keys.colocation(token), token) or cluster.every
+            nodes &= cluster.carrying(job.namespace, labels.colocation(token), token) or cluster.every
     return nodes

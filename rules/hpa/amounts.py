@@ -1,6 +1,8 @@
 """Amounts of allocatable resources, exact: whole millicores, whole bytes, whole items.
 
-The grammar of a quantity is that of `pipeline.quantity`; binary floats have no part in it, so that .1 + .2 is .3.
+The grammar of a quantity is that of `pipeline.objects.quantity`; binary floats have no part in it, so that .1 + .2 is .3.
+
+What can be wrong with an intent, told apart by who has to mend it.
 """
 
 import re
@@ -8,8 +10,16 @@ from collections.abc import Mapping
 from decimal import Decimal
 from typing import Final
 
-from pipeline.errors import BadInput
-from rules.hpa.errors import Undecodable
+from pipeline.errors import BadInput, ColocationError
+
+
+class Undecodable(BadInput):
+    """A value is of another type than the field's: the body says nothing that could be judged."""
+
+
+class Contradiction(ColocationError):
+    """Intents and manifest, or two intents, ask for what cannot hold at once."""
+
 
 Given = int | float | str
 

@@ -16,10 +16,10 @@ import pyarrow.compute as pc
 
 from featurestore.snapshot import Snapshot
 from pipeline.records import Node, Pod, Taint
-from rules.candidates import Mask
-from rules.nodes import Nodes
-from rules.running import units
-from rules.tables import other_requests
+from rules.framework.candidates import Mask
+from rules.view.builder import other_requests
+from rules.view.nodes import Nodes
+from rules.view.running_pods import units
 
 Whole = npt.NDArray[np.int64]
 Index = npt.NDArray[np.intp]

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from rules.hpa import amounts
-from rules.hpa.levels import item_template
+from rules.hpa.validation import item_template
 
 #: Of an object that does not say: what Kubernetes assumes for the namespace, and the kind that is meant most often.
 NAMESPACE: Final = "default"

@@ -16,7 +16,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from rules.candidates import Mask
+from rules.framework.candidates import Mask
 from rules.hpa.fleet import Fleet, Index, Whole, part
 
 #: Up to so many combinations of replicas (the product of replicas + 1 over the things) a refusal is exact.

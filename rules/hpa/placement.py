@@ -4,17 +4,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from rules import contention
-from rules.advice import Advice
-from rules.candidates import Candidates, Mask, Opinion, combine
+from rules.framework.advice import Advice
+from rules.framework.candidates import Candidates, Mask, Opinion, combine
 from rules.hpa import sharing
 from rules.hpa.fleet import Fleet
 from rules.hpa.model import Group, Intents
-from rules.hpa.needs import Stated, Workload, workloads
 from rules.hpa.packing import YES
+from rules.hpa.partitions import Company, Partition, render
 from rules.hpa.reasons import Unsatisfied, refusals
+from rules.hpa.requirements import Stated, Workload, workloads
 from rules.hpa.scoring import Scored, score, thing
-from rules.partitions import Company, Partition, render
 
 RULE: Final = "hpa"
 GROUP: Final = "group"
@@ -93,7 +92,7 @@ def place(
         if len(combined.best) < count:
             unsatisfied += refusals(each.key, each.loads, fleet, each.scored, each.group, combined)
     refused = {each.app for each in unsatisfied}
-    parted = contention.part([each for each in partitions if each.app not in refused], company)
+    parted = sharing.part([each for each in partitions if each.app not in refused], company)
     for apart in parted.unplaced:
         said = "undecided: " if apart.undecided else ""
         unsatisfied += [

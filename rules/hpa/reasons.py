@@ -6,12 +6,12 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from rules.candidates import Combined, Mask
-from rules.hpa.errors import Contradiction
+from rules.framework.candidates import Combined, Mask
+from rules.hpa.amounts import Contradiction
 from rules.hpa.fleet import Fleet
 from rules.hpa.model import Group, Label
-from rules.hpa.needs import Stated, Workload, needs
 from rules.hpa.packing import NO, STATES, UNDECIDED, YES, pack
+from rules.hpa.requirements import Stated, Workload, needs
 from rules.hpa.scoring import Scored, thing
 
 

@@ -11,11 +11,11 @@ from typing import Final
 
 import numpy as np
 
-from rules.candidates import Mask, Scores
-from rules.hpa.errors import Contradiction
+from rules.framework.candidates import Mask, Scores
+from rules.hpa.amounts import Contradiction
 from rules.hpa.fleet import Fleet
-from rules.hpa.needs import Stated, Workload, needs
 from rules.hpa.packing import NO, YES, Answers, Thing, pack
+from rules.hpa.requirements import Stated, Workload, needs
 
 #: Up to so many wishes of one application every combination is looked at.
 WISHES: Final = 10

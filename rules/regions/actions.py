@@ -5,9 +5,9 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from rules.regions import notifications
+from rules.regions import events
 from rules.regions.events import Outcome, Timer, TimerKind
-from rules.regions.region import SAMPLES, Average, Mark, Region, RegionStatus, Span, State, unmarked
+from rules.regions.model import SAMPLES, Average, Mark, Region, RegionStatus, Span, State, unmarked
 
 #: The event's type is that of the row, which a table cannot tell the type checker; *now* in epoch milliseconds.
 Effect = Callable[[Region, Any, int], Outcome]
@@ -74,7 +74,7 @@ def _reset(region: Region, event: Any, now: int) -> Outcome:
             pe_to_completion=marks,
             current_timer_seq_id=timer,
         )
-        return Outcome(given_up, notifications.reset_failed(given_up.status))
+        return Outcome(given_up, events.reset_failed(given_up.status))
     resetting = _with(
         region,
         state=State.RESETTING,
@@ -84,7 +84,7 @@ def _reset(region: Region, event: Any, now: int) -> Outcome:
         current_timer_seq_id=timer,
     )
     limit = Timer(TimerKind.RESET_TIMEOUT, region.spec.reset_timeout, timer)
-    return Outcome(resetting, notifications.trigger_reset(resetting.status), limit)
+    return Outcome(resetting, events.trigger_reset(resetting.status), limit)
 
 
 def _reset_healthy(region: Region, event: Any, now: int) -> Outcome:
@@ -146,7 +146,7 @@ def _lose(region: Region, event: Any, now: int) -> Outcome:
 
 def _drain(region: Region, event: Any, now: int) -> Outcome:
     draining = _with(region, state=State.DRAINING, drain_start_timestamp=now)
-    return Outcome(draining, notifications.trigger_drain(draining.status), _drain_limit(draining))
+    return Outcome(draining, events.trigger_drain(draining.status), _drain_limit(draining))
 
 
 def _drain_asked(region: Region, event: Any, now: int) -> Outcome:
@@ -197,12 +197,12 @@ def _completed(region: Region, completed: int, current: int, now: int) -> Region
 def _complete(region: Region, event: Any, now: int) -> Outcome:
     current = region.status.current_seq_id
     done = _completed(region, current, current + 1, now)
-    return Outcome(done, notifications.resume(done.status, pending=False), next_drain(done))
+    return Outcome(done, events.resume(done.status, pending=False), next_drain(done))
 
 
 def _complete_pending(region: Region, event: Any, now: int) -> Outcome:
     done = _completed(region, region.status.pending_seq_id, region.status.current_seq_id, now)
-    return Outcome(done, notifications.drained(done.status), next_drain(done))
+    return Outcome(done, events.drained(done.status), next_drain(done))
 
 
 def _go_on(region: Region, mark: Mark, event: Any) -> Outcome:
@@ -214,7 +214,7 @@ def _go_on(region: Region, mark: Mark, event: Any) -> Outcome:
         pending_seq_id=current,
         current_seq_id=current + 1,
     )
-    return Outcome(waiting, notifications.resume(waiting.status, pending=True))
+    return Outcome(waiting, events.resume(waiting.status, pending=True))
 
 
 def _go_on_after_checkpoint(region: Region, event: Any, now: int) -> Outcome:
@@ -244,7 +244,7 @@ def _reset_completed(region: Region, event: Any, now: int) -> Outcome:
             status.recent_resets, Span(status.last_completed_seq_id, status.reset_start_timestamp, took)
         ),
     )
-    return Outcome(done, notifications.resume(done.status, pending=False), next_drain(done))
+    return Outcome(done, events.resume(done.status, pending=False), next_drain(done))
 
 
 _R_TELLS = (

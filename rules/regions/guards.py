@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from rules.regions.region import Mark, Region
+from rules.regions.model import Mark, Region
 
 _DRAINED = (Mark.CHECKPOINT_DONE, Mark.BLOCKING_CHECKPOINT_DONE)
 

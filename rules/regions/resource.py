@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from pipeline.errors import BadInput
-from rules.regions.region import Region, RegionSpec, RegionStatus, initial
+from rules.regions.model import Region, RegionSpec, RegionStatus, initial
 
 _T = TypeVar("_T")
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks import __main__ as command
-from benchmarks.figures import Figure
+from benchmarks.reporting import Figure
 
 
 def _fails(scale: float) -> list[Figure]:
@@ -24,7 +24,7 @@ def benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
     }
     for name, run in runs.items():
         monkeypatch.setitem(sys.modules, f"benchmarks.{name}", SimpleNamespace(run=run))
-    monkeypatch.setattr(command, "BENCHMARKS", tuple(runs))
+    monkeypatch.setattr(command, "BENCHMARKS", {name: name for name in runs})
 
 
 @pytest.mark.usefixtures("benchmarks")
@@ -40,8 +40,8 @@ def test_after_one_that_breaks_the_others_run(capsys: pytest.CaptureFixture[str]
 def test_after_one_that_lacks_a_package_the_others_run(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(command, "BENCHMARKS", ("webhook_client", "meets"))
-    monkeypatch.delitem(sys.modules, "benchmarks.webhook_client", raising=False)
+    monkeypatch.setattr(command, "BENCHMARKS", {"webhook_client": "serving.client", "meets": "meets"})
+    monkeypatch.delitem(sys.modules, "benchmarks.serving.client", raising=False)
     monkeypatch.setitem(sys.modules, "jsonpatch", None)
     assert command.main(["--all"]) == 1
     printed = capsys.readouterr().out

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from benchmarks.dominant import guessed_apart
-from featurestore.interference.evidence import VictimFit
-from featurestore.profiles import RESOURCES
+from benchmarks.interference.dominant_resource import guessed_apart
+from featurestore.features.profiles import RESOURCES
+from featurestore.model.types import VictimFit
 
 OWN = np.repeat(np.array(RESOURCES), 10)
 

@@ -4,9 +4,9 @@ from datetime import UTC, datetime, timedelta
 import pyarrow.compute as pc
 import pytest
 
-from benchmarks import histories
-from benchmarks.growth import TOLERANCE, exponent, loglinear
-from benchmarks.results import keep
+from benchmarks.reporting import keep
+from benchmarks.simulation import histories
+from benchmarks.training.scaling import TOLERANCE, exponent, loglinear
 
 END = datetime(2024, 6, 3, tzinfo=UTC)
 

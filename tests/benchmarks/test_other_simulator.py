@@ -9,10 +9,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks import simulator
-from benchmarks.measures import Pairs, auroc, calibration_error, f1, never_pairs, often_pairs, precision, seen_pairs
-from benchmarks.methods import learned, naive
-from benchmarks.worlds import fits
+from benchmarks.interference.methods import learned, naive
+from benchmarks.interference.metrics import (
+    Pairs,
+    auroc,
+    calibration_error,
+    f1,
+    never_pairs,
+    often_pairs,
+    precision,
+    seen_pairs,
+)
+from benchmarks.simulation import cluster
+from benchmarks.simulation.design_matrices import fits
 from tests.conftest import SHARED
 
 #: Worlds of 20,000 activations; the specification's floors are of means over worlds.
@@ -74,7 +83,7 @@ def _records(runs):
     def real(name):
         return runs[name].to_numpy().astype(float)
 
-    return simulator.Records(
+    return cluster.Records(
         function=whole("f"),
         node=whole("node"),
         start=real("start"),

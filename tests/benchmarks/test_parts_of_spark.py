@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from benchmarks.spark import Fit, _apart, _figures, _usual
+from benchmarks.training.spark import Fit, _apart, _figures, _usual
 
 STEPS = {"steps": {"fit": {"parts": 2, "retried": 0, "processes": ["a:1", "a:2"], "peak_mb": 400.0}}}
 

@@ -8,8 +8,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks import cycle, pictures, retention
-from benchmarks.figures import Figure
+from benchmarks import plots
+from benchmarks.collection import cycle, retention
+from benchmarks.reporting import Figure
 
 _SVG = "{http://www.w3.org/2000/svg}"
 
@@ -23,14 +24,14 @@ def _numbers(text: str) -> Mapping[str, object]:
     ("largest", "end"), [(0.7, 1.0), (1.0, 1.0), (1.2, 2.0), (11.76, 20.0), (21.0, 50.0), (300.0, 500.0)]
 )
 def test_an_axis_ends_with_a_round_number(largest: float, end: float) -> None:
-    assert pictures.top(largest) == pytest.approx(end)
+    assert plots.top(largest) == pytest.approx(end)
 
 
 def test_a_line_is_to_scale() -> None:
-    drawn = ElementTree.fromstring(pictures.line("<file>", "MB", [5.0, 10.0, 0.0], below="day", marks={}))
+    drawn = ElementTree.fromstring(plots.line("<file>", "MB", [5.0, 10.0, 0.0], below="day", marks={}))
     polyline = drawn.find(f"{_SVG}polyline")
     assert polyline is not None
-    left, upper, right, lower = pictures.BOX
+    left, upper, right, lower = plots.BOX
     middle = (left + right) / 2
     wanted = [(left, (upper + lower) / 2), (middle, upper), (right, lower)]  # of an axis to 10
     points = [tuple(map(float, point.split(","))) for point in polyline.attrib["points"].split()]
@@ -39,8 +40,8 @@ def test_a_line_is_to_scale() -> None:
 
 
 def test_bars_are_as_high_as_their_values() -> None:
-    drawn = ElementTree.fromstring(pictures.bars("t", "s", {"a": (4.0, 1.0), "b": (2.0, 5.0)}, ("x", "y")))
-    _, upper, _, lower = pictures.BOX
+    drawn = ElementTree.fromstring(plots.bars("t", "s", {"a": (4.0, 1.0), "b": (2.0, 5.0)}, ("x", "y")))
+    _, upper, _, lower = plots.BOX
     heights = [float(each.attrib["height"]) / (lower - upper) for each in drawn.findall(f"{_SVG}rect")[:4]]
     assert heights == pytest.approx([0.8, 0.2, 0.4, 1.0], abs=0.001)  # of an axis to 5
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, Page, Route, expect
 
-from jobs.service.auth import Token
+from jobs.server.auth import Token
 from pipeline.errors import BadInput, Temporary
 from tests.support.browser import PATIENCE, Seen, needs_chromium, visiting
 from tests.support.service import AT, Fakes, running

@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from jobs.bootstrap.keeping import Keeper, Objects
+from jobs.certificates.secrets import Keeper, Objects
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.cluster.conftest import Running
 from tests.support import installed

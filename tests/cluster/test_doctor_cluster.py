@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from jobs import permissions
 from jobs.config import ClusterSettings, DiskSettings, HostsSettings, KubernetesSettings, RegionsSettings, Settings
-from jobs.doctor import examine
+from jobs.doctor import kubernetes
+from jobs.doctor.checks import examine
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
@@ -26,7 +26,7 @@ def test_an_administrator_has_every_right_and_the_clocks_agree(
     )
     found = {each.check: each for each in examine(settings, datetime.now(UTC)) if each.source == "kubernetes"}
     told = {check: each.verdict for check, each in found.items() if check.startswith("permissions")}
-    assert told == {f"permissions: {name}": "ok" for name in permissions.NEEDS}
+    assert told == {f"permissions: {name}": "ok" for name in kubernetes.NEEDS}
     assert found["clock"].verdict == "ok"
 
 

@@ -16,8 +16,8 @@ import httpx
 import pytest
 import yaml
 
-from jobs.demo.pes import Manner
-from jobs.regions import paths, workload
+from jobs.demo.fake_pes import Manner
+from jobs.regions import manager, resources
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from tests.cluster.conftest import Running
@@ -37,8 +37,8 @@ POOLS = "/apis/streams.ibm.com/v1alpha1/namespaces/default/hostpools"
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
 REGIONS = Path(__file__).parents[2] / "deploy" / "regions"
 #: Where a served kind shows that it is there.
-KINDS = {"hostpools": POOLS, "streamscrs": paths.regions("default"), "streamscros": paths.operators("default"),
-         "streamspes": paths.elements("default"), "streamsjobs": paths.jobs("default")}  # fmt: skip
+KINDS = {"hostpools": POOLS, "streamscrs": resources.regions("default"), "streamscros": resources.operators("default"),
+         "streamspes": resources.elements("default"), "streamsjobs": resources.jobs("default")}  # fmt: skip
 
 
 @pytest.fixture(scope="module")
@@ -178,9 +178,9 @@ def operator(made: Installed, directory: Path) -> None:
     admin = KubernetesClient(kubeconfig=made.cluster.kubeconfig)
     regions = [{"regionIndex": 0, "pesInRegion": [0], "trigger": "periodic", "period": 5}]
     job = Job(admin, f"job{uuid.uuid4().hex[:6]}", regions, directory)
-    deployment = f"{paths.deployments('default')}/{paths.operator_name(job.name)}"
-    service = f"{paths.services('default')}/{paths.service_name(job.name)}"
-    asked = f"{paths.operators('default')}/{paths.operator_name(job.name)}"
+    deployment = f"{resources.deployments('default')}/{resources.operator_name(job.name)}"
+    service = f"{resources.services('default')}/{resources.service_name(job.name)}"
+    asked = f"{resources.operators('default')}/{resources.operator_name(job.name)}"
 
     def found(path: str) -> dict[str, Any]:
         status, answer = made.cluster.call("GET", path)
@@ -189,14 +189,14 @@ def operator(made: Installed, directory: Path) -> None:
     job.apply()
     wait_for(lambda: bool(found(deployment)) and bool(found(service)), PATIENCE)
     for path in (deployment, service):
-        old = {"metadata": {"annotations": {workload.HASH: "of another version"}}}
+        old = {"metadata": {"annotations": {manager.HASH: "of another version"}}}
         assert made.cluster.call("PATCH", path, old, MERGE)[0] == 200
     assert made.cluster.call("PATCH", asked, {"spec": {"logLevel": "debug"}}, MERGE)[0] == 200
     for path in (deployment, service):
-        wait_for(lambda path=path: "another" not in found(path)["metadata"]["annotations"][workload.HASH], PATIENCE)
+        wait_for(lambda path=path: "another" not in found(path)["metadata"]["annotations"][manager.HASH], PATIENCE)
     job.send("DELETE", asked)
     wait_for(lambda: not found(deployment) and not found(service), PATIENCE)
-    for path in (f"{paths.regions('default')}/{job.name}-cr0", f"{paths.jobs('default')}/{job.name}"):
+    for path in (f"{resources.regions('default')}/{job.name}-cr0", f"{resources.jobs('default')}/{job.name}"):
         job.send("DELETE", path)
 
 
@@ -270,9 +270,9 @@ def test_an_operator_of_regions_needs_no_more_than_its_role_in_the_namespace_of_
                 with contextlib.suppress(SourceError):
                     admin.send("DELETE", path)
         for path in (
-            f"{paths.regions('default')}/{job.name}-cr0",
-            f"{paths.operators('default')}/{paths.operator_name(job.name)}",
-            f"{paths.jobs('default')}/{job.name}",
+            f"{resources.regions('default')}/{job.name}-cr0",
+            f"{resources.operators('default')}/{resources.operator_name(job.name)}",
+            f"{resources.jobs('default')}/{job.name}",
         ):
             admin.send("DELETE", path)
     [role] = [each for each in given if each["kind"] == "Role"]

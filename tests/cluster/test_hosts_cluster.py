@@ -14,9 +14,8 @@ from featurestore.store import control
 from featurestore.store.control import Control
 from jobs.cli import main
 from jobs.config import HostsSettings
-from jobs.hosts.reconciling import reconcile
-from jobs.service.hostbodies import HostConstraints
-from jobs.service.hosts import HostJobs
+from jobs.hosts.api import HostConstraints, HostJobs
+from jobs.hosts.reconcile import reconcile
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.cluster import NODES, PODS, STRATEGIC, Cluster, wait_for
 

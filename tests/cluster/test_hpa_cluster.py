@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from jobs.cli import main
-from jobs.hpa import nodes
+from jobs.hpa.files import nodes
 from rules.hpa.fleet import of_records
 from rules.hpa.packing import YES
 from rules.hpa.placement import place

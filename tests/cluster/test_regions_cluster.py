@@ -15,16 +15,16 @@ import pytest
 import yaml
 
 from jobs.config import KubernetesSettings, RegionsSettings
-from jobs.demo.pes import Manner
-from jobs.regions import paths
-from jobs.regions.gauges import GAUGES
-from jobs.regions.managing import Managing
-from jobs.regions.reading import rows
+from jobs.demo.fake_pes import Manner
+from jobs.regions import resources
+from jobs.regions.client import rows
+from jobs.regions.manager import Managing
+from jobs.regions.metrics import GAUGES
 from jobs.regions.resources import read
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from rules.regions.events import Notification
-from rules.regions.region import RegionStatus, State
+from rules.regions.model import RegionStatus, State
 from tests.support.region_operators import Served, simulated
 from tests.support.region_world import MERGE, Job, free_ports, free_udp_port, wait_for
 
@@ -163,9 +163,9 @@ def job(defined: None, client: KubernetesClient, tmp_path: Path) -> Iterator[Job
             with contextlib.suppress(SourceError):
                 client.send("DELETE", path)
     for path in (
-        *(f"{paths.regions('default')}/{made.name}-cr{index}" for index in (0, 1)),
-        f"{paths.operators('default')}/{paths.operator_name(made.name)}",
-        f"{paths.jobs('default')}/{made.name}",
+        *(f"{resources.regions('default')}/{made.name}-cr{index}" for index in (0, 1)),
+        f"{resources.operators('default')}/{resources.operator_name(made.name)}",
+        f"{resources.jobs('default')}/{made.name}",
     ):
         client.send("DELETE", path)
 
@@ -288,8 +288,8 @@ def test_operators_come_and_go_with_their_resources(
     settings = RegionsSettings(manage=True, image="registry.example/colocation-advisor:0.1")
     managing = Managing("c1", KubernetesSettings(kubeconfig=kubeconfig), settings)
     made = (
-        f"{paths.deployments('default')}/{paths.operator_name(job.name)}",
-        f"{paths.services('default')}/{paths.service_name(job.name)}",
+        f"{resources.deployments('default')}/{resources.operator_name(job.name)}",
+        f"{resources.services('default')}/{resources.service_name(job.name)}",
     )
 
     def there() -> list[bool]:
@@ -309,7 +309,7 @@ def test_operators_come_and_go_with_their_resources(
         wait_for(lambda: there() == [True, True], what="the Deployment and the Service")
         deployment, service = (json.loads(client.get(path)) for path in made)
         assert service["spec"]["clusterIP"] == "None"
-        path = f"{paths.operators('default')}/{paths.operator_name(job.name)}"
+        path = f"{resources.operators('default')}/{resources.operator_name(job.name)}"
         job.send("PATCH", path, {"spec": {"logLevel": "debug"}}, MERGE)
 
         def generation() -> int:
@@ -322,7 +322,7 @@ def test_operators_come_and_go_with_their_resources(
         wait_for(lambda: there() == [False, False], what="their removal")
     finally:
         managing.close()
-        for path in (f"{paths.regions('default')}/{job.name}-cr0", f"{paths.jobs('default')}/{job.name}"):
+        for path in (f"{resources.regions('default')}/{job.name}-cr0", f"{resources.jobs('default')}/{job.name}"):
             client.send("DELETE", path)
 
 
@@ -341,4 +341,4 @@ def test_what_the_schemas_forbid_is_refused(defined: None, client: KubernetesCli
             "spec": {**spec, **change},
         }
         with pytest.raises(SourceError, match="status 422"):
-            client.send("POST", paths.regions("default"), json.dumps(body).encode())
+            client.send("POST", resources.regions("default"), json.dumps(body).encode())

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from featurestore.store import queries
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
-from jobs.supervisor.board import Board
-from jobs.supervisor.watching import Watches
+from jobs.supervisor.status_writer import Board
+from jobs.supervisor.watches import Watches
 from tests.support.cluster import PODS, Cluster, wait_for
 
 pytestmark = pytest.mark.cluster

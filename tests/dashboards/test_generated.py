@@ -9,9 +9,9 @@ import yaml
 
 from dashboards.generate import DIRECTORY, documents
 from dashboards.table import DASHBOARDS
-from jobs.service import described
-from jobs.service.families import pairs
+from jobs.metrics import model
 from tests.support.dashboards import panels, queries, variables
+from tools.docgen import metrics
 
 BUILT: dict[str, dict[str, Any]] = {name: json.loads(text) for name, text in documents().items()}
 
@@ -55,7 +55,7 @@ def named(query: str) -> set[str]:
 
 def unknown(name: str) -> dict[str, set[str]]:
     """Return the metrics that the code has none of, by the query of dashboard *name* that asks for them."""
-    known = {described.name(family) for family in described.families()}
+    known = {metrics.name(family) for family in metrics.families()}
     document = BUILT[f"{name}.json"]
     found = {query: named(query) - known for query in (*queries(document), *variables(document).values())}
     return {query: metrics for query, metrics in found.items() if metrics}
@@ -68,7 +68,7 @@ def test_it_asks_for_metrics_of_the_reference_alone(name: str) -> None:
 
 def test_a_metric_that_is_renamed_in_the_code_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
     [heat_map] = [panel for panel in panels(BUILT["interference.json"]) if panel["title"] == "Victim by aggressor"]
-    monkeypatch.setattr(pairs, "_VALUES", tuple((column, f"{name}s", text) for column, name, text in pairs._VALUES))
+    monkeypatch.setattr(model, "_VALUES", tuple((column, f"{name}s", text) for column, name, text in model._VALUES))
     assert unknown("interference")[heat_map["targets"][0]["expr"]] == {"colocation_pair_slowdown_ratio"}
 
 
@@ -80,12 +80,12 @@ ZEROS = [(name, query) for name in SHOWS for query in queries(BUILT[f"{name}.jso
 def test_a_zero_in_place_of_nothing_hides_no_metric_that_is_renamed(
     name: str, query: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    there = {described.name(family): family for family in described.families()}
+    there = {metrics.name(family): family for family in metrics.families()}
     assert named(query)
     for metric in named(query):
         left = [family for known, family in there.items() if known != metric]
         assert len(left) == len(there) - 1
-        monkeypatch.setattr(described, "families", lambda left=left: left)
+        monkeypatch.setattr(metrics, "families", lambda left=left: left)
         assert unknown(name)[query] == {metric}
 
 

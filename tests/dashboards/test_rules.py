@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from jobs.service import described
+from tools.docgen import metrics
 
 RULES = Path(__file__).parents[2] / "dashboards" / "prometheus"
 needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="not installed: promtool")
@@ -46,6 +46,6 @@ def test_every_alert_is_tested_both_ways() -> None:
 
 
 def test_every_metric_of_a_rule_is_one_of_the_service() -> None:
-    known = {described.name(family) for family in described.families()}
+    known = {metrics.name(family) for family in metrics.families()}
     for metric in re.findall(r"\bcolocation_\w+", (RULES / "rules.yaml").read_text()):
         assert re.sub(r"_(bucket|count|sum)$", "", metric) in known, metric

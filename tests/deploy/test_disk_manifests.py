@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from rules.disks.annotations import parse
-from rules.disks.reserving import written
+from rules.disks.reservations import written
 from tests.support.disks import ANNOTATIONS
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "disks"

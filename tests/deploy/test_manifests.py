@@ -18,15 +18,16 @@ from deploy.kustomize import OVERLAYS
 from deploy.parts import BASE, CHOSEN, SETTINGS
 from deploy.traffic import OF_REPLICAS, monitors, webhook
 from jobs.config import Settings
-from jobs.service import described
-from jobs.service.counts import Tally
-from jobs.service.families import admission, freshness, refusals, replica
-from jobs.supervisor.status import WriterStatus
+from jobs.metrics import pipeline
+from jobs.metrics import webhook as metrics_webhook
+from jobs.metrics.counters import Tally
+from jobs.runtime.status import WriterStatus
 from pipeline.objects import workflow_texts
-from rules.policy import Policy
 from rules.recommend import recommend
-from rules.view import prepare
+from rules.view.policy import Policy
+from rules.view.view import prepare
 from tests.support.worlds import NOW, World, node
+from tools.docgen import metrics
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 INSTALL = Install()
@@ -305,15 +306,15 @@ def test_every_overlay_keeps_tokens_and_certificates() -> None:
 def test_of_replicas_prometheus_keeps_what_they_count_themselves_and_nothing_twice() -> None:
     """Dashboards sum over instances; what all of them know of the same snapshot is asked of the writer alone."""
     own = {
-        described.name(family)
+        metrics.name(family)
         for families in (
-            admission.admission(Tally()), refusals.refusals(Counter()), freshness.snapshot(freshness.Loads(), 0.0),
-            freshness.watches((), 0.0), replica.replica(WriterStatus(), 0.0),
+            metrics_webhook.admission(Tally()), metrics_webhook.refusals(Counter()), pipeline.snapshot(pipeline.Loads(), 0.0),
+            pipeline.watches((), 0.0), pipeline.replica(WriterStatus(), 0.0),
         )
         for family in families
     } | {"colocation_serving_restarts_total"}  # fmt: skip
     kept = re.compile("|".join(OF_REPLICAS))
-    assert {name for family in described.families() if kept.fullmatch(name := described.name(family))} == own
+    assert {name for family in metrics.families() if kept.fullmatch(name := metrics.name(family))} == own
     assert kept.fullmatch("colocation_webhook_duration_seconds_bucket")
     of_writer, of_replicas = monitors(INSTALL)
     assert of_replicas["spec"]["endpoints"][0]["metricRelabelings"][0]["regex"] == kept.pattern

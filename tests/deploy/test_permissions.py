@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from deploy import rights
-from jobs import permissions
+from jobs.doctor import kubernetes
 
 
 def given(rules: Iterable[Any]) -> set[tuple[str, str, str]]:
@@ -23,7 +23,7 @@ def asked(*features: str) -> set[tuple[str, str, str]]:
     return {
         (right.group, right.resource, verb)
         for feature in features
-        for right in permissions.NEEDS[feature].rights
+        for right in kubernetes.NEEDS[feature].rights
         for verb in right.verbs
     }
 
@@ -45,4 +45,4 @@ def test_the_doctor_asks_for_each_right_of_the_role(features: tuple[str, ...]) -
 
 
 def test_every_feature_has_a_role() -> None:
-    assert {each for features in ROLES for each in features} == set(permissions.NEEDS)
+    assert {each for features in ROLES for each in features} == set(kubernetes.NEEDS)

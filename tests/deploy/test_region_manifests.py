@@ -8,7 +8,7 @@ import msgspec
 import pytest
 import yaml
 
-from rules.regions.region import RegionSpec, RegionStatus, State
+from rules.regions.model import RegionSpec, RegionStatus, State
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "regions"
 DOCUMENTS = [

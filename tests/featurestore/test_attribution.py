@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.attribution.attribute import attribute, counts
+from featurestore.features.attribution import attribute, counts
 
 SECOND = 1_000_000
 TIME = pa.timestamp("us", tz="UTC")
@@ -223,7 +223,7 @@ def test_in_parts_the_same(monkeypatch):
     )
     activations = pa.concat_tables([runs(*wanted), *named])
     whole = attribute(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND)
-    monkeypatch.setattr("featurestore.attribution.attribute.PART", 4)
+    monkeypatch.setattr("featurestore.features.attribution.PART", 4)
     for threads in (1, 3):
         parts = attribute(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND, threads=threads)
         assert parts.to_pylist() == whole.to_pylist()

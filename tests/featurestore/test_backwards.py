@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from featurestore.interference.backwards import apart
-from featurestore.interference.evidence import Options, Told
-from featurestore.interference.pairs import learn
-from featurestore.interference.victim import fit_victim
-from featurestore.interference.weighing import weigh
+from featurestore.model.pairs.classify import learn
+from featurestore.model.pairs.posterior import weigh
+from featurestore.model.regression.bias_correction import apart
+from featurestore.model.regression.victim import fit_victim
+from featurestore.model.types import Options, Told
 from tests.support.worked_out import NODES, SPAN, evidence, one_by_one, slowed
 
 

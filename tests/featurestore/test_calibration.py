@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import special
 
-from featurestore.interference.calibration import LEAST_PAIRS, calibrate, share
+from featurestore.model.pairs.calibration import LEAST_PAIRS, calibrate, share
 from tests.support.silence import silent
 
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from featurestore.interference.cholesky import conditional, inverted, mean, solved, squared
+from featurestore.numeric.linalg import conditional, inverted, mean, solved, squared
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 9, 62, 63])

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import sparse
 
-from featurestore.classes import effects, predict
+from featurestore.features.classifier import effects, predict
 
 NONE = float("nan")
 

@@ -3,14 +3,14 @@
 import numpy as np
 import pytest
 
-from featurestore import columnar
-from featurestore.columnar import combinations, ranked
-from featurestore.quantiles import quantiles
+from featurestore import arrow
+from featurestore.arrow import combinations, ranked
+from featurestore.numeric.quantiles import quantiles
 
 
 @pytest.mark.parametrize("rows", [0, 1, 500])
 def test_combinations_are_the_distinct_rows_in_order(rows, monkeypatch):
-    monkeypatch.setattr(columnar, "PART", 64)
+    monkeypatch.setattr(arrow, "PART", 64)
     draw = np.random.default_rng(rows)
     columns = [
         draw.integers(-2, 5, rows),

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from featurestore.interference.comparison import compare
-from featurestore.interference.evidence import VictimDesign
+from featurestore.evaluation.naive import compare
+from featurestore.model.types import VictimDesign
 
 
 def sparse(dense):

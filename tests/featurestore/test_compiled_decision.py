@@ -3,9 +3,10 @@
 import numpy as np
 import pytest
 
-from featurestore.interference import groups, joint, narrowing
-from featurestore.interference.evidence import Options
-from featurestore.interference.gaussian import inverse
+from featurestore.evaluation import explain
+from featurestore.model.pairs import mixture, posterior
+from featurestore.model.types import Options
+from featurestore.numeric.linalg import inverse
 
 LEAST = 0.05
 
@@ -29,7 +30,7 @@ def plain_integrated(estimate, precision, prior, grid, common_sd, settled):
     site = 1 / np.maximum(square - mean**2, 1e-6)
     lean = site * mean
     left = middle = None
-    for _ in range(joint._ROUNDS):
+    for _ in range(posterior._ROUNDS):
         former = middle, left
         covariance = inverse(shared + np.diag(site))
         variance = np.diag(covariance)
@@ -43,8 +44,8 @@ def plain_integrated(estimate, precision, prior, grid, common_sd, settled):
         tilted /= tilted.sum(axis=1, keepdims=True)
         mean, square = tilted @ grid, tilted @ grid**2
         found = np.maximum(1 / np.maximum(square - mean**2, 1e-6) - left, 1e-3)
-        site = (1 - joint._DAMPING) * site + joint._DAMPING * found
-        lean = (1 - joint._DAMPING) * lean + joint._DAMPING * (mean * (left + found) - middle * left)
+        site = (1 - posterior._DAMPING) * site + posterior._DAMPING * found
+        lean = (1 - posterior._DAMPING) * lean + posterior._DAMPING * (mean * (left + found) - middle * left)
     return middle, 1 / np.sqrt(left)
 
 
@@ -52,23 +53,23 @@ def test_integrating_the_others_out():
     estimate, error, chance = pairs()
     mixed = np.random.default_rng(6).normal(size=(len(error), len(error)))
     precision = np.diag(error**-2.0) + 20 * mixed @ mixed.T
-    prior = groups.believed(LEAST).mixed(chance)
-    given = (estimate, precision, prior, groups.LOG_GRID, Options().common_sd)
-    found = joint.integrated(*given)
-    for compiled, plain in zip(found, plain_integrated(*given, settled=joint._SETTLED), strict=True):
+    prior = mixture.believed(LEAST).mixed(chance)
+    given = (estimate, precision, prior, mixture.LOG_GRID, Options().common_sd)
+    found = posterior.integrated(*given)
+    for compiled, plain in zip(found, plain_integrated(*given, settled=posterior._SETTLED), strict=True):
         np.testing.assert_allclose(compiled, plain, rtol=1e-9, atol=1e-11)
     middle, spread = plain_integrated(*given, settled=0.0)  # all rounds
-    assert np.max(np.abs(found[0] - middle) / spread) < 2 * joint._SETTLED
-    np.testing.assert_allclose(found[1], spread, rtol=2 * joint._SETTLED)
+    assert np.max(np.abs(found[0] - middle) / spread) < 2 * posterior._SETTLED
+    np.testing.assert_allclose(found[1], spread, rtol=2 * posterior._SETTLED)
 
 
 def test_the_mixture_by_em():
     estimate, error, chance = pairs(60)
-    nulls, slabs = groups.parts(LEAST)
-    table = groups.likelihood(estimate, error)
-    odds = np.log(chance / (1 - chance)) - np.log(groups.TYPICAL / (1 - groups.TYPICAL))
+    nulls, slabs = mixture.parts(LEAST)
+    table = mixture.likelihood(estimate, error)
+    odds = np.log(chance / (1 - chance)) - np.log(mixture.TYPICAL / (1 - mixture.TYPICAL))
     found = []
-    for step in (groups._mixed, groups._mixed.py_func):
+    for step in (mixture._mixed, mixture._mixed.py_func):
         weights = [np.full(len(parts), 1 / len(parts)) for parts in (nulls, slabs)]
         worth = [np.full(len(parts), 1.0) for parts in (nulls, slabs)]
         share = step(nulls @ table.T, slabs @ table.T, odds, *worth, *weights, 0.12)
@@ -80,10 +81,10 @@ def test_the_mixture_by_em():
 def test_how_likely_estimates_are(factor):
     """The sum over all cells, in logs, with nothing left out."""
     estimate, error, chance = pairs()
-    variance = (error * factor) ** 2 + narrowing.FLOOR**2
-    both = groups.believed(LEAST)
+    variance = (error * factor) ** 2 + explain.FLOOR**2
+    both = mixture.believed(LEAST)
     mass = chance[:, None] * both.interfering + (1 - chance[:, None]) * both.null
-    density = np.exp(-0.5 * (estimate[:, None] - groups.LOG_GRID) ** 2 / variance[:, None])
+    density = np.exp(-0.5 * (estimate[:, None] - mixture.LOG_GRID) ** 2 / variance[:, None])
     plain = np.sum(np.log((mass * density).sum(axis=1) / np.sqrt(variance)))
-    given = (estimate, variance, both.null, both.interfering, chance, groups.LOG_GRID)
-    assert groups._marginal(*given) == pytest.approx(plain, rel=1e-9)
+    given = (estimate, variance, both.null, both.interfering, chance, mixture.LOG_GRID)
+    assert mixture._marginal(*given) == pytest.approx(plain, rel=1e-9)

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from featurestore.interference.concurrency import Met, build, events, swept
+from featurestore.features.concurrency import Met, build, events, swept
 from tests.support.concurrency import mean
 
 

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from featurestore.interference.control_columns import HOUR, SERIES, Runs, in_time, laid_out, spreads
-from featurestore.interference.normal import square
+from featurestore.model.regression.covariates_jit import HOUR, SERIES, Runs, in_time, laid_out, spreads
+from featurestore.model.regression.normal_equations import square
 from tests.support.columns import mixed
 
 N = 400

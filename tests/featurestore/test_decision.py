@@ -5,11 +5,11 @@ from dataclasses import fields, replace
 import numpy as np
 import pytest
 
-from featurestore.interference import decision, pairs
-from featurestore.interference.decision import OBSERVED, PREDICTED, SHARED_CAUSE, UNKNOWN
-from featurestore.interference.evidence import Options, Predictions, VictimFit, told
-from featurestore.interference.victim import fit_victim
-from featurestore.interference.weighing import weigh
+from featurestore.model.pairs import classify
+from featurestore.model.pairs.classify import OBSERVED, PREDICTED, SHARED_CAUSE, UNKNOWN
+from featurestore.model.pairs.posterior import weigh
+from featurestore.model.regression.victim import fit_victim
+from featurestore.model.types import Options, Predictions, VictimFit, told
 from tests.support.silence import silent
 from tests.support.victims import beside, design, stretched
 
@@ -41,11 +41,11 @@ def fit_of(victim, slowdown, se, overlaps, placebo=None, placebo_se=None):
 
 def decide(fits, *given, **named):
     """The decision on all pairs, those of which nothing is stored included."""
-    return decision.decide(fits, *given, **named).whole(len(fits[0].slowdown))
+    return classify.decide(fits, *given, **named).whole(len(fits[0].slowdown))
 
 
 def learn(fits, *given):
-    return pairs.learn(fits, *given).whole(len(fits[0].slowdown) if fits else 0)
+    return classify.learn(fits, *given).whole(len(fits[0].slowdown) if fits else 0)
 
 
 def row(table, victim, aggressor):
@@ -227,7 +227,7 @@ def test_pairs_that_never_met_and_are_not_predicted_have_no_row_and_change_no_ot
     """The same pairs among 30 functions and among 300 of which the others did nothing: rows are those that met, and
     say the same."""
     fits = _sparse_town(30, 8)
-    few = decision.decide(fits)
+    few = classify.decide(fits)
     assert set(zip(few.victim.tolist(), few.aggressor.tolist(), strict=True)) == {
         (fit.victim, int(aggressor)) for fit in fits for aggressor in np.flatnonzero(fit.effective_overlaps)
     }
@@ -239,7 +239,7 @@ def test_pairs_that_never_met_and_are_not_predicted_have_no_row_and_change_no_ot
         for fit in fits
     ]  # fmt: skip
     wide += [fit_of(victim, *np.full((2, 300), NAN), np.zeros(300)) for victim in range(30, 300)]
-    many = decision.decide(wide)
+    many = classify.decide(wide)
     for name in ("victim", "aggressor", "probability", "slowdown", "low", "high", "effective_overlaps"):
         np.testing.assert_array_equal(getattr(few, name), getattr(many, name))
     assert many.status == few.status
@@ -251,10 +251,10 @@ def test_predicted_pairs_have_rows_of_their_own_between_those_that_met():
     probability[1, 2] = NAN
     known = np.array([2, 5, 7, 11])
     prior = Predictions(known, probability)
-    table = decision.decide(fits, prior=prior)
+    table = classify.decide(fits, prior=prior)
     dense = np.full((12, 12), NAN)
     dense[np.ix_(known, known)] = probability
-    whole = decision.decide(fits, prior=Predictions.of(dense))
+    whole = classify.decide(fits, prior=Predictions.of(dense))
     met = {(fit.victim, int(b)) for fit in fits for b in np.flatnonzero(fit.effective_overlaps)}
     predicted = {(int(a), int(b)) for a in known for b in known if (a, b) != (5, 7)}
     assert list(zip(table.victim.tolist(), table.aggressor.tolist(), strict=True)) == sorted(met | predicted)

@@ -5,8 +5,7 @@ import json
 import numpy as np
 import pyarrow as pa
 
-from featurestore.declared import disagreements, otherwise
-from featurestore.profiles import Profiles
+from featurestore.features.profiles import Profiles, disagreements, otherwise
 
 
 def test_a_declared_class_that_is_not_the_measured_one_is_told():

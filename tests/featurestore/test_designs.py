@@ -5,10 +5,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from featurestore import designs
-from featurestore.engines.candidate import Inputs, Options, prepare
-from featurestore.interference.concurrency import build
-from featurestore.interference.victim import fit_victim
+from featurestore.engines.base import Inputs, Options, prepare
+from featurestore.features import design_matrix
+from featurestore.features.concurrency import build
+from featurestore.model.regression.victim import fit_victim
 from tests.support.concurrency import around as looked_up
 from tests.support.concurrency import mean
 from tests.support.history import BEGIN_US, history
@@ -25,11 +25,11 @@ def runs():
 
 @pytest.mark.parametrize("values", [1, 10**9])  # each victim in a sweep of its own, and all in one
 def test_concurrencies_are_those_that_are_looked_up(runs, monkeypatch, values):
-    monkeypatch.setattr(designs, "_VALUES", values)
-    monkeypatch.setattr(designs, "_VALUES_OF_RUN", 0)
+    monkeypatch.setattr(design_matrix, "_VALUES", values)
+    monkeypatch.setattr(design_matrix, "_VALUES_OF_RUN", 0)
     known = build(runs.function.astype(np.int64), runs.start / 1e6, runs.end / 1e6, len(runs.functions))
     told = 0
-    for each, _ in designs.designs(runs, designs.expose(runs), LEAST):
+    for each, _ in design_matrix.designs(runs, design_matrix.expose(runs), LEAST):
         around = each.around
         everywhere = mean(known, np.array([known.functions]), each.start, each.end)[:, 0]
         np.testing.assert_allclose(around.everywhere, everywhere, atol=1e-6)

@@ -6,8 +6,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.designs import designs, expose
-from featurestore.runs import Runs
+from featurestore.features.activations import Runs
+from featurestore.features.design_matrix import designs, expose
 
 N, FUNCTIONS, MS = 120, 7, 1_000
 NAMES = pa.array([f"f{code}" for code in range(FUNCTIONS)])

@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 
-from featurestore.explained import Facts, explanation, missing, percent
+from featurestore.evaluation.explain import Facts, explanation, missing, percent
 
 BEGIN = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)
 PAIR = {

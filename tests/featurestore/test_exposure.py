@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.exposure.sweep import OPEN, Exposure, effective_overlaps, sweep
+from featurestore.features.exposure import OPEN, Exposure, effective_overlaps, sweep
 
 SECOND = 1_000_000
 A, B = 0, 1
@@ -174,7 +174,7 @@ def test_output_that_outgrows_its_room_goes_on_where_it_stopped():
 
 @pytest.mark.parametrize("threads", [2, 3, 16])
 def test_nodes_in_several_threads_give_the_same_rows(threads, monkeypatch):
-    monkeypatch.setattr("featurestore.exposure.sweep._FEW", 1)
+    monkeypatch.setattr("featurestore.features.exposure._FEW", 1)
     draw = np.random.default_rng(threads)
     n = 3000
     node = draw.choice(9, n, p=[0.5, 0, 0.2, 0.1, 0.05, 0.05, 0.05, 0.05, 0]).astype(np.int32)

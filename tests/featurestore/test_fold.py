@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from featurestore.interference import solution
-from featurestore.interference.blocks import Block, relabelled
-from featurestore.interference.fold import fold, renewed
-from featurestore.interference.reduction import reduce
-from featurestore.interference.solution import corrected, gaps, linearise
-from featurestore.interference.victim import fit_victim
+from featurestore.model.incremental import solve as incremental_solve
+from featurestore.model.incremental.solve import corrected, gaps, linearise
+from featurestore.model.incremental.statistics import Block, relabelled
+from featurestore.model.incremental.summarize import reduce
+from featurestore.model.incremental.update import fold, renewed
+from featurestore.model.regression.victim import fit_victim
 from tests.support.victims import beside, design, stretched
 
 DAY = 86_400.0
@@ -27,7 +27,7 @@ def day(number, truth=TRUTH, absent=(), n=400):
 
 def solve(state, point, functions):
     """What the state says, of all functions."""
-    return solution.solve(state, point, functions).whole()
+    return incremental_solve.solve(state, point, functions).whole()
 
 
 def made(parts):
@@ -194,12 +194,12 @@ def test_a_correction_moves_only_what_the_days_folded_for_good_have_evidence_of(
     point = linearise(whole)
     correction, point, _ = corrected(folded([*week, last], point), whole, point)
     closed = folded([last], point)
-    block = solution.hung(correction, closed)
+    block = incremental_solve.hung(correction, closed)
     assert set(block.columns) == set(closed.columns) < set(correction.columns)
     np.testing.assert_array_equal(block.types, closed.types)
     moved = solve(fold(closed, block), point, 4)
     assert np.isnan(moved.slowdown[[1, 3]]).all()
-    assert len(solution.hung(correction, Block()).pull) == 0, "no day, no pull"
+    assert len(incremental_solve.hung(correction, Block()).pull) == 0, "no day, no pull"
 
 
 def test_a_pull_without_information_says_nothing_after_a_fold():

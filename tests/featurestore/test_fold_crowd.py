@@ -6,15 +6,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore import states
-from featurestore.interference import concurrency, controls
-from featurestore.interference.blocks import Block
-from featurestore.interference.evidence import Options
-from featurestore.interference.fold import fold
-from featurestore.interference.normal import product
-from featurestore.interference.reduction import reduce
-from featurestore.interference.solution import linearise, solve
-from featurestore.interference.victim import fit_victim
+from featurestore.features import concurrency
+from featurestore.model.incremental import checkpoint
+from featurestore.model.incremental.solve import linearise, solve
+from featurestore.model.incremental.statistics import Block
+from featurestore.model.incremental.summarize import reduce
+from featurestore.model.incremental.update import fold
+from featurestore.model.regression import covariates
+from featurestore.model.regression.normal_equations import product
+from featurestore.model.regression.victim import fit_victim
+from featurestore.model.types import Options
 from tests.support.concurrency import around, mean
 from tests.support.victims import design
 
@@ -61,11 +62,11 @@ def test_what_the_load_did_is_what_its_controls_did():
     """In numbers that hold for runs of any day: by load and its root, each as wide as the other, less their means."""
     whole, _ = crowded(7)
     rows = np.arange(len(whole.execution))
-    known = controls.build(whole, rows, np.ones(len(rows)), np.array([1]), Options())
+    known = covariates.build(whole, rows, np.ones(len(rows)), np.array([1]), Options())
     beta = np.random.default_rng(7).normal(size=len(known.name))
     own = [at for at, name in enumerate(known.name) if name == "load of the cluster"]
     assert len(own) == 2
-    found = controls.crowded(known, controls.crowd(known, beta))
+    found = covariates.crowded(known, covariates.crowd(known, beta))
     load = whole.around.everywhere
     both = np.stack([load, 2 * np.sqrt(load.mean() * load)], axis=1) / np.std(load)
     both -= both.mean(axis=0)
@@ -74,23 +75,23 @@ def test_what_the_load_did_is_what_its_controls_did():
     alone = np.where(np.isin(np.arange(len(beta)), own), beta, 0.0)
     kept = both.astype(np.float32).astype(np.float64)
     assert np.abs(product(known.columns, alone) - kept @ beta[own]).max() < 4 * np.abs(both).max() * 2.0**-24
-    alone = controls.build(replace(whole, around=None), rows, np.ones(len(rows)), np.array([1]), Options())
-    assert not controls.crowd(alone, beta[: len(alone.name)]).any()
-    assert not controls.crowded(alone, np.ones(3)).any()
+    alone = covariates.build(replace(whole, around=None), rows, np.ones(len(rows)), np.array([1]), Options())
+    assert not covariates.crowd(alone, beta[: len(alone.name)]).any()
+    assert not covariates.crowded(alone, np.ones(3)).any()
 
 
 def test_points_are_packed_with_what_the_load_and_the_ends_did_and_read_where_they_were_packed_without():
     whole, _ = crowded(8)
     point = replace(linearise(fit_victim(whole)), ends=True)
     assert point.crowd.any()
-    packed = states.pack_points({0: point})
-    np.testing.assert_array_equal(states.unpack_points(packed)[0].crowd, point.crowd)
-    assert states.unpack_points(packed)[0].ends
+    packed = checkpoint.pack_points({0: point})
+    np.testing.assert_array_equal(checkpoint.unpack_points(packed)[0].crowd, point.crowd)
+    assert checkpoint.unpack_points(packed)[0].ends
     before = pa.ipc.open_stream(packed[0]).read_all().drop_columns(["crowd", "ends"])
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, before.schema) as writer:
         writer.write_table(before)
-    old = states.unpack_points([sink.getvalue().to_pybytes()])[0]
+    old = checkpoint.unpack_points([sink.getvalue().to_pybytes()])[0]
     np.testing.assert_array_equal(old.crowd, np.zeros(3))
     assert not old.ends
     np.testing.assert_array_equal(old.base, point.base)

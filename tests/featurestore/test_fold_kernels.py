@@ -6,13 +6,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.beginning import _faded
-from featurestore.exposure.sweep import OPEN
-from featurestore.interference.blocks import Block, Linearisation
-from featurestore.interference.fold import faded, fold, renewed
-from featurestore.interference.reduction import reduce
-from featurestore.node_kernels import NodeKernels, read
-from featurestore.states import Step, folded, pack_blocks, unpack_blocks
+from featurestore.engines.carry_over import _faded
+from featurestore.features.activations import NodeKernels, read_node_kernels
+from featurestore.features.exposure import OPEN
+from featurestore.model.incremental.checkpoint import Step, folded, pack_blocks, unpack_blocks
+from featurestore.model.incremental.statistics import Block, Linearisation
+from featurestore.model.incremental.summarize import reduce
+from featurestore.model.incremental.update import faded, fold, renewed
 from tests.support.victims import design
 
 MEMORY = 100.0
@@ -171,7 +171,7 @@ def test_kernels_of_nodes_are_those_of_the_specification_valid_then():
     given = specs(
         ("m", 10, 20, "a"), ("m", 20, None, "b"), ("n", 0, 30, "b"), ("n", 40, 50, None), ("n", 50, None, "c")
     )
-    found = read(given.take([4, 1, 0, 3, 2]), pa.array(["m", "n"]))
+    found = read_node_kernels(given.take([4, 1, 0, 3, 2]), pa.array(["m", "n"]))
     node, time = [0, 0, 0, 0, 0, 1, 1, 1, 1, -1], [9, 10, 19, 20, OPEN - 1, 29, 35, 45, 50, 15]
     kernels = [found.names[code] if code >= 0 else None for code in found.at(np.array(node), np.array(time))]
     assert kernels == [None, "a", "a", "b", "b", "b", None, None, "c", None]
@@ -182,7 +182,7 @@ def test_kernels_of_nodes_are_those_of_the_specification_valid_then():
 def test_without_kernels_nothing_is_known():
     nodes = pa.array(["m"])
     for given in (specs(("m", 0, None, None)), specs(("m", 0, None, "a")).drop_columns(["kernel"])):
-        found = read(given, nodes)
+        found = read_node_kernels(given, nodes)
         assert (found.names, found.during(0, 10)) == ((), ())
         assert found.at(np.array([0]), np.array([5])).tolist() == [-1]
     assert NodeKernels().during(0, 1) == ()

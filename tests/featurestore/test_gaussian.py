@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from featurestore.interference.gaussian import inverse
+from featurestore.numeric.linalg import inverse
 
 
 @pytest.mark.parametrize("size", [1, 2, 40, 130])

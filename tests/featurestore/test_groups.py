@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import integrate, stats
 
-from featurestore.interference.groups import (
+from featurestore.model.pairs.mixture import (
     FLOOR,
     GRID,
     TwoGroups,

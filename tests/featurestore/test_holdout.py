@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from scipy import sparse, stats
 
-from featurestore.interference import holdout
-from featurestore.interference.holdout import Held, judge, paired
-from featurestore.interference.spared import BLOCK, aside, keys
+from featurestore.evaluation import holdout
+from featurestore.evaluation.holdout import Held, judge, paired
+from featurestore.splits import BLOCK, aside, keys
 
 HOUR = BLOCK
 

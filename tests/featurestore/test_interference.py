@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import optimize
 
-from featurestore.interference import concurrency
-from featurestore.interference.evidence import Options
-from featurestore.interference.regression import Problem, fit
-from featurestore.interference.victim import fit_victim, overlaps
+from featurestore.features import concurrency
+from featurestore.model.regression.covariance import Problem, fit
+from featurestore.model.regression.victim import fit_victim, overlaps
+from featurestore.model.types import Options
 from tests.support.columns import columns_of
 from tests.support.concurrency import around
 from tests.support.silence import silent

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from featurestore.interference.groups import LOG_GRID, TwoGroups, densities
-from featurestore.interference.joint import _moments, integrated
+from featurestore.model.pairs.mixture import LOG_GRID, TwoGroups, densities
+from featurestore.model.pairs.posterior import _moments, integrated
 
 GROUPS = TwoGroups(*densities(0.012, np.log(0.25), 0.45, 0.05), 0.12, 1.0)
 

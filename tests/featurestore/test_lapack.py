@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from featurestore.interference.lapack import add_square, factored, invert
+from featurestore.numeric.linalg import add_square, factored, invert
 
 
 @pytest.mark.parametrize("size", [1, 7, 48, 49, 133])

@@ -6,9 +6,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from featurestore.interference.control_columns import LOAD, PACE, SERIES, Runs, laid_out
-from featurestore.interference.pairs import learn
-from featurestore.interference.victim import fit_victim
+from featurestore.model.pairs.classify import learn
+from featurestore.model.regression.covariates_jit import LOAD, PACE, SERIES, Runs, laid_out
+from featurestore.model.regression.victim import fit_victim
 from tests.support.worked_out import NODES, SPAN, evidence, one_by_one, slowed
 
 

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 from scipy import sparse
 
-from featurestore.interference.normal import Equations, along, product, square, squares
+from featurestore.model.regression.normal_equations import Equations, along, product, square, squares
 from tests.support.columns import columns_of, mixed
 
 N, Q, M = 300, 5, 7

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from featurestore.interference.blocks import Block
-from featurestore.states import PART, Packed, Step, folded
+from featurestore.model.incremental.checkpoint import PART, Packed, Step, folded
+from featurestore.model.incremental.statistics import Block
 
 #: More than fill one part.
 VICTIMS = range(3, 3 + PART + 10)

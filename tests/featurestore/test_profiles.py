@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from featurestore.profiles import dominant, levels, thresholds
-from featurestore.quantiles import quantiles
+from featurestore.features.profiles import dominant, levels, thresholds
+from featurestore.numeric.quantiles import quantiles
 
 NONE = float("nan")
 

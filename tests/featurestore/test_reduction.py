@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from scipy.sparse import csr_matrix
 
-from featurestore.interference.block_equations import equations
-from featurestore.interference.ends import Ends, unknown
-from featurestore.interference.normal import Columns, Rows
+from featurestore.model.incremental.summarize import equations
+from featurestore.model.regression.bias_correction import Ends, unknown
+from featurestore.model.regression.normal_equations import Columns, Rows
 from tests.support.columns import singles
 
 N, M, KINDS, PASSING = 90, 4, 2, 5

@@ -7,8 +7,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore import held, runs
-from featurestore.interference.spared import aside, keys
+from featurestore.evaluation import holdout
+from featurestore.features import activations as features_activations
+from featurestore.splits import aside, keys
 
 TIME = pa.timestamp("us", tz="UTC")
 SECOND = 1_000_000
@@ -73,7 +74,7 @@ def read(limits=()):
             "cpu_limit_cores": pa.array([cores for _, _, cores in limits], pa.float64()),
         }
     )
-    return runs.read(activations(*ROWS), attributed, SPECS, placements, HORIZON)
+    return features_activations.read(activations(*ROWS), attributed, SPECS, placements, HORIZON)
 
 
 def test_each_column_is_what_the_record_says():
@@ -104,7 +105,7 @@ def test_versions_are_told_with_their_limits(limits, milli):
 
 
 def test_whole_blocks_of_nodes_are_set_aside_in_parts_too(monkeypatch):
-    monkeypatch.setattr("featurestore.held.PART", 3)
+    monkeypatch.setattr("featurestore.evaluation.holdout.PART", 3)
     draw = np.random.default_rng(0)
     few = read()
     many = few.take(draw.integers(0, len(few), 2000))
@@ -115,5 +116,5 @@ def test_whole_blocks_of_nodes_are_set_aside_in_parts_too(monkeypatch):
         names[code] is not None and bool(aside(np.array([node[names[code]]]), np.array([end]))[0])
         for code, end in zip(many.node, many.end, strict=True)
     ]
-    assert held.set_aside(many).tolist() == expected
+    assert holdout.set_aside(many).tolist() == expected
     assert any(expected)

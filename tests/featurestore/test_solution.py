@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from featurestore.interference.blocks import Block, Linearisation
-from featurestore.interference.evidence import Options
-from featurestore.interference.solution import corrected, moved_to, solve
+from featurestore.model.incremental.solve import corrected, moved_to, solve
+from featurestore.model.incremental.statistics import Block, Linearisation
+from featurestore.model.types import Options
 
 KINDS, M = 2, 4
 

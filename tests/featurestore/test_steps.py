@@ -5,10 +5,18 @@ import pytest
 from scipy import sparse
 from scipy.optimize import lsq_linear, minimize
 
-from featurestore.interference.cholesky import inverted, squared
-from featurestore.interference.ends import unknown
-from featurestore.interference.steps import bounded, mixed, upward
-from featurestore.interference.turns import LEAST_SLOWDOWN, Given, Limits, penalties, settled
+from featurestore.model.regression.bias_correction import unknown
+from featurestore.model.regression.irls import (
+    LEAST_SLOWDOWN,
+    Given,
+    Limits,
+    bounded,
+    mixed,
+    penalties,
+    settled,
+    upward,
+)
+from featurestore.numeric.linalg import inverted, squared
 from tests.support.columns import columns_of
 
 P = 8

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from sklearn.ensemble import ExtraTreesRegressor
 
-from featurestore.interference import transfer
-from featurestore.interference.evidence import Evidence
-from featurestore.interference.transfer import scaled
+from featurestore.model.pairs import prediction
+from featurestore.model.pairs.prediction import scaled
+from featurestore.model.types import Evidence
 
 
 def town(seed, functions=30, seen=0.5):
@@ -23,7 +23,7 @@ def town(seed, functions=30, seen=0.5):
 
 def predict(odds, weight, profile, share):
     """The predictions of all pairs as a square, NaN where nothing is predicted; None where there are none at all."""
-    found = transfer.predict(Evidence.of(odds, weight), profile, share)
+    found = prediction.predict(Evidence.of(odds, weight), profile, share)
     if found is None:
         return None
     victim, aggressor = np.indices(odds.shape).reshape(2, -1)
@@ -111,9 +111,9 @@ def test_trees_say_of_known_pairs_what_is_out_of_bag_and_nothing_of_one_that_is_
     forest = ExtraTreesRegressor(
         100, min_samples_leaf=8, max_features=0.5, bootstrap=True, oob_score=True, random_state=0
     ).fit(np.column_stack([own, other, own * other, score.ravel()]), label.ravel(), weight.ravel())
-    found = transfer._trees(label, weight, known, resources, score)
+    found = prediction._trees(label, weight, known, resources, score)
     np.testing.assert_allclose(found.ravel(), forest.oob_prediction_, rtol=1e-12)
 
     weight[2, 3] = 100.0
-    found = transfer._trees(label, weight, known, resources, score)
+    found = prediction._trees(label, weight, known, resources, score)
     assert found[2, 3] == pytest.approx(1 / (1 + np.exp(-score[2, 3])))

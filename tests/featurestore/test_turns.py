@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from scipy import sparse
 
-from featurestore.interference.ends import unknown
-from featurestore.interference.normal import square, squares
-from featurestore.interference.turns import PARTS, Given, gram, leveled
+from featurestore.model.regression.bias_correction import unknown
+from featurestore.model.regression.irls import PARTS, Given, gram, leveled
+from featurestore.model.regression.normal_equations import square, squares
 from tests.support.columns import columns_of
 
 N, Q, M = 1_300, 5, 7

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.attribution.attribute import attribute
-from featurestore.attribution.use import measure
-from featurestore.used import USE
+from featurestore.features.attribution import attribute
+from featurestore.features.resource_usage import measure
+from featurestore.schemas import USE
 
 SECOND = 1_000_000
 STEP = 10

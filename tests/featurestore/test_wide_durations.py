@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from featurestore.interference.victim import fit_victim
+from featurestore.model.regression.victim import fit_victim
 from tests.support.worked_out import NODES, SPAN, evidence, one_by_one, slowed
 
 

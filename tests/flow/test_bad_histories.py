@@ -8,7 +8,7 @@ from datetime import timedelta
 import numpy as np
 import pytest
 
-from featurestore.store import duck
+from featurestore.store import database
 from jobs.cli import main
 from tests.support.silence import silent
 
@@ -94,7 +94,7 @@ HISTORIES = {
 
 @pytest.fixture
 def colocate(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(duck, "HOLD", timedelta(hours=1))  # how long a busy machine takes is no matter here
+    monkeypatch.setattr(database, "HOLD", timedelta(hours=1))  # how long a busy machine takes is no matter here
     config = tmp_path / "colocate.toml"
     config.write_text(f'[store]\npath = "{tmp_path}/h.duckdb"\nsnapshot = "{tmp_path}/s"\n', encoding="utf-8")
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store.duck import Store
-from jobs.demo.openwhisk import Fault
+from featurestore.store.database import Store
+from jobs.demo.fake_openwhisk import Fault
 from pipeline.clients import openwhisk
 from tests.support.kube_server import HTML, status
 from tests.support.town import KEY, Town, town

@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from jobs.cli.main import main
-from jobs.regions import paths
+from jobs.regions import resources
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.documented import DOCUMENTED, ROOT, command
 from tests.support.kube_api import KubeApi, serving
@@ -91,7 +91,7 @@ def test_regions_of_the_documentation_are_applied_shown_reset_and_drained(api: K
     job.file.rename("job.yaml")
     [applied], [listed], [shown] = documented("regions apply"), documented("regions list"), documented("regions show")
     run(applied)
-    assert set(api.all(paths.regions("default"))) == {"j-cr0", "j-cr1"}
+    assert set(api.all(resources.regions("default"))) == {"j-cr0", "j-cr1"}
     run(listed)
     own = {"JOB": "j", "REGION": "0"}
     run([own.get(each, each) for each in shown])

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import typer
 
-from jobs.cli.fields import FIELDS
+from jobs.cli.help import FIELDS
 from jobs.cli.main import app
 from tests.support.disks import capacity, storage_classes
 from tests.support.documented import COMMANDS, DOCUMENTED, ROOT, command

@@ -6,14 +6,14 @@ from threading import Event
 
 import pytest
 
-from jobs.asking import Beside, InTurn
+from jobs.runtime.deadlines import Beside, InTurn
 from pipeline.errors import BadInput
 from pipeline.objects import pod_of
-from rules.advice import Advice
-from rules.asking import Asked, Calls
-from rules.policy import Policy
+from rules.framework.advice import Advice
+from rules.framework.request import from_pod
 from rules.recommend import recommend
-from rules.request import from_pod
+from rules.runner import Asked, Calls
+from rules.view.policy import Policy
 from tests.support.worlds import World, node, pod, running
 
 

@@ -9,22 +9,21 @@ import pytest
 import yaml
 
 from featurestore.snapshot import TABLES as SNAPSHOT_TABLES
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
+from featurestore.training.saving import publish
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
-from jobs.disks.files import wanted
-from jobs.disks.layout import beside, of_snapshot
-from jobs.manifests import pods
-from jobs.recommending import answer
-from jobs.saving import publish
+from jobs.disks.inputs import beside, of_snapshot, wanted
+from jobs.recommend import answer
+from jobs.runtime.manifests import pods
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import disks
 from pipeline.collectors.disks import PATHS
-from pipeline.columns import TABLES
 from pipeline.objects import disks as wire
 from pipeline.records import Batch
-from rules.policy import Policy
+from pipeline.schemas import TABLES
+from rules.view.policy import Policy
 from tests.support.disks import capacity, claim, pod, storage_classes, using
 from tests.support.kube_server import KubeServer
 from tests.support.stores import NOON, OVERLAP, select

@@ -10,10 +10,12 @@ import duckdb
 import pytest
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import published, queries
-from featurestore.store.duck import Store
-from jobs import doctor, forgetting, importing
+from featurestore.registry import snapshot_file
+from featurestore.store import queries
+from featurestore.store.database import Store
+from jobs import import_history
 from jobs.config import ClusterSettings, ReplicaSettings, Settings
+from jobs.doctor import checks
 from pipeline.errors import Damaged
 from tests.support.history import fill, history
 from tests.support.snapshots import snapshot
@@ -27,14 +29,14 @@ def test_a_fault_of_ours_in_one_check_costs_only_that_check(tmp_path: Path, monk
     def broken(*_: object) -> None:
         raise RecursionError("a fault of ours")
 
-    monkeypatch.setitem(doctor._SOURCES, "kubernetes", broken)
-    found = list(doctor.examine(Settings(clusters=[ClusterSettings(name="c")]), NOW))
+    monkeypatch.setitem(checks._SOURCES, "kubernetes", broken)
+    found = list(checks.examine(Settings(clusters=[ClusterSettings(name="c")]), NOW))
     assert [each.verdict for each in found if each.source == "kubernetes"] == ["failed"]
     assert {each.source for each in found} >= {"store", "kubernetes", "prometheus", "openwhisk"}
 
 
 def _verdicts(settings: Settings) -> dict[tuple[str, str, str], tuple[str, str, str]]:
-    found = doctor.examine(settings, NOW)
+    found = checks.examine(settings, NOW)
     return {(each.cluster, each.source, each.check): (each.verdict, each.said, each.fix) for each in found}
 
 
@@ -55,7 +57,7 @@ def test_where_history_came_from_files_only_what_is_known_is_judged(
     settings = Settings()
     file = tmp_path / "h.csv"
     file.write_text("activation_id,function,start,end\n1,guest/a,2026-02-01T00:00:00Z,2026-02-01T00:00:01Z\n")
-    importing.run(settings, "activations", [file], cluster="sim", now=lambda: NOW)
+    import_history.run(settings, "activations", [file], cluster="sim", now=lambda: NOW)
     found = _verdicts(settings)
     assert found[CLUSTERS] == ("ok", "none is configured; sim known from files", "")
     assert not [each for each in found.values() if each[0] == "failed"]
@@ -69,8 +71,8 @@ def test_after_the_only_cluster_was_forgotten_nothing_is_stored(
     settings = Settings()
     file = tmp_path / "h.csv"
     file.write_text("activation_id,function,start,end\n1,guest/a,2026-02-01T00:00:00Z,2026-02-01T00:00:01Z\n")
-    importing.run(settings, "activations", [file], cluster="sim", now=lambda: NOW)
-    forgetting.run(settings, "sim", now=lambda: NOW)
+    import_history.run(settings, "activations", [file], cluster="sim", now=lambda: NOW)
+    import_history.run_forgetting(settings, "sim", now=lambda: NOW)
     found = _verdicts(settings)
     path = settings.store.path
     assert found["", "store", "history"][:2] == ("warning", f"{path}: nothing is stored")
@@ -98,7 +100,7 @@ def test_a_database_of_somebody_else_is_told_once_and_left_alone(
     with duckdb.connect(str(path)) as con:
         con.execute("CREATE TABLE activations (a INTEGER)")
     before = path.read_bytes()
-    [broken] = [each for each in doctor.examine(Settings(), NOW) if each.verdict == "failed"]
+    [broken] = [each for each in checks.examine(Settings(), NOW) if each.verdict == "failed"]
     assert broken.said == f"{path}: a DuckDB file, but no store of this product"
     assert broken.fix == "correct store.path, or see the message"
     assert path.read_bytes() == before
@@ -113,7 +115,7 @@ def test_damage_of_what_was_collected_alone_is_told_with_what_mends_it(
     with path.open("r+b") as file:
         file.seek(path.stat().st_size // 4)
         file.write(b"\xff" * (path.stat().st_size // 2))
-    [broken] = [each for each in doctor.examine(Settings(), NOW) if each.verdict == "failed"]
+    [broken] = [each for each in checks.examine(Settings(), NOW) if each.verdict == "failed"]
     assert "a damaged DuckDB database (Corrupt database file: " in broken.said
     assert broken.fix == "put a copy back in its place, or move it away: a new history begins then"
 
@@ -130,7 +132,7 @@ def test_damage_that_each_reading_finds_elsewhere_is_told_once(
         raise Damaged(f"a damaged DuckDB database (block {next(block)})")
 
     monkeypatch.setattr(Store, "read", read)
-    broken = [each.said for each in doctor.examine(Settings(), NOW) if each.verdict == "failed"]
+    broken = [each.said for each in checks.examine(Settings(), NOW) if each.verdict == "failed"]
     assert broken == ["a damaged DuckDB database (block 0)"]
 
 
@@ -140,7 +142,7 @@ def test_each_damaged_file_is_told_with_what_mends_it(tmp_path: Path, monkeypatc
     Store(settings.store.path).write(lambda con: con.execute("CREATE TABLE big AS SELECT range FROM range(99999)"))
     os.truncate(settings.store.path, 20_000)
     settings.store.snapshot.write_bytes(b"no snapshot")
-    broken = [each for each in doctor.examine(settings, NOW) if each.verdict == "failed"]
+    broken = [each for each in checks.examine(settings, NOW) if each.verdict == "failed"]
     assert [(each.check, each.fix) for each in broken if each.source == "store"] == [
         ("file", "put a copy back in its place, or move it away: a new history begins then"),
         ("snapshot", "run colocate learn"),
@@ -162,7 +164,7 @@ def test_the_age_of_the_snapshot_is_told_as_people_say_it(
     age: timedelta, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    published.write(snapshot(NOW - age, {}), Settings().store.snapshot)
+    snapshot_file.write(snapshot(NOW - age, {}), Settings().store.snapshot)
     assert _verdicts(Settings())["", "store", "snapshot"][1].endswith(said)
 
 

@@ -17,8 +17,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from jobs import config, doctor
-from jobs.finding import Finding
+from jobs import config
+from jobs.doctor import checks
+from jobs.doctor.finding import Finding
 
 Answer = Callable[[socket.socket, Event], None]
 _HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
@@ -163,7 +164,7 @@ headers = {{Authorization = "s3cret"}}
     )
     started = time.monotonic()
     found: dict[str, list[Finding]] = {}
-    for each in doctor.examine(config.load(file), datetime.now(UTC)):
+    for each in checks.examine(config.load(file), datetime.now(UTC)):
         assert "s3cret" not in f"{each.said}{each.fix}"
         if each.verdict != "ok" and each.source != "store":
             found.setdefault(each.source, []).append(each)

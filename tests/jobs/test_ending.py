@@ -1,4 +1,4 @@
-"""`jobs.ending`: what a signal handler sets."""
+"""`jobs.runtime.signals`: what a signal handler sets."""
 
 import signal
 import subprocess
@@ -10,7 +10,7 @@ from types import FrameType
 
 import pytest
 
-from jobs.ending import Ending, orderly
+from jobs.runtime.signals import Ending, orderly
 
 
 def test_a_wait_ends_soon_after_it_was_set_and_says_so() -> None:
@@ -47,7 +47,7 @@ def test_a_handler_may_set_it_at_any_point_of_a_wait(kind: Callable[[], Ending],
 
 HANGING = """
 import signal, sys, threading
-from jobs.ending import Ending, on_signals
+from jobs.runtime.signals import Ending, on_signals
 ending = Ending()
 on_signals(ending.set, limit=0.5)
 def closing_for_ever():
@@ -81,7 +81,7 @@ def test_threads_that_are_left_within_duckdb_do_not_abort_an_end_in_order() -> N
     script = """
 import threading, time
 import duckdb
-from jobs.ending import orderly
+from jobs.runtime.signals import orderly
 
 def work():
     con = duckdb.connect()

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store import published
-from featurestore.store.duck import Store
-from featurestore.store.forgotten import known
-from jobs import forgetting, importing, learn
+from featurestore.registry import snapshot_file
+from featurestore.store.database import Store
+from featurestore.store.queries import known
+from featurestore.training import trainer
+from jobs import import_history
 from jobs.config import ClusterSettings, Settings
 from pipeline.errors import BadInput
 from tests.support.history import fill, history
@@ -23,7 +24,7 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
     store = Store(held.store.path)
     for cluster in ("edge", "trial"):
         fill(store, history(hours=24, an_hour=8), cluster)
-        learn.run(held, cluster, now=lambda: NOW)
+        trainer.run(held, cluster, now=lambda: NOW)
     return held
 
 
@@ -39,22 +40,22 @@ def rows(settings: Settings, cluster: str) -> dict[str, int]:
 
 def test_all_of_one_cluster_goes_and_all_of_the_other_stays(settings: Settings) -> None:
     before, kept = rows(settings, "trial"), rows(settings, "edge")
-    gone = forgetting.run(settings, "trial", now=lambda: NOW)
+    gone = import_history.run_forgetting(settings, "trial", now=lambda: NOW)
     assert {each.table: each.rows for each in gone} == {name: count for name, count in before.items() if count}
     assert {"activations", "placements", "models", "pairs", "runs"} <= {each.table for each in gone}
     assert not any(rows(settings, "trial").values())
     assert rows(settings, "edge") == kept
     assert Store(settings.store.path).read(known) == ["edge"]
-    assert set(published.load(settings.store.snapshot)["functions"]["cluster"].to_pylist()) == {"edge"}
+    assert set(snapshot_file.load(settings.store.snapshot)["functions"]["cluster"].to_pylist()) == {"edge"}
 
 
 def test_what_is_configured_or_not_known_is_refused(settings: Settings) -> None:
     with pytest.raises(BadInput, match="cluster 'moon': nothing is stored of it; there are edge, trial"):
-        forgetting.run(settings, "moon", now=lambda: NOW)
+        import_history.run_forgetting(settings, "moon", now=lambda: NOW)
     configured = settings.model_copy(update={"clusters": [ClusterSettings(name="edge")]})
     before = rows(settings, "edge")
     with pytest.raises(BadInput, match="cluster 'edge': is configured"):
-        forgetting.run(configured, "edge", now=lambda: NOW)
+        import_history.run_forgetting(configured, "edge", now=lambda: NOW)
     assert rows(settings, "edge") == before
 
 
@@ -62,5 +63,7 @@ def test_a_cluster_that_was_forgotten_can_be_imported_again(settings: Settings) 
     file = Path("h.csv")
     file.write_text("activation_id,function,start,end\na,ns/f,1714521600000,1714521601000\n", "utf-8")
     for _ in range(2):
-        assert importing.run(settings, "activations", [file], cluster="new", now=lambda: NOW).rows == 1
-        assert {each.table for each in forgetting.run(settings, "new", now=lambda: NOW)} >= {"activations"}
+        assert import_history.run(settings, "activations", [file], cluster="new", now=lambda: NOW).rows == 1
+        assert {each.table for each in import_history.run_forgetting(settings, "new", now=lambda: NOW)} >= {
+            "activations"
+        }

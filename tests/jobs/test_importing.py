@@ -7,9 +7,9 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from featurestore.store import queries, reconciling
-from featurestore.store.duck import Store
-from jobs import importing
+from featurestore.store import ingest, queries
+from featurestore.store.database import Store
+from jobs import import_history
 from jobs.config import Settings
 from pipeline.errors import BadInput
 from tests.support.stores import activations
@@ -27,7 +27,7 @@ def store(tmp_path):
 @pytest.fixture
 def bring(store, tmp_path):
     def call(kind, *files, cluster="c1"):
-        return importing.run(Settings(), kind, files, cluster=cluster, now=lambda: NOW, store=store)
+        return import_history.run(Settings(), kind, files, cluster=cluster, now=lambda: NOW, store=store)
 
     return call
 
@@ -249,8 +249,8 @@ def test_what_contradicts_a_known_run_is_told_and_changes_nothing(bring, file, s
 
 def test_a_long_history_is_looked_through_in_slices_and_each_run_found_once(bring, file, store, monkeypatch):
     bring("activations", file("a.csv", HEAD + rows("a,1,n1", "b,2,", "c,3,n1", "d,3,", "e,5,n1")))
-    monkeypatch.setattr(reconciling, "SLICE", 2)
-    assert [cut.hour for cut in store.read(lambda con: reconciling._cuts(con, "c1"))] == [3, 5]
+    monkeypatch.setattr(ingest, "SLICE", 2)
+    assert [cut.hour for cut in store.read(lambda con: ingest._cuts(con, "c1"))] == [3, 5]
     told = bring(
         "activations", file("b.csv", HEAD + rows("a,7,n1", "b,2,n2", "c,3,n2", "d,3,n3", "e,0,n1", "f,4,n4"))
     )

@@ -4,8 +4,8 @@ import datetime as dt
 
 import pytest
 
-from featurestore.store.duck import Store
-from jobs import importing
+from featurestore.store.database import Store
+from jobs import import_history
 from jobs.cli import main
 from jobs.config import Settings
 from pipeline.errors import BadInput
@@ -23,7 +23,9 @@ def bring(tmp_path):
         file.write_text(text)
         store = Store(tmp_path / "history.duckdb")
         now = dt.datetime(2026, 2, 1, tzinfo=dt.UTC)
-        return importing.run(Settings(), "activations", [file, *others], cluster="c1", now=lambda: now, store=store)
+        return import_history.run(
+            Settings(), "activations", [file, *others], cluster="c1", now=lambda: now, store=store
+        )
 
     return call
 

@@ -7,8 +7,8 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from featurestore.store.duck import Store
-from jobs import importing
+from featurestore.store.database import Store
+from jobs import import_history
 from jobs.config import Settings
 from pipeline.errors import BadInput
 from tests.support.stores import activations
@@ -33,7 +33,7 @@ def store(tmp_path):
 
 
 def brought(store, path):
-    return importing.run(Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store)
+    return import_history.run(Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store)
 
 
 def written(path, text):

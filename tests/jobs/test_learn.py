@@ -10,20 +10,24 @@ import pyarrow.compute
 import pyarrow.csv
 import pytest
 
+from featurestore.registry import models, snapshot_file
 from featurestore.snapshot import empty
-from featurestore.store import models, published, queries, regions, windows
-from featurestore.store.duck import Store
+from featurestore.store import queries, regions, windows
+from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs import choosing, doctor, importing, learn, saving
+from featurestore.training import saving, trainer
+from jobs import import_history
+from jobs import models as jobs_models
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
-from jobs.explaining import explain
+from jobs.doctor import checks
+from jobs.explain import explain
 from pipeline.collectors import regions as collected
-from pipeline.columns import TABLES
 from pipeline.errors import BadInput
 from pipeline.records import Batch, Window
-from rules.affinity.unknown import has_record
-from rules.view import prepare
+from pipeline.schemas import TABLES
+from rules.plugins.no_history import has_record
+from rules.view.view import prepare
 from tests.pipeline.test_regions_collector import STATUS, listing, resource
 from tests.support.history import BEGIN, TIME, fill, history
 
@@ -52,10 +56,10 @@ def pair(snapshot, victim="guest/f0", aggressor="guest/f1"):
 def test_from_the_store_to_the_published_snapshot(settings, store):
     given = history(slowdown=0.6)
     fill(store, given)
-    outcome = learn.run(settings, "c1", now=lambda: NOW, store=store)
+    outcome = trainer.run(settings, "c1", now=lambda: NOW, store=store)
     assert outcome.message == ""
     assert outcome.attribution["exact"] == given.activations.num_rows == outcome.activations
-    snapshot = published.load(settings.store.snapshot)
+    snapshot = snapshot_file.load(settings.store.snapshot)
     assert snapshot.models == {"c1": outcome.model}
     assert snapshot.version == outcome.snapshot
     assert snapshot.attribution["c1"]["exact"] == given.activations.num_rows
@@ -72,8 +76,8 @@ def test_from_its_first_runs_on_a_new_function_is_monitored(settings, store):
     before = prepare(empty(NOW), "c1", NOW)
     assert "guest/f0" not in before.functions.index
     fill(store, history(slowdown=0.6))
-    learn.run(settings, "c1", now=lambda: NOW, store=store)
-    after = prepare(published.load(settings.store.snapshot), "c1", NOW)
+    trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    after = prepare(snapshot_file.load(settings.store.snapshot), "c1", NOW)
     function = after.functions.index["guest/f0"]
     assert has_record(function, after)
     assert after.functions.runs[function] > 0
@@ -82,9 +86,9 @@ def test_from_its_first_runs_on_a_new_function_is_monitored(settings, store):
 
 def test_the_model_records_what_it_was_made_of(settings, store):
     fill(store, history(slowdown=0.6))
-    first = learn.run(settings, "c1", now=lambda: NOW, store=store)
+    first = trainer.run(settings, "c1", now=lambda: NOW, store=store)
     later = NOW + dt.timedelta(minutes=15)
-    second = learn.run(settings, "c1", now=lambda: later, full=True, store=store)
+    second = trainer.run(settings, "c1", now=lambda: later, full=True, store=store)
     newest, older = store.read(lambda con: models.saved(con, "c1"))
     assert (newest.model, older.model) == (second.model, first.model)
     assert (newest.promoted, older.promoted) == (True, False)
@@ -99,13 +103,13 @@ def test_the_model_records_what_it_was_made_of(settings, store):
 def test_a_run_without_news_says_so_and_tells_of_the_model_that_stays(settings, store):
     fill(store, history(slowdown=0.6))
     at = NOW + dt.timedelta(days=2)  # all that ran is settled by then
-    first = learn.run(settings, "c1", now=lambda: at, store=store)
-    again = learn.run(settings, "c1", now=lambda: at + dt.timedelta(minutes=1), store=store)
+    first = trainer.run(settings, "c1", now=lambda: at, store=store)
+    again = trainer.run(settings, "c1", now=lambda: at + dt.timedelta(minutes=1), store=store)
     news = "nothing new since model 1 was learned, 2024-05-04 12:00 UTC"
     assert (first.changed, again.changed) == (True, False)
     assert news not in first.message
     assert again.message.startswith(news)
-    [kept] = choosing.listed(store, ["c1"])
+    [kept] = jobs_models.listed(store, ["c1"])
     for each in (first, again):
         assert (each.model, each.window_start, each.window_end) == (kept["model"], kept["window_start"], at)
     assert kept["window_end"] == at
@@ -115,10 +119,10 @@ def test_a_large_model_is_judged_while_the_file_is_free_and_is_the_same(settings
     fill(store, history(slowdown=0.6))
     large = Settings(store=StoreSettings(path=tmp_path / "large", snapshot=tmp_path / "shown"))
     shutil.copy(settings.store.path, large.store.path)
-    learn.run(settings, "c1", now=lambda: NOW, store=store)
+    trainer.run(settings, "c1", now=lambda: NOW, store=store)
     monkeypatch.setattr(saving, "_AT_ONCE", 0)
-    learn.run(large, "c1", now=lambda: NOW)
-    one, other = (published.load(each.store.snapshot) for each in (settings, large))
+    trainer.run(large, "c1", now=lambda: NOW)
+    one, other = (snapshot_file.load(each.store.snapshot) for each in (settings, large))
     assert one.models == other.models
     assert one["pairs"].equals(other["pairs"])
     assert used(Store(large.store.path)).equals(used(store))
@@ -138,11 +142,11 @@ def test_import_and_learn_are_a_complete_offline_use(settings, store, tmp_path):
     file = tmp_path / "history.csv"
     pa.csv.write_csv(table.append_column("node", pa.array(node)), file)
     now = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
-    importing.run(settings, "activations", [file], cluster="c1", now=lambda: now, store=store)
-    assert learn.clusters(settings, store) == ["c1"]
-    outcome = learn.run(settings, "c1", now=lambda: now, store=store)
+    import_history.run(settings, "activations", [file], cluster="c1", now=lambda: now, store=store)
+    assert trainer.clusters(settings, store) == ["c1"]
+    outcome = trainer.run(settings, "c1", now=lambda: now, store=store)
     assert outcome.attribution["given"] == given.activations.num_rows
-    found = pair(published.load(settings.store.snapshot))
+    found = pair(snapshot_file.load(settings.store.snapshot))
     assert found["status"] == "observed"
     assert found["low"] <= 0.6 <= found["high"]
 
@@ -158,7 +162,7 @@ def watermark(store, at):
 def test_what_activations_used_is_kept_and_learning_again_adds_nothing(settings, store):
     given = history(hours=4)
     fill(store, given)
-    learn.run(settings, "c1", now=lambda: NOW, store=store)
+    trainer.run(settings, "c1", now=lambda: NOW, store=store)
     kept = used(store)
     assert kept.num_rows == given.activations.num_rows
     own = kept.to_pandas()
@@ -174,9 +178,9 @@ def test_what_activations_used_is_kept_and_learning_again_adds_nothing(settings,
     assert own.memory_bytes.to_numpy() == pytest.approx(1e8)
     assert set(own.method) == {"exact"}
     assert own.disk_bytes.isna().all()
-    learn.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
+    trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
     assert used(store).equals(kept)
-    learn.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), store=store, full=True)
+    trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), store=store, full=True)
     assert used(store).equals(kept)
 
 
@@ -186,14 +190,14 @@ def test_usage_that_comes_late_is_filled_in_and_only_then_final(settings, store)
     early = pa.compute.less_equal(given.usage["at"], pa.scalar(late, TIME))
     fill(store, replace(given, usage=given.usage.filter(early)))
     watermark(store, late)
-    learn.run(settings, "c1", now=lambda: NOW, store=store)
+    trainer.run(settings, "c1", now=lambda: NOW, store=store)
     before = used(store).to_pandas()
     missing = before.cpu_seconds.isna()
     assert (missing == (before.end > late)).all()
     assert missing.any()
     fill(store, given)
     watermark(store, NOW)
-    learn.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
+    trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
     after = used(store).to_pandas()
     assert not after.cpu_seconds.isna().any()
     assert after[~missing].equals(before[~missing])
@@ -205,9 +209,9 @@ def test_activations_that_come_late_share_with_those_that_are_known(settings, st
     even = pa.array([i % 2 == 0 for i in range(given.activations.num_rows)])
     fill(store, replace(given, activations=given.activations.filter(even)))
     watermark(store, NOW)
-    learn.run(settings, "c1", now=lambda: NOW, store=store)
+    trainer.run(settings, "c1", now=lambda: NOW, store=store)
     fill(store, given)
-    learn.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=5), store=store)
+    trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=5), store=store)
     found = used(store)
     assert found["activation_id"].equals(whole["activation_id"])
     assert found["cpu_seconds"].to_numpy() == pytest.approx(whole["cpu_seconds"].to_numpy())
@@ -218,7 +222,7 @@ def learn_alone(settings, given):
     path = settings.store.path.with_name("other.duckdb")
     other = Store(path)
     fill(other, given)
-    learn.run(settings, "c1", now=lambda: NOW, store=other)
+    trainer.run(settings, "c1", now=lambda: NOW, store=other)
     return used(other)
 
 
@@ -235,25 +239,25 @@ def test_a_window_that_is_copied_in_slices_is_the_same(settings, store):
 
 
 def test_nothing_to_learn_from_is_said_and_no_error(settings, store):
-    outcome = learn.run(settings, "nowhere", now=lambda: NOW, store=store)
+    outcome = trainer.run(settings, "nowhere", now=lambda: NOW, store=store)
     assert "no activations" in outcome.message
-    assert published.load(settings.store.snapshot)["pairs"].num_rows == 0
+    assert snapshot_file.load(settings.store.snapshot)["pairs"].num_rows == 0
 
 
 def test_activations_without_placements_are_said_to_be_no_evidence(settings, store):
     given = history(hours=2)
     batch = Batch("activations", rows=given.activations.cast(TABLES["activations"]))
     ingest(store, "c1", batch, collected=NOW, overlap=dt.timedelta(minutes=10))
-    outcome = learn.run(settings, "c1", now=lambda: NOW, store=store)
+    outcome = trainer.run(settings, "c1", now=lambda: NOW, store=store)
     assert "have no certain node: placements of their pods" in outcome.message
     assert outcome.attribution["none"] == outcome.activations
     later = NOW + dt.timedelta(minutes=15)
-    again = learn.run(settings, "c1", now=lambda: later, store=store)
+    again = trainer.run(settings, "c1", now=lambda: later, store=store)
     assert (again.changed, again.model) == (False, outcome.model)
-    [told] = [each for each in doctor.examine(settings, later) if each.check == "attribution"]
+    [told] = [each for each in checks.examine(settings, later) if each.check == "attribution"]
     assert (told.verdict, told.cluster) == ("warning", "c1")
     assert told.said == f"{outcome.activations:,} of {outcome.activations:,} activations have no certain node"
-    known = published.load(settings.store.snapshot)
+    known = snapshot_file.load(settings.store.snapshot)
     [one] = explain(settings, known, "guest/f0", "guest/f1", "c1", None)
     assert f"{told.said}: {told.fix}" in one["missing"]
 
@@ -262,28 +266,30 @@ def test_a_snapshot_that_cannot_be_written_is_named(settings, store, tmp_path):
     nowhere = tmp_path / "missing" / "snapshot"
     held = settings.model_copy(update={"store": settings.store.model_copy(update={"snapshot": nowhere})})
     with pytest.raises(BadInput, match="missing"):
-        learn.run(held, "c1", now=lambda: NOW, store=store)
+        trainer.run(held, "c1", now=lambda: NOW, store=store)
 
 
 def test_a_model_that_a_person_chose_answers_whatever_is_learned_later(settings, store):
     given = history(hours=4)
     fill(store, given)
-    first = learn.run(settings, "c1", now=lambda: NOW, store=store)
-    second = learn.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), full=True, store=store)
-    choosing.choose(settings, store, "c1", "1", lambda: NOW)
-    third = learn.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), full=True, store=store)
+    first = trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    second = trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), full=True, store=store)
+    jobs_models.choose(settings, store, "c1", "1", lambda: NOW)
+    third = trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), full=True, store=store)
     assert "model 1 was chosen by hand and goes on answering" in third.message
-    assert published.load(settings.store.snapshot).models == {"c1": first.model}
-    [health] = [r for r in published.load(settings.store.snapshot)["health"].to_pylist() if r["source"] == "learn"]
+    assert snapshot_file.load(settings.store.snapshot).models == {"c1": first.model}
+    [health] = [
+        r for r in snapshot_file.load(settings.store.snapshot)["health"].to_pylist() if r["source"] == "learn"
+    ]
     assert (health["outcome"], health["reason"]) == ("ok", "chosen")
     saved = store.read(lambda con: models.saved(con, "c1"))
     assert [(model.model, model.promoted) for model in saved] == [
         (third.model, False), (second.model, False), (first.model, True),
     ]  # fmt: skip
-    choosing.choose(settings, store, "c1", choosing.NEWEST, lambda: NOW)
-    fourth = learn.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=45), full=True, store=store)
+    jobs_models.choose(settings, store, "c1", jobs_models.NEWEST, lambda: NOW)
+    fourth = trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=45), full=True, store=store)
     assert fourth.message == ""
-    assert published.load(settings.store.snapshot).models == {"c1": fourth.model}
+    assert snapshot_file.load(settings.store.snapshot).models == {"c1": fourth.model}
 
 
 #: Drains of one list of regions here; an operator's resource holds the last ten, which takes longer to bring.
@@ -329,8 +335,8 @@ def drained(store, given, nodes_of_pe="guest/f0", few=3):
 
 def test_a_region_that_drains_slower_beside_a_function_is_its_victim(settings, store, tmp_path, capsys):
     count = drained(store, history(slowdown=0.6, hours=24))
-    learn.run(settings, "c1", now=lambda: NOW, store=store)
-    snapshot = published.load(settings.store.snapshot)
+    trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    snapshot = snapshot_file.load(settings.store.snapshot)
     found = pair(snapshot, victim="regions:streams/j/0")
     assert found["status"] == "observed"
     assert found["low"] <= 0.6 <= found["high"]

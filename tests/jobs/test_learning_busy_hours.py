@@ -6,12 +6,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from benchmarks import histories, simulator
-from featurestore.engines import increment
-from featurestore.store import heldout, models, published, states
-from featurestore.store.duck import Store
+from benchmarks.simulation import cluster, histories
+from featurestore.engines import incremental
+from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.store import windows
+from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs import learn, planning
+from featurestore.training import plan, trainer
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Batch
 from tests.support.history import BEGIN
@@ -23,15 +24,15 @@ HOURS, AN_HOUR = 6, 2_000
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
     """Blocks end at full hours with 100 runs as they do with 50,000."""
-    for module in (increment, planning):
+    for module in (incremental, plan):
         monkeypatch.setattr(module, "MOST", 100)
 
 
 @pytest.fixture(scope="module")
 def given():
     """Five functions on two nodes, each of which meets others in every hour."""
-    world = simulator.world(1, simulator.Setting(functions=5, nodes=2, activations=AN_HOUR, days=1.0))
-    load, starts = simulator.run(world), [BEGIN + hour * HOUR for hour in range(HOURS)]
+    world = cluster.world(1, cluster.Setting(functions=5, nodes=2, activations=AN_HOUR, days=1.0))
+    load, starts = cluster.run(world), [BEGIN + hour * HOUR for hour in range(HOURS)]
     return pa.concat_tables(
         histories.columns(load, world, start, start + 0.99 * HOUR, hour << 40) for hour, start in enumerate(starts)
     )
@@ -46,10 +47,10 @@ def learned(place, given, most, after, **learning):
         come = (pc.field("end") >= BEGIN + since * HOUR) & (pc.field("end") < at)
         batch = Batch("activations", rows=given.filter(come), watermark=at)
         ingest(store, "c1", batch, collected=at, overlap=settings.schedule.overlap)
-        learn.run(settings, "c1", now=lambda at=at: at, store=store)
-    pairs = published.load(paths.snapshot)["pairs"].to_pylist()
+        trainer.run(settings, "c1", now=lambda at=at: at, store=store)
+    pairs = snapshot_file.load(paths.snapshot)["pairs"].to_pylist()
     met = {(row["victim"], row["aggressor"]): row["activations"] for row in pairs if row["activations"]}
-    closed = planning.time(store.read(lambda con: states.head(con, "c1")).closed)
+    closed = plan.time(store.read(lambda con: checkpoints.head(con, "c1")).closed)
     [(read,)] = store.read(lambda con: con.execute("SELECT max(rows) FROM runs WHERE source = 'learn'").fetchall())
     return met, (closed - BEGIN) / HOUR, read
 
@@ -92,8 +93,8 @@ def test_a_pause_of_more_than_the_window_is_learned_in_parts(tmp_path, given, at
 
 def test_an_hour_that_has_just_begun_does_not_end_setting_aside(tmp_path, given, monkeypatch):
     """It has some twenty runs, of the 200 that would be needed."""
-    monkeypatch.setattr(heldout, "LEAST_BLOCKS", 2)
-    monkeypatch.setattr(heldout, "LEAST_ACTIVATIONS", 400)
+    monkeypatch.setattr(windows, "LEAST_BLOCKS", 2)
+    monkeypatch.setattr(windows, "LEAST_ACTIVATIONS", 400)
     learned(tmp_path, given, AN_HOUR // 2, [2, 2.01])
     newest = Store(tmp_path / "history.duckdb").read(lambda con: models.saved(con, "c1"))[0]
     assert newest.reason.startswith("newer history")

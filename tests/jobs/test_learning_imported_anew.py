@@ -8,13 +8,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.store import models, published, queries, states
-from featurestore.store.duck import Store
+from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.store import queries
+from featurestore.store.database import Store
 from featurestore.store.ingest import FILES, ingest
-from jobs import learn
+from featurestore.training import trainer
 from jobs.config import LearnSettings, Settings, StoreSettings
-from pipeline.columns import TABLES
 from pipeline.records import Batch
+from pipeline.schemas import TABLES
 from tests.support.history import BEGIN, history
 
 HOURS = 78
@@ -55,13 +56,13 @@ class Offline:
 
     def learn(self):
         self.at += MINUTE
-        return learn.run(self.settings, "c1", now=lambda: self.at, store=self.store)
+        return trainer.run(self.settings, "c1", now=lambda: self.at, store=self.store)
 
     def reason(self):
         return self.store.read(lambda con: models.saved(con, "c1"))[0].reason
 
     def types(self):
-        rows = published.load(self.settings.store.snapshot)["latencies"]
+        rows = snapshot_file.load(self.settings.store.snapshot)["latencies"]
         return {kind for kind in rows["node_type"].to_pylist() if kind}
 
 
@@ -169,7 +170,7 @@ def test_runs_that_straddle_two_files_are_folded(given, offline, tmp_path):
     whole = Offline(Settings(store=place, learn=offline.settings.learn), Store(place.path))
     whole.put(rows)
     whole.learn()
-    folded, fitted = (published.load(each.settings.store.snapshot)["pairs"] for each in (offline, whole))
+    folded, fitted = (snapshot_file.load(each.settings.store.snapshot)["pairs"] for each in (offline, whole))
     assert folded["activations"].to_pylist() == fitted["activations"].to_pylist()
     assert folded["slowdown"].to_pylist() == pytest.approx(fitted["slowdown"].to_pylist(), abs=0.02, nan_ok=True)
 
@@ -206,7 +207,7 @@ def in_parts(offline):
 
 def folded(offline):
     """How many activations what is known now was learned from."""
-    head = offline.store.read(lambda con: states.head(con, "c1"))
+    head = offline.store.read(lambda con: checkpoints.head(con, "c1"))
     return head.rows + head.past
 
 
@@ -224,10 +225,10 @@ def test_what_parts_knew_of_nodes_without_type_is_taken_up_by_a_full_fit(given, 
     rows, _ = given
     in_parts.put(rows)
     in_parts.learn()
-    known = published.load(in_parts.settings.store.snapshot)["pairs"]
-    learn.run(in_parts.settings, "c1", now=lambda: in_parts.at + MINUTE, store=in_parts.store, full=True)
+    known = snapshot_file.load(in_parts.settings.store.snapshot)["pairs"]
+    trainer.run(in_parts.settings, "c1", now=lambda: in_parts.at + MINUTE, store=in_parts.store, full=True)
     assert folded(in_parts) == days(rows)
-    again = published.load(in_parts.settings.store.snapshot)["pairs"]
+    again = snapshot_file.load(in_parts.settings.store.snapshot)["pairs"]
     assert again["slowdown"].to_pylist() == pytest.approx(known["slowdown"].to_pylist(), abs=0.1, nan_ok=True)
 
 

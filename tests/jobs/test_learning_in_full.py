@@ -6,10 +6,10 @@ from unittest.mock import patch
 import pyarrow as pa
 import pytest
 
-from featurestore.engines import increment
-from featurestore.store import models
-from featurestore.store.duck import Store
-from jobs import learn
+from featurestore.engines import incremental
+from featurestore.registry import models
+from featurestore.store.database import Store
+from featurestore.training import trainer
 from jobs.config import Settings, StoreSettings
 from tests.support.history import BEGIN, ended, history, placed, put
 
@@ -28,7 +28,7 @@ def second_reason(place, given, first, then, hours):
     placed(store, given)
     for rows, at in ((first, BEGIN + 5 * HOUR), (then, BEGIN + hours * HOUR)):
         put(store, "activations", rows, at)
-        learn.run(settings, "c1", now=lambda at=at: at, store=store)
+        trainer.run(settings, "c1", now=lambda at=at: at, store=store)
     return store.read(lambda con: models.saved(con, "c1"))[0].reason
 
 
@@ -61,6 +61,6 @@ def test_so_does_a_new_one_which_has_no_profile_yet(tmp_path, given):
 @pytest.mark.parametrize(("hours", "reason", "folded"), [(7, "newer history", True), (8, "evidence grew", False)])
 def test_evidence_that_grew_by_half_does_before_anything_is_folded(tmp_path, given, hours, reason, folded):
     """Each hour has as many runs: 7 / 5 = 1.4 and 8 / 5 = 1.6, on either side of 1.5."""
-    with patch.object(increment, "blocks", wraps=increment.blocks) as reduced:
+    with patch.object(incremental, "blocks", wraps=incremental.blocks) as reduced:
         assert second_reason(tmp_path, given, ended(given, 0, 5), ended(given, 5, hours), hours).startswith(reason)
     assert reduced.called is folded

@@ -4,9 +4,10 @@ import datetime as dt
 
 import pytest
 
-from featurestore.store import models, published, states, windows
-from featurestore.store.duck import Store
-from jobs import learn, passing, refold
+from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.store import windows
+from featurestore.store.database import Store
+from featurestore.training import plan, trainer, verify
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Window
 from tests.support.history import BEGIN, fill, history
@@ -32,7 +33,7 @@ def given():
 def learned(settings, given):
     store = Store(settings.store.path)
     fill(store, given)
-    return store, learn.run(settings, "c1", now=lambda: UNTIL, store=store)
+    return store, trainer.run(settings, "c1", now=lambda: UNTIL, store=store)
 
 
 @pytest.fixture(scope="module")
@@ -48,12 +49,12 @@ def at_once(tmp_path_factory, given):
 
 
 def pairs(settings):
-    table = published.load(settings.store.snapshot)["pairs"]
+    table = snapshot_file.load(settings.store.snapshot)["pairs"]
     return {(row["victim"], row["aggressor"]): row for row in table.to_pylist()}
 
 
 def head(store):
-    return store.read(lambda con: states.head(con, "c1"))
+    return store.read(lambda con: checkpoints.head(con, "c1"))
 
 
 def reasons(store):
@@ -86,13 +87,13 @@ def test_parts_say_what_the_fit_of_all_says(in_parts, at_once):
 
 def test_no_more_is_kept_to_be_fitted_again_than_is_fitted_together(in_parts, at_once):
     settings, store, _ = in_parts
-    state = store.read(lambda con: states.whole(con, "c1"))
+    state = store.read(lambda con: checkpoints.whole(con, "c1"))
     assert DAY <= sum(step.rows for step in state.steps) <= MOST + DAY
     first = next(step for step in state.steps if step.rows)
     assert state.head.aged == first.since == int((UNTIL - 48 * HOUR).timestamp()) * 1_000_000
     assert state.aged
-    assert refold.again(settings, store, "c1") <= 1e-9
-    everything = at_once[1].read(lambda con: states.whole(con, "c1"))
+    assert verify.again(settings, store, "c1") <= 1e-9
+    everything = at_once[1].read(lambda con: checkpoints.whole(con, "c1"))
     assert everything.head.aged == 0
     assert not everything.aged
 
@@ -101,7 +102,7 @@ def test_a_full_fit_afterwards_counts_nothing_twice(in_parts, given, tmp_path):
     """It fits the newest hours; what is older stays known as it was folded."""
     settings, store, _ = in_parts
     known = pairs(settings)
-    outcome = learn.run(settings, "c1", now=lambda: UNTIL + HOUR, store=store, full=True)
+    outcome = trainer.run(settings, "c1", now=lambda: UNTIL + HOUR, store=store, full=True)
     assert outcome.activations <= MOST + DAY
     assert outcome.evidence + head(store).past == given.activations.num_rows
     for pair, row in pairs(settings).items():
@@ -124,4 +125,4 @@ def test_a_window_holds_as_many_as_are_learned_from_together(at_once, given):
 
 def test_a_history_that_is_learned_together_has_no_parts(at_once):
     settings, store, _ = at_once
-    assert store.read(lambda con: passing.part(con, "c1", UNTIL, settings)) is None
+    assert store.read(lambda con: plan.part(con, "c1", UNTIL, settings)) is None

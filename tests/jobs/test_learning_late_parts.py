@@ -5,9 +5,9 @@ import datetime as dt
 import pyarrow as pa
 import pytest
 
-from featurestore.store import models
-from featurestore.store.duck import Store
-from jobs import learn
+from featurestore.registry import models
+from featurestore.store.database import Store
+from featurestore.training import trainer
 from jobs.config import LearnSettings, Settings, StoreSettings
 from tests.support.history import BEGIN, ended, history, placed, put
 
@@ -31,7 +31,7 @@ def learned(tmp_path, given):
     settings, store = Settings(store=place, learn=learning), Store(place.path)
     placed(store, given)
     put(store, "activations", ended(given, 0, 36), FIRST)
-    learn.run(settings, "c1", now=lambda: FIRST, store=store)
+    trainer.run(settings, "c1", now=lambda: FIRST, store=store)
     return settings, store
 
 
@@ -40,7 +40,7 @@ def followed(learned, given):
     """The others come at once, as after a source was away, and are learned in parts."""
     settings, store = learned
     put(store, "activations", ended(given, 36, DAYS * 24), UNTIL)
-    learn.run(settings, "c1", now=lambda: UNTIL, store=store)
+    trainer.run(settings, "c1", now=lambda: UNTIL, store=store)
     return learned
 
 
@@ -65,7 +65,7 @@ def test_what_comes_after_the_parts_for_their_days_is_late(followed, given):
     """Two hundred, of 15,360 activations: more than 50, and than one in a hundred."""
     settings, store = followed
     put(store, "activations", late(given, 40, 60), UNTIL + HOUR)
-    learn.run(settings, "c1", now=lambda: UNTIL + HOUR, store=store)
+    trainer.run(settings, "c1", now=lambda: UNTIL + HOUR, store=store)
     assert reasons(store)[-1] == "200 activations came late, for days that were closed"
 
 
@@ -73,5 +73,5 @@ def test_what_comes_with_a_long_history_for_days_before_it_is_late(learned, give
     """Two hundred of the first day, which the first model closed, in the same batch as two days and a half."""
     settings, store = learned
     put(store, "activations", pa.concat_tables([ended(given, 36, DAYS * 24), late(given, 4, 20)]), UNTIL)
-    learn.run(settings, "c1", now=lambda: UNTIL, store=store)
+    trainer.run(settings, "c1", now=lambda: UNTIL, store=store)
     assert "200 activations came late, for days that were closed" in reasons(store)

@@ -7,10 +7,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.engines import increment
-from featurestore.interference.fold import MEMORY
-from featurestore.store import heldout, states
-from jobs import passing, refold
+from featurestore.engines import incremental
+from featurestore.model.incremental.update import MEMORY
+from featurestore.registry import checkpoints
+from featurestore.store import windows
+from featurestore.training import plan, verify
 from jobs.config import LearnSettings
 from tests.jobs.test_learning_over_time import made, pairs, placed, reasons, step
 from tests.support.history import BEGIN, TIME, history
@@ -36,9 +37,9 @@ def changed():
 
 def learned(tmp_path, given, monkeypatch, share):
     """Learn step by step where so large a *share* of the evidence asks for a full fit, and nothing else does."""
-    monkeypatch.setattr(increment, "_MOST_LEFT", share)
-    monkeypatch.setattr(increment, "_MOST_GROWN", 9.0)
-    monkeypatch.setattr(heldout, "enough", lambda con, cluster, span, *, aside: False)
+    monkeypatch.setattr(incremental, "_MOST_LEFT", share)
+    monkeypatch.setattr(incremental, "_MOST_GROWN", 9.0)
+    monkeypatch.setattr(windows, "enough", lambda con, cluster, span, *, aside: False)
     settings, store = made(tmp_path, full_every=dt.timedelta(days=9))
     placed(store, given)
     for since, until in STEPS:
@@ -49,7 +50,7 @@ def learned(tmp_path, given, monkeypatch, share):
 def test_few_have_a_new_point_and_days_are_reduced_there(tmp_path, changed, monkeypatch):
     settings, store = learned(tmp_path, changed, monkeypatch, 0.2)
     assert [reason.split(":")[0] for reason in reasons(store)] == ["first model", *["newer history"] * 4]
-    state = store.read(lambda con: states.whole(con, "c1"))
+    state = store.read(lambda con: checkpoints.whole(con, "c1"))
     f0, f1 = (state.head.names.index(f"guest/{name}") for name in ("f0", "f1"))
     [(until, former)] = state.former.items()
     assert list(former) == [f0]
@@ -63,18 +64,18 @@ def test_few_have_a_new_point_and_days_are_reduced_there(tmp_path, changed, monk
     assert new[f1] > 0.25
     assert state.points_of(until)[f0] is state.points[f0]
     assert state.points_of(until - 1)[f0] is former[f0]
-    assert refold.again(settings, store, "c1") <= 1e-9
+    assert verify.again(settings, store, "c1") <= 1e-9
     assert pairs(settings)["guest/f0", "guest/f1"]["slowdown"] > 0.25
     few = settings.model_copy(update={"learn": LearnSettings(activations=1000)})
-    passing.age(store, "c1", few, MEMORY)
-    aged = store.read(lambda con: states.whole(con, "c1"))
+    plan.age(store, "c1", few, MEMORY)
+    aged = store.read(lambda con: checkpoints.whole(con, "c1"))
     assert [each.until for each in aged.steps] == [days[-1]]
     assert aged.former == {}, "no step is left that was reduced there"
     assert aged.points[f0].slowdown.tolist() == state.points[f0].slowdown.tolist()
-    assert refold.again(few, store, "c1") <= 1e-9
+    assert verify.again(few, store, "c1") <= 1e-9
 
 
 def test_where_much_of_the_evidence_moved_the_window_is_fitted_anew(tmp_path, changed, monkeypatch):
     _, store = learned(tmp_path, changed, monkeypatch, 0.05)
     assert any(reason.startswith("guest/f0: a slowdown moved by ") for reason in reasons(store))
-    assert store.read(lambda con: states.whole(con, "c1")).former == {}
+    assert store.read(lambda con: checkpoints.whole(con, "c1")).former == {}

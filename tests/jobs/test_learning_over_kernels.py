@@ -6,15 +6,15 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.interference.fold import MEMORY, RENEWED
-from featurestore.states import Step, folded
-from featurestore.store import states
-from featurestore.store.duck import Store
+from featurestore.model.incremental.checkpoint import Step, folded
+from featurestore.model.incremental.update import MEMORY, RENEWED
+from featurestore.registry import checkpoints
+from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs import learn, refold
+from featurestore.training import trainer, verify
 from jobs.config import LearnSettings, Settings, StoreSettings
-from pipeline.columns import TABLES
 from pipeline.records import Batch
+from pipeline.schemas import TABLES
 from tests.support.history import BEGIN, history
 
 HOUR = dt.timedelta(hours=1)
@@ -35,7 +35,7 @@ def listed(store, nodes, kernel, at):
 
 
 def whole(store):
-    return store.read(lambda con: states.whole(con, "c1"))
+    return store.read(lambda con: checkpoints.whole(con, "c1"))
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,7 @@ def upgraded(tmp_path_factory):
         now = BEGIN + hour * HOUR
         ended = np.array([each < BEGIN + end * HOUR for each in given.activations["end"].to_pylist()])
         put(store, "activations", given.activations.filter(pa.array(ended)), now - dt.timedelta(seconds=1))
-        learn.run(settings, "c1", now=lambda now=now: now, store=store)
+        trainer.run(settings, "c1", now=lambda now=now: now, store=store)
         found.append(whole(store))
     return settings, store, found
 
@@ -83,15 +83,15 @@ def test_what_came_under_the_old_kernel_fades_with_the_first_day_that_did_not_se
 
 def test_the_stored_days_folded_again_are_the_state_with_kernels(upgraded):
     settings, store, _ = upgraded
-    assert refold.again(settings, store, "c1") <= 1e-9
+    assert verify.again(settings, store, "c1") <= 1e-9
 
 
 def test_a_full_fit_over_the_change_leaves_it_to_the_fold(upgraded):
     """No fit that pools both kernels corrects the fold; the state is that of the days alone."""
     settings, store, (_, after) = upgraded
-    learn.run(settings, "c1", now=lambda: BEGIN + 51 * HOUR, store=store, full=True)
+    trainer.run(settings, "c1", now=lambda: BEGIN + 51 * HOUR, store=store, full=True)
     state = whole(store)
     assert state.head.model != after.head.model
     assert [step.running for step in state.steps] == [("6.1.0", "6.8.0"), ("6.8.0",)]
     assert all(block.kernels == ("6.8.0",) for block in state.current.values())
-    assert refold.again(settings, store, "c1") <= 1e-9
+    assert verify.again(settings, store, "c1") <= 1e-9

@@ -11,9 +11,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.store import models, published, queries
-from featurestore.store.duck import Store
-from jobs import learn, refold
+from featurestore.registry import models, snapshot_file
+from featurestore.store import queries
+from featurestore.store.database import Store
+from featurestore.training import trainer, verify
 from jobs.cli import main
 from jobs.config import LearnSettings, Settings, StoreSettings
 from tests.support.history import BEGIN, TIME, ended, history, placed, put
@@ -35,11 +36,11 @@ def step(settings, store, given, since, until, *, full=False):
     """Collect what ended from hour *since* to hour *until*, and learn then."""
     at = BEGIN + until * HOUR
     put(store, "activations", ended(given, since, until), at - dt.timedelta(seconds=1))
-    return learn.run(settings, "c1", now=lambda: at, store=store, full=full)
+    return trainer.run(settings, "c1", now=lambda: at, store=store, full=full)
 
 
 def pairs(settings):
-    table = published.load(settings.store.snapshot)["pairs"]
+    table = snapshot_file.load(settings.store.snapshot)["pairs"]
     return {(row["victim"], row["aggressor"]): row for row in table.to_pylist()}
 
 
@@ -57,8 +58,8 @@ def test_nodes_that_were_collected_after_a_history_ended_have_their_types(given,
     placed(store, given)
     store.write(lambda con: con.execute("UPDATE node_specs SET valid_from = ?", [BEGIN + 38 * HOUR]))
     put(store, "activations", given.activations, BEGIN + 38 * HOUR)
-    learn.run(settings, "c1", now=lambda: BEGIN + 300 * 24 * HOUR, store=store)
-    table = published.load(settings.store.snapshot)["latencies"]
+    trainer.run(settings, "c1", now=lambda: BEGIN + 300 * 24 * HOUR, store=store)
+    table = snapshot_file.load(settings.store.snapshot)["latencies"]
     assert {kind for kind in table["node_type"].to_pylist() if kind} == {"t1"}
 
 
@@ -98,7 +99,7 @@ def test_the_stored_days_folded_again_are_the_state(stepped):
     settings, store, _ = stepped
     steps = stored(store).filter(pc.equal(stored(store)["kind"], "step"))
     assert len(steps) == 1  # the day that was closed by an increment: at the full fit none was, to be corrected
-    assert refold.again(settings, store, "c1") <= 1e-9
+    assert verify.again(settings, store, "c1") <= 1e-9
 
 
 @pytest.mark.parametrize("lost", [False, True])
@@ -157,7 +158,7 @@ def test_the_distance_to_the_one_shot_fit_is_recorded(given, tmp_path):
     assert model.metrics["distance"]["largest"] < 3
     steps = stored(store).filter(pc.equal(stored(store)["kind"], "step"))
     assert len(steps) == 2  # the day that is closed, and its correction
-    assert refold.again(settings, store, "c1") <= 1e-9
+    assert verify.again(settings, store, "c1") <= 1e-9
 
 
 @pytest.mark.filterwarnings("error")
@@ -168,21 +169,21 @@ def test_a_history_of_which_no_day_is_closed_is_fitted_again_as_at_first(given, 
     step(settings, store, given, 0, 23)
     first = pairs(settings)
     assert stored(store).filter(pc.equal(stored(store)["kind"], "step")).num_rows == 0
-    learn.run(settings, "c1", now=lambda: BEGIN + 23.1 * HOUR, store=store, full=True)
+    trainer.run(settings, "c1", now=lambda: BEGIN + 23.1 * HOUR, store=store, full=True)
     assert pairs(settings) == first
-    assert refold.again(settings, store, "c1") == 0
+    assert verify.again(settings, store, "c1") == 0
 
 
 def test_learning_without_news_changes_nothing(stepped):
     settings, store, _ = stepped
-    last = learn.run(settings, "c1", now=lambda: BEGIN + 35.5 * HOUR, store=store)  # nobody runs in its last hour
+    last = trainer.run(settings, "c1", now=lambda: BEGIN + 35.5 * HOUR, store=store)  # nobody runs in its last hour
     before = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
-    snapshot = published.load(settings.store.snapshot)
-    again = learn.run(settings, "c1", now=lambda: BEGIN + 35.6 * HOUR, store=store)
+    snapshot = snapshot_file.load(settings.store.snapshot)
+    again = trainer.run(settings, "c1", now=lambda: BEGIN + 35.6 * HOUR, store=store)
     assert again.model == last.model
     after = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
     assert all(one.equals(other) for one, other in zip(before, after, strict=True))
-    assert published.load(settings.store.snapshot)["pairs"].equals(snapshot["pairs"])
+    assert snapshot_file.load(settings.store.snapshot)["pairs"].equals(snapshot["pairs"])
 
 
 class Dying(Store):
@@ -204,10 +205,10 @@ def test_a_run_that_dies_leaves_what_was(given, tmp_path):
     at = BEGIN + 26 * HOUR
     put(store, "activations", ended(given, 23, 26), at)
     with pytest.raises(KeyboardInterrupt):
-        learn.run(settings, "c1", now=lambda: at, store=Dying(store.path))
+        trainer.run(settings, "c1", now=lambda: at, store=Dying(store.path))
     assert all(one.equals(other) for one, other in zip(before, (stored(store), stored(store, "models")), strict=True))
-    learn.run(settings, "c1", now=lambda: at, store=store)
-    assert refold.again(settings, store, "c1") <= 1e-9
+    trainer.run(settings, "c1", now=lambda: at, store=store)
+    assert verify.again(settings, store, "c1") <= 1e-9
     assert reasons(store)[-1].startswith("newer history")
 
 
@@ -225,7 +226,7 @@ def test_a_pair_that_is_kept_apart_stays_known_beyond_window_and_retention(given
     step(settings, store, later, 36, 60)
     store.write(lambda con: con.execute('DELETE FROM activations WHERE "start" < ?', [BEGIN + 36 * HOUR]))
     step(settings, store, later, 60, 72)
-    learn.run(settings, "c1", now=lambda: BEGIN + 73 * HOUR, store=store, full=True)
+    trainer.run(settings, "c1", now=lambda: BEGIN + 73 * HOUR, store=store, full=True)
     assert reasons(store)[-1] == "asked for in full"
     after = pairs(settings)["guest/f0", "guest/f1"]
     assert after["status"] == "observed"
@@ -275,10 +276,10 @@ def test_a_new_version_starts_its_own_evidence(given, tmp_path, version, most):
 
 def test_the_state_is_compact_and_keyed_by_names(stepped):
     """A victim holds its own co-runners only, whatever else the cluster knows."""
-    from featurestore.store import states
+    from featurestore.registry import checkpoints
 
     _, store, _ = stepped
-    state = store.read(lambda con: states.whole(con, "c1"))
+    state = store.read(lambda con: checkpoints.whole(con, "c1"))
     assert state.head.names == tuple(f"guest/f{f}" for f in range(5))
     for block in state.current.values():
         assert len(block.columns) <= 5
@@ -291,5 +292,5 @@ def test_a_model_without_more_activations_says_what_is_new(given, tmp_path):
     placed(store, given)
     step(settings, store, given, 0, 23)
     for hours, news in ((23.5, "how busy functions were in the last hour"), (50, "days were closed")):
-        learn.run(settings, "c1", now=lambda at=BEGIN + hours * HOUR: at, store=store)
+        trainer.run(settings, "c1", now=lambda at=BEGIN + hours * HOUR: at, store=store)
         assert reasons(store)[-1] == f"newer history: {news}"

@@ -8,7 +8,7 @@ import sys
 import pytest
 import structlog
 
-from jobs import logs
+from jobs.runtime import logs
 
 
 def test_lines_go_to_the_standard_error_of_their_moment(monkeypatch: pytest.MonkeyPatch) -> None:

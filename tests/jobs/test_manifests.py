@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from jobs.manifests import pods
+from jobs.runtime.manifests import pods
 from pipeline.errors import BadInput
 
 DEPLOYMENT = """

@@ -7,15 +7,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.interference.spared import BLOCK, aside, keys
-from featurestore.store import models, published, queries
-from featurestore.store.duck import Store
+from featurestore.registry import models, snapshot_file
+from featurestore.splits import BLOCK, aside, keys
+from featurestore.store import queries
+from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs import refold
+from featurestore.training import verify
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
-from pipeline.columns import TABLES
 from pipeline.records import Batch
+from pipeline.schemas import TABLES
 from tests.support.history import BEGIN_US, history
 
 HOURS = 48
@@ -83,7 +84,7 @@ def test_a_worse_model_is_saved_and_does_not_answer(home, good, foreign, capsys)
     code, first, _ = learn(home, capsys)
     assert code == 0
     place = StoreSettings(path=home / "history.duckdb", snapshot=home / "snapshot")
-    again = refold.again(Settings(store=place), Store(place.path), "c1")
+    again = verify.again(Settings(store=place), Store(place.path), "c1")
     assert again <= 1e-9, "the stored days folded again are the state, without what was set aside"
     put(home, foreign)
     code, second, error = learn(home, capsys)
@@ -91,7 +92,7 @@ def test_a_worse_model_is_saved_and_does_not_answer(home, good, foreign, capsys)
     [said] = [line for line in error.splitlines() if line.startswith("colocate:")]  # beside what a busy machine logs
     assert "the new model is saved but does not answer" in said
     assert second["held_back"] == "worse"
-    snapshot = published.load(home / "snapshot")
+    snapshot = snapshot_file.load(home / "snapshot")
     assert snapshot.models == {"c1": first["model"]}
     [health] = [row for row in snapshot["health"].to_pylist() if row["source"] == "learn"]
     assert (health["outcome"], health["reason"]) == ("partial", "worse")
@@ -108,7 +109,7 @@ def test_a_worse_model_is_saved_and_does_not_answer(home, good, foreign, capsys)
     # A person may overrule it, and what is learned without news goes on from there.
     assert main(["--config", str(home / "colocate.toml"), "learn", "--use", "newest", "--cluster", "c1"]) == 0
     capsys.readouterr()
-    assert published.load(home / "snapshot").models == {"c1": second["model"]}
+    assert snapshot_file.load(home / "snapshot").models == {"c1": second["model"]}
     assert learn(home, capsys)[0] == 0
 
 
@@ -120,7 +121,7 @@ def test_what_is_set_aside_is_seen_by_no_fit(home, good, capsys):
     apart = aside(keys(good["node"].to_pylist()), end.astype(np.int64))
     assert outcome["evidence"] == good.num_rows - apart.sum()
     assert 0.05 < apart.mean() < 0.25
-    learned = published.load(home / "snapshot")["pairs"]
+    learned = snapshot_file.load(home / "snapshot")["pairs"]
 
     other = home / "other"
     other.mkdir()
@@ -132,7 +133,7 @@ def test_what_is_set_aside_is_seen_by_no_fit(home, good, capsys):
     put(other, good.set_column(place, "duration_ms", pa.array(duration)))
     learn(other, capsys)
     columns = ["victim", "aggressor", "status", "slowdown", "low", "high"]
-    assert published.load(other / "snapshot")["pairs"].select(columns).equals(learned.select(columns))
+    assert snapshot_file.load(other / "snapshot")["pairs"].select(columns).equals(learned.select(columns))
 
 
 def test_a_short_history_is_seen_whole_and_says_so(home, capsys):

@@ -7,20 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from jobs import config, reference
-from jobs.cli import described
+from jobs import config
 from jobs.cli.main import app
-from jobs.service import endpoints
+from tools.docgen import __main__, commands, http_api
 
 
 def test_readme_holds_the_reference_of_every_setting(repository: Path) -> None:
     readme = (repository / "README.md").read_text(encoding="utf-8")
-    held = readme.split("<!-- settings: python -m jobs.reference -->\n")[1].split("\n<!-- end of settings -->")[0]
-    assert held == reference.markdown()
+    held = readme.split("<!-- settings: python -m tools.docgen -->\n")[1].split("\n<!-- end of settings -->")[0]
+    assert held == __main__.markdown()
 
 
 def test_every_setting_says_what_it_means() -> None:
-    for line in reference.markdown().splitlines()[2:]:
+    for line in __main__.markdown().splitlines()[2:]:
         assert line.split("|")[3].strip(), line
 
 
@@ -33,7 +32,7 @@ def test_readme_names_every_command(repository: Path) -> None:
 
 @pytest.mark.parametrize(
     ("page", "markdown"),
-    [("commands", described.markdown), ("http", endpoints.markdown)],
+    [("commands", commands.markdown), ("http", http_api.markdown)],
     ids=["commands", "http"],
 )
 def test_a_page_of_the_reference_is_what_the_code_says(

@@ -6,9 +6,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from featurestore.registry import snapshot_file
 from featurestore.snapshot import Column, Snapshot
-from featurestore.store import published
-from jobs import saving
+from featurestore.training import saving
 from jobs.config import Settings, StoreSettings
 from tests.support.snapshots import snapshot
 
@@ -19,7 +19,7 @@ NODES = [{"cluster": "c1", "node": f"node-{number:04d}", "allocatable": '{"cpu":
 def put(path: Path) -> Snapshot:
     """Publish 600 nodes at *path*, and load them."""
     saving.put(Settings(store=StoreSettings(snapshot=path)), snapshot(AT, {"nodes": NODES}))
-    return published.load(path)
+    return snapshot_file.load(path)
 
 
 def test_what_processes_would_lay_out_is_published(tmp_path: Path) -> None:

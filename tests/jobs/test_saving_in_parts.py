@@ -13,13 +13,13 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from featurestore.engines import candidate
-from featurestore.interference import pairs
-from featurestore.interference.evidence import Predictions
-from featurestore.states import pack_blocks
-from featurestore.store import bodies, claims, models, pieces, published, states
-from featurestore.store.duck import Store
-from jobs import beside, learn, memory, saving
+from featurestore.engines import base
+from featurestore.model.incremental.checkpoint import pack_blocks
+from featurestore.model.pairs import classify
+from featurestore.model.types import Predictions
+from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.store.database import Store
+from featurestore.training import allocator, beside, saving, trainer
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.errors import Temporary
 from tests.support.history import BEGIN, fill, history
@@ -32,7 +32,7 @@ LATER = UNTIL + dt.timedelta(hours=1)
 #: Learns in full, in parts as small as below, and dies once so many of its transactions are done.
 KILLED = """
 import os, sys
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from tests.jobs.test_saving_in_parts import again, in_small_parts
 whole, left = Store.write, int(sys.argv[2])
 def write(self, work, prepared=None):
@@ -67,9 +67,9 @@ def in_small_parts(ahead=False):
     with contextlib.ExitStack() as stack:
         for module, name, value in (
             (saving, "_AT_ONCE", 0),
-            (bodies, "LONG", 200),
-            (pieces, "PART", 20),
-            (claims, "PART", 20),
+            (checkpoints, "LONG", 200),
+            (checkpoints, "PART", 20),
+            (checkpoints, "PART", 20),
             *([(beside, "BYTES_AT_ONCE", 0)] if ahead else []),
         ):
             stack.enter_context(mock.patch.object(module, name, value))
@@ -82,20 +82,20 @@ def made(directory):
 
 
 def again(directory):
-    return learn.run(made(directory), "c1", now=lambda: LATER, full=True)
+    return trainer.run(made(directory), "c1", now=lambda: LATER, full=True)
 
 
 def told(directory):
     """What answers: the published pairs, without the time of their model, and the model's number."""
     store = Store(made(directory).store.path)
     [answering] = [model for model in store.read(lambda con: models.saved(con, "c1")) if model.promoted]
-    snapshot = published.load(made(directory).store.snapshot)
+    snapshot = snapshot_file.load(made(directory).store.snapshot)
     return answering.number, snapshot.models["c1"] == answering.model, snapshot["pairs"].to_pylist()
 
 
 def state(directory):
     """The stored state as bytes, and its serial."""
-    found = Store(made(directory).store.path).read(lambda con: states.whole(con, "c1"))
+    found = Store(made(directory).store.path).read(lambda con: checkpoints.whole(con, "c1"))
     steps = [
         (step.since, step.until, step.rows, step.running, pack_blocks(dict(step.blocks))) for step in found.steps
     ]
@@ -115,7 +115,7 @@ def first(tmp_path_factory):
     """A history that was learned once, at once."""
     directory = tmp_path_factory.mktemp("first")
     fill(Store(made(directory).store.path), history(slowdown=0.6, hours=30, an_hour=12))
-    learn.run(made(directory), "c1", now=lambda: UNTIL)
+    trainer.run(made(directory), "c1", now=lambda: UNTIL)
     return directory
 
 
@@ -169,15 +169,15 @@ def test_killed_between_two_parts_the_former_model_answers_and_the_next_run_clea
 def test_who_has_lost_the_claim_learns_anew(first, second, tmp_path, when, alike):
     """Another run begins to write while this one does, of another model or of one of the very same name and size."""
     directory = shutil.copytree(first, tmp_path / "copy")
-    whole, others = claims.check, []
+    whole, others = checkpoints.check, []
 
     def check(con, own):
         if not others:
             others.append(own)
-            claims.claim(con, "c1", *((own.model, own.last - own.first + 1) if alike else ("another", 1)))
+            checkpoints.claim(con, "c1", *((own.model, own.last - own.first + 1) if alike else ("another", 1)))
         whole(con, own)
 
-    with in_small_parts(when == "ahead"), mock.patch.object(claims, "check", check):
+    with in_small_parts(when == "ahead"), mock.patch.object(checkpoints, "check", check):
         outcome = again(directory)
     assert len(others) == 1
     assert told(directory) == told(second)
@@ -187,7 +187,7 @@ def test_who_has_lost_the_claim_learns_anew(first, second, tmp_path, when, alike
 
 def test_bodies_are_written_before_pairs_are_decided(first, tmp_path):
     """As many as there are of them in the end, and nobody reads them before."""
-    directory, whole, begun = shutil.copytree(first, tmp_path / "copy"), candidate.decide, []
+    directory, whole, begun = shutil.copytree(first, tmp_path / "copy"), base.decide, []
     store, former = Store(made(directory).store.path), state(directory)
 
     def decide(*given):
@@ -196,7 +196,7 @@ def test_bodies_are_written_before_pairs_are_decided(first, tmp_path):
         begun.append(state(directory) == former)
         return whole(*given)
 
-    with in_small_parts(ahead=True), mock.patch.object(candidate, "decide", decide):
+    with in_small_parts(ahead=True), mock.patch.object(base, "decide", decide):
         again(directory)
     assert begun == [True]
     assert left(directory) == [0, 0, 0]
@@ -208,11 +208,11 @@ def test_predictions_that_come_after_the_bodies_written_ahead_are_saved_with_the
     found = []
     for ahead in (True, False):
         directory = shutil.copytree(first, tmp_path / f"{ahead}")
-        with in_small_parts(ahead), mock.patch.object(pairs, "predictions", lambda *_: Predictions.of(square)):
+        with in_small_parts(ahead), mock.patch.object(classify, "predictions", lambda *_: Predictions.of(square)):
             again(directory)
         store = Store(made(directory).store.path)
         assert select(store, "SELECT count(*) FROM folded WHERE kind = 'predictions' AND entry > 0")[0][0] > 0
-        stored = store.read(lambda con: states.whole(con, "c1")).predictions
+        stored = store.read(lambda con: checkpoints.whole(con, "c1")).predictions
         np.testing.assert_array_equal(stored.probability, square)
         assert left(directory) == [0, 0, 0]
         found.append(state(directory))
@@ -222,7 +222,7 @@ def test_predictions_that_come_after_the_bodies_written_ahead_are_saved_with_the
 def test_a_fit_that_keeps_its_memory_saves_the_same(first, second, tmp_path):
     directory = shutil.copytree(first, tmp_path / "copy")
     searching = gc.get_threshold()
-    with in_small_parts(ahead=True), mock.patch.object(memory, "_MANY", 0):
+    with in_small_parts(ahead=True), mock.patch.object(allocator, "_MANY", 0):
         again(directory)
     assert gc.get_threshold() == searching
     assert told(directory) == told(second)
@@ -230,7 +230,7 @@ def test_a_fit_that_keeps_its_memory_saves_the_same(first, second, tmp_path):
 
 
 def test_where_others_have_the_file_for_too_long_bodies_are_written_with_the_rows(first, second, tmp_path):
-    directory, whole, tried = shutil.copytree(first, tmp_path / "copy"), claims.begun, []
+    directory, whole, tried = shutil.copytree(first, tmp_path / "copy"), checkpoints.begun, []
 
     def begun(*given):
         tried.append(len(given))
@@ -238,7 +238,7 @@ def test_where_others_have_the_file_for_too_long_bodies_are_written_with_the_row
             raise Temporary("store", "locked", "held by another process for longer than 30 s")
         return whole(*given)
 
-    with in_small_parts(ahead=True), mock.patch.object(claims, "begun", begun):
+    with in_small_parts(ahead=True), mock.patch.object(checkpoints, "begun", begun):
         again(directory)
     assert len(tried) == 2
     assert told(directory) == told(second)
@@ -256,7 +256,7 @@ def test_where_the_decision_fails_no_further_part_is_written(first, tmp_path, do
             failed.set()
 
     directory, written, failed = shutil.copytree(first, tmp_path / "copy"), [], threading.Event()
-    whole = pieces.write
+    whole = checkpoints.write
 
     def write(con, part):
         written.append(part.num_rows)
@@ -270,8 +270,8 @@ def test_where_the_decision_fails_no_further_part_is_written(first, tmp_path, do
 
     with (
         in_small_parts(ahead=True),
-        mock.patch.object(pieces, "write", lambda con, pieces: write(con, pieces)),
-        mock.patch.object(candidate, "decide", decide),
+        mock.patch.object(checkpoints, "write", lambda con, pieces: write(con, pieces)),
+        mock.patch.object(base, "decide", decide),
         mock.patch.object(beside, "Event", Known),
         pytest.raises(KeyError, match="decision"),
     ):
@@ -290,7 +290,7 @@ def test_a_state_of_which_parts_are_gone_is_begun_anew(first, second, tmp_path, 
     store = Store(made(directory).store.path)
     entries = "SELECT entry FROM folded WHERE entry > 0 AND kind = ?"
     store.write(lambda con: con.execute(f"DELETE FROM folded_pieces WHERE entry IN ({entries})", [kind]))
-    outcome = learn.run(made(directory), "c1", now=lambda: LATER + dt.timedelta(hours=1), full=True)
+    outcome = trainer.run(made(directory), "c1", now=lambda: LATER + dt.timedelta(hours=1), full=True)
     reason = store.read(lambda con: models.find(con, "c1", outcome.model).reason)
     if kind == "aged":  # of which there is nothing here
         assert reason == "asked for in full"
@@ -298,7 +298,7 @@ def test_a_state_of_which_parts_are_gone_is_begun_anew(first, second, tmp_path, 
         assert "of it are gone; what it knew from before the window is lost" in reason
     assert told(directory)[2] == told(second)[2]
     assert left(directory) == [0, 0, 0]
-    following = learn.run(made(directory), "c1", now=lambda: LATER + dt.timedelta(hours=2))
+    following = trainer.run(made(directory), "c1", now=lambda: LATER + dt.timedelta(hours=2))
     assert "lost" not in store.read(lambda con: models.find(con, "c1", following.model).reason)
 
 
@@ -325,7 +325,7 @@ def test_two_processes_that_learn_the_same_at_once_both_end(first, second, tmp_p
 
 
 def told_model(directory):
-    return published.load(made(directory).store.snapshot).models["c1"]
+    return snapshot_file.load(made(directory).store.snapshot).models["c1"]
 
 
 def test_bodies_of_an_earlier_version_are_read(first, tmp_path):
@@ -343,37 +343,37 @@ def test_steps_are_read_one_at_a_time_where_they_are_long(second, tmp_path, long
         with in_small_parts():
             again(directory)
     store, read = Store(made(directory).store.path), Store.read
-    expected = store.read(lambda con: states.whole(con, "c1"))
-    state, calls = store.read(lambda con: states.outlined(con, "c1")), []
+    expected = store.read(lambda con: checkpoints.whole(con, "c1"))
+    state, calls = store.read(lambda con: checkpoints.outlined(con, "c1")), []
 
     def counted(self, work):
         calls.append(work)
         return read(self, work)
 
     with mock.patch.object(Store, "read", counted):
-        found = states.filled(store, "c1", state)
+        found = checkpoints.filled(store, "c1", state)
     assert len(calls) == 1 + (len(expected.steps) if long else 1)
     assert len(expected.steps) > 1
     for one, other in zip(found.steps, expected.steps, strict=True):
         assert (one.since, one.until, one.rows, one.running) == (other.since, other.until, other.rows, other.running)
         assert one.blocks.parts == other.blocks.parts
     store.write(lambda con: con.execute("DELETE FROM folded WHERE kind = 'head'"))
-    with pytest.raises(claims.Outdated):
-        states.filled(store, "c1", state)
+    with pytest.raises(checkpoints.Outdated):
+        checkpoints.filled(store, "c1", state)
 
 
 def test_pieces_give_the_bodies_again(tmp_path):
     """Of any length, over the edges of parts, in whatever order they come."""
     given = [bytes([n]) * length for n, length in enumerate((1, 255, 256, 257, 10_000, 512))]
     store = Store(tmp_path / "s.duckdb")
-    with mock.patch.object(pieces, "PART", 7):
-        cut = list(pieces.cut(given, 5))
+    with mock.patch.object(checkpoints, "PART_PIECES", 7):
+        cut = list(checkpoints.cut(given, 5))
     assert {part.num_rows for part in cut[:-1]} == {7}
     assert sum(part.num_rows for part in cut) == 1 + 1 + 1 + 2 + 40 + 2
     for part in reversed(cut):
-        store.write(lambda con, part=part: pieces.write(con, part))
-    found = store.read(lambda con: pieces.read(con, [5, 6, 7, 8, 9, 10, 99]))
+        store.write(lambda con, part=part: checkpoints.write(con, part))
+    found = store.read(lambda con: checkpoints.read(con, [5, 6, 7, 8, 9, 10, 99]))
     assert found == dict(enumerate(given, start=5))
-    assert store.read(lambda con: pieces.read(con, [9])) == {9: given[4]}
-    store.write(pieces.clear)
+    assert store.read(lambda con: checkpoints.read(con, [9])) == {9: given[4]}
+    store.write(checkpoints.clear)
     assert select(store, "SELECT count(*) FROM folded_pieces") == [(0,)]

@@ -10,8 +10,8 @@ import pytest
 
 from jobs.cli.main import main
 from jobs.config.settings import load
-from jobs.simulating import run
-from jobs.simulation.policies.table import POLICIES
+from jobs.simulation.policies import POLICIES
+from jobs.simulation.run import run
 
 BEGIN = datetime(2026, 1, 5, tzinfo=UTC)
 

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from jobs import learn, tracing
+from featurestore.training import trainer
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings, TraceSettings
-from jobs.service.state import State
+from jobs.runtime import tracing
+from jobs.server.state.loader import State
 from pipeline.errors import BadInput
 from tests.support.otlp import Received, Receiver, receiving
 from tests.support.town import town
@@ -76,7 +77,7 @@ def test_none_of_the_traces_is_kept_at_a_ratio_of_nothing(receiver: Receiver) ->
 def test_learning_and_taking_up_what_was_learned_are_spans(receiver: Receiver, tmp_path: Path) -> None:
     settings = Settings(store=StoreSettings(path=tmp_path / "h.duckdb", snapshot=tmp_path / "snapshot"))
     with tracing.during(TraceSettings(endpoint=receiver.url), "learn"):
-        found = learn.run(settings, "c1", now=lambda: NOW)
+        found = trainer.run(settings, "c1", now=lambda: NOW)
     told = one(receiver, "learn").attributes
     assert (told["cluster"], told["full"], told["activations"], told["model"]) == ("c1", False, 0, found.model)
 
@@ -107,7 +108,7 @@ def test_a_receiver_that_takes_nothing_costs_its_time_limit_at_most(receiver: Re
 def test_nothing_is_imported_unless_it_is_asked_for() -> None:
     program = (
         "import sys\nfrom jobs import collect, tracing\nfrom jobs.config import TraceSettings\n"
-        "from jobs.service import app, traced\n"
+        "from jobs.server import app, middleware\n"
         "tracing.start(TraceSettings(), 'serve')\n"
         "with tracing.span('work', {}) as tell:\n    tell({'rows': 1})\n"
         "tracing.past('swap', 1.0, {})\n"

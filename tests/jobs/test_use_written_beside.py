@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from featurestore.store import queries, use
-from featurestore.store.duck import Store
-from jobs import beside, learn
+from featurestore.store import activations, queries
+from featurestore.store.database import Store
+from featurestore.training import beside, trainer
 from jobs.config import Settings, StoreSettings
 from pipeline.errors import Temporary
 from tests.featurestore.store.test_use_of_activations import used
@@ -20,7 +20,7 @@ NOW = BEGIN + dt.timedelta(hours=36)
 
 @pytest.fixture
 def store(tmp_path, monkeypatch):
-    monkeypatch.setattr(use, "PART", 10)
+    monkeypatch.setattr(activations, "PART", 10)
     return Store(tmp_path / "history.duckdb")
 
 
@@ -56,10 +56,10 @@ def test_where_the_fits_fail_no_further_part_is_begun(store, monkeypatch):
         assert failed.wait(60)
         return write(con, cluster, rows)
 
-    write, written = use.write, []
+    write, written = activations.write, []
     begun, failed = threading.Event(), threading.Event()
     monkeypatch.setattr(beside, "Event", Known)
-    monkeypatch.setattr(use, "write", failing)
+    monkeypatch.setattr(activations, "write", failing)
     with pytest.raises(KeyError), beside.writing(store, "east") as keep:
         keep(used(*range(35)))
         assert begun.wait(60)
@@ -89,7 +89,7 @@ def test_what_cannot_be_written_is_said(store, monkeypatch):
     def full(con, cluster, rows):
         raise OSError("disk full")
 
-    monkeypatch.setattr(use, "write", full)
+    monkeypatch.setattr(activations, "write", full)
     with pytest.raises(OSError, match="disk full"), beside.writing(store, "east") as keep:
         keep(used(*range(35)))
 
@@ -97,14 +97,14 @@ def test_what_cannot_be_written_is_said(store, monkeypatch):
 def test_a_run_that_died_after_it_was_written_is_made_good_by_the_next(tmp_path, store, monkeypatch):
     settings = Settings(store=StoreSettings(path=store.path, snapshot=tmp_path / "snapshot"))
     fill(store, history(hours=4))
-    monkeypatch.setattr(use, "PART", 250)
-    run = partial(learn.run, settings, "c1", store=store)
+    monkeypatch.setattr(activations, "PART", 250)
+    run = partial(trainer.run, settings, "c1", store=store)
 
     def die(*_, **__):
         raise KeyboardInterrupt
 
     with monkeypatch.context() as dying, pytest.raises(KeyboardInterrupt):
-        dying.setattr(learn, "conclude", die)
+        dying.setattr(trainer, "conclude", die)
         run(now=lambda: NOW)
     written = stored(store)
     assert written.num_rows % 250 == 0 < written.num_rows

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from featurestore.store import queries
-from featurestore.store.duck import Store
-from jobs import collect, wire
-from jobs.config import Settings
-from jobs.supervisor.schedule import plan
+from featurestore.store.database import Store
+from jobs import collect
+from jobs.config import Settings, wiring
+from jobs.supervisor.scheduler import plan
 
 ALL = {"nodes", "workflows", "placements", "disks", "regions"}
 
@@ -21,7 +21,7 @@ ALL = {"nodes", "workflows", "placements", "disks", "regions"}
 def test_what_is_switched_off_is_left_out(off: dict[str, object], gone: set[str], tmp_path: Path) -> None:
     settings = Settings.model_validate({"clusters": [{"name": "c1", "kubernetes": {}}], **off})
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=1))
-    assert {source.name for source in wire.sources(settings, settings.clusters[0], store)} == ALL - gone
+    assert {source.name for source in wiring.sources(settings, settings.clusters[0], store)} == ALL - gone
     scheduled = {job.name for job in plan(settings, None)}
     assert scheduled == ALL - gone - {"regions"} | {"learn"}  # regions are followed by the supervisor itself
 

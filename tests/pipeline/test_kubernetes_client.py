@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from kubernetes.config import incluster_config
 
-from pipeline.clients import credentials
+from pipeline.clients import kubeconfig
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput, Permanent, SourceError, Temporary
 from tests.support.kube_objects import node
@@ -242,10 +242,10 @@ class TestCredentials:
         monkeypatch.delenv("KUBECONFIG", raising=False)
         monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
         monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "443")
-        monkeypatch.setattr(credentials, "_SERVICE_ACCOUNT", token)
+        monkeypatch.setattr(kubeconfig, "_SERVICE_ACCOUNT", token)
         monkeypatch.setattr(incluster_config, "SERVICE_TOKEN_FILENAME", str(token))
         monkeypatch.setattr(incluster_config, "SERVICE_CERT_FILENAME", str(certificate))
-        found = credentials.configuration(None, None)
+        found = kubeconfig.configuration(None, None)
         assert found.host == "https://10.96.0.1:443"
         assert found.auth_settings()["BearerToken"]["value"].lower() == "bearer pod-token"
 

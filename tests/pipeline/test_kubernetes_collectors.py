@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from pipeline import columns
+from pipeline import schemas
 from pipeline.collectors import nodes, placements, workflows
 from pipeline.errors import Permanent, SourceError
-from pipeline.mangling import Index
+from pipeline.function_names import Index
 from pipeline.records import Batch, Listing
 from tests.support.kube_objects import node, pod
 
@@ -35,7 +35,7 @@ class Lists:
 
 def rows(batch: Batch) -> list[dict[str, Any]]:
     assert batch.rows is not None
-    assert batch.rows.schema == columns.TABLES[batch.table]
+    assert batch.rows.schema == schemas.TABLES[batch.table]
     found: list[dict[str, Any]] = batch.rows.to_pylist()
     return found
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pipeline.mangling import CUT, Index, mangled
+from pipeline.function_names import CUT, Index, mangled
 
 KNOWN = (
     "guest/video-processing",

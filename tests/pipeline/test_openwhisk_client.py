@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobs.demo.openwhisk import Fault, Late, StandIn
+from jobs.demo.fake_openwhisk import Fault, Late, StandIn
 from pipeline.clients.openwhisk import ATTEMPTS, Key, OpenWhiskClient, read_key
 from pipeline.collectors import activations
 from pipeline.errors import BadInput, Permanent, SourceError, Temporary

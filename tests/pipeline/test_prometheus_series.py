@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.clients.series import merge
+from pipeline.clients.prometheus import merge
 from pipeline.records import Series
 
 VALUES = st.sampled_from([0.0, 1.0, 2.5, math.nan, math.inf, -math.inf])

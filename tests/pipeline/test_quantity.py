@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline.errors import BadInput
-from pipeline.quantity import parse
+from pipeline.objects.quantity import parse
 
 
 @pytest.mark.parametrize(

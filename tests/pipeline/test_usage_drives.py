@@ -5,9 +5,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
-from pipeline.collectors import usage_drives
-from pipeline.columns import METRICS
+from pipeline.collectors import node_usage
 from pipeline.records import Window
+from pipeline.schemas import METRICS
 from tests.support.openmetrics import History, growing
 from tests.support.prometheus import needs_prometheus, start_prometheus
 
@@ -39,7 +39,7 @@ def test_every_drive_comes_out_once_by_node_and_device(tmp_path):
             past.add(counter, growing(0), **labels, device="sdd")
     with start_prometheus(past.write(tmp_path / "drives.txt")) as url:
         client = PrometheusClient(url)
-        batch = usage_drives.collect(client, WINDOW, addresses={"10.0.0.1": "n1"})
+        batch = node_usage.collect_usage_drives(client, WINDOW, addresses={"10.0.0.1": "n1"})
         client.close()
     found = {
         (row["namespace"], row["name"], row["metric"]): row["value"]
@@ -60,4 +60,4 @@ def test_every_drive_comes_out_once_by_node_and_device(tmp_path):
 
 
 def test_the_metrics_are_those_of_the_agreement():
-    assert tuple(usage_drives.METRICS) == METRICS["drive"]
+    assert tuple(node_usage.METRICS_USAGE_DRIVES) == METRICS["drive"]

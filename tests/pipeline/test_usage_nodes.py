@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
-from pipeline.collectors import usage_nodes
-from pipeline.columns import METRICS
+from pipeline.collectors import node_usage
 from pipeline.errors import BadInput, Temporary
 from pipeline.records import Batch, Series, Window
+from pipeline.schemas import METRICS
 from tests.support.openmetrics import History, growing
 from tests.support.prometheus import needs_prometheus, start_prometheus
 
@@ -107,30 +107,30 @@ def values(batch: Batch) -> dict[tuple[str, str], float]:
 
 
 def test_every_node_comes_out_once_with_the_rates_that_went_in(server):
-    batch = usage_nodes.collect(server, WINDOW, addresses=ADDRESSES)
+    batch = node_usage.collect(server, WINDOW, addresses=ADDRESSES)
     assert values(batch) == pytest.approx(EXPECTED, rel=1e-9)
     assert set(batch.rows["scope"].to_pylist()) == {"node"}
     assert set(batch.rows["namespace"].to_pylist()) == {""}
     assert batch.failures == ()
     assert [refusal.what for refusal in batch.refused] == ["node usage series of 10.7.7.7:9100"]
-    assert usage_nodes.collect(server, WINDOW, addresses=ADDRESSES).rows.equals(batch.rows)
+    assert node_usage.collect(server, WINDOW, addresses=ADDRESSES).rows.equals(batch.rows)
 
 
 def test_without_known_nodes_the_address_is_the_name(server):
-    found = values(usage_nodes.collect(server, WINDOW))
+    found = values(node_usage.collect(server, WINDOW))
     cpu = {name: value for (name, metric), value in found.items() if metric == "cpu_cores"}
     assert cpu == pytest.approx({"10.0.0.1": 0.75, "fd00::2": 0.9, "n3": 0.75, "10.7.7.7": 0.5})
 
 
 def test_the_labels_that_name_a_node_can_be_said(server):
-    found = values(usage_nodes.collect(server, WINDOW, node_labels=("instance",)))
+    found = values(node_usage.collect(server, WINDOW, node_labels=("instance",)))
     assert found["exporter-x7", "cpu_cores"] == pytest.approx(0.75)
     with pytest.raises(BadInput, match="node_label"):
-        usage_nodes.collect(server, WINDOW, node_labels=("a) or (b",))
+        node_usage.collect(server, WINDOW, node_labels=("a) or (b",))
 
 
 def test_nodes_that_no_series_names_are_a_failure(server):
-    batch = usage_nodes.collect(server, WINDOW, addresses={"192.168.0.1": "elsewhere"})
+    batch = node_usage.collect(server, WINDOW, addresses={"192.168.0.1": "elsewhere"})
     assert batch.rows.num_rows == 0
     assert [failure.reason for failure in batch.failures] == ["empty", "empty"]
     assert len(batch.refused) == 5, "one for each name that is no node's"
@@ -141,7 +141,7 @@ def test_a_server_out_of_reach_from_the_start_is_an_error():
         raise Temporary("prometheus", "connection", "no connection")
 
     with pytest.raises(Temporary, match="no connection"):
-        usage_nodes.collect(query, WINDOW)
+        node_usage.collect(query, WINDOW)
 
 
 def test_the_published_page_of_node_exporter_gives_its_devices_once(real, tmp_path):
@@ -153,11 +153,11 @@ def test_the_published_page_of_node_exporter_gives_its_devices_once(real, tmp_pa
     )
     with start_prometheus(past.write(tmp_path / "page.txt")) as url:
         # a page has no instance: that label comes with a scrape
-        naming = {f"node.{name}": metric.promql for name, metric in usage_nodes.METRICS.items()}
+        naming = {f"node.{name}": metric.promql for name, metric in node_usage.METRICS.items()}
         labelled = {
             name: f'label_replace({promql}, "instance", "n1:9100", "", "")' for name, promql in naming.items()
         }
-        batch = usage_nodes.collect(PrometheusClient(url), WINDOW, queries=labelled, addresses={"10.0.0.1": "n1"})
+        batch = node_usage.collect(PrometheusClient(url), WINDOW, queries=labelled, addresses={"10.0.0.1": "n1"})
     found = values(batch)
     # mmcblk0, nvme0n1, sda, sdb, sdc and vda; neither dm-0..5 nor mmcblk0p1..2 nor sr0
     assert found["n1", "disk_read_bytes_per_s"] == pytest.approx(
@@ -188,7 +188,7 @@ def test_a_server_out_of_reach_is_asked_once_and_what_came_before_is_kept():
             raise Temporary("prometheus", "timeout", "no answer in time")
         return [Series({"instance": "n1:9100"}, np.array([AT.timestamp()]), np.array([2.0]))]
 
-    batch = usage_nodes.collect(query, WINDOW)
+    batch = node_usage.collect(query, WINDOW)
     assert values(batch) == {("n1", "cpu_cores"): 2.0}
     assert [failure.reason for failure in batch.failures] == ["timeout"]
     assert batch.watermark is None, "the same window is to be read again"
@@ -196,9 +196,9 @@ def test_a_server_out_of_reach_is_asked_once_and_what_came_before_is_kept():
 
 
 def test_the_table_has_a_query_for_each_metric_and_no_other():
-    assert tuple(usage_nodes.METRICS) == METRICS["node"]
+    assert tuple(node_usage.METRICS) == METRICS["node"]
 
 
 def test_a_query_for_no_metric_is_named():
     with pytest.raises(BadInput, match=r"prometheus\.queries\.cpu_cores"):
-        usage_nodes.collect(lambda *_: [], WINDOW, queries={"cpu_cores": "up"})
+        node_usage.collect(lambda *_: [], WINDOW, queries={"cpu_cores": "up"})

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
-from pipeline.collectors import usage_pods
-from pipeline.columns import METRICS, USAGE
+from pipeline.collectors import pod_usage
 from pipeline.errors import Permanent
 from pipeline.records import Batch, Series, Window
+from pipeline.schemas import METRICS, USAGE
 from tests.support.openmetrics import History, growing
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.web import Reply, answering
@@ -129,7 +129,7 @@ def rows(batch: Batch) -> dict[tuple[str, str, str, datetime], float]:
 
 
 def test_every_pod_comes_out_once_with_the_rates_that_went_in(server):
-    batch = usage_pods.collect(server, window(SECOND + timedelta(seconds=1)))
+    batch = pod_usage.collect(server, window(SECOND + timedelta(seconds=1)))
     expected = {
         ("shop", pod, metric, at): value for (pod, metric), value in CONSTANT.items() for at in (FIRST, SECOND)
     }
@@ -141,45 +141,45 @@ def test_every_pod_comes_out_once_with_the_rates_that_went_in(server):
 
 
 def test_a_window_ends_before_its_end_so_that_the_next_one_brings_no_row_again(server):
-    first = usage_pods.collect(server, window(SECOND))
-    second = usage_pods.collect(server, Window(SECOND, SECOND + timedelta(minutes=4)))
+    first = pod_usage.collect(server, window(SECOND))
+    second = pod_usage.collect(server, Window(SECOND, SECOND + timedelta(minutes=4)))
     assert set(first.rows["at"].to_pylist()) == {FIRST}
     assert set(second.rows["at"].to_pylist()) == {SECOND}
 
 
 def test_collections_of_overlapping_windows_agree_row_by_row(server):
     until = SECOND + timedelta(seconds=1)
-    whole = usage_pods.collect(server, window(until))
-    assert usage_pods.collect(server, window(until)).rows.equals(whole.rows)
-    late = rows(usage_pods.collect(server, Window(FIRST + timedelta(seconds=7), until)))
+    whole = pod_usage.collect(server, window(until))
+    assert pod_usage.collect(server, window(until)).rows.equals(whole.rows)
+    late = rows(pod_usage.collect(server, Window(FIRST + timedelta(seconds=7), until)))
     assert late == {key: value for key, value in rows(whole).items() if key[3] == SECOND}
 
 
 def test_a_window_between_two_steps_is_no_failure(server):
-    batch = usage_pods.collect(server, Window(FIRST + timedelta(seconds=1), SECOND))
+    batch = pod_usage.collect(server, Window(FIRST + timedelta(seconds=1), SECOND))
     assert (batch.rows.num_rows, batch.failures, batch.watermark) == (0, (), SECOND)
 
 
 def test_only_the_cluster_s_own_series_are_asked_for(server):
-    batch = usage_pods.collect(server, window(SECOND), match='pod="dual"', queries={"pod.memory_bytes": ""})
+    batch = pod_usage.collect(server, window(SECOND), match='pod="dual"', queries={"pod.memory_bytes": ""})
     assert rows(batch) == {("shop", "dual", "cpu_cores", FIRST): 0.25}
 
 
 def test_a_configured_query_replaces_the_built_in_one(server):
     own = {"pod.memory_bytes": f"max by (namespace) ({MEMORY})"}
-    batch = usage_pods.collect(server, window(SECOND), queries=own)
+    batch = pod_usage.collect(server, window(SECOND), queries=own)
     [refusal] = batch.refused
     assert "no label pod" in refusal.why
     assert [failure.reason for failure in batch.failures] == ["empty"]
     own = {"pod.memory_bytes": f'sum by (namespace, pod) (increase({CPU}{{pod="web",container="app"}}[$step])) / 2'}
-    found = rows(usage_pods.collect(server, window(SECOND), queries=own))
+    found = rows(pod_usage.collect(server, window(SECOND), queries=own))
     assert {key: value for key, value in found.items() if key[2] == "memory_bytes"} == pytest.approx(
         {("shop", "web", "memory_bytes", FIRST): 0.5 * 300}
     )
 
 
 def test_an_empty_success_for_a_base_metric_is_a_failure_and_the_rest_stays(server):
-    batch = usage_pods.collect(server, window(SECOND), queries={"pod.cpu_cores": "no_such_metric"})
+    batch = pod_usage.collect(server, window(SECOND), queries={"pod.cpu_cores": "no_such_metric"})
     [failure] = batch.failures
     assert (failure.reason, str(failure).split(":")[0]) == ("empty", "pod.cpu_cores")
     assert set(batch.rows["metric"].to_pylist()) == set(METRICS["pod"]) - {
@@ -188,7 +188,7 @@ def test_an_empty_success_for_a_base_metric_is_a_failure_and_the_rest_stays(serv
 
 
 def test_a_wrong_query_is_a_failure_that_names_it_and_the_rest_stays(server):
-    batch = usage_pods.collect(server, window(SECOND), queries={"pod.io_pressure": "rate("})
+    batch = pod_usage.collect(server, window(SECOND), queries={"pod.io_pressure": "rate("})
     [failure] = batch.failures
     assert isinstance(failure, Permanent)
     assert failure.reason == "bad_query"
@@ -198,7 +198,7 @@ def test_a_wrong_query_is_a_failure_that_names_it_and_the_rest_stays(server):
 
 def test_nothing_at_all_is_two_failures_not_zero_use_and_stops_no_later_window(server):
     before = datetime.fromtimestamp(T0 - 86_400, UTC)
-    batch = usage_pods.collect(server, Window(before, before + timedelta(minutes=10)))
+    batch = pod_usage.collect(server, Window(before, before + timedelta(minutes=10)))
     assert batch.rows.num_rows == 0
     assert [(failure.reason, str(failure).split(":")[0]) for failure in batch.failures] == [
         ("empty", "pod.cpu_cores"),
@@ -243,7 +243,7 @@ def test_old_and_new_labels_of_the_same_samples_give_the_same_rows(real, tmp_pat
     batches = []
     for name in (OLD, NEW):
         with start_prometheus(as_history((real / name).read_text(), tmp_path / name)) as url:
-            batches.append(usage_pods.collect(PrometheusClient(url), window(SECOND)))
+            batches.append(pod_usage.collect(PrometheusClient(url), window(SECOND)))
     old, new = batches
     assert old.rows.equals(new.rows)
     found = {(key[1], key[2]): value for key, value in rows(new).items()}
@@ -283,7 +283,7 @@ def scraping(real):
 def test_pages_of_either_naming_can_be_scraped(real, scraping):
     client, seconds = scraping
     found = [
-        usage_pods.collect(client, seconds, step=timedelta(seconds=1), match=f'job="{job}"').rows["name"].to_pylist()
+        pod_usage.collect(client, seconds, step=timedelta(seconds=1), match=f'job="{job}"').rows["name"].to_pylist()
         for job in ("0/old", "1/new")
     ]
     assert set(found[0]) == set(found[1]) == set(received((real / NEW).read_text()))
@@ -292,10 +292,10 @@ def test_pages_of_either_naming_can_be_scraped(real, scraping):
 def test_a_failed_scrape_of_the_containers_is_an_error_not_zero_use(scraping):
     client, seconds = scraping
     assert client.instant("container_scrape_error")
-    batch = usage_pods.collect(client, seconds, step=timedelta(seconds=1), match='job="2/failed"')
+    batch = pod_usage.collect(client, seconds, step=timedelta(seconds=1), match='job="2/failed"')
     assert batch.rows.num_rows == 0
     assert [failure.reason for failure in batch.failures] == ["empty", "empty"]
 
 
 def test_the_table_has_a_query_for_each_metric_and_no_other():
-    assert tuple(usage_pods.METRICS) == METRICS["pod"]
+    assert tuple(pod_usage.METRICS) == METRICS["pod"]

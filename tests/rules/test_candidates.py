@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rules.candidates import Candidates, Sparse, combine, share
+from rules.framework.candidates import Candidates, Sparse, combine, share
 from tests.support.opinions import Opinion
 
 

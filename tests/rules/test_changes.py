@@ -13,11 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipeline.records import Pod, PodSelection, Requirement
-from rules import standing
-from rules.changes import Changes, updated
-from rules.policy import Policy
 from rules.recommend import recommend
-from rules.view import Reservation, View
+from rules.view import pod_groups
+from rules.view.policy import Policy
+from rules.view.updates import Changes, updated
+from rules.view.view import Reservation, View
 from tests.support.scheduling import REQUIRED
 from tests.support.worlds import GIB, NOW, World, critical, flow, node, of_workflow, pod, running
 
@@ -148,7 +148,7 @@ def test_pods_on_nodes_that_are_not_known_and_pods_without_a_node_do_not_count()
 @pytest.mark.parametrize("limit", [0, 2])
 def test_laid_out_anew_after_many_changes_entries_stay_the_same(monkeypatch: pytest.MonkeyPatch, limit: int):
     world = World(NODES, known=LEARNED, slowdowns={("hello", "batch"): 0.8, ("batch", "guest/crunch"): 0.4})
-    monkeypatch.setattr("rules.changes._CHANGED", limit)
+    monkeypatch.setattr("rules.view.updates._CHANGED", limit)
     view = changed(at_once(world, {0, 8}, set()), ({0, 8}, set()), (set(range(0, 40, 3)), {1}))
     assert answers(world, view) == answers(world, at_once(world, set(range(0, 40, 3)), {1}))
 
@@ -184,11 +184,11 @@ def test_who_is_told_by_a_label_is_asked_of_new_kinds_alone() -> None:
         return msgspec.structs.replace(running("hello", "n0"), labels={"name": name}, uid=name)
 
     numbers = {"n0": 0}
-    one = standing.standing([named("a"), named("b")], numbers)
+    one = pod_groups.standing([named("a"), named("b")], numbers)
     assert one.told_by("by name", told) == {("name", "a")}
-    two = standing.changed(one, [(1, named("c")), (1, named("b")), (-1, named("a"))], numbers)
+    two = pod_groups.changed(one, [(1, named("c")), (1, named("b")), (-1, named("a"))], numbers)
     assert two.told_by("by name", told) == {("name", "c")}
     assert one.told_by("by name", told) == {("name", "a")}
     assert asked == ["a", "b", "c"]
-    whole = standing.standing([named("c"), named("b"), named("b")], numbers)
+    whole = pod_groups.standing([named("c"), named("b"), named("b")], numbers)
     assert two.told_by("by name", told) == whole.told_by("by name", told)

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from rules.digits import digits, percent
-from rules.scoring import CRITERIA, graded, shown, told
+from rules.framework.messages import digits, percent
+from rules.framework.scoring import CRITERIA, graded, shown, told
 
 
 @pytest.mark.parametrize(

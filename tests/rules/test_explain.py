@@ -2,8 +2,8 @@
 
 import pytest
 
+from jobs import recommend
 from pipeline.errors import BadInput
-from rules import explain
 from tests.support.scheduling import PREFERRED, REQUIRED
 from tests.support.worlds import World, critical, flow, node, of_workflow, pod, running
 
@@ -16,7 +16,7 @@ WORLD = World(
 
 
 def test_an_answer_is_a_headline_a_table_and_reasons():
-    lines = explain.text(WORLD.advise(of_workflow("hello"))).splitlines()
+    lines = recommend.text(WORLD.advise(of_workflow("hello"))).splitlines()
     assert lines[0] == "pod ow/new gets rules (mode prefer, snapshot s1)"
     assert lines[1].split() == ["node", "score", "because"]
     assert [line.split()[:2] for line in lines[2:4]] == [["1", "B"], ["2", "A"]]
@@ -26,10 +26,10 @@ def test_an_answer_is_a_headline_a_table_and_reasons():
 
 def test_an_answer_without_nodes_says_so():
     needing = World([node("A")], workflows=[flow({"name": "f", "extraResources": {"fpga": True}})])
-    lines = explain.text(needing.advise(of_workflow("f"))).splitlines()
+    lines = recommend.text(needing.advise(of_workflow("f"))).splitlines()
     assert lines[0].endswith("no node can take it now")
     assert any("fpga" in line for line in lines)
-    left = explain.text(WORLD.advise(pod(spec={"nodeName": "A"})))
+    left = recommend.text(WORLD.advise(pod(spec={"nodeName": "A"})))
     assert left.startswith("pod ow/new is left alone")
 
 

@@ -9,17 +9,17 @@ from typing import Any
 import numpy as np
 import pytest
 
-from benchmarks.webhook_world import CLUSTER, reviews, snapshot
+from benchmarks.serving.scenario import CLUSTER, reviews, snapshot
+from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot
-from featurestore.store import published
-from jobs.service import review
+from jobs.server.webhook import review
 from pipeline.objects import pod_of
-from rules import laid
-from rules.policy import Policy
-from rules.publishing import columns
+from rules.framework.request import from_pod
 from rules.recommend import recommend
-from rules.request import from_pod
-from rules.view import View, prepare
+from rules.view import laid
+from rules.view.policy import Policy
+from rules.view.publishing import columns
+from rules.view.view import View, prepare
 from tests.support.snapshots import head, resealed
 
 POLICY = Policy(mode="prefer")
@@ -28,7 +28,7 @@ WORLD = snapshot(600, 4000, 1200, 6000)
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    published.write(WORLD, tmp_path / "snapshot", columns)
+    snapshot_file.write(WORLD, tmp_path / "snapshot", columns)
     return tmp_path / "snapshot"
 
 
@@ -71,7 +71,7 @@ def lies_in_the_file(column: np.ndarray[Any, Any]) -> bool:
 
 
 def test_a_view_of_a_published_file_equals_one_that_is_laid_out_anew(path: Path) -> None:
-    mapped, anew = view(published.load(path)), view(WORLD)
+    mapped, anew = view(snapshot_file.load(path)), view(WORLD)
     found, expected = dict(arrays("view", mapped)), dict(arrays("view", anew))
     assert found.keys() == expected.keys()
     for name, column in expected.items():
@@ -84,7 +84,7 @@ def test_a_view_of_a_published_file_equals_one_that_is_laid_out_anew(path: Path)
 def test_columns_of_a_published_file_are_no_process_s_own(path: Path) -> None:
     own = {
         name: column.nbytes
-        for name, column in arrays("view", view(published.load(path, path.parent)))
+        for name, column in arrays("view", view(snapshot_file.load(path, path.parent)))
         if column.nbytes >= 4096 and column.flags.c_contiguous and not lies_in_the_file(column)
     }
     # What pods hold changes with each of them.
@@ -92,7 +92,7 @@ def test_columns_of_a_published_file_are_no_process_s_own(path: Path) -> None:
 
 
 def test_columns_that_say_something_else_are_not_believed(path: Path) -> None:
-    given = published.load(path)
+    given = snapshot_file.load(path)
     wrong = {
         cluster: {name: np.zeros_like(column) for name, column in found.items()}
         for cluster, found in given.laid.items()
@@ -104,8 +104,8 @@ def test_columns_that_say_something_else_are_not_believed(path: Path) -> None:
 
 
 def test_a_file_of_an_earlier_version_has_none_and_is_read(tmp_path: Path) -> None:
-    published.write(WORLD, tmp_path / "snapshot")
-    earlier = published.load(tmp_path / "snapshot")
+    snapshot_file.write(WORLD, tmp_path / "snapshot")
+    earlier = snapshot_file.load(tmp_path / "snapshot")
     assert earlier.laid == {}
     assert patches(view(earlier)) == patches(view(WORLD))
 
@@ -114,21 +114,21 @@ def test_what_a_later_version_adds_to_the_head_is_passed_over(path: Path) -> Non
     content = path.read_bytes()
     said, _ = head(content)
     path.write_bytes(resealed(content, laid={}, more=said["laid"]))
-    later = published.load(path)
+    later = snapshot_file.load(path)
     assert later.laid == {}
     assert later.tables.keys() == WORLD.tables.keys()
 
 
 def test_a_column_that_is_not_whole_is_left_out(path: Path) -> None:
-    content, whole = path.read_bytes(), published.load(path).laid[CLUSTER]
+    content, whole = path.read_bytes(), snapshot_file.load(path).laid[CLUSTER]
     odd = json.loads(json.dumps(head(content)[0]["laid"]).replace('"<i4"', '"<i9"'))  # no numbers have nine bytes
     path.write_bytes(resealed(content, laid=odd))
-    assert set(published.load(path).laid[CLUSTER]) == {
+    assert set(snapshot_file.load(path).laid[CLUSTER]) == {
         name for name, column in whole.items() if column.dtype != "<i4"
     }
     path.write_bytes(resealed(content[:-4096]))
-    assert set(published.load(path).laid[CLUSTER]) < set(whole)
-    assert patches(view(published.load(path))) == patches(view(WORLD))
+    assert set(snapshot_file.load(path).laid[CLUSTER]) < set(whole)
+    assert patches(view(snapshot_file.load(path))) == patches(view(WORLD))
 
 
 def test_what_is_no_number_equals_itself() -> None:

@@ -1,6 +1,6 @@
 """What is kept beside a frozen value is worked out once, and bounded."""
 
-from rules import memo
+from rules.view import memo
 
 
 def test_the_oldest_results_stay_where_there_is_no_room():

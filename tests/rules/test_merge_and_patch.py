@@ -9,10 +9,9 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from pipeline.objects import pod_of
-from rules.advice import Expression, NodeNeed, NodeWish, PodTerm
-from rules.affinity.emission import additions
-from rules.affinity.merge import merge
-from rules.affinity.patch import json_patch
+from rules.affinity.json_patch import json_patch
+from rules.affinity.merge import additions, merge
+from rules.framework.advice import Expression, NodeNeed, NodeWish, PodTerm
 from tests.support import scheduling
 from tests.support.manifests import check
 from tests.support.scheduling import PREFERRED, REQUIRED

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from msgspec import structs
 
-from rules.affinity.describe import describe
+from rules.affinity.node_terms import describe
 from tests.support import scheduling
 from tests.support.scheduling import REQUIRED
 from tests.support.worlds import GIB, World, flow, names, node, of_workflow

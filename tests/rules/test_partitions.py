@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipeline.errors import BadInput
-from rules.candidates import Candidates, Combined, combine
-from rules.contention import part
-from rules.partitions import Company, Partition, candidates, company, render
+from rules.framework.candidates import Candidates, Combined, combine
+from rules.hpa.partitions import Company, Partition, candidates, company, render
+from rules.hpa.sharing import part
 from tests.support.opinions import Opinion
 
 CLUSTERS = ("A", "B", "C", "D")

@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipeline.objects import pod_of
-from rules.policy import Policy
 from rules.recommend import Recommendation, recommend
-from rules.view import prepare
+from rules.view.policy import Policy
+from rules.view.view import prepare
 from tests.support import scheduling
 from tests.support.scheduling import PREFERRED, REQUIRED
 from tests.support.worlds import NOW, World, critical, flow, names, node, of_workflow, pod

@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from rules.affinity.pods import against
-from rules.policy import Policy
+from rules.affinity.pod_terms import against
+from rules.view.policy import Policy
 
 KNOWN = frozenset({"a/x", "a/y", "b/y", "b/z", "c/w", "bare"})
 

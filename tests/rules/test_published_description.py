@@ -13,8 +13,8 @@ import yaml
 from msgspec import structs
 
 from pipeline.objects import workflow_texts
-from rules.policy import Policy
 from rules.recommend import Recommendation
+from rules.view.policy import Policy
 from tests.support import scheduling
 from tests.support.manifests import check
 from tests.support.scheduling import PREFERRED, REQUIRED

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from rules.affinity.ranking import ranking, scored
-from rules.candidates import combine
-from rules.nodes import columns
-from rules.policy import Policy
-from rules.scoring import PERCENT
+from rules.framework.candidates import combine
+from rules.framework.scoring import PERCENT
+from rules.view.nodes import columns
+from rules.view.policy import Policy
 from tests.support.opinions import Opinion
 from tests.support.worlds import node
 

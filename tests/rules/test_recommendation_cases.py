@@ -8,24 +8,13 @@ import pytest
 
 from pipeline.objects import pod_of
 from pipeline.records import Taint
-from rules.policy import Policy
 from rules.recommend import Recommendation, recommend
-from rules.view import Reservation
+from rules.view.policy import Policy
+from rules.view.view import Reservation
 from tests.support import scheduling
 from tests.support.manifests import check
 from tests.support.scheduling import PREFERRED, REQUIRED
-from tests.support.worlds import (
-    GIB,
-    NOW,
-    World,
-    critical,
-    flow,
-    names,
-    node,
-    of_workflow,
-    pod,
-    running,
-)
+from tests.support.worlds import GIB, NOW, World, critical, flow, names, node, of_workflow, pod, running
 
 HELLO_SUFFERS = {("hello", "Model_training"): 0.8, ("hello", "world"): 0.0}
 

@@ -7,9 +7,9 @@ import pytest
 import yaml
 
 from pipeline.objects import pod_of, workflow_of
-from rules.labels import label_value, legal_key, legal_value
-from rules.policy import Policy
-from rules.relations import groups
+from rules.framework.workflows import groups
+from rules.view.labels import label_value, legal_key, legal_value
+from rules.view.policy import Policy
 from tests.support.worlds import World, critical, flow, node, of_workflow, pod
 
 POLICY = Policy(mode="prefer")

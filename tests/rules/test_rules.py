@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 from msgspec import structs
 
+from jobs import recommend
 from pipeline.records import Taint
-from rules import explain
-from rules.affinity.interference import carried
-from rules.affinity.speed import hardware
-from rules.changes import Changes, updated
-from rules.labels import label_value
-from rules.policy import Policy
-from rules.scoring import CRITERIA, graded
+from rules.framework.scoring import CRITERIA, graded
+from rules.plugins.interference import carried
+from rules.plugins.node_speed import hardware
+from rules.view.labels import label_value
+from rules.view.policy import Policy
+from rules.view.updates import Changes, updated
 from tests.support import scheduling
 from tests.support.manifests import check
 from tests.support.scheduling import PREFERRED, REQUIRED
@@ -209,7 +209,7 @@ def test_what_a_score_has_is_told_however_small_and_by_whom_most_of_it_is():
     assert "would run 0.3% longer beside its neighbours (mostly other)" in reasons["B"]
     assert "would run 10% longer beside its neighbours (batch)" in reasons["A"]
     assert not any("neighbours" in said for said in reasons["C"])
-    assert [row[2] for row in explain.rows(answer)] == ["100.0", "99.7", "90.9"]  # 100 / (1 + .003), / (1 + .1)
+    assert [row[2] for row in recommend.rows(answer)] == ["100.0", "99.7", "90.9"]  # 100 / (1 + .003), / (1 + .1)
 
 
 def test_a_pods_own_kind_is_told_once():

@@ -6,7 +6,7 @@ import jsonpatch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rules.policy import MODES
+from rules.view.policy import MODES
 from tests.support import scheduling
 from tests.support.manifests import check
 from tests.support.worlds import World, critical, flow, node, of_workflow, running

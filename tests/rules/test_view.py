@@ -9,12 +9,12 @@ import pytest
 
 from featurestore.snapshot import empty
 from pipeline.objects import pod_of
-from rules.labels import label_value
-from rules.policy import Policy
+from rules.framework.request import from_pod
 from rules.recommend import recommend
-from rules.request import from_pod
-from rules.running import IDLE
-from rules.view import Reservation, prepare
+from rules.view.labels import label_value
+from rules.view.policy import Policy
+from rules.view.running_pods import IDLE
+from rules.view.view import Reservation, prepare
 from tests.support.worlds import GIB, NOW, World, names, node, pod, running
 
 

@@ -8,13 +8,14 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.spark import rows, tasks
+from featurestore.engines.spark import shuffle, tasks
 from featurestore.engines.spark.session import session
-from featurestore.store import models, states
-from featurestore.store.duck import Store
-from jobs import beside, learn, sparking
+from featurestore.registry import checkpoints, models
+from featurestore.store.database import Store
+from featurestore.training import beside, trainer
+from jobs import learn
 from jobs.config import Settings, StoreSettings
-from jobs.exporting.parquet import export
+from jobs.export.parquet import export
 from pipeline.errors import BadInput
 from tests.support.history import BEGIN, ended, fill, history, placed, put
 
@@ -49,15 +50,15 @@ def hour(number: int) -> datetime:
 
 def test_what_came_after_the_export_is_folded_by_the_next_learning(spark: Any, tmp_path: Path) -> None:
     settings, store, count = exported_before(tmp_path, (0, 44), (44, 52))
-    sparking.run_in(spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(53), store=store)
-    assert store.read(lambda con: states.head(con, "c1")).closed == hour(24).timestamp() * 1e6
-    assert learn.run(settings, "c1", now=lambda: hour(54)).evidence == count
+    learn.run_in(spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(53), store=store)
+    assert store.read(lambda con: checkpoints.head(con, "c1")).closed == hour(24).timestamp() * 1e6
+    assert trainer.run(settings, "c1", now=lambda: hour(54)).evidence == count
 
 
 def test_an_export_that_lacks_earlier_days_is_refused(spark: Any, tmp_path: Path) -> None:
     settings, store, _ = exported_before(tmp_path, (30, 52), (0, 30))
     with pytest.raises(BadInput, match=r"tables: lacks at least 3,600 of .* export again"):  # 30 hours of 8 x 15
-        sparking.run_in(spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(60), store=store)
+        learn.run_in(spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(60), store=store)
     assert store.read(lambda con: models.saved(con, "c1")) == []
 
 
@@ -65,7 +66,7 @@ def test_a_history_without_nodes_is_told_so(spark: Any, tmp_path: Path) -> None:
     settings, store = installed(tmp_path)
     put(store, "activations", history(hours=1, an_hour=15).activations, hour(1))
     export(store, tmp_path / "tables")
-    found = sparking.run_in(spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store)
+    found = learn.run_in(spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store)
     assert "120 of 120 activations have no certain node" in found.message
 
 
@@ -80,14 +81,14 @@ def test_a_fit_is_saved_though_another_learned_meanwhile(
 
     def meanwhile(done: int, of: int) -> None:
         if done == 1:
-            others.append(learn.run(settings, "c1", now=now).model)
+            others.append(trainer.run(settings, "c1", now=now).model)
 
-    found = sparking.run_in(
+    found = learn.run_in(
         spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store, progress=meanwhile
     )
     saved = store.read(lambda con: models.saved(con, "c1"))
     assert [(each.model, each.promoted) for each in saved] == [(found.model, True), (others[0], False)]
-    state = store.read(lambda con: states.load(con, "c1"))
+    state = store.read(lambda con: checkpoints.load(con, "c1"))
     assert (state.head.model, state.head.serial) == (found.model, 2)
 
 
@@ -95,8 +96,8 @@ def test_each_group_has_a_task_of_its_own(spark: Any) -> None:
     def told(group: pa.Table) -> pa.Table:
         from pyspark import TaskContext
 
-        return rows.table((key, str(TaskContext.get().partitionId()), b"") for key in group["key"].to_pylist())
+        return shuffle.table((key, str(TaskContext.get().partitionId()), b"") for key in group["key"].to_pylist())
 
-    parcels = spark.createDataFrame(rows.table((key % 7, "", b"") for key in range(14)))
+    parcels = spark.createDataFrame(shuffle.table((key % 7, "", b"") for key in range(14)))
     found = tasks.worked(parcels, 7, told).collect()
     assert sorted((each.key, int(each.part)) for each in found) == sorted([(key, key) for key in range(7)] * 2)

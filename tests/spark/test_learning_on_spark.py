@@ -12,12 +12,13 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore.detailed import DETAILS
-from featurestore.store import models, published, states
-from featurestore.store.duck import Store
-from jobs import learn, sparking
+from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.schemas import DETAILS
+from featurestore.store.database import Store
+from featurestore.training import trainer
+from jobs import learn
 from jobs.config import Settings, StoreSettings
-from jobs.exporting.parquet import export
+from jobs.export.parquet import export
 from tests.spark.conftest import Cluster
 from tests.spark.power import Part, Power
 from tests.support.history import BEGIN, fill, history
@@ -42,7 +43,7 @@ def test_a_worker_that_is_killed_costs_a_task_and_both_engines_say_the_same(tmp_
     fill(local, given)
     export(local, tmp_path / "tables")
     shutil.copy(here.store.path, there.store.path)
-    learn.run(here, "c1", now=lambda: NOW, full=True, store=local)
+    trainer.run(here, "c1", now=lambda: NOW, full=True, store=local)
 
     power, outcomes = Power(cluster), list[set[Part]]()
 
@@ -54,7 +55,7 @@ def test_a_worker_that_is_killed_costs_a_task_and_both_engines_say_the_same(tmp_
 
     power.start()
     try:
-        sparking.run(
+        learn.run(
             there,
             "c1",
             master=cluster.url,
@@ -82,7 +83,7 @@ def test_a_worker_that_is_killed_costs_a_task_and_both_engines_say_the_same(tmp_
     for name in ("activations", "composites", "placed", "functions", "evidence", "seen", "exposures", "pairs"):
         assert own.metrics[name] == other.metrics[name]
     assert own.metrics["attribution"] == other.metrics["attribution"]
-    snapshot = published.load(there.store.snapshot)
+    snapshot = snapshot_file.load(there.store.snapshot)
     assert snapshot.models == {"c1": own.model}
     [pair] = [
         row
@@ -104,7 +105,7 @@ def test_a_worker_that_is_killed_costs_a_task_and_both_engines_say_the_same(tmp_
     assert steps["attribution"]["retried"] == 0
     assert steps["fit"]["retried"] >= len(power.struck)
 
-    found, wanted = (store.read(lambda con: states.whole(con, "c1")) for store in (spark, local))
+    found, wanted = (store.read(lambda con: checkpoints.whole(con, "c1")) for store in (spark, local))
     assert [(step.since, step.until, step.rows, step.running) for step in found.steps] == [
         (step.since, step.until, step.rows, step.running) for step in wanted.steps
     ]
@@ -113,7 +114,7 @@ def test_a_worker_that_is_killed_costs_a_task_and_both_engines_say_the_same(tmp_
         assert found.current[victim].kernels == block.kernels
         np.testing.assert_allclose(found.current[victim].under, block.under, rtol=1e-7)
         np.testing.assert_allclose(found.current[victim].gram, block.gram, rtol=1e-7, atol=1e-6)
-    learn.run(there, "c1", now=lambda: NOW, store=spark)  # goes on from that state, and finds nothing new
+    trainer.run(there, "c1", now=lambda: NOW, store=spark)  # goes on from that state, and finds nothing new
     assert spark.read(lambda con: models.saved(con, "c1")) == [own]
 
 

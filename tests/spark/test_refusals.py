@@ -9,10 +9,10 @@ import pytest
 
 from featurestore.engines.spark import window
 from featurestore.engines.spark.session import session
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from jobs.cli import main
 from jobs.cli.common import BAD, DONE
-from jobs.exporting.parquet import export
+from jobs.export.parquet import export
 from pipeline.errors import Permanent
 from tests.support.history import fill, history
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from featurestore.store import published
-from featurestore.store.duck import Store
+from featurestore.registry import snapshot_file
+from featurestore.store.database import Store
 from jobs.cli import main
 from jobs.cli.common import BAD, DONE
-from jobs.exporting.parquet import export
+from jobs.export.parquet import export
 from tests.spark.test_learning_on_spark import assert_same
 from tests.spark.webhdfs import served
 from tests.support.history import fill, history
@@ -40,7 +40,7 @@ def test_tables_of_a_url_say_what_those_of_a_path_say(tmp_path: Path, capsys: py
         assert learned(tmp_path, "url", f"{there.address}/elsewhere") == BAD
         said = capsys.readouterr().err.splitlines()[-1]
         assert f"{there.address}/elsewhere: no activations of cluster 'c1'" in said
-    by_path, by_url = (published.load(tmp_path / f"{name}.snapshot") for name in ("path", "url"))
+    by_path, by_url = (snapshot_file.load(tmp_path / f"{name}.snapshot") for name in ("path", "url"))
     for table in ("pairs", "functions", "latencies"):
         assert_same(by_url[table], by_path[table])
     assert any(row["status"] == "observed" for row in by_url["pairs"].to_pylist())

@@ -12,7 +12,7 @@ from typing import Any
 
 from kubernetes.client import ApiClient
 
-from pipeline.clients.credentials import configuration
+from pipeline.clients.kubeconfig import configuration
 
 NODES = "/api/v1/nodes"
 PODS = "/api/v1/namespaces/default/pods"

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from featurestore.interference.normal import Columns
+from featurestore.model.regression.normal_equations import Columns
 
 
 def singles(values):

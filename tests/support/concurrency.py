@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from featurestore.interference.concurrency import Concurrency
-from featurestore.interference.evidence import Around, Floats, Ints, VictimDesign
+from featurestore.features.concurrency import Concurrency
+from featurestore.model.types import Around, Floats, Ints, VictimDesign
 
 #: Intervals shorter than this (microseconds) are widened to it.
 SHORTEST = 1_000

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from jobs.disks.layout import lay_out_of
+from jobs.disks.inputs import lay_out_of
 from pipeline.disk_records import DiskPod
 from pipeline.objects import disks as wire
 from rules.disks import plan as planning

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import typer
 
-from jobs.cli.examples import commands
+from jobs.cli.help import commands
 from jobs.cli.main import app
 
 ROOT = Path(__file__).resolve().parents[2]

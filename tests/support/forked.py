@@ -13,7 +13,7 @@ from pathlib import Path
 
 CONTEXT = multiprocessing.get_context("forkserver")
 #: What the process that forks has loaded; it is started by whoever asks first, and serves all tests of a worker.
-LOADED = ("jobs.cli.main", "jobs.collect", "benchmarks.killing", "tests.support.region_operators")
+LOADED = ("jobs.cli.main", "jobs.collect", "benchmarks.collection.crash_recovery", "tests.support.region_operators")
 
 
 def ready() -> None:

@@ -8,8 +8,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.store.ingest import ingest
-from pipeline.columns import TABLES
 from pipeline.records import Batch
+from pipeline.schemas import TABLES
 
 TIME = pa.timestamp("us", tz="UTC")
 BEGIN = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)

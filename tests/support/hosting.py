@@ -9,11 +9,11 @@ from msgspec import structs
 
 from jobs.hosts.solver import within
 from pipeline.records import Node, Taint
-from rules.advice import Json
-from rules.hosts import keys
-from rules.hosts.cluster import Cluster, HostNode, StreamPod
-from rules.hosts.job import read
+from rules.framework.advice import Json
+from rules.hosts import labels
 from rules.hosts.model import Conflict, Job
+from rules.hosts.nodes import Cluster, HostNode, StreamPod
+from rules.hosts.parse import read
 from rules.hosts.plan import Plan, Refused, plan
 from rules.hosts.pods import manifest
 from tests.support import worlds
@@ -69,7 +69,7 @@ def manifests(found: Plan) -> list[Json]:
 
 def own_labels(pod: Json) -> dict[str, str]:
     """The pod's labels but those that every pod of a job has."""
-    every = ("app", keys.JOB, keys.PE)
+    every = ("app", labels.JOB, labels.PE)
     return {key: value for key, value in pod["metadata"]["labels"].items() if key not in every}
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import httpx
 
-from rules.hpa import bodies, model
+from rules.hpa import model, validation
 from rules.hpa.model import Consumer
 
 GROUP = "/v2/projects/my-proj1/composite-apps/my-capp1/v1.0/deployment-intent-groups/my-dig1"
@@ -214,6 +214,6 @@ def consumer(
     """A consumer with requirements r0, r1, ... of these specs, read as the API reads bodies."""
     target = {"kind": kind, "name": object, **({"container-name": container} if container else {}), **more}
     requirements = [
-        model.requirement(bodies.requirement(meta(f"r{number}", **spec))) for number, spec in enumerate(specs)
+        model.requirement(validation.requirement(meta(f"r{number}", **spec))) for number, spec in enumerate(specs)
     ]
-    return model.consumer(bodies.consumer(meta(name, consumer=target)), app, requirements, where)
+    return model.consumer(validation.consumer(meta(name, consumer=target)), app, requirements, where)

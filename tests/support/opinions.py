@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from rules.candidates import Candidates
+from rules.framework.candidates import Candidates
 
 
 @dataclass

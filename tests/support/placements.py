@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import permutations, product
 from typing import Any
 
-from rules.hosts.cluster import HostNode
 from rules.hosts.model import Job, Pe, Pool
+from rules.hosts.nodes import HostNode
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 Chosen = Mapping[str, tuple[str, ...]]

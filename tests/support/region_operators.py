@@ -21,9 +21,9 @@ from typing import Any, TypeVar
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from jobs import logs
-from jobs.demo.pes import Manner, Simulator
+from jobs.demo.fake_pes import Manner, Simulator
 from jobs.regions.operator import Operator, Options
+from jobs.runtime import logs
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.region_world import ADDRESS, Job, wait_for
 

@@ -9,8 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from jobs.regions import applying, paths
-from jobs.regions import job as jobs
+from jobs.regions import apply, resources
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from tests.support import ports
@@ -66,7 +65,7 @@ class Job:
 
     def apply(self) -> list[str]:
         """Apply the file as the command does; return what became of each object."""
-        return [each.outcome for each in applying.apply(self.client, jobs.read(self.file), self.namespace)]
+        return [each.outcome for each in apply.apply(self.client, apply.read(self.file), self.namespace)]
 
     def send(
         self, method: str, path: str, body: Mapping[str, Any] | None = None, kind: str = "application/json"
@@ -75,10 +74,10 @@ class Job:
         return json.loads(self.client.send(method, path, encoded, kind))
 
     def element_path(self, pe: int) -> str:
-        return f"{paths.elements(self.namespace)}/{self.name}-{pe}"
+        return f"{resources.elements(self.namespace)}/{self.name}-{pe}"
 
     def pod_path(self, pe: int) -> str:
-        return f"{paths.pods(self.namespace)}/{self.name}-{pe}-{self.launches[pe]}"
+        return f"{resources.pods(self.namespace)}/{self.name}-{pe}-{self.launches[pe]}"
 
     def run_pes(self) -> None:
         """Create all processing elements with running pods, connected."""
@@ -89,14 +88,14 @@ class Job:
                 "consistentRegionIndices": [r["regionIndex"] for r in self.regions if pe in r["pesInRegion"]],
                 "launchCount": 1,
             }
-            labels = {paths.JOB: self.name, paths.REGION: "true"}
+            labels = {resources.JOB: self.name, resources.REGION: "true"}
             body = {
                 "apiVersion": API_VERSION,
                 "kind": "ProcessingElement",
                 "metadata": {"name": f"{self.name}-{pe}", "labels": labels},
                 "spec": spec,
             }
-            self.send("POST", paths.elements(self.namespace), body)
+            self.send("POST", resources.elements(self.namespace), body)
             self.run_pod(pe)
             self.connect(pe, "Full")
 
@@ -106,10 +105,10 @@ class Job:
         labels = {
             "app": "streams",
             "svc": "pe",
-            paths.JOB: self.name,
-            paths.REGION: "true",
-            paths.ELEMENT: f"{self.name}-{pe}",
-            paths.LAUNCH: str(self.launches[pe]),
+            resources.JOB: self.name,
+            resources.REGION: "true",
+            resources.ELEMENT: f"{self.name}-{pe}",
+            resources.LAUNCH: str(self.launches[pe]),
         }
         reference = {
             "apiVersion": API_VERSION,
@@ -127,7 +126,7 @@ class Job:
             },
             "spec": {"containers": [{"name": "pe", "image": "pe"}], "nodeName": "nowhere"},
         }
-        self.send("POST", paths.pods(self.namespace), body)
+        self.send("POST", resources.pods(self.namespace), body)
         self.phase(pe, phase)
 
     def phase(self, pe: int, phase: str) -> None:
@@ -147,7 +146,7 @@ class Job:
     def resource(self, region: int = 0) -> dict[str, Any]:
         """One region's resource."""
         found: dict[str, Any] = self.send(
-            "GET", f"{paths.regions(self.namespace)}/{paths.region_name(self.name, region)}"
+            "GET", f"{resources.regions(self.namespace)}/{resources.region_name(self.name, region)}"
         )
         return found
 
@@ -157,7 +156,7 @@ class Job:
 
     def has_started(self) -> bool:
         """Whether an operator has noted in its resource that it runs."""
-        path = f"{paths.operators(self.namespace)}/{paths.operator_name(self.name)}"
+        path = f"{resources.operators(self.namespace)}/{resources.operator_name(self.name)}"
         return (self.send("GET", path).get("status") or {}).get("hasStarted") is True
 
     def wait(self, region: int = 0, seconds: float = 20.0, **wanted: object) -> dict[str, Any]:
@@ -180,7 +179,7 @@ class Writes:
     """All statuses that were written of a job's regions, and a kill in the middle of a write's answer."""
 
     def __init__(self, api: KubeApi, job: Job) -> None:
-        prefix = f"{paths.regions(job.namespace)}/{job.name}-cr"
+        prefix = f"{resources.regions(job.namespace)}/{job.name}-cr"
         self.statuses: dict[int, list[dict[str, Any]]] = {each["regionIndex"]: [] for each in job.regions}
         self.killed = False
         self._kill: Callable[[], None] | None = None

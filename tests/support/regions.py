@@ -19,7 +19,7 @@ from rules.regions.events import (
     over,
 )
 from rules.regions.machine import step
-from rules.regions.region import Mark, Region, RegionSpec, State, Trigger, initial
+from rules.regions.model import Mark, Region, RegionSpec, State, Trigger, initial
 
 __all__ = [
     "BecameHealthy",

@@ -3,7 +3,7 @@
 import numpy as np
 import pyarrow as pa
 
-from featurestore.runs import Runs
+from featurestore.features.activations import Runs
 
 NAMES, NODES, TYPES = (pa.array([f"{each}{number}" for number in range(10)]) for each in "fnt")
 

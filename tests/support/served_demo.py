@@ -15,12 +15,13 @@ from typing import Any, NamedTuple
 import httpx
 import msgspec
 
-from featurestore.store import assemble, followed, published, queries
-from featurestore.store.decision import Decision
-from featurestore.store.decisions import Spool, flush
-from featurestore.store.duck import Store
+from featurestore.registry import snapshot_builder, snapshot_file
+from featurestore.store import decisions, queries
+from featurestore.store.database import Store
+from featurestore.store.decisions import Decision
 from featurestore.store.ingest import ingest
-from jobs.demo.replay import CLUSTER
+from featurestore.store.spool import Spool, flush
+from jobs.demo.environment import CLUSTER
 from pipeline.collectors import disks, regions
 from pipeline.records import Listing
 from tests.support.disks import capacity, pod, reservation, storage_classes, using
@@ -98,7 +99,9 @@ def enrich(demo: Demo) -> None:
         con.execute("INSERT INTO usage VALUES (?, 'drive', 'worker-1', 'sda', 'busy_ratio', ?, 0.5)", [CLUSTER, at])
 
     store.write(rest)
-    published.write(store.read(lambda con: assemble.snapshot(con, at)), demo.directory / "colocation.snapshot")
+    snapshot_file.write(
+        store.read(lambda con: snapshot_builder.snapshot(con, at)), demo.directory / "colocation.snapshot"
+    )
 
 
 def _decide(demo: Demo, at: datetime) -> None:
@@ -117,7 +120,7 @@ def _decide(demo: Demo, at: datetime) -> None:
     spool.close()
     assert flush(demo.store, demo.directory / "elsewhere").rows == len(rows)
     # As a learning run two hours later does: of older decisions it looks only at those with a pod.
-    demo.store.write(lambda con: followed.follow(con, rows[0][4].astimezone(UTC) + timedelta(hours=2)))
+    demo.store.write(lambda con: decisions.follow(con, rows[0][4].astimezone(UTC) + timedelta(hours=2)))
 
 
 def _regions() -> list[dict[str, Any]]:

@@ -18,25 +18,25 @@ from starlette.applications import Starlette
 
 from featurestore.snapshot import Snapshot, empty
 from featurestore.store.control import Control
-from featurestore.store.decision import Decision
-from jobs.clusters import Served
+from featurestore.store.decisions import Decision
 from jobs.config import DiskSettings, HostsSettings, StoreSettings
-from jobs.service.app import Parts, create_app
-from jobs.service.auth import Token
-from jobs.service.counts import Tally
-from jobs.service.decide import Decided
-from jobs.service.disks.desk import DiskDesk
-from jobs.service.hosts import HostJobs
-from jobs.service.intents.stored import Intents
-from jobs.service.metrics import Metrics
-from jobs.service.protocol import Protocol
-from jobs.service.replication.answers import Replication
-from jobs.service.review import AdmissionRequest
-from jobs.service.routes import Readiness
-from jobs.service.state import Current
+from jobs.config.wiring import Served
+from jobs.disks.planner import DiskDesk
+from jobs.hosts.api import HostJobs
+from jobs.hpa.store import Intents
+from jobs.metrics.counters import Tally
+from jobs.metrics.exposition import Metrics
+from jobs.runtime.http_limits import Protocol
+from jobs.server.api.replication import Replication
+from jobs.server.app import Parts, create_app
+from jobs.server.auth import Token
+from jobs.server.bodies import Readiness
+from jobs.server.state.loader import Current
+from jobs.server.webhook.handler import Decided
+from jobs.server.webhook.review import AdmissionRequest
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
-from rules.view import View
+from rules.view.view import View
 from tests.support.worlds import NOW, World
 
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)

@@ -8,10 +8,10 @@ from typing import Any
 
 import pyarrow as pa
 
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from featurestore.store.ingest import Written, ingest
-from pipeline.columns import TABLES
 from pipeline.records import Batch, Refusal
+from pipeline.schemas import TABLES
 from tests.support.activations import activation
 
 #: The time that tests count from.

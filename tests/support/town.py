@@ -17,7 +17,7 @@ from typing import Any
 import structlog
 
 from jobs.cli.main import main
-from jobs.demo.openwhisk import Fault, StandIn
+from jobs.demo.fake_openwhisk import Fault, StandIn
 from tests.support.forked import Started
 from tests.support.kube_server import KubeServer
 from tests.support.web import Asked, Reply, answering

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from featurestore.interference.evidence import VictimDesign
+from featurestore.model.types import VictimDesign
 
 
 def design(execution, exposure, *, victim=0, start=None, cold=None, node=None, node_type=None, **more):

@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 import yaml
 
-from featurestore.store import published
+from featurestore.registry import snapshot_file
 from pipeline.collectors import workflows
 from tests.support.advised import AGGRESSOR_LABELS, LABELS, learned
 from tests.support.certificate import make_certificate
@@ -101,7 +101,7 @@ def serving(cluster: Cluster, tmp_path: Path) -> Iterator[Advised]:
     """Keep a service up whose files lie in *tmp_path*, and have the API server of *cluster* ask it."""
     _define_workflows(cluster)
     certificate, key = make_certificate(tmp_path)
-    published.write(learned(version="first"), tmp_path / "snapshot")
+    snapshot_file.write(learned(version="first"), tmp_path / "snapshot")
     config = tmp_path / "colocate.toml"
     config.write_text(
         f"[store]\ncontrol = '{tmp_path / 'control'}'\npath = '{tmp_path / 'db'}'\n"

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from benchmarks.simulator import Records
-from benchmarks.worlds import designs
+from benchmarks.simulation.cluster import Records
+from benchmarks.simulation.design_matrices import designs
 
 NODES, SPAN = 4, 2 * 86400.0
 

@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from featurestore.company import number
+from featurestore.co_runners import number
 from featurestore.snapshot import TABLES, Snapshot
 from pipeline.objects import pod_of, workflow_of
 from pipeline.records import Node, Pod, Taint
-from rules.policy import Mode, Policy
+from rules.framework.request import Request, from_pod
 from rules.recommend import Recommendation, recommend
-from rules.request import Request, from_pod
-from rules.view import Reservation, View, prepare
+from rules.view.policy import Mode, Policy
+from rules.view.view import Reservation, View, prepare
 
 NOW = datetime(2024, 5, 6, 12, 0, tzinfo=UTC)
 GIB = 2.0**30

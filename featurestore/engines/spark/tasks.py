@@ -6,9 +6,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from featurestore.engines.spark import work
-from featurestore.engines.spark.calls import bound
-from featurestore.engines.spark.rows import DDL, bodies
+from featurestore.engines.spark import worker
+from featurestore.engines.spark.shuffle import DDL, bodies
+from featurestore.engines.spark.worker import bound
 
 #: Of so many numbers a task all but surely one is hashed to it; where none is, two groups share a task.
 _TRIED = 20
@@ -45,7 +45,7 @@ def kept(parcels: Any) -> Any:
 
 def told(answered: pa.Table) -> list[Any]:
     """Return what each group's task said to the driver."""
-    return [pickle.loads(body) for body in bodies(answered, work.TOLD)]
+    return [pickle.loads(body) for body in bodies(answered, worker.TOLD)]
 
 
 def parts(answered: pa.Table, part: str) -> list[tuple[int, memoryview]]:

@@ -8,14 +8,14 @@ from typing import Any
 
 import pyarrow as pa
 
-from featurestore import profiles
-from featurestore.columnar import distinct
-from featurestore.engines.candidate import Inputs, Options
-from featurestore.engines.folding import DAY
-from featurestore.engines.spark import files, tasks, work
-from featurestore.engines.spark.calls import bound
-from featurestore.engines.spark.reading import Export
-from featurestore.engines.spark.rows import DDL, bodies
+from featurestore.arrow import distinct
+from featurestore.engines.base import Inputs, Options
+from featurestore.engines.partitions import DAY
+from featurestore.engines.spark import reader, tasks, worker
+from featurestore.engines.spark.reader import Export
+from featurestore.engines.spark.shuffle import DDL, bodies
+from featurestore.engines.spark.worker import bound
+from featurestore.features import profiles
 from pipeline.errors import BadInput
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -55,7 +55,7 @@ def groups(runs: int, each: int, cores: int) -> int:
 
 def given_of(
     export: Export, asked: Asked, options: Options, cores: int
-) -> tuple[work.Given, Inputs, Any, tuple[int, int]]:
+) -> tuple[worker.Given, Inputs, Any, tuple[int, int]]:
     """Return what all steps are given, the inputs without what is large, the activations, and how many there are,
     composites apart. The activations are parcels, read once and kept (`unpersist`): files are many and small."""
     since, until, ended = _span(export, asked)
@@ -75,13 +75,15 @@ def given_of(
     low = max(first - 2 * options.step_us, since - DAY)
     small, large = export.files("activations", _day(low))
     within = f"start >= timestamp_micros({low}) AND start < timestamp_micros({until})"
-    large = large.filter(within).selectExpr(f"{files.group('function', _FINE * cores)} AS key", "*")
+    large = large.filter(within).selectExpr(f"{reader.group('function', _FINE * cores)} AS key", "*")
     activations = tasks.kept(
-        small.mapInArrow(bound(files.activations, since=low, until=until, groups=_FINE * cores), DDL).unionByName(
-            large.mapInArrow(bound(work.pack, part="activations"), DDL)
+        small.mapInArrow(bound(reader.activations, since=low, until=until, groups=_FINE * cores), DDL).unionByName(
+            large.mapInArrow(bound(worker.pack, part="activations"), DDL)
         )
     )
-    said = [pickle.loads(body) for body in bodies(activations.filter(f"part = '{work.TOLD}'").toArrow(), work.TOLD)]
+    said = [
+        pickle.loads(body) for body in bodies(activations.filter(f"part = '{worker.TOLD}'").toArrow(), worker.TOLD)
+    ]
     count, composites = (sum(each[name] for each in said) for name in ("count", "composites"))
     if count == composites:
         raise BadInput(f"{asked.place}: no activations of cluster {asked.cluster!r} but those of compositions")
@@ -90,10 +92,10 @@ def given_of(
             f"{asked.place}: {count - composites:,} activations in the window, of {MOST:,} that one fit takes;"
             " shorten learn.window"
         )
-    names = {name: pa.chunked_array([each[name] for each in said]) for name in work.NAMES}
+    names = {name: pa.chunked_array([each[name] for each in said]) for name in worker.NAMES}
     specs = export.small("nodes")
     there = export.table("placements").select("node").distinct().toArrow()
-    given = work.Given(
+    given = worker.Given(
         functions=distinct(names["function"]),
         nodes=distinct(specs["node"], names["node"], there["node"]),
         node_types=distinct(specs["node_type"], names["node_type"]),
@@ -154,14 +156,14 @@ def _span(export: Export, asked: Asked) -> tuple[int, int, int]:
     return (until if asked.collected else min(ended, until)) - asked.window, until, ended
 
 
-def together(export: Export, activations: Any, given: work.Given, number: int, cores: int) -> Any:
+def together(export: Export, activations: Any, given: worker.Given, number: int, cores: int) -> Any:
     """Return parcels of the *activations*, pods and samples of the functions, put into so many groups."""
     lives = export.table("placements").filter(
         f"started < timestamp_micros({given.until}) AND"
         f" coalesce(ended, timestamp_micros({given.until})) > timestamp_micros({given.since - 2 * DAY})"
         " AND function IS NOT NULL"
     )
-    key = f"{files.group('function', _FINE * cores)} % {number}"
+    key = f"{reader.group('function', _FINE * cores)} % {number}"
     lives = lives.selectExpr(f"{key} AS key", "*")
     named = (
         export.table("activations", _day(given.since - DAY))
@@ -180,9 +182,9 @@ def together(export: Export, activations: Any, given: work.Given, number: int, c
         .filter(f"metric IN ({metrics}) AND at < timestamp_micros({given.until})")
         .join(pods.selectExpr("key", "namespace", "pod AS name").distinct(), ["namespace", "name"])
     )
-    packed = activations.filter(f"part <> '{work.TOLD}'").selectExpr(f"key % {number} AS key", "part", "body")
+    packed = activations.filter(f"part <> '{worker.TOLD}'").selectExpr(f"key % {number} AS key", "part", "body")
     for part, rows in (("placements", pods), ("usage", samples)):
-        packed = packed.unionByName(rows.mapInArrow(bound(work.pack, part=part), DDL))
+        packed = packed.unionByName(rows.mapInArrow(bound(worker.pack, part=part), DDL))
     return packed
 
 

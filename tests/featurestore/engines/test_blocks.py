@@ -7,16 +7,16 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from featurestore import designs
 from featurestore.engines import victims
-from featurestore.engines.candidate import Inputs, Options, prepare
-from featurestore.engines.folding import DAY, blocks, edges
-from featurestore.exposure.sweep import OPEN
-from featurestore.interference.blocks import Block
-from featurestore.interference.reduction import LEAST_OVERLAP
-from featurestore.interference.solution import linearise
-from featurestore.interference.victim import fit_victim
-from featurestore.states import Packed, Step, pack_blocks
+from featurestore.engines.base import Inputs, Options, prepare
+from featurestore.engines.partitions import DAY, blocks, edges
+from featurestore.features import design_matrix
+from featurestore.features.exposure import OPEN
+from featurestore.model.incremental.checkpoint import Packed, Step, pack_blocks
+from featurestore.model.incremental.solve import linearise
+from featurestore.model.incremental.statistics import Block
+from featurestore.model.incremental.summarize import LEAST_OVERLAP
+from featurestore.model.regression.victim import fit_victim
 from tests.support.history import BEGIN_US, history
 
 HOUR = DAY // 24
@@ -35,7 +35,7 @@ def given():
 
 
 def fits_of(runs):
-    return [fit_victim(each) for each, _ in designs.designs(runs, designs.expose(runs), LEAST_OVERLAP)]
+    return [fit_victim(each) for each, _ in design_matrix.designs(runs, design_matrix.expose(runs), LEAST_OVERLAP)]
 
 
 def same(some, others):
@@ -71,7 +71,7 @@ def by_victims(runs, cuts, points, threads=1):
     left = victims.apart(runs.start, runs.end, at, victims.firsts(start, end, at))
     counts = np.bincount(victims.placed(end, at), minlength=len(cuts))
     options = Options(threads=threads)
-    given = victims.said(runs, designs.expose(runs), at, left, {}, options)
+    given = victims.said(runs, design_matrix.expose(runs), at, left, {}, options)
     shares = [share for *_, share in victims.shared(given, 3)]
     days = victims.Days(victims.steps(counts, at, runs.kernels, shares), shares)
     others = blocks(runs, [(int(at[day]), int(at[day + 1])) for day in left], points, options)

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from featurestore.engines.candidate import Options
-from featurestore.engines.folding import DAY, HOUR, MOST, cuts, edges
+from featurestore.engines.base import Options
+from featurestore.engines.partitions import DAY, HOUR, MOST, cuts, edges
 
 
 def test_blocks_end_at_midnight_or_when_they_hold_enough():

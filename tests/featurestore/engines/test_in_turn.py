@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from featurestore.engines.folding import in_turn
+from featurestore.engines.partitions import in_turn
 
 
 @pytest.mark.parametrize("ahead", [1, 5])

@@ -4,9 +4,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore import answers
-from featurestore.engines.increment import fresh
-from featurestore.runs import Runs
+from featurestore.engines import output_tables
+from featurestore.engines.incremental import fresh
+from featurestore.features.activations import Runs
 
 
 def some_runs(count=600, seed=3):
@@ -51,9 +51,9 @@ def rows(table):
 )
 def test_rows_that_are_new_are_made_of_the_same_runs(told):
     runs = some_runs()
-    known = answers.latencies(runs.take(np.flatnonzero(told(runs))))
+    known = output_tables.latencies(runs.take(np.flatnonzero(told(runs))))
     part = fresh(runs, known)
-    whole, own, before = rows(answers.latencies(runs)), rows(answers.latencies(part)), rows(known)
+    whole, own, before = rows(output_tables.latencies(runs)), rows(output_tables.latencies(part)), rows(known)
     new = whole.keys() - before.keys()
     assert new <= own.keys()
     assert all(own[key] == whole[key] for key in new)

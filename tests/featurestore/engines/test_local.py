@@ -7,10 +7,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.answers import busyness, schema
-from featurestore.company import number
-from featurestore.engines.candidate import Inputs, Options, prepare
+from featurestore.co_runners import number
+from featurestore.engines.base import Inputs, Options, prepare
 from featurestore.engines.local import learn
+from featurestore.engines.output_tables import busyness, schema
 from tests.support.history import BEGIN_US, history
 
 OPTIONS = Options()

@@ -4,10 +4,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.past import recall
-from featurestore.interference.blocks import Block, Linearisation
-from featurestore.runs import Runs
-from featurestore.states import Head, State, Step
+from featurestore.engines.carry_over import recall
+from featurestore.features.activations import Runs
+from featurestore.model.incremental.checkpoint import Head, State, Step
+from featurestore.model.incremental.statistics import Block, Linearisation
 
 NONE = np.zeros(0)
 NO_CODES = np.zeros(0, np.int64)

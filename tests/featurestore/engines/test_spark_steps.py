@@ -12,12 +12,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from featurestore.designs import designs, expose
-from featurestore.engines.folding import DAY, HOUR
-from featurestore.engines.spark import files, gathered, rows, shared, work
-from featurestore.exported import TABLES
-from featurestore.exposure.sweep import OPEN, Exposure
-from featurestore.interference.concurrency import Events, events
+from featurestore.engines.partitions import DAY, HOUR
+from featurestore.engines.spark import reader, results, shuffle, worker
+from featurestore.features.concurrency import Events, events
+from featurestore.features.design_matrix import designs, expose
+from featurestore.features.exposure import OPEN, Exposure
+from featurestore.schemas import TABLES
 from tests.support.runs import NAMES, NODES, TYPES, runs_of
 
 
@@ -47,7 +47,7 @@ def test_a_run_goes_to_every_block_that_would_look_at_it_and_to_no_other():
                 before = start[row] - 1_000 < edges[block + 1]  # runs count for a millisecond at least
                 if start[row] >= edges[block] - DAY and before and until[row] >= firsts[block]:
                     wanted.add((row, block))
-        found = list(zip(*(each.tolist() for each in work.reached(start, until, edges, firsts)), strict=True))
+        found = list(zip(*(each.tolist() for each in worker.reached(start, until, edges, firsts)), strict=True))
         assert len(found) == len(set(found))
         assert set(found) == wanted
         assert wanted
@@ -68,12 +68,12 @@ def test_runs_travel_with_their_exposures_whatever_their_order():
     pieces = [
         body
         for own in (given.node == 2, given.node != 2)  # as if two workers sent them
-        for key, body in rows.parcels(np.where(own, to, -1), given, row, fitted, exposure)
+        for key, body in shuffle.parcels(np.where(own, to, -1), given, row, fitted, exposure)
         if key == 4
     ]
     assert len(pieces) == 2
     for bodies in (pieces, pieces[::-1]):
-        runs, rank, seen, back = rows.joined(bodies, NAMES, NODES, TYPES)
+        runs, rank, seen, back = shuffle.joined(bodies, NAMES, NODES, TYPES)
         assert runs.start.tolist() == [10, 20, 20, 30]
         assert list(zip(runs.function.tolist(), rank.tolist(), strict=True)) == [(3, 0), (1, 0), (3, 1), (3, 2)]
         assert seen.tolist() == [True, False, True, False]
@@ -97,12 +97,12 @@ def test_runs_travel_with_their_exposures_whatever_their_order():
 
 
 def test_large_groups_are_several_parcels(monkeypatch):
-    monkeypatch.setattr(rows, "MOST", 3)
+    monkeypatch.setattr(shuffle, "MOST", 3)
     given = runs_of(np.arange(8), np.arange(8) + 5, [2] * 8, [0] * 8)
     row, all_of_them = np.arange(8, dtype=np.int32), np.ones(8, bool)
-    sent = list(rows.parcels(np.zeros(8, np.int64), given, row, all_of_them))
+    sent = list(shuffle.parcels(np.zeros(8, np.int64), given, row, all_of_them))
     assert [key for key, _ in sent] == [0, 0, 0]
-    runs, rank, _, exposure = rows.joined([body for _, body in reversed(sent)], NAMES, NODES, TYPES)
+    runs, rank, _, exposure = shuffle.joined([body for _, body in reversed(sent)], NAMES, NODES, TYPES)
     assert runs.start.tolist() == rank.tolist() == list(range(8))
     assert exposure is None
 
@@ -113,26 +113,26 @@ def test_a_series_is_unknown_for_the_parcels_that_lack_it_and_absent_where_all_d
         body
         for given in (replace(early, throttled=np.array([0.25, 0.5])), late)
         for n in [len(given)]
-        for _, body in rows.parcels(np.zeros(n, np.int64), given, np.arange(n, dtype=np.int32), np.ones(n, bool))
+        for _, body in shuffle.parcels(np.zeros(n, np.int64), given, np.arange(n, dtype=np.int32), np.ones(n, bool))
     ]
-    runs, *_ = rows.joined(sent, NAMES, NODES, TYPES)
+    runs, *_ = shuffle.joined(sent, NAMES, NODES, TYPES)
     np.testing.assert_array_equal(runs.throttled, [0.25, 0.5, np.nan])
     assert runs.pressure is None
 
 
 def test_records_travel_by_their_keys(monkeypatch):
-    monkeypatch.setattr(work, "_RECORDS", 4)
+    monkeypatch.setattr(worker, "_RECORDS", 4)
     usage = pa.Table.from_pylist(
         [{"key": number % 3, "name": f"p{number}", "value": float(number)} for number in range(10)],
         schema=pa.schema([("key", pa.int32()), *TABLES["usage"]]),
     )
-    sent = pa.Table.from_batches(list(work.pack(iter(usage.to_batches(max_chunksize=2)), "usage")))
+    sent = pa.Table.from_batches(list(worker.pack(iter(usage.to_batches(max_chunksize=2)), "usage")))
     for key in range(3):
         own = sent.filter(pa.compute.equal(sent["key"], key))
-        back = rows.records(rows.bodies(own, "usage"), TABLES["usage"])
+        back = shuffle.records(shuffle.bodies(own, "usage"), TABLES["usage"])
         assert back.schema == TABLES["usage"]
         assert back["name"].to_pylist() == [f"p{number}" for number in range(10) if number % 3 == key]
-    assert rows.records([], TABLES["usage"]).num_rows == 0
+    assert shuffle.records([], TABLES["usage"]).num_rows == 0
 
 
 def test_activations_tell_whom_they_name_and_composites_stay_behind():
@@ -149,13 +149,13 @@ def test_activations_tell_whom_they_name_and_composites_stay_behind():
     schema = pa.schema([("key", pa.int32()), *TABLES["activations"]])
     for kept, names in ((given, ["f0", "f1"]), (given[2:3], [])):
         table = pa.Table.from_pylist(kept, schema=schema)
-        sent = pa.Table.from_batches(list(work.pack(iter(table.to_batches()), "activations")))
-        [told] = [pickle.loads(body) for body in rows.bodies(sent, work.TOLD)]
+        sent = pa.Table.from_batches(list(worker.pack(iter(table.to_batches()), "activations")))
+        [told] = [pickle.loads(body) for body in shuffle.bodies(sent, worker.TOLD)]
         composites = sum(each["composite"] for each in kept)
         assert (told["count"], told["composites"]) == (len(kept), composites)
         assert told["function"].to_pylist() == names
         assert told["node"].to_pylist() == []
-        back = rows.records(rows.bodies(sent, "activations"), TABLES["activations"])
+        back = shuffle.records(shuffle.bodies(sent, "activations"), TABLES["activations"])
         assert back["activation_id"].to_pylist() == [each["activation_id"] for each in kept if not each["composite"]]
 
 
@@ -179,14 +179,14 @@ def test_files_are_read_where_they_are_worked_on_each_row_under_its_function(tmp
         for node, name in (("n1", "one"), (None, "two"))
     ]
     sent = pa.Table.from_batches(
-        list(files.activations(iter(pa.Table.from_pylist(rows_of).to_batches()), 2_000_000, 11_000_000, 7))
+        list(reader.activations(iter(pa.Table.from_pylist(rows_of).to_batches()), 2_000_000, 11_000_000, 7))
     )
-    told = [pickle.loads(body) for body in rows.bodies(sent, work.TOLD)]
+    told = [pickle.loads(body) for body in shuffle.bodies(sent, worker.TOLD)]
     assert (sum(each["count"] for each in told), sum(each["composites"] for each in told)) == (9, 1)
     found = set()
     for key in set(sent["key"].to_pylist()) - {-1}:
-        own = rows.records(
-            rows.bodies(sent.filter(pa.compute.equal(sent["key"], key)), "activations"), TABLES["activations"]
+        own = shuffle.records(
+            shuffle.bodies(sent.filter(pa.compute.equal(sent["key"], key)), "activations"), TABLES["activations"]
         )
         assert own["pod"].null_count == len(own)
         for each in own.to_pylist():
@@ -201,7 +201,7 @@ def test_files_are_read_where_they_are_worked_on_each_row_under_its_function(tmp
 def test_a_file_that_is_no_parquet_is_named():
     row = {"node": "n1", "path": "file:/tables/one.parquet", "content": b"no table at all"}
     with pytest.raises(ValueError, match=r"^file:/tables/one\.parquet: "):
-        list(files.activations(iter(pa.Table.from_pylist([row]).to_batches()), 0, 1, 7))
+        list(reader.activations(iter(pa.Table.from_pylist([row]).to_batches()), 0, 1, 7))
 
 
 def test_a_share_of_the_victims_knows_the_whole_cluster(tmp_path: Path):
@@ -214,8 +214,8 @@ def test_a_share_of_the_victims_knows_the_whole_cluster(tmp_path: Path):
     order = np.argsort(whole.function, kind="stable")  # function by function, as the driver has them
     counts = np.bincount(whole.function, minlength=len(NAMES))
     known = events(whole.function[order], whole.start[order], whole.end[order], len(NAMES))
-    shared.write(known, np.cumsum(counts) - counts, tmp_path / "file")
-    back, offsets = shared.read(tmp_path / "file")
+    shuffle.write(known, np.cumsum(counts) - counts, tmp_path / "file")
+    back, offsets = shuffle.read(tmp_path / "file")
     assert back.functions == known.functions
     for name in Events._fields[1:]:
         assert np.array_equal(getattr(back, name), getattr(known, name))
@@ -256,16 +256,16 @@ def test_what_groups_of_functions_say_is_put_together_function_by_function():
             hours=np.array([6]), ended=np.array([5]), begun=np.array([3]),
         ),
     ]  # fmt: skip
-    counts, start, end = gathered.runs(said, 5)
+    counts, start, end = results.runs(said, 5)
     assert counts.tolist() == [1, 0, 2, 1, 0]
     assert start.tolist() == [1, 20, 21, 40]
     assert end.tolist() == [2, 30, 31, 50]
-    assert [each.tolist() for each in gathered.hours(said)] == [[4, 6], [2, 6], [20, 3]]
+    assert [each.tolist() for each in results.hours(said)] == [[4, 6], [2, 6], [20, 3]]
 
 
 def test_groups_of_victims_have_about_as_many_runs_each():
     counts = np.array([90_000, 10, 40_000, 0, 50_000, 41_000, 49_000, 85_000])
-    found = gathered.chunks(counts, 4)
+    found = results.chunks(counts, 4)
     held = np.bincount(found, weights=counts, minlength=4)
     assert sorted(set(found.tolist())) == [0, 1, 2, 3]
     assert held.max() <= 95_000  # no group could do with less than 90,000, all come to 355,010
@@ -276,4 +276,4 @@ def test_a_file_with_values_of_another_kind_names_itself_and_the_column():
     pq.write_table(pa.table({"function": ["a"], "start": ["noon"]}), sink)
     row = {"node": "n1", "path": "file:/tables/one.parquet", "content": sink.getvalue().to_pybytes()}
     with pytest.raises(ValueError, match=r"^file:/tables/one\.parquet, column start: "):
-        list(files.activations(iter(pa.Table.from_pylist([row]).to_batches()), 0, 1, 7))
+        list(reader.activations(iter(pa.Table.from_pylist([row]).to_batches()), 0, 1, 7))

@@ -3,11 +3,10 @@
 import numpy as np
 import pytest
 
-from featurestore.exposure.sweep import sweep
-from featurestore.replay import kernel
-from featurestore.replay.kernel import Load
-from featurestore.replay.naive import naive_pairs
-from featurestore.replay.serving import serving
+from featurestore.evaluation import replay
+from featurestore.evaluation.naive import naive_pairs
+from featurestore.evaluation.replay import Load, serving
+from featurestore.features.exposure import sweep
 
 
 def ints(*values):
@@ -36,10 +35,10 @@ def load(function, pod, arrival, work, owner, slowdown, *, nodes=2, types=None, 
 
 def replayed(given, places):
     """Place pod by pod at time 0 and let all happen."""
-    state = kernel.begin(given)
+    state = replay.begin(given)
     for pod, node in enumerate(places):
-        kernel.place(given, state, pod, node, 0.0)
-    kernel.advance(given, state, kernel.NEVER)
+        replay.place(given, state, pod, node, 0.0)
+    replay.advance(given, state, replay.NEVER)
     return state
 
 
@@ -71,11 +70,11 @@ def test_a_function_slows_itself_by_its_other_runs_only():
 
 def test_runs_of_a_pod_without_node_go_to_a_sibling_else_wait():
     given = load([0, 0, 1], [1, 1, 2], [1, 3, 4], [1, 1, 1], [0, 0, 1], np.zeros((2, 2)))
-    state = kernel.begin(given)
-    kernel.advance(given, state, 2.0)
+    state = replay.begin(given)
+    replay.advance(given, state, 2.0)
     assert np.isnan(state.start).all()
-    kernel.place(given, state, 0, 1, 2.0)  # the sibling: it takes the run that waits, and the next
-    kernel.advance(given, state, kernel.NEVER)
+    replay.place(given, state, 0, 1, 2.0)  # the sibling: it takes the run that waits, and the next
+    replay.advance(given, state, replay.NEVER)
     assert state.start[:2] == pytest.approx([2.0, 3.0])
     assert state.node.tolist() == [1, 1, -1]
     assert np.isnan(state.end[2])
@@ -83,12 +82,12 @@ def test_runs_of_a_pod_without_node_go_to_a_sibling_else_wait():
 
 def test_a_pod_that_left_takes_no_runs_of_others():
     given = load([0, 0], [2, 2], [1, 3], [1, 1], [0, 0, 0], [[0.0]])
-    state = kernel.begin(given)
-    kernel.place(given, state, 0, 0, 0.0)
-    kernel.advance(given, state, 2.0)
-    kernel.place(given, state, 1, 1, 2.0)
-    kernel.leave(given, state, 0, 2.0)
-    kernel.advance(given, state, kernel.NEVER)
+    state = replay.begin(given)
+    replay.place(given, state, 0, 0, 0.0)
+    replay.advance(given, state, 2.0)
+    replay.place(given, state, 1, 1, 2.0)
+    replay.leave(given, state, 0, 2.0)
+    replay.advance(given, state, replay.NEVER)
     assert state.node.tolist() == [0, 1]
 
 
@@ -96,7 +95,7 @@ def test_use_is_integrated():
     # Two runs of a core each on one node: 0..2 and 1..3; the pod holds 10 bytes from 0 on.
     given = load([0, 0], [0, 0], [0, 1], [2, 2], [0], [[0.0]], nodes=1)
     state = replayed(given, [0])
-    kernel.note(state, 4.0)
+    replay.note(state, 4.0)
     assert state.use_seconds[0].tolist() == pytest.approx([4.0, 40.0])
     assert state.use_squares[0].tolist() == pytest.approx([1.0 + 4.0 + 1.0, 400.0])
     assert state.busy.tolist() == pytest.approx([4.0])

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.store import ingest, openwhisk
-from featurestore.store.duck import Store, staging
+from featurestore.store import activations, ingest
+from featurestore.store.database import Store, staging
 from featurestore.store.ingest import Written
 from tests.support.stores import NOON, NOON_MS, page, put_pages, record, select
 
@@ -69,6 +69,6 @@ def test_rows_keep_the_order_of_files_and_records(tmp_path: Path) -> None:
     """The last of several is the last in this order, however many files are read at once."""
     files = [page(tmp_path / f"{n:03d}.json", [record(n * 50 + k) for k in range(50)]) for n in reversed(range(60))]
     with staging() as con:
-        openwhisk.stage_files(con, files)
+        activations.stage_files(con, files)
         ids = [int(text, 16) for (text,) in con.execute("SELECT activation_id FROM staged ORDER BY rowid").fetchall()]
     assert ids == [n * 50 + k for n in reversed(range(60)) for k in range(50)]

@@ -14,8 +14,8 @@ import duckdb
 import pytest
 from structlog.testing import capture_logs
 
-from featurestore.store import duck, migrations
-from featurestore.store.duck import Store, staging
+from featurestore.store import database, migrations
+from featurestore.store.database import Store, staging
 from pipeline.errors import BadInput, Damaged, Permanent, Temporary
 from tests.support.full import files_no_longer_than
 from tests.support.stores import select
@@ -45,7 +45,7 @@ def held(path: Path, how: str = "write") -> Iterator[subprocess.Popen[str]]:
             other.stdin.close()
 
 
-def remember(text: str) -> duck.Callable[[duckdb.DuckDBPyConnection], object]:
+def remember(text: str) -> database.Callable[[duckdb.DuckDBPyConnection], object]:
     return lambda con: con.execute("INSERT INTO watermarks VALUES ('c', ?, '', now())", [text])
 
 
@@ -154,7 +154,7 @@ def test_threads_take_turns_with_one_file_under_two_names(tmp_path: Path) -> Non
 
 
 def test_holding_the_file_long_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(duck, "HOLD", timedelta(0))
+    monkeypatch.setattr(database, "HOLD", timedelta(0))
     with capture_logs() as logs:
         Store(tmp_path / "s.duckdb").write(remember("x"))
     assert [entry["event"] for entry in logs] == ["store held long"]
@@ -370,7 +370,7 @@ def test_after_each_of_many_parts_the_file_is_free_for_a_moment(
         for number in range(3)
     )
     assert select(store, "SELECT first FROM saving ORDER BY 1") == [(0,), (1,), (2,)]
-    assert min(after - before for before, after in zip(times[1::2], times[2::2], strict=False)) >= duck.PAUSE
+    assert min(after - before for before, after in zip(times[1::2], times[2::2], strict=False)) >= database.PAUSE
 
 
 def test_one_thread_writes_and_then_as_many_as_before() -> None:
@@ -378,7 +378,7 @@ def test_one_thread_writes_and_then_as_many_as_before() -> None:
         return con.execute("SELECT current_setting('threads')").fetchall()
 
     with staging(threads=3) as con:
-        with pytest.raises(KeyError), duck.one_thread(con):
+        with pytest.raises(KeyError), database.one_thread(con):
             assert threads() == [(1,)]
             raise KeyError
         assert threads() == [(3,)]

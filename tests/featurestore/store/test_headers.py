@@ -8,8 +8,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from featurestore.store.duck import Store, staging
-from featurestore.store.headers import Headers
+from featurestore.store.database import Headers, Store, staging
 from pipeline.errors import Damaged
 from tests.support.stores import select
 

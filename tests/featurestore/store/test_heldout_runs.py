@@ -6,10 +6,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.columnar import TIME, micros
-from featurestore.interference.spared import BLOCK, aside, keys
-from featurestore.store import heldout
-from featurestore.store.duck import Store
+from featurestore.arrow import TIME, micros
+from featurestore.splits import BLOCK, aside, keys
+from featurestore.store import windows
+from featurestore.store.database import Store
 from pipeline.records import Window
 
 #: The window begins in the middle of a block, and runs begin before it.
@@ -46,6 +46,6 @@ def test_the_newest_are_copied_however_few_are_asked_for(store, most):
     }
     assert 170 < len(touching) < 10_000
     span = Window(*(datetime.fromtimestamp(at / 1e6, UTC) for at in (SINCE, UNTIL)))
-    found = store.read(lambda con: heldout.runs(con, "c", span, most))
+    found = store.read(lambda con: windows.runs(con, "c", span, most))
     copied = zip(found["hour"].to_pylist(), micros(found["start"]).tolist(), strict=True)
     assert list(copied) == sorted(touching, reverse=True)[:most]

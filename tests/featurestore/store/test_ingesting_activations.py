@@ -12,12 +12,13 @@ import pyarrow as pa
 import pytest
 from structlog.testing import capture_logs
 
-from featurestore.store import openwhisk, queries
-from featurestore.store.duck import Store, staging
+from featurestore.store import activations as store_activations
+from featurestore.store import queries
+from featurestore.store.database import Store, staging
 from featurestore.store.ingest import Written, ingest
-from pipeline.columns import ACTIVATIONS
 from pipeline.errors import BadInput
 from pipeline.records import Batch
+from pipeline.schemas import ACTIVATIONS
 from tests.support.stores import NOON, NOON_MS, OVERLAP, activations, minutes, page, put, put_pages, record, select
 
 LONG_AGO, NEVER = datetime(1970, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
@@ -206,7 +207,7 @@ def test_the_first_records_that_are_refused_are_named(tmp_path: Path) -> None:
         page(tmp_path / "b.json", [record(3), record(4, activationId=""), record(5, end=1)]),
     )
     with staging() as con:
-        found = openwhisk.refusals(con, [one, two])
+        found = store_activations.refusals(con, [one, two])
     assert [(each.what, each.why) for each in found] == [
         (f"{one}, activation {2:032x}", "start is no time"),
         (f"{two}, record 2", "no activation id"),
@@ -366,7 +367,7 @@ def test_a_long_file_of_short_records_takes_little_memory(tmp_path: Path, form: 
     file.write_text("\n".join(text) if form == "lines" else f"[{','.join(text)}]")
     with staging() as con:
         con.execute("SET memory_limit = '200MB'")  # the file has 120 MB
-        openwhisk.stage_files(con, [file])
+        store_activations.stage_files(con, [file])
         assert con.execute("SELECT count(*) FROM staged WHERE verdict IS NULL").fetchall() == [(400,)]
 
 
@@ -376,7 +377,7 @@ def test_line_ends_of_other_alphabets_do_not_part_a_record(tmp_path: Path) -> No
     long = json.dumps(record(2, response={"result": {"text": "x" * 35_000_000}}))  # for which lines are looked at
     file.write_text(f"{good}\n{long}", encoding="utf-8")
     with staging() as con:
-        openwhisk.stage_files(con, [file])
+        store_activations.stage_files(con, [file])
         found = con.execute("SELECT version FROM staged WHERE verdict IS NULL ORDER BY rowid").fetchall()
     assert found == [("a\u2028b\x85c",), ("0.0.1",)]
 
@@ -387,5 +388,5 @@ def test_a_record_longer_than_the_reader_s_own_limit_is_read(tmp_path: Path, for
     file = tmp_path / "long.json"
     file.write_text("\n".join(text) if form == "lines" else f"[{','.join(text)}]")
     with staging() as con:
-        openwhisk.stage_files(con, [file])
+        store_activations.stage_files(con, [file])
         assert con.execute("SELECT count(*) FROM staged WHERE verdict IS NULL").fetchall() == [(2,)]

@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 
 READER = """
 import sys
 from pathlib import Path
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 
 def megabytes(name):
     return next(int(line.split()[1]) / 1024 for line in open("/proc/self/status") if line.startswith(name))

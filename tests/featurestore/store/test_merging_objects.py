@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from featurestore.store import queries
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from featurestore.store.ingest import Written, ingest
 from pipeline.records import Batch, Refusal
 from tests.support.stores import NOON, OVERLAP, minutes, put, select

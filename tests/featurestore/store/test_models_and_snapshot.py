@@ -9,13 +9,14 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+from featurestore.registry import models, snapshot_builder, snapshot_file
+from featurestore.registry.models import Model
 from featurestore.snapshot import TABLES
-from featurestore.store import assemble, models, published, queries
-from featurestore.store.duck import Store
-from featurestore.store.models import Model
+from featurestore.store import queries
+from featurestore.store.database import Store
 from featurestore.store.queries import Run
 from pipeline.errors import BadInput
-from rules.view import View, prepare
+from rules.view.view import View, prepare
 from tests.support.snapshots import head, resealed, snapshot
 from tests.support.stores import NOON, minutes, put, select
 
@@ -106,27 +107,27 @@ def test_metrics_that_are_no_numbers_are_not_saved(store: Store) -> None:
 
 
 def test_an_empty_store_gives_an_empty_snapshot(store: Store, tmp_path: Path) -> None:
-    snapshot = store.read(lambda con: assemble.snapshot(con, NOON))
+    snapshot = store.read(lambda con: snapshot_builder.snapshot(con, NOON))
     assert snapshot.clusters == ()
     assert {name: table.num_rows for name, table in snapshot.tables.items()} == dict.fromkeys(TABLES, 0)
-    published.write(snapshot, tmp_path / "snapshot")
-    assert published.load(tmp_path / "snapshot").version == snapshot.version
+    snapshot_file.write(snapshot, tmp_path / "snapshot")
+    assert snapshot_file.load(tmp_path / "snapshot").version == snapshot.version
 
 
 def test_a_damaged_head_of_a_snapshot_is_refused_and_the_file_named(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
-    published.write(store.read(lambda con: assemble.snapshot(con, NOON)), file)
+    snapshot_file.write(store.read(lambda con: snapshot_builder.snapshot(con, NOON)), file)
     good = file.read_bytes()
     for byte in range(8, 60):
         file.write_bytes(good[:byte] + b"\xff" + good[byte + 1 :])  # is no part of any UTF-8 text
         with pytest.raises(BadInput, match=str(file)):
-            published.load(file)
+            snapshot_file.load(file)
 
 
 def test_damage_within_a_table_of_a_snapshot_is_refused_and_the_file_named(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
     save(store, "m1", 1)
-    published.write(store.read(lambda con: assemble.snapshot(con, NOON)), file)
+    snapshot_file.write(store.read(lambda con: snapshot_builder.snapshot(con, NOON)), file)
     good = file.read_bytes()
     said, start = head(good)
     at, size = said["tables"]["pairs"]
@@ -140,17 +141,17 @@ def test_damage_within_a_table_of_a_snapshot_is_refused_and_the_file_named(store
         byte = buffer.address - whole.address
         file.write_bytes(resealed(good[:byte] + put_there + good[byte + len(put_there) :]))
         with pytest.raises(BadInput, match=f"^{file}: cannot be read as a snapshot: [^\n]+$"):
-            published.load(file)
+            snapshot_file.load(file)
     for number in (-size * 1000, 2**70):
         file.write_bytes(resealed(good, tables=said["tables"] | {"pairs": [number, size]}))
         with pytest.raises(BadInput, match=f"^{file}: cannot be read as a snapshot: [^\n]+$"):
-            published.load(file)
+            snapshot_file.load(file)
 
 
 def test_a_pipe_is_no_snapshot_and_nobody_waits_for_it(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(BadInput, match=f"^{tmp_path}/pipe: is a pipe or a device, not a snapshot$"):
-        published.load(tmp_path / "pipe")
+        snapshot_file.load(tmp_path / "pipe")
 
 
 def test_publishing_deletes_what_killed_publishers_left_aside(store: Store, tmp_path: Path) -> None:
@@ -159,7 +160,7 @@ def test_publishing_deletes_what_killed_publishers_left_aside(store: Store, tmp_
         (tmp_path / name).write_bytes(b"half")
     for name in (old, *others):
         os.utime(tmp_path / name, (time.time() - 7200,) * 2)
-    published.write(store.read(lambda con: assemble.snapshot(con, NOON)), tmp_path / "snapshot")
+    snapshot_file.write(store.read(lambda con: snapshot_builder.snapshot(con, NOON)), tmp_path / "snapshot")
     left = {each.name for each in tmp_path.iterdir() if each.name.startswith(".")}
     assert left == {fresh, *others}
 
@@ -204,7 +205,7 @@ def fill(store: Store) -> None:
 
 def test_a_snapshot_holds_what_is_now(store: Store) -> None:
     fill(store)
-    snapshot = store.read(lambda con: assemble.snapshot(con, NOON + minutes(30)))
+    snapshot = store.read(lambda con: snapshot_builder.snapshot(con, NOON + minutes(30)))
     assert snapshot.clusters == ("east", "west")
     assert snapshot.models == {"east": "m1"}
     assert snapshot.attribution == {"east": {"exact": 2.0}}
@@ -225,11 +226,11 @@ def test_a_snapshot_holds_what_is_now(store: Store) -> None:
 
 def test_a_version_names_time_and_content(store: Store) -> None:
     fill(store)
-    first, again = (store.read(lambda con: assemble.snapshot(con, NOON)).version for _ in range(2))
+    first, again = (store.read(lambda con: snapshot_builder.snapshot(con, NOON)).version for _ in range(2))
     assert first == again
     assert first.startswith("20250601T120000Z-")
     store.write(lambda con: models.use(con, "east", "m2"))
-    assert store.read(lambda con: assemble.snapshot(con, NOON)).version != first
+    assert store.read(lambda con: snapshot_builder.snapshot(con, NOON)).version != first
 
 
 def mapped(tmp_path: Path, rows: Sequence[tuple[str, str, str]], *, others: bool = False) -> View:
@@ -246,8 +247,8 @@ def mapped(tmp_path: Path, rows: Sequence[tuple[str, str, str]], *, others: bool
         },
         clusters=("a", "b"),
     )
-    published.write(given, tmp_path / "snapshot")
-    return prepare(published.load(tmp_path / "snapshot"), "a", NOON)
+    snapshot_file.write(given, tmp_path / "snapshot")
+    return prepare(snapshot_file.load(tmp_path / "snapshot"), "a", NOON)
 
 
 PAIRS = [("a", "b/y", "b/x"), ("a", "b/z", "b/é"), ("a", "b/z", "b/y")]

@@ -4,9 +4,10 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from featurestore.store import assemble, queries
+from featurestore.registry import snapshot_builder
+from featurestore.store import queries
 from featurestore.store import regions as stored
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from featurestore.store.ingest import Written, ingest
 from pipeline.collectors import regions
 from pipeline.records import Refusal
@@ -78,7 +79,7 @@ def test_a_region_that_could_not_be_read_is_not_gone(tmp_path: Path) -> None:
 def test_the_snapshot_holds_them_and_old_drains_are_deleted(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     bring(store, AT, resource(0, STATUS))
-    known = store.read(lambda con: assemble.snapshot(con, AT))
+    known = store.read(lambda con: snapshot_builder.snapshot(con, AT))
     [row] = known["regions"].to_pylist()
     assert (row["cluster"], row["stream_job"], row["average_drain_ms"], row["pes"]) == ("c1", "j", 1200, 2)
     retention = queries.Retention(activations=timedelta(days=1))

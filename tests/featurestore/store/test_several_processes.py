@@ -3,10 +3,10 @@
 import multiprocessing
 from pathlib import Path
 
-from benchmarks.activation_pages import NEWEST, pages
-from benchmarks.killing import RECORDS, kill_repeatedly, look
+from benchmarks.collection.activation_pages import NEWEST, pages
+from benchmarks.collection.crash_recovery import RECORDS, kill_repeatedly, look
 from featurestore.store import queries
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from featurestore.store.ingest import Written, ingest
 from pipeline.records import Batch
 from tests.support.forked import CONTEXT

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from featurestore.store import queries, windows
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from featurestore.store.queries import Retention, Run
 from pipeline.records import Batch, Window

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.store import samples
-from featurestore.store.duck import Store
+from featurestore.store import upserts
+from featurestore.store.database import Store
 from featurestore.store.ingest import Written
 from tests.support.stores import NOON, minutes, put, select
 
@@ -44,7 +44,7 @@ def expected(known: dict[Key, int]) -> list[tuple[Any, ...]]:
 @given(batches=BATCHES, part=st.sampled_from([1, 4, 1000]))
 def test_the_last_value_of_each_sample_is_kept(batches: Sequence[Sequence[Any]], part: int) -> None:
     known: dict[Key, int] = {}
-    with tempfile.TemporaryDirectory() as place, mock.patch.object(samples, "PART", part):
+    with tempfile.TemporaryDirectory() as place, mock.patch.object(upserts, "PART", part):
         store = Store(Path(place) / "s.duckdb")
         for batch in batches:
             told = {(pod, metric, step): value for pod, metric, step, value in batch}
@@ -59,7 +59,7 @@ def test_the_last_value_of_each_sample_is_kept(batches: Sequence[Sequence[Any]],
 def test_parts_are_bounded_and_what_is_killed_between_them_is_mended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed: int
 ) -> None:
-    monkeypatch.setattr(samples, "PART", 10)
+    monkeypatch.setattr(upserts, "PART", 10)
     store = Store(tmp_path / "s.duckdb")
     batch = [sample(pod, metric, step, pod) for pod in range(6) for metric in range(2) for step in range(3)]
     told = {(pod, metric, step): pod for pod in range(6) for metric in range(2) for step in range(3)}
@@ -85,7 +85,7 @@ def test_parts_are_bounded_and_what_is_killed_between_them_is_mended(
 
 def test_earlier_steps_are_written_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What is stored lies by time, so that a part looks through little of it."""
-    monkeypatch.setattr(samples, "PART", 4)
+    monkeypatch.setattr(upserts, "PART", 4)
     store = Store(tmp_path / "s.duckdb")
     put(store, "usage", *(sample(pod, 0, step, 1.0) for pod in range(4) for step in (2, 0, 1)))
     assert select(store, 'SELECT "at" FROM usage') == [

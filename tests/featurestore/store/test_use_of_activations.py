@@ -6,9 +6,9 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from featurestore.store import use
-from featurestore.store.duck import Store
-from featurestore.used import USE
+from featurestore.schemas import USE
+from featurestore.store import activations
+from featurestore.store.database import Store
 from tests.support.stores import NOON, select
 
 
@@ -30,11 +30,14 @@ def used(*numbers: int, cpu: float = 1.0) -> pa.Table:
 def test_new_rows_come_others_are_replaced_and_the_same_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:
-    monkeypatch.setattr(use, "PART", part)
+    monkeypatch.setattr(activations, "PART", part)
     store = Store(tmp_path / "s.duckdb")
 
     def write(rows: pa.Table, cluster: str = "east") -> int:
-        return sum(store.write(lambda con, some=some: use.write(con, cluster, some)) for some in use.parts(rows))
+        return sum(
+            store.write(lambda con, some=some: activations.write(con, cluster, some))
+            for some in activations.parts(rows)
+        )
 
     assert write(used()) == 0
     assert write(used(*range(40))) == 40

@@ -7,10 +7,12 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from featurestore.store import decisions, followed, models, queries
-from featurestore.store.decision import Decision
-from featurestore.store.decisions import Spool
-from featurestore.store.duck import Store
+from featurestore.registry import models
+from featurestore.store import decisions, queries
+from featurestore.store import spool as store_spool
+from featurestore.store.database import Store
+from featurestore.store.decisions import Decision
+from featurestore.store.spool import Spool
 from tests.support.stores import NOON, minutes, select
 
 NODES = [{"name": "n1", "score": 90.0}, {"name": "n2", "score": 90.0}, {"name": "n3", "score": 80.0}]
@@ -30,7 +32,7 @@ def decide(store: Store, tmp_path: Path, *made: tuple[str, str, float], nodes: A
         for name, pod, at in made
     )  # fmt: skip
     spool.close()
-    decisions.flush(store, tmp_path / "spool")
+    store_spool.flush(store, tmp_path / "spool")
 
 
 def place(
@@ -60,7 +62,7 @@ def ran(store: Store, number: int, node: str, pod: str | None, at: float, latenc
 
 def follow(store: Store, at: float = 60) -> int:
     moment: datetime = NOON + minutes(at)
-    return store.write(lambda con: followed.follow(con, moment))
+    return store.write(lambda con: decisions.follow(con, moment))
 
 
 def outcomes(store: Store, *columns: str) -> list[tuple[Any, ...]]:
@@ -90,7 +92,7 @@ def test_the_node_the_runs_and_the_usual_median(store: Store, tmp_path: Path) ->
         ("d1", "u1", "n2", True, 3, 20.0, 25.0),
         ("d2", "u2", "n3", False, 1, 50.0, 25.0),
     ]
-    shown = store.read(lambda con: decisions.recent(con, limit=9).to_pylist())
+    shown = store.read(lambda con: store_spool.recent(con, limit=9).to_pylist())
     assert [(row["decision"], row["node"], row["followed"], row["p50_ms"]) for row in shown] == [
         ("d2", "n3", False, 50.0), ("d1", "n2", True, 20.0),
     ]  # fmt: skip
@@ -107,7 +109,7 @@ def test_what_has_no_pod_stays_without(store: Store, tmp_path: Path) -> None:
     store.write(lambda con: con.execute("UPDATE placements SET namespace = 'other' WHERE pod = 'far'"))
     assert follow(store) == 0
     assert outcomes(store, "decision") == []
-    shown = store.read(lambda con: decisions.recent(con, limit=9).to_pylist())
+    shown = store.read(lambda con: store_spool.recent(con, limit=9).to_pylist())
     assert len(shown) == 5
     assert {row["node"] for row in shown} == {None}
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from jobs.bootstrap import making
-from jobs.bootstrap.making import Pair
-from jobs.bootstrap.renewing import CA_LIFE, LIFE, SETTLE, Kept, renewed
+from jobs.certificates import issue
+from jobs.certificates.issue import Pair
+from jobs.certificates.rotate import CA_LIFE, LIFE, SETTLE, Kept, renewed
 from tests.support.web import Reply, answering
 
 NOW = datetime(2026, 11, 1, 12, tzinfo=UTC)
@@ -44,7 +44,7 @@ def test_openssl_trusts_what_was_signed_for_its_hosts_and_nothing_else(tmp_path:
 
     assert all(verified("-verify_hostname", host) for host in HOSTS)
     assert not verified("-verify_hostname", "elsewhere.svc")
-    other, _ = _written(tmp_path, making.authority("other", NOW, LIFE), "other")
+    other, _ = _written(tmp_path, issue.authority("other", NOW, LIFE), "other")
     ca = other
     assert not verified()
 
@@ -53,7 +53,7 @@ def test_a_client_that_trusts_the_bundle_speaks_to_the_server(tmp_path: Path) ->
     kept = _made(datetime.now(UTC))
     assert kept.server is not None
     bundle = tmp_path / "bundle"
-    bundle.write_bytes(making.authority("another", datetime.now(UTC), LIFE).certificate + kept.trusted)
+    bundle.write_bytes(issue.authority("another", datetime.now(UTC), LIFE).certificate + kept.trusted)
     with answering(lambda _: Reply("yes"), _written(tmp_path, kept.server, "server")) as url:
         name = url.replace("127.0.0.1", "localhost")
         context = ssl.create_default_context(cafile=str(bundle))
@@ -70,13 +70,13 @@ def test_nothing_is_made_anew_before_it_is_due() -> None:
 
 
 @pytest.mark.parametrize(
-    "broken", [Pair(b"junk", b"junk"), None, making.authority("someone", NOW, LIFE)], ids=["junk", "gone", "foreign"]
+    "broken", [Pair(b"junk", b"junk"), None, issue.authority("someone", NOW, LIFE)], ids=["junk", "gone", "foreign"]
 )
 def test_a_certificate_that_cannot_be_used_is_replaced_and_the_ca_stays(broken: Pair | None) -> None:
     kept = _made()
     after = _made(NOW, replace(kept, server=broken))
     assert after.ca == kept.ca and after.ca is not None and after.server is not None
-    assert making.is_signed(after.server, after.ca)
+    assert issue.is_signed(after.server, after.ca)
 
 
 def test_a_key_that_is_not_the_certificates_makes_all_anew() -> None:
@@ -90,7 +90,7 @@ def test_other_hosts_get_another_certificate() -> None:
     kept = _made()
     after = renewed(kept, "test-ca", [*HOSTS, "new.svc"], NOW)
     assert after.server is not None
-    assert making.names(after.server) == {*HOSTS, "new.svc"}
+    assert issue.names(after.server) == {*HOSTS, "new.svc"}
 
 
 def test_in_ten_years_of_looks_whatever_is_in_use_was_trusted_long_before() -> None:
@@ -105,7 +105,7 @@ def test_in_ten_years_of_looks_whatever_is_in_use_was_trusted_long_before() -> N
         kept = _made(now, kept)
         assert kept.ca is not None and kept.server is not None
         assert kept.ca.certificate in trusted_before  # trusted since the last look, two days ago
-        assert making.is_signed(kept.server, kept.ca)
+        assert issue.is_signed(kept.server, kept.ca)
         for each in (kept.ca, kept.server):
             assert each.parsed.not_valid_before_utc <= now < each.parsed.not_valid_after_utc - LIFE / 4
         trusted_before = kept.trusted

@@ -10,7 +10,7 @@ import pytest
 import typer
 
 from jobs.cli import main
-from jobs.cli.examples import EXAMPLES, commands
+from jobs.cli.help import EXAMPLES, commands
 from jobs.cli.main import app
 
 COMMANDS = dict(commands(typer.main.get_command(app)))

@@ -10,14 +10,14 @@ from functools import partial
 import pyarrow as pa
 import pytest
 
-from featurestore.answers import schema
-from featurestore.store import models, published
-from featurestore.store.duck import Store
+from featurestore.engines.output_tables import schema
+from featurestore.registry import models, snapshot_file
+from featurestore.registry.models import Model
+from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.store.models import Model
 from jobs.cli import main
-from pipeline.columns import TABLES
 from pipeline.records import Batch
+from pipeline.schemas import TABLES
 
 NOW = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)
 
@@ -68,7 +68,7 @@ def run(home, *arguments):
 
 
 def answering(home):
-    snapshot = published.load(home / "snapshot")
+    snapshot = snapshot_file.load(home / "snapshot")
     return snapshot.models, [row["slowdown"] for row in snapshot["pairs"].to_pylist()]
 
 

@@ -6,12 +6,11 @@ import pytest
 import typer
 import yaml
 
-from jobs.cli import described
-from jobs.cli.examples import commands
-from jobs.cli.fields import FIELDS, UNTOLD
-from jobs.cli.learning import _counts
+from jobs.cli.help import FIELDS, UNTOLD, commands
+from jobs.cli.learn import _counts
 from jobs.cli.main import app, main
 from jobs.cli.output import Format, rows
+from tools.docgen import commands as docgen_commands
 
 COMMANDS = dict(commands(typer.main.get_command(app)))
 
@@ -29,7 +28,7 @@ def test_every_command_has_a_form_for_programs_or_a_reason_to_have_none() -> Non
 
 
 def test_the_reference_says_what_each_answer_holds() -> None:
-    parts = dict(part.split("\n", 1) for part in described.markdown().split("\n## colocate ")[1:])
+    parts = dict(part.split("\n", 1) for part in docgen_commands.markdown().split("\n## colocate ")[1:])
     assert set(parts) == set(COMMANDS)
     for name, forms in FIELDS.items():
         for fields in forms.values():

@@ -10,7 +10,7 @@ import jsonpatch
 import pytest
 import yaml
 
-from featurestore.store import published
+from featurestore.registry import snapshot_file
 from jobs.cli import main
 from tests.support.manifests import check
 from tests.support.scheduling import PREFERRED, REQUIRED
@@ -39,7 +39,7 @@ NODES = [
 def config(tmp_path: Path) -> Path:
     """Settings whose snapshot knows three nodes, on two of which the action of the real OpenWhisk pod is faster."""
     world = World(NODES, medians={("guest/video-processing", "t1"): 100.0, ("guest/video-processing", "t2"): 50.0})
-    published.write(replace(world.snapshot(), created=datetime.now(UTC)), tmp_path / "s.snapshot")
+    snapshot_file.write(replace(world.snapshot(), created=datetime.now(UTC)), tmp_path / "s.snapshot")
     file = tmp_path / "colocate.toml"
     file.write_text(f'[store]\nsnapshot = "{tmp_path}/s.snapshot"\n[[clusters]]\nname = "c1"\n', encoding="utf-8")
     return file

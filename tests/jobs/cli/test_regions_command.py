@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from jobs.cli import main
-from jobs.regions import paths
+from jobs.regions import resources
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_api import KubeApi, serving
 from tests.support.region_operators import Running
@@ -51,8 +51,8 @@ def test_apply_creates_what_belongs_to_the_job(api: KubeApi, job: Job, capsys: p
         ("ConsistentRegion", "j-cr1", "created"),
         ("ConsistentRegionOperator", "j-consistent-region-operator", "created"),
     ]
-    owner = api.get(f"{paths.jobs('default')}/j")["metadata"]
-    region = api.get(f"{paths.regions('default')}/j-cr1")
+    owner = api.get(f"{resources.jobs('default')}/j")["metadata"]
+    region = api.get(f"{resources.regions('default')}/j-cr1")
     assert region["metadata"]["labels"] == {
         "streams.ibm.com/job": "j",
         "streams.ibm.com/generation": "1",
@@ -61,7 +61,7 @@ def test_apply_creates_what_belongs_to_the_job(api: KubeApi, job: Job, capsys: p
     [reference] = region["metadata"]["ownerReferences"]
     assert (reference["kind"], reference["name"], reference["uid"]) == ("Job", "j", owner["uid"])
     assert region["spec"]["trigger"] == "operator driven"
-    operator = api.get(f"{paths.operators('default')}/j-consistent-region-operator")
+    operator = api.get(f"{resources.operators('default')}/j-consistent-region-operator")
     assert operator["spec"] == {
         "jobName": "j",
         "numRegions": 2,
@@ -75,23 +75,23 @@ def test_apply_again_changes_only_what_differs_and_deletes_what_is_gone(
     api: KubeApi, job: Job, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert job.apply()[0] == "created"
-    thing = api.get(f"{paths.regions('default')}/j-cr0")
-    api.put(paths.regions("default"), thing | {"status": {"state": "PROCESSING"}})
+    thing = api.get(f"{resources.regions('default')}/j-cr0")
+    api.put(resources.regions("default"), thing | {"status": {"state": "PROCESSING"}})
     document = json.loads(job.file.read_text())
     document["spec"]["consistentRegions"] = [{**PERIODIC, "period": 9}]
     job.file.write_text(json.dumps(document))
     code, out, _ = run(capsys, "apply", "-f", str(job.file), "-o", "json")
     assert (code, [each["outcome"] for each in json.loads(out)]) == (0, ["changed", "deleted", "changed"])
-    left = api.all(paths.regions("default"))
+    left = api.all(resources.regions("default"))
     assert set(left) == {"j-cr0"}
     assert (left["j-cr0"]["spec"]["period"], left["j-cr0"]["status"]) == (9.0, {"state": "PROCESSING"})
-    assert api.get(f"{paths.operators('default')}/j-consistent-region-operator")["spec"]["numRegions"] == 1
+    assert api.get(f"{resources.operators('default')}/j-consistent-region-operator")["spec"]["numRegions"] == 1
 
 
 def test_list_and_show(api: KubeApi, job: Job, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(capsys, "list", "-o", "json")[1].strip() == "[]"
     job.apply()
-    api.put(paths.regions("default"), {"metadata": {"name": "odd", "labels": {paths.JOB: "k"}}, "spec": {}})
+    api.put(resources.regions("default"), {"metadata": {"name": "odd", "labels": {resources.JOB: "k"}}, "spec": {}})
     code, out, _ = run(capsys, "list", "-o", "json")
     rows: list[dict[str, Any]] = json.loads(out)
     assert code == 0
@@ -145,7 +145,7 @@ def test_without_a_url_the_api_server_hands_it_on(api: KubeApi, job: Job, capsys
     job.apply()
     code, _, err = run(capsys, "reset", "j", "0")  # nobody is there in this world
     assert (code, "no operator of job j in namespace default answers" in err) == (3, True)
-    service = f"{paths.services('default')}/streams-j-consistentregion-api:sys-api"
+    service = f"{resources.services('default')}/streams-j-consistentregion-api:sys-api"
     assert ("PUT", f"{service}/proxy/api/consistentregion/region/0/reset") in api.log
 
 
@@ -203,7 +203,7 @@ def test_what_names_nothing_is_refused_before_it_becomes_a_path(
 
 def test_a_drain_that_no_state_expects_is_said(job: Job, capsys: pytest.CaptureFixture[str]) -> None:
     job.apply()
-    path = f"{paths.regions('default')}/j-cr1/status"
+    path = f"{resources.regions('default')}/j-cr1/status"
     job.send("PATCH", path, {"status": {"state": "RESETTING"}}, "application/merge-patch+json")
     code, _, err = run(capsys, "drain", "j", "1")
     assert (code, err) == (1, "colocate: region 1 of j is RESETTING: it drains only from PROCESSING\n")
@@ -225,4 +225,4 @@ def test_an_apply_goes_on_where_another_makes_or_changes_the_same(
     api.write = crossed  # type: ignore[method-assign]
     code, _, err = run(capsys, "apply", "-f", str(job.file))
     assert (code, err) == (0, "")
-    assert set(api.all(paths.regions("default"))) == {"j-cr0", "j-cr1"}
+    assert set(api.all(resources.regions("default"))) == {"j-cr0", "j-cr1"}

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from jobs.cli import main
-from jobs.cli.output import Format, rows
-from jobs.cli.tables import table
+from jobs.cli.output import Format, rows, table
 
 
 @pytest.mark.parametrize("name", ["[red]web[/red]", "a[/b]", "http(s)://HOST[:PORT][/PATH]", "[link=x]y", r"\[bold]"])

@@ -7,16 +7,17 @@ import pytest
 from scipy import stats
 
 from jobs import config
-from jobs.demo import recorded, replay, run, show
-from jobs.demo.findings import covered, strongest, undisturbed
+from jobs.demo import environment, output, run
+from jobs.demo import recording as demo_recording
+from jobs.demo.output import covered, strongest, undisturbed
 from pipeline.errors import BadInput
 
 _SWAP = ("shop/journal", "shop/poll")
 
 
 def _run(directory: Path, swap: tuple[str, str] | None = None) -> run.Result:
-    recording = recorded.load(swap)
-    with replay.replay(recording, directory) as settings:
+    recording = demo_recording.load(swap)
+    with environment.replay(recording, directory) as settings:
         return run.run(recording, config.load(settings))
 
 
@@ -43,7 +44,7 @@ def test_what_takes_long_is_told_before_it_begins(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(run.collect, "run", lambda *_, **__: heard.append("it collects"))
     monkeypatch.setattr(run.learn, "run", learns)
     with pytest.raises(Enough):
-        run.run(recorded.load(None), config.Settings(), told=heard.append)
+        run.run(demo_recording.load(None), config.Settings(), told=heard.append)
     assert [said.split()[0] for said in heard] == ["Collecting", "it", "Learning", "it"]
     assert [said for said in heard if said.startswith("it")] == ["it collects", "it learns"]
 
@@ -54,10 +55,10 @@ def test_it_ends_with_a_command_that_a_shell_finds(monkeypatch: pytest.MonkeyPat
     monkeypatch.chdir(home)
     monkeypatch.setattr("sys.executable", str(home / ".venv/bin/python"))
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert show.command() == ".venv/bin/colocate"
+    assert output.command() == ".venv/bin/colocate"
     there = tmp_path / "colocate"
     there.touch(0o755)
-    assert show.command() == "colocate"
+    assert output.command() == "colocate"
 
 
 def test_every_source_is_collected(result: run.Result) -> None:

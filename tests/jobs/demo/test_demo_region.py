@@ -2,7 +2,7 @@
 
 import re
 
-from jobs.demo.region import DRAINS, play, told
+from jobs.demo.regions import DRAINS, play, told
 
 
 def test_it_drains_and_goes_back_to_the_last_completed_checkpoint() -> None:

@@ -14,18 +14,18 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dashboards.generate import documents
 from dashboards.table import DASHBOARDS
-from featurestore.store import published
+from featurestore.registry import snapshot_file
 from jobs.cli import main
-from jobs.service import described
-from jobs.service.counts import Tally
-from jobs.service.families import pairs
-from jobs.service.metrics import CONTENT_TYPE, Metrics
+from jobs.metrics import model
+from jobs.metrics.counters import Tally
+from jobs.metrics.exposition import CONTENT_TYPE, Metrics
 from tests.support.dashboards import panels
 from tests.support.panels import Asking
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.served_demo import PATIENCE, Demo, ask, enrich, serving
 from tests.support.service import wait_until
 from tests.support.web import Reply, answering
+from tools.docgen import metrics
 
 BOARDS = {name.removesuffix(".json"): json.loads(text) for name, text in documents().items()}
 
@@ -79,7 +79,7 @@ def test_it_says_affinity_and_reasons_and_touches_no_store_of_the_environment(de
 
 
 def test_every_metric_that_it_answers_is_in_the_reference(demo: Demo) -> None:
-    known = {described.name(family) for family in described.families()}
+    known = {metrics.name(family) for family in metrics.families()}
     for family in text_string_to_metric_families(httpx.get(f"{demo.url}/metrics").text):
         assert family.name + {"counter": "_total"}.get(family.type, "") in known
 
@@ -164,11 +164,11 @@ def test_a_metric_that_the_code_renames_leaves_just_its_panels_empty(
 ) -> None:
     metric, board = "colocation_pair_slowdown_ratio", BOARDS["interference"]
     renamed = tuple(
-        (column, f"{name}_renamed" if name == metric else name, text) for column, name, text in pairs._VALUES
+        (column, f"{name}_renamed" if name == metric else name, text) for column, name, text in model._VALUES
     )
-    monkeypatch.setattr(pairs, "_VALUES", renamed)
+    monkeypatch.setattr(model, "_VALUES", renamed)
     told = Metrics(Tally(), None, 0, 100)
-    told.seen(published.load(demo.directory / "colocation.snapshot"))
+    told.seen(snapshot_file.load(demo.directory / "colocation.snapshot"))
     reply = Reply(told.page(), headers={"Content-Type": CONTENT_TYPE})
     with answering(lambda _: reply) as page, start_prometheus(scrape=[f"{page}/metrics"], interval="1s") as url:
         asking = Asking(url)

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from jobs.demo.findings import Finding, consistent, covered
-from rules.advice import Evidence
+from jobs.demo.output import Finding, consistent, covered
+from rules.framework.advice import Evidence
 
 
 def finding(learned, measured):

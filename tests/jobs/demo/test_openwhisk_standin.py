@@ -6,7 +6,7 @@ from datetime import timedelta
 import httpx
 import pytest
 
-from jobs.demo.openwhisk import Late, StandIn, serve
+from jobs.demo.fake_openwhisk import Late, StandIn, serve
 from pipeline.errors import BadInput
 from tests.support.activations import activation
 

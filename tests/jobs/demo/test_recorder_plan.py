@@ -5,8 +5,8 @@ from itertools import combinations, pairwise
 
 import pytest
 
-from jobs.demo.recorder import layout, plan
-from jobs.demo.recorder.functions import FUNCTIONS
+from tools.recorder import layout, plan
+from tools.recorder.functions import FUNCTIONS
 
 NAMES = list(FUNCTIONS)
 

@@ -10,11 +10,11 @@ import duckdb
 import pytest
 
 from jobs import collect, config
-from jobs.demo import recorded, replay
-from jobs.demo.recorder import __main__ as recorder
-from jobs.demo.recorder import answers, assemble
-from jobs.demo.recorder.functions import FUNCTIONS
+from jobs.demo import environment
+from jobs.demo import recording as demo_recording
 from tests.support.prometheus import needs_prometheus, start_prometheus
+from tools.recorder import __main__, answers, assemble
+from tools.recorder.functions import FUNCTIONS
 
 pytestmark = pytest.mark.measures
 
@@ -27,7 +27,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A recording of three functions, each session a fraction of the plan's length."""
     out = tmp_path_factory.mktemp("recording")
     arguments = ["--out", str(out), "--functions", ",".join(THREADS), "--repeats", "1", "--scale", "0.15"]
-    assert recorder.main([*arguments, "--foreign", "1"]) == 0
+    assert __main__.main([*arguments, "--foreign", "1"]) == 0
     return out
 
 
@@ -77,14 +77,14 @@ def test_the_first_invocation_of_a_container_is_cold_and_no_other(records: list[
 
 
 def test_an_unknown_function_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert recorder.main(["--out", str(tmp_path), "--functions", "media/none"]) == 2
+    assert __main__.main(["--out", str(tmp_path), "--functions", "media/none"]) == 2
     assert capsys.readouterr().err.count("\n") == 1
 
 
 def test_what_is_recorded_is_not_run_again(recording: Path) -> None:
     before = {path: path.read_bytes() for path in recording.glob("*.*")}
     arguments = ["--out", str(recording), "--functions", ",".join(THREADS), "--repeats", "1", "--minutes", "0"]
-    assert recorder.main(arguments) == 0
+    assert __main__.main(arguments) == 0
     assert {path: path.read_bytes() for path in recording.glob("*.*")} == before
 
 
@@ -97,12 +97,12 @@ def test_the_collectors_find_the_recorded_processor_time_in_a_real_prometheus(
     monkeypatch.setenv("COLOCATE_SCHEDULE__STEP", "5m")
     history = tmp_path / "history.openmetrics"
     history.write_bytes(gzip.decompress((recording / "history.openmetrics.gz").read_bytes()))
-    live = recorded.load(directory=recording, answers=False)
+    live = demo_recording.load(directory=recording, answers=False)
     with start_prometheus(history) as url:
-        answers.write(recording / recorded.ANSWERS, answers.keep(live, url))
-    replayed = recorded.load(directory=recording)
-    moment = replay.moment(replayed)
-    with replay.replay(replayed, tmp_path) as settings:
+        answers.write(recording / demo_recording.ANSWERS, answers.keep(live, url))
+    replayed = demo_recording.load(directory=recording)
+    moment = environment.moment(replayed)
+    with environment.replay(replayed, tmp_path) as settings:
         outcomes = collect.run(config.load(settings), now=lambda: moment)
     assert [each.message for each in outcomes if each.outcome != "ok"] == []
     spent: dict[str, float] = defaultdict(float)
@@ -121,6 +121,6 @@ def test_the_collectors_find_the_recorded_processor_time_in_a_real_prometheus(
 
 def test_a_session_that_others_disturbed_is_not_kept(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["--out", str(tmp_path), "--functions", "shop/poll,shop/journal", "--repeats", "1", "--scale", "0.05"]
-    assert recorder.main([*arguments, "--foreign=-1", "--minutes", "0.02"]) == 3
+    assert __main__.main([*arguments, "--foreign=-1", "--minutes", "0.02"]) == 3
     assert "of the cores; once more" in capsys.readouterr().out
     assert list((tmp_path / "sessions").iterdir()) == []

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from jobs.demo.recorder import truth
+from tools.recorder import truth
 
 
 def _session(draw: np.random.Generator, factor: float, noise: float) -> dict[str, object]:

@@ -12,26 +12,27 @@ import duckdb
 import pytest
 
 from jobs import collect, config
-from jobs.demo import recorded, replay
-from jobs.demo.recorder import answers
+from jobs.demo import environment
+from jobs.demo import recording as demo_recording
 from pipeline.errors import BadInput
 from tests.support.prometheus import needs_prometheus, start_prometheus
+from tools.recorder import answers
 
 
 @pytest.fixture(scope="module")
-def recording() -> recorded.Recording:
-    return recorded.load()
+def recording() -> demo_recording.Recording:
+    return demo_recording.load()
 
 
-def test_it_is_small_and_says_where_it_was_made(recording: recorded.Recording) -> None:
-    assert sum(path.stat().st_size for path in recorded.DIRECTORY.iterdir()) < 3_000_000
+def test_it_is_small_and_says_where_it_was_made(recording: demo_recording.Recording) -> None:
+    assert sum(path.stat().st_size for path in demo_recording.DIRECTORY.iterdir()) < 3_000_000
     assert recording.manifest["machine"]["cores"] >= 2
     assert "shifted by a constant" in recording.manifest["how"]
     begun, ended = (datetime.fromisoformat(text) for text in recording.manifest["recorded"])
     assert begun < ended
 
 
-def test_the_manifest_counts_what_is_there(recording: recorded.Recording) -> None:
+def test_the_manifest_counts_what_is_there(recording: demo_recording.Recording) -> None:
     sessions = recording.manifest["sessions"]
     kinds = Counter(key.split("-")[0] for key, *_ in sessions)
     assert kinds == {"alone": 18, "pair": 72, "three": 12}
@@ -42,7 +43,7 @@ def test_the_manifest_counts_what_is_there(recording: recorded.Recording) -> Non
     assert {f"{r['namespace']}/{r['name']}" for r in recording.activations} == set(recording.manifest["functions"])
 
 
-def test_every_ordered_pair_was_measured_often_enough(recording: recorded.Recording) -> None:
+def test_every_ordered_pair_was_measured_often_enough(recording: demo_recording.Recording) -> None:
     names = sorted(recording.manifest["functions"])
     measured = {(row["victim"], row["aggressor"]): row for row in recording.measured}
     assert set(measured) == set(permutations(names, 2))
@@ -52,7 +53,7 @@ def test_every_ordered_pair_was_measured_often_enough(recording: recorded.Record
         assert row["low"] < row["slowdown"] < row["high"]
 
 
-def test_each_activation_ran_inside_one_pod_of_its_function(recording: recorded.Recording) -> None:
+def test_each_activation_ran_inside_one_pod_of_its_function(recording: demo_recording.Recording) -> None:
     lives: dict[str, list[tuple[int, int]]] = {}
     end = int(recording.end.timestamp() * 1000)
     for pod in recording.pods:
@@ -67,9 +68,9 @@ def test_each_activation_ran_inside_one_pod_of_its_function(recording: recorded.
         assert len(around) == 1, record
 
 
-def test_the_replayed_records_are_the_recorded_ones(recording: recorded.Recording, tmp_path: Path) -> None:
-    moment = replay.moment(recording)
-    with replay.replay(recording, tmp_path) as settings:
+def test_the_replayed_records_are_the_recorded_ones(recording: demo_recording.Recording, tmp_path: Path) -> None:
+    moment = environment.moment(recording)
+    with environment.replay(recording, tmp_path) as settings:
         loaded = config.load(settings)
         outcomes = collect.run(loaded, now=lambda: moment)
         again = collect.run(loaded, now=lambda: moment)
@@ -94,9 +95,9 @@ def test_the_replayed_records_are_the_recorded_ones(recording: recorded.Recordin
 
 @needs_prometheus
 @pytest.mark.prometheus
-def test_the_kept_answers_are_those_of_a_real_prometheus(recording: recorded.Recording, tmp_path: Path) -> None:
+def test_the_kept_answers_are_those_of_a_real_prometheus(recording: demo_recording.Recording, tmp_path: Path) -> None:
     history = tmp_path / "history.openmetrics"
-    history.write_bytes(gzip.decompress((recorded.DIRECTORY / "history.openmetrics.gz").read_bytes()))
+    history.write_bytes(gzip.decompress((demo_recording.DIRECTORY / "history.openmetrics.gz").read_bytes()))
     with start_prometheus(history) as url:
         now = answers.keep(recording, url)
     assert set(now) == set(recording.answers)
@@ -106,11 +107,11 @@ def test_the_kept_answers_are_those_of_a_real_prometheus(recording: recorded.Rec
 
 def test_a_name_that_is_none_cannot_be_swapped() -> None:
     with pytest.raises(BadInput, match="--swap: 'media/none' is none of "):
-        recorded.load(("media/none", "shop/poll"))
+        demo_recording.load(("media/none", "shop/poll"))
 
 
-def test_a_swap_exchanges_the_names_everywhere(recording: recorded.Recording) -> None:
-    swapped = recorded.load(("media/transcode", "shop/poll"))
+def test_a_swap_exchanges_the_names_everywhere(recording: demo_recording.Recording) -> None:
+    swapped = demo_recording.load(("media/transcode", "shop/poll"))
     other = {"media/transcode": "shop/poll", "shop/poll": "media/transcode"}
     for before, after in zip(recording.activations, swapped.activations, strict=True):
         name = f"{before['namespace']}/{before['name']}"
@@ -121,7 +122,7 @@ def test_a_swap_exchanges_the_names_everywhere(recording: recorded.Recording) ->
     told = {name for body in swapped.answers.values() for name in _pods(body)}
     assert told <= pods
     assert len(told) == len({name for body in recording.answers.values() for name in _pods(body)})
-    assert recorded.load(("shop/poll", "media/transcode")) == swapped
+    assert demo_recording.load(("shop/poll", "media/transcode")) == swapped
 
 
 def _ms(text: str) -> int:

@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from featurestore.store import models, queries
-from featurestore.store.duck import Store
-from featurestore.store.models import Model
+from featurestore.registry import models
+from featurestore.registry.models import Model
+from featurestore.store import queries
+from featurestore.store.database import Store
 from jobs.cli import main
-from jobs.exporting.history import export
+from jobs.export.openmetrics import export
 from pipeline.errors import BadInput
 from tests.support.snapshots import table
 

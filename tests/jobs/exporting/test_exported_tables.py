@@ -13,11 +13,11 @@ import pyarrow.dataset
 import pyarrow.parquet
 import pytest
 
-from featurestore.exported import TABLES, UNKNOWN
+from featurestore.schemas import TABLES, UNKNOWN
 from featurestore.store import windows
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from jobs.cli import main
-from jobs.exporting.parquet import export
+from jobs.export.parquet import export
 from pipeline.errors import BadInput
 from pipeline.records import Window
 from tests.support.full import files_no_longer_than
@@ -136,7 +136,7 @@ def test_a_run_of_the_last_day_that_there_is(tmp_path: Path) -> None:
 KILLED = """
 import os, signal, sys
 from pathlib import Path
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from jobs.exporting import parquet
 put, seen = parquet._put, []
 def dies(directory, place, made):

@@ -5,7 +5,7 @@ from pathlib import Path
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from jobs.exporting.page import Page
+from jobs.export.writer import Page
 
 
 def test_samples_of_a_series_stand_together_in_order_and_labels_are_escaped(tmp_path: Path) -> None:

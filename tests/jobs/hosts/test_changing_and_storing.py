@@ -7,11 +7,11 @@ import pytest
 from featurestore.store import control
 from featurestore.store.control import Control
 from jobs.config import Settings
-from jobs.hosts import stored
-from jobs.hosts.changing import Change, Ledger
-from jobs.supervisor.schedule import plan
+from jobs.hosts import store as hosts_store
+from jobs.hosts.apply import Change, Ledger
+from jobs.supervisor.scheduler import plan
 from pipeline.errors import BadInput, Permanent, Temporary
-from rules.hosts.podrules import of_pod
+from rules.hosts.pod_rules import of_pod
 from tests.support.hosting import hosts, job, placed
 
 AT = datetime(2026, 3, 1, tzinfo=UTC)
@@ -63,17 +63,17 @@ def store(tmp_path):
 
 
 def _revisions(store):
-    return [(each.name, each.revision) for each in store.read(lambda con: control.listed(con, stored.KIND))]
+    return [(each.name, each.revision) for each in store.read(lambda con: control.listed(con, hosts_store.KIND))]
 
 
 def test_a_job_is_stored_once_and_comes_back_as_it_was(store):
     found = placed(
         job('host("n1"), hostColocation("t")', "host(P)", hostPools={"P": ["n2", "n1"]}), hosts("n1", "n2")
     )
-    stored.keep(store, "c1", found, {"job": "ex"}, AT)
-    stored.keep(store, "c1", found, {"job": "ex"}, AT)
+    hosts_store.keep(store, "c1", found, {"job": "ex"}, AT)
+    hosts_store.keep(store, "c1", found, {"job": "ex"}, AT)
     assert _revisions(store) == [("c1/ex", 1)]
-    rules = stored.rules(store, "c1")
+    rules = hosts_store.rules(store, "c1")
     labels = {"streams.ibm.com/job": "ex", "streams.ibm.com/pe": "ex-1"}
     mine = of_pod(rules, "default", labels)
     assert mine is not None
@@ -82,37 +82,37 @@ def test_a_job_is_stored_once_and_comes_back_as_it_was(store):
     )  # fmt: skip
     assert of_pod(rules, "default", {**labels, "streams.ibm.com/pe": "1"}) == mine
     assert of_pod(rules, "team", labels) is None
-    assert stored.rules(store, "c2") == {}
-    assert stored.forget(store, "c1", "ex")
-    assert not stored.forget(store, "c1", "ex")
+    assert hosts_store.rules(store, "c2") == {}
+    assert hosts_store.forget(store, "c1", "ex")
+    assert not hosts_store.forget(store, "c1", "ex")
 
 
 def test_two_namespaces_cannot_have_jobs_of_one_name(store):
-    stored.keep(store, "c1", placed(job("", namespace="team"), hosts("n1")), {}, AT)
+    hosts_store.keep(store, "c1", placed(job("", namespace="team"), hosts("n1")), {}, AT)
     with pytest.raises(BadInput, match="job ex: is in namespace team already"):
-        stored.known(store, "c1", job(""))
+        hosts_store.known(store, "c1", job(""))
     with pytest.raises(BadInput, match="job ex: is in namespace team already"):
-        stored.keep(store, "c1", placed(job(""), hosts("n1")), {}, AT)
+        hosts_store.keep(store, "c1", placed(job(""), hosts("n1")), {}, AT)
 
 
 def test_a_stored_job_that_cannot_be_read_costs_only_itself(store):
-    stored.keep(store, "c1", placed(job(""), hosts("n1")), {}, AT)
-    store.write(lambda con: control.put(con, stored.KIND, "c1/old", {"job": "old", "was": "otherwise"}, AT))
-    assert [each.job for each in stored.every(store, "c1")] == ["ex"]
+    hosts_store.keep(store, "c1", placed(job(""), hosts("n1")), {}, AT)
+    store.write(lambda con: control.put(con, hosts_store.KIND, "c1/old", {"job": "old", "was": "otherwise"}, AT))
+    assert [each.job for each in hosts_store.every(store, "c1")] == ["ex"]
 
 
 def test_a_job_that_was_released_or_submitted_meanwhile_is_not_stored_over(store):
     old = placed(job('host("n1")'), hosts("n1", "n2"))
-    stored.keep(store, "c1", old, {"was": 1}, AT)
-    known = stored.get(store, "c1", "ex")
-    stored.keep(store, "c1", old, {"was": 2}, AT)
+    hosts_store.keep(store, "c1", old, {"was": 1}, AT)
+    known = hosts_store.get(store, "c1", "ex")
+    hosts_store.keep(store, "c1", old, {"was": 2}, AT)
     with pytest.raises(Temporary, match="job ex: submitted or released meanwhile"):
-        stored.keep(store, "c1", old, {"was": 1}, AT, instead_of=known)
-    assert stored.get(store, "c1", "ex").document == {"was": 2}
-    stored.forget(store, "c1", "ex")
+        hosts_store.keep(store, "c1", old, {"was": 1}, AT, instead_of=known)
+    assert hosts_store.get(store, "c1", "ex").document == {"was": 2}
+    hosts_store.forget(store, "c1", "ex")
     with pytest.raises(Temporary, match="job ex: submitted or released meanwhile"):
-        stored.keep(store, "c1", old, {"was": 1}, AT, instead_of=known)
-    assert stored.get(store, "c1", "ex") is None
+        hosts_store.keep(store, "c1", old, {"was": 1}, AT, instead_of=known)
+    assert hosts_store.get(store, "c1", "ex") is None
 
 
 def test_a_job_that_could_not_be_submitted_anew_is_stored_as_before(store):
@@ -120,20 +120,22 @@ def test_a_job_that_could_not_be_submitted_anew_is_stored_as_before(store):
         plan = placed(job(f'host("{host}")'), hosts("n1", "n2"))
         fails = World(make="pod").change("pod")
         with pytest.raises(Permanent):
-            Ledger().carry_out([stored.change(store, "c1", plan, document, AT, stored.get(store, "c1", "ex")), fails])
+            Ledger().carry_out(
+                [hosts_store.change(store, "c1", plan, document, AT, hosts_store.get(store, "c1", "ex")), fails]
+            )
 
     submit("n1", {"was": 1})
-    assert stored.get(store, "c1", "ex") is None
-    stored.keep(store, "c1", placed(job('host("n1")'), hosts("n1", "n2")), {"was": 1}, AT)
-    before = stored.get(store, "c1", "ex")
+    assert hosts_store.get(store, "c1", "ex") is None
+    hosts_store.keep(store, "c1", placed(job('host("n1")'), hosts("n1", "n2")), {"was": 1}, AT)
+    before = hosts_store.get(store, "c1", "ex")
     submit("n2", {"was": 2})
-    assert stored.get(store, "c1", "ex") == before
+    assert hosts_store.get(store, "c1", "ex") == before
 
 
 def test_a_store_that_is_not_there_is_not_made(store):
-    assert stored.every(store, "c1") == []
-    assert stored.get(store, "c1", "ex") is None
-    assert not stored.forget(store, "c1", "ex")
+    assert hosts_store.every(store, "c1") == []
+    assert hosts_store.get(store, "c1", "ex") is None
+    assert not hosts_store.forget(store, "c1", "ex")
     assert not store.path.exists()
 
 

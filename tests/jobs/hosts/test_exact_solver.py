@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobs.hosts.solver import within
-from rules.hosts.cluster import bits
-from rules.hosts.problem import Problem
+from rules.hosts.nodes import bits
+from rules.hosts.search import Problem
 
 ANY = timedelta(seconds=30)
 

@@ -5,14 +5,14 @@ from collections.abc import Callable, Iterable
 import msgspec
 import pytest
 
-from jobs.regions.boards import Boards
-from jobs.regions.consumer import MARKS, Consumer
-from jobs.regions.inbox import Gone, Inbox, Listed, Recheck, Seen
+from jobs.regions.notifier import Boards
+from jobs.regions.queue import Gone, Inbox, Listed, Recheck, Seen
+from jobs.regions.reconciler import MARKS, Consumer
 from jobs.regions.resources import Conflict, Resource
 from pipeline.errors import BadInput, Permanent, Temporary
 from rules.regions.events import CheckpointDone, Event, OperatorReset, ResetDone
 from rules.regions.health import Health
-from rules.regions.region import Region, RegionSpec, RegionStatus, State, Trigger
+from rules.regions.model import Region, RegionSpec, RegionStatus, State, Trigger
 from tests.support.regions import NOON, driven, ids, periodic, with_status
 
 

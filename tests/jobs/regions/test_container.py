@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from jobs.cli.regions import serve
-from jobs.regions import paths, workload
+from jobs.regions import manager, resources
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_api import serving
 from tests.support.region_operators import Reached
@@ -18,9 +18,7 @@ from tests.support.region_world import Job, free_ports, wait_for
 
 def test_the_ports_of_the_container_are_those_that_the_command_listens_on() -> None:
     defaults = {name: each.default for name, each in inspect.signature(serve).parameters.items()}
-    assert (
-        (defaults["port"], defaults["metrics_port"]) == (workload.REST_PORT, workload.METRICS_PORT) == (10000, 9696)
-    )
+    assert (defaults["port"], defaults["metrics_port"]) == (manager.REST_PORT, manager.METRICS_PORT) == (10000, 9696)
 
 
 def test_what_the_manifest_runs_starts_and_ends_when_it_is_told(tmp_path: Path) -> None:
@@ -30,8 +28,8 @@ def test_what_the_manifest_runs_starts_and_ends_when_it_is_told(tmp_path: Path) 
         job = Job(client, "j", regions, tmp_path, namespace="streams")
         job.apply()
         job.run_pes()
-        resource = msgspec.json.decode(client.get(f"{paths.operators('streams')}/{paths.operator_name('j')}"))
-        deployment = workload.deployment(workload.asked(resource), "registry.example/colocation-advisor:0.1", "x")
+        resource = msgspec.json.decode(client.get(f"{resources.operators('streams')}/{resources.operator_name('j')}"))
+        deployment = manager.deployment(manager.asked(resource), "registry.example/colocation-advisor:0.1", "x")
         [container] = deployment["spec"]["template"]["spec"]["containers"]
         fields = {"metadata.namespace": "streams", "metadata.name": "the-pod"}
         variables = {
@@ -63,7 +61,7 @@ def test_what_the_manifest_runs_starts_and_ends_when_it_is_told(tmp_path: Path) 
             assert process.poll() is None, (tmp_path / "log").read_text()
             assert reached.ask("GET", "region/0/state") == (200, "PROCESSING")
             assert reached.metrics()["state", "ConsistentRegion_0"] == 1
-            lease = job.send("GET", f"{paths.leases('streams')}/{paths.operator_name('j')}")
+            lease = job.send("GET", f"{resources.leases('streams')}/{resources.operator_name('j')}")
             assert lease["spec"]["holderIdentity"] == "the-pod"
             process.terminate()
             assert process.wait(30) == 0

@@ -9,12 +9,12 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from featurestore.store import regions as stored
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
-from jobs.regions import following, paths
-from jobs.regions.following import Following
-from jobs.service import counts
-from jobs.service.metrics import Metrics
+from jobs.metrics import counters
+from jobs.metrics.exposition import Metrics
+from jobs.regions import poller, resources
+from jobs.regions.poller import Following
 from tests.pipeline.test_regions_collector import STATUS, resource
 from tests.support.kube_api import KubeApi, serving
 from tests.support.region_world import wait_for
@@ -41,19 +41,19 @@ def test_what_the_operators_write_comes_into_the_history_and_the_file(api: KubeA
         store=StoreSettings(path=tmp_path / "s.duckdb"),
         clusters=[ClusterSettings(name="c1", kubernetes=KubernetesSettings(kubeconfig=api.kubeconfig(tmp_path)))],
     )
-    api.put(paths.regions("streams"), resource(0, STATUS))
+    api.put(resources.regions("streams"), resource(0, STATUS))
     empty = table("regions", ())
     work = Following(settings, tmp_path, every=0.05)
     work.start()
     try:
-        wait_for(lambda: following.latest(tmp_path, empty).num_rows == 1)
-        api.put(paths.regions("streams"), resource(0, STATUS | {"state": "UNHEALTHY"}))
-        wait_for(lambda: following.latest(tmp_path, empty).to_pylist()[0]["state"] == "UNHEALTHY")
+        wait_for(lambda: poller.latest(tmp_path, empty).num_rows == 1)
+        api.put(resources.regions("streams"), resource(0, STATUS | {"state": "UNHEALTHY"}))
+        wait_for(lambda: poller.latest(tmp_path, empty).to_pylist()[0]["state"] == "UNHEALTHY")
         store = Store(settings.store.path)
         wait_for(lambda: store.read(stored.current).to_pylist()[0]["state"] == "UNHEALTHY")
     finally:
         work.close()
-    [row] = following.latest(tmp_path, empty).to_pylist()
+    [row] = poller.latest(tmp_path, empty).to_pylist()
     assert (row["cluster"], row["namespace"], row["stream_job"], row["average_drain_ms"]) == (
         "c1",
         "streams",
@@ -64,14 +64,14 @@ def test_what_the_operators_write_comes_into_the_history_and_the_file(api: KubeA
 
 def test_without_a_file_the_snapshot_answers(tmp_path: Path) -> None:
     known = table("regions", [ROW])
-    assert following.latest(None, known) is known
-    assert following.latest(tmp_path, known) is known
-    (tmp_path / following.FILE).write_bytes(b"no arrow")
-    assert following.latest(tmp_path, known) is known
+    assert poller.latest(None, known) is known
+    assert poller.latest(tmp_path, known) is known
+    (tmp_path / poller.FILE).write_bytes(b"no arrow")
+    assert poller.latest(tmp_path, known) is known
 
 
 def test_the_page_republishes_the_nine(tmp_path: Path) -> None:
-    metrics = Metrics(counts.Tally(), tmp_path, 0, 10)
+    metrics = Metrics(counters.Tally(), tmp_path, 0, 10)
     metrics.seen(snapshot(AT, {"regions": [ROW]}))
     found = {
         sample.name: sample.value

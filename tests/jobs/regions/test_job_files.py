@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from jobs.regions.job import Job, read
+from jobs.regions.apply import Job, read
 from pipeline.errors import BadInput
-from rules.regions.region import Trigger
+from rules.regions.model import Trigger
 
 PERIODIC = {"regionIndex": 0, "trigger": "periodic", "period": 5, "pesInRegion": [0, 1]}
 DRIVEN = {"regionIndex": 0, "trigger": "operatorDriven", "pesInRegion": [0], "operatorsToTriggerMap": {"Src": True}}

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from jobs.regions import paths
-from jobs.regions.lease import Lease
+from jobs.regions import resources
 from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.clients.lease import Lease
 from tests.support.kube_api import KubeApi, serving
 
-PATH = paths.leases("default")
+PATH = resources.leases("default")
 
 
 class Clock:

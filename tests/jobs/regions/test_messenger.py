@@ -5,8 +5,7 @@ import socket
 
 import pytest
 
-from jobs.regions.boards import Boards
-from jobs.regions.messenger import Addresses, Messenger
+from jobs.regions.notifier import Addresses, Boards, Messenger
 from rules.regions.events import Notification
 from tests.support.region_world import wait_for
 

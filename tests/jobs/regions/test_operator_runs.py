@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from jobs.demo.pes import Faults, Manner
-from jobs.regions import paths
+from jobs.demo.fake_pes import Faults, Manner
+from jobs.regions import resources
 from pipeline.clients.kubernetes import KubernetesClient
 from rules.regions.events import Notification
 from tests.support.kube_api import KubeApi, serving
@@ -58,7 +58,10 @@ def test_a_job_starts_clean_and_drains(client: KubernetesClient, tmp_path: Path)
         assert all(pe.datagrams for pe in simulator.pes.values())
     running.stop()
     assert running.ended is True
-    assert job.send("GET", f"{paths.leases('default')}/{paths.operator_name('j')}")["spec"]["holderIdentity"] == ""
+    assert (
+        job.send("GET", f"{resources.leases('default')}/{resources.operator_name('j')}")["spec"]["holderIdentity"]
+        == ""
+    )
     # All that was begun is ended: threads, ports and, by the lease that is free, what another waits for.
     wait_for(lambda: not of_operators(), what=f"the end of {of_operators()}")
     for listened in running.ports:
@@ -163,7 +166,7 @@ def test_a_start_waits_for_an_api_server_that_does_not_answer_yet(
     def failing(method: str, path: str) -> int | str | None:
         """The first reads and the first notes fail: refused by a server that starts, or broken off."""
         what = "status" if path.endswith("/status") else "operators"
-        if paths.ALL_OPERATORS.rpartition("/")[2] not in path or not left[what]:
+        if resources.ALL_OPERATORS.rpartition("/")[2] not in path or not left[what]:
             return None
         left[what] -= 1
         return 503 if left[what] else "drop"
@@ -193,7 +196,7 @@ def test_a_start_that_is_forbidden_ends_at_once(api: KubeApi, client: Kubernetes
     api.fault = lambda method, path: 403
     running = Running(client, job, free_udp_port())
     wait_for(lambda: running.error is not None, what="the end")
-    assert paths.operator_name("j") in str(running.error)
+    assert resources.operator_name("j") in str(running.error)
     assert "403" in str(running.error)
 
 

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from jobs.regions.boards import Boards
-from jobs.regions.gauges import GAUGES, Gauges
-from jobs.regions.inbox import Inbox
-from jobs.regions.rest import BASE, Refused, Rest
+from jobs.regions.api import BASE, Refused, Rest
+from jobs.regions.metrics import GAUGES, Gauges
+from jobs.regions.notifier import Boards
+from jobs.regions.queue import Inbox
 from rules.regions.events import (
     BlockingCheckpointDone,
     CheckpointDone,
@@ -19,7 +19,7 @@ from rules.regions.events import (
     OperatorReset,
     ResetDone,
 )
-from rules.regions.region import Region
+from rules.regions.model import Region
 from tests.support.regions import BecameHealthy, Played, driven, periodic
 
 DRAIN = Notification("triggerDrain", "seqId=1")

@@ -5,8 +5,8 @@ from typing import Any
 
 import msgspec
 
-from jobs.regions import paths
-from jobs.regions.surroundings import Surroundings
+from jobs.regions import resources
+from jobs.regions.health_watch import Surroundings
 from rules.regions.health import Health
 
 
@@ -25,7 +25,7 @@ def pod(pe: int, phase: str = "Running", launch: int = 1, job: str = "j", **labe
     body: dict[str, Any] = {
         "metadata": {
             "name": f"{job}-{pe}-{launch}",
-            "labels": {paths.JOB: job, paths.ELEMENT: f"{job}-{pe}", paths.LAUNCH: str(launch), **labels},
+            "labels": {resources.JOB: job, resources.ELEMENT: f"{job}-{pe}", resources.LAUNCH: str(launch), **labels},
             "ownerReferences": [{"uid": f"uid-{pe}"}],
         },
         "status": {"phase": phase},
@@ -104,7 +104,7 @@ def test_odd_objects_cost_only_themselves() -> None:
     seen = Seen()
     odd = [msgspec.Raw(b"{}"), msgspec.Raw(b"[]"), msgspec.Raw(b'{"metadata":{"name":"x"},"spec":{"peId":"a"}}')]
     seen.of.replace_elements([*odd, element(0)])
-    seen.of.replace_pods([*odd, pod(0), pod(1, job="other"), pod(2, **{paths.LAUNCH: "first"})])
+    seen.of.replace_pods([*odd, pod(0), pod(1, job="other"), pod(2, **{resources.LAUNCH: "first"})])
     for each in odd:
         seen.of.element("ADDED", each)
         seen.of.pod("ADDED", each)

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from jobs.regions import web
-from jobs.regions.boards import Boards
-from jobs.regions.inbox import Inbox
-from jobs.regions.rest import BASE, Rest, metrics
-from jobs.regions.web import Web
+from jobs.regions.api import BASE, Rest, metrics
+from jobs.regions.notifier import Boards
+from jobs.regions.queue import Inbox
+from jobs.runtime import http_limits
+from jobs.runtime.http_limits import Web
 from rules.regions.events import CheckpointDone
 
 #: Larger than all buffers between the two ends.
@@ -25,7 +25,7 @@ def inbox() -> Inbox:
 
 @pytest.fixture
 def served(inbox: Inbox, monkeypatch: pytest.MonkeyPatch) -> Iterator[Web]:
-    monkeypatch.setattr(web, "PATIENCE", 0.4)
+    monkeypatch.setattr(http_limits, "PATIENCE", 0.4)
     boards = Boards()
     rest = Rest(boards.of, boards.entry, lambda index: None, inbox.report)
     with Web((rest, 0), (metrics(lambda: b"#" * BIG), 0), host="127.0.0.1") as served:

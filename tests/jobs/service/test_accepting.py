@@ -16,10 +16,9 @@ import uvicorn
 from starlette.responses import PlainTextResponse
 
 from jobs.config import ServeSettings
-from jobs.service.accepting import PATIENCE, Server
-from jobs.service.connections import Connections
-from jobs.service.listening import bind
-from jobs.service.protocol import Protocol
+from jobs.runtime.http_limits import Protocol
+from jobs.runtime.listener import bind
+from jobs.server.acceptor import PATIENCE, Connections, Server
 from tests.support.service import wait_until
 
 #: So patient that no busy machine makes a server take what is another's.

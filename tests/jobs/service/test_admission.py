@@ -15,8 +15,8 @@ import jsonpatch
 import pytest
 from structlog.testing import capture_logs
 
-from jobs.service.decide import Decided
-from jobs.service.review import AdmissionRequest
+from jobs.server.webhook.handler import Decided
+from jobs.server.webhook.review import AdmissionRequest
 from pipeline.errors import BadInput
 from tests.support.service import Fakes, decided, encoded, review, running
 

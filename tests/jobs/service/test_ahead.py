@@ -10,19 +10,19 @@ import jsonpatch
 import msgspec
 import pytest
 
-from jobs.service import review
-from jobs.service.ahead import Ahead
-from jobs.service.desk import Desk
-from jobs.service.prepared import Spent
-from jobs.service.renewing import Answers, Renewing
-from jobs.service.reservations import Reservations
+from jobs.server.state.assumed_pods import Reservations
+from jobs.server.webhook import review
+from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.ahead import Ahead
+from jobs.server.webhook.cache import Spent
+from jobs.server.webhook.renewing import Answers, Renewing
 from pipeline.objects import pod_of
 from pipeline.records import PodSelection, Requirement
-from rules.changes import Changes, updated
-from rules.policy import Policy
+from rules.framework.request import from_pod
 from rules.recommend import recommend
-from rules.request import from_pod
-from rules.view import View
+from rules.view.policy import Policy
+from rules.view.updates import Changes, updated
+from rules.view.view import View
 from tests.support.service import Fixed
 from tests.support.service import review as reviewed
 from tests.support.worlds import NOW, World, node, running

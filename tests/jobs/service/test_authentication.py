@@ -9,10 +9,10 @@ import httpx
 import pytest
 
 from jobs.config import ServeSettings
-from jobs.service import listening
-from jobs.service.auth import Token
-from jobs.service.routes import ROUTES
-from jobs.service.tls import ReloadingContext
+from jobs.runtime import listener
+from jobs.runtime.tls import ReloadingContext
+from jobs.server.auth import Token
+from jobs.server.routes import ROUTES
 from pipeline.errors import BadInput
 from tests.support.authority import Authority
 from tests.support.service import Fakes, encoded, review, running
@@ -135,7 +135,7 @@ def test_a_certificate_of_another_authority_is_refused(authority: Authority, tmp
 )
 def test_settings_that_would_answer_strangers_are_refused(given: dict[str, str], message: str) -> None:
     with pytest.raises(BadInput, match=message):
-        listening.check(ServeSettings.model_validate(given))
+        listener.check(ServeSettings.model_validate(given))
 
 
 @pytest.mark.parametrize(
@@ -150,30 +150,30 @@ def test_settings_that_would_answer_strangers_are_refused(given: dict[str, str],
     ],
 )
 def test_guarded_or_local_settings_are_accepted(given: dict[str, str]) -> None:
-    listening.check(ServeSettings.model_validate(given))
+    listener.check(ServeSettings.model_validate(given))
 
 
 def test_without_token_or_client_ca_the_server_listens_on_loopback() -> None:
-    with listening.bind(ServeSettings(port=0)) as socket:
+    with listener.bind(ServeSettings(port=0)) as socket:
         assert socket.getsockname()[0] == "127.0.0.1"
 
 
 def test_with_a_token_it_listens_everywhere() -> None:
-    with listening.bind(ServeSettings.model_validate({"port": 0, "token": "x"})) as socket:
+    with listener.bind(ServeSettings.model_validate({"port": 0, "token": "x"})) as socket:
         assert socket.getsockname()[0] in ("::", "0.0.0.0")
 
 
 def test_the_default_port_depends_on_tls() -> None:
-    assert listening.port(ServeSettings()) == 8080
-    assert listening.port(ServeSettings.model_validate({"tls_cert": "a", "tls_key": "b"})) == 8443
-    assert listening.port(ServeSettings(port=9000)) == 9000
+    assert listener.port(ServeSettings()) == 8080
+    assert listener.port(ServeSettings.model_validate({"tls_cert": "a", "tls_key": "b"})) == 8443
+    assert listener.port(ServeSettings(port=9000)) == 9000
 
 
 def test_a_taken_port_is_one_line() -> None:
-    with listening.bind(ServeSettings(port=0)) as socket:
+    with listener.bind(ServeSettings(port=0)) as socket:
         taken = socket.getsockname()[1]
         with pytest.raises(BadInput, match=rf"serve\.port: 127\.0\.0\.1:{taken} is in use") as error:
-            listening.bind(ServeSettings(port=taken))
+            listener.bind(ServeSettings(port=taken))
     assert "\n" not in str(error.value)
 
 

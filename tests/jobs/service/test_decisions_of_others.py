@@ -7,14 +7,13 @@ import jsonpatch
 import msgspec
 import pytest
 
-from jobs.service import review
-from jobs.service.desk import Desk
-from jobs.service.others import Others
-from jobs.service.reservations import Reservations
+from jobs.server.state.assumed_pods import Others, Reservations
+from jobs.server.webhook import review
+from jobs.server.webhook.advisor import Desk
 from pipeline.objects import pod_of
-from rules.policy import Policy
-from rules.running import expected_by
-from rules.view import learn
+from rules.view.policy import Policy
+from rules.view.running_pods import expected_by
+from rules.view.view import learn
 from tests.support.service import Fixed
 from tests.support.service import review as reviewed
 from tests.support.worlds import NOW, World, node, pod, running

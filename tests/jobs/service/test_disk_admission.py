@@ -10,19 +10,19 @@ import msgspec
 import pytest
 
 from featurestore.snapshot import empty
-from jobs.clusters import Served
 from jobs.config import DiskSettings
-from jobs.service import review
-from jobs.service.desk import Desk
-from jobs.service.disks.desk import DiskDesk
-from jobs.service.disks.extender import ExtenderArgs, prioritized
-from jobs.service.disks.live import LiveDisks
-from jobs.service.reservations import Reservations
-from jobs.service.routes import RecommendationRequest
-from jobs.service.state import Current
+from jobs.config.wiring import Served
+from jobs.disks.cache import LiveDisks
+from jobs.disks.extender import ExtenderArgs, prioritized
+from jobs.disks.planner import DiskDesk
+from jobs.server.bodies import RecommendationRequest
+from jobs.server.state.assumed_pods import Reservations
+from jobs.server.state.loader import Current
+from jobs.server.webhook import review
+from jobs.server.webhook.advisor import Desk
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
-from rules.policy import Policy
+from rules.view.policy import Policy
 from tests.support.disks import capacity, claim, storage_classes
 from tests.support.kube_api import KubeApi, serving
 from tests.support.service import review as reviewed

@@ -9,17 +9,16 @@ from contextlib import contextmanager
 import pytest
 from msgspec import structs
 
-from jobs.service.disks.controller import CAPACITIES, Controller
-from jobs.service.disks.extender import ExtenderArgs, filtered, prioritized
-from jobs.service.disks.live import LiveDisks
-from jobs.service.disks.reserving import PATH, Reserving
+from jobs.disks.cache import LiveDisks
+from jobs.disks.controller import CAPACITIES, Controller
+from jobs.disks.extender import PATH, ExtenderArgs, Reserving, filtered, prioritized
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from pipeline.errors import SourceError
 from pipeline.objects import disks as wire
 from rules.disks.dedication import PROVISIONAL
+from rules.disks.inventory import lay_out
 from rules.disks.plan import plan
-from rules.disks.state import lay_out
 from rules.disks.taints import TAINT, encoded, taint_of
 from tests.support.disks import capacity, claim, pod, storage_classes, using
 from tests.support.kube_api import KubeApi, serving

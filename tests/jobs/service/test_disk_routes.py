@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from featurestore.snapshot import TABLES, Snapshot, empty
-from jobs.clusters import Served
 from jobs.config import DiskSettings
-from jobs.disks import layout
-from jobs.disks.layout import lay_out_of, of_snapshot
-from jobs.service.disks.desk import DiskDesk
+from jobs.config.wiring import Served
+from jobs.disks import inputs
+from jobs.disks.inputs import lay_out_of, of_snapshot
+from jobs.disks.planner import DiskDesk
 from pipeline.collectors.disks import PATHS
 from pipeline.objects import disks as wire
 from tests.support.disks import capacity, claim, pod, storage_classes, using
@@ -148,7 +148,7 @@ def test_a_snapshot_is_laid_out_once_and_before_anybody_asks(monkeypatch):
         made.append(given)
         return of_snapshot(*given)
 
-    monkeypatch.setattr(layout, "of_snapshot", counted)
+    monkeypatch.setattr(inputs, "of_snapshot", counted)
     known = snapshot(STATE)
     desk = DiskDesk(DiskSettings(), Served("c1"), lambda: known, None)
     with ThreadPoolExecutor(20) as pool:

@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from featurestore.store.decision import Decision
-from featurestore.store.decisions import Spool, flush
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
+from featurestore.store.decisions import Decision
+from featurestore.store.spool import Spool, flush
 from jobs.config import Settings
-from jobs.service import history
-from jobs.service.history import History
+from jobs.server.webhook import decision_log
+from jobs.server.webhook.decision_log import History
 from pipeline.errors import Temporary
 from tests.support.service import AT
 
@@ -48,7 +48,7 @@ def kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> History:
     )  # fmt: skip
     spool.close()
     flush(store, tmp_path / "handed")
-    monkeypatch.setattr(history, "PATIENCE", timedelta(seconds=0.2))
+    monkeypatch.setattr(decision_log, "PATIENCE", timedelta(seconds=0.2))
     return History(Settings.model_validate({"store": {"path": tmp_path / "db", "spool": tmp_path / "spool"}}))
 
 

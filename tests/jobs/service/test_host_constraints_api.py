@@ -10,9 +10,9 @@ import httpx
 import jsonpatch
 import pytest
 
-from featurestore.store import published
+from featurestore.registry import snapshot_file
 from jobs.config import Settings
-from jobs.service.process import Process
+from jobs.server.main import Process
 from tests.support.advised import learned, node_row
 from tests.support.hosting import APART, TOGETHER, term
 from tests.support.service import review, running_app, wait_until
@@ -35,7 +35,7 @@ NODES = {"items": [{"metadata": {"name": name}} for name in "abc"]}
 def client(tmp_path: Path) -> Iterator[httpx.Client]:
     taint = json.dumps([{"key": "streams.ibm.com/exclusive", "value": "ex", "effect": "NoSchedule"}])
     rows = [node_row("a") | {"taints": taint}, node_row("b"), node_row("c")]
-    published.write(learned(version="v1", nodes=rows), tmp_path / "snapshot")
+    snapshot_file.write(learned(version="v1", nodes=rows), tmp_path / "snapshot")
     store = {
         "path": tmp_path / "db", "snapshot": tmp_path / "snapshot", "spool": tmp_path / "spool",
         "control": tmp_path / "control.sqlite",

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobs.service import live as live_module
-from jobs.service.live import Held, Live
+from jobs.server.state import cluster_cache
+from jobs.server.state.cluster_cache import Held, Live
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_server import KubeServer, serving
 from tests.support.service import wait_until
@@ -232,7 +232,7 @@ def test_nothing_is_kept_of_pods_that_are_gone(server: KubeServer, tmp_path: Pat
     pods.event("ADDED", _raw(_pod("stays", labels={"name": "shared"})))
     tracemalloc.start()
     try:
-        taken, count = [], live_module._SPARE + 100
+        taken, count = [], cluster_cache._SPARE + 100
         for round_ in range(3):
             for number in range(count):
                 name = f"p-{round_}-{number}"

@@ -8,13 +8,12 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from jobs.service import counts
-from jobs.service.counts import BUCKETS, Tally
-from jobs.service.families import freshness
-from jobs.service.families.sources import sources
-from jobs.service.metrics import Metrics, of_snapshot, render
-from jobs.supervisor import status
-from jobs.supervisor.status import JobStatus, SourceHealth, Status, WatchStatus
+from jobs.metrics import counters, pipeline
+from jobs.metrics.counters import BUCKETS, Tally
+from jobs.metrics.exposition import Metrics, of_snapshot, render
+from jobs.metrics.pipeline import sources
+from jobs.runtime import status
+from jobs.runtime.status import JobStatus, SourceHealth, Status, WatchStatus
 from tests.support.metrics import Samples, key, samples
 from tests.support.service import AT, Fakes, encoded, review, running
 from tests.support.snapshots import snapshot
@@ -130,7 +129,7 @@ def test_the_most_drifting_functions_and_the_distance_of_the_fold_are_shown() ->
 
 def test_the_snapshot_says_its_version_age_and_failures() -> None:
     metrics = _metrics()
-    metrics.loads = lambda: freshness.Loads(AT, 3, 2, unreadable=True)
+    metrics.loads = lambda: pipeline.Loads(AT, 3, 2, unreadable=True)
     found = _samples(metrics.page())
     assert found[key("snapshot_info", version="v1")] == 1
     assert found[key("snapshot_created_timestamp_seconds")] == AT.timestamp()
@@ -141,7 +140,7 @@ def test_the_snapshot_says_its_version_age_and_failures() -> None:
 
 def test_what_cannot_be_read_has_no_age() -> None:
     metrics = _metrics()
-    metrics.loads = lambda: freshness.Loads(None, 0, 1, unreadable=True)
+    metrics.loads = lambda: pipeline.Loads(None, 0, 1, unreadable=True)
     found = _samples(metrics.page())
     assert key("snapshot_age_seconds") not in found
     assert key("snapshot_created_timestamp_seconds") not in found
@@ -209,7 +208,7 @@ def test_any_process_answers_for_all_and_a_new_one_goes_on_counting(tmp_path: Pa
     other.lost(5)
     other.without("fastest", "deadline")
     other.rejected("not_json")
-    counts.write(other, tmp_path / "serving-1.json")
+    counters.write(other, tmp_path / "serving-1.json")
     metrics = _metrics(tmp_path)
     metrics._tally.decided("prefer", "patched", "none")
     metrics._tally.took(9.0)
@@ -225,9 +224,9 @@ def test_any_process_answers_for_all_and_a_new_one_goes_on_counting(tmp_path: Pa
     assert found[key("webhook_duration_seconds_bucket", le="2.0")] == 3
     assert found[key("webhook_duration_seconds_bucket", le="+Inf")] == 4
     assert found[key("webhook_duration_seconds_sum")] == pytest.approx(9.012)
-    successor = counts.read(tmp_path / "serving-1.json")
+    successor = counters.read(tmp_path / "serving-1.json")
     successor.decided("prefer", "patched", "none")
-    counts.write(successor, tmp_path / "serving-1.json")
+    counters.write(successor, tmp_path / "serving-1.json")
     assert _samples(metrics.page())[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 5
 
 

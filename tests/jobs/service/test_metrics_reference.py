@@ -8,12 +8,12 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from featurestore.snapshot import empty
-from jobs.service import described
-from jobs.service.counts import Tally
-from jobs.service.metrics import Metrics
-from jobs.supervisor import status
-from jobs.supervisor.status import Status
+from jobs.metrics.counters import Tally
+from jobs.metrics.exposition import Metrics
+from jobs.runtime import status
+from jobs.runtime.status import Status
 from tests.support.service import AT
+from tools.docgen import metrics as docgen_metrics
 
 SUFFIXES = ("_seconds", "_bytes", "_ratio", "_cores", "_total", "_info", "_bytes_per_second", "_milliseconds")
 #: Counts of things, which have no unit, and values of other scales.
@@ -22,7 +22,7 @@ UNITLESS = re.compile(r"_(drift|distance|pairs|nodes|drives|overlaps|activations
 
 
 def test_the_page_in_docs_is_what_the_code_says(repository: Path) -> None:
-    assert (repository / "docs" / "metrics.md").read_text(encoding="utf-8") == described.markdown()
+    assert (repository / "docs" / "metrics.md").read_text(encoding="utf-8") == docgen_metrics.markdown()
 
 
 def test_every_family_of_a_page_is_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -31,7 +31,7 @@ def test_every_family_of_a_page_is_documented(tmp_path: Path, monkeypatch: pytes
     metrics = Metrics(Tally(), tmp_path, 0, 10)
     metrics.seen(empty(AT))
     page = {family.name: family.type for family in text_string_to_metric_families(metrics.page().decode())}
-    told = {described.name(family): family.type for family in described.families()}
+    told = {docgen_metrics.name(family): family.type for family in docgen_metrics.families()}
     assert page
     for name, kind in page.items():
         full = name + {"counter": "_total"}.get(kind, "")
@@ -39,7 +39,7 @@ def test_every_family_of_a_page_is_documented(tmp_path: Path, monkeypatch: pytes
 
 
 def test_names_say_their_unit() -> None:
-    names = [described.name(family) for family in described.families()]
+    names = [docgen_metrics.name(family) for family in docgen_metrics.families()]
     assert len(names) == len(set(names))
     for name in names:
         assert name.startswith("colocation_")

@@ -12,9 +12,8 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 
-from jobs import connection
-from jobs.service import protocol
-from jobs.service.body import LIMIT
+from jobs.runtime import http_limits
+from jobs.runtime.http_limits import LIMIT
 from tests.support.service import Fakes, encoded, review, running
 
 HEAD = b"POST /mutate HTTP/1.1\r\nHost: x\r\n"
@@ -22,7 +21,7 @@ HEAD = b"POST /mutate HTTP/1.1\r\nHost: x\r\n"
 
 @pytest.fixture
 def fakes(monkeypatch: pytest.MonkeyPatch) -> Fakes:
-    monkeypatch.setattr(connection, "_LINGER", 0.1)
+    monkeypatch.setattr(http_limits, "_LINGER", 0.1)
     return Fakes()
 
 
@@ -80,15 +79,15 @@ def test_a_head_without_end_is_refused(port: int, piece: bytes) -> None:
         sock.sendall(HEAD + b"X-Long: ")
         sock.settimeout(0.002)
         answer = b""
-        while not answer and sent < 100 * connection.HEAD:
+        while not answer and sent < 100 * http_limits.HEAD:
             sock.sendall(piece)
             sent += len(piece)
             try:
                 answer = sock.recv(65536)
             except TimeoutError:
                 continue
-        assert _problem(answer) == (431, f"the head of a request may have {connection.HEAD} bytes")
-        assert sent < 10 * connection.HEAD
+        assert _problem(answer) == (431, f"the head of a request may have {http_limits.HEAD} bytes")
+        assert sent < 10 * http_limits.HEAD
 
 
 def test_headers_behind_a_body_in_parts_have_an_end_too(port: int) -> None:
@@ -99,7 +98,7 @@ def test_headers_behind_a_body_in_parts_have_an_end_too(port: int) -> None:
 
 
 def test_a_request_that_is_refused_already_is_not_read_for_ever(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "WHOLE", 1 << 20)
+    monkeypatch.setattr(http_limits, "WHOLE", 1 << 20)
     with _connect(port) as sock:
         sock.sendall(HEAD + f"Content-Length: {LIMIT + 1}\r\n\r\n".encode())
         assert _one(sock)[0] == 413
@@ -111,7 +110,7 @@ def test_a_request_that_is_refused_already_is_not_read_for_ever(port: int, monke
 def test_a_request_that_is_refused_already_gets_no_second_answer_when_its_time_is_over(
     fakes: Fakes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protocol, "ARRIVAL", 0.3)
+    monkeypatch.setattr(http_limits, "ARRIVAL", 0.3)
     with running(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
         sock.sendall(HEAD + f"Content-Length: {LIMIT + 1}\r\n\r\n".encode())
         assert _one(sock)[0] == 413
@@ -122,8 +121,8 @@ def test_a_request_that_is_refused_already_gets_no_second_answer_when_its_time_i
 @pytest.mark.parametrize("more", [0, 1, 100_000])
 def test_a_head_has_exactly_so_many_bytes(port: int, pieces: int, more: int) -> None:
     head = b"GET /healthz HTTP/1.1\r\nHost: x\r\nX: "
-    head += b"x" * (connection.HEAD - len(head) - 4 + more) + b"\r\n\r\n"
-    assert len(head) == connection.HEAD + more
+    head += b"x" * (http_limits.HEAD - len(head) - 4 + more) + b"\r\n\r\n"
+    assert len(head) == http_limits.HEAD + more
     with _connect(port) as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         step = -(-len(head) // pieces)
@@ -131,7 +130,7 @@ def test_a_head_has_exactly_so_many_bytes(port: int, pieces: int, more: int) -> 
             for first in range(0, len(head), step):
                 sock.sendall(head[first : first + step])
         if more:
-            assert _problem(_all(sock)) == (431, f"the head of a request may have {connection.HEAD} bytes")
+            assert _problem(_all(sock)) == (431, f"the head of a request may have {http_limits.HEAD} bytes")
         else:
             assert _one(sock) == (200, b"ok\n")
 
@@ -165,14 +164,14 @@ def test_a_review_is_answered_however_it_comes(port: int, fakes: Fakes, parts: i
 def test_a_request_that_does_not_arrive_in_time_is_refused(
     fakes: Fakes, begun: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protocol, "ARRIVAL", 0.3)
+    monkeypatch.setattr(http_limits, "ARRIVAL", 0.3)
     with running(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
         sock.sendall(begun)
         assert _problem(_all(sock)) == (408, "the request did not arrive within 0 s")
 
 
 def test_a_connection_at_rest_has_its_time(fakes: Fakes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "ARRIVAL", 0.05)
+    monkeypatch.setattr(http_limits, "ARRIVAL", 0.05)
     with running(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
         for _ in range(3):
             sock.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -181,7 +180,7 @@ def test_a_connection_at_rest_has_its_time(fakes: Fakes, monkeypatch: pytest.Mon
 
 
 def test_an_answer_has_its_time(fakes: Fakes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "ARRIVAL", 0.05)
+    monkeypatch.setattr(http_limits, "ARRIVAL", 0.05)
     parts = replace(fakes.parts(), recommend=lambda request: time.sleep(0.3))
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": []}}
     with running(parts) as url:

@@ -7,10 +7,10 @@ import httpx
 import pytest
 from starlette.routing import Route
 
-from jobs.service import endpoints
-from jobs.service.app import create_app
-from jobs.service.routes import ROUTES
+from jobs.server.app import create_app
+from jobs.server.routes import ROUTES
 from tests.support.service import Fakes, running
+from tools.docgen import http_api
 
 
 def _document() -> dict[str, dict[str, dict[str, object]]]:
@@ -83,11 +83,11 @@ def test_parameters_have_the_type_that_is_read_and_the_words_that_are_taken() ->
         assert found[path, name] == {"type": "string", "enum": words}
 
 
-@pytest.mark.parametrize("example", [line for _, line in endpoints.EXAMPLES])
+@pytest.mark.parametrize("example", [line for _, line in http_api.EXAMPLES])
 def test_an_example_calls_a_path_with_parameters_that_it_has(example: str) -> None:
     words = shlex.split(example)
     url = urlsplit(words[-1])
     method = "POST" if "--data-binary" in words else "GET"
     [route] = [each for each in ROUTES if (each.method, each.path) == (method, url.path.removeprefix("{}"))]
     assert set(parse_qs(url.query, strict_parsing=True)) <= set(route.parameters)
-    assert f"    {example.format('http://localhost:8080')}\n" in endpoints.markdown()
+    assert f"    {example.format('http://localhost:8080')}\n" in http_api.markdown()

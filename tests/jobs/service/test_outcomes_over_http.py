@@ -4,12 +4,13 @@ from pathlib import Path
 
 import httpx
 
-from featurestore.store import decisions, followed
-from featurestore.store.decision import Decision
-from featurestore.store.decisions import Spool
-from featurestore.store.duck import Store
+from featurestore.store import decisions
+from featurestore.store import spool as store_spool
+from featurestore.store.database import Store
+from featurestore.store.decisions import Decision
+from featurestore.store.spool import Spool
 from jobs.config import Settings, StoreSettings
-from jobs.service.history import History
+from jobs.server.webhook.decision_log import History
 from tests.support.service import Fakes, running
 from tests.support.stores import NOON, minutes
 
@@ -23,7 +24,7 @@ def test_the_node_the_runs_and_the_median_of_a_decision(tmp_path: Path) -> None:
         for name, pod in (("d1", "hello-1"), ("d2", "hello-2"))
     )
     spool.close()
-    decisions.flush(store, settings.store.spool)
+    store_spool.flush(store, settings.store.spool)
     # d1's pod ran on the node ranked first, three times; d2's was never created.
     placement = ["east", "u1", "apps", "hello-1", "n1", "guest/hello", NOON + minutes(1), NOON + minutes(60)]
     runs = [["east", f"a{at}", NOON + minutes(at), "guest/hello", "n1", "hello-1", 10.0 * at] for at in (2, 3, 7)]
@@ -41,7 +42,7 @@ def test_the_node_the_runs_and_the_median_of_a_decision(tmp_path: Path) -> None:
             ),
         )
     )
-    assert store.write(lambda con: followed.follow(con, NOON + minutes(60))) == 1
+    assert store.write(lambda con: decisions.follow(con, NOON + minutes(60))) == 1
     fakes = Fakes()
     fakes.history = History(settings).read  # type: ignore[method-assign,assignment]
     with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from jobs.service.periodic import Periodic
+from jobs.runtime.periodic import Periodic
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a thread has no nice value of its own")

@@ -11,23 +11,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobs.asking import InTurn
-from jobs.clusters import Served
-from jobs.service import review
-from jobs.service.counts import Tally
-from jobs.service.desk import Desk
-from jobs.service.prepared import PLACE
-from jobs.service.reservations import Reservations
-from jobs.service.routes import RecommendationRequest
+from jobs.config.wiring import Served
+from jobs.metrics.counters import Tally
+from jobs.runtime.deadlines import InTurn
+from jobs.server.bodies import RecommendationRequest
+from jobs.server.state.assumed_pods import Reservations
+from jobs.server.webhook import review
+from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.cache import PLACE
 from pipeline.errors import BadInput
 from pipeline.objects import pod_of
 from pipeline.records import PodSelection, Requirement
-from rules.changes import Changes, updated
-from rules.labels import label_value
-from rules.policy import Policy
+from rules.framework.request import from_pod
 from rules.recommend import recommend
-from rules.request import from_pod
-from rules.view import prepare
+from rules.view.labels import label_value
+from rules.view.policy import Policy
+from rules.view.updates import Changes, updated
+from rules.view.view import prepare
 from tests.support.service import Fixed
 from tests.support.service import review as reviewed
 from tests.support.worlds import NOW, World, critical, flow, node, running

@@ -5,7 +5,7 @@ import sys
 
 _ASKED = """
 import pyarrow as pa
-from jobs.service import memory
+from jobs.server.webhook import memory
 memory.modest()
 large = pa.array(range(1_000_000))
 print(pa.default_memory_pool().backend_name, pa.total_allocated_bytes() > 7_000_000)

@@ -8,12 +8,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobs.service.admission import Admission
-from jobs.service.counts import Tally
-from jobs.service.decide import Decided
-from jobs.service.desk import Desk
-from jobs.service.reservations import Reservations
-from rules.policy import Policy
+from jobs.metrics.counters import Tally
+from jobs.server.state.assumed_pods import Reservations
+from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.handler import Admission, Decided
+from rules.view.policy import Policy
 from tests.support.service import Fixed, review
 from tests.support.worlds import NOW, World, critical, flow, node, of_workflow
 

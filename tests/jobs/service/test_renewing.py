@@ -11,20 +11,20 @@ import msgspec
 import pytest
 from msgspec import structs
 
-from jobs.service import review
-from jobs.service.desk import Desk
-from jobs.service.prepared import Spent
-from jobs.service.renewing import Renewing
-from jobs.service.reservations import Reservations
-from jobs.service.state import Current
+from jobs.server.state.assumed_pods import Reservations
+from jobs.server.state.loader import Current
+from jobs.server.webhook import review
+from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.cache import Spent
+from jobs.server.webhook.renewing import Renewing
 from pipeline.objects import pod_of
 from pipeline.records import PodSelection, Requirement
-from rules.changes import Changes, updated
-from rules.policy import Policy
+from rules.framework.request import from_pod
 from rules.recommend import recommend
-from rules.request import from_pod
-from rules.standing import scoped
-from rules.view import View
+from rules.view.pod_groups import scoped
+from rules.view.policy import Policy
+from rules.view.updates import Changes, updated
+from rules.view.view import View
 from tests.support.service import review as reviewed
 from tests.support.worlds import NOW, World, node, running
 

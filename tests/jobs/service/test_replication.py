@@ -10,15 +10,16 @@ import httpx
 import msgspec
 import pytest
 
-from featurestore.store import copied, decisions, published, tree
+from featurestore.registry import snapshot_file
+from featurestore.store import control as store_control
+from featurestore.store import spool
 from featurestore.store.control import Control
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from jobs.config import ServeSettings, StoreSettings
-from jobs.service import listening
-from jobs.service.app import Parts
-from jobs.service.auth import Token
-from jobs.service.replication.answers import Replication
-from jobs.service.replication.operations import REPLICATION
+from jobs.runtime import listener
+from jobs.server.api.replication import REPLICATION, Replication
+from jobs.server.app import Parts
+from jobs.server.auth import Token
 from pipeline.errors import BadInput
 from tests.featurestore.store.test_decisions_spool import decision
 from tests.support.service import AT, Fakes, encoded, review, running
@@ -47,7 +48,7 @@ def test_the_snapshot_is_sent_whole_once_and_again_when_it_is_another(
 ) -> None:
     assert writer.get("/v1/replication/snapshot").status_code == 404
     for version in ("first", "second"):
-        published.write(snapshot(AT, {}, version=version), store.snapshot)
+        snapshot_file.write(snapshot(AT, {}, version=version), store.snapshot)
         content = store.snapshot.read_bytes()
         answer = writer.get("/v1/replication/snapshot")
         assert answer.content == content
@@ -65,10 +66,10 @@ def test_what_was_asked_for_is_sent_whole_and_after_a_change_again(
 ) -> None:
     control, other = Control(store.control), Control(tmp_path / "other.sqlite")
     empty = writer.get("/v1/replication/control")
-    control.write(lambda con: tree.add(con, "", "projects", "projects/p1", {}, AT))
+    control.write(lambda con: store_control.add(con, "", "projects", "projects/p1", {}, AT))
     answer = writer.get("/v1/replication/control", headers={"If-None-Match": empty.headers["etag"]})
-    copied.restore(other, answer.content)
-    assert [item.path for item in other.read(lambda con: tree.below(con, ""))] == ["projects/p1"]
+    store_control.restore(other, answer.content)
+    assert [item.path for item in other.read(lambda con: store_control.below(con, ""))] == ["projects/p1"]
     known = {"If-None-Match": answer.headers["etag"]}
     assert writer.get("/v1/replication/control", headers=known).status_code == 304
 
@@ -78,7 +79,7 @@ def test_decisions_are_safe_when_they_are_answered_for(writer: httpx.Client, sto
     for _ in range(2):
         answer = writer.post("/v1/replication/decisions", content=lines + b"no decision\n")
         assert answer.json() == {"accepted": 3, "refused": 1}
-    assert decisions.flush(Store(store.spool.parent / "db"), store.spool).rows == 3
+    assert spool.flush(Store(store.spool.parent / "db"), store.spool).rows == 3
 
 
 def test_a_spool_that_cannot_be_written_keeps_the_replica_from_forgetting(
@@ -110,7 +111,7 @@ def test_the_token_of_replicas_opens_this_and_nothing_else(store: StoreSettings,
 def test_two_tokens_for_replicas_are_a_contradiction(tmp_path: Path) -> None:
     both = ServeSettings.model_validate({"replica_token": "a", "replica_token_file": tmp_path / "b"})
     with pytest.raises(BadInput, match=r"serve\.replica_token, serve\.replica_token_file: give one"):
-        listening.check(both)
+        listener.check(both)
 
 
 def test_a_replica_answers_questions_and_sends_changes_elsewhere(store: StoreSettings) -> None:

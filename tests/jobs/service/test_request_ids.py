@@ -10,7 +10,7 @@ import structlog
 from structlog.contextvars import merge_contextvars
 from structlog.testing import LogCapture, capture_logs
 
-from jobs.service.auth import Token
+from jobs.server.auth import Token
 from tests.support.service import Fakes, encoded, review, running
 
 

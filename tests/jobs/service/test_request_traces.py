@@ -6,9 +6,9 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from jobs import tracing
 from jobs.config import TraceSettings
-from jobs.service.auth import Token
+from jobs.runtime import tracing
+from jobs.server.auth import Token
 from tests.support.otlp import Received, Receiver, receiving
 from tests.support.service import Fakes, encoded, review, running, wait_until
 

@@ -1,7 +1,7 @@
 """Own recent decisions: they count until seen, and not for ever."""
 
-from jobs.service.reservations import Reservations
-from rules.view import Reservation
+from jobs.server.state.assumed_pods import Reservations
+from rules.view.view import Reservation
 
 
 def _reservation(name: str) -> Reservation:

@@ -5,16 +5,16 @@ from pathlib import Path
 
 import msgspec
 
-from jobs.service import review
-from jobs.service.desk import Desk
-from jobs.service.reservations import Reservations
-from jobs.service.retiring import Retiring
-from jobs.service.state import State
-from rules.changes import Changes, updated
-from rules.policy import Policy
-from rules.running import Reservation
-from rules.view import View
-from rules.warm import warm
+from jobs.server.state.assumed_pods import Reservations
+from jobs.server.state.loader import State
+from jobs.server.webhook import review
+from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.retiring import Retiring
+from rules.view.policy import Policy
+from rules.view.running_pods import Reservation
+from rules.view.updates import Changes, updated
+from rules.view.view import View
+from rules.view.warm import warm
 from tests.support.service import Fixed
 from tests.support.service import review as reviewed
 from tests.support.worlds import NOW, World, node, running

@@ -15,10 +15,11 @@ import kubernetes_validate
 import pytest
 from structlog.testing import capture_logs
 
-from featurestore.store import decisions, published
-from featurestore.store.duck import Store
+from featurestore.registry import snapshot_file
+from featurestore.store import spool
+from featurestore.store.database import Store
 from jobs.config import Settings, admitted
-from jobs.service.process import Process
+from jobs.server.main import Process
 from pipeline.errors import BadInput
 from tests.support.advised import AGGRESSOR, LABELS, learned, node_row, placement_row
 from tests.support.kube_server import KubeServer, serving
@@ -48,7 +49,7 @@ def _settings(directory: Path, mode: str = "prefer", kubeconfig: Path | None = N
 def _publish(directory: Path, version: str = "v1", busy: str = "a") -> None:
     nodes = [node_row("a"), node_row("b")]
     placements = [placement_row("training", busy, AGGRESSOR)]
-    published.write(learned(version=version, nodes=nodes, placements=placements), directory / "snapshot")
+    snapshot_file.write(learned(version=version, nodes=nodes, placements=placements), directory / "snapshot")
 
 
 def test_a_snapshot_that_cannot_be_read_is_not_ready_and_answers_stated_needs_alone(tmp_path: Path) -> None:
@@ -128,7 +129,7 @@ def _by_files(directory: Path, named: str | None) -> Settings:
 def test_a_cluster_that_nobody_named_is_asked_for(
     tmp_path: Path, known: tuple[str, ...], named: str | None, warned: list[str]
 ) -> None:
-    published.write(replace(learned(version="v1", nodes=[node_row("a")]), clusters=known), tmp_path / "snapshot")
+    snapshot_file.write(replace(learned(version="v1", nodes=[node_row("a")]), clusters=known), tmp_path / "snapshot")
     with capture_logs() as said:
         Process(_by_files(tmp_path, named), None, 0)
     assert [each["known"] for each in said if "serve.cluster" in each["event"]] == warned
@@ -151,7 +152,7 @@ def test_pods_are_advised_from_the_only_cluster_that_is_known_once_it_is(tmp_pat
             assert sorted(kept) == ["c1", "default"]
 
             both = replace(learned(version="v2", nodes=[node_row("a")]), clusters=("c1", "c2"))
-            published.write(both, tmp_path / "snapshot")
+            snapshot_file.write(both, tmp_path / "snapshot")
             wait_until(lambda: process.state.current.snapshot.version == "v2")
             assert process.state.cluster == "default"
     finally:
@@ -208,7 +209,7 @@ def test_observing_decides_and_records_but_changes_nothing(tmp_path: Path) -> No
     finally:
         process.close()
     store = Store(tmp_path / "db")
-    assert decisions.flush(store, tmp_path / "spool").rows == 1
+    assert spool.flush(store, tmp_path / "spool").rows == 1
     document = store.read(lambda con: con.execute("SELECT document FROM decisions").fetchall())[0][0]
     assert "Model_training" in document
     assert json.loads(document)["nodes"][0]["name"] == "b"

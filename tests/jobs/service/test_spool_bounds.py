@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from jobs.service.decide import Decided
-from jobs.service.review import AdmissionRequest, GroupVersionKind
-from jobs.service.spool import Spool
+from jobs.server.webhook.decision_log import Spool
+from jobs.server.webhook.handler import Decided
+from jobs.server.webhook.review import AdmissionRequest, GroupVersionKind
 from tests.support.service import decided, wait_until
 
 

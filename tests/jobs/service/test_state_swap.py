@@ -12,9 +12,9 @@ import pyarrow as pa
 import pytest
 from structlog.testing import capture_logs
 
+from featurestore.registry import snapshot_file
 from featurestore.snapshot import TABLES, Snapshot, empty
-from featurestore.store import published
-from jobs.service.state import UNREADABLE, State
+from jobs.server.state.loader import UNREADABLE, State
 from tests.support.service import AT, wait_until
 
 
@@ -43,7 +43,7 @@ def test_without_a_file_an_empty_snapshot_answers_until_there_is_one(tmp_path: P
     path = tmp_path / "snapshot"
     state = State(path, "c1", _prepare)
     assert (state.current.view.version, state.loads, state.failures) == ("empty", 0, 0)
-    published.write(_snapshot("v1"), path)
+    snapshot_file.write(_snapshot("v1"), path)
     assert state.refresh()
     assert state.current.view == Seen("v1", "c1", "v1")
     assert state.loads == 1
@@ -52,13 +52,13 @@ def test_without_a_file_an_empty_snapshot_answers_until_there_is_one(tmp_path: P
 
 def test_a_damaged_snapshot_is_counted_and_the_former_one_stays(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    published.write(_snapshot("v1"), path)
+    snapshot_file.write(_snapshot("v1"), path)
     state = State(path, "c1", _prepare)
     path.write_bytes(b"COLOSNP1 and then nothing of use")
     assert not state.refresh()
     assert state.current.view.version == "v1"
     assert state.failures == 1
-    published.write(_snapshot("v2"), path)
+    snapshot_file.write(_snapshot("v2"), path)
     assert state.refresh()
     assert state.current.view.version == "v2"
 
@@ -80,7 +80,7 @@ def test_a_damaged_snapshot_without_a_former_one_is_told_and_nothing_is_known_ho
     assert _events(logs) == ["snapshot not loaded, there is no former one: only stated needs are advised"]
     assert not any(line["event"] == "snapshot loaded" for line in logs)
     assert not state.refresh(), "it is looked at again when it changes"
-    published.write(_snapshot("v1"), path)
+    snapshot_file.write(_snapshot("v1"), path)
     assert state.refresh()
     assert (state.unreadable, state.held, state.created) == (False, True, AT)
     assert state.current.view.version == "v1"
@@ -98,7 +98,7 @@ def test_a_damaged_snapshot_that_goes_leaves_a_fresh_installation(tmp_path: Path
 
 def test_a_former_snapshot_that_stays_grows_old_and_the_log_says_so(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    published.write(_snapshot("v1"), path)
+    snapshot_file.write(_snapshot("v1"), path)
     state = State(path, "c1", _prepare)
     os.truncate(path, 1000)
     with capture_logs() as logs:
@@ -114,7 +114,7 @@ def test_who_takes_the_place_of_another_process_begins_with_what_that_one_had(
 ) -> None:
     path, shared = tmp_path / "snapshot", tmp_path / "shared"
     shared.mkdir()
-    published.write(_snapshot("v1"), path)
+    snapshot_file.write(_snapshot("v1"), path)
     State(path, "c1", _prepare, directory=shared)
     path.unlink() if left is None else os.truncate(path, left)
     with capture_logs() as logs:
@@ -132,14 +132,14 @@ def test_a_first_snapshot_whose_view_cannot_be_prepared_is_no_fresh_installation
         return _prepare(snapshot, cluster, at)
 
     path = tmp_path / "snapshot"
-    published.write(_snapshot("bad"), path)
+    snapshot_file.write(_snapshot("bad"), path)
     with capture_logs() as logs:
         state = State(path, "c1", picky)
     assert _events(logs) == ["view not prepared, there is no former one: only stated needs are advised"]
     assert (state.unreadable, state.held) == (True, False)
     assert state.refresh()
     assert state.current.snapshot is UNREADABLE
-    published.write(_snapshot("v2"), path)
+    snapshot_file.write(_snapshot("v2"), path)
     state._again = 0.0
     assert state.refresh()
     assert (state.current.view.version, state.unreadable, state.held) == ("v2", False, True)
@@ -153,10 +153,10 @@ def test_a_snapshot_that_goes_before_its_view_could_be_prepared_is_none_any_more
         return _prepare(snapshot, cluster, at)
 
     path = tmp_path / "snapshot"
-    published.write(_snapshot("v1" if held else "bad"), path)
+    snapshot_file.write(_snapshot("v1" if held else "bad"), path)
     state = State(path, "c1", picky)
     if held:
-        published.write(_snapshot("bad"), path)
+        snapshot_file.write(_snapshot("bad"), path)
         assert not state.refresh()
     assert state.unreadable
     path.unlink()
@@ -172,9 +172,9 @@ def test_a_view_that_cannot_be_prepared_is_counted_and_the_former_one_stays(tmp_
         return _prepare(snapshot, cluster, at)
 
     path = tmp_path / "snapshot"
-    published.write(_snapshot("v1"), path)
+    snapshot_file.write(_snapshot("v1"), path)
     state = State(path, "c1", picky)
-    published.write(_snapshot("bad"), path)
+    snapshot_file.write(_snapshot("bad"), path)
     assert not state.refresh()
     assert (state.current.view.version, state.failures) == ("v1", 1)
 
@@ -188,10 +188,10 @@ def test_a_snapshot_whose_view_could_not_be_prepared_is_taken_up_once_it_can(tmp
         return snapshot.version, changes[0]
 
     path = tmp_path / "snapshot"
-    published.write(empty(AT, "v1"), path)
+    snapshot_file.write(empty(AT, "v1"), path)
     state = State(path, "c1", prepare, changes=lambda: changes[0])
     state.SHORTEST, state.SHARE, state.RETRY = 0.0, 1000.0, 3600.0
-    published.write(empty(AT, "v2"), path)
+    snapshot_file.write(empty(AT, "v2"), path)
     assert not state.refresh()
     assert (state.current.view, state.failures) == (("v1", 0), 1)
     changes[0] += 1
@@ -206,7 +206,7 @@ def test_a_snapshot_whose_view_could_not_be_prepared_is_taken_up_once_it_can(tmp
 
 def test_readers_see_whole_moments_while_snapshots_are_swapped(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    published.write(_snapshot("v0"), path)
+    snapshot_file.write(_snapshot("v0"), path)
     state = State(path, "c1", _prepare)
     state.POLL = 0.001
     versions: set[str] = set()
@@ -224,7 +224,7 @@ def test_readers_see_whole_moments_while_snapshots_are_swapped(tmp_path: Path) -
     for reader in readers:
         reader.start()
     for number in range(1, 30):
-        published.write(_snapshot(f"v{number}"), path)
+        snapshot_file.write(_snapshot(f"v{number}"), path)
         state.refresh()
     done.set()
     for reader in readers:
@@ -241,7 +241,7 @@ def test_the_watcher_takes_up_a_new_file_by_itself_and_tells_its_listeners(tmp_p
     state.on_swap(lambda snapshot: heard.append(snapshot.version))
     state.start()
     try:
-        published.write(_snapshot("v1"), path)
+        snapshot_file.write(_snapshot("v1"), path)
         wait_until(lambda: heard == ["empty", "v1"])
     finally:
         state.close()
@@ -251,7 +251,7 @@ def test_changes_of_the_cluster_are_taken_up_but_not_at_once_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = [100.0]
-    monkeypatch.setattr("jobs.service.state.time.monotonic", lambda: clock[0])
+    monkeypatch.setattr("jobs.server.state.loader.time.monotonic", lambda: clock[0])
     changes = [0]
     state = State(tmp_path / "none", "c1", _prepare, lambda: changes[0])
     number = state.current.number
@@ -270,7 +270,7 @@ def test_own_reservations_alone_and_costly_answers_are_taken_up_less_often(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock, changes, reserved, seconds = [100.0], [0], [0], [0.0]
-    monkeypatch.setattr("jobs.service.state.time.monotonic", lambda: clock[0])
+    monkeypatch.setattr("jobs.server.state.loader.time.monotonic", lambda: clock[0])
     state = State(tmp_path / "none", "c1", _prepare, lambda: changes[0], lambda: reserved[0], lambda: seconds[0])
     changes[0] = 1
     assert state.refresh()
@@ -288,7 +288,7 @@ def test_own_reservations_alone_and_costly_answers_are_taken_up_less_often(
 
 def test_views_of_other_clusters_are_made_when_asked_for_and_kept_for_the_moment(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    published.write(_snapshot("v1"), path)
+    snapshot_file.write(_snapshot("v1"), path)
     made: list[str] = []
 
     def counting(snapshot: Snapshot, cluster: str, at: datetime) -> Seen:
@@ -301,6 +301,6 @@ def test_views_of_other_clusters_are_made_when_asked_for_and_kept_for_the_moment
     first = state.view_of("c2")
     assert state.view_of("c2") is first
     assert made == ["c2"]
-    published.write(_snapshot("v2"), path)
+    snapshot_file.write(_snapshot("v2"), path)
     state.refresh()
     assert state.view_of("c2").version == "v2"

@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from jobs.service.tls import ReloadingContext
+from jobs.runtime.tls import ReloadingContext
 from pipeline.errors import BadInput
 from tests.support.authority import Authority
 from tests.support.service import Fakes, encoded, review, running

@@ -6,17 +6,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot, empty
-from featurestore.store import published
-from jobs.exporting.alone import alone
-from jobs.service.state import State
-from jobs.service.turns import PATIENCE, Turns
+from jobs.export.lock import alone
+from jobs.server.state.loader import State
+from jobs.server.webhook.turns import PATIENCE, Turns
 from tests.support.service import AT, wait_until
 
 _OTHER = """
 import sys
 from pathlib import Path
-from jobs.service.turns import Turns
+from jobs.server.webhook.turns import Turns
 with Turns(Path(sys.argv[1])).turn() as mine:
     print(mine, flush=True)
     sys.stdin.read()
@@ -38,13 +38,13 @@ def test_while_another_process_takes_a_snapshot_up_the_former_one_answers_and_th
     tmp_path: Path,
 ) -> None:
     path, changes = tmp_path / "snapshot", [0]
-    published.write(empty(AT, "v1"), path)
+    snapshot_file.write(empty(AT, "v1"), path)
     with somebody_elses_turn(path):  # the first is taken up at once
         state = State(path, "c1", _version, changes=lambda: changes[0])
         state.SHORTEST = 0.0
         state.SHARE = 1000.0
         assert state.current.view == "v1"
-        published.write(empty(AT, "v2"), path)
+        snapshot_file.write(empty(AT, "v2"), path)
         assert not state.refresh()
         changes[0] += 1
         wait_until(state.refresh)

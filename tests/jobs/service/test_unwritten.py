@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from jobs.service.decide import Decided
-from jobs.service.review import AdmissionRequest, GroupVersionKind
-from jobs.service.spool import Spool
-from jobs.service.unwritten import Unwritten, shared
+from jobs.server.webhook.decision_log import Spool
+from jobs.server.webhook.handler import Decided
+from jobs.server.webhook.review import AdmissionRequest, GroupVersionKind
+from jobs.server.webhook.unwritten import Unwritten, shared
 from tests.support.service import decided
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="memory without a file")

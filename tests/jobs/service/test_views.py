@@ -7,23 +7,15 @@ import msgspec
 import numpy as np
 import pytest
 
-from jobs.clusters import Served
-from jobs.service.live import Live
-from jobs.service.renewing import alike
-from jobs.service.reservations import Reservations
-from jobs.service.views import Views
-from rules import changes
-from rules.policy import Policy
-from rules.view import Reservation, View
-from tests.support.advised import (
-    AGGRESSOR,
-    AGGRESSOR_LABELS,
-    VICTIM,
-    learned,
-    node_row,
-    placement_row,
-    workflow_row,
-)
+from jobs.config.wiring import Served
+from jobs.server.state.assumed_pods import Reservations
+from jobs.server.state.cluster_cache import Live
+from jobs.server.state.views import Views
+from jobs.server.webhook.renewing import alike
+from rules.view import updates
+from rules.view.policy import Policy
+from rules.view.view import Reservation, View
+from tests.support.advised import AGGRESSOR, AGGRESSOR_LABELS, VICTIM, learned, node_row, placement_row, workflow_row
 from tests.support.service import AT
 
 NODES = [node_row("a"), node_row("b")]
@@ -88,13 +80,13 @@ def views(source: Source, book: Reservations) -> Views:
 def kept_current(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """One for each view that was brought up to date rather than made anew."""
     made: list[int] = []
-    real = changes.updated
+    real = updates.updated
 
     def counting(view: View, *args: Any) -> View:
         made.append(1)
         return real(view, *args)
 
-    monkeypatch.setattr("jobs.service.views.updated", counting)
+    monkeypatch.setattr("jobs.server.state.views.updated", counting)
     return made
 
 
@@ -224,7 +216,7 @@ def test_after_an_error_the_view_is_kept_current(
 
     source.event("pods", "ADDED", _pod("q", "b"))
     with monkeypatch.context() as patching:
-        patching.setattr("jobs.service.views.updated", fail)
+        patching.setattr("jobs.server.state.views.updated", fail)
         with pytest.raises(RuntimeError):
             views(snapshot, "c1", AT)
     assert _where(views(snapshot, "c1", AT)) == [("a", 1), ("b", 1)]
@@ -234,7 +226,7 @@ def test_many_changes_at_once_come_to_the_same(views: Views, source: Source, mon
     snapshot = learned(nodes=NODES)
     source.sync([])
     views(snapshot, "c1", AT)
-    monkeypatch.setattr("jobs.service.views._MANY", 3)
+    monkeypatch.setattr("jobs.server.state.views._MANY", 3)
     for number in range(5):
         source.event("pods", "ADDED", _pod(f"p{number}", "ab"[number % 2], "100m"))
     view = views(snapshot, "c1", AT)

@@ -1,10 +1,10 @@
 """What is worked out ahead is what the first pod needs, and a new snapshot begins anew."""
 
-from jobs.service.warming import Warming
-from rules.policy import Policy
+from jobs.server.webhook.warming import Warming
 from rules.recommend import answer
-from rules.view import View
-from rules.warm import busiest, warm
+from rules.view.policy import Policy
+from rules.view.view import View
+from rules.view.warm import busiest, warm
 from tests.support.worlds import World, node, running
 
 WORLD = World(

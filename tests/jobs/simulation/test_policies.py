@@ -8,14 +8,14 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.replay.kernel import Load
+from featurestore.evaluation.replay import Load
 from featurestore.snapshot import TABLES, Snapshot
-from jobs.simulation.outcome import outcome
-from jobs.simulation.policies.load_variation import score
-from jobs.simulation.policies.table import POLICIES
+from jobs.simulation.baselines import score
+from jobs.simulation.policies import POLICIES
 from jobs.simulation.replay import Cluster, Measured, replay
-from jobs.simulation.world import Nodes, Pods, World, by_victim, hardware
-from rules.policy import Policy
+from jobs.simulation.run import outcome
+from jobs.simulation.scenario import Nodes, Pods, World, by_victim, hardware
+from rules.view.policy import Policy
 
 SINCE = datetime(2026, 1, 5, tzinfo=UTC)
 GIB = 2.0**30
@@ -233,7 +233,7 @@ def test_what_few_runs_say_of_hardware_is_drawn_to_the_usual_difference():
 
 
 def test_advice_is_asked_of_the_rules_themselves(monkeypatch):
-    from jobs.simulation.policies import advised
+    from jobs.simulation import advisor_policy
     from rules import recommend
 
     asked = []
@@ -242,8 +242,8 @@ def test_advice_is_asked_of_the_rules_themselves(monkeypatch):
         asked.append(request.function_name)
         return recommend.answer(request, view, policy, **given)
 
-    monkeypatch.setattr(advised, "answer", answer)
-    replay(THREE, partial(advised.Advised, policy=Policy(mode="prefer")))
+    monkeypatch.setattr(advisor_policy, "answer", answer)
+    replay(THREE, partial(advisor_policy.Advised, policy=Policy(mode="prefer")))
     assert asked == ["guest/c", "guest/a", "guest/b"]
 
 

@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from jobs.supervisor import children, clockwork, status
-from jobs.supervisor.board import Board, outcome
-from jobs.supervisor.children import Ended
-from jobs.supervisor.clockwork import Clockwork, Job, names
-from jobs.supervisor.status import Status
+from jobs.runtime import status
+from jobs.runtime.status import Status
+from jobs.supervisor import processes, scheduler
+from jobs.supervisor.processes import Ended
+from jobs.supervisor.scheduler import Clockwork, Job, names
+from jobs.supervisor.status_writer import Board, outcome
 from tests.support.processes import alive
 from tests.support.service import wait_until
 
@@ -29,7 +30,7 @@ def path(tmp_path: Path) -> Path:
 @pytest.fixture
 def run(path: Path, repository: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
     monkeypatch.setenv("PYTHONPATH", str(repository))
-    monkeypatch.setattr(children, "GRACE", 0.2)
+    monkeypatch.setattr(processes, "GRACE", 0.2)
     started: list[Clockwork] = []
 
     def start(*jobs: Job) -> Clockwork:
@@ -86,8 +87,8 @@ def test_a_start_that_falls_into_a_run_is_an_overrun(run: Run, path: Path, tmp_p
 def test_a_start_that_comes_too_late_is_missed(
     run: Run, path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clockwork, "_AT_ONCE", 1)
-    monkeypatch.setattr(clockwork, "_MISFIRE", timedelta(seconds=1))
+    monkeypatch.setattr(scheduler, "_AT_ONCE", 1)
+    monkeypatch.setattr(scheduler, "_MISFIRE", timedelta(seconds=1))
     run(_job("first", "hang", str(tmp_path / "pids"), limit=2.5), _job("second", "exit", "0"))
     wait_until(lambda: sum(job.missed for job in _status(path).jobs.values()) == 1)
 

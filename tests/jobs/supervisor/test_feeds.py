@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobs.supervisor.feeds import Nodes, OverflowingError, Part, Pods
+from jobs.supervisor.batches import Nodes, OverflowingError, Part, Pods
 from pipeline import objects
 from pipeline.collectors.placements import FUNCTION_LABELS
-from pipeline.mangling import Index
+from pipeline.function_names import Index
 from tests.support import kube_objects
 
 T0 = datetime(2026, 1, 1, 0, 10, tzinfo=UTC)

@@ -8,10 +8,10 @@ from pathlib import Path
 import httpx
 import pytest
 
-from featurestore.store import published
+from featurestore.registry import snapshot_file
 from jobs.cli import main
 from jobs.config import load
-from jobs.supervisor import renewing
+from jobs.supervisor import republish
 from tests.support.kube_objects import node
 from tests.support.service import AT, wait_until
 from tests.support.serving import PATIENCE, configured, supervisor
@@ -41,11 +41,11 @@ def test_what_cannot_be_read_is_made_anew_from_the_store(config: Path, content: 
 
 def test_what_can_be_read_stays_and_where_nothing_is_stored_nothing_is_made(config: Path) -> None:
     path = config.parent / "snapshot"
-    published.write(snapshot(AT, {}, version="mine"), path)
+    snapshot_file.write(snapshot(AT, {}, version="mine"), path)
     with supervisor(config) as served:
         served.wait()
         assert httpx.get(served.url + "/readyz").json()["snapshot"] == "mine"
-    assert published.load(path).version == "mine"
+    assert snapshot_file.load(path).version == "mine"
     path.write_bytes(b"damaged")
     (config.parent / "store.duckdb").unlink()
     with supervisor(config) as served:
@@ -57,9 +57,9 @@ def test_what_can_be_read_stays_and_where_nothing_is_stored_nothing_is_made(conf
 
 def test_what_somebody_published_meanwhile_stays(config: Path) -> None:
     settings = load(config)
-    published.write(snapshot(AT, {}, version="learned"), settings.store.snapshot)
-    assert not renewing.renew(settings, datetime.now(UTC))
-    assert published.load(settings.store.snapshot).version == "learned"
+    snapshot_file.write(snapshot(AT, {}, version="learned"), settings.store.snapshot)
+    assert not republish.renew(settings, datetime.now(UTC))
+    assert snapshot_file.load(settings.store.snapshot).version == "learned"
 
 
 def _status(url: str) -> str:

@@ -15,15 +15,16 @@ import httpx
 import msgspec
 import pytest
 
-from featurestore.store import decisions, published
-from featurestore.store.decisions import Spool
-from featurestore.store.duck import Store
+from featurestore.registry import snapshot_file
+from featurestore.store import spool
+from featurestore.store.database import Store
+from featurestore.store.spool import Spool
 from jobs.config import Settings, load
-from jobs.service.process import Process
-from jobs.service.replication import digests
-from jobs.service.state import State
+from jobs.runtime.status import WriterStatus
+from jobs.server.api import replication
+from jobs.server.main import Process
+from jobs.server.state.loader import State
 from jobs.supervisor.replica import Replica
-from jobs.supervisor.status import WriterStatus
 from tests.featurestore.store.test_decisions_spool import decision
 from tests.support.advised import AGGRESSOR, LABELS, learned, node_row, placement_row
 from tests.support.processes import alive
@@ -51,17 +52,17 @@ def _replica(directory: Path, url: str, told: list[WriterStatus]) -> Replica:
 
 @pytest.fixture
 def sent(tmp_path: Path) -> bytes:
-    published.write(snapshot(AT, {}, version="sent"), tmp_path / "sent")
+    snapshot_file.write(snapshot(AT, {}, version="sent"), tmp_path / "sent")
     return (tmp_path / "sent").read_bytes()
 
 
 def _control(schema: int = 2) -> Reply:
     content = msgspec.json.encode([schema, [], [], []])
-    return Reply(content, headers=digests.headers(digests.of(content)))
+    return Reply(content, headers=replication.headers_digests(replication.of(content)))
 
 
 def _whole(content: bytes) -> Reply:
-    return Reply(content, headers=digests.headers(hashlib.sha256(content).hexdigest()))
+    return Reply(content, headers=replication.headers_digests(hashlib.sha256(content).hexdigest()))
 
 
 def test_what_did_not_change_is_not_fetched_again_even_after_a_start(tmp_path: Path, sent: bytes) -> None:
@@ -78,7 +79,7 @@ def test_what_did_not_change_is_not_fetched_again_even_after_a_start(tmp_path: P
     with answering(reply) as url:
         _replica(tmp_path, url, told).fetch()
         _replica(tmp_path, url + "/", told).fetch()
-    assert published.load(tmp_path / "snapshot").version == "sent"
+    assert snapshot_file.load(tmp_path / "snapshot").version == "sent"
     assert [one.exchanges["snapshot"] for one in told] == [{"changed": 1}, {"unchanged": 1}]
     assert [one.confirmed for one in told] == [100.0, 100.0]
     assert {request.headers["authorization"] for request in asked} == {"Bearer s3cret"}
@@ -110,7 +111,7 @@ def _file(path: Path) -> tuple[int, int, bytes]:
 
 @pytest.mark.parametrize("how", list(_bad(b"x" * 10)))
 def test_a_body_that_is_not_what_the_writer_has_is_refused(tmp_path: Path, sent: bytes, how: str) -> None:
-    published.write(snapshot(AT, {}, version="former"), tmp_path / "snapshot")
+    snapshot_file.write(snapshot(AT, {}, version="former"), tmp_path / "snapshot")
     before = _file(tmp_path / "snapshot")
     told: list[WriterStatus] = []
     with answering(lambda asked: _control() if asked.path.endswith("control") else _bad(sent)[how]) as url:
@@ -146,7 +147,7 @@ def test_a_snapshot_of_another_version_is_not_none_to_who_has_nothing(tmp_path: 
         offered[0] = other
         replica.fetch()
     assert (state.unreadable, state.current.view) == (False, "sent")
-    assert published.load(tmp_path / "snapshot").version == "sent"
+    assert snapshot_file.load(tmp_path / "snapshot").version == "sent"
     assert told[-1].exchanges["snapshot"] == {"failed": 3, "changed": 1}
     assert known == [None, *[f'"{hashlib.sha256(each).hexdigest()}"' for each in (other, other, sent)]]
 
@@ -185,7 +186,7 @@ def test_decisions_stay_until_the_writer_has_them(tmp_path: Path) -> None:
 def _publish(directory: Path, version: str, busy: str) -> None:
     nodes = [node_row("a"), node_row("b")]
     placements = [placement_row("training", busy, AGGRESSOR)]
-    published.write(learned(version=version, nodes=nodes, placements=placements), directory / "snapshot")
+    snapshot_file.write(learned(version=version, nodes=nodes, placements=placements), directory / "snapshot")
 
 
 def _pod(name: str) -> dict[str, Any]:
@@ -281,7 +282,7 @@ def test_two_replicas_answer_rightly_through_a_swap_and_a_death_and_every_decisi
                 wait_until(lambda: _spooled(places["writer"]) | {*_stored(store)} == {*decided}, PATIENCE)
                 wait_until(lambda: not _spooled(places["one"]) | _spooled(places["two"]), PATIENCE)
                 wait_until(lambda: (two.metric(silent) or 9.0) < 1.0, PATIENCE)
-            decisions.flush(store, written.store.spool)
+            spool.flush(store, written.store.spool)
     assert sorted(_stored(store)) == sorted(decided)
     assert len(decided) == 10
 
@@ -307,4 +308,4 @@ def _spooled(place: Path) -> set[str]:
 
 
 def _stored(store: Store) -> list[str]:
-    return [row["decision"] for row in store.read(lambda con: decisions.recent(con, limit=1000)).to_pylist()]
+    return [row["decision"] for row in store.read(lambda con: spool.recent(con, limit=1000)).to_pylist()]

@@ -12,9 +12,10 @@ from pathlib import Path
 import httpx
 import pytest
 
-from featurestore.store import decisions, published
-from featurestore.store.duck import Store
-from jobs.service import counts
+from featurestore.registry import snapshot_file
+from featurestore.store import spool
+from featurestore.store.database import Store
+from jobs.metrics import counters
 from tests.support import kube_objects
 from tests.support.kube_server import serving
 from tests.support.processes import alive
@@ -48,7 +49,7 @@ def test_it_answers_reviews_stores_the_decisions_and_leaves_nothing_behind(tmp_p
         assert served.process.wait(30) == 0
         assert not any(alive(pid) for pid in family)
     store = Store(config.parent / "store.duckdb")
-    kept = store.read(lambda con: decisions.recent(con, limit=10)).to_pylist()
+    kept = store.read(lambda con: spool.recent(con, limit=10)).to_pylist()
     assert [(row["decision"], row["namespace"], row["mode"]) for row in kept] == [("decision-1", "team", "observe")]
     assert not list((config.parent / "spool").glob("decisions-*"))
 
@@ -70,7 +71,7 @@ def test_a_new_snapshot_is_taken_up_while_serving(served: Serving, directory: Pa
     assert httpx.get(served.url + "/v1/nodes").json()["total"] == 0
     node = {"cluster": "c1", "node": "n1", "ready": True, "schedulable": True, "labels": "{}", "taints": "[]",
             "allocatable": '{"cpu": 4}', "cpu_cores": 4.0, "gpu_count": 0}  # fmt: skip
-    published.write(snapshot(AT, {"nodes": [node]}, version="fresh"), directory / "snapshot")
+    snapshot_file.write(snapshot(AT, {"nodes": [node]}, version="fresh"), directory / "snapshot")
     wait_until(lambda: httpx.get(served.url + "/readyz").json()["snapshot"] == "fresh")
     assert httpx.get(served.url + "/v1/nodes").json()["total"] == 1
 
@@ -78,7 +79,7 @@ def test_a_new_snapshot_is_taken_up_while_serving(served: Serving, directory: Pa
 def test_a_serving_process_that_dies_is_replaced_and_its_counts_go_on(served: Serving, directory: Path) -> None:
     httpx.post(served.url + "/mutate", content=encoded(review()))
     [status] = Path(tempfile.gettempdir()).glob(f"colocate-serve-{served.process.pid}-*/serving-0.json")
-    wait_until(lambda: sum(counts.read(status).decisions.values()) == 1)
+    wait_until(lambda: sum(counters.read(status).decisions.values()) == 1)
     [pid] = served.family()
     os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not alive(pid))
@@ -109,7 +110,7 @@ def test_decisions_that_went_with_a_killed_process_are_counted_by_the_next(tmp_p
         assert f'"at_most": {int(dropped)}' in served.log()
         served.process.send_signal(signal.SIGTERM)
         assert served.process.wait(30) == 0
-    rows = Store(config.parent / "store.duckdb").read(lambda con: decisions.recent(con, limit=1000)).num_rows
+    rows = Store(config.parent / "store.duckdb").read(lambda con: spool.recent(con, limit=1000)).num_rows
     assert rows <= answered <= rows + dropped
 
 

@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from featurestore.store import queries
-from featurestore.store.duck import Store
+from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
-from jobs.supervisor import status, watching
-from jobs.supervisor.board import Board
-from jobs.supervisor.watching import Watches
+from jobs.runtime import status
+from jobs.supervisor import watches
+from jobs.supervisor.status_writer import Board
+from jobs.supervisor.watches import Watches
 from tests.support import kube_objects, kube_server
 from tests.support.kube_server import KubeServer, serving
 from tests.support.service import wait_until
@@ -157,7 +158,7 @@ def test_what_ends_with_the_supervisor_is_written(server: KubeServer, store: Sto
 def test_while_others_hold_the_store_what_is_seen_waits(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(watching, "_PATIENCE", timedelta(milliseconds=50))
+    monkeypatch.setattr(watches, "_PATIENCE", timedelta(milliseconds=50))
     with watched():
         wait_until(lambda: "old" in lives(store))
         done = threading.Event()
@@ -189,8 +190,8 @@ def _watch(directory: Path, resource: str) -> status.WatchStatus:
 def test_a_server_that_fails_is_a_failed_run_and_is_come_back_to(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(watching, "RECORD", timedelta(seconds=0.1))
-    monkeypatch.setattr(watching, "_FAILING", 1)
+    monkeypatch.setattr(watches, "RECORD", timedelta(seconds=0.1))
+    monkeypatch.setattr(watches, "_FAILING", 1)
     server.script = [kube_server.status(500, "overloaded")] * 4
 
     def outcomes(source: str) -> list[tuple[str, str, int]]:
@@ -213,7 +214,7 @@ def test_a_server_that_fails_is_a_failed_run_and_is_come_back_to(
 def test_a_cluster_that_cannot_be_logged_in_to_is_told_and_tried_again(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(watching, "_FAILING", 1)
+    monkeypatch.setattr(watches, "_FAILING", 1)
     config = tmp_path / "kubeconfig"
     good = config.read_text()
     config.write_text("{}")

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobs.disks.layout import lay_out_of
+from jobs.disks.inputs import lay_out_of
 from pipeline.disk_records import DiskPod
 from pipeline.objects import disks as wire
-from rules.disks.volumes import Volumes
-from rules.policy import Policy
+from rules.disks.requests import Volumes
 from rules.recommend import recommend
+from rules.view.policy import Policy
 from tests.support import scheduling
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
 from tests.support.manifests import check

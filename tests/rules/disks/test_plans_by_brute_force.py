@@ -16,12 +16,12 @@ from pipeline.disk_records import (
     StorageClass,
     Volume,
 )
-from rules.disks import filters, neighbours
+from rules.disks import filters
 from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, DEDICATED, TOLERATIONS, TYPES, parse
+from rules.disks.inventory import Objects, lay_out
 from rules.disks.offers import Question, offer
 from rules.disks.plan import plan
 from rules.disks.requests import requests
-from rules.disks.state import Objects, lay_out
 from rules.disks.taints import NO_SCHEDULE, TAINT
 
 MIB = 2**20
@@ -242,7 +242,7 @@ def test_filters_of_single_capacities_commute(drives, wanted, notes):
         disks,
         own="app=web:default",
         reservation="default-web-0",
-        avoided=neighbours.avoided(pod, affinities, disks),
+        avoided=filters.avoided(pod, affinities, disks),
     )
     single = (filters.no_schedule, filters.repulsion, filters.dedicated, filters.anti_affinity)
     results = set()

@@ -9,7 +9,7 @@ from rules.disks import dedication
 from rules.disks.annotations import parse
 from rules.disks.dedication import Change, changes, patch, undoing
 from rules.disks.plan import Plan
-from rules.disks.reserving import Step, requested, settled, step, written
+from rules.disks.reservations import Step, requested, settled, step, written
 from rules.disks.taints import TAINT, encoded
 from tests.support.disks import ANNOTATIONS, capacity, lay_out_of, pod, reservation, using
 

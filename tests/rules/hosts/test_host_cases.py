@@ -4,7 +4,7 @@ import hashlib
 
 import pytest
 
-from rules.hosts import keys
+from rules.hosts import labels
 from tests.support.hosting import (
     APART,
     SINK,
@@ -39,11 +39,11 @@ ONLY_NAME = {"labels", "name", "namespace"}
     ],
 )
 def test_case_1_keys_and_hashes(value, expected):
-    assert keys.digest(value) == expected
+    assert labels.digest(value) == expected
 
 
 def test_case_1_length_of_the_part_behind_the_slash():
-    lengths = [len(key("x").partition("/")[2]) for key in (keys.colocation, keys.exlocation, keys.isolation)]
+    lengths = [len(key("x").partition("/")[2]) for key in (labels.colocation, labels.exlocation, labels.isolation)]
     assert lengths == [55, 55, 54]
 
 

@@ -4,8 +4,8 @@ import pytest
 
 from pipeline.errors import BadInput
 from pipeline.records import PodSelection, Requirement, Taint
-from rules.hosts.cluster import StreamPod
-from rules.hosts.job import read
+from rules.hosts.nodes import StreamPod
+from rules.hosts.parse import read
 from tests.support.hosting import host, hosts, job, manifests, placed, planned, refused
 
 BLUE = {"streams.ibm.com/hostpool": "blue"}
@@ -186,7 +186,7 @@ def test_time_that_runs_out_is_undecided_and_refused():
     from datetime import timedelta
 
     from jobs.hosts.solver import within
-    from rules.hosts.cluster import Cluster
+    from rules.hosts.nodes import Cluster
     from rules.hosts.plan import Refused, plan
 
     ring = [f'hostExlocation("t{at}"), hostExlocation("t{(at + 1) % 5}")' for at in range(5)]

@@ -5,8 +5,8 @@ import re
 import kubernetes_validate
 import pytest
 
-from rules.hosts import keys
-from rules.labels import legal_value
+from rules.hosts import labels
+from rules.view.labels import legal_value
 from tests.support.hosting import host, hosts, job, manifests, own_labels, placed
 from tests.support.placements import placements, schedulable
 
@@ -31,7 +31,7 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
     ],
 )
 def test_names_of_isolated_operators_become_label_values(name, expected):
-    assert keys.sanitised(name) == expected
+    assert labels.sanitised(name) == expected
     assert legal_value(expected)
 
 
@@ -53,21 +53,21 @@ def test_two_isolated_operators_of_one_pe_and_an_isolated_pe_beside_it():
         {"id": 1, "operators": [{"name": "C", "placement": "hostIsolation"}]},
     ])  # fmt: skip
     both, one = manifests(placed(given, hosts("n1", "n2")))
-    assert own_labels(both) == {keys.isolation("C"): "C"}
-    assert own_labels(one) == {keys.isolation("A"): "A", keys.isolation("B"): "B"}
+    assert own_labels(both) == {labels.isolation("C"): "C"}
+    assert own_labels(one) == {labels.isolation("A"): "A", labels.isolation("B"): "B"}
     assert len(both["spec"]["affinity"]["podAntiAffinity"][REQUIRED]) == 2
 
 
 def test_a_group_in_which_a_pe_has_two_tokens_gets_one_label_and_its_term_alone():
     given = job('hostColocation("a")', 'hostColocation("a"), hostColocation("b")', 'hostColocation("b")', "")
     *members, alone = manifests(placed(given, hosts("n1")))
-    group = keys.group(("a", "b"))
+    group = labels.group(("a", "b"))
     assert re.fullmatch(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?", group.partition("/")[2])
     for pod, tokens in zip(members, ("a", "ab", "b"), strict=True):
         [term] = pod["spec"]["affinity"]["podAffinity"][REQUIRED]
         expression, of_job = term["labelSelector"]["matchExpressions"]
         assert expression["key"] == group
-        assert own_labels(pod) == {group: "a", **{keys.colocation(token): token for token in tokens}}
+        assert own_labels(pod) == {group: "a", **{labels.colocation(token): token for token in tokens}}
         assert of_job == {"key": "streams.ibm.com/job", "operator": "In", "values": ["ex"]}
     assert own_labels(alone) == {}
 
@@ -75,7 +75,7 @@ def test_a_group_in_which_a_pe_has_two_tokens_gets_one_label_and_its_term_alone(
 def test_a_group_of_single_tokens_keeps_them():
     pods = manifests(placed(job(*['hostColocation("a")'] * 2), hosts("n1")))
     for pod in pods:
-        assert own_labels(pod) == {keys.colocation("a"): "a"}
+        assert own_labels(pod) == {labels.colocation("a"): "a"}
 
 
 def _fields(pod):
@@ -164,5 +164,5 @@ def test_pods_that_have_the_fewest_nodes_to_go_to_come_first():
 
 
 def test_names_of_pods():
-    assert keys.pod_name("ex", 0) == "ex-0"
-    assert keys.pod_name("My_Job", "Pe.1") == "my-job-pe.1"
+    assert labels.pod_name("ex", 0) == "ex-0"
+    assert labels.pod_name("My_Job", "Pe.1") == "my-job-pe.1"

@@ -7,14 +7,14 @@ from datetime import UTC, datetime, timedelta
 from msgspec import structs
 
 from pipeline.records import Taint
-from rules.hosts import keys
-from rules.hosts.actions import released, wanted
-from rules.hosts.cluster import StreamPod
+from rules.hosts import labels
+from rules.hosts.nodes import StreamPod
+from rules.hosts.plan import released, wanted
 from tests.support.hosting import changed, host, hosts, job, manifests, placed, refused
 
 SHARED = {"P": "createPool({size=2u}, Sys.Shared)"}
 OWN = {"P": "createPool({size=2u}, Sys.Exclusive)"}
-MEMBER = keys.member("ex", "P")
+MEMBER = labels.member("ex", "P")
 START = datetime(2026, 1, 1, tzinfo=UTC)
 
 
@@ -73,9 +73,9 @@ def test_what_a_shared_pool_asks_of_nodes():
     found = placed(job("host(P[1])", "host(P)", hostPools=SHARED), hosts("n1", "n2", "n3"))
     first, second = wanted(found, [each.node for each in hosts("n1", "n2", "n3")])
     assert (first.name, first.labels, first.taints) == ("n1", {MEMBER: "ex"}, ())
-    assert (second.name, second.labels) == ("n2", {MEMBER: "ex", keys.member("ex", "P", 1): "ex"})
+    assert (second.name, second.labels) == ("n2", {MEMBER: "ex", labels.member("ex", "P", 1): "ex"})
     indexed, pooled = manifests(found)
-    for pod, key in ((indexed, keys.member("ex", "P", 1)), (pooled, MEMBER)):
+    for pod, key in ((indexed, labels.member("ex", "P", 1)), (pooled, MEMBER)):
         [term] = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][
             "nodeSelectorTerms"
         ]
@@ -87,7 +87,7 @@ def test_keys_are_digests_of_job_pool_and_index():
     import hashlib
 
     digest = hashlib.sha1(b"ex/P/1").hexdigest().upper()
-    assert keys.member("ex", "P", 1) == f"streams.ibm.com/hostpool-member.{digest}"
+    assert labels.member("ex", "P", 1) == f"streams.ibm.com/hostpool-member.{digest}"
     assert f"streams.ibm.com/hostpool-member.{hashlib.sha1(b'ex/P').hexdigest().upper()}" == MEMBER
 
 
@@ -117,8 +117,8 @@ def test_a_pod_that_tolerates_everything_is_kept_off_exclusive_nodes_by_their_la
 
 
 def test_exclusive_nodes_run_no_pe_of_another_job_and_are_in_no_pool_of_one():
-    nodes = [host("n1"), host("n2", {keys.member("other", "Q"): "other"}), *hosts("n3", "n4"), host("n5")]
-    nodes[4] = host("n5", taints=[Taint(keys.EXCLUSIVE, "NoSchedule", "other")])
+    nodes = [host("n1"), host("n2", {labels.member("other", "Q"): "other"}), *hosts("n3", "n4"), host("n5")]
+    nodes[4] = host("n5", taints=[Taint(labels.EXCLUSIVE, "NoSchedule", "other")])
     pods = [
         StreamPod("other", "default", "n1", {}),
         StreamPod("ex", "default", "n3", {}),
@@ -150,19 +150,19 @@ def test_nodes_are_chosen_so_that_a_placement_is_left():
 
 def test_pools_with_tags_take_only_tagged_nodes():
     pools = {"P": 'createPool({size=1u, tags=["ib", "blue"]}, Sys.Shared)'}
-    both = {keys.tag("ib"): "", keys.tag("blue"): "x"}
-    nodes = [host("n1", {keys.TAG: "ib"}), host("n2", {keys.tag("ib"): ""}), host("n3", both)]
+    both = {labels.tag("ib"): "", labels.tag("blue"): "x"}
+    nodes = [host("n1", {labels.TAG: "ib"}), host("n2", {labels.tag("ib"): ""}), host("n3", both)]
     assert placed(job("host(P)", hostPools=pools), nodes).pools == {"P": ("n3",)}
 
 
 def test_release_takes_off_what_is_the_job_s_and_nothing_else():
-    theirs = Taint(keys.EXCLUSIVE, "NoSchedule", "other")
+    theirs = Taint(labels.EXCLUSIVE, "NoSchedule", "other")
     nodes = hosts("n1", "n2", "n3")
     mine = after(placed(job("host(P[0])", hostPools=OWN), nodes), nodes)
-    mine[2] = host("n3", {keys.member("other", "Q"): "other", keys.TAG: "blue"}, taints=[theirs])
+    mine[2] = host("n3", {labels.member("other", "Q"): "other", labels.TAG: "blue"}, taints=[theirs])
     found = released("ex", [each.node for each in mine])
     assert [(each.name, set(each.stale), each.untaint) for each in found] == [
-        ("n1", {MEMBER, keys.member("ex", "P", 0)}, True),
+        ("n1", {MEMBER, labels.member("ex", "P", 0)}, True),
         ("n2", {MEMBER}, True),
     ]
     assert released("ex", [each.node for each in nodes]) == []

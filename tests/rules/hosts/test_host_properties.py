@@ -4,8 +4,7 @@ from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
 
 from pipeline.records import Taint
-from rules.hosts.actions import wanted
-from rules.hosts.plan import Plan
+from rules.hosts.plan import Plan, wanted
 from tests.support.hosting import changed, host, job, manifests, planned
 from tests.support.placements import placements, schedulable
 

@@ -4,7 +4,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from rules.hosts.job import read
+from rules.hosts.parse import read
 from tests.support.hosting import host, hosts, manifests, placed
 
 FIELDS = """

@@ -3,13 +3,13 @@
 import pytest
 
 from pipeline.errors import BadInput
-from rules.hosts import clauses, program
-from rules.hosts.job import read
+from rules.hosts import spl_clauses, spl_program
 from rules.hosts.model import Host, Placement, Pool
+from rules.hosts.parse import read
 
 
 def placement(text):
-    return clauses.placement(text, "here")
+    return spl_clauses.placement(text, "here")
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ TAGS = ("ib", "blue")
     ],
 )
 def test_the_forms_of_pools(text, expected):
-    assert clauses.pool("P", text, "here") == expected
+    assert spl_clauses.pool("P", text, "here") == expected
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_an_error_in_a_clause_names_line_and_column(text, where):
 )
 def test_an_error_in_a_pool_names_line_and_column(text, where):
     with pytest.raises(BadInput) as caught:
-        clauses.pool("P", text, "here")
+        spl_clauses.pool("P", text, "here")
     assert str(caught.value).startswith(f"here: {where}")
 
 
@@ -132,7 +132,7 @@ public composite Main(output Out) {
 
 
 def test_a_whole_program():
-    operators, pools = program.read(SIX, "here")
+    operators, pools = spl_program.read(SIX, "here")
     assert [each.name for each in operators] == ["Source", "Split", "Sink"]
     source, split, sink = (each.placement for each in operators)
     assert source == Placement(hosts=(Host(pool="P2", index=3),), colocations=("a",))
@@ -161,7 +161,7 @@ composite Main {
 
 
 def test_composites_are_opened_and_hand_their_placement_on():
-    operators, _ = program.read(NESTED, "here")
+    operators, _ = spl_program.read(NESTED, "here")
     found = {each.name: each.placement for each in operators}
     assert list(found) == ["Source", "Comp.Out", "Comp.Log", "Comp2.Out", "Comp2.Log"]
     assert found["Comp.Out"] == Placement(
@@ -193,14 +193,14 @@ def test_composites_are_opened_and_hand_their_placement_on():
 )  # fmt: skip
 def test_an_error_in_a_program_names_line_and_column(text, where):
     with pytest.raises(BadInput) as caught:
-        program.read(text, "here")
+        spl_program.read(text, "here")
     assert str(caught.value).startswith(f"here: {where}")
 
 
 def test_a_composite_that_holds_itself_is_an_error_and_no_endless_loop():
     text = "composite Main { graph () as X = A() {} }\ncomposite A { graph () as Y = A() {} }"
     with pytest.raises(BadInput, match="line 2, column 11: composite A holds itself"):
-        program.read(text, "here")
+        spl_program.read(text, "here")
 
 
 def _operator(name, *tokens):
@@ -266,9 +266,9 @@ def test_a_short_text_of_too_many_operators_is_an_error(last):
         f"composite C{at} {{ graph () as A = C{at + 1}() {{}} () as B = C{at + 1}() {{}} }}\n" for at in range(40)
     )
     with pytest.raises(BadInput, match=r"spl: line 1, column 11: composite C0 holds more than 20000 operators"):
-        program.read(f"{text} composite C40 {{ graph {last} }}", "spl")
+        spl_program.read(f"{text} composite C40 {{ graph {last} }}", "spl")
 
 
 def test_a_text_longer_than_any_program_is_an_error():
     with pytest.raises(BadInput, match=r"^spl: longer than 1048576 characters$"):
-        program.read(1024 * 1024 * "(" + ")", "spl")
+        spl_program.read(1024 * 1024 * "(" + ")", "spl")

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rules.hpa import amounts, pods
-from rules.hpa.action import apply
-from rules.hpa.errors import Contradiction
+from pipeline.records import TEMPLATES
+from rules.hpa import amounts, mutate
+from rules.hpa.amounts import Contradiction
 from rules.hpa.model import Consumer
-from rules.hpa.needs import Stated, Workload
-from rules.templates import TEMPLATES
+from rules.hpa.mutate import apply
+from rules.hpa.requirements import Stated, Workload
 from tests.support.intents import allocatable, consumer, label
 
 API = {"CronJob": "batch/v1", "Job": "batch/v1", "Pod": "v1", "ReplicationController": "v1"}
@@ -80,7 +80,7 @@ def test_case_1_the_wish_is_written_only_where_the_cluster_has_it(has_gpu: bool)
     gpu = {"nvidia.com/gpu": 1} if has_gpu else {}
     both = {"cpu": 4000, "memory": 10**9, **gpu}
     assert main(pod) == {"requests": both, "limits": both}
-    assert pods.exclusive(pod, "main")
+    assert mutate.exclusive(pod, "main")
 
 
 @pytest.mark.parametrize("given", ["500m", 0.5, "0.5", "0.50"])
@@ -235,7 +235,7 @@ def test_case_21_exclusive_cores(needs: Any, sidecar: dict[str, Any] | None, war
     found = apply([manifest("Deployment", "web", *containers)], [consumer(*needs)], "A", nothing)
     assert [said for said in warned if not any(said in each for each in found.warnings)] == []
     assert len(found.warnings) == len(warned)
-    assert pods.exclusive(pod_of(found.manifests[0]), "main") is (needs is GUARANTEED and sidecar is None)
+    assert mutate.exclusive(pod_of(found.manifests[0]), "main") is (needs is GUARANTEED and sidecar is None)
 
 
 def test_case_22_17_intents_of_one_object_hold_together() -> None:

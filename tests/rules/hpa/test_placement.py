@@ -7,12 +7,12 @@ import pytest
 
 from pipeline.objects import pod_of
 from pipeline.records import Node, Pod, Taint
-from rules.advice import Advice
-from rules.candidates import Candidates
+from rules.framework.advice import Advice
+from rules.framework.candidates import Candidates
 from rules.hpa.fleet import Fleet, of_records
 from rules.hpa.model import Consumer
+from rules.hpa.partitions import Company
 from rules.hpa.placement import Placed, place
-from rules.partitions import Company
 from tests.support.fleets import G, fleet, intents, node
 from tests.support.intents import allocatable, consumer, label
 

@@ -9,13 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipeline.records import Node
-from rules import partitions
-from rules.hpa.errors import Contradiction
+from rules.hpa import partitions
+from rules.hpa.amounts import Contradiction
 from rules.hpa.fleet import of_records
 from rules.hpa.model import Consumer
-from rules.hpa.needs import needs
 from rules.hpa.packing import NO, UNDECIDED, YES, Thing, pack
 from rules.hpa.placement import Placed, place
+from rules.hpa.requirements import needs
 from tests.support.fleets import fits, fleet, intents, node
 from tests.support.intents import allocatable, consumer, label
 

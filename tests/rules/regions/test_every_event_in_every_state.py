@@ -6,7 +6,7 @@ from itertools import product
 
 from rules.regions.events import Event, Outcome
 from rules.regions.machine import TABLE, row_of, step
-from rules.regions.region import Mark, Region, State
+from rules.regions.model import Mark, Region, State
 from tests.support.regions import (
     NOON,
     BecameHealthy,

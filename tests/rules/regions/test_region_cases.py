@@ -1,6 +1,6 @@
 """The worked cases of consistent regions, one test each."""
 
-from rules.regions.region import restarted
+from rules.regions.model import restarted
 from tests.support.regions import (
     BecameHealthy,
     BlockingCheckpointDone,

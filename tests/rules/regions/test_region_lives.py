@@ -4,10 +4,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from rules.regions.events import Event, Notification, Outcome, Timer, over
+from rules.regions.events import Event, Notification, Outcome, Timer, over, read
 from rules.regions.machine import step
-from rules.regions.notifications import read
-from rules.regions.region import Mark, Region, RegionStatus, State, restarted
+from rules.regions.model import Mark, Region, RegionStatus, State, restarted
 from tests.support.regions import (
     NOON,
     BecameHealthy,

@@ -6,9 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from rules.regions.events import Event
-from rules.regions.machine import step
-from rules.regions.membership import respecified
-from rules.regions.region import Mark, Region, RegionStatus, State
+from rules.regions.machine import respecified, step
+from rules.regions.model import Mark, Region, RegionStatus, State
 from tests.support.regions import (
     NOON,
     BecameHealthy,

@@ -6,9 +6,8 @@ import msgspec
 import pytest
 
 from pipeline.errors import BadInput
-from rules.regions.events import Notification
-from rules.regions.notifications import read
-from rules.regions.region import State, initial, restarted
+from rules.regions.events import Notification, read
+from rules.regions.model import State, initial, restarted
 from rules.regions.resource import region_of, spec_of, wire
 from tests.support.regions import BecameHealthy, CheckpointDone, Played, periodic
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from rules.regions.document import markdown
 from rules.regions.machine import TABLE
-from rules.regions.region import State
+from rules.regions.model import State
+from tools.docgen.region_transitions import markdown
 
 ROOT = Path(__file__).parents[3]
 PAGE = Path(os.environ.get("COLOCATION_SHARED", ROOT.parent / "shared")) / "spec" / "consistent-region.md"
@@ -29,7 +29,7 @@ Change = tuple[set[State], set[tuple[str, str]], set[str]]
 
 def test_the_document_holds_the_table_that_runs() -> None:
     text = (ROOT / "docs" / "consistent-regions.md").read_text(encoding="utf-8")
-    assert markdown() in text, "docs/consistent-regions.md: run python -m jobs.regions.reference and paste"
+    assert markdown() in text, "docs/consistent-regions.md: run python -m tools.docgen.region_api and paste"
 
 
 def _asked_for(page: str) -> dict[tuple[State, str], Change]:

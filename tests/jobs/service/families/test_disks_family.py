@@ -3,9 +3,9 @@
 import json
 from datetime import UTC, datetime
 
-from jobs.service.families.disks import disks
+from jobs.metrics.cluster import disks
+from pipeline.collectors.base import text
 from pipeline.collectors.disks import decode
-from pipeline.collectors.objects import text
 from tests.support.metrics import key, samples
 from tests.support.snapshots import snapshot
 

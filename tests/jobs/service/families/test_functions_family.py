@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from jobs.service.families.functions import functions
+from jobs.metrics.model import functions
 from tests.support.metrics import samples
 from tests.support.snapshots import snapshot
 

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from jobs.service.families.nodes import nodes
+from jobs.metrics.cluster import nodes
 from tests.support.metrics import key, samples
 from tests.support.snapshots import snapshot
 

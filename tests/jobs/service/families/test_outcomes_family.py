@@ -1,7 +1,7 @@
 """The outcomes' family: pods by whether they followed, and a ratio only where some pod ran."""
 
-from jobs.service.families.outcomes import outcomes
-from jobs.supervisor.status import OutcomeStatus
+from jobs.metrics.webhook import outcomes
+from jobs.runtime.status import OutcomeStatus
 from tests.support.metrics import key, samples
 
 

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from jobs.service.families.pairs import pairs
+from jobs.metrics.model import pairs
 from tests.support.metrics import key, samples
 from tests.support.snapshots import snapshot
 

@@ -5,9 +5,9 @@ from pathlib import Path
 import httpx
 
 from featurestore.store.control import Control
-from jobs.service import counts
-from jobs.service.counts import Tally
-from jobs.service.families.refusals import refusals
+from jobs.metrics import counters
+from jobs.metrics.counters import Tally
+from jobs.metrics.webhook import refusals
 from tests.support.metrics import key, samples
 from tests.support.service import Fakes, running
 
@@ -42,6 +42,6 @@ def test_processes_add_up_and_a_new_one_goes_on_counting(tmp_path: Path) -> None
     one.turned_down("hpa", "taken")
     other.turned_down("hpa", "taken")
     other.turned_down("disks", "waits")
-    counts.write(other, tmp_path / "serving-1.json")
-    whole = counts.total([one, counts.read(tmp_path / "serving-1.json")])
+    counters.write(other, tmp_path / "serving-1.json")
+    whole = counters.total([one, counters.read(tmp_path / "serving-1.json")])
     assert dict(whole.refusals) == {("hpa", "taken"): 2, ("disks", "waits"): 1}

@@ -12,18 +12,16 @@ import msgspec
 import pytest
 
 from featurestore.store.control import Control
-from jobs.service.admission import Admission
-from jobs.service.counts import Tally
-from jobs.service.decide import Decided
-from jobs.service.desk import Desk
-from jobs.service.intents.stored import Intents
-from jobs.service.intents.watched import Watched
-from jobs.service.reservations import Reservations
-from jobs.service.state import Current
+from jobs.hpa.store import Intents, Watched
+from jobs.metrics.counters import Tally
+from jobs.server.state.assumed_pods import Reservations
+from jobs.server.state.loader import Current
+from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.handler import Admission, Decided
 from pipeline.records import Node
-from rules.hpa.admission import tops
-from rules.policy import Policy
-from rules.view import View
+from rules.hpa.plugin import tops
+from rules.view.policy import Policy
+from rules.view.view import View
 from tests.support import manifests
 from tests.support.intents import allocatable, label, meta
 from tests.support.service import encoded

@@ -9,9 +9,9 @@ from typing import Any
 import httpx
 import pytest
 
-from featurestore.store import tree
+from featurestore.store import control
 from featurestore.store.control import Control
-from jobs import hpa
+from jobs.hpa import files
 from rules.hpa import model
 from tests.support.intents import GROUP, allocatable, example_documents, label, meta, parents, post_example
 from tests.support.service import Fakes, running
@@ -278,11 +278,11 @@ def test_the_usage_example_is_posted_as_it_is_written(tmp_path: Path, version: s
             "analytics": ["ai-model", "logger"], "fwall": ["api-server", "core-fwall"],
         }  # fmt: skip
         # What is stored is what the same documents say in files, so that both are placed and applied alike.
-        kept = Control(tmp_path / "control.sqlite").read(lambda con: tree.below(con, ""))
+        kept = Control(tmp_path / "control.sqlite").read(lambda con: control.below(con, ""))
         written = tmp_path / "intents.yaml"
         written.write_text("---\n".join(example_documents()))
         stored = model.intents((item.path, item.body) for item in kept)
-        assert stored == hpa.read([written]).intents
+        assert stored == files.read([written]).intents
         app = f"{GROUP.rpartition('/deployment')[0]}/apps/fwall"
         _refused(client.delete(app), 409, "hpa-intents/fwall-hpa-intent is for it")
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from featurestore.snapshot import Snapshot
-from jobs.supervisor import status
+from jobs.runtime import status
 from pipeline.errors import BadInput, Temporary
 from tests.support.service import AT, Fakes, decided, encoded, review, running
 from tests.support.snapshots import snapshot

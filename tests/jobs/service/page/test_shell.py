@@ -8,10 +8,10 @@ from pathlib import Path
 import httpx
 import pytest
 
-from jobs.service.auth import Token
+from jobs.server.auth import Token
 from tests.support.service import Fakes, running
 
-FILES = {each.name: each for each in resources.files("jobs.service.page").joinpath("static").iterdir()}
+FILES = {each.name: each for each in resources.files("jobs.server.api").joinpath("static").iterdir()}
 
 
 @pytest.fixture(scope="module")

@@ -1,1 +1,0 @@
-"""Tokens and certificates of an installation, made and renewed by the product itself."""

@@ -1,0 +1,94 @@
+"""One answer for one manifest, outside the service: what ``recommend`` and the demo share.
+
+What was decided, in sentences for people, and the rows of the table of nodes.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from datetime import datetime
+from uuid import uuid4
+
+from featurestore.snapshot import Snapshot
+from jobs.disks import inputs
+from jobs.disks.inputs import Wanted
+from jobs.runtime.deadlines import Beside
+from jobs.runtime.manifests import Manifest
+from pipeline import objects
+from rules.disks.requests import Volumes
+from rules.framework.request import from_pod
+from rules.framework.scoring import told
+from rules.hosts.pod_rules import HostRules
+from rules.recommend import Recommendation, recommend
+from rules.view.policy import Policy
+from rules.view.view import prepare
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """What was recommended for *manifest*."""
+
+    manifest: Manifest
+    recommendation: Recommendation
+
+    def ranked(self) -> Iterator[dict[str, object]]:
+        """Yield the ranked nodes as rows: pod, node, score, reasons in one text."""
+        for node in self.recommendation.nodes:
+            reasons = "; ".join(node.reasons)
+            yield {"pod": self.manifest.name, "node": node.name, "score": node.score, "reasons": reasons}
+
+
+def answer(
+    given: Manifest | Wanted,
+    snapshot: Snapshot,
+    policy: Policy,
+    *,
+    cluster: str,
+    namespace: str | None,
+    at: datetime,
+    hosts: HostRules | None = None,
+    symmetric: bool = False,
+) -> Answer:
+    """Recommend for the pod of *given* from *snapshot*, and *hosts* where it is of a stream job.
+
+    Its volumes are looked for on the disks of *snapshot*, by the claims that stand in its file too; *symmetric* as in
+    `rules.disks.plan.plan`. Raises `BadInput` naming the pod's odd field.
+    """
+    manifest = given.manifest if isinstance(given, Wanted) else given
+    record = objects.pod_of(manifest.pod)
+    labels, prefix = policy.function_labels, policy.label_prefix
+    view = prepare(snapshot, cluster, at, function_labels=labels, label_prefix=prefix, overwritten=policy.overwrites)
+    view = replace(view, hosts=hosts or {})
+    where = namespace or manifest.namespace
+    request = from_pod(manifest.pod, record, view, namespace=where, cluster=cluster, policy=policy)
+    if len(snapshot["disks"]):
+        volumes = given.pod if isinstance(given, Wanted) else inputs.mounting(manifest.pod, where)
+        if volumes is not None and volumes.claims:
+            disks = inputs.of_snapshot(snapshot, cluster, given.beside if isinstance(given, Wanted) else ())
+            request = replace(request, disks=Volumes(volumes, disks, symmetric))
+    return Answer(manifest, recommend(request, view, policy, decision=str(uuid4()), at=at, ask=Beside()))
+
+
+def text(recommendation: Recommendation) -> str:
+    """Return the whole answer for a person: the outcome, a table of nodes, a sentence for each reason."""
+    lines = [_headline(recommendation)]
+    table = [("", "node", "score", "because"), *rows(recommendation)]
+    if len(table) > 1:
+        widths = [max(len(row[column]) for row in table) for column in range(3)]
+        for rank, node, score, why in table:
+            cells = (rank.rjust(widths[0]), node.ljust(widths[1]), score.rjust(widths[2]), why)
+            lines.append("  ".join(cells).rstrip())
+    lines += [f"- {reason.rule}: {reason.sentence}" for reason in recommendation.reasons]
+    return "\n".join(lines)
+
+
+def _headline(recommendation: Recommendation) -> str:
+    pod = f"pod {recommendation.namespace}/{recommendation.pod}"
+    done = {"patched": "gets rules", "unchanged": "is not changed", "left_alone": "is left alone"}
+    said = f"{pod} {done[recommendation.outcome]} (mode {recommendation.mode}, snapshot {recommendation.snapshot})"
+    return said if recommendation.satisfiable else f"{said}; no node can take it now"
+
+
+def rows(recommendation: Recommendation) -> Iterator[tuple[str, str, str, str]]:
+    """Yield (rank, node, score, reasons) of each ranked node, for a table."""
+    for rank, node in enumerate(recommendation.nodes, start=1):
+        yield str(rank), node.name, told(node.score), "; ".join(node.reasons)

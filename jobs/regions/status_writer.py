@@ -1,0 +1,158 @@
+"""Writes regions' resources at the version that is known, and finds out what became of a write that was refused.
+
+One region in the operator's memory: as it is, as its resource was last written, and what waits for a write.
+"""
+
+from collections import deque
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Protocol
+
+import structlog
+
+from jobs.regions.resources import Conflict, Resource
+from pipeline.errors import BadInput, SourceError
+from rules.regions.events import Event, Outcome
+from rules.regions.model import Region, RegionSpec, RegionStatus, restarted
+
+#: Events that wait behind a write that does not succeed, for one region; the oldest go first.
+MOST_WAITING = 10_000
+
+
+@dataclass(slots=True)
+class Held:
+    """*written* is the status that the API server accepted last, at *version*; None before the first write.
+
+    *shown* is the status that the resource has at *shown_at*, as an accepted write or an event said: what the gauges
+    show, whoever wrote it. *unwritten* is a transition whose resource is not written yet: nothing more happens to the
+    region until it is, and what comes is *waiting* (None: a look at the health). *asked* is the static part that was
+    seen last. *restarted*: the region's first healthy moment has to reset it.
+    """
+
+    name: str
+    version: str
+    region: Region
+    written: RegionStatus | None
+    asked: RegionSpec
+    restarted: bool
+    shown: RegionStatus
+    shown_at: str
+    unwritten: Outcome | None = None
+    failures: int = 0
+    catching_up: bool = False
+    waiting: deque[Event | None] = field(default_factory=lambda: deque(maxlen=MOST_WAITING))
+
+    @property
+    def index(self) -> int:
+        return self.region.spec.region_index
+
+    def show(self, version: str, status: RegionStatus) -> None:
+        """Have the gauges show *status*, unless what they show is known to be newer."""
+        if not _older(version, self.shown_at):
+            self.shown, self.shown_at = status, version
+
+    def wait(self, event: Event | None) -> None:
+        """Keep *event* for later; looks at the health in a row are one."""
+        if event is not None or not self.waiting or self.waiting[-1] is not None:
+            self.waiting.append(event)
+
+
+def _older(one: str, other: str) -> bool:
+    """Whether version *one* of a resource came before *other*; versions that are no numbers have no order."""
+    return one.isdecimal() and other.isdecimal() and int(one) < int(other)
+
+
+def only_marks(before: RegionStatus, outcome: Outcome) -> bool:
+    """Whether a PE was marked and nothing else happened."""
+    after = outcome.region.status
+    return (
+        outcome.notification is None
+        and outcome.timer is None
+        and after.state is before.state
+        and after.pe_to_completion is not before.pe_to_completion
+    )
+
+
+_log = structlog.get_logger(__name__)
+
+#: Times that a write is tried at once where others change the resource meanwhile.
+_TRIES = 5
+
+
+class Writing(Protocol):
+    """What is needed of `jobs.regions.resources.Resources`."""
+
+    def region(self, name: str) -> Resource: ...
+
+    def write(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str: ...
+
+
+class Wrote(Enum):
+    """What became of a write."""
+
+    ACCEPTED = "accepted"
+    LATER = "later"
+    GONE = "gone"
+
+
+class Ledger:
+    """Writes what a region has *unwritten*."""
+
+    def __init__(self, resources: Writing) -> None:
+        self._resources = resources
+
+    def write(self, held: Held) -> Wrote:
+        """Write once, and again only where the refusal itself says how.
+
+        LATER leaves everything as it is, with one failure more. Where others changed the dynamic part, *unwritten*
+        is replaced by what a controller does that starts again: nobody here knows what was told meanwhile.
+        """
+        for _ in range(_TRIES):
+            outcome = held.unwritten
+            assert outcome is not None
+            try:
+                held.version = self._resources.write(
+                    held.name, held.version, outcome.region.spec, outcome.region.status
+                )
+            except Conflict as conflict:
+                wrote = self._compared(held, outcome, conflict)
+                if wrote is None:
+                    continue
+                return wrote
+            except SourceError as error:
+                return self._refused(held, error)
+            held.failures = 0
+            held.show(held.version, outcome.region.status)
+            return Wrote.ACCEPTED
+        return self._later(held, "others change it all the time")
+
+    def _compared(self, held: Held, outcome: Outcome, conflict: SourceError) -> Wrote | None:
+        """Look at what the resource is now; None where the write is to be tried again."""
+        try:
+            current = self._resources.region(held.name)
+        except SourceError as error:
+            return self._refused(held, error)
+        except BadInput as error:
+            return self._later(held, f"{conflict}; {error}")
+        held.version = current.version
+        status = current.region.status
+        held.show(current.version, status)
+        if status == outcome.region.status:  # our own write, whose answer was lost
+            return Wrote.ACCEPTED
+        if status != held.written and (held.written is not None or current.run_before):
+            _log.warning("region was changed by others: taken up as after a restart", region=held.index)
+            region = restarted(current.region)
+            held.restarted, held.written = True, status
+            held.unwritten = Outcome(region, clear_board=True)
+            held.wait(None)
+        return None
+
+    def _refused(self, held: Held, error: SourceError) -> Wrote:
+        if error.reason == "status_404":
+            return Wrote.GONE
+        return self._later(held, str(error))
+
+    def _later(self, held: Held, why: str) -> Wrote:
+        held.failures += 1
+        _log.warning("region not written yet", region=held.index, error=why)
+        return Wrote.LATER

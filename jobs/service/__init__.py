@@ -1,1 +1,0 @@
-"""The serving process: admission webhook, recommendations, metrics."""

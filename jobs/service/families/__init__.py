@@ -1,1 +1,0 @@
-"""Metric families, a short file a kind; `jobs.service.metrics` lists them by hand."""

@@ -1,1 +1,0 @@
-"""The page for people at ``/``, and the answers that it is made of."""

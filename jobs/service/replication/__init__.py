@@ -1,1 +1,0 @@
-"""What a writer gives to its replicas and takes from them."""

@@ -1,1 +1,0 @@
-"""Policies of placement, one a file; `table` lists them."""
