@@ -25,7 +25,7 @@ def name(function: int) -> str:
     return f"guest/f{function:03d}"
 
 
-def write(world: cluster.World, out: TextIO) -> int:
+def write(world: cluster.Scenario, out: TextIO) -> int:
     """Write what *world* would have recorded; returns the number of activations.
 
     Where nobody knows the node, none is named.
@@ -62,7 +62,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("activations", nargs="?", type=int, default=60_000, help="how many, about (default 60,000)")
     parser.add_argument("--seed", type=int, default=1, help="another seed, another cluster (default 1)")
     given = parser.parse_args(arguments)
-    write(cluster.world(given.seed, cluster.Setting(activations=given.activations)), sys.stdout)
+    write(cluster.draw_scenario(given.seed, cluster.ScenarioConfig(activations=given.activations)), sys.stdout)
     return 0
 
 

@@ -6,12 +6,12 @@ import numpy as np
 import numpy.typing as npt
 
 Ints: TypeAlias = npt.NDArray[np.int64]
-Codes: TypeAlias = npt.NDArray[np.int32]
+Ids: TypeAlias = npt.NDArray[np.int32]
 Counts: TypeAlias = npt.NDArray[np.uint16]
 Floats: TypeAlias = npt.NDArray[np.float64]
 
 #: The end of a run that has none.
-OPEN: Final = int(np.iinfo(np.int64).max)
+OPEN_END: Final = int(np.iinfo(np.int64).max)
 
 #: Packed blocks or points. Those that Spark brings are views of its answer: to copy them would take seconds.
-Body: TypeAlias = bytes | memoryview
+Blob: TypeAlias = bytes | memoryview

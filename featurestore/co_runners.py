@@ -12,28 +12,28 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from featurestore.array_types import Codes, Floats, Ints
+from featurestore.array_types import Floats, Ids, Ints
 
-Numbers = npt.NDArray[np.uint64]
+Hashes = npt.NDArray[np.uint64]
 
-ALONE: Final = 0
+NO_CO_RUNNERS: Final = 0
 #: How many activations of a function run at once, on average, where it is company.
-SHARE: Final = 0.5
+MIN_CONCURRENCY: Final = 0.5
 
 
-def number(function: str) -> int:
+def hash_function(function: str) -> int:
     """Return the number of *function*."""
     return int.from_bytes(blake2b(function.encode(), digest_size=8).digest(), "little")
 
 
-def numbers(functions: Iterable[str]) -> Numbers:
+def hash_functions(functions: Iterable[str]) -> Hashes:
     """Return the number of each of *functions*."""
-    return np.array([number(each) for each in functions], dtype=np.uint64)
+    return np.array([hash_function(each) for each in functions], dtype=np.uint64)
 
 
-def of_nodes(node: Codes, function: Codes | Ints, running: Floats, functions: Numbers, nodes: int) -> Ints:
+def hash_node_co_runners(node: Ids, function: Ids | Ints, running: Floats, functions: Hashes, nodes: int) -> Ints:
     """Return the company on each of so many *nodes*: *running* are the mean activations of *function* on *node*."""
-    there = running >= SHARE
+    there = running >= MIN_CONCURRENCY
     company = np.zeros(nodes, dtype=np.uint64)
     np.add.at(company, node[there], functions[function[there]])
     return company.view(np.int64)

@@ -23,7 +23,7 @@ from featurestore.arrow import TEXT, TIME
 _NUMBER = pa.float64()
 
 #: Every table of details, with its columns in the store's order.
-DETAILS: Mapping[str, pa.Schema] = {
+DETAIL_TABLES: Mapping[str, pa.Schema] = {
     "pair_evidence": pa.schema(
         [
             *(("victim", TEXT), ("aggressor", TEXT), ("estimate", _NUMBER), ("error", _NUMBER)),
@@ -46,7 +46,7 @@ DETAILS: Mapping[str, pa.Schema] = {
 
 
 #: The columns of what is kept of each activation; amounts in base units, times in UTC.
-USE = pa.schema(
+RESOURCE_USAGE = pa.schema(
     [
         pa.field("activation_id", pa.string()),
         pa.field("start", TIME),
@@ -67,49 +67,55 @@ USE = pa.schema(
 
 
 _TIME = pa.timestamp("us", tz="UTC")
-_TEXT, _NUMBER_EXPORTED, _FLAG = pa.string(), pa.float64(), pa.bool_()
+_STRING, _NUMBER_EXPORTED, _FLAG = pa.string(), pa.float64(), pa.bool_()
 
 #: The node of what ran nobody knows where: Hive's name of a partition of nulls.
-UNKNOWN: Final = "__HIVE_DEFAULT_PARTITION__"
+NULL_PARTITION: Final = "__HIVE_DEFAULT_PARTITION__"
 
 #: The columns of every table, without the cluster and the day, which stand in the path alone. So does the node, the
 #: first column of those that have a day: of activations where their record names it, of placements and specifications
 #: their own, of samples that of the pod.
-TABLES: Mapping[str, pa.Schema] = {
+EXPORT_TABLES: Mapping[str, pa.Schema] = {
     "activations": pa.schema(
         [
-            *(("node", _TEXT), ("activation_id", _TEXT), ("function", _TEXT), ("version", _TEXT)),
+            *(("node", _STRING), ("activation_id", _STRING), ("function", _STRING), ("version", _STRING)),
             *(("start", _TIME), ("end", _TIME), ("duration_ms", _NUMBER_EXPORTED), ("init_ms", _NUMBER_EXPORTED)),
             *(("status_code", pa.int32()), ("memory_mb", pa.int32()), ("timeout_ms", pa.int64())),
-            *(("composite", _FLAG), ("pod", _TEXT), ("node_type", _TEXT)),
+            *(("composite", _FLAG), ("pod", _STRING), ("node_type", _STRING)),
         ]
     ),
     "placements": pa.schema(
         [
-            *(("node", _TEXT), ("uid", _TEXT), ("namespace", _TEXT), ("pod", _TEXT), ("function", _TEXT)),
+            *(("node", _STRING), ("uid", _STRING), ("namespace", _STRING), ("pod", _STRING), ("function", _STRING)),
             *(("function_from", _TIME), ("started", _TIME), ("ended", _TIME), ("last_seen", _TIME)),
-            *(("phase", _TEXT), ("cpu_limit_cores", _NUMBER_EXPORTED), ("memory_limit_bytes", _NUMBER_EXPORTED)),
+            *(("phase", _STRING), ("cpu_limit_cores", _NUMBER_EXPORTED), ("memory_limit_bytes", _NUMBER_EXPORTED)),
             *(("cpu_request_cores", _NUMBER_EXPORTED), ("memory_request_bytes", _NUMBER_EXPORTED)),
-            *(("labels", _TEXT), ("other_requests", _TEXT)),
+            *(("labels", _STRING), ("other_requests", _STRING)),
         ]
     ),
     "nodes": pa.schema(
         [
-            *(("node", _TEXT), ("uid", _TEXT), ("valid_from", _TIME), ("valid_to", _TIME), ("node_type", _TEXT)),
+            *(
+                ("node", _STRING),
+                ("uid", _STRING),
+                ("valid_from", _TIME),
+                ("valid_to", _TIME),
+                ("node_type", _STRING),
+            ),
             *(("ready", _FLAG), ("schedulable", _FLAG)),
             *((name, _NUMBER_EXPORTED) for name in ("cpu_cores", "memory_bytes", "pods")),
-            *(("gpu_count", pa.int32()), ("gpu_model", _TEXT), ("disk_type", _TEXT)),
+            *(("gpu_count", pa.int32()), ("gpu_model", _STRING), ("disk_type", _STRING)),
             ("network_bytes_per_s", _NUMBER_EXPORTED),
-            *((name, _TEXT) for name in ("labels", "taints", "addresses", "conditions", "capacity")),
-            *((name, _TEXT) for name in ("allocatable", "kernel")),
+            *((name, _STRING) for name in ("labels", "taints", "addresses", "conditions", "capacity")),
+            *((name, _STRING) for name in ("allocatable", "kernel")),
         ]
     ),
     "usage": pa.schema(
         [
-            ("node", _TEXT),
-            ("namespace", _TEXT),
-            ("name", _TEXT),
-            ("metric", _TEXT),
+            ("node", _STRING),
+            ("namespace", _STRING),
+            ("name", _STRING),
+            ("metric", _STRING),
             ("at", _TIME),
             ("value", _NUMBER_EXPORTED),
         ]
@@ -117,45 +123,45 @@ TABLES: Mapping[str, pa.Schema] = {
     "declared": pa.schema(
         [
             *(
-                ("function", _TEXT),
-                ("node_type", _TEXT),
+                ("function", _STRING),
+                ("node_type", _STRING),
                 ("cpu_cores", _NUMBER_EXPORTED),
                 ("memory_bytes", _NUMBER_EXPORTED),
             ),
             *(("network_bytes_per_s", _NUMBER_EXPORTED), ("disk_bytes_per_s", _NUMBER_EXPORTED), ("seen", _TIME)),
         ]
     ),
-    "workflows": pa.schema([("namespace", _TEXT), ("workflow", _TEXT), ("seen", _TIME), ("document", _TEXT)]),
+    "workflows": pa.schema([("namespace", _STRING), ("workflow", _STRING), ("seen", _TIME), ("document", _STRING)]),
 }
 
 
-def partition(column: str, value: str) -> str:
+def format_partition(column: str, value: str) -> str:
     """Return the name of the directory of one value."""
     return f"{column}={quote(value, safe='')}"
 
 
-def partitioned(path: Path, column: str) -> str | None:
+def parse_partition(path: Path, column: str) -> str | None:
     """Return the value of *column* that the directories of *path* tell; None where they tell none, or it is null."""
     for name in (each.name for each in path.parents):
-        if name.startswith(f"{column}=") and name != f"{column}={UNKNOWN}":
+        if name.startswith(f"{column}=") and name != f"{column}={NULL_PARTITION}":
             return unquote(name.removeprefix(f"{column}="))
     return None
 
 
-METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given")
+ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given")
 EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN = range(6)
 
 #: Whose node is certain enough to be evidence.
-CERTAIN = (EXACT, NODE, INFERRED, GIVEN)
+CERTAIN_METHODS = (EXACT, NODE, INFERRED, GIVEN)
 
 #: What would tell the node of activations that have none.
-TELLS = (
+UNATTRIBUTED_HINT = (
     "placements of their pods ([clusters.kubernetes], colocate collect), or a node in imported records, would tell it"
 )
 
 
-def unplaced(counts: Mapping[str, float]) -> str:
+def describe_unattributed(counts: Mapping[str, float]) -> str:
     """Say that most activations have no certain node, given their *counts* by method; "" where most have one."""
-    number = [round(counts.get(name, 0.0)) for name in METHODS]
-    every, certain = sum(number), sum(number[code] for code in CERTAIN)
+    number = [round(counts.get(name, 0.0)) for name in ATTRIBUTION_METHODS]
+    every, certain = sum(number), sum(number[code] for code in CERTAIN_METHODS)
     return f"{every - certain:,} of {every:,} activations have no certain node" if 2 * certain < every else ""

@@ -11,10 +11,10 @@ from typing import Any, Final, TypeAlias
 import numpy.typing as npt
 import pyarrow as pa
 
-from pipeline.schemas import TIME, schema
+from pipeline.schemas import TIME, make_schema
 
 #: So many rows become Python values at once: a millisecond or two.
-_PART: Final = 250
+_ROWS_PER_BATCH: Final = 250
 
 #: Numbers in one piece, one dimension.
 Column: TypeAlias = npt.NDArray[Any]
@@ -24,7 +24,7 @@ _TEXT = pa.dictionary(pa.int32(), pa.string())
 
 #: Every table of a snapshot; amounts in base units, fractions in 0..1 unless overloaded.
 TABLES: Mapping[str, pa.Schema] = {
-    "nodes": schema(
+    "nodes": make_schema(
         cluster=_TEXT,
         node=pa.string(),
         node_type=_TEXT,
@@ -44,7 +44,7 @@ TABLES: Mapping[str, pa.Schema] = {
         memory_used_bytes=pa.float64(),
         used_at=TIME,
     ),
-    "functions": schema(
+    "functions": make_schema(
         cluster=_TEXT,
         function=pa.string(),
         node_type=_TEXT,
@@ -66,7 +66,7 @@ TABLES: Mapping[str, pa.Schema] = {
         p50_ms=pa.float64(),
         p95_ms=pa.float64(),
     ),
-    "latencies": schema(
+    "latencies": make_schema(
         cluster=_TEXT,
         function=_TEXT,
         node_type=_TEXT,
@@ -75,13 +75,13 @@ TABLES: Mapping[str, pa.Schema] = {
         p50_ms=pa.float64(),
         p95_ms=pa.float64(),
     ),
-    "base_times": schema(  # the time alone by node type, as the fit found it: company and load taken out
+    "base_times": make_schema(  # the time alone by node type, as the fit found it: company and load taken out
         cluster=_TEXT,
         function=_TEXT,
         node_type=_TEXT,
         base_ms=pa.float64(),
     ),
-    "company": schema(  # medians by the company that runs had: `featurestore.company`
+    "company": make_schema(  # medians by the company that runs had: `featurestore.company`
         cluster=_TEXT,
         function=_TEXT,
         node_type=_TEXT,
@@ -90,7 +90,7 @@ TABLES: Mapping[str, pa.Schema] = {
         activations=pa.int64(),
         p50_ms=pa.float64(),
     ),
-    "pairs": schema(
+    "pairs": make_schema(
         cluster=_TEXT,
         victim=_TEXT,
         aggressor=_TEXT,
@@ -105,7 +105,7 @@ TABLES: Mapping[str, pa.Schema] = {
         window_start=TIME,
         window_end=TIME,
     ),
-    "placements": schema(
+    "placements": make_schema(
         cluster=_TEXT,
         uid=pa.string(),
         namespace=_TEXT,
@@ -119,21 +119,21 @@ TABLES: Mapping[str, pa.Schema] = {
         other_requests=pa.string(),  # {resource: amount} beside cpu and memory, null for none
         labels=pa.string(),
     ),
-    "busyness": schema(  # mean numbers of a function's running activations and pods on a node, last hour
+    "busyness": make_schema(  # mean numbers of a function's running activations and pods on a node, last hour
         cluster=_TEXT,
         node=_TEXT,
         function=_TEXT,
         running=pa.float64(),
         pods=pa.float64(),  # null where none is known
     ),
-    "workflows": schema(cluster=_TEXT, namespace=_TEXT, workflow=pa.string(), document=pa.string()),
-    "disks": schema(  # records of `pipeline.disk_records` as JSON
+    "workflows": make_schema(cluster=_TEXT, namespace=_TEXT, workflow=pa.string(), document=pa.string()),
+    "disks": make_schema(  # records of `pipeline.disk_records` as JSON
         cluster=_TEXT, kind=_TEXT, namespace=_TEXT, name=pa.string(), document=pa.string()
     ),
-    "drives": schema(  # how busy devices of nodes were, last known of the last hour
+    "drives": make_schema(  # how busy devices of nodes were, last known of the last hour
         cluster=_TEXT, node=_TEXT, device=_TEXT, busy_ratio=pa.float64()
     ),
-    "regions": schema(  # consistent regions of stream jobs, as last listed
+    "regions": make_schema(  # consistent regions of stream jobs, as last listed
         cluster=_TEXT,
         namespace=_TEXT,
         stream_job=_TEXT,
@@ -154,7 +154,7 @@ TABLES: Mapping[str, pa.Schema] = {
         pes=pa.int32(),
         seen=TIME,
     ),
-    "health": schema(
+    "health": make_schema(
         cluster=_TEXT,
         source=_TEXT,
         last_success=TIME,
@@ -170,7 +170,7 @@ TABLES: Mapping[str, pa.Schema] = {
 }
 
 #: Columns that name functions, by table. In a published file their dictionaries are one: all functions, in order.
-FUNCTIONS: Final = (
+FUNCTION_COLUMNS: Final = (
     *(("functions", "function"), ("pairs", "victim"), ("pairs", "aggressor"), ("placements", "function")),
     *(("busyness", "function"), ("latencies", "function"), ("base_times", "function"), ("company", "function")),
 )
@@ -200,12 +200,12 @@ class Snapshot:
         return self.tables[table]
 
 
-def empty(created: datetime, version: str = "empty") -> Snapshot:
+def empty_snapshot(created: datetime, version: str = "empty") -> Snapshot:
     """Return a snapshot that knows nothing, for answers without a store."""
     return Snapshot(version, created, (), {}, {}, {name: schema.empty_table() for name, schema in TABLES.items()})
 
 
-def rows(table: pa.Table, columns: Sequence[str] | None = None) -> Iterator[dict[str, Any]]:
+def iter_rows(table: pa.Table, columns: Sequence[str] | None = None) -> Iterator[dict[str, Any]]:
     """Yield the rows of *table*, or of its *columns* alone.
 
     Python's values of a dictionary's codes are made forty times as slowly as those of texts, and no other thread runs
@@ -216,5 +216,5 @@ def rows(table: pa.Table, columns: Sequence[str] | None = None) -> Iterator[dict
         field.with_type(field.type.value_type) if pa.types.is_dictionary(field.type) else field
         for field in wanted.schema
     ]
-    for part in wanted.cast(pa.schema(fields)).to_batches(max_chunksize=_PART):
+    for part in wanted.cast(pa.schema(fields)).to_batches(max_chunksize=_ROWS_PER_BATCH):
         yield from part.to_pylist()

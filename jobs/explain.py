@@ -12,17 +12,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from featurestore.arrow import codes, distinct, micros
-from featurestore.evaluation.explain import Facts, explanation, together
-from featurestore.model.types import Options
+from featurestore.arrow import to_codes, to_micros, unique_strings
+from featurestore.evaluation.explain import PairFacts, count_overlaps_by_node, explain_pair
+from featurestore.model.types import EstimatorOptions
 from featurestore.registry import models
-from featurestore.schemas import unplaced
+from featurestore.schemas import describe_unattributed
 from featurestore.snapshot import Snapshot
-from featurestore.splits import aside, keys
+from featurestore.splits import hash_nodes, is_holdout
 from featurestore.store import activations, regions
 from featurestore.store.database import Store
 from jobs.config import Settings
-from jobs.server.api.tables import KNOWN, select
+from jobs.server.api.tables import TABLE_SPECS, select_rows
 from pipeline.errors import BadInput
 
 _LISTED_BY: Mapping[str, str] = {"function": "colocate functions", "region": "colocate regions list"}
@@ -34,7 +34,9 @@ def known_names(snapshot: Snapshot) -> dict[str, set[str]]:
     for row in snapshot["functions"].select(["cluster", "function"]).to_pylist():
         found.setdefault(row["cluster"], set()).add(row["function"])
     for row in snapshot["regions"].select(["cluster", "namespace", "stream_job", "region"]).to_pylist():
-        found.setdefault(row["cluster"], set()).add(regions.name(row["namespace"], row["stream_job"], row["region"]))
+        found.setdefault(row["cluster"], set()).add(
+            regions.region_function_name(row["namespace"], row["stream_job"], row["region"])
+        )
     return found
 
 
@@ -43,7 +45,7 @@ def there(wanted: Sequence[str], known: Mapping[str, Collection[str]], cluster: 
     chosen = known if cluster is None else (cluster,)
     for name in wanted:
         if not any(name in known.get(each, ()) for each in chosen):
-            kind = "region" if name.startswith(regions.PREFIX) else "function"
+            kind = "region" if name.startswith(regions.REGION_PREFIX) else "function"
             where = "" if cluster is None else f" of cluster {cluster}"
             raise BadInput(f"{kind} {name!r}: no such {kind}{where} ({_LISTED_BY[kind]} lists them)")
 
@@ -82,14 +84,14 @@ def explain(
         if node_type and node_type not in there:
             raise BadInput(f"node type {node_type!r}: no node of cluster {name} is of it; {_listed(there)}")
         for row in _rows(snapshot, victim, aggressor, name, node_type):
-            one_way = victim == aggressor or victim.startswith(regions.PREFIX)  # regions are victims alone
+            one_way = victim == aggressor or victim.startswith(regions.REGION_PREFIX)  # regions are victims alone
             reverse = None if one_way else _rows(snapshot, aggressor, victim, name, row["node_type"])[0]
-            found.append(explanation(_facts(settings, snapshot, store, row, reverse)))
+            found.append(explain_pair(_facts(settings, snapshot, store, row, reverse)))
     return found
 
 
 def _clusters(snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None) -> list[str]:
-    if aggressor.startswith(regions.PREFIX):
+    if aggressor.startswith(regions.REGION_PREFIX):
         raise BadInput(f"{aggressor!r}: a consistent region is a victim alone, never an aggressor")
     known = known_names(snapshot)
     chosen = sorted(known) if cluster is None else [cluster]
@@ -105,7 +107,7 @@ def _rows(
 ) -> list[Mapping[str, Any]]:
     """Return the told rows of a pair; one that says unknown where the pair is not listed."""
     given = {"victim": victim, "aggressor": aggressor, "cluster": cluster}
-    rows: list[Mapping[str, Any]] = select(KNOWN["interference"], snapshot, given).to_pylist()
+    rows: list[Mapping[str, Any]] = select_rows(TABLE_SPECS["interference"], snapshot, given).to_pylist()
     if node_type is not None:
         own = [row for row in rows if row["node_type"] == node_type]
         rows = own or [row for row in rows if not row["node_type"]]
@@ -118,7 +120,7 @@ def _facts(
     store: Store | None,
     pair: Mapping[str, Any],
     reverse: Mapping[str, Any] | None,
-) -> Facts:
+) -> PairFacts:
     cluster = pair["cluster"]
     kinds = _kinds(snapshot, cluster)
     name = snapshot.models.get(cluster, "")
@@ -129,15 +131,15 @@ def _facts(
             apart = bool(facts["model"].get("set_aside"))
             seen = _seen(store, pair, cluster, pair["window_start"], apart=apart)
             facts["seen"] = [{**place, "node_type": kinds.get(place["node"], "")} for place in seen]
-    return Facts(
+    return PairFacts(
         pair=pair,
         reverse=reverse,
-        least_overlaps=settings.learn.min_overlaps,
-        least_effect=settings.learn.min_effect,
-        least_runs=Options().min_rows,
+        min_overlaps=settings.learn.min_overlaps,
+        min_effect=settings.learn.min_effect,
+        min_runs=EstimatorOptions().min_rows,
         node_types=sorted({kind for kind in kinds.values() if kind}),
         nodes=len(kinds),
-        unplaced=unplaced(snapshot.attribution.get(cluster, {})),
+        unattributed=describe_unattributed(snapshot.attribution.get(cluster, {})),
         **facts,
     )
 
@@ -158,14 +160,14 @@ def _listed(node_types: set[str]) -> str:
 
 
 def _details(con: DuckDBPyConnection, cluster: str, model: str, pair: Mapping[str, Any]) -> dict[str, Any]:
-    known = [each for each in models.saved(con, cluster) if each.model == model]
+    known = [each for each in models.list_models(con, cluster) if each.model == model]
     if not known:
         return {}
     [own] = known
     victim, both = {"function": pair["victim"]}, {name: pair[name] for name in ("victim", "aggressor")}
 
     def rows(name: str, given: Mapping[str, str]) -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = models.table(con, own, name, given).to_pylist()
+        found: list[dict[str, Any]] = models.read_table(con, own, name, given).to_pylist()
         return found
 
     return {
@@ -197,12 +199,14 @@ def _seen(
 ) -> list[dict[str, Any]]:
     """Return where the pair met; with *apart* runs that are set aside for judging models are no evidence."""
     victim, aggressor = (
-        store.read(partial(activations.runs, cluster=cluster, function=pair[role], since=since))
+        store.read(partial(activations.read_function_intervals, cluster=cluster, function=pair[role], since=since))
         for role in ("victim", "aggressor")
     )
     if apart:
-        nodes = distinct(victim["node"])
-        key = keys(nodes.to_pylist())[codes(victim["node"], nodes)]
-        victim = victim.filter(pa.array(~aside(key, micros(victim["end"]))))
-    places: list[dict[str, Any]] = together(victim, aggressor, same=pair["victim"] == pair["aggressor"]).to_pylist()
+        nodes = unique_strings(victim["node"])
+        key = hash_nodes(nodes.to_pylist())[to_codes(victim["node"], nodes)]
+        victim = victim.filter(pa.array(~is_holdout(key, to_micros(victim["end"]))))
+    places: list[dict[str, Any]] = count_overlaps_by_node(
+        victim, aggressor, same=pair["victim"] == pair["aggressor"]
+    ).to_pylist()
     return places

@@ -17,23 +17,23 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.store import activations, queries
-from featurestore.store.database import Store, staging
-from featurestore.store.ingest import FILES, ingest
-from featurestore.training.saving import publish
+from featurestore.store.database import Store, staging_connection
+from featurestore.store.ingest import IMPORT_SOURCE, ingest
+from featurestore.training.saving import publish_snapshot
 from jobs.config import Settings, wiring
 from pipeline.collectors import nodes
-from pipeline.collectors.base import table
+from pipeline.collectors.base import rows_to_table
 from pipeline.errors import BadInput
 from pipeline.importers import openwhisk_json, sanity_checks, tables
-from pipeline.objects import node_of, yaml_io
-from pipeline.records import Batch, Refusal
+from pipeline.objects import node_from_mapping, yaml_io
+from pipeline.records import Batch, Rejection
 from pipeline.schemas import NODES
 
-_NODE_LISTS = ("List", "NodeList")
+_NODE_LIST_KINDS = ("List", "NodeList")
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ImportResult:
     """What an import brought: *rows* new or changed, *duplicates* known before, *refused* records or objects that
     cannot be used (the first of them in *refusals*), columns that were *ignored*, and *notes* of what is taken as it
     is and may not be meant so."""
@@ -43,7 +43,7 @@ class Outcome:
     rows: int
     duplicates: int
     refused: int
-    refusals: tuple[Refusal, ...]
+    refusals: tuple[Rejection, ...]
     ignored: tuple[str, ...]
     notes: tuple[str, ...] = ()
 
@@ -55,7 +55,7 @@ class _Parsed:
     notes: tuple[str, ...] = ()
 
 
-def run(
+def import_files(
     settings: Settings,
     kind: str,
     files: Sequence[Path],
@@ -64,17 +64,17 @@ def run(
     now: Callable[[], datetime],
     store: Store | None = None,
     progress: Callable[[int, int], None] = lambda done, of: None,
-) -> Outcome:
+) -> ImportResult:
     """Import *files* of *kind* (a key of `KINDS`) into the history of *cluster*; importing again adds nothing.
 
     *progress* is told of how many steps how many are done: each file that is read, and that all is written.
     Raises `BadInput` naming the file and what is wrong with it; then nothing was written.
     """
-    if kind not in KINDS:
-        raise BadInput(f"import {kind!r}: not one of {', '.join(KINDS)}")
+    if kind not in IMPORT_KINDS:
+        raise BadInput(f"import {kind!r}: not one of {', '.join(IMPORT_KINDS)}")
     if not cluster:
         raise BadInput("--cluster: missing; imported history belongs to a cluster")
-    wiring.named(cluster)
+    wiring.validate_cluster_name(cluster)
     if not files:
         raise BadInput(f"import {kind}: no file given")
     for file in files:
@@ -89,33 +89,33 @@ def run(
             raise BadInput(f"{file}: {known}")
     at = now()
     steps, done = len(files) + 1, count(1)
-    parsed = KINDS[kind](files, at, lambda _: progress(next(done), steps))
+    parsed = IMPORT_KINDS[kind](files, at, lambda _: progress(next(done), steps))
     held = store or Store(settings.store.path, settings.store.deadline)
     written = [
-        ingest(held, cluster, batch, collected=at, overlap=settings.schedule.overlap, source=FILES)
+        ingest(held, cluster, batch, collected=at, overlap=settings.schedule.overlap, source=IMPORT_SOURCE)
         for batch in parsed.batches
     ]
     progress(steps, steps)
-    own = tuple(refusal for batch in parsed.batches for refusal in batch.refused)
+    own = tuple(refusal for batch in parsed.batches for refusal in batch.rejected)
     told = tuple(
         refusal
         for batch, each in zip(parsed.batches, written, strict=True)
-        if each.refused
-        for refusal in _refused(batch)
+        if each.rejected
+        for refusal in _find_rejected_records(batch)
     )
-    return Outcome(
+    return ImportResult(
         kind,
         cluster,
         sum(each.rows for each in written),
         sum(each.duplicates for each in written),
-        sum(each.refused for each in written) + len(own),
+        sum(each.rejected for each in written) + len(own),
         (own + told)[:5],
         parsed.ignored,
-        (*parsed.notes, *_contradictions(sum(each.differ for each in written))),
+        (*parsed.notes, *_conflict_notes(sum(each.conflicts for each in written))),
     )
 
 
-def _contradictions(count: int) -> Iterator[str]:
+def _conflict_notes(count: int) -> Iterator[str]:
     if count:
         known, stay = ("activation is", "stays as it is") if count == 1 else ("activations are", "stay as they are")
         yield (
@@ -124,54 +124,56 @@ def _contradictions(count: int) -> Iterator[str]:
         )
 
 
-def _refused(batch: Batch) -> tuple[Refusal, ...]:
-    with staging() as con:
-        return activations.refusals(con, batch.files)
+def _find_rejected_records(batch: Batch) -> tuple[Rejection, ...]:
+    with staging_connection() as con:
+        return activations.find_rejections(con, batch.files)
 
 
-def _activations(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     """OpenWhisk records (an array, or a record a line) and tables with the documented columns; both may be mixed."""
     records, read, notes = list[Path](), list[tuple[pa.Table, tuple[str, ...]]](), list[str]()
     for file in files:
-        if openwhisk_json.holds_json(file):
-            last = openwhisk_json.check(file)
+        if openwhisk_json.looks_like_json(file):
+            last = openwhisk_json.validate_records(file)
             records.append(file)
         else:
-            read.append(tables.activations(file))
+            read.append(tables.read_activations(file))
             rows = read[-1][0]
             last = pc.max(rows["start"].cast(pa.int64())).as_py()
-            notes += [f"{file}: {note}" for note in sanity_checks.of_table(rows)]
-        notes += [f"{file}: {note}" for note in sanity_checks.of_times(last)]
+            notes += [f"{file}: {note}" for note in sanity_checks.check_activations(rows)]
+        notes += [f"{file}: {note}" for note in sanity_checks.check_time_unit(last)]
         done(file)
-    notes += sanity_checks.of_tables([file for file in files if file not in records], [rows for rows, _ in read])
+    notes += sanity_checks.check_node_columns(
+        [file for file in files if file not in records], [rows for rows, _ in read]
+    )
     batches = [Batch("activations", files=tuple(records))] if records else []
     if read:
         batches.append(Batch("activations", rows=pa.concat_tables([rows for rows, _ in read])))
-    return _Parsed(tuple(batches), _ignored(read), tuple(notes))
+    return _Parsed(tuple(batches), _ignored_columns(read), tuple(notes))
 
 
-def _profiles(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+def _parse_profiles(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     read = []
     for file in files:
-        read.append(tables.profiles(file))
+        read.append(tables.read_profiles(file))
         done(file)
-    return _Parsed((Batch("profiles", rows=pa.concat_tables([rows for rows, _ in read])),), _ignored(read))
+    return _Parsed((Batch("profiles", rows=pa.concat_tables([rows for rows, _ in read])),), _ignored_columns(read))
 
 
-def _nodes(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
+def _parse_nodes(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
     """Kubernetes nodes in any written form; an odd one costs only itself, a file without any good one is refused.
 
     The files are not taken for the whole cluster: other nodes that are known stay.
     """
     rows: dict[str, tuple[object, ...]] = {}
-    refused: list[Refusal] = []
+    refused: list[Rejection] = []
     for file in files:
-        good, bad = dict[str, tuple[object, ...]](), list[Refusal]()
-        for number, mapping in enumerate(_objects(file), 1):
+        good, bad = dict[str, tuple[object, ...]](), list[Rejection]()
+        for number, mapping in enumerate(_read_node_objects(file), 1):
             try:
-                found = nodes.row(node_of(mapping), at)
+                found = nodes.node_row(node_from_mapping(mapping), at)
             except BadInput as error:
-                bad.append(Refusal(f"{file}, object {number}", str(error)))
+                bad.append(Rejection(f"{file}, object {number}", str(error)))
             else:
                 good[str(found[0])] = found
         if not good:
@@ -179,35 +181,37 @@ def _nodes(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) ->
         rows |= good
         refused += bad
         done(file)
-    return _Parsed((Batch("nodes", rows=table(NODES, list(rows.values())), refused=tuple(refused), whole=False),))
+    return _Parsed(
+        (Batch("nodes", rows=rows_to_table(NODES, list(rows.values())), rejected=tuple(refused), complete=False),)
+    )
 
 
 #: One line a kind of history that files may hold.
-KINDS: Mapping[str, Callable[[Sequence[Path], datetime, Callable[[Path], None]], _Parsed]] = {
-    "activations": _activations,
-    "profiles": _profiles,
-    "nodes": _nodes,
+IMPORT_KINDS: Mapping[str, Callable[[Sequence[Path], datetime, Callable[[Path], None]], _Parsed]] = {
+    "activations": _parse_activations,
+    "profiles": _parse_profiles,
+    "nodes": _parse_nodes,
 }
 
 
-def _ignored(read: Sequence[tuple[pa.Table, tuple[str, ...]]]) -> tuple[str, ...]:
+def _ignored_columns(read: Sequence[tuple[pa.Table, tuple[str, ...]]]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name for _, names in read for name in names))
 
 
-def _objects(file: Path) -> Iterator[Mapping[str, Any]]:
+def _read_node_objects(file: Path) -> Iterator[Mapping[str, Any]]:
     """Yield the node objects of every document of *file*: a list is opened, another kind refused."""
-    for document in yaml_io.read(file):
+    for document in yaml_io.read_documents(file):
         if not isinstance(document, Mapping):
             raise BadInput(f"{file}: holds no Kubernetes object")
         kind = document.get("kind")
-        if kind in _NODE_LISTS or (kind is None and isinstance(document.get("items"), list)):
+        if kind in _NODE_LIST_KINDS or (kind is None and isinstance(document.get("items"), list)):
             items = document.get("items")
             if not isinstance(items, list):
                 raise BadInput(f"{file}: items: is no list")
             for item in items:
-                if isinstance(item, Mapping) and item.get("kind") in (None, "Node") and not _is_a_pod(item):
+                if isinstance(item, Mapping) and item.get("kind") in (None, "Node") and not _is_pod(item):
                     yield item
-        elif kind == "Node" or (kind is None and not _is_a_pod(document)):
+        elif kind == "Node" or (kind is None and not _is_pod(document)):
             yield document
         elif kind is None:
             raise BadInput(f"{file}: a pod, and no node")
@@ -215,14 +219,14 @@ def _objects(file: Path) -> Iterator[Mapping[str, Any]]:
             raise BadInput(f"{file}: kind {kind}: is no Node")
 
 
-def _is_a_pod(item: Mapping[str, Any]) -> bool:
+def _is_pod(item: Mapping[str, Any]) -> bool:
     """Whether an object that does not say its kind is a pod, which has a name as a node has."""
     spec = item.get("spec")
     return isinstance(spec, Mapping) and "containers" in spec
 
 
 @dataclass(frozen=True, slots=True)
-class Forgotten:
+class PurgedTable:
     """How many *rows* of a *table* are gone."""
 
     table: str
@@ -230,13 +234,13 @@ class Forgotten:
     cluster: str
 
 
-def run_forgetting(
+def forget_cluster(
     settings: Settings,
     cluster: str,
     *,
     now: Callable[[], datetime],
     progress: Callable[[int, int], None] = lambda done, of: None,
-) -> list[Forgotten]:
+) -> list[PurgedTable]:
     """Delete all that is stored of *cluster*, and publish a snapshot without it; return what is gone by table.
 
     Raises `BadInput` for a cluster that is configured, which the next collection would bring back, or not known.
@@ -245,10 +249,10 @@ def run_forgetting(
     if any(each.name == cluster for each in settings.clusters):
         raise BadInput(f"cluster {cluster!r}: is configured; take it out of [[clusters]] first, or it comes back")
     store = Store(path, settings.store.deadline)
-    known = store.read(queries.known) if path.exists() else []
+    known = store.read(queries.list_stored_clusters) if path.exists() else []
     if cluster not in known:
         raise BadInput(f"cluster {cluster!r}: nothing is stored of it; there are {', '.join(known) or 'none'}")
     with store.session() as held:
-        gone = queries.forget(held, cluster, progress)
-        publish(settings, held, now())
-    return [Forgotten(table, rows, cluster) for table, rows in gone.items()]
+        gone = queries.purge_cluster(held, cluster, progress)
+        publish_snapshot(settings, held, now())
+    return [PurgedTable(table, rows, cluster) for table, rows in gone.items()]

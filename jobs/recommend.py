@@ -10,17 +10,17 @@ from uuid import uuid4
 
 from featurestore.snapshot import Snapshot
 from jobs.disks import inputs
-from jobs.disks.inputs import Wanted
-from jobs.runtime.deadlines import Beside
+from jobs.disks.inputs import PodInput
+from jobs.runtime.deadlines import ThreadedRunner
 from jobs.runtime.manifests import Manifest
 from pipeline import objects
-from rules.disks.requests import Volumes
-from rules.framework.request import from_pod
-from rules.framework.scoring import told
+from rules.disks.requests import PodVolumes
+from rules.framework.request import build_request
+from rules.framework.scoring import format_score
 from rules.hosts.pod_rules import HostRules
 from rules.recommend import Recommendation, recommend
 from rules.view.policy import Policy
-from rules.view.view import prepare
+from rules.view.view import load_view
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Answer:
 
 
 def answer(
-    given: Manifest | Wanted,
+    given: Manifest | PodInput,
     snapshot: Snapshot,
     policy: Policy,
     *,
@@ -51,21 +51,25 @@ def answer(
     """Recommend for the pod of *given* from *snapshot*, and *hosts* where it is of a stream job.
 
     Its volumes are looked for on the disks of *snapshot*, by the claims that stand in its file too; *symmetric* as in
-    `rules.disks.plan.plan`. Raises `BadInput` naming the pod's odd field.
+    `rules.disks.plan.plan_volumes`. Raises `BadInput` naming the pod's odd field.
     """
-    manifest = given.manifest if isinstance(given, Wanted) else given
-    record = objects.pod_of(manifest.pod)
+    manifest = given.manifest if isinstance(given, PodInput) else given
+    record = objects.pod_from_mapping(manifest.pod)
     labels, prefix = policy.function_labels, policy.label_prefix
-    view = prepare(snapshot, cluster, at, function_labels=labels, label_prefix=prefix, overwritten=policy.overwrites)
+    view = load_view(
+        snapshot, cluster, at, function_labels=labels, label_prefix=prefix, overwritten=policy.overwrites_labels
+    )
     view = replace(view, hosts=hosts or {})
     where = namespace or manifest.namespace
-    request = from_pod(manifest.pod, record, view, namespace=where, cluster=cluster, policy=policy)
+    request = build_request(manifest.pod, record, view, namespace=where, cluster=cluster, policy=policy)
     if len(snapshot["disks"]):
-        volumes = given.pod if isinstance(given, Wanted) else inputs.mounting(manifest.pod, where)
+        volumes = given.pod if isinstance(given, PodInput) else inputs.parse_pod_with_claims(manifest.pod, where)
         if volumes is not None and volumes.claims:
-            disks = inputs.of_snapshot(snapshot, cluster, given.beside if isinstance(given, Wanted) else ())
-            request = replace(request, disks=Volumes(volumes, disks, symmetric))
-    return Answer(manifest, recommend(request, view, policy, decision=str(uuid4()), at=at, ask=Beside()))
+            disks = inputs.inventory_from_snapshot(
+                snapshot, cluster, given.extra_objects if isinstance(given, PodInput) else ()
+            )
+            request = replace(request, disks=PodVolumes(volumes, disks, symmetric))
+    return Answer(manifest, recommend(request, view, policy, decision=str(uuid4()), at=at, runner=ThreadedRunner()))
 
 
 def text(recommendation: Recommendation) -> str:
@@ -91,4 +95,4 @@ def _headline(recommendation: Recommendation) -> str:
 def rows(recommendation: Recommendation) -> Iterator[tuple[str, str, str, str]]:
     """Yield (rank, node, score, reasons) of each ranked node, for a table."""
     for rank, node in enumerate(recommendation.nodes, start=1):
-        yield str(rank), node.name, told(node.score), "; ".join(node.reasons)
+        yield str(rank), node.name, format_score(node.score), "; ".join(node.reasons)

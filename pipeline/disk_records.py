@@ -38,7 +38,7 @@ class CapacityRequest(msgspec.Struct, frozen=True):
     storage_group: str = ""
 
 
-class Reserved(msgspec.Struct, frozen=True):
+class ReservedRequest(msgspec.Struct, frozen=True):
     """A request of a reservation with the capacities that are held for it, about one a node."""
 
     request: CapacityRequest
@@ -53,7 +53,7 @@ class Reservation(msgspec.Struct, frozen=True):
     status: str
     requested: tuple[str, ...] = ()
     reserved: tuple[str, ...] = ()
-    requests: tuple[Reserved, ...] = ()
+    requests: tuple[ReservedRequest, ...] = ()
 
 
 class Drive(msgspec.Struct, frozen=True):
@@ -82,7 +82,7 @@ class Volume(msgspec.Struct, frozen=True):
     owners: tuple[str, ...] = ()
 
 
-class Group(msgspec.Struct, frozen=True):
+class VolumeGroup(msgspec.Struct, frozen=True):
     """A LogicalVolumeGroup; the first of *drives* is the one it lies on."""
 
     name: str

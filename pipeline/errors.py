@@ -6,7 +6,7 @@ A message never holds a secret: clients name a URL without its credentials and a
 import msgspec
 
 #: What decoding a foreign text as JSON can raise; deep nesting is no JSON that anybody meant.
-NOT_JSON: tuple[type[Exception], ...] = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+JSON_ERRORS: tuple[type[Exception], ...] = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 class ColocationError(Exception):
@@ -17,7 +17,7 @@ class BadInput(ColocationError):
     """What a person gave is wrong: the message names the field and the file (exit code 2)."""
 
 
-class Damaged(BadInput):
+class CorruptFileError(BadInput):
     """A file that this product wrote is broken."""
 
 
@@ -34,7 +34,7 @@ class SourceError(ColocationError):
         self.reason = reason
 
 
-class Temporary(SourceError):
+class TemporaryError(SourceError):
     """The same request may succeed later, not before *delay* seconds have passed."""
 
     def __init__(self, source: str, reason: str, message: str, delay: float = 1.0) -> None:
@@ -42,5 +42,5 @@ class Temporary(SourceError):
         self.delay = delay
 
 
-class Permanent(SourceError):
+class PermanentError(SourceError):
     """The same request will fail again until a person changes something (a key, a URL, a query)."""

@@ -11,12 +11,12 @@ from typing import Final
 from pipeline.errors import BadInput
 
 #: What comes from where there may be no end, such as a device, has at most so many bytes; a file has its end.
-MOST: Final = 256 << 20
+MAX_STREAM_BYTES: Final = 256 << 20
 #: Seconds that somebody has to open the other end of a pipe.
-PATIENCE: Final = 5.0
+PIPE_TIMEOUT_S: Final = 5.0
 
 
-def text(file: Path, most: int | None = None) -> str:
+def read_text(file: Path, max_bytes: int | None = None) -> str:
     """Return the text of *file*, a byte order mark left out, lines ended by LF; raises `BadInput` naming it.
 
     *most* bounds the bytes of a file as well.
@@ -24,41 +24,43 @@ def text(file: Path, most: int | None = None) -> str:
     try:
         with FileIO(str(file), opener=lambda path, flags: os.open(path, flags | os.O_NONBLOCK)) as opened:
             kind = os.fstat(opened.fileno()).st_mode
-            first = _first(file, opened) if stat.S_ISFIFO(kind) else b""
+            first = _read_first_byte(file, opened) if stat.S_ISFIFO(kind) else b""
             os.set_blocking(opened.fileno(), True)
-            bound = most if most is not None or stat.S_ISREG(kind) else MOST
-            return _decoded(str(file), _read(str(file), opened, bound, first))
+            bound = max_bytes if max_bytes is not None or stat.S_ISREG(kind) else MAX_STREAM_BYTES
+            return _decode(str(file), _read_all(str(file), opened, bound, first))
     except OSError as error:
         raise BadInput(f"{file}: {error.strerror}") from None
 
 
-def standard_input() -> str:
+def read_stdin() -> str:
     """Read standard input as `text` reads a file."""
     try:
-        return _decoded("standard input", _read("standard input", FileIO(sys.stdin.fileno(), closefd=False), MOST))
+        return _decode(
+            "standard input", _read_all("standard input", FileIO(sys.stdin.fileno(), closefd=False), MAX_STREAM_BYTES)
+        )
     except OSError as error:
         raise BadInput(f"standard input: cannot be read: {error.strerror}") from None
 
 
-def regular(file: Path) -> Path:
+def require_regular_file(file: Path) -> Path:
     """Return *file*, which is read several times; raises `BadInput` where it is a pipe or a device."""
     if file.exists() and not (file.is_file() or file.is_dir()):
         raise BadInput(f"{file}: is a pipe or a device, not a file")
     return file
 
 
-def _first(file: Path, pipe: FileIO) -> bytes:
+def _read_first_byte(file: Path, pipe: FileIO) -> bytes:
     """Return the first byte of *pipe*, or none; who has the other end open may take as long as it likes for it."""
     poll = select.poll()
     poll.register(pipe, select.POLLIN)
-    said = poll.poll(PATIENCE * 1000)
+    said = poll.poll(PIPE_TIMEOUT_S * 1000)
     first = pipe.read(1)
     if first == b"" and not said:  # whoever came and went would have been told of
         raise BadInput(f"{file}: is a pipe that nobody writes into")
     return first or b""
 
 
-def _read(name: str, opened: FileIO, most: int | None, first: bytes = b"") -> bytes:
+def _read_all(name: str, opened: FileIO, most: int | None, first: bytes = b"") -> bytes:
     pieces, size = [first], len(first)
     while (piece := opened.read(1 << 20)) != b"":
         if piece is None:  # whoever shares standard input may have made it one that does not wait
@@ -71,7 +73,7 @@ def _read(name: str, opened: FileIO, most: int | None, first: bytes = b"") -> by
     return b"".join(pieces)
 
 
-def _decoded(name: str, content: bytes) -> str:
+def _decode(name: str, content: bytes) -> str:
     try:
         return content.decode("utf-8-sig").replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError:

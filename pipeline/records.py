@@ -77,7 +77,7 @@ class PodSelection(msgspec.Struct, frozen=True, gc=False):
     namespace_requirements: tuple[Requirement, ...] | None = None
 
 
-class Spread(msgspec.Struct, frozen=True, gc=False):
+class SpreadConstraint(msgspec.Struct, frozen=True, gc=False):
     """A topology spread constraint that the scheduler has to keep; the pods are those of the pod's own namespace.
 
     Domains are those of nodes that the pod's node rules admit (*honors_affinity*) and whose taints it tolerates
@@ -117,9 +117,9 @@ class Pod(msgspec.Struct, frozen=True):
     owner_name: str = ""
     tolerations: tuple[Mapping[str, object], ...] = ()
     priority: int = 0
-    beside: tuple[PodSelection, ...] = ()
-    apart: tuple[PodSelection, ...] = ()
-    spread: tuple[Spread, ...] = ()
+    affinity: tuple[PodSelection, ...] = ()
+    anti_affinity: tuple[PodSelection, ...] = ()
+    spread: tuple[SpreadConstraint, ...] = ()
 
     @property
     def terminal(self) -> bool:
@@ -196,7 +196,7 @@ class Window:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class Rejection:
     """One object, series or record that could not be used; the others of its answer were."""
 
     what: str
@@ -216,15 +216,15 @@ class Batch:
     table: str
     rows: pa.Table | None = None
     files: tuple[Path, ...] = ()
-    refused: tuple[Refusal, ...] = ()
+    rejected: tuple[Rejection, ...] = ()
     watermark: datetime | None = None
     scope: str = ""
     failures: tuple[SourceError, ...] = ()
-    whole: bool = True
+    complete: bool = True
 
 
 #: Path from the object to the template; the pod's own specification stands under ``spec`` of that.
-TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
+POD_TEMPLATE_PATHS: Final[Mapping[str, tuple[str, ...]]] = {
     "Deployment": ("spec", "template"),
     "StatefulSet": ("spec", "template"),
     "DaemonSet": ("spec", "template"),

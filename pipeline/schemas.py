@@ -11,13 +11,13 @@ import pyarrow as pa
 TIME = pa.timestamp("us", tz="UTC")
 
 
-def schema(**fields: pa.DataType) -> pa.Schema:
+def make_schema(**fields: pa.DataType) -> pa.Schema:
     """Return the schema of *fields*, in their order."""
     return pa.schema([pa.field(name, kind) for name, kind in fields.items()])
 
 
 #: One row a node of the whole list at *at*; nodes that are missing are gone.
-NODES = schema(
+NODES = make_schema(
     node=pa.string(),
     uid=pa.string(),
     at=TIME,
@@ -41,7 +41,7 @@ NODES = schema(
 )
 
 #: One row a sample; *scope* is ``node`` or ``pod``; finite values only.
-USAGE = schema(
+USAGE = make_schema(
     scope=pa.string(), namespace=pa.string(), name=pa.string(), metric=pa.string(), at=TIME, value=pa.float64()
 )
 
@@ -49,7 +49,7 @@ USAGE = schema(
 #: *started* is the kubelet's start, else creation. *ended* is null while the pod is not terminal.
 #: *function* is set where the label (or an unambiguous name) says so; *named* tells that the name already did.
 #: *function_from* is when a watch saw the label come; null where it is to be bounded by what was seen before.
-PLACEMENTS = schema(
+PLACEMENTS = make_schema(
     uid=pa.string(),
     namespace=pa.string(),
     pod=pa.string(),
@@ -70,14 +70,14 @@ PLACEMENTS = schema(
 )
 
 #: One row a workflow object of the whole list.
-WORKFLOWS = schema(namespace=pa.string(), workflow=pa.string(), document=pa.string())
+WORKFLOWS = make_schema(namespace=pa.string(), workflow=pa.string(), document=pa.string())
 
 #: One row an object about disks of the whole list: the record of `pipeline.disk_records` as JSON.
-DISKS = schema(kind=pa.string(), namespace=pa.string(), name=pa.string(), document=pa.string())
+DISKS = make_schema(kind=pa.string(), namespace=pa.string(), name=pa.string(), document=pa.string())
 
 #: One row a consistent region of the whole list; *members* a JSON array of PEs, *spans* of the drains and resets that
 #: it completed last: {kind, seq, started (epoch ms), milliseconds}.
-REGIONS = schema(
+REGIONS = make_schema(
     namespace=pa.string(),
     name=pa.string(),
     stream_job=pa.string(),
@@ -101,7 +101,7 @@ REGIONS = schema(
 )
 
 #: One row an imported activation; what an OpenWhisk page gives the store extracts itself.
-ACTIVATIONS = schema(
+ACTIVATIONS = make_schema(
     activation_id=pa.string(),
     function=pa.string(),
     version=pa.string(),
@@ -123,7 +123,7 @@ ACTIVATIONS = schema(
 )
 
 #: One row a declared or imported profile of a function on a node type ('' = every type); per second busy.
-PROFILES = schema(
+PROFILES = make_schema(
     function=pa.string(),
     node_type=pa.string(),
     cpu_cores=pa.float64(),

@@ -12,17 +12,17 @@ from rules.framework.advice import Advice
 from rules.framework.request import Request
 from rules.hosts.plugin import hosts
 from rules.hpa.plugin import hpa
-from rules.plugins.hardware import hardware, preferred_hardware
-from rules.plugins.interference import interference
-from rules.plugins.latency import fastest
-from rules.plugins.load import least_loaded, most_free
-from rules.plugins.no_history import unknown
-from rules.plugins.node_affinity import own
-from rules.plugins.pod_affinity import pod_rules
-from rules.plugins.resources import capacity
-from rules.plugins.schedulable import usable
-from rules.plugins.service_locality import service
-from rules.plugins.workflow import workflow
+from rules.plugins.hardware import prefer_hardware, require_hardware
+from rules.plugins.interference import score_interference
+from rules.plugins.latency import score_latency
+from rules.plugins.load import score_least_loaded, score_most_free
+from rules.plugins.no_history import score_no_history
+from rules.plugins.node_affinity import filter_node_affinity
+from rules.plugins.pod_affinity import filter_pod_affinity
+from rules.plugins.resources import filter_resources
+from rules.plugins.schedulable import filter_schedulable
+from rules.plugins.service_locality import prefer_service_locality
+from rules.plugins.workflow import apply_workflow_groups
 from rules.view.policy import Policy
 from rules.view.view import View
 
@@ -30,23 +30,23 @@ Rule = Callable[[Request, View, Policy], Advice]
 
 #: ``fact``: what the scheduler knows itself. ``stated``: what pod or workflow demand. ``learned``: what rests on
 #: records, left out for a workflow of another cluster. Under a snapshot that is too old only the first two count.
-Ground = Literal["fact", "stated", "learned", "load"]
+RuleCategory = Literal["fact", "stated", "learned", "load"]
 
-RULES: Final[Mapping[str, tuple[Ground, Rule]]] = {
-    "usable": ("fact", usable),
-    "capacity": ("fact", capacity),
-    "pod_rules": ("fact", pod_rules),
+RULES: Final[Mapping[str, tuple[RuleCategory, Rule]]] = {
+    "usable": ("fact", filter_schedulable),
+    "capacity": ("fact", filter_resources),
+    "pod_rules": ("fact", filter_pod_affinity),
     "disks": ("fact", disks),
-    "own": ("stated", own),
-    "hardware": ("stated", hardware),
+    "own": ("stated", filter_node_affinity),
+    "hardware": ("stated", require_hardware),
     "hpa": ("stated", hpa),
     "hosts": ("stated", hosts),
-    "workflow": ("stated", workflow),
-    "preferred_hardware": ("load", preferred_hardware),
-    "service": ("load", service),
-    "interference": ("learned", interference),
-    "unknown": ("learned", unknown),
-    "fastest": ("learned", fastest),
-    "least_loaded": ("load", least_loaded),
-    "most_free": ("load", most_free),
+    "workflow": ("stated", apply_workflow_groups),
+    "preferred_hardware": ("load", prefer_hardware),
+    "service": ("load", prefer_service_locality),
+    "interference": ("learned", score_interference),
+    "unknown": ("learned", score_no_history),
+    "fastest": ("learned", score_latency),
+    "least_loaded": ("load", score_least_loaded),
+    "most_free": ("load", score_most_free),
 }

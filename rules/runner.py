@@ -9,21 +9,21 @@ from typing import Literal
 
 from rules.framework.advice import Advice
 
-Calls = Mapping[str, Callable[[], Advice]]
-Cause = Literal["deadline", "error"]
+RuleCalls = Mapping[str, Callable[[], Advice]]
+SkipCause = Literal["deadline", "error"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Asked:
+class RuleResults:
     """What each rule said, in the order in which they were asked; *left_out* says why others said nothing."""
 
     advices: Mapping[str, Advice]
-    left_out: Mapping[str, Cause] = field(default_factory=dict)
+    skipped: Mapping[str, SkipCause] = field(default_factory=dict)
 
 
-Ask = Callable[[Calls], Asked]
+RuleRunner = Callable[[RuleCalls], RuleResults]
 
 
-def in_turn(calls: Calls) -> Asked:
+def run_sequentially(calls: RuleCalls) -> RuleResults:
     """Ask one after the other, as long as it takes."""
-    return Asked({name: call() for name, call in calls.items()})
+    return RuleResults({name: call() for name, call in calls.items()})

@@ -21,10 +21,10 @@ import msgspec
 from kubernetes.client import ApiClient, CoreV1Api
 
 from benchmarks.reporting import Figure, interleaved, timing
-from pipeline.clients.kubeconfig import configuration
+from pipeline.clients.kubeconfig import load_configuration
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import nodes, placements
-from pipeline.function_names import Index
+from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch
 from tests.support import kube_objects, kube_server
 
@@ -41,15 +41,15 @@ def run(scale: float = 1.0) -> list[Figure]:
     counts = {"nodes": max(20, int(5000 * scale)), "pods": max(200, int(50000 * scale))}
     with served(counts) as kubeconfig:
         client = KubernetesClient(kubeconfig=kubeconfig, page=PAGE)
-        known = Index(f"guest/action-{number}" for number in range(300))
+        known = FunctionIndex(f"guest/action-{number}" for number in range(300))
 
         def read_nodes() -> Batch:
             return nodes.collect(client.list, _AT)
 
         def read_pods() -> Batch:
-            return placements.collect(client.list, _AT, known=known)
+            return placements.collect(client.list, _AT, functions=known)
 
-        api = CoreV1Api(ApiClient(configuration(kubeconfig, None)))
+        api = CoreV1Api(ApiClient(load_configuration(kubeconfig, None)))
         figures = _reading("nodes", nodes.PATH, counts["nodes"], client, read_nodes, api.list_node)
         figures += _reading(
             "pods", placements.PATH, counts["pods"], client, read_pods, api.list_pod_for_all_namespaces
@@ -61,7 +61,7 @@ def _reading(
     kind: str, path: str, count: int, client: KubernetesClient, ours: Callable[[], Batch], typed: Callable[..., Any]
 ) -> list[Figure]:
     batch = ours()
-    if batch.rows is None or batch.rows.num_rows != count or batch.refused:
+    if batch.rows is None or batch.rows.num_rows != count or batch.rejected:
         raise AssertionError(f"{kind}: not all {count} were read")
     sides: dict[str, Callable[[], object]] = {
         "download": lambda: _pages(client, path, lambda body: None),
@@ -149,9 +149,9 @@ def served(counts: dict[str, int]) -> Iterator[Path]:
 def _serve(pipe: Connection, counts: dict[str, int], directory: str) -> None:
     server = kube_server.KubeServer()
     labels = {"openwhisk/namespace": "guest", "openwhisk/action": "action-@"}
-    server.put(nodes.PATH, kube_objects.many(kube_objects.node, counts["nodes"], "node-@"))
+    server.put(nodes.PATH, kube_objects.encode_many(kube_objects.node, counts["nodes"], "node-@"))
     name = "wskowdev-invoker-00-@-guest-action@"
-    pods = kube_objects.many(lambda: kube_objects.pod(name, "node-@", **labels), counts["pods"])
+    pods = kube_objects.encode_many(lambda: kube_objects.pod(name, "node-@", **labels), counts["pods"])
     server.put(placements.PATH, pods)
     pipe.send(str(server.kubeconfig(Path(directory))))
     pipe.recv()

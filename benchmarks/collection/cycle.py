@@ -22,7 +22,7 @@ from benchmarks.collection.cluster_reading import served as cluster
 from benchmarks.collection.fake_sources import served
 from benchmarks.collection.ingestion import alone, peak
 from benchmarks.reporting import Figure
-from featurestore.store.database import HOLD, Store
+from featurestore.store.database import MAX_LOCK_TIME, Store
 from featurestore.training import saving
 from jobs import collect
 from jobs.config import (
@@ -59,10 +59,10 @@ class _Watched(Store):
         super().__init__(path)
         self.held: list[float] = []
 
-    def _attached(self, *given: Any, **named: Any) -> Any:
+    def _run_attached(self, *given: Any, **named: Any) -> Any:
         began = time.perf_counter()
         try:
-            return super()._attached(*given, **named)
+            return super()._run_attached(*given, **named)
         finally:
             self.held.append(time.perf_counter() - began)
 
@@ -98,7 +98,7 @@ def _cycles(scale: float, count: int, wait: bool) -> list[Figure]:
 
 
 def _longest(held: list[float]) -> Figure:
-    limit, over = HOLD.total_seconds(), sum(each > HOLD.total_seconds() for each in held)
+    limit, over = MAX_LOCK_TIME.total_seconds(), sum(each > MAX_LOCK_TIME.total_seconds() for each in held)
     note = f"{len(held):,} transactions, {over} of them longer; median {np.median(held):.2f} s"
     return Figure(
         "longest that the store's file was held at once", max(held), "s", goal=f"at most {limit:.0f} s",
@@ -157,7 +157,7 @@ def _one(settings: Settings, store: Store, at: datetime) -> Taken:
     for step in STEPS:
         began, busy = time.perf_counter(), time.process_time()
         if step == "publish":
-            saving.publish(settings, store, at)
+            saving.publish_snapshot(settings, store, at)
         else:
             for outcome in collect.run(settings, now=lambda: at, only=[step], store=store):
                 if outcome.outcome != "ok":

@@ -15,7 +15,7 @@ from benchmarks.collection.activation_pages import NEWEST, pages
 from benchmarks.collection.crash_recovery import kill_repeatedly
 from benchmarks.reporting import Figure, interleaved
 from featurestore.store import ingest
-from featurestore.store.database import Store, staging
+from featurestore.store.database import Store, staging_connection
 from pipeline.records import Batch
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ def run(scale: float = 1.0) -> list[Figure]:
         for store in stores:
             store.read(lambda con: None)  # made and migrated once in the life of an installation
         fresh = iter(stores)
-        with staging(directory / "spill") as con:
+        with staging_connection(directory / "spill") as con:
             texts = [str(file) for file in files]
             taken = interleaved(
                 {"product": lambda: _ingest(next(fresh), files), "floor": lambda: con.execute(_FLOOR, [texts])},
@@ -89,7 +89,7 @@ def soak(scale: float = 1.0) -> list[Figure]:
     ]
 
 
-def _ingest(store: Store, files: tuple[Path, ...]) -> ingest.Written:
+def _ingest(store: Store, files: tuple[Path, ...]) -> ingest.IngestResult:
     batch = Batch("activations", files=files, watermark=NEWEST)
     return ingest.ingest(store, "bench", batch, collected=NEWEST, overlap=timedelta(minutes=10))
 
@@ -110,7 +110,7 @@ def _ingest_once(directory: Path, files: tuple[Path, ...]) -> None:
 
 
 def _read_once(directory: Path, files: tuple[Path, ...]) -> None:
-    with staging(directory / "spill") as con:
+    with staging_connection(directory / "spill") as con:
         con.execute(_FLOOR, [[str(file) for file in files]])
 
 

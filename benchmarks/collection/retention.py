@@ -86,15 +86,15 @@ def growth_of_the_file(scale: float = 1.0, told: Callable[[int, int], None] = la
             )
         )
         store = Store(settings.store.path)
-        days = histories.history(count * DAYS, _END, days=DAYS, functions=FUNCTIONS, nodes=NODES)
+        days = histories.generate_history(count * DAYS, _END, days=DAYS, functions=FUNCTIONS, nodes=NODES)
         for number, rows in enumerate(days):
             first = _END - (DAYS - number) * _DAY
             for until, batch in _collections(rows, pods, first):
                 ingest(store, "bench", batch, collected=until, overlap=timedelta(minutes=10), started=until)
             now = first + _DAY
             if number % LEARNED == 0:
-                trainer.run(settings, "bench", now=lambda at=now: at, store=store)  # type: ignore[misc]
-            trainer.retain(settings, store, now)
+                trainer.run_training(settings, "bench", now=lambda at=now: at, store=store)  # type: ignore[misc]
+            trainer.apply_retention(settings, store, now)
             sizes.append(settings.store.path.stat().st_size)
             told(number + 1, sizes[-1])
     return sizes

@@ -42,16 +42,16 @@ from featurestore.model.types import VictimFit
 #: 90,001 to 90,010, 640,001 to 640,010, 750,001 to 750,010 and 760,001 to 760,010 were reported once.
 SEEDS = tuple(range(770_001, 770_011))
 
-SETTINGS: Mapping[str, cluster.Setting] = {
-    "20 k": cluster.Setting(activations=20_000),
-    "60 k": cluster.Setting(activations=60_000),
-    "60 k multiplicative": cluster.Setting(activations=60_000, multiplicative=True),
-    "60 k shared backend": cluster.Setting(activations=60_000, shared=12),
+SETTINGS: Mapping[str, cluster.ScenarioConfig] = {
+    "20 k": cluster.ScenarioConfig(activations=20_000),
+    "60 k": cluster.ScenarioConfig(activations=60_000),
+    "60 k multiplicative": cluster.ScenarioConfig(activations=60_000, multiplicative=True),
+    "60 k shared backend": cluster.ScenarioConfig(activations=60_000, shared=12),
 }
 
 #: A large cluster, of which two seeds are run where all ten of the others are.
 LARGE = "300 functions, 100 nodes, 2 worlds"
-_LARGE = cluster.Setting(functions=300, nodes=100, activations=100_000)
+_LARGE = cluster.ScenarioConfig(functions=300, nodes=100, activations=100_000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +60,9 @@ class Measure:
 
     name: str
     setting: str
-    of: Callable[[Pairs, Bools], float]
-    where: Callable[[Pairs], Bools]
-    floor: float
+    metric: Callable[[Pairs, Bools], float]
+    select_pairs: Callable[[Pairs], Bools]
+    threshold: float
     aim: float
     less_is_better: bool = False
 
@@ -98,12 +98,12 @@ def run(scale: float = 1.0) -> list[Figure]:
     """Return the figures over ``10 * scale`` seeds (at least two)."""
     seeds = SEEDS[: max(2, min(len(SEEDS), round(10 * scale)))]
     said: dict[str, list[dict[str, Pairs]]] = {}
-    worlds: list[cluster.World] = []
+    worlds: list[cluster.Scenario] = []
     fitted: list[list[VictimFit]] = []
     for name, setting in SETTINGS.items():
         said[name] = []
         for seed in seeds:
-            world = cluster.world(seed, setting)
+            world = cluster.draw_scenario(seed, setting)
             seen = observed(world)
             said[name].append(methods(world, seen))
             print(f"{time.strftime('%H:%M:%S')} {name}: world {seed}", file=sys.stderr, flush=True)
@@ -111,8 +111,8 @@ def run(scale: float = 1.0) -> list[Figure]:
                 worlds.append(world)
                 fitted.append(seen.fits)
     if scale >= 1:
-        said[LARGE] = [methods(cluster.world(seed, _LARGE)) for seed in seeds[:2]]
-    figures = [figure(measure, said[measure.setting]) for measure in MEASURES if measure.setting in said]
+        said[LARGE] = [methods(cluster.draw_scenario(seed, _LARGE)) for seed in seeds[:2]]
+    figures = [summarize_measure(measure, said[measure.setting]) for measure in MEASURES if measure.setting in said]
     return [
         *figures,
         *feedback.advice(seeds),
@@ -122,15 +122,18 @@ def run(scale: float = 1.0) -> list[Figure]:
     ]
 
 
-def figure(measure: Measure, worlds: Sequence[Mapping[str, Pairs]]) -> Figure:
+def summarize_measure(measure: Measure, worlds: Sequence[Mapping[str, Pairs]]) -> Figure:
     """Return the means of *measure* over *worlds*; met where ours reaches the floor and the naive row does not do
     better (Brier skill and others without a floor: naive alone)."""
-    rows = {name: [measure.of(world[name], measure.where(world[name])) for world in worlds] for name in worlds[0]}
+    rows = {
+        name: [measure.metric(world[name], measure.select_pairs(world[name])) for world in worlds]
+        for name in worlds[0]
+    }
     means = {name: float(np.nanmean(values)) if np.isfinite(values).any() else 0.0 for name, values in rows.items()}
     less = measure.less_is_better
     worst = float(np.nanmax(rows["ours"]) if less else np.nanmin(rows["ours"]))
     value, naive = means["ours"], means["naive"]
-    met = value <= min(measure.floor, naive) if less else value >= max(measure.floor, naive)
+    met = value <= min(measure.threshold, naive) if less else value >= max(measure.threshold, naive)
     low, high = np.nanpercentile(rows["ours"], [25, 75])
     return Figure(
         f"{measure.name}, {measure.setting}",
@@ -139,7 +142,7 @@ def figure(measure: Measure, worlds: Sequence[Mapping[str, Pairs]]) -> Figure:
         naive,
         value / naive if naive else None,
         float((high - low) / value) if value else None,
-        f"{'<=' if less else '>='} {measure.floor:.2f}, aim {measure.aim:.2f}",
+        f"{'<=' if less else '>='} {measure.threshold:.2f}, aim {measure.aim:.2f}",
         met,
         beside={
             "aim": measure.aim,
@@ -151,7 +154,7 @@ def figure(measure: Measure, worlds: Sequence[Mapping[str, Pairs]]) -> Figure:
 
 def _speed() -> Figure:
     """Return the seconds of a full fit of 60,000 activations of 40 functions, from records to the pair table."""
-    world = cluster.world(SEEDS[0], SETTINGS["60 k"])
+    world = cluster.draw_scenario(SEEDS[0], SETTINGS["60 k"])
     records = cluster.run(world)
     taken = []
     for _ in range(3):

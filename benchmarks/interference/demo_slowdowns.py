@@ -25,7 +25,7 @@ def run(scale: float = 1.0) -> list[Figure]:
     """Return how often the learned intervals hold what was measured, and how far the slowdowns are apart."""
     recording = demo_recording.load(None)
     with tempfile.TemporaryDirectory() as home, replay(recording, Path(home)) as path:
-        settings = config.load(path)
+        settings = config.load_settings(path)
         found = [each for each in learned(recording, settings).findings if each.measured is not None]
         obvious = _obvious(Store(settings.store.path))
     inside, compared = covered(found)
@@ -66,7 +66,7 @@ def _measured(each: Finding, name: str) -> float:
 
 def _obvious(store: Store) -> dict[tuple[str, str], float]:
     """Return the slowdown of the obvious comparison of each pair."""
-    model = store.read(lambda con: models.promoted(con, CLUSTER))
+    model = store.read(lambda con: models.get_active_model(con, CLUSTER))
     assert model is not None
-    rows = store.read(lambda con: models.table(con, model, "comparisons")).to_pylist()
+    rows = store.read(lambda con: models.read_table(con, model, "comparisons")).to_pylist()
     return {(row["victim"], row["aggressor"]): row["naive"] for row in rows}

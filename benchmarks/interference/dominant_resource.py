@@ -19,7 +19,7 @@ _DRAWN = 40_000
 _WEIGHTS = (0.5, 1.0, 1.5, 2.0, 3.0, 5.0)
 
 
-def told(worlds: Sequence[cluster.World], fits: Sequence[Sequence[VictimFit]]) -> list[Figure]:
+def told(worlds: Sequence[cluster.Scenario], fits: Sequence[Sequence[VictimFit]]) -> list[Figure]:
     """Return macro-F1 of the dominant class where measured, and where a fifth of the functions is not measured.
 
     A measured share is off by 15 % for good (`simulator.world`). *naive* names the largest share whatever the second
@@ -56,7 +56,7 @@ def told(worlds: Sequence[cluster.World], fits: Sequence[Sequence[VictimFit]]) -
 
 
 def _named(shares: Floats) -> NDArray[np.str_]:
-    return np.array([profiles.dominant(row) for row in shares])
+    return np.array([profiles.find_dominant_resource(row) for row in shares])
 
 
 def _most(names: NDArray[np.str_]) -> str:
@@ -70,10 +70,13 @@ def _scores(truth: Sequence[NDArray[np.str_]], names: Sequence[NDArray[np.str_]]
     ]
 
 
-def _chances(worlds: Sequence[cluster.World]) -> list[Floats]:
+def _chances(worlds: Sequence[cluster.Scenario]) -> list[Floats]:
     """Return the probability [F, 5] of each class given the measured shares of each world's functions."""
-    drawn = cluster.world(1, cluster.Setting(functions=400, nodes=8)).demand
-    some = [cluster.world(seed, cluster.Setting(functions=400)).demand for seed in range(2, _DRAWN // 400 + 1)]
+    drawn = cluster.draw_scenario(1, cluster.ScenarioConfig(functions=400, nodes=8)).demand
+    some = [
+        cluster.draw_scenario(seed, cluster.ScenarioConfig(functions=400)).demand
+        for seed in range(2, _DRAWN // 400 + 1)
+    ]
     demand = np.concatenate([drawn, *some])
     own = _named(demand)
     found = []
@@ -98,9 +101,9 @@ def guessed_apart(
         hurt = np.stack([np.log1p(np.where(fit.se < 0.25, fit.slowdown, np.nan)) for fit in fitted])
         at = np.nonzero(np.isfinite(hurt))
         known = sparse.coo_matrix((hurt[at], at), shape=hurt.shape)
-        score = classifier.predict(classifier.effects(known, own.tolist()), {"dominant": own.tolist()}).scores.get(
-            "dominant", {}
-        )
+        score = classifier.fit_predict_classes(
+            classifier.interference_features(known, own.tolist()), {"dominant": own.tolist()}
+        ).scores.get("dominant", {})
         guessed.append(score.get("macro_f1", np.nan))
         majority.append(score.get("majority", np.nan))
     return guessed, majority

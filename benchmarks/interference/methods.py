@@ -22,11 +22,11 @@ from threadpoolctl import threadpool_limits
 from benchmarks.interference.metrics import Bools, Floats, Pairs
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import designs, fits, naive_ratio
-from featurestore.evaluation.explain import FLOOR
-from featurestore.model.pairs.classify import PairTable, learn
-from featurestore.model.pairs.posterior import weigh
-from featurestore.model.pairs.prediction import predict
-from featurestore.model.types import Evidence, Options, Predictions, VictimFit
+from featurestore.evaluation.explain import SYSTEMATIC_ERROR
+from featurestore.model.pairs.classify import PairTable, estimate_pairs
+from featurestore.model.pairs.posterior import fit_posterior
+from featurestore.model.pairs.prediction import predict_pairs
+from featurestore.model.types import EstimatorOptions, PairEvidence, PairPredictions, VictimFit
 
 Ints = NDArray[np.int64]
 
@@ -42,13 +42,13 @@ class Observed:
     fits: list[VictimFit]
 
 
-def observed(world: cluster.World) -> Observed:
+def observed(world: cluster.Scenario) -> Observed:
     """Run *world* and fit its victims."""
     records = cluster.run(world)
     return Observed(records, fits(records, world.node_type, world.setting.functions))
 
 
-def methods(world: cluster.World, seen: Observed | None = None) -> dict[str, Pairs]:
+def methods(world: cluster.Scenario, seen: Observed | None = None) -> dict[str, Pairs]:
     """Return what each method says of the pairs of *world*, of which *seen* was observed."""
     seen = seen or observed(world)
     records, fitted = seen.records, seen.fits
@@ -75,7 +75,7 @@ def methods(world: cluster.World, seen: Observed | None = None) -> dict[str, Pai
 def learned(fitted: Sequence[VictimFit], profile: Floats) -> PairTable:
     """Return the pair table that the product would learn from the fits of all victims."""
     with threadpool_limits(1):
-        return learn(fitted, profile).whole(len(fitted))
+        return estimate_pairs(fitted, profile).to_dense(len(fitted))
 
 
 def naive(records: cluster.Records, node_type: Ints, functions: int) -> Floats:
@@ -91,7 +91,7 @@ def _drawn(probability: Floats, seed: int) -> Bools:
     return found
 
 
-def _score(world: cluster.World) -> tuple[Floats, float, float]:
+def _score(world: cluster.Scenario) -> tuple[Floats, float, float]:
     """Return what demand and sensitivity alone say of each pair's score [F, F], how much they leave open (standard
     deviation), and above which score a pair interferes."""
     clash = world.sensitivity @ world.demand.T
@@ -101,14 +101,14 @@ def _score(world: cluster.World) -> tuple[Floats, float, float]:
     return score, noise, float(edge)
 
 
-def _latent(world: cluster.World) -> Floats:
+def _latent(world: cluster.Scenario) -> Floats:
     """Return the chance of interfering [F, F] for one who knows every demand and sensitivity, and no run at all."""
     score, noise, edge = _score(world)
     found: Floats = stats.norm.sf((edge - score) / noise)
     return found
 
 
-def _informed(world: cluster.World, fitted: Sequence[VictimFit]) -> Floats:
+def _informed(world: cluster.Scenario, fitted: Sequence[VictimFit]) -> Floats:
     """Return the probability [F * F] of interfering given our evidence, every demand and sensitivity, and the law by
     which slowdowns come of them (`simulator.world`), by draws of what is left open.
 
@@ -117,8 +117,8 @@ def _informed(world: cluster.World, fitted: Sequence[VictimFit]) -> Floats:
     """
     prior = _latent(world)
     with threadpool_limits(1):
-        weighed = weigh(fitted, Options(), Predictions.of(prior))
-    known = np.isfinite(weighed.middle) & np.isfinite(weighed.spread)
+        weighed = fit_posterior(fitted, EstimatorOptions(), PairPredictions.from_matrix(prior))
+    known = np.isfinite(weighed.estimate) & np.isfinite(weighed.error)
     found = prior.ravel().copy()
     score, noise, edge = _score(world)
     draw = np.random.default_rng([world.seed, 19])
@@ -131,8 +131,8 @@ def _informed(world: cluster.World, fitted: Sequence[VictimFit]) -> Floats:
         drawn = score.ravel()[place[part], None] + noise * level
         above = np.clip((drawn - edge) / (most - edge), 0.0, 1.0)
         slowdown = np.where(drawn >= edge, 0.11 + 0.9 * above * share, harmless)
-        variance = (weighed.spread[part] * weighed.groups.widening) ** 2 + FLOOR**2
-        gap = np.square(np.log1p(slowdown) - weighed.middle[part, None]) / variance[:, None]
+        variance = (weighed.error[part] * weighed.mixture.error_scale) ** 2 + SYSTEMATIC_ERROR**2
+        gap = np.square(np.log1p(slowdown) - weighed.estimate[part, None]) / variance[:, None]
         likely = np.exp(-0.5 * (gap - gap.min(axis=1, keepdims=True)))
         found[place[part]] = (likely * (drawn >= edge)).sum(axis=1) / likely.sum(axis=1)
     return found
@@ -148,10 +148,12 @@ def row_and_column(ours: PairTable, functions: int) -> Floats:
     return found
 
 
-def _told(world: cluster.World, ours: PairTable) -> Floats:
+def _told(world: cluster.Scenario, ours: PairTable) -> Floats:
     """Return predictions for pairs never seen from the true labels of all pairs seen."""
     functions = world.setting.functions
     seen = (ours.effective_overlaps > 0).reshape(functions, functions)
     odds = np.where(seen, np.where(world.interferes, 6.0, -6.0), np.nan)
-    found = predict(Evidence.of(odds, seen.astype(np.float64)), world.profile, world.setting.interfering)
-    return np.full(len(ours.victim), np.nan) if found is None else found.at(ours.victim, ours.aggressor)
+    found = predict_pairs(
+        PairEvidence.from_matrices(odds, seen.astype(np.float64)), world.profile, world.setting.interfering
+    )
+    return np.full(len(ours.victim), np.nan) if found is None else found.lookup(ours.victim, ours.aggressor)

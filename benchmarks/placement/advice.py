@@ -6,12 +6,12 @@ import numpy as np
 
 from benchmarks.reporting import Figure, interleaved
 from benchmarks.serving.scenario import CLUSTER, function, snapshot
-from pipeline.objects import pod_of
+from pipeline.objects import pod_from_mapping
 from rules.framework.candidates import Candidates, Scores, combine
-from rules.framework.request import Request, from_pod
+from rules.framework.request import Request, build_request
 from rules.recommend import recommend
 from rules.view.policy import Policy
-from rules.view.view import View, prepare
+from rules.view.view import View, load_view
 
 _NAMES, _RULES, _COMBINED = 100_000, 10, 0.010
 _PREPARED = 2.0
@@ -23,14 +23,14 @@ class _Opinion:
     rule: str
     candidates: Candidates
     scores: Scores
-    firm: bool
+    hard: bool
 
 
 def _opinions(names: int, kept: float, seed: int) -> list[_Opinion]:
     """Ten rules that keep a share of the names each and score all of them."""
     rng = np.random.default_rng(seed)
     return [
-        _Opinion(f"rule{number}", Candidates.of(rng.random(names) < kept), rng.random(names), number % 3 > 0)
+        _Opinion(f"rule{number}", Candidates.from_mask(rng.random(names) < kept), rng.random(names), number % 3 > 0)
         for number in range(_RULES)
     ]
 
@@ -41,8 +41,8 @@ def _requests(view: View, policy: Policy, functions: int) -> list[Request]:
         namespace, action = function(number).split("/")
         labels = {"openwhisk/namespace": namespace, "openwhisk/action": action}
         pod = {"metadata": {"name": "new", "labels": labels}, "spec": {"containers": []}}
-        record = pod_of(pod)
-        made.append(from_pod(pod, record, view, namespace="openwhisk", cluster=CLUSTER, policy=policy))
+        record = pod_from_mapping(pod)
+        made.append(build_request(pod, record, view, namespace="openwhisk", cluster=CLUSTER, policy=policy))
     return made
 
 
@@ -52,14 +52,14 @@ def run(scale: float) -> list[Figure]:
     half, emptied = _opinions(names, 0.5, 0), _opinions(names, 0.05, 0)
     nodes, pods, functions, pairs = (max(50, int(each * scale)) for each in (5_000, 50_000, 10_000, 200_000))
     known = snapshot(nodes, pods, functions, pairs)
-    view = prepare(known, CLUSTER, known.created)
+    view = load_view(known, CLUSTER, known.created)
     policy = Policy(mode="prefer")
     requests = _requests(view, policy, functions)
     times = interleaved(
         {
             "half": lambda: combine(half, names),
             "emptied": lambda: combine(emptied, names),
-            "prepare": lambda: prepare(known, CLUSTER, known.created),
+            "prepare": lambda: load_view(known, CLUSTER, known.created),
             "answer": lambda: [recommend(each, view, policy, decision="d") for each in requests],
         }
     )

@@ -29,14 +29,14 @@ from kubernetes.client import ApiClient
 from benchmarks.reporting import Figure, table, timing
 from benchmarks.serving.scenario import CLUSTER, function, snapshot
 from featurestore.snapshot import Snapshot
-from jobs.server.state.assumed_pods import Reservations
-from jobs.server.state.loader import State
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.loader import StateLoader
 from jobs.server.webhook import review
-from jobs.server.webhook.advisor import Desk
-from pipeline.clients.kubeconfig import configuration
+from jobs.server.webhook.advisor import Advisor
+from pipeline.clients.kubeconfig import load_configuration
 from rules.view.labels import label_value
 from rules.view.policy import Policy
-from rules.view.view import View, prepare
+from rules.view.view import View, load_view
 
 _NODES, _PODS, _ROUNDS, _FUNCTIONS, _PAIRS, _GOAL = 1000, 500, 7, 100, 2000, 0.7
 _NAMESPACE = "default"
@@ -66,10 +66,10 @@ def run(scale: float = 1.0) -> list[Figure]:
         cluster.each(
             cluster.node, zip(full["nodes"]["node"].to_pylist(), full["nodes"]["labels"].to_pylist(), strict=True)
         )
-        vacant = prepare(empty, CLUSTER, empty.created)
+        vacant = load_view(empty, CLUSTER, empty.created)
         alone, modest = _rounds(cluster, pods, vacant, _pod), _rounds(cluster, pods, vacant, _modest)
         cluster.each(cluster.create, ((pod,) for pod in running))
-        beside = _rounds(cluster, pods, prepare(full, CLUSTER, full.created), _pod)
+        beside = _rounds(cluster, pods, load_view(full, CLUSTER, full.created), _pod)
         which = f"{pods} patched pods on {nodes} nodes"
         return [
             _figure(which, pods, alone, cluster, _GOAL),
@@ -133,7 +133,7 @@ def _running(row: Mapping[str, Any], policy: Policy) -> dict[str, Any]:
     pod = _pod(row["pod"], row["function"])
     owner, _, action = row["function"].partition("/")
     pod["metadata"]["labels"] |= {"openwhisk/namespace": owner, "openwhisk/action": action}
-    pod["metadata"]["labels"][policy.own("function")] = label_value(row["function"])
+    pod["metadata"]["labels"][policy.key("function")] = label_value(row["function"])
     pod["spec"]["nodeName"] = row["node"]
     return pod
 
@@ -181,14 +181,16 @@ def _new(count: int, number: int, view: View | None, made_by: _Maker) -> Iterato
     """Yield new pods of random functions; with *view* as they come out of the service's own desk."""
     desk = None
     if view is not None:
-        state = cast(State[View], SimpleNamespace(current=SimpleNamespace(view=view), cluster=CLUSTER))
-        desk = Desk(state, Policy(mode="prefer"), Reservations(), now=lambda: view.at)
+        state = cast(StateLoader[View], SimpleNamespace(current=SimpleNamespace(view=view), cluster=CLUSTER))
+        desk = Advisor(state, Policy(mode="prefer"), AssumedPods(), now=lambda: view.at)
     chosen = random.Random(number)
     for row in range(count):
         pod = made_by(f"{number * count + row}", function(chosen.randrange(_FUNCTIONS)))
         if desk is not None and view is not None:
-            admission = review.decode(_review(pod)).request
-            told = json.loads(desk.decide(admission, view.at, dry_run=True).answer(admission.uid))["response"]
+            admission = review.decode_review(_review(pod)).request
+            told = json.loads(desk.decide(admission, view.at, dry_run=True).encode_response(admission.uid))[
+                "response"
+            ]
             pod["metadata"]["annotations"] = {}
             pod = jsonpatch.apply_patch(pod, json.loads(base64.b64decode(told["patch"])))
         yield pod
@@ -217,7 +219,7 @@ class _Cluster:
     made: list[str]
 
     def __init__(self, kubeconfig: Path) -> None:
-        self.api = ApiClient(configuration(kubeconfig, None))
+        self.api = ApiClient(load_configuration(kubeconfig, None))
         given = os.environ.get("COLOCATION_SCHEDULER_PID", "")
         self.scheduler = int(given) if given.isdigit() else None
         self.made = []

@@ -11,18 +11,18 @@ from typing import Any
 import msgspec
 
 from benchmarks.reporting import Figure, interleaved
-from jobs.disks.extender import ExtenderArgs, filtered
+from jobs.disks.extender import ExtenderArgs, filter_nodes
 from pipeline.disk_records import Capacity, Claim, CsiNode, DiskPod, StorageClass, Volume
 from pipeline.objects import disks as wire
 from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, DEDICATED, TYPES
-from rules.disks.inventory import Disks, Objects, lay_out
-from rules.disks.plan import Plan, known, plan
+from rules.disks.inventory import DiskObjects, Inventory, build_inventory
+from rules.disks.plan import Plan, all_node_names, plan_volumes
 
 GIB = 2**30
 NODES, DRIVES, VOLUMES, ROUNDS = 1000, 24, 4, 9
 
 
-def cluster(nodes: int, seed: int = 1) -> Objects:
+def cluster(nodes: int, seed: int = 1) -> DiskObjects:
     """Return *nodes* nodes, a third of whose drives hold a volume of one of a thousand pods."""
     draw = random.Random(seed)
     pods = [DiskPod(f"p{i}", "default", {"app": f"a{i % 50}"}, claims=(f"c{i}",)) for i in range(nodes * DRIVES // 3)]
@@ -40,7 +40,7 @@ def cluster(nodes: int, seed: int = 1) -> Objects:
                 claims.append(Claim(f"c{i}", "default", "hddlvg", GIB, "Bound", f"v{i}"))
     wanted = [Claim(f"w{v}", "default", "hddlvg", 30 * GIB) for v in range(VOLUMES)]
     wanted += [Claim(f"h{v}", "default", "hddlvg", (250 + 10 * v) * GIB) for v in range(8)]
-    return Objects(
+    return DiskObjects(
         capacities=tuple(capacities),
         volumes=tuple(volumes),
         claims=(*claims, *wanted),
@@ -70,15 +70,15 @@ def run(scale: float = 1.0) -> list[Figure]:
     """Return the time of one plan over ``1000 * scale`` nodes, and that of laying the cluster out."""
     objects = cluster(max(10, round(NODES * scale)))
     began = time.perf_counter()
-    disks = lay_out(objects)
+    disks = build_inventory(objects)
     laid = time.perf_counter() - began
     plain, full = DiskPod("web-0", "default", {"app": "web"}, claims=asking().claims), asking()
     taken = interleaved(
         {
-            "plain": lambda: plan(plain, disks),
-            "full": lambda: plan(full, disks),
+            "plain": lambda: plan_volumes(plain, disks),
+            "full": lambda: plan_volumes(full, disks),
             "filter": _filter(full, disks),
-            "hard": lambda: plan(hard(), disks),
+            "hard": lambda: plan_volumes(hard(), disks),
             "walk": _walk(disks),
         },
         ROUNDS,
@@ -111,22 +111,25 @@ def run(scale: float = 1.0) -> list[Figure]:
     ]
 
 
-def _filter(pod: DiskPod, disks: Disks) -> Callable[[], bytes]:
+def _filter(pod: DiskPod, disks: Inventory) -> Callable[[], bytes]:
     """Answer the scheduler as the service does, from the bytes of its question to those of the answer."""
     volumes = [{"name": each, "persistentVolumeClaim": {"claimName": each}} for each in pod.claims]
     metadata = {"name": pod.name, "labels": pod.labels, "annotations": pod.annotations}
-    question = {"pod": {"kind": "Pod", "metadata": metadata, "spec": {"volumes": volumes}}, "nodenames": known(disks)}
+    question = {
+        "pod": {"kind": "Pod", "metadata": metadata, "spec": {"volumes": volumes}},
+        "nodenames": all_node_names(disks),
+    }
     asked = msgspec.json.encode(question)
 
     def plans(given: dict[str, Any], nodes: list[str]) -> Plan:
-        read = wire.read(given)
+        read = wire.parse_disk_object(given)
         assert isinstance(read, DiskPod)
-        return plan(read, disks, nodes)
+        return plan_volumes(read, disks, nodes)
 
-    return lambda: msgspec.json.encode(filtered(msgspec.json.decode(asked, type=ExtenderArgs), plans))
+    return lambda: msgspec.json.encode(filter_nodes(msgspec.json.decode(asked, type=ExtenderArgs), plans))
 
 
-def _walk(disks: Disks) -> Callable[[], int]:
+def _walk(disks: Inventory) -> Callable[[], int]:
     def walk() -> int:
         held = disks.objects.capacities
         return sum(capacity.size >= 30 * GIB and capacity.storage_class == "HDDLVG" for capacity in held)

@@ -12,7 +12,7 @@ from benchmarks.simulation.design_matrices import designs, naive_ratio, pair_tab
 from featurestore.model.pairs.classify import PairTable
 
 #: The clusters that follow advice.
-ROOMY = cluster.Setting(activations=20_000, busy=1.2)
+ROOMY = cluster.ScenarioConfig(activations=20_000, busy=1.2)
 #: A slowdown that is usual of pairs that interfere: what a pair is feared by that is hardly known, times its chance.
 _USUAL = 0.25
 #: A world in which the truth takes less than this off the tail is told as one where placement gains nothing.
@@ -35,7 +35,7 @@ def tails(seed: int, loads: int = 3) -> dict[str, float]:
     the obvious comparison says (*naive*), what victim and aggressor do on average (*row+column*), what we learned
     (*ours*), the *truth*.
     """
-    world = cluster.world(seed, ROOMY)
+    world = cluster.draw_scenario(seed, ROOMY)
     functions = world.setting.functions
     records = cluster.run(world)
     learned = pair_table(records, world.node_type, functions, world.profile)
@@ -48,7 +48,7 @@ def tails(seed: int, loads: int = 3) -> dict[str, float]:
         "ours": believed(learned, functions),
         "truth": world.slowdown,
     }
-    follows = cluster.advised(world)
+    follows = cluster.with_advised_placement(world)
     found = {"least loaded": np.mean([_p95(cluster.run(world, repeat=load + 1)) for load in range(loads)])}
     for name, belief in beliefs.items():
         found[name] = np.mean([_p95(cluster.run(follows, belief, repeat=load + 1)) for load in range(loads)])
@@ -107,15 +107,17 @@ def following(seeds: Sequence[int], rounds: int = 4) -> Figure:
     """
     stayed, starved = [], []
     for seed in seeds:
-        world = cluster.world(seed, ROOMY)
-        functions, follows = world.setting.functions, cluster.advised(world)
+        world = cluster.draw_scenario(seed, ROOMY)
+        functions, follows = world.setting.functions, cluster.with_advised_placement(world)
         history = cluster.run(world)
         table = pair_table(history, world.node_type, functions, world.profile)
         sure = world.interferes[table.victim, table.aggressor] & (np.nan_to_num(table.probability) >= 0.9)
         first = table.effective_overlaps
         for turn in range(1, rounds + 1):
             before = table.effective_overlaps
-            history = cluster.followed(history, cluster.run(follows, believed(table, functions), repeat=turn))
+            history = cluster.concatenate_records(
+                history, cluster.run(follows, believed(table, functions), repeat=turn)
+            )
             table = pair_table(history, world.node_type, functions, world.profile)
         stayed.append(float((np.nan_to_num(table.probability)[sure] >= 0.5).mean()))
         starved.append(float((table.effective_overlaps - before)[sure].sum() / max(first[sure].sum(), 1e-9)))

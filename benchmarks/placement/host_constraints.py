@@ -5,29 +5,29 @@ from datetime import timedelta
 import msgspec
 
 from benchmarks.reporting import Figure, interleaved
-from jobs.hosts.inputs import Seen
-from jobs.hosts.submit import Answer, answer
+from jobs.hosts.inputs import ClusterState
+from jobs.hosts.submit import JobEvaluation, evaluate_job
 from pipeline.records import Node
 from rules.framework.advice import Json
 from rules.hosts import labels
 from rules.hosts.model import Job
 from rules.hosts.nodes import HostNode
-from rules.hosts.parse import read
-from rules.view.nodes import columns
+from rules.hosts.parse import parse_job
+from rules.view.nodes import index_nodes
 
 _PES, _NODES, _GOAL = 500, 1_000, 1.0
 _LIMIT = timedelta(seconds=30)
 _TEMPLATE: Json = {"spec": {"containers": [{"name": "pe", "image": "example"}]}}
 
 
-def _seen(count: int) -> Seen:
+def _seen(count: int) -> ClusterState:
     amounts = {"cpu": 8.0, "memory": 2.0**35, "pods": 110.0}
-    return Seen(
+    return ClusterState(
         tuple(
             HostNode(
                 Node(
                     name=f"node-{number:04}", uid="", node_type="t", taints=(), addresses={}, conditions={},
-                    labels={labels.HOSTNAME: f"node-{number:04}", **({labels.TAG: "fast"} if number % 3 == 0 else {})},
+                    labels={labels.HOSTNAME_LABEL: f"node-{number:04}", **({labels.TAG_LABEL: "fast"} if number % 3 == 0 else {})},
                     capacity=amounts, allocatable=amounts, schedulable=True, ready=True,
                 ),
                 (f"10.0.{number // 250}.{number % 250 + 1}",),
@@ -89,9 +89,9 @@ def _squares(pes: int) -> Json:
     return _document(placements, hostPools=pools)
 
 
-def _floor(document: Json, seen: Seen) -> bytes:
+def _floor(document: Json, seen: ClusterState) -> bytes:
     """What any answer has to do: lay out the nodes, and write a pod for each PE."""
-    columns([each.node for each in seen.nodes], {})
+    index_nodes([each.node for each in seen.nodes], {})
     pods = [
         {"pe": pe["id"], "manifest": {**_TEMPLATE, "metadata": {"name": f"bench-{pe['id']}"}}}
         for pe in document["pes"]
@@ -99,9 +99,9 @@ def _floor(document: Json, seen: Seen) -> bytes:
     return msgspec.json.encode({"pods": pods})
 
 
-def _answered(document: Json, seen: Seen) -> Answer:
-    job: Job = read(document, "job")
-    found = answer(job, seen, _LIMIT)
+def _answered(document: Json, seen: ClusterState) -> JobEvaluation:
+    job: Job = parse_job(document, "job")
+    found = evaluate_job(job, seen, _LIMIT)
     msgspec.json.encode(found.document)
     return found
 

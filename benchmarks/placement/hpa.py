@@ -8,13 +8,13 @@ import pyarrow as pa
 
 from benchmarks.reporting import Figure, interleaved
 from benchmarks.serving.scenario import table
-from featurestore.snapshot import Snapshot, empty
+from featurestore.snapshot import Snapshot, empty_snapshot
 from rules.framework.advice import Advice
 from rules.framework.candidates import Candidates, combine
 from rules.hpa import model, validation
-from rules.hpa.fleet import Fleet, of_snapshot
+from rules.hpa.fleet import Fleet, fleet_from_snapshot
 from rules.hpa.model import Consumer, Group, Intents
-from rules.hpa.placement import RULE, Placed, place
+from rules.hpa.placement import RULE, PlacementResult, place_applications
 
 _CLUSTERS, _NODES, _PODS, _APPS = 1000, 100, 3, 50
 _GOAL, _COMBINED, _NAMES = 2.0, 0.010, 100_000
@@ -63,7 +63,7 @@ def snapshot(clusters: int, nodes: int, seed: int = 0) -> Snapshot:
             memory_request_bytes=rng.uniform(0.1, 8, pods) * _GIB,
         ),
     }  # fmt: skip
-    blank = empty(now, "bench-hpa")
+    blank = empty_snapshot(now, "bench-hpa")
     return Snapshot(blank.version, now, (), {}, {}, {**blank.tables, **tables})
 
 
@@ -88,12 +88,16 @@ def intents(apps: int, seed: int = 1) -> Intents:
                 gpu = {"allocatable": True, "name": _GPU, "limits": 1}
                 specs.append({**gpu, "mandatory": number % 4 == 0, "weight": 5})
             read = [
-                model.requirement(validation.requirement({"metadata": {"name": f"r{n}"}, "spec": spec}))
+                model.build_requirement(
+                    validation.validate_requirement({"metadata": {"name": f"r{n}"}, "spec": spec})
+                )
                 for n, spec in enumerate(specs)
             ]
             target = {"name": f"app{number}-{part}", "container-name": "c", "replicas": int(rng.integers(1, 4))}
-            body = validation.consumer({"metadata": {"name": f"c{part}"}, "spec": {"consumer": target}})
-            consumers.append(model.consumer(body, f"app{number:02d}", read, f"{_GROUP}/hpa-intents/i{number:02d}"))
+            body = validation.validate_consumer({"metadata": {"name": f"c{part}"}, "spec": {"consumer": target}})
+            consumers.append(
+                model.build_consumer(body, f"app{number:02d}", read, f"{_GROUP}/hpa-intents/i{number:02d}")
+            )
     names = tuple(sorted({(_GROUP, each.app) for each in consumers}))
     return Intents({_GROUP: Group(_GROUP)}, names, tuple(consumers))
 
@@ -102,11 +106,11 @@ def _floor(fleet: Fleet, wanted: Intents) -> int:
     """The least that any answer takes: every consumer's amounts compared with every node, and counted by cluster."""
     left = 0
     for consumer in wanted.consumers:
-        fits = np.ones(fleet.nodes, dtype=np.bool_)
+        fits = np.ones(fleet.node_count, dtype=np.bool_)
         for requirement in consumer.requirements:
             if isinstance(requirement.need, model.Allocatable) and requirement.mandatory:
-                fits &= fleet.amount(requirement.need.resource) >= requirement.need.least
-        left += int(np.count_nonzero(fleet.sums(fits)))
+                fits &= fleet.free_amount(requirement.need.resource) >= requirement.need.request
+        left += int(np.count_nonzero(fleet.sum_by_cluster(fits)))
     return left
 
 
@@ -114,19 +118,19 @@ def run(scale: float) -> list[Figure]:
     """Measure 50 applications on 1,000 clusters of 100 nodes, and combining over 100,000 clusters, at scale 1."""
     clusters = max(10, int(_CLUSTERS * scale))
     known, wanted = snapshot(clusters, _NODES), intents(_APPS)
-    fleet = of_snapshot(known)
+    fleet = fleet_from_snapshot(known)
     names = max(100, int(_NAMES * scale))
     rng = np.random.default_rng(2)
     fits, scores = rng.random(names) < 0.5, rng.integers(0, 20, names).astype(np.float64)
     opinions = [
-        Advice(RULE, Candidates.of(fits), scores),
-        Advice("affinity", Candidates.of(rng.random(names) < 0.7), rng.random(names)),
-        Advice("hosts", Candidates.of(rng.random(names) < 0.9)),
+        Advice(RULE, Candidates.from_mask(fits), scores),
+        Advice("affinity", Candidates.from_mask(rng.random(names) < 0.7), rng.random(names)),
+        Advice("hosts", Candidates.from_mask(rng.random(names) < 0.9)),
     ]
     masks = [each.candidates.mask() for each in opinions if each.candidates is not None]
 
-    def placed() -> Placed:
-        return place(wanted, of_snapshot(known))
+    def placed() -> PlacementResult:
+        return place_applications(wanted, fleet_from_snapshot(known))
 
     times = interleaved(
         {

@@ -26,7 +26,7 @@ from jobs.simulation.run import Outcome
 #: Nothing was tuned on these, and nobody looked at them before they were fixed here. 95,101 to 95,110, 95,201 to
 #: 95,210 and 95,301 to 95,310 were reported once; 71,001 to 71,040 are for tuning.
 SEEDS = tuple(range(95_401, 95_411))
-SETTING = cluster.Setting(activations=20_000, busy=1.2, renewed=0.0)
+SETTING = cluster.ScenarioConfig(activations=20_000, busy=1.2, renewed=0.0)
 #: Episodes of each of the two stretches.
 EPISODES = 8
 _BEGIN = datetime(2026, 1, 5, tzinfo=UTC)
@@ -34,9 +34,9 @@ _GOAL = 0.85
 _CLUSTER = "simulated"
 
 
-def outcomes(seed: int, setting: cluster.Setting = SETTING) -> dict[str, Outcome]:
+def outcomes(seed: int, setting: cluster.ScenarioConfig = SETTING) -> dict[str, Outcome]:
     """Return the outcomes by policy in the world of *seed*."""
-    world = cluster.world(seed, setting)
+    world = cluster.draw_scenario(seed, setting)
     parts, at = [], 0.0
     for episode in range(2 * EPISODES):
         if episode == EPISODES:
@@ -51,8 +51,10 @@ def outcomes(seed: int, setting: cluster.Setting = SETTING) -> dict[str, Outcome
         pq.write_table(_truth(world), home / "truth.parquet")
         settings = config.Settings(store=config.StoreSettings(path=home / "db", spool=home / "spool"))
         now = _BEGIN + timedelta(seconds=at)
-        import_history.run(settings, "activations", [home / "activations.parquet"], cluster=_CLUSTER, now=lambda: now)
-        found = simulation_run.run(
+        import_history.import_files(
+            settings, "activations", [home / "activations.parquet"], cluster=_CLUSTER, now=lambda: now
+        )
+        found = simulation_run.run_simulation(
             settings,
             _CLUSTER,
             now=now,
@@ -65,16 +67,16 @@ def outcomes(seed: int, setting: cluster.Setting = SETTING) -> dict[str, Outcome
     return {each.policy: each for each in found.outcomes}
 
 
-def _episode(world: cluster.World, number: int) -> cluster.Records:
+def _episode(world: cluster.Scenario, number: int) -> cluster.Records:
     """Run the cluster for a while, with every function's pods on nodes of this *number*."""
     setting = replace(
         world.setting, activations=world.setting.activations // EPISODES, days=world.setting.days / EPISODES
     )
-    other = cluster.world(1_000_000 + 100 * world.seed + number, setting)
+    other = cluster.draw_scenario(1_000_000 + 100 * world.seed + number, setting)
     return cluster.run(replace(world, setting=setting, hosts=other.hosts), repeat=number)
 
 
-def _records(world: cluster.World, part: cluster.Records, shift: float, name: str) -> pa.Table:
+def _records(world: cluster.Scenario, part: cluster.Records, shift: float, name: str) -> pa.Table:
     """Return *part* as a file to import, *shift* seconds from the begin on."""
     at = np.flatnonzero(part.node >= 0)
     begin = round((_BEGIN.timestamp() + shift) * 1e6)
@@ -94,7 +96,7 @@ def _records(world: cluster.World, part: cluster.Records, shift: float, name: st
     )
 
 
-def _truth(world: cluster.World) -> pa.Table:
+def _truth(world: cluster.Scenario) -> pa.Table:
     victim, aggressor = np.divmod(np.arange(world.slowdown.size), len(world.slowdown))
     names = pa.array([f"guest/f{f}" for f in range(len(world.slowdown))])
     return pa.table(

@@ -20,8 +20,8 @@ from benchmarks.reporting import Figure
 from jobs.demo.fake_pes import Faults, Manner, Simulator
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_api import KubeApi, serving
-from tests.support.region_operators import Forked, simulated
-from tests.support.region_world import Job, Writes, free_ports, free_udp_port, wait_for
+from tests.support.region_jobs import JobFixture, StatusRecorder, free_ports, free_udp_port, wait_for
+from tests.support.region_operators import ForkedOperator, simulated_pes
 
 DRAINS, KILLS = 10_000, 200
 
@@ -42,13 +42,13 @@ def soak(scale: float = 1.0) -> list[Figure]:
 _ATTEMPTS = (5, 5, 5, 1)
 
 
-def _job(api: KubeApi, directory: Path) -> Job:
+def _job(api: KubeApi, directory: Path) -> JobFixture:
     common = {"trigger": "periodic", "period": 0.01}
     regions = [
         {"regionIndex": index, "pesInRegion": list(pes), "maxConsecutiveResetAttempts": attempts, **common}
         for index, (pes, attempts) in enumerate(zip(_REGIONS, _ATTEMPTS, strict=True))
     ]
-    job = Job(KubernetesClient(kubeconfig=api.kubeconfig(directory)), "j", regions, directory)
+    job = JobFixture(KubernetesClient(kubeconfig=api.kubeconfig(directory)), "j", regions, directory)
     job.apply()
     job.run_pes()
     return job
@@ -62,9 +62,9 @@ def _checkpoints(simulator: Simulator) -> dict[int, list[set[int]]]:
     return {index: [simulator.pes[pe].checkpoints[index] for pe in _REGIONS[index]] for index in _indices()}
 
 
-def _say(what: str, job: Job, operator: Forked, simulator: Simulator, writes: Writes) -> None:
+def _say(what: str, job: JobFixture, operator: ForkedOperator, simulator: Simulator, writes: StatusRecorder) -> None:
     """Write what explains a failure: the operator's own words, what was written of each region, what its PEs saw."""
-    lines = [f"==== {what}", operator.says()]
+    lines = [f"==== {what}", operator.diagnostics()]
     for index in _indices():
         lines.append(f"--- region {index}: {json.dumps(job.status(index))}")
         lines += [f"  written {json.dumps(status)}" for status in writes.statuses[index][-6:]]
@@ -74,7 +74,9 @@ def _say(what: str, job: Job, operator: Forked, simulator: Simulator, writes: Wr
 
 
 @contextlib.contextmanager
-def _explained(job: Job, operator: Forked, simulator: Simulator, writes: Writes) -> Iterator[None]:
+def _explained(
+    job: JobFixture, operator: ForkedOperator, simulator: Simulator, writes: StatusRecorder
+) -> Iterator[None]:
     """Whatever ends what is inside is explained first."""
     try:
         yield
@@ -87,12 +89,12 @@ def _drained(drains: int) -> list[Figure]:
     with tempfile.TemporaryDirectory() as name, serving() as api:
         directory = Path(name)
         job, port = _job(api, directory), free_udp_port()
-        writes = Writes(api, job)
-        operator = Forked(directory / "kubeconfig", job, port, free_ports())
+        writes = StatusRecorder(api, job)
+        operator = ForkedOperator(directory / "kubeconfig", job, port, free_ports())
         began = time.monotonic()
         try:
             with (
-                simulated(job, operator, port, _FAULTS) as (simulator, _),
+                simulated_pes(job, operator, port, _FAULTS) as (simulator, _),
                 _explained(job, operator, simulator, writes),
             ):
 
@@ -105,7 +107,7 @@ def _drained(drains: int) -> list[Figure]:
                 growth, took = operator.memory() / early - 1.0, time.monotonic() - began
                 resets = sum(job.status(index)["lastCompletedReset"] >= 0 for index in _indices())
                 count = done()
-                faults = writes.faults(_checkpoints(simulator))
+                faults = writes.violations(_checkpoints(simulator))
                 if resets or faults:
                     _say(f"{resets} regions were reset; {faults}", job, operator, simulator, writes)
         finally:
@@ -124,17 +126,17 @@ def _killed(kills: int) -> list[Figure]:
     with tempfile.TemporaryDirectory() as name, serving() as api:
         directory = Path(name)
         job, port = _job(api, directory), free_udp_port()
-        writes = Writes(api, job)
-        operator = Forked(directory / "kubeconfig", job, port, free_ports(), logging.INFO)
+        writes = StatusRecorder(api, job)
+        operator = ForkedOperator(directory / "kubeconfig", job, port, free_ports(), logging.INFO)
         try:
             with (
-                simulated(job, operator, port, _FAULTS) as (simulator, _),
+                simulated_pes(job, operator, port, _FAULTS) as (simulator, _),
                 _explained(job, operator, simulator, writes),
             ):
                 for number in range(kills):
                     if number % 2:
                         # Right after a write, whose answer and whose notification nobody gets.
-                        writes.at_a_write(after=rng.randrange(30), kill=operator.process.kill)
+                        writes.kill_during_write(after=rng.randrange(30), kill=operator.process.kill)
                         wait_for(lambda: writes.killed, 30.0, f"kill {number} at a write")
                         operator.process.join(10.0)
                     else:
@@ -153,7 +155,7 @@ def _killed(kills: int) -> list[Figure]:
                     if elsewhere:
                         what = f"kill {number} at {killed}: regions {elsewhere} are elsewhere; before: {before}"
                         _say(what, job, operator, simulator, writes)
-                faults = writes.faults(_checkpoints(simulator))
+                faults = writes.violations(_checkpoints(simulator))
                 if faults:
                     _say("\n".join(faults), job, operator, simulator, writes)
         finally:
@@ -166,7 +168,9 @@ def _killed(kills: int) -> list[Figure]:
     ]
 
 
-def _after(job: Job, operator: Forked, index: int, before: dict[str, Any], killed: int, fresh: bool) -> str:
+def _after(
+    job: JobFixture, operator: ForkedOperator, index: int, before: dict[str, Any], killed: int, fresh: bool
+) -> str:
     """Wait until a region is well again after a start; say how it came there.
 
     *fresh*: no operator had noted yet that it runs, as on a busy machine at the first kill. What starts then may
@@ -191,6 +195,6 @@ def _after(job: Job, operator: Forked, index: int, before: dict[str, Any], kille
     used_up = status["currentResetAttempt"] == status["currentMaxResetAttempts"]
     if status["lastCompletedSeqID"] < last or not used_up:
         return "wrong"
-    operator.ask("PUT", f"region/{index}/reset", b'{"request":{"operator":"soak","force":"true"}}')
+    operator.request("PUT", f"region/{index}/reset", b'{"request":{"operator":"soak","force":"true"}}')
     wait_for(lambda: job.status(index)["state"] != _MAX, 30.0, "a forced reset")
     return "exhausted"

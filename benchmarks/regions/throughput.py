@@ -14,18 +14,18 @@ import structlog
 from benchmarks.regions.soak import soak
 from benchmarks.reporting import Figure, interleaved
 from jobs.demo.fake_pes import BASE, Manner, Simulator
-from jobs.regions.notifier import Boards
-from jobs.regions.queue import Inbox, Listed
-from jobs.regions.reconciler import Consumer
-from jobs.regions.resources import Resource
+from jobs.regions.notifier import NotificationStore
+from jobs.regions.queue import RegionsListed, WorkQueue
+from jobs.regions.reconciler import Reconciler
+from jobs.regions.resources import RegionResource
 from pipeline.clients.kubernetes import KubernetesClient
 from rules.regions.events import CheckpointDone, DrainPeriod
 from rules.regions.health import Health
 from rules.regions.machine import step
-from rules.regions.model import RegionSpec, RegionStatus, Trigger, initial
+from rules.regions.model import RegionSpec, RegionStatus, Trigger, create_region
 from tests.support.kube_api import serving
-from tests.support.region_operators import Forked, Loop, simulated
-from tests.support.region_world import Job, free_ports, free_udp_port, wait_for
+from tests.support.region_jobs import JobFixture, free_ports, free_udp_port, wait_for
+from tests.support.region_operators import ForkedOperator, Loop, simulated_pes
 
 __all__ = ["run", "soak"]
 
@@ -42,13 +42,13 @@ def run(scale: float = 1.0) -> list[Figure]:
 class _Nowhere:
     """Takes every write and tells nobody."""
 
-    def region(self, name: str) -> Resource:
+    def read_region(self, name: str) -> RegionResource:
         raise LookupError(name)  # nothing is read back while every write is taken
 
-    def write(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
+    def write_status(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
         return version
 
-    def tell(self, pes: Iterable[int]) -> None:
+    def notify(self, pes: Iterable[int]) -> None:
         """Nothing."""
 
 
@@ -59,9 +59,9 @@ def _spec(index: int, pes: int) -> RegionSpec:
 
 def _events(regions: int, pes: int) -> Figure:
     """One drain of every region: a timer and a report of each PE, in the order in which they would mix."""
-    nowhere, inbox, boards = _Nowhere(), Inbox(), Boards()
+    nowhere, inbox, boards = _Nowhere(), WorkQueue(), NotificationStore()
     now = 0.0
-    consumer = Consumer(
+    consumer = Reconciler(
         inbox,
         nowhere,
         boards,
@@ -73,9 +73,9 @@ def _events(regions: int, pes: int) -> Figure:
         now=lambda: int(now * 1000),
     )
     specs = [_spec(index, pes) for index in range(regions)]
-    resources = [Resource(f"j-cr{spec.region_index}", "1", initial(spec), False) for spec in specs]
-    inbox.watched(Listed(resources, frozenset(resource.name for resource in resources)))
-    while consumer.turn():
+    resources = [RegionResource(f"j-cr{spec.region_index}", "1", create_region(spec), False) for spec in specs]
+    inbox.put_watch_event(RegionsListed(resources, frozenset(resource.name for resource in resources)))
+    while consumer.process_next():
         pass
     alone = dict(consumer.regions)
     count = regions * (pes + 1)
@@ -83,12 +83,12 @@ def _events(regions: int, pes: int) -> Figure:
     def queue() -> None:
         nonlocal now
         now += 1.0
-        consumer.turn()
+        consumer.process_next()
         for member in range(pes):
             for index in range(regions):
                 seq = consumer.region(index).status.current_seq_id  # type: ignore[union-attr]
-                inbox.report(index, CheckpointDone(index * pes + member, seq))
-        while consumer.turn():
+                inbox.put_event(index, CheckpointDone(index * pes + member, seq))
+        while consumer.process_next():
             pass
 
     def machine() -> None:
@@ -121,12 +121,12 @@ def _drains(pes: int) -> list[Figure]:
         directory = Path(name)
         client = KubernetesClient(kubeconfig=api.kubeconfig(directory))
         region = {"regionIndex": 0, "pesInRegion": list(range(pes)), "trigger": "periodic", "period": 0.2}
-        job, port = Job(client, "j", [region], directory), free_udp_port()
+        job, port = JobFixture(client, "j", [region], directory), free_udp_port()
         job.apply()
         job.run_pes()
-        operator = Forked(directory / "kubeconfig", job, port, free_ports())
+        operator = ForkedOperator(directory / "kubeconfig", job, port, free_ports())
         try:
-            with simulated(job, operator, port, Manner()) as (simulator, loop):
+            with simulated_pes(job, operator, port, Manner()) as (simulator, loop):
                 wait_for(lambda: job.status().get("lastCompletedSeqID", 0) >= 3, 60.0, "three drains")
                 drained, floor = _rounds(job, operator, simulator, loop, pes)
         finally:
@@ -149,7 +149,7 @@ def _drains(pes: int) -> list[Figure]:
 
 
 def _rounds(
-    job: Job, operator: Forked, simulator: Simulator, loop: Loop, pes: int
+    job: JobFixture, operator: ForkedOperator, simulator: Simulator, loop: Loop, pes: int
 ) -> tuple[list[float], list[float]]:
     """Milliseconds of CPU time of drains and of the floor, nine rounds of five drains each."""
     drained, floor = [], []
@@ -159,7 +159,7 @@ def _rounds(
         count = job.status()["lastCompletedSeqID"] - first
         drained.append((operator.cpu() - began) * 1000 / count)
         began, before = operator.cpu(), job.status()["lastCompletedSeqID"]
-        loop.do(simulator.everywhere("PUT", lambda pe: f"{BASE}/region/999/pe/{pe}/checkpoint", b"1", 5))
+        loop.run(simulator.everywhere("PUT", lambda pe: f"{BASE}/region/999/pe/{pe}/checkpoint", b"1", 5))
         between = job.status()["lastCompletedSeqID"] - before
         floor.append(max(0.0, (operator.cpu() - began) * 1000 - between * drained[-1]) / 5)
     return drained, floor

@@ -115,7 +115,7 @@ def _runs(port: int) -> str:
 @contextmanager
 def _supervised(config: Path, port: int) -> Iterator[Target]:
     """Run all of ``colocate serve``, and wait until it answers from the live cluster."""
-    process = processes.start("benchmarks.serving.server", ["serve", str(config)])
+    process = processes.start_child("benchmarks.serving.server", ["serve", str(config)])
     try:
         until = time.monotonic() + _PATIENCE
         while not _live(port):
@@ -124,7 +124,7 @@ def _supervised(config: Path, port: int) -> Iterator[Target]:
             time.sleep(0.5)
         yield Target(port)
     finally:
-        processes.end([process], 60.0)
+        processes.terminate_children([process], 60.0)
 
 
 def _live(port: int) -> bool:

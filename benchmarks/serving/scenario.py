@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.registry import snapshot_file
-from featurestore.snapshot import TABLES, Snapshot, empty
+from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
 from rules.view.publishing import columns
 
 CLUSTER = "bench"
@@ -98,14 +98,14 @@ def snapshot(nodes: int, pods: int, functions: int, pairs: int, seed: int = 0) -
             base_ms=rng.uniform(5, 500, 4 * functions),
         ),
     }  # fmt: skip
-    blank = empty(now, "bench-1")
+    blank = empty_snapshot(now, "bench-1")
     return Snapshot(blank.version, now, (CLUSTER,), {}, {}, {**blank.tables, **tables})
 
 
 def publish(path: str, arguments: tuple[int, int, int, int, int]) -> None:
     """Write the snapshot of these *arguments* to *path*, under a version of its own."""
     made = snapshot(*arguments)
-    snapshot_file.write(replace(made, version=f"bench-{arguments[-1] + 1}"), Path(path), columns)
+    snapshot_file.write_snapshot(replace(made, version=f"bench-{arguments[-1] + 1}"), Path(path), columns)
 
 
 def configuration(directory: Path, name: str, more: str = "") -> Path:

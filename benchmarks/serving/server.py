@@ -23,20 +23,20 @@ from starlette.types import Receive, Scope, Send
 
 from benchmarks.serving import cpu_affinity
 from featurestore.registry import snapshot_file
-from jobs.config import Settings, load, wiring
+from jobs.config import Settings, load_settings, wiring
 from jobs.runtime import logs
-from jobs.runtime.http_limits import read
+from jobs.runtime.http_limits import read_body
 from jobs.server import main
 from jobs.server.webhook import cache, review
 from jobs.server.webhook.ahead import Ahead
-from jobs.server.webhook.cache import Prepared
+from jobs.server.webhook.cache import CachedResponse
 from jobs.supervisor import main as supervisor_main
 from jobs.supervisor import processes
-from pipeline.objects import pod_of
-from rules.framework.request import from_pod
+from pipeline.objects import pod_from_mapping
+from rules.framework.request import build_request
 from rules.recommend import recommend
 from rules.view.memo import Memo
-from rules.view.view import View, learn, view_of
+from rules.view.view import View, build_view, index_snapshot
 
 
 class Noop:
@@ -44,9 +44,9 @@ class Noop:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer one request."""
-        admission = review.decode(await read(scope, receive)).request
-        cache.decode(admission.object)
-        answer = review.allow(admission.uid)
+        admission = review.decode_review(await read_body(scope, receive)).request
+        cache.decode_key_fields(admission.object)
+        answer = review.encode_allowed(admission.uid)
         headers = [(b"content-type", b"application/json"), (b"content-length", b"%d" % len(answer))]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         await send({"type": "http.response.body", "body": answer})
@@ -58,16 +58,16 @@ class Compared:
     It notes nothing until it is told to: what it keeps alive would otherwise be freed while pods wait.
     """
 
-    def __init__(self, serving: main.Process, settings: Settings) -> None:
-        self._policy = wiring.policy(settings, serving.state.cluster)
+    def __init__(self, serving: main.Worker, settings: Settings) -> None:
+        self._policy = wiring.build_policy(settings, serving.state.cluster)
         self._keeping = False
         self._number: dict[str, int] = {}
         self._numbers: dict[int, int] = {}
-        self._prepared: list[Prepared] = []
+        self._prepared: list[CachedResponse] = []
         self._blank: dict[int, View] = {}
-        real = Prepared.encoded
+        real = CachedResponse.encoded
 
-        def encoded(prepared: Prepared, uid: str) -> bytes:
+        def encoded(prepared: CachedResponse, uid: str) -> bytes:
             if self._keeping:
                 number = self._numbers.get(id(prepared))
                 if number is None:
@@ -76,7 +76,7 @@ class Compared:
                 self._number[uid] = number
             return real(prepared, uid)
 
-        Prepared.encoded = encoded  # type: ignore[method-assign,assignment]
+        CachedResponse.encoded = encoded  # type: ignore[method-assign,assignment]
 
     async def keep(self, request: Request) -> JSONResponse:
         """Note each answer from now on where the body is ``true``, none where it is ``false``; forget the former."""
@@ -93,13 +93,13 @@ class Compared:
         posted = json.loads(await request.body())
         return JSONResponse([self._reference(each["request"], self._prepared[each["group"]]) for each in posted])
 
-    def _reference(self, asked: dict[str, Any], prepared: Prepared) -> list[Any]:
+    def _reference(self, asked: dict[str, Any], prepared: CachedResponse) -> list[Any]:
         view = self._blank.get(id(prepared.view))
         if view is None:
             view = self._blank[id(prepared.view)] = _without_memory(prepared.view)
         pod = asked["object"]
-        asking = from_pod(
-            pod, pod_of(pod), view, namespace=asked["namespace"], cluster=view.cluster, policy=self._policy
+        asking = build_request(
+            pod, pod_from_mapping(pod), view, namespace=asked["namespace"], cluster=view.cluster, policy=self._policy
         )
         return list(recommend(asking, view, self._policy, decision=asked["uid"]).patch)
 
@@ -107,11 +107,11 @@ class Compared:
 class Holding:
     """Holds up what works answers out ahead, so that a pod that comes before it can be timed."""
 
-    def __init__(self, serving: main.Process) -> None:
+    def __init__(self, serving: main.Worker) -> None:
         self._ahead, self._held = serving.ahead, False
         take, work = Ahead.take, Ahead.work
 
-        def taken(ahead: Ahead, *asked: Any) -> Prepared | None:
+        def taken(ahead: Ahead, *asked: Any) -> CachedResponse | None:
             return None if self._held else take(ahead, *asked)
 
         def worked(ahead: Ahead, *given: Any) -> None:
@@ -144,56 +144,56 @@ def _without_memory(view: View) -> View:
 
 def noop(listening: socket.socket, config: Path) -> None:
     """Serve the handler that does nothing, on the same server behind the same layers."""
-    settings = load(config)
-    serving = main.Process(settings, None, 0)
+    settings = load_settings(config)
+    serving = main.Worker(settings, None, 0)
     routes = serving.app.router.routes
     place = next(row for row, each in enumerate(routes) if getattr(each, "path", "") == "/mutate")
     routes[place] = Route("/mutate", Noop())
-    serving.server().run(sockets=[listening])
+    serving.create_server().run(sockets=[listening])
 
 
 def webhook(listening: socket.socket, config: Path, directory: Path | None, slot: int) -> None:
     """Serve the real process; ``POST /keep``, ``/groups`` and ``/reference`` are those of `Compared`, ``/hold`` is
     that of `Holding`.
     """
-    real, settings = main.Process.server, load(config)
+    real, settings = main.Worker.create_server, load_settings(config)
 
-    def server(serving: main.Process) -> uvicorn.Server:
+    def server(serving: main.Worker) -> uvicorn.Server:
         compared = Compared(serving, settings)
         asked = {name: getattr(compared, name) for name in ("keep", "groups", "reference")}
         for name, handler in {**asked, "hold": Holding(serving).hold}.items():
             serving.app.router.routes.append(Route(f"/{name}", handler, methods=["POST"]))
         return real(serving)
 
-    main.Process.server = server  # type: ignore[method-assign,assignment]
+    main.Worker.create_server = server  # type: ignore[method-assign,assignment]
     logs.configure()
     main.run(settings, listening, directory, slot)
 
 
 def serve(config: Path) -> int:
     """Be ``colocate serve`` but for what its serving processes run, and where."""
-    started = processes.start
+    started = processes.start_child
 
     def start(module: str, arguments: list[str], *given: Any, **named: Any) -> processes.Process:
         serves = module == "jobs.server.main"
         return started("benchmarks.serving.server" if serves else module, arguments, *given, **named)
 
-    processes.start = start  # type: ignore[assignment]
+    processes.start_child = start  # type: ignore[assignment]
     cpu_affinity.elsewhere()
-    return supervisor_main.serve(load(config), config, schedule=True)
+    return supervisor_main.serve(load_settings(config), config, schedule=True)
 
 
 def taken_up(config: Path, rounds: int) -> dict[str, list[float]]:
     """Take the snapshot up as a serving process does; returns the seconds of each of so many *rounds*, and the bytes
     that memory had grown by at the peak of the first.
     """
-    settings = load(config)
+    settings = load_settings(config)
     cluster, before = settings.serve.cluster or "", _memory("VmRSS")
     seconds, grown = [], 0
     for _ in range(rounds):
         began = time.perf_counter()
-        snapshot = snapshot_file.load(settings.store.snapshot)
-        view = view_of(learn(snapshot, cluster), datetime.now(UTC))
+        snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
+        view = build_view(index_snapshot(snapshot, cluster), datetime.now(UTC))
         seconds.append(time.perf_counter() - began)
         grown = grown or _memory("VmHWM") - before
         assert len(view.nodes)

@@ -45,13 +45,15 @@ def serving(kind: str, config: Path) -> Iterator[Target]:
     """Run one serving process, and wait until it answers."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         descriptor, port = listening.fileno(), listening.getsockname()[1]
-        process = processes.start("benchmarks.serving.server", [kind, str(descriptor), str(config)], (descriptor,))
+        process = processes.start_child(
+            "benchmarks.serving.server", [kind, str(descriptor), str(config)], (descriptor,)
+        )
         try:
             target = Target(port, process.pid)
             target.ask(Asked(templates([0], 1), 0), [0])  # waits for the server, and for its snapshot
             yield target
         finally:
-            processes.end([process], _GRACE)
+            processes.terminate_children([process], _GRACE)
 
 
 def run(scale: float) -> list[Figure]:
@@ -61,7 +63,9 @@ def run(scale: float) -> list[Figure]:
     with tempfile.TemporaryDirectory() as name, cpu_affinity.asking():
         directory = Path(name)
         empty, full = configuration(directory, "noop"), configuration(directory, "full")
-        snapshot_file.write(snapshot(nodes, pods, functions, 10 * functions), directory / "full.snapshot", columns)
+        snapshot_file.write_snapshot(
+            snapshot(nodes, pods, functions, 10 * functions), directory / "full.snapshot", columns
+        )
         return [
             *loading(full),
             *_answering(empty, full, functions),

@@ -94,7 +94,7 @@ def serving(count: int, config: Path) -> Iterator[Served]:
         descriptor, port = listening.fileno(), listening.getsockname()[1]
         given = ("--config", str(config), "--descriptor", str(descriptor), "--directory", shared)
         processes = [
-            supervisor_processes.start("jobs.server.main", (*given, "--slot", str(slot)), (descriptor,))
+            supervisor_processes.start_child("jobs.server.main", (*given, "--slot", str(slot)), (descriptor,))
             for slot in range(count)
         ]
         try:
@@ -104,7 +104,7 @@ def serving(count: int, config: Path) -> Iterator[Served]:
             served.reconnect()
             yield served
         finally:
-            supervisor_processes.end(processes, _GRACE)
+            supervisor_processes.terminate_children(processes, _GRACE)
 
 
 def run(scale: float) -> list[Figure]:

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import msgspec
 
-from jobs.config import load
+from jobs.config import load_settings
 from jobs.runtime import logs
-from jobs.server.main import Process
+from jobs.server.main import Worker
 
 #: Looked at: before there is a snapshot, alone and beside others, with it, and once more when others have it too.
 _LOOKS = 4
@@ -27,7 +27,7 @@ def memory(pid: int | str) -> dict[str, int]:
 def main(config: Path, shared: Path) -> int:
     """Take up the snapshot as a serving process does, and tell the memory before and after each line that comes."""
     logs.configure(logs.LEVELS["error"])
-    made = Process(load(config), shared, 0)
+    made = Worker(load_settings(config), shared, 0)
     for _ in range(_LOOKS):
         print(msgspec.json.encode(memory("self")).decode(), flush=True)
         sys.stdin.readline()

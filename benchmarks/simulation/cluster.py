@@ -33,7 +33,7 @@ PROFILE_LEAST, PROFILE_ERROR = 0.02, 0.15
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class ScenarioConfig:
     """What kind of cluster is simulated; the defaults are a cluster of 8 nodes that 40 functions share."""
 
     functions: int = 40
@@ -58,10 +58,10 @@ class Setting:
 
 
 @dataclass(frozen=True, slots=True)
-class World:
+class Scenario:
     """The truth: *slowdown* [F, F] victim by aggressor, *interferes* [F, F], and all else about the functions."""
 
-    setting: Setting
+    setting: ScenarioConfig
     seed: int
     slowdown: Floats
     interferes: Bools
@@ -100,7 +100,7 @@ class Records:
     true_node: Ints
 
 
-def world(seed: int, setting: Setting) -> World:
+def draw_scenario(seed: int, setting: ScenarioConfig) -> Scenario:
     """Draw a cluster; the same *seed* and *setting* give the same."""
     draw = np.random.default_rng([seed, 11])
     f, k = setting.functions, setting.nodes
@@ -132,7 +132,7 @@ def world(seed: int, setting: Setting) -> World:
             row[draw.choice(k, min(k, several - int(draw.random() < 0.35)), replace=False)] = True
     sharing = np.zeros(f, bool)
     sharing[draw.permutation(f)[: setting.shared]] = True
-    return World(
+    return Scenario(
         setting=setting,
         seed=seed,
         slowdown=slowdown,
@@ -162,7 +162,7 @@ def _bursts(draw: np.random.Generator, window: float) -> tuple[Floats, Floats]:
     return starts, starts + draw.exponential(window / 160, 32)
 
 
-def _arrivals(w: World, draw: np.random.Generator) -> tuple[Ints, Floats, Floats, Floats, Floats]:
+def _arrivals(w: Scenario, draw: np.random.Generator) -> tuple[Ints, Floats, Floats, Floats, Floats]:
     """Return function, arrival, work, throttling and the window's length; load and input size share the day."""
     s = w.setting
     rate = w.popularity * s.busy * s.nodes / w.work
@@ -194,7 +194,7 @@ def _arrivals(w: World, draw: np.random.Generator) -> tuple[Ints, Floats, Floats
     return function[order].astype(np.int64), arrival[order], work[order], held[order], np.array([window, day])
 
 
-def run(w: World, advice: Floats | None = None, repeat: int = 0) -> Records:
+def run(w: Scenario, advice: Floats | None = None, repeat: int = 0) -> Records:
     """Run the cluster on the load of *repeat*; *advice* [F, F] are the slowdowns that the policy ADVISED believes."""
     s = w.setting
     draw = np.random.default_rng([w.seed, 13, repeat])
@@ -238,12 +238,12 @@ def run(w: World, advice: Floats | None = None, repeat: int = 0) -> Records:
     return Records(*(getattr(table, name)[order] for name in Records.__dataclass_fields__))
 
 
-def advised(w: World) -> World:
+def with_advised_placement(w: Scenario) -> Scenario:
     """Return the same world whose placement follows advice."""
     return replace(w, setting=replace(w.setting, policy=ADVISED))
 
 
-def followed(before: Records, after: Records) -> Records:
+def concatenate_records(before: Records, after: Records) -> Records:
     """Return both records as one history, *after* a minute later than the end of *before*."""
     shift = float(before.end.max() - after.start.min()) + 60.0
     later = replace(after, start=after.start + shift, end=after.end + shift)

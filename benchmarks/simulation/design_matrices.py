@@ -7,11 +7,11 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from benchmarks.simulation.cluster import Records
-from featurestore.features.concurrency import Met, events, swept
-from featurestore.features.exposure import sweep
-from featurestore.model.pairs.classify import PairTable, learn
+from featurestore.features.concurrency import ConcurrencyQuery, build_events, sweep_concurrency
+from featurestore.features.exposure import sweep_exposure
+from featurestore.model.pairs.classify import PairTable, estimate_pairs
 from featurestore.model.regression.victim import fit_victim
-from featurestore.model.types import Around, Options, VictimDesign, VictimFit
+from featurestore.model.types import ClusterConcurrency, EstimatorOptions, VictimDesign, VictimFit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -28,14 +28,14 @@ def designs(records: Records, node_type: Ints, functions: int, execution: Floats
     at = np.flatnonzero(records.node >= 0)
     function = records.function[at]
     start, end = records.start[at], records.end[at]
-    found = sweep(
+    found = sweep_exposure(
         records.node[at].astype(np.int32),
         np.round(start * 1e6).astype(np.int64),
         np.round(end * 1e6).astype(np.int64),
         function.astype(np.int32),
         functions=functions,
     )
-    whole = events(
+    whole = build_events(
         records.function.astype(np.int32),
         np.round(records.start * 1e6).astype(np.int64),
         np.round(records.end * 1e6).astype(np.int64),
@@ -50,8 +50,8 @@ def designs(records: Records, node_type: Ints, functions: int, execution: Floats
         which = at[found.rows[rows]]
         indices = found.indices[take].astype(np.int64)
         columns = np.unique(indices)
-        met = Met(which, np.zeros(len(which), np.int64), np.array([0, len(columns)]), columns)
-        everywhere, beside = swept(whole, met)
+        met = ConcurrencyQuery(which, np.zeros(len(which), np.int64), np.array([0, len(columns)]), columns)
+        everywhere, beside = sweep_concurrency(whole, met)
         made.append(
             VictimDesign(
                 victim=victim,
@@ -68,7 +68,7 @@ def designs(records: Records, node_type: Ints, functions: int, execution: Floats
                 ending=found.ending[take],
                 throttled=records.throttled[which],
                 version=records.version[which],
-                around=Around(everywhere, columns, beside.reshape(len(which), len(columns))),
+                around=ClusterConcurrency(everywhere, columns, beside.reshape(len(which), len(columns))),
             )
         )
     return made
@@ -87,7 +87,7 @@ def fits(
     records: Records,
     node_type: Ints,
     functions: int,
-    options: Options | None = None,
+    options: EstimatorOptions | None = None,
     execution: Floats | None = None,
     threads: int = 2,
 ) -> list[VictimFit]:
@@ -102,13 +102,13 @@ def pair_table(
     node_type: Ints,
     functions: int,
     profiles: Floats,
-    options: Options | None = None,
+    options: EstimatorOptions | None = None,
     execution: Floats | None = None,
 ) -> PairTable:
     """Return the pair table that the product would learn."""
     found = fits(records, node_type, functions, options, execution)
     with threadpool_limits(1):
-        return learn(found, profiles, options).whole(functions)
+        return estimate_pairs(found, profiles, options).to_dense(functions)
 
 
 def naive_ratio(design: VictimDesign) -> Floats:

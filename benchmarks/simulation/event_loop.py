@@ -3,14 +3,14 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from featurestore.numeric.jit import compiled
+from featurestore.numeric.jit import jit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 Bools = NDArray[np.bool_]
 
 
-@compiled
+@jit
 def _choose(
     f: int,
     policy: int,
@@ -49,7 +49,7 @@ def _choose(
     return best
 
 
-@compiled
+@jit
 def _rate(
     k: int,
     capacity: int,
@@ -88,7 +88,7 @@ def _rate(
     return first
 
 
-@compiled
+@jit
 def simulate(
     function: Ints,
     arrival: Floats,

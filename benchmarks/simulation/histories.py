@@ -21,31 +21,31 @@ _HEX = np.frombuffer(b"0123456789abcdef", np.uint8)
 _SCHEMA = TABLES["activations"]
 
 
-def history(
+def generate_history(
     count: int,
     until: datetime,
     *,
     days: int = 1,
     functions: int = FUNCTIONS,
     nodes: int = NODES,
-    spells: int = 1,
+    parts_per_day: int = 1,
     seed: int = SEED,
 ) -> Iterator[pa.Table]:
     """Yield about *count* activations of the *days* up to *until*, as rows of the store, in *spells* parts a day.
 
     Each part is simulated by itself and ends where the next begins, in order of time.
     """
-    parts = days * spells
-    setting = cluster.Setting(functions=functions, nodes=nodes, activations=count // parts, days=1.0)
-    world = cluster.world(seed, setting)
+    parts = days * parts_per_day
+    setting = cluster.ScenarioConfig(functions=functions, nodes=nodes, activations=count // parts, days=1.0)
+    world = cluster.draw_scenario(seed, setting)
     length = timedelta(days=days) / parts
     for number in range(parts):
         last = until - (parts - 1 - number) * length
-        yield columns(cluster.run(world, repeat=number), world, last - length, last, number * (1 << 40))
+        yield to_activation_table(cluster.run(world, repeat=number), world, last - length, last, number * (1 << 40))
 
 
-def columns(
-    records: cluster.Records, world: cluster.World, since: datetime, until: datetime, first: int = 0
+def to_activation_table(
+    records: cluster.Records, world: cluster.Scenario, since: datetime, until: datetime, first: int = 0
 ) -> pa.Table:
     """Return *records* stretched from *since* to *until*, as rows of the store; ids are numbered from *first*."""
     n = len(records.start)

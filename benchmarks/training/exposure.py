@@ -11,8 +11,8 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.reporting import Figure, Timing, interleaved
-from featurestore.features.exposure import Exposure, sweep
-from featurestore.features.exposure_jit import Codes, Ints
+from featurestore.array_types import Ids, Ints
+from featurestore.features.exposure import Exposure, sweep_exposure
 
 _NODES = 100
 _FUNCTIONS = 40
@@ -21,13 +21,13 @@ _MEGABYTE = 1e6
 
 
 class _Work(NamedTuple):
-    node: Codes
+    node: Ids
     start: Ints
     end: Ints
-    function: Codes
+    function: Ids
 
     def sweep(self) -> Exposure:
-        return sweep(self.node, self.start, self.end, self.function, functions=_FUNCTIONS)
+        return sweep_exposure(self.node, self.start, self.end, self.function, functions=_FUNCTIONS)
 
     def argsort(self) -> Callable[[], object]:
         events = np.concatenate([self.start, self.end])
@@ -105,7 +105,7 @@ def _all_at_once(n: int) -> Callable[[], object]:
     start = rng.integers(0, 1_000_000, n)
     end = start + rng.integers(2_000_000, 3_000_000, n)
     function = rng.integers(0, 4, n).astype(np.int32)
-    return lambda: sweep(np.zeros(n, np.int32), start, end, function, functions=4)
+    return lambda: sweep_exposure(np.zeros(n, np.int32), start, end, function, functions=4)
 
 
 def run(scale: float) -> list[Figure]:

@@ -63,7 +63,7 @@ def run(scale: float = 1.0) -> list[Figure]:
         filled, place = Path(directory, "filled"), Path(directory, "learned")
         filled.mkdir()
         store = Store(_settings(filled, 1).store.path)
-        for rows in histories.history(round(ACTIVATIONS * scale), _END, days=DAYS):
+        for rows in histories.generate_history(round(ACTIVATIONS * scale), _END, days=DAYS):
             batch = Batch("activations", rows=rows, watermark=_END)
             ingest(store, "bench", batch, collected=_END, overlap=timedelta(minutes=10), started=_END)
             count += rows.num_rows
@@ -144,7 +144,7 @@ def _learn(place: Path, count: int) -> tuple[Taken, float]:
     for name in ("read", "write"):
         setattr(Store, name, _longest(getattr(Store, name), taken))
     settings = _settings(place, 2 * count)
-    _timed(trainer.run, "", taken)(settings, "bench", now=lambda: _END)
+    _timed(trainer.run_training, "", taken)(settings, "bench", now=lambda: _END)
     return taken, peak()
 
 

@@ -71,15 +71,15 @@ def run(scale: float = 1.0) -> list[Figure]:
 def _distance(settings: Settings, store: Store) -> list[Figure]:
     """Return how far the folded days lay from the one-shot fit before they were corrected to it, in its standard
     errors; how far the closed days alone lie from a full fit of all; and the stored days folded again."""
-    again = verify.again(settings, store, "bench")
-    first = store.read(lambda con: models.saved(con, "bench"))[0].metrics["distance"]
+    again = verify.verify_checkpoint(settings, store, "bench")
+    first = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]
     _timed(settings, store, END + timedelta(seconds=1), full=True)
-    strayed = store.read(lambda con: models.saved(con, "bench"))[0].metrics["distance"]["before"]
+    strayed = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]["before"]
     return [
         _at_most("distance of the fold to the one-shot fit, typical", first["typical"], "se", 0.5),
         _at_most("distance of the fold to the one-shot fit, largest", first["largest"], "se", 2.0),
         Figure("distance of the closed days alone to the next full fit of all, largest", strayed, "se"),
-        _at_most("stored days folded again against the state", again, "", verify.AGREES),
+        _at_most("stored days folded again against the state", again, "", verify.TOLERANCE),
     ]
 
 
@@ -118,7 +118,7 @@ def _peak(count: int) -> float:
 
 
 def _learn_once(place: Path) -> None:
-    trainer.run(_settings(place), "bench", now=lambda: END)
+    trainer.run_training(_settings(place), "bench", now=lambda: END)
 
 
 def _settings(place: Path) -> Settings:
@@ -127,7 +127,7 @@ def _settings(place: Path) -> Settings:
 
 def _timed(settings: Settings, store: Store, at: datetime, *, full: bool = False) -> float:
     began = datetime.now(UTC)
-    trainer.run(settings, "bench", now=lambda: at, store=store, full=full)
+    trainer.run_training(settings, "bench", now=lambda: at, store=store, full=full)
     return (datetime.now(UTC) - began).total_seconds()
 
 
@@ -142,12 +142,12 @@ def _fill(store: Store, rows: pa.Table, since: datetime | None, until: datetime)
 
 def activations(count: int, days: float = 2.0, seed: int = SEED, **setting: float) -> pa.Table:
     """Return about *count* activations of a simulated cluster over the *days* up to `END`, as rows of the store."""
-    world = cluster.world(seed, cluster.Setting(activations=count, days=days, **setting))  # type: ignore[arg-type]
+    world = cluster.draw_scenario(seed, cluster.ScenarioConfig(activations=count, days=days, **setting))  # type: ignore[arg-type]
     records = cluster.run(world)
     return rows_of(records, world, days)
 
 
-def rows_of(records: cluster.Records, world: cluster.World, days: float) -> pa.Table:
+def rows_of(records: cluster.Records, world: cluster.Scenario, days: float) -> pa.Table:
     """Return *records* stretched over the *days* up to `END`: who ran beside whom for which share stays the same."""
     n = len(records.start)
     last = float(records.end.max())

@@ -74,11 +74,11 @@ def _learned(
         settings = _settings(Path(place), scale)
         ends = [_BEGIN + number * _DAY for number in range(1, days + 1)]
         count, nodes = round(days * A_DAY * scale), max(5, functions // 10)
-        made = histories.history(count, ends[-1], days=days, functions=functions, nodes=nodes)
+        made = histories.generate_history(count, ends[-1], days=days, functions=functions, nodes=nodes)
         for at, rows in zip(ends, made, strict=True):
             file = Path(place, "day.parquet")
             pq.write_table(rows, file)
-            import_history.run(settings, "activations", [file], cluster="bench", now=lambda at=at: at)  # type: ignore[misc]
+            import_history.import_files(settings, "activations", [file], cluster="bench", now=lambda at=at: at)  # type: ignore[misc]
         ends = ends if each else ends[-1:]
         return alone(_learn, Path(place), scale, ends)
 
@@ -93,7 +93,7 @@ def _learn(place: Path, scale: float, ends: list[datetime]) -> tuple[float, floa
     settings = _settings(place, scale)
     for end in ends:
         began = time.process_time()
-        found = trainer.run(settings, "bench", now=lambda at=end: at)  # type: ignore[misc]
+        found = trainer.run_training(settings, "bench", now=lambda at=end: at)  # type: ignore[misc]
         print(
             f"{end:%m-%d}: {found.activations:,} activations, {time.process_time() - began:.0f} s, {peak():,.0f} MB",
             flush=True,

@@ -42,12 +42,12 @@ def beside(scale: float = 1.0) -> list[Figure]:
 def _learned(count: int) -> float:
     with tempfile.TemporaryDirectory(prefix="predecessor-") as place:
         settings, store = _store(Path(place))
-        for rows in histories.history(count, _END, functions=40, nodes=1):
+        for rows in histories.generate_history(count, _END, functions=40, nodes=1):
             batch = Batch("activations", rows=rows, watermark=_END)
             ingest(store, "bench", batch, collected=_END, overlap=timedelta(minutes=10))
-        trainer.run(settings, "bench", now=lambda: _END, store=store)  # kernels are compiled once
+        trainer.run_training(settings, "bench", now=lambda: _END, store=store)  # kernels are compiled once
         began = time.process_time()
-        trainer.run(settings, "bench", now=lambda: _END + timedelta(seconds=1), store=store, full=True)
+        trainer.run_training(settings, "bench", now=lambda: _END + timedelta(seconds=1), store=store, full=True)
         return time.process_time() - began
 
 
@@ -62,7 +62,7 @@ def _cycle(count: int) -> float:
         for collector in (nodes, placements):
             batch = collector.collect(client.list, _END)
             ingest(store, "bench", batch, collected=_END, overlap=timedelta(minutes=10))
-        saving.publish(settings, store, _END)
+        saving.publish_snapshot(settings, store, _END)
         return time.process_time() - began
 
 

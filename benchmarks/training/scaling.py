@@ -22,24 +22,24 @@ from benchmarks.reporting import Figure, timing
 from benchmarks.serving.scenario import CLUSTER, function, snapshot
 from benchmarks.simulation import histories
 from benchmarks.training.predecessor import beside
-from featurestore.arrow import named
+from featurestore.arrow import from_codes
 from featurestore.features import activations
-from featurestore.features.attribution import attribute
-from featurestore.features.design_matrix import designs, expose
-from featurestore.features.exposure import sweep
-from featurestore.model.pairs.classify import decide
+from featurestore.features.attribution import attribute_activations
+from featurestore.features.design_matrix import compute_exposure, iter_designs
+from featurestore.features.exposure import sweep_exposure
+from featurestore.model.pairs.classify import classify_pairs
 from featurestore.model.regression.victim import fit_victim
-from featurestore.model.types import Options, Told
+from featurestore.model.types import EstimatorOptions, SparseFit
 from featurestore.registry import snapshot_file
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import placements
-from pipeline.objects import pod_of
+from pipeline.objects import pod_from_mapping
 from pipeline.schemas import TABLES
-from rules.framework.request import from_pod
+from rules.framework.request import build_request
 from rules.recommend import recommend
 from rules.view.policy import Policy
 from rules.view.publishing import columns
-from rules.view.view import prepare
+from rules.view.view import load_view
 
 #: How far an exponent may lie above that of n log n: what rounds differ by, and caches that are outgrown.
 TOLERANCE = 0.15
@@ -107,7 +107,7 @@ def _exposure(n: int) -> Iterator[Work]:
     node, of = rng.integers(0, 100, n).astype(np.int32), rng.integers(0, 40, n).astype(np.int32)
     start = rng.integers(0, int(1e6 * n / 200), n)
     end = start + (1e6 * rng.exponential(1.0, n)).astype(np.int64)
-    yield lambda: sweep(node, start, end, of, functions=40)
+    yield lambda: sweep_exposure(node, start, end, of, functions=40)
 
 
 @contextmanager
@@ -121,7 +121,7 @@ def _attribution(n: int) -> Iterator[Work]:
     moments = pa.timestamp("us", tz="UTC")
     activations = pa.table(
         {
-            "function": named(rng.integers(0, len(names), n), names),
+            "function": from_codes(rng.integers(0, len(names), n), names),
             "start": pa.array(start).cast(moments),
             "end": pa.array(start + 1_000_000).cast(moments),
             "composite": pa.array(np.zeros(n, bool)),
@@ -135,24 +135,24 @@ def _attribution(n: int) -> Iterator[Work]:
             "namespace": pa.array(["openwhisk"] * pods),
             "pod": pa.array([f"pod-{number}" for number in range(pods)]),
             "node": pa.array([f"n{number % 100}" for number in range(pods)]),
-            "function": named(np.arange(pods) % len(names), names),
+            "function": from_codes(np.arange(pods) % len(names), names),
             "function_from": born,
             "started": born,
             "ended": pa.nulls(pods, moments),
         }
     )
-    yield lambda: attribute(activations, lives, skew_us=1_000_000)
+    yield lambda: attribute_activations(activations, lives, skew_us=1_000_000)
 
 
 @contextmanager
 def _fits(n: int) -> Iterator[Work]:
     """All fits of ten functions on two nodes."""
-    [rows] = histories.history(n, _END, functions=10, nodes=2)
+    [rows] = histories.generate_history(n, _END, functions=10, nodes=2)
     none = TABLES["placements"].empty_table()
-    where = pa.table({"node": rows["node"], "pod": rows["pod"], "method": named(np.full(len(rows), 5), _GIVEN)})
-    read = activations.read(rows, where, _NO_NODES, none, int(_END.timestamp() * 1e6))
-    exposure = expose(read)
-    yield lambda: [fit_victim(each) for each, _ in designs(read, exposure, Options().column_overlaps)]
+    where = pa.table({"node": rows["node"], "pod": rows["pod"], "method": from_codes(np.full(len(rows), 5), _GIVEN)})
+    read = activations.build_activations(rows, where, _NO_NODES, none, int(_END.timestamp() * 1e6))
+    exposure = compute_exposure(read)
+    yield lambda: [fit_victim(each) for each, _ in iter_designs(read, exposure, EstimatorOptions().column_overlaps)]
 
 
 @contextmanager
@@ -160,14 +160,14 @@ def _decision(n: int) -> Iterator[Work]:
     """Pairs that met, forty for each victim."""
     rng = np.random.default_rng(3)
     fits = [_fit(rng, victim, max(41, n // 40)) for victim in range(max(41, n // 40))]
-    yield lambda: decide(fits, Options())
+    yield lambda: classify_pairs(fits, EstimatorOptions())
 
 
-def _fit(rng: np.random.Generator, victim: int, functions: int, met: int = 40) -> Told:
+def _fit(rng: np.random.Generator, victim: int, functions: int, met: int = 40) -> SparseFit:
     columns = np.sort(rng.choice(functions, met, replace=False))
     slowdown = np.where(rng.random(met) < 0.15, rng.uniform(0.1, 1.0, met), rng.normal(0, 0.02, met))
     error, nothing = np.full(met, 0.02), np.zeros(met)
-    return Told(
+    return SparseFit(
         victim=victim, functions=functions, rows=1000, reason="", met=columns, slowdown=slowdown, se=error,
         placebo=nothing, placebo_se=error, effective_overlaps=np.full(met, 100.0),
         activations=np.full(met, 200), inflation=np.ones(met), columns=columns, raw=np.log1p(slowdown),
@@ -183,8 +183,8 @@ def _snapshot(n: int) -> Iterator[Work]:
         path = Path(place) / "snapshot"
 
         def work() -> None:
-            snapshot_file.write(made, path, columns)
-            snapshot_file.load(path)
+            snapshot_file.write_snapshot(made, path, columns)
+            snapshot_file.load_snapshot(path)
 
         yield work
 
@@ -193,13 +193,15 @@ def _snapshot(n: int) -> Iterator[Work]:
 def _recommendation(n: int) -> Iterator[Work]:
     """Ten pods, each answered without any cache, by a view of nodes with ten pods each."""
     known = snapshot(n, 10 * n, 1_000, 20_000)
-    view, policy = prepare(known, CLUSTER, known.created), Policy(mode="prefer")
+    view, policy = load_view(known, CLUSTER, known.created), Policy(mode="prefer")
     asked = []
     for number in range(10):
         namespace, action = function(number).split("/")
         labels = {"openwhisk/namespace": namespace, "openwhisk/action": action}
         pod = {"metadata": {"name": "new", "labels": labels}, "spec": {"containers": []}}
-        asked.append(from_pod(pod, pod_of(pod), view, namespace="openwhisk", cluster=CLUSTER, policy=policy))
+        asked.append(
+            build_request(pod, pod_from_mapping(pod), view, namespace="openwhisk", cluster=CLUSTER, policy=policy)
+        )
     yield lambda: [recommend(each, view, policy, decision="d") for each in asked]
 
 

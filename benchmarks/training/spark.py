@@ -34,14 +34,14 @@ from benchmarks.collection.ingestion import peak
 from benchmarks.reporting import Figure, timing
 from benchmarks.simulation import histories
 from benchmarks.training.full_fit import ACTIVATIONS, DAYS, ROUNDS
-from featurestore.engines.spark.session import session
+from featurestore.engines.spark.session import open_session
 from featurestore.registry import models
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from featurestore.training import trainer
 from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
-from jobs.export.parquet import export
+from jobs.export.parquet import export_parquet
 from pipeline.records import Batch
 
 #: Activations of the small history; the large one is that of `learning_at_once`. Of less than a tenth of it there are
@@ -109,7 +109,7 @@ def run(scale: float = 1.0) -> list[Figure]:
         apart = math.nan
         if not (local.failed or spark.failed):
             store = Store(place / name / "history.duckdb")
-            other, own = store.read(lambda con: models.saved(con, "bench"))[:2]  # the newest first
+            other, own = store.read(lambda con: models.list_models(con, "bench"))[:2]  # the newest first
             told = other.metrics["engine"]
             print(json.dumps(told, indent=1))
             apart = _difference(store, own, other)
@@ -181,11 +181,11 @@ def _filled(stores: Path, name: str, count: int, functions: int, nodes: int) -> 
         shutil.rmtree(done.parent, ignore_errors=True)
         done.parent.mkdir(parents=True)
         store, filled = Store(done.parent / "history.duckdb"), 0
-        for rows in histories.history(count, END, days=DAYS, functions=functions, nodes=nodes):
+        for rows in histories.generate_history(count, END, days=DAYS, functions=functions, nodes=nodes):
             batch = Batch("activations", rows=rows, watermark=END)
             ingest(store, "bench", batch, collected=END, overlap=timedelta(minutes=10))
             filled += rows.num_rows
-        export(store, done.parent / "tables")
+        export_parquet(store, done.parent / "tables")
         done.write_text(f"{filled}")
     return int(done.read_text())
 
@@ -239,13 +239,13 @@ def _answer(there: Any, work: Callable[..., Fit], *arguments: object) -> None:
 
 def _locally(place: Path, name: str = "", bound: float = 0.0) -> Fit:
     """Learn the small history with the local engine, then that of *name*, if any, in *bound* MB of data, if any."""
-    trainer.run(_settings(place / "small"), "bench", now=lambda: END, full=True)
+    trainer.run_training(_settings(place / "small"), "bench", now=lambda: END, full=True)
     if not name:
         return Fit()
     if bound:
         resource.setrlimit(resource.RLIMIT_DATA, (round(bound * 1024**2), resource.RLIM_INFINITY))
     began = time.perf_counter()
-    trainer.run(_settings(place / name), "bench", now=lambda: END, full=True)
+    trainer.run_training(_settings(place / name), "bench", now=lambda: END, full=True)
     return Fit(time.perf_counter() - began, peak=peak(), pid=os.getpid())
 
 
@@ -255,11 +255,11 @@ def _on_spark(place: Path, *names: str) -> Fit:
     repository = str(Path(__file__).resolve().parents[2])
     os.environ |= {"SPARK_CONF_DIR": str(place), "SPARK_LOCAL_IP": "127.0.0.1", "PYTHONPATH": repository}
     began = time.perf_counter()
-    with session(MASTER) as spark:
+    with open_session(MASTER) as spark:
         start = time.perf_counter() - began
         for each in (place / name for name in ("small", *names)):
             began, settings = time.perf_counter(), _settings(each)
-            learn.run_in(
+            learn.train_in_session(
                 spark,
                 settings,
                 "bench",
@@ -273,7 +273,7 @@ def _on_spark(place: Path, *names: str) -> Fit:
 def _difference(store: Store, own: models.Model, other: models.Model) -> float:
     """Return the largest difference of two models' numbers for a pair, infinity where they know other pairs."""
     keys = ["victim", "aggressor", "node_type"]
-    found = store.read(lambda con: [models.table(con, model, "pairs") for model in (own, other)])
+    found = store.read(lambda con: [models.read_table(con, model, "pairs") for model in (own, other)])
     one, two = (table.to_pandas().sort_values(keys) for table in found)
     numbers = one.select_dtypes("number").columns
     texts = one.columns.difference(numbers)

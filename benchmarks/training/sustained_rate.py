@@ -41,13 +41,13 @@ def soak(scale: float = 1.0) -> list[Figure]:
 
 def _measured(size: float, after: Sequence[int]) -> Iterator[Figure]:
     """Yield time, memory and completeness of learning *after* each of so many quarters of an hour."""
-    setting = cluster.Setting(
+    setting = cluster.ScenarioConfig(
         functions=max(20, round(FUNCTIONS * size)),
         nodes=max(10, round(NODES * size)),
         activations=max(1_000, round(A_SECOND * size * _QUARTER.total_seconds())),
         days=1.0,
     )
-    world = cluster.world(histories.SEED, setting)
+    world = cluster.draw_scenario(histories.SEED, setting)
     records = cluster.run(world)
     with tempfile.TemporaryDirectory(prefix="learning-at-rate-") as place:
         settings = Settings(store=StoreSettings(path=Path(place, "history.duckdb"), snapshot=Path(place, "snapshot")))
@@ -55,12 +55,12 @@ def _measured(size: float, after: Sequence[int]) -> Iterator[Figure]:
         limit = schedule.job_limit.total_seconds()
         for number in range(1, max(after) + 1):
             end = _BEGIN + number * _QUARTER
-            rows = histories.columns(records, world, end - _QUARTER, end, number << 40)
+            rows = histories.to_activation_table(records, world, end - _QUARTER, end, number << 40)
             batch = Batch("activations", rows=rows, watermark=end)
             ingest(store, "bench", batch, collected=end, overlap=schedule.overlap, started=end)
             if number in after:
                 found, seconds, busy, most = alone(_learn, settings, end)
-                head = store.read(lambda con: checkpoints.head(con, "bench"))
+                head = store.read(lambda con: checkpoints.read_header(con, "bench"))
                 known = (found.evidence + (head.past if head else 0)) / (number * rows.num_rows)
                 yield Figure(
                     f"learning after {end:%H:%M} h, {number * rows.num_rows:,} activations in the store",
@@ -74,8 +74,8 @@ def _measured(size: float, after: Sequence[int]) -> Iterator[Figure]:
                 yield Figure(f"share learned after {end:%H:%M} h", known, "", goal=f">= {KNOWN}", met=known >= KNOWN)
 
 
-def _learn(settings: Settings, at: datetime) -> tuple[trainer.Outcome, float, float, float]:
+def _learn(settings: Settings, at: datetime) -> tuple[trainer.TrainingReport, float, float, float]:
     """Return what was found, the seconds of the clock and of the processor, and the peak of memory in MB."""
     clock, busy = time.perf_counter(), time.process_time()
-    found = trainer.run(settings, "bench", now=lambda: at)
+    found = trainer.run_training(settings, "bench", now=lambda: at)
     return found, time.perf_counter() - clock, time.process_time() - busy, peak()

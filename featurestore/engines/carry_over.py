@@ -14,102 +14,107 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Body
-from featurestore.arrow import distinct
-from featurestore.engines.base import Options
-from featurestore.engines.partitions import in_turn
-from featurestore.engines.victims import Days, Share
-from featurestore.features.activations import Runs
-from featurestore.features.exposure_jit import Codes, Ints
+from featurestore.array_types import Blob, Ids, Ints
+from featurestore.arrow import unique_strings
+from featurestore.engines.base import TrainingOptions
+from featurestore.engines.partitions import map_ordered
+from featurestore.engines.victims import Shard, ShardedPartitions
+from featurestore.features.activations import Activations
 from featurestore.model.incremental import solve
 from featurestore.model.incremental.checkpoint import (
-    PART,
-    Blocks,
-    Packed,
-    Points,
-    State,
-    Step,
-    folded,
-    pack_blocks,
-    unpack_blocks,
+    VICTIMS_PER_PART,
+    Checkpoint,
+    PackedStats,
+    PartitionStats,
+    PointsByVictim,
+    StatsByVictim,
+    apply_partitions,
+    pack_stats,
+    unpack_stats,
 )
-from featurestore.model.incremental.statistics import Block, Linearisation, relabelled
-from featurestore.model.types import Floats, Told
+from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats, remap_codes
+from featurestore.model.types import Floats, SparseFit
 
 #: A block of which so large a share of the evidence is still stored is fitted again.
-_STILL_THERE = 0.98
+_MIN_STORED_SHARE = 0.98
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
+class CarriedPrior:
     """*aged* states in order of victims, of so many *rows* of evidence, and the *points* that these had, by the codes
     of the new run; *since*: later ends of runs are evidence of the new fit."""
 
     since: int
-    aged: Packed = field(default_factory=lambda: Packed([]))
-    points: Mapping[int, Linearisation] = field(default_factory=dict)
+    stats: PackedStats = field(default_factory=lambda: PackedStats([]))
+    points: Mapping[int, LinearizationPoint] = field(default_factory=dict)
     rows: float = 0.0
 
 
-def recall(state: State | None, runs: Runs, since: int, memory: float) -> tuple[Past, Runs]:
+def carry_over_prior(
+    state: Checkpoint | None, runs: Activations, since: int, memory: float
+) -> tuple[CarriedPrior, Activations]:
     """Return what stays of *state* (with all its steps) when runs that ended from *since* on are fitted in full, and
     *runs* under codes that name the functions and node types of both."""
     if state is None:
-        return Past(since), runs
-    since = max(since, state.head.aged)
-    kept: list[Step] = []
-    for step in state.steps:
+        return CarriedPrior(since), runs
+    since = max(since, state.header.aged)
+    kept: list[PartitionStats] = []
+    for step in state.partitions:
         there = int(np.sum(runs.evidence & (runs.end >= step.since) & (runs.end < step.until)))
-        if step.since < step.until and step.until > since and there >= _STILL_THERE * step.rows:
+        if step.since < step.until and step.until > since and there >= _MIN_STORED_SHARE * step.rows:
             break
         if step.until <= since or step.since < step.until:
             kept.append(step)
             since = max(since, step.until)
-    aged = {victim: block for victim, block in folded(state.aged, kept, memory).items() if block.information > 0}
+    aged = {
+        victim: block
+        for victim, block in apply_partitions(state.carried_over, kept, memory).items()
+        if block.information > 0
+    }
     points = {victim: state.points[victim] for victim in aged if victim in state.points}
     used = {code for victim, block in aged.items() for code in (victim, *block.met.tolist(), *block.columns.tolist())}
-    names = distinct(pa.chunked_array([runs.functions]), _chosen(state.head.names, sorted(used)))
-    kinds = distinct(pa.chunked_array([runs.node_types]), _chosen(state.head.node_types, None))
-    of = _places(state.head.names, names)
-    types = np.append(_places(state.head.node_types, kinds), -1)  # that of runs whose type is not known stays -1
+    names = unique_strings(pa.chunked_array([runs.functions]), _select_names(state.header.names, sorted(used)))
+    kinds = unique_strings(pa.chunked_array([runs.node_types]), _select_names(state.header.node_types, None))
+    of = _index_in(state.header.names, names)
+    types = np.append(_index_in(state.header.node_types, kinds), -1)  # that of runs whose type is not known stays -1
     runs = replace(
         runs,
         functions=names,
         node_types=kinds,
-        function=_recoded(runs.function, runs.functions, names),
-        node_type=_recoded(runs.node_type, runs.node_types, kinds),
+        function=_recode(runs.function, runs.functions, names),
+        node_type=_recode(runs.node_type, runs.node_types, kinds),
     )
     return (
-        Past(
+        CarriedPrior(
             since,
-            Packed.of({int(of[victim]): relabelled(aged.pop(victim), of, types) for victim in list(aged)}),
-            {int(of[victim]): _moved(point, of, types) for victim, point in points.items()},
-            state.head.past
-            + state.head.rows
-            - sum(step.rows for step in state.steps)
+            PackedStats.pack({int(of[victim]): remap_codes(aged.pop(victim), of, types) for victim in list(aged)}),
+            {int(of[victim]): _recode_point(point, of, types) for victim, point in points.items()},
+            state.header.past
+            + state.header.rows
+            - sum(step.rows for step in state.partitions)
             + sum(step.rows for step in kept),
         ),
         runs,
     )
 
 
-def _chosen(names: Sequence[str], codes: Sequence[int] | None) -> pa.ChunkedArray:
+def _select_names(names: Sequence[str], codes: Sequence[int] | None) -> pa.ChunkedArray:
     return pa.chunked_array([pa.array(names if codes is None else [names[code] for code in codes], pa.string())])
 
 
-def _places(names: Sequence[str], among: pa.Array) -> Ints:
+def _index_in(names: Sequence[str], among: pa.Array) -> Ints:
     """Return where each of *names* stands *among* others, -1 where it does not."""
     place = {name: code for code, name in enumerate(among.to_pylist())}
     return np.array([place.get(name, -1) for name in names], np.int64)
 
 
-def _recoded(code: Codes, names: pa.Array, among: pa.Array) -> Codes:
-    place = np.append(_places(names.to_pylist(), among), -1)
-    found: Codes = place[code].astype(np.int32)
+def _recode(code: Ids, names: pa.Array, among: pa.Array) -> Ids:
+    place = np.append(_index_in(names.to_pylist(), among), -1)
+    found: Ids = place[code].astype(np.int32)
     return found
 
 
-def _moved(point: Linearisation, functions: Ints, types: Ints) -> Linearisation:
+def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> LinearizationPoint:
     """Return the point under other codes; functions that have no code any more are left out."""
     here = np.flatnonzero(functions[point.columns] >= 0)
     at = here[np.argsort(functions[point.columns[here]])]
@@ -126,28 +131,35 @@ def _moved(point: Linearisation, functions: Ints, types: Ints) -> Linearisation:
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class InitialState:
     """*fits* are what is known now, from *rows* of evidence.
 
     *steps* are folded for good up to *closed*, and *current* is what they come to.
     *distance* tells how far the days folded at the new points lie from the full fits, in standard errors.
     """
 
-    fits: Sequence[Told]
+    fits: Sequence[SparseFit]
     rows: int
-    points: Points
-    current: Blocks
-    steps: Sequence[Step]
-    closed: int
+    points: PointsByVictim
+    current: StatsByVictim
+    partitions: Sequence[PartitionStats]
+    committed_until: int
     distance: Mapping[str, float]
 
 
-def points_of(fits: Sequence[Told], past: Past) -> dict[int, Linearisation]:
+def linearization_points(fits: Sequence[SparseFit], past: CarriedPrior) -> dict[int, LinearizationPoint]:
     """Return the points at which days are reduced: those of the *fits*, else those from before."""
-    return {**past.points, **{fit.victim: solve.linearise(fit) for fit in fits if not fit.reason}}
+    return {**past.points, **{fit.victim: solve.linearize(fit) for fit in fits if not fit.reason}}
 
 
-def begin(fits: Sequence[Told], days: Days, several: Set[int], past: Past, settled: int, options: Options) -> Begun:
+def build_initial_state(
+    fits: Sequence[SparseFit],
+    days: ShardedPartitions,
+    several: Set[int],
+    past: CarriedPrior,
+    settled: int,
+    options: TrainingOptions,
+) -> InitialState:
     """Return the state that begins with *fits*; *days* that ended by *settled* are folded for good.
 
     A victim of one version, with no evidence under kernels that vanished, of which nothing is known from before says
@@ -155,117 +167,129 @@ def begin(fits: Sequence[Told], days: Days, several: Set[int], past: Past, settl
     says it, in which old evidence is a prior. A correction belongs to days that are folded for good: what these say
     nothing of is not corrected. Some victims are folded at a time, as their days are packed.
     """
-    points = points_of(fits, past)
-    done = sum(step.until <= settled for step in days.steps)
-    closed = days.steps[done - 1].until if done else past.since
-    given = _Given({fit.victim: fit for fit in fits}, days.steps, done, closed, points, several, len(fits), options)
-    found = list(in_turn(given.folded, _with_past(days.shares, past), options.threads))
-    corrections = Packed([part for each in found for part in each.corrections])
-    correcting = [Step(closed, closed, 0.0, corrections)] if corrections.parts else []
-    said = {victim: fit for each in found for victim, fit in each.said.items()}
+    points = linearization_points(fits, past)
+    done = sum(step.until <= settled for step in days.partitions)
+    closed = days.partitions[done - 1].until if done else past.since
+    given = _ShardAccumulator(
+        {fit.victim: fit for fit in fits}, days.partitions, done, closed, points, several, len(fits), options
+    )
+    found = list(map_ordered(given.accumulate, _pair_with_prior(days.shards, past), options.threads))
+    corrections = PackedStats([part for each in found for part in each.corrections])
+    correcting = [PartitionStats(closed, closed, 0.0, corrections)] if corrections.parts else []
+    said = {victim: fit for each in found for victim, fit in each.fits.items()}
     every = np.concatenate([np.zeros(0), *(gap for each in found for gap in each.gaps)])
-    return Begun(
+    return InitialState(
         fits=[said.get(fit.victim, fit) for fit in fits],
-        rows=round(sum(step.rows for step in days.steps)),
+        rows=round(sum(step.rows for step in days.partitions)),
         points={**points, **{victim: point for each in found for victim, point in each.points.items()}},
-        current=Packed([part for each in found for part in each.current]),
-        steps=[*(days.whole(day) for day in range(done)), *correcting],
-        closed=closed,
+        current=PackedStats([part for each in found for part in each.current]),
+        partitions=[*(days.assemble(day) for day in range(done)), *correcting],
+        committed_until=closed,
         distance={"largest": round(float(every.max()), 3), "typical": round(float(np.sqrt(np.mean(every**2))), 3)}
         if len(every)
         else {},
     )
 
 
-def _with_past(shares: Sequence[Share], past: Past) -> Iterator[tuple[Share, dict[int, Block]]]:
+def _pair_with_prior(
+    shares: Sequence[Shard], past: CarriedPrior
+) -> Iterator[tuple[Shard, dict[int, SufficientStats]]]:
     """Yield each share with what is known of its victims from before, and then the other victims of which it is.
 
     Both come in order of victims, or nearly: few of those of before wait unpacked.
     """
-    given, waiting, any_known = iter(past.aged.items()), dict[int, Block](), bool(past.aged.parts)
+    given, waiting, any_known = iter(past.stats.items()), dict[int, SufficientStats](), bool(past.stats.parts)
     for share in shares:
-        victims = {victim for parts in share.values() for victim in Packed(parts)} if any_known else set[int]()
+        victims = {victim for parts in share.values() for victim in PackedStats(parts)} if any_known else set[int]()
         newest = max(waiting, default=-1)
         while newest < max(victims, default=-1) and (known := next(given, None)) is not None:
             newest, waiting[known[0]] = known
         yield share, {victim: waiting.pop(victim) for victim in sorted(victims & waiting.keys())}
     waiting.update(given)
     while waiting:
-        yield {}, {victim: waiting.pop(victim) for victim in sorted(waiting)[:PART]}
+        yield {}, {victim: waiting.pop(victim) for victim in sorted(waiting)[:VICTIMS_PER_PART]}
 
 
 @dataclass(frozen=True, slots=True)
-class _Folded:
+class _ShardResult:
     """What some victims say: packed blocks, the *said* fits and moved *points* by victim, and *gaps* (`Begun`)."""
 
-    current: list[Body]
-    corrections: list[Body]
-    said: Mapping[int, Told]
-    points: Points
+    current: list[Blob]
+    corrections: list[Blob]
+    fits: Mapping[int, SparseFit]
+    points: PointsByVictim
     gaps: list[Floats]
 
 
 @dataclass(frozen=True, slots=True)
-class _Given:
+class _ShardAccumulator:
     """What folding some victims needs: *steps* without blocks, of which those *done* are folded for good, up to
     *closed*; of so many *functions*."""
 
-    fits: Mapping[int, Told]
-    steps: Sequence[Step]
-    done: int
-    closed: int
-    points: Points
-    several: Set[int]
-    functions: int
-    options: Options
+    fits: Mapping[int, SparseFit]
+    partitions: Sequence[PartitionStats]
+    n_committed: int
+    committed_until: int
+    points: PointsByVictim
+    multi_version: Set[int]
+    n_functions: int
+    options: TrainingOptions
 
-    def folded(self, given: tuple[Share, Blocks]) -> _Folded:
+    def accumulate(self, given: tuple[Shard, StatsByVictim]) -> _ShardResult:
         """Fold a share of the victims, and what is known of them from before. Each day is unpacked as its turn comes:
         of all days' sums only one day's are at hand at once."""
         share, aged = given
         memory, known = self.options.memory, set(aged)
-        held: Blocks = {}
-        young, named = list[Step](), list[Step]()
-        for day, head in enumerate(self.steps):
-            step = replace(head, blocks=unpack_blocks(share.get(day, ())))
-            kernels = {victim: Block(kernels=own.kernels) for victim, own in step.blocks.items() if own.kernels}
-            named.append(replace(step, blocks=kernels))
-            if day < self.done:
-                held = folded(held, [step], memory)
-                aged = folded(aged, [step], memory) if known else aged
+        held: StatsByVictim = {}
+        young, named = list[PartitionStats](), list[PartitionStats]()
+        for day, head in enumerate(self.partitions):
+            step = replace(head, stats=unpack_stats(share.get(day, ())))
+            kernels = {
+                victim: SufficientStats(kernels=own.kernels) for victim, own in step.stats.items() if own.kernels
+            }
+            named.append(replace(step, stats=kernels))
+            if day < self.n_committed:
+                held = apply_partitions(held, [step], memory)
+                aged = apply_partitions(aged, [step], memory) if known else aged
             else:
                 young.append(step)
-        alone = folded(held, young, memory)
-        several = self.several | _faded(named)
+        alone = apply_partitions(held, young, memory)
+        several = self.multi_version | _find_victims_on_retired_kernels(named)
         alike = [fit for victim in alone if victim not in several and not (fit := self.fits[victim]).reason]
         corrected = {
-            fit.victim: solve.corrected(alone[fit.victim], fit, self.points[fit.victim], self.options.estimation)
+            fit.victim: solve.compute_correction(
+                alone[fit.victim], fit, self.points[fit.victim], self.options.estimation
+            )
             for fit in alike
         }
         points = {victim: own.point for victim, own in corrected.items()}
         corrections = {
-            victim: solve.hung(own.block, held[victim]) for victim, own in corrected.items() if victim in held
+            victim: solve.restrict_correction(own.stats, held[victim])
+            for victim, own in corrected.items()
+            if victim in held
         }
         gaps = [own.gaps for own in corrected.values()]
         drift = {fit.victim: alone[fit.victim].drift for fit in alike if fit.victim not in known}
         del alone, corrected
-        correcting = [Step(self.closed, self.closed, 0.0, corrections)] if corrections else []
+        correcting = (
+            [PartitionStats(self.committed_until, self.committed_until, 0.0, corrections)] if corrections else []
+        )
         # Of those of whom nothing is known from before what is folded for good is all that is known.
-        current = folded({**held, **aged}, correcting, memory)
-        left = [replace(day, blocks=_without(day.blocks, drift)) for day in young]
-        final = folded(_without(current, drift), left, memory)
+        current = apply_partitions({**held, **aged}, correcting, memory)
+        left = [replace(day, stats=_without(day.stats, drift)) for day in young]
+        final = apply_partitions(_without(current, drift), left, memory)
         said = {victim: replace(self.fits[victim], drift=own) for victim, own in drift.items()}
         for victim in final.keys() & self.fits.keys():
             if (moved := points.get(victim, self.points.get(victim))) is not None:
-                said[victim] = solve.solve(final[victim], moved, self.functions, self.options.estimation)
-        return _Folded(pack_blocks(current), pack_blocks(corrections), said, points, gaps)
+                said[victim] = solve.solve_stats(final[victim], moved, self.n_functions, self.options.estimation)
+        return _ShardResult(pack_stats(current), pack_stats(corrections), said, points, gaps)
 
 
-def _without(blocks: Blocks, victims: Collection[int]) -> dict[int, Block]:
+def _without(blocks: StatsByVictim, victims: Collection[int]) -> dict[int, SufficientStats]:
     return {victim: block for victim, block in blocks.items() if victim not in victims}
 
 
-def renewed(runs: Runs) -> set[int]:
+def find_multi_version_functions(runs: Activations) -> set[int]:
     """Return the functions whose runs that are evidence are of several versions."""
     function, version = runs.function[runs.evidence], runs.version[runs.evidence]
     one = np.zeros(len(runs.functions), version.dtype)
@@ -273,14 +297,14 @@ def renewed(runs: Runs) -> set[int]:
     return set(np.flatnonzero(np.bincount(function[version != one[function]])).tolist())
 
 
-def _faded(days: Sequence[Step]) -> set[int]:
+def _find_victims_on_retired_kernels(days: Sequence[PartitionStats]) -> set[int]:
     """Return the functions with evidence under a kernel that a later day, or its own, saw no node run any more."""
     under: dict[int, set[str]] = {}
     found: set[int] = set()
     for day in days:
-        for victim, own in day.blocks.items():
+        for victim, own in day.stats.items():
             if own.kernels:
                 under.setdefault(victim, set()).update(own.kernels)
-        if day.running:
-            found |= {victim for victim, kernels in under.items() if not kernels.issubset(day.running)}
+        if day.running_kernels:
+            found |= {victim for victim, kernels in under.items() if not kernels.issubset(day.running_kernels)}
     return found

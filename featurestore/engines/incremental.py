@@ -16,46 +16,74 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.arrow import codes
+from featurestore.array_types import OPEN_END, Ids, Ints
+from featurestore.arrow import to_codes
 from featurestore.engines import output_tables
-from featurestore.engines.base import Inputs, Known, Learned, Options, Prepared, candidate, counted, outside, prepare
-from featurestore.engines.partitions import HOUR, MOST, Reduced, blocks, edges, in_turn, members
+from featurestore.engines.base import (
+    Estimates,
+    PreparedData,
+    TrainingData,
+    TrainingOptions,
+    TrainingResult,
+    build_result,
+    count_metrics,
+    declarations_digest,
+    prepare_data,
+)
+from featurestore.engines.partitions import (
+    HOUR,
+    MAX_INCREMENT_ROWS,
+    PartitionSummary,
+    map_ordered,
+    partition_edges,
+    partition_mask,
+    summarize_partitions,
+)
 from featurestore.features import profiles
-from featurestore.features.activations import Runs
-from featurestore.features.exposure import OPEN
-from featurestore.features.exposure_jit import Codes, Ints
+from featurestore.features.activations import Activations
 from featurestore.model.incremental import solve
-from featurestore.model.incremental.checkpoint import Blocks, Packed, State, Step, folded
-from featurestore.model.types import Told
-from featurestore.numeric.linalg import one_thread
+from featurestore.model.incremental.checkpoint import (
+    Checkpoint,
+    PackedStats,
+    PartitionStats,
+    StatsByVictim,
+    apply_partitions,
+)
+from featurestore.model.types import SparseFit
+from featurestore.numeric.linalg import single_threaded_blas
 
 #: A victim has left its point when the log of some stretched time moved so far from it, beyond chance.
-_MOST_MOVED = 0.25
+_MAX_POINT_SHIFT = 0.25
 #: Or when so many standard deviations of a usual day's level lie between now and then.
-_MOST_DRIFT = 4.0
+_MAX_DRIFT = 4.0
 #: A full fit is made when victims of so large a share of all evidence have.
-_MOST_LEFT = 0.05
+_MAX_SHIFTED_SHARE = 0.05
 #: And when there is so many times the evidence that it had.
-_MOST_GROWN = 1.5
+_MAX_GROWTH = 1.5
 #: And when so large a share of the new runs cannot take part, of at least so many.
-_MOST_LEFT_OUT, _LEAST_LEFT_OUT = 0.05, 50
+_MAX_UNUSABLE_SHARE, _MIN_UNUSABLE_ROWS = 0.05, 50
 #: What a model's metrics say of profiles and of the full fit, which increments take over.
-_SAME = ("class_limits", "classes", "disagreements", "distance")
+_INHERITED_METRICS = ("class_limits", "classes", "disagreements", "distance")
 #: But for such reasons not within so long (microseconds) of the last one.
-_PAUSE = HOUR
+_MIN_REFIT_INTERVAL = HOUR
 
 
 @dataclass(frozen=True, slots=True)
-class Carried:
+class PreviousModel:
     """What the newest model says: its *tables*, and its *metrics*."""
 
     tables: Mapping[str, pa.Table]
     metrics: Mapping[str, Any]
 
 
-def advance(
-    inputs: Inputs, options: Options, state: State, carried: Carried, *, passing: bool = False
-) -> Learned | str:
+def fit_increment(
+    inputs: TrainingData,
+    options: TrainingOptions,
+    state: Checkpoint,
+    carried: PreviousModel,
+    *,
+    passing: bool = False,
+) -> TrainingResult | str:
     """Fold what ended at ``state.head.closed`` (``inputs.since``) or later into *state*; or return, in words, why a
     full fit is needed.
 
@@ -63,153 +91,173 @@ def advance(
     of the answer is None where no further day could be folded for good. *passing* folds what is settled alone and
     decides nothing, also not whether the full fit holds, unless runs cannot take part: more is to come.
     """
-    if outside(inputs) != state.head.outside:
+    if declarations_digest(inputs) != state.header.outside:
         return "declared profiles or workflows changed"
-    whole = prepare(inputs, options, state.head.names, state.head.node_types)
-    ready = whole.fitted
+    whole = prepare_data(inputs, options, state.header.names, state.header.node_types)
+    ready = whole.without_holdout
     runs = ready.runs
-    own = members(runs, inputs.since, OPEN)
-    most = options.most if passing else MOST
-    cuts = list(pairwise(edges(runs.end[own], inputs.since, inputs.until, most)))
+    own = partition_mask(runs, inputs.since, OPEN_END)
+    most = options.max_partition_rows if passing else MAX_INCREMENT_ROWS
+    cuts = list(pairwise(partition_edges(runs.end[own], inputs.since, inputs.until, most)))
     closing = [cut for cut in cuts if cut[1] <= inputs.settled]
     if passing and not closing and inputs.since < inputs.settled:  # parts are cut by what is stored, evidence or not
         closing = [(inputs.since, inputs.settled)]
-    seen = [round(state.head.rows) + int(own.sum()), int(runs.end[own].max(initial=carried.metrics["seen"][1]))]
+    seen = [round(state.header.rows) + int(own.sum()), int(runs.end[own].max(initial=carried.metrics["seen"][1]))]
     news = seen != carried.metrics["seen"]
-    may_refit = news and not passing and inputs.until - state.head.made >= _PAUSE
+    may_refit = news and not passing and inputs.until - state.header.made >= _MIN_REFIT_INTERVAL
     if may_refit and (reason := _grown(seen[0], state)):  # a count tells it: no day is reduced for nothing
         return reason
-    with one_thread():
-        days, current = list[Reduced](), state.current
+    with single_threaded_blas():
+        days, current = list[PartitionSummary](), state.current
         for day in _days(ready, closing, inputs, options, state):
-            current = folded(current, [day.step], options.memory)
+            current = apply_partitions(current, [day.stats], options.memory)
             days.append(day)
-        done = [day.step for day in days]
+        done = [day.stats for day in days]
         if news and not passing:
             days += _days(ready, cuts[len(closing) :], inputs, options, state)
         if passing:
             if reason := _left_out(days, state):
                 return reason
-            metrics = {**carried.metrics, **counted(ready, carried.tables["pairs"])}
+            metrics = {**carried.metrics, **count_metrics(ready, carried.tables["pairs"])}
             passed = _advanced(state, done, current, runs, options) if done else None
-            return Learned(carried.tables, ready.used, ready.attribution, metrics, passed, changed=False)
+            return TrainingResult(
+                carried.tables, ready.resource_usage, ready.attribution, metrics, passed, changed=False
+            )
         tables = _tables(whole, inputs, carried)
         if news:
-            final = folded(current, [day.step for day in days[len(closing) :]], options.memory)
+            final = apply_partitions(current, [day.stats for day in days[len(closing) :]], options.memory)
             fits = _fits(range(len(runs.functions)), final, state, len(runs.functions), options)
             if may_refit and (reason := _left_out(days, state) or _moved(fits, runs, state)):
                 return reason
-            known = Known(
+            known = Estimates(
                 fits,
                 state.predictions,  # of functions that are new nothing is predicted
-                state.head.since if seen[0] else None,
+                state.header.since if seen[0] else None,
                 seen[1],
                 carried.metrics.get("calibration", {}),
             )
-            same = {name: carried.metrics[name] for name in _SAME if name in carried.metrics}
+            same = {name: carried.metrics[name] for name in _INHERITED_METRICS if name in carried.metrics}
             more = {**same, "seen": seen, "evidence": seen[0]}
-            found = candidate(ready, known, options, tables, {**more, "functions": len(_names(tables))})
+            found = build_result(ready, known, options, tables, {**more, "functions": len(_names(tables))})
         else:
             pairs = carried.tables["pairs"]
-            metrics = {**carried.metrics, **counted(ready, pairs)}
-            found = Learned({"pairs": pairs, **tables}, ready.used, ready.attribution, metrics)
+            metrics = {**carried.metrics, **count_metrics(ready, pairs)}
+            found = TrainingResult({"pairs": pairs, **tables}, ready.resource_usage, ready.attribution, metrics)
         advanced = _advanced(state, done, current, runs, options) if done else None
     changed = news or bool(done) or _rows(found.tables["busyness"]) != _rows(carried.tables["busyness"])
-    return replace(found, changed=changed, state=advanced)
+    return replace(found, changed=changed, checkpoint=advanced)
 
 
 def _days(
-    ready: Prepared, cuts: Sequence[tuple[int, int]], inputs: Inputs, options: Options, state: State
-) -> Iterator[Reduced]:
-    open_ended = [(since, until if until < inputs.until else OPEN) for since, until in cuts]
-    return blocks(ready.runs, open_ended, state.points, options)
+    ready: PreparedData,
+    cuts: Sequence[tuple[int, int]],
+    inputs: TrainingData,
+    options: TrainingOptions,
+    state: Checkpoint,
+) -> Iterator[PartitionSummary]:
+    open_ended = [(since, until if until < inputs.until else OPEN_END) for since, until in cuts]
+    return summarize_partitions(ready.runs, open_ended, state.points, options)
 
 
-def _fits(victims: Iterable[int], states: Blocks, state: State, functions: int, options: Options) -> list[Told]:
+def _fits(
+    victims: Iterable[int], states: StatsByVictim, state: Checkpoint, functions: int, options: TrainingOptions
+) -> list[SparseFit]:
     """Return what *states* say of *victims*, in order."""
 
-    def told(victim: int) -> Told:
+    def told(victim: int) -> SparseFit:
         if victim in states and victim in state.points:
-            return solve.solve(states[victim], state.points[victim], functions, options.estimation)
-        return solve.unknown(victim, functions)
+            return solve.solve_stats(states[victim], state.points[victim], functions, options.estimation)
+        return solve.empty_fit(victim, functions)
 
-    return list(in_turn(told, iter(victims), options.threads))
+    return list(map_ordered(told, iter(victims), options.threads))
 
 
-def _advanced(state: State, done: Sequence[Step], current: Blocks, runs: Runs, options: Options) -> State:
+def _advanced(
+    state: Checkpoint,
+    done: Sequence[PartitionStats],
+    current: StatsByVictim,
+    runs: Activations,
+    options: TrainingOptions,
+) -> Checkpoint:
     """Return the state *current* after the steps *done*. Victims that left their points have new ones from there on,
     and a level that they drifted to is the one from which they may drift."""
     fits = _fits(current, current, state, len(runs.functions), options)
     left = _left(fits, runs, state)
     known = {fit.victim: fit for fit in fits if fit.victim in left}
-    points = {each: solve.moved_to(known[each], state.points[each]) for each in left}
+    points = {each: solve.move_point(known[each], state.points[each]) for each in left}
     drift = {runs.functions[each].as_py(): known[each].drift for each in left if np.isfinite(known[each].drift)}
     head = replace(
-        state.head,
-        drift={**state.head.drift, **drift},
+        state.header,
+        drift={**state.header.drift, **drift},
         closed=done[-1].until,
-        rows=state.head.rows + sum(step.rows for step in done),
+        rows=state.header.rows + sum(step.rows for step in done),
         names=tuple(runs.functions.to_pylist()),
         node_types=tuple(runs.node_types.to_pylist()),
     )
     former = {head.closed: {each: state.points[each] for each in left}} if left else {}
     points = {**state.points, **points}
-    return replace(state, head=head, points=points, current=Packed.of(current), steps=done, former=former)
+    return replace(
+        state, header=head, points=points, current=PackedStats.pack(current), partitions=done, previous_points=former
+    )
 
 
-def _grown(rows: int, state: State) -> str:
+def _grown(rows: int, state: Checkpoint) -> str:
     """Return why so many *rows* of evidence ask for a full fit, "" where they do not."""
-    fitted, known = state.head.fitted + state.head.past, rows + state.head.past
-    if known >= _MOST_GROWN * max(fitted, 1):
+    fitted, known = state.header.fitted + state.header.past, rows + state.header.past
+    if known >= _MAX_GROWTH * max(fitted, 1):
         return f"evidence grew from {fitted:,.0f} to {known:,.0f} activations"
     return ""
 
 
-def _moved(fits: Sequence[Told], runs: Runs, state: State) -> str:
+def _moved(fits: Sequence[SparseFit], runs: Activations, state: Checkpoint) -> str:
     """Return why victims that left their points ask for a full fit, "" where they are too few."""
     left = _left(fits, runs, state)
-    if left and sum(fit.rows for fit in fits if fit.victim in left) >= _MOST_LEFT * sum(fit.rows for fit in fits):
+    if left and sum(fit.rows for fit in fits if fit.victim in left) >= _MAX_SHIFTED_SHARE * sum(
+        fit.rows for fit in fits
+    ):
         return next(iter(left.values()))
     return ""
 
 
-def _left_out(days: Sequence[Reduced], state: State) -> str:
+def _left_out(days: Sequence[PartitionSummary], state: Checkpoint) -> str:
     """Return why too many runs of *days* cannot take part, "" where they can."""
-    recent = sum(day.step.rows for day in days)
-    least = max(_LEAST_LEFT_OUT, _MOST_LEFT_OUT * recent)
-    if sum(day.strange for day in days) >= least:
+    recent = sum(day.stats.rows for day in days)
+    least = max(_MIN_UNUSABLE_ROWS, _MAX_UNUSABLE_SHARE * recent)
+    if sum(day.unknown_type_rows for day in days) >= least:
         return "a node type that the last full fit did not know"
     # A known function that has its nodes to itself would get no point from another fit, however often it is made.
-    alone = sum(runs for day in days for victim, runs in day.alone.items() if victim < len(state.head.names))
-    if sum(day.pointless for day in days) - alone >= least:
+    alone = sum(
+        runs for day in days for victim, runs in day.isolated_rows.items() if victim < len(state.header.names)
+    )
+    if sum(day.unfitted_rows for day in days) - alone >= least:
         return "functions that the last full fit did not know run often"
     return ""
 
 
-def _left(fits: Sequence[Told], runs: Runs, state: State) -> dict[int, str]:
+def _left(fits: Sequence[SparseFit], runs: Activations, state: Checkpoint) -> dict[int, str]:
     """Return the victims that have left their points, each with how far in words."""
     found = {}
     for fit in fits:
         if fit.victim not in state.points:
             continue
-        name, by = runs.functions[fit.victim].as_py(), solve.moved(fit, state.points[fit.victim])
-        if by > _MOST_MOVED:
+        name, by = runs.functions[fit.victim].as_py(), solve.distance_from_point(fit, state.points[fit.victim])
+        if by > _MAX_POINT_SHIFT:
             found[fit.victim] = f"{name}: a slowdown moved by {math.expm1(by):.0%} from where it was linearised"
-        elif abs(drift := fit.drift - state.head.drift.get(name, 0.0)) > _MOST_DRIFT:
+        elif abs(drift := fit.drift - state.header.drift.get(name, 0.0)) > _MAX_DRIFT:
             found[fit.victim] = f"{name}: drifted by {drift:.1f} standard deviations of a usual day's level"
     return found
 
 
-def _tables(ready: Prepared, inputs: Inputs, carried: Carried) -> dict[str, pa.Table]:
+def _tables(ready: PreparedData, inputs: TrainingData, carried: PreviousModel) -> dict[str, pa.Table]:
     """Return the tables beside the pairs: as they were, with what is new by function, node type and node."""
     runs = ready.runs
-    untold = fresh(runs, carried.tables["latencies"])
-    latencies = output_tables.latencies(untold)
-    functions, _ = output_tables.functions(
+    untold = select_new_placements(runs, carried.tables["latencies"])
+    latencies = output_tables.build_latency_table(untold)
+    functions, _ = output_tables.build_function_table(
         runs.functions.to_pylist(),
         runs.node_types.to_pylist(),
-        output_tables.answered(untold),
-        profiles.nothing(),
+        output_tables.compute_function_stats(untold),
+        profiles.empty_profiles(),
         inputs.declared.slice(0, 0),
         {},
     )
@@ -217,21 +265,21 @@ def _tables(ready: Prepared, inputs: Inputs, carried: Carried) -> dict[str, pa.T
         "functions": _joined(carried.tables["functions"], functions, ("function", "node_type")),
         "latencies": _joined(carried.tables["latencies"], latencies, ("function", "node_type", "node")),
         "company": carried.tables["company"],
-        "busyness": output_tables.busyness(runs, inputs.until, inputs.placements),
+        "busyness": output_tables.build_concurrency_table(runs, inputs.until, inputs.placements),
     }
 
 
-def fresh(runs: Runs, known: pa.Table) -> Runs:
+def select_new_placements(runs: Activations, known: pa.Table) -> Activations:
     """Return the runs of those functions, by node type and node, that the *known* latencies do not tell of: all that
     rows which are new are made of."""
 
-    def key(function: Codes, kind: Codes, node: Codes) -> Ints:
+    def key(function: Ids, kind: Ids, node: Ids) -> Ints:
         type_of = function.astype(np.int64) * (len(runs.node_types) + 1) + kind + 1
         found: Ints = type_of * (len(runs.nodes) + 1) + node + 1
         return found
 
-    function, node = codes(known["function"], runs.functions), codes(known["node"], runs.nodes)
-    kind = codes(known["node_type"], runs.node_types)
+    function, node = to_codes(known["function"], runs.functions), to_codes(known["node"], runs.nodes)
+    kind = to_codes(known["node_type"], runs.node_types)
     unnamed = pc.equal(known["node_type"].cast(pa.string()), "").to_numpy(zero_copy_only=False)
     told = key(function, kind, node)[(function >= 0) & ((kind >= 0) | unnamed)]
     return runs.take(np.flatnonzero(~np.isin(key(runs.function, runs.node_type, runs.node), told)))

@@ -12,31 +12,47 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
+from featurestore.array_types import OPEN_END
 from featurestore.engines import output_tables
-from featurestore.engines.base import Inputs, Learned, Options, prepare
-from featurestore.engines.carry_over import Past, points_of, recall, renewed
-from featurestore.engines.finalize import Found, conclude
-from featurestore.engines.partitions import blocks, edges
-from featurestore.engines.victims import Days, Said, Share, apart, firsts, placed, said, shared, steps
+from featurestore.engines.base import TrainingData, TrainingOptions, TrainingResult, prepare_data
+from featurestore.engines.carry_over import (
+    CarriedPrior,
+    carry_over_prior,
+    find_multi_version_functions,
+    linearization_points,
+)
+from featurestore.engines.finalize import FullFitOutput, finalize_full_fit
+from featurestore.engines.partitions import partition_edges, summarize_partitions
+from featurestore.engines.victims import (
+    Shard,
+    ShardedPartitions,
+    VictimResult,
+    assign_partitions,
+    describe_partitions,
+    find_separate_partitions,
+    first_starts,
+    fit_victims,
+    group_into_shards,
+)
 from featurestore.evaluation import diagnostics
-from featurestore.evaluation.naive import Comparison
+from featurestore.evaluation.naive import NaiveComparison
 from featurestore.features import classifier, profiles
-from featurestore.features.activations import Runs
-from featurestore.features.design_matrix import expose
-from featurestore.features.exposure import OPEN, Exposure
-from featurestore.model.incremental.checkpoint import State
-from featurestore.model.types import Told
-from featurestore.numeric.linalg import one_thread
+from featurestore.features.activations import Activations
+from featurestore.features.design_matrix import compute_exposure
+from featurestore.features.exposure import Exposure
+from featurestore.model.incremental.checkpoint import Checkpoint
+from featurestore.model.types import SparseFit
+from featurestore.numeric.linalg import single_threaded_blas
 
 
-def learn(
-    inputs: Inputs,
-    options: Options,
+def fit_full(
+    inputs: TrainingData,
+    options: TrainingOptions,
     progress: Callable[[int, int], None] = lambda done, of: None,
-    before: State | None = None,
+    previous: Checkpoint | None = None,
     keep: Callable[[pa.Table], pa.Table] = lambda used: used,
-    told: Callable[[State], None] = lambda state: None,
-) -> Learned:
+    told: Callable[[Checkpoint], None] = lambda state: None,
+) -> TrainingResult:
     """Learn from *inputs* in full; where nothing can be said the tables say unknown or are empty, never an error.
 
     *before* is the state so far with all its steps: what it knows from before the window, or of activations that are
@@ -46,75 +62,83 @@ def learn(
     Deterministic, independent of the rows' order. Where the caller keeps no name for *inputs*, their activations are
     freed before the fits: a fifth of the peak.
     """
-    ready = prepare(inputs, options, keep=keep)
-    past, runs = recall(before, ready.runs, inputs.since, options.memory)
+    ready = prepare_data(inputs, options, keep=keep)
+    past, runs = carry_over_prior(previous, ready.runs, inputs.since, options.memory)
     ready = replace(ready, runs=replace(runs, evidence=runs.evidence & (runs.end >= past.since)))
-    runs, ready = ready.runs, ready.fitted
-    with one_thread(), ThreadPoolExecutor(1) as beside:  # what no fit decides; most of each holds no lock
-        known = beside.submit(classifier.facts, runs, inputs.activations)
+    runs, ready = ready.runs, ready.without_holdout
+    with single_threaded_blas(), ThreadPoolExecutor(1) as beside:  # what no fit decides; most of each holds no lock
+        known = beside.submit(classifier.build_function_features, runs, inputs.activations)
         inputs = replace(inputs, activations=inputs.activations.schema.empty_table())
-        measured = profiles.measure(runs, inputs.placements, ready.usage, inputs.nodes, options.step_us)
-        exposure = expose(runs, options.threads)
+        measured = profiles.measure_profiles(runs, inputs.placements, ready.usage, inputs.nodes, options.step_us)
+        exposure = compute_exposure(runs, options.threads)
         exposures = len(exposure.values)
-        counted = beside.submit(output_tables.answered, runs)
-        fits, compared, days = _fitted(ready.runs, exposure, past, inputs.until, options, progress)
+        counted = beside.submit(output_tables.compute_function_stats, runs)
+        fits, compared, days = _fit_all_victims(ready.runs, exposure, past, inputs.until, options, progress)
         # Folding leaves a core idle at times, and so does what follows it: each has something beside it.
-        company, tables = beside.submit(output_tables.company, runs, exposure), list[Future[dict[str, pa.Table]]]()
+        company, tables = (
+            beside.submit(output_tables.build_co_runner_table, runs, exposure),
+            list[Future[dict[str, pa.Table]]](),
+        )
         del exposure
 
-        def folded(state: State) -> None:
-            tables.append(beside.submit(_tables, runs, company, inputs))
+        def folded(state: Checkpoint) -> None:
+            tables.append(beside.submit(_build_tables, runs, company, inputs))
             told(state)
 
         seen = ready.runs.evidence
-        found = Found(
+        found = FullFitOutput(
             fits=fits,
-            days=days,
-            several=renewed(ready.runs),
-            measured=measured,
-            known=known.result(),
-            counted=counted.result(),
-            tables=lambda: tables[0].result(),
-            compared=diagnostics.compared(runs.functions, fits, compared),
-            ran=int(np.count_nonzero(np.bincount(runs.function))),
-            exposures=exposures,
-            first=int(runs.start.min(where=seen, initial=OPEN)) if seen.any() else None,
-            last=int(runs.end.max(where=seen, initial=-OPEN)) if seen.any() else None,
+            partitions=days,
+            multi_version=find_multi_version_functions(ready.runs),
+            profiles=measured,
+            class_features=known.result(),
+            function_stats=counted.result(),
+            get_tables=lambda: tables[0].result(),
+            comparisons=diagnostics.build_comparison_tables(runs.functions, fits, compared),
+            n_functions=int(np.count_nonzero(np.bincount(runs.function))),
+            n_exposures=exposures,
+            first_start=int(runs.start.min(where=seen, initial=OPEN_END)) if seen.any() else None,
+            last_end=int(runs.end.max(where=seen, initial=-OPEN_END)) if seen.any() else None,
         )
-        return conclude(found, ready, inputs, options, past, before, folded)
+        return finalize_full_fit(found, ready, inputs, options, past, previous, folded)
 
 
-def _tables(runs: Runs, company: Future[pa.Table], inputs: Inputs) -> dict[str, pa.Table]:
+def _build_tables(runs: Activations, company: Future[pa.Table], inputs: TrainingData) -> dict[str, pa.Table]:
     return {
-        "latencies": output_tables.latencies(runs),
+        "latencies": output_tables.build_latency_table(runs),
         "company": company.result(),
-        "busyness": output_tables.busyness(runs, inputs.until, inputs.placements),
+        "busyness": output_tables.build_concurrency_table(runs, inputs.until, inputs.placements),
     }
 
 
-def _fitted(
-    runs: Runs, exposure: Exposure, past: Past, until: int, options: Options, progress: Callable[[int, int], None]
-) -> tuple[list[Told], list[Comparison], Days]:
+def _fit_all_victims(
+    runs: Activations,
+    exposure: Exposure,
+    past: CarriedPrior,
+    until: int,
+    options: TrainingOptions,
+    progress: Callable[[int, int], None],
+) -> tuple[list[SparseFit], list[NaiveComparison], ShardedPartitions]:
     """Return the fits and comparisons of all victims in order, and the days of their *runs*, reduced; the last has no
     end."""
     start, end = runs.start[runs.evidence], runs.end[runs.evidence]
-    cuts = np.array([*edges(end, past.since, until, options.most)[:-1], OPEN])
-    left = apart(runs.start, runs.end, cuts, firsts(start, end, cuts))
+    cuts = np.array([*partition_edges(end, past.since, until, options.max_partition_rows)[:-1], OPEN_END])
+    left = find_separate_partitions(runs.start, runs.end, cuts, first_starts(start, end, cuts))
 
-    def counted() -> Iterator[Said]:
-        for done, each in enumerate(said(runs, exposure, cuts, left, past.points, options), 1):
+    def counted() -> Iterator[VictimResult]:
+        for done, each in enumerate(fit_victims(runs, exposure, cuts, left, past.points, options), 1):
             progress(done, len(runs.functions))
             yield each
 
-    fits, compared, shares = list[Told](), list[Comparison](), list[Share]()
-    for own, comparisons, share in shared(counted()):
+    fits, compared, shares = list[SparseFit](), list[NaiveComparison](), list[Shard]()
+    for own, comparisons, share in group_into_shards(counted()):
         fits += own
         compared += comparisons
         shares.append(share)
-    counts = np.bincount(placed(end, cuts), minlength=len(cuts) - 1)
-    days = Days(steps(counts, cuts, runs.kernels, shares), shares)
+    counts = np.bincount(assign_partitions(end, cuts), minlength=len(cuts) - 1)
+    days = ShardedPartitions(describe_partitions(counts, cuts, runs.os_kernels, shares), shares)
     if len(left):
         asked = [(int(cuts[day]), int(cuts[day + 1])) for day in left]
-        others = blocks(runs, asked, points_of(fits, past), options)
-        days = days.beside({day: found.step for day, found in zip(left.tolist(), others, strict=True)})
+        others = summarize_partitions(runs, asked, linearization_points(fits, past), options)
+        days = days.with_partitions({day: found.stats for day, found in zip(left.tolist(), others, strict=True)})
     return fits, compared, days

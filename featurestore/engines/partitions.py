@@ -13,18 +13,18 @@ from typing import TypeVar
 
 import numpy as np
 
-from featurestore.arrow import numbered
-from featurestore.engines.base import Options
-from featurestore.features.activations import Runs
-from featurestore.features.concurrency import SHORTEST
-from featurestore.features.design_matrix import designs, expose, taken
-from featurestore.features.exposure import OPEN
-from featurestore.features.exposure_jit import Ints
-from featurestore.model.incremental.checkpoint import Packed, Step
-from featurestore.model.incremental.statistics import Block, Linearisation
-from featurestore.model.incremental.summarize import LEAST_OVERLAP, reduce, strangers
-from featurestore.model.incremental.update import fold
-from featurestore.model.regression.victim import overlaps
+from featurestore.array_types import OPEN_END, Ints
+from featurestore.arrow import factorize
+from featurestore.engines.base import TrainingOptions
+from featurestore.features.activations import Activations
+from featurestore.features.concurrency import MIN_DURATION_US
+from featurestore.features.design_matrix import compute_exposure, iter_designs, select_rows
+from featurestore.model.incremental.checkpoint import PackedStats, PartitionStats
+from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
+from featurestore.model.incremental.summarize import MIN_PARTITION_OVERLAP, count_unknown_node_types
+from featurestore.model.incremental.summarize import summarize_partition as reduce
+from featurestore.model.incremental.update import update_stats
+from featurestore.model.regression.victim import count_overlaps
 from featurestore.model.types import Bools, VictimDesign
 
 HOUR = 3_600_000_000
@@ -32,34 +32,36 @@ DAY = 24 * HOUR
 
 #: A block ends at a full hour when it holds as many runs as this, else with its day (UTC): the block that has not
 #: ended is reduced anew in each increment. Where a history is learned at once it is `Options.most`.
-MOST = 50_000
+MAX_INCREMENT_ROWS = 50_000
 
 T = TypeVar("T")
-Given = TypeVar("Given")
+Item = TypeVar("Item")
 
 
 @dataclass(frozen=True, slots=True)
-class Reduced:
+class PartitionSummary:
     """A block of all victims as a *step* of the fold; *strange* are its runs on node types that no point knows, and
     *pointless* those of victims without a point: what asks for a full fit. Of these, *alone* are by victim the runs
     of those that met nobody for long enough to be fitted."""
 
-    step: Step
-    strange: int = 0
-    pointless: int = 0
-    alone: Mapping[int, int] = field(default_factory=dict)
+    stats: PartitionStats
+    unknown_type_rows: int = 0
+    unfitted_rows: int = 0
+    isolated_rows: Mapping[int, int] = field(default_factory=dict)
 
 
-def edges(end: Ints, since: int, until: int, most: int = MOST) -> list[int]:
+def partition_edges(end: Ints, since: int, until: int, max_rows: int = MAX_INCREMENT_ROWS) -> list[int]:
     """Return where the runs that ended at *end* (microseconds, any order) are cut into blocks, *since* to *until*.
 
     At midnights, and at full hours where a block holds *most* runs; the first is *since*, the last *until*.
     """
-    hours, hour = numbered(end[(end >= since) & (end < until)] // HOUR)
-    return cuts(hours, np.bincount(hour, minlength=len(hours)), since, until, most)
+    hours, hour = factorize(end[(end >= since) & (end < until)] // HOUR)
+    return edges_from_hourly_counts(hours, np.bincount(hour, minlength=len(hours)), since, until, max_rows)
 
 
-def cuts(hours: Ints, counts: Ints, since: int, until: int, most: int = MOST) -> list[int]:
+def edges_from_hourly_counts(
+    hours: Ints, counts: Ints, since: int, until: int, max_rows: int = MAX_INCREMENT_ROWS
+) -> list[int]:
     """Return the `edges` of runs of which so many, *counts*, ended in each of *hours* (since the epoch, in order)."""
     found, held = [since], 0
     for hour, count in zip(hours.tolist(), counts.tolist(), strict=True):
@@ -68,7 +70,7 @@ def cuts(hours: Ints, counts: Ints, since: int, until: int, most: int = MOST) ->
             found.append(midnight)
             held = 0
         held += count
-        if held >= most and (hour + 1) * HOUR < until:
+        if held >= max_rows and (hour + 1) * HOUR < until:
             found.append((hour + 1) * HOUR)
             held = 0
     last = until // DAY * DAY
@@ -77,15 +79,18 @@ def cuts(hours: Ints, counts: Ints, since: int, until: int, most: int = MOST) ->
     return [*found, until]
 
 
-def members(runs: Runs, since: int, until: int) -> Bools:
+def partition_mask(runs: Activations, since: int, until: int) -> Bools:
     """Return which runs are evidence of the block from *since* to *until*."""
     found: Bools = runs.evidence & (runs.end >= since) & (runs.end < until)
     return found
 
 
-def blocks(
-    runs: Runs, cuts: Sequence[tuple[int, int]], points: Mapping[int, Linearisation], options: Options
-) -> Iterator[Reduced]:
+def summarize_partitions(
+    runs: Activations,
+    cuts: Sequence[tuple[int, int]],
+    points: Mapping[int, LinearizationPoint],
+    options: TrainingOptions,
+) -> Iterator[PartitionSummary]:
     """Yield the `block` from each time to another of *cuts*, packed, in order, as many at once as there are threads.
 
     Where there are fewer than threads, the others reduce victims.
@@ -93,26 +98,28 @@ def blocks(
     beside = max(1, min(options.threads, len(cuts)))
     each = replace(options, threads=max(1, options.threads // beside))
 
-    def packed(cut: tuple[int, int]) -> Reduced:
-        found = block(runs, *cut, points, each)
-        return replace(found, step=replace(found.step, blocks=Packed.of(found.step.blocks)))
+    def packed(cut: tuple[int, int]) -> PartitionSummary:
+        found = summarize_partition(runs, *cut, points, each)
+        return replace(found, stats=replace(found.stats, stats=PackedStats.pack(found.stats.stats)))
 
-    return in_turn(packed, iter(cuts), beside)
+    return map_ordered(packed, iter(cuts), beside)
 
 
-def block(runs: Runs, since: int, until: int, points: Mapping[int, Linearisation], options: Options) -> Reduced:
+def summarize_partition(
+    runs: Activations, since: int, until: int, points: Mapping[int, LinearizationPoint], options: TrainingOptions
+) -> PartitionSummary:
     """Reduce the runs that ended from *since* to *until*.
 
     A block that has ended tells which kernels the nodes of the cluster ran in it.
     """
     # Evidence is of runs of a day at most; what runs for longer is a co-runner for so long as one can rely on.
     # What started right after is beside those that are taken to be a little longer than they were.
-    low, high = np.searchsorted(runs.start, [since - DAY, min(until, OPEN - SHORTEST) + SHORTEST])
+    low, high = np.searchsorted(runs.start, [since - DAY, min(until, OPEN_END - MIN_DURATION_US) + MIN_DURATION_US])
     evidence, start, end = runs.evidence[low:high], runs.start[low:high], runs.end[low:high]
     own = evidence & (end >= since) & (end < until)
     rows = int(own.sum())
     if rows == 0:
-        return Reduced(Step(since, until, 0.0, {}))
+        return PartitionSummary(PartitionStats(since, until, 0.0, {}))
     near = np.flatnonzero(end >= start[own].min())
     part = replace(runs.take(low + near), evidence=own[near])
     strange = pointless = 0
@@ -120,42 +127,46 @@ def block(runs: Runs, since: int, until: int, points: Mapping[int, Linearisation
 
     def wanted() -> Iterator[tuple[VictimDesign, Ints]]:
         nonlocal strange, pointless
-        for design, rows in designs(part, expose(part), LEAST_OVERLAP, every=False):
+        for design, rows in iter_designs(part, compute_exposure(part), MIN_PARTITION_OVERLAP, include_empty=False):
             if design.victim not in points:
                 pointless += len(design.execution)
-                if overlaps(design)[0].max() < options.estimation.column_overlaps:
+                if count_overlaps(design)[0].max() < options.estimation.column_overlaps:
                     alone[design.victim] = len(design.execution)
                 continue
-            strange += strangers(design.node_type, points[design.victim].types)
+            strange += count_unknown_node_types(design.node_type, points[design.victim].types)
             yield design, rows
 
-    def one(given: tuple[VictimDesign, Ints]) -> tuple[int, Block]:
+    def one(given: tuple[VictimDesign, Ints]) -> tuple[int, SufficientStats]:
         design, rows = given
-        return design.victim, reduced(design, rows, part, points[design.victim], options)
+        return design.victim, summarize_victim_partition(design, rows, part, points[design.victim], options)
 
-    found = dict(in_turn(one, wanted(), options.threads))
-    running = part.kernels.during(since, until) if found and until < OPEN else ()
-    return Reduced(Step(since, until, float(rows), found, running), strange, pointless, alone)
+    found = dict(map_ordered(one, wanted(), options.threads))
+    running = part.os_kernels.during(since, until) if found and until < OPEN_END else ()
+    return PartitionSummary(PartitionStats(since, until, float(rows), found, running), strange, pointless, alone)
 
 
-def reduced(design: VictimDesign, rows: Ints, runs: Runs, point: Linearisation, options: Options) -> Block:
+def summarize_victim_partition(
+    design: VictimDesign, rows: Ints, runs: Activations, point: LinearizationPoint, options: TrainingOptions
+) -> SufficientStats:
     """Reduce one victim's evidence of a block, that of the *rows* of *runs*.
 
     Where it had several versions in it, each is reduced by itself, and what they say folded (`fold.fold`).
     """
-    found = Block()
-    for version, own, evidence in _by_version(design, runs.version[rows[:1] if design.version is None else rows]):
+    found = SufficientStats()
+    for version, own, evidence in _split_by_version(
+        design, runs.version[rows[:1] if design.version is None else rows]
+    ):
         under = None
-        if runs.kernels.names:
+        if runs.os_kernels.names:
             mine = rows[own]
-            under = runs.kernels.names, runs.kernels.at(runs.node[mine], runs.start[mine])
-        found = fold(
+            under = runs.os_kernels.names, runs.os_kernels.at(runs.node[mine], runs.start[mine])
+        found = update_stats(
             found, reduce(evidence, point, options.estimation, runs.versions[version], under), options.memory
         )
     return found
 
 
-def in_turn(work: Callable[[Given], T], given: Iterator[Given], threads: int, ahead: int = 1) -> Iterator[T]:
+def map_ordered(work: Callable[[Item], T], given: Iterator[Item], threads: int, prefetch: int = 1) -> Iterator[T]:
     """Yield what *work* makes of each one *given*, in order; only as many exist at once as are worked on, and so many
     *ahead* for the threads that are ready first."""
     if threads == 1:
@@ -165,13 +176,13 @@ def in_turn(work: Callable[[Given], T], given: Iterator[Given], threads: int, ah
     with ThreadPoolExecutor(threads) as pool:
         for each in given:
             waiting.append(pool.submit(work, each))
-            if len(waiting) >= threads + ahead:
+            if len(waiting) >= threads + prefetch:
                 yield waiting.popleft().result()
         while waiting:
             yield waiting.popleft().result()
 
 
-def _by_version(design: VictimDesign, version: Ints) -> Iterator[tuple[int, Ints, VictimDesign]]:
+def _split_by_version(design: VictimDesign, version: Ints) -> Iterator[tuple[int, Ints, VictimDesign]]:
     """Yield each version of the victim, its rows and its evidence by itself; the version that ran last comes last.
     *version* is that of each row, or [1] that of all."""
     if np.all(version == version[0]):
@@ -180,4 +191,4 @@ def _by_version(design: VictimDesign, version: Ints) -> Iterator[tuple[int, Ints
     present, last = np.unique(version[::-1], return_index=True)
     for code in present[np.argsort(-last)].tolist():
         rows = np.flatnonzero(version == code)
-        yield code, rows, replace(taken(design, rows), version=None)
+        yield code, rows, replace(select_rows(design, rows), version=None)

@@ -20,31 +20,40 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from scipy import sparse, special, stats
 
-from featurestore.arrow import PART, codes, combinations, distinct, flags, floats, integers, micros
-from featurestore.features.activations import Runs
-from featurestore.features.exposure import sweep
-from featurestore.features.exposure_jit import Codes
+from featurestore.array_types import Ids
+from featurestore.arrow import (
+    CHUNK_ROWS,
+    factorize_rows,
+    to_codes,
+    to_floats,
+    to_ints,
+    to_mask,
+    to_micros,
+    unique_strings,
+)
+from featurestore.features.activations import Activations
+from featurestore.features.exposure import sweep_exposure
 from featurestore.model.types import Bools, Floats, Ints
-from featurestore.numeric.quantiles import quantiles
-from featurestore.splits import BLOCK, aside, keys
+from featurestore.numeric.quantiles import grouped_quantiles
+from featurestore.splits import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 
 #: Fewer blocks or runs in the hold-out compare nothing.
-LEAST_BLOCKS, LEAST_RUNS = 6, 200
+MIN_BLOCKS, MIN_ACTIVATIONS = 6, 200
 #: Runs of a victim on a node below which their usual time is not known.
 _LEAST_GROUP = 5
 #: A candidate is worse only beyond this one-sided level, and by more than this share of what the model before gains
 #: over knowing of no interference, and this much of a log density at all.
-LEVEL, _MARGIN, _LEAST_MARGIN = 0.01, 0.05, 0.001
+SIGNIFICANCE_LEVEL, _MARGIN, _LEAST_MARGIN = 0.01, 0.05, 0.001
 #: What holds in the newest part of the hold-out at this one-sided level is a change, not a mistake.
 _NEWEST, _CHANGED = 0.25, 0.05
 _FREEDOM = 4.0
 _LEAST_SCALE = 0.01
 
-BETTER, LEVEL_WITH, WORSE, CHANGED, NONE = "better", "level", "worse", "changed", "none"
+BETTER, EQUIVALENT, WORSE, CHANGED, NOT_COMPARED = "better", "level", "worse", "changed", "none"
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class Holdout:
     """The hold-out: n runs of F functions. *victim*, *node*, *block* [n] codes, *hour* [n] ascending with time,
     *cold* [n]; *execution* [n] positive seconds; *exposure* CSR [n, F]."""
 
@@ -58,7 +67,7 @@ class Held:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class HoldoutResult:
     """How a candidate did on *runs* in *blocks*: mean log densities of *candidate*, model *before*, and *constant*
     (no interference); *difference* (candidate less before) with its standard *error*; *word* better, level, worse,
     changed (worse, but better of late), or none (nothing could be compared)."""
@@ -73,7 +82,7 @@ class Verdict:
     error: float = float("nan")
 
 
-def judge(held: Held, candidate: sparse.csr_matrix, before: sparse.csr_matrix) -> Verdict:
+def compare_slowdowns(held: Holdout, candidate: sparse.csr_matrix, before: sparse.csr_matrix) -> HoldoutResult:
     """Compare two models' slowdowns [F, F] (victim by aggressor, what is not known counts as none) on *held*.
 
     The candidate is worse where the mean difference is below zero at `LEVEL` (one-sided t over blocks) and by more
@@ -86,22 +95,22 @@ def judge(held: Held, candidate: sparse.csr_matrix, before: sparse.csr_matrix) -
     nothing = _density(constant, scale)[usable]
     block, hour = held.block[usable], held.hour[usable]
     runs, blocks = int(usable.sum()), len(np.unique(block))
-    if blocks < LEAST_BLOCKS or runs < LEAST_RUNS:
-        return Verdict(NONE, blocks, runs)
+    if blocks < MIN_BLOCKS or runs < MIN_ACTIVATIONS:
+        return HoldoutResult(NOT_COMPARED, blocks, runs)
     gap = density[0] - density[1]
-    difference, error, chance = paired(gap, block)
+    difference, error, chance = paired_test(gap, block)
     margin = max(_LEAST_MARGIN, _MARGIN * float(np.mean(density[1] - nothing)))
-    word = LEVEL_WITH
-    if difference < -margin and chance < LEVEL:
+    word = EQUIVALENT
+    if difference < -margin and chance < SIGNIFICANCE_LEVEL:
         late = hour >= np.quantile(np.unique(hour), 1 - _NEWEST)
-        word = CHANGED if 1 - paired(gap[late], block[late])[2] < _CHANGED else WORSE
-    elif difference > 0 and 1 - chance < LEVEL:
+        word = CHANGED if 1 - paired_test(gap[late], block[late])[2] < _CHANGED else WORSE
+    elif difference > 0 and 1 - chance < SIGNIFICANCE_LEVEL:
         word = BETTER
     mine, other, none = (float(np.mean(part)) for part in (density[0], density[1], nothing))
-    return Verdict(word, blocks, runs, mine, other, none, difference, error)
+    return HoldoutResult(word, blocks, runs, mine, other, none, difference, error)
 
 
-def paired(gap: Floats, block: Ints) -> tuple[float, float, float]:
+def paired_test(gap: Floats, block: Ints) -> tuple[float, float, float]:
     """Return the mean of *gap* [n], its standard error clustered by *block* [n], and the one-sided chance of a mean
     as low as this where there is no difference (Student's t); no error and .5 where blocks are too few to tell."""
     if len(gap) == 0:
@@ -118,7 +127,7 @@ def paired(gap: Floats, block: Ints) -> tuple[float, float, float]:
     return mean, error, float(stats.t.cdf(mean / error, b - 1))
 
 
-def _left(held: Held, slowdown: sparse.csr_matrix) -> Floats:
+def _left(held: Holdout, slowdown: sparse.csr_matrix) -> Floats:
     """Return the log times [n] less what *slowdown* says that the neighbours added."""
     rows = np.repeat(np.arange(len(held.victim)), np.diff(held.exposure.indptr))
     share = np.nan_to_num(np.asarray(slowdown[held.victim[rows], held.exposure.indices]).ravel(), nan=0.0)
@@ -129,16 +138,16 @@ def _left(held: Held, slowdown: sparse.csr_matrix) -> Floats:
     return found
 
 
-def _groups(held: Held) -> tuple[Ints, Bools]:
+def _groups(held: Holdout) -> tuple[Ints, Bools]:
     """Return the group of each run (victim, node, cold or not), and whether its group is large enough."""
-    _, group = combinations(held.victim, held.node, held.cold.astype(np.int64))
+    _, group = factorize_rows(held.victim, held.node, held.cold.astype(np.int64))
     counts = np.bincount(group)
     return group, counts[group] >= _LEAST_GROUP if len(group) else np.zeros(0, bool)
 
 
 def _centred(values: Floats, group: Ints) -> Floats:
     """Return *values* less the median of their group."""
-    middle = quantiles(group, values, int(group.max(initial=-1)) + 1, (0.5,))[:, 0]
+    middle = grouped_quantiles(group, values, int(group.max(initial=-1)) + 1, (0.5,))[:, 0]
     found: Floats = values - middle[group]
     return found
 
@@ -146,7 +155,7 @@ def _centred(values: Floats, group: Ints) -> Floats:
 def _scales(residual: Floats, victim: Ints, usable: Bools) -> Floats:
     """Return each run's scale [n]: the median absolute residual of its victim as that of a t distribution."""
     functions = int(victim.max(initial=-1)) + 1
-    middle = quantiles(victim[usable], np.abs(residual[usable]), functions, (0.5,))[:, 0]
+    middle = grouped_quantiles(victim[usable], np.abs(residual[usable]), functions, (0.5,))[:, 0]
     size = np.fmax(middle / float(special.stdtrit(_FREEDOM, 0.75)), _LEAST_SCALE)
     found: Floats = size[victim]
     return found
@@ -157,55 +166,60 @@ def _density(residual: Floats, scale: Floats) -> Floats:
     return found
 
 
-def set_aside(runs: Runs) -> Bools:
+def holdout_mask(runs: Activations) -> Bools:
     """Return which of *runs* [n] ended in a block that is set aside."""
     found = np.zeros(len(runs), bool)
-    key = np.append(keys(runs.nodes.to_pylist()), np.uint64(0))
-    for first in range(0, len(runs), PART):
-        some = slice(first, first + PART)
-        found[some] = aside(key[runs.node[some]], runs.end[some]) & (runs.node[some] >= 0)
+    key = np.append(hash_nodes(runs.nodes.to_pylist()), np.uint64(0))
+    for first in range(0, len(runs), CHUNK_ROWS):
+        some = slice(first, first + CHUNK_ROWS)
+        found[some] = is_holdout(key[runs.node[some]], runs.end[some]) & (runs.node[some] >= 0)
     return found
 
 
-def compare(runs: pa.Table, candidate: pa.Table, before: pa.Table) -> Verdict:
-    """Judge the pairs of a *candidate* by those of the model *before* on *runs* (`featurestore.store.windows.runs`).
+def compare_models(runs: pa.Table, candidate: pa.Table, before: pa.Table) -> HoldoutResult:
+    """Judge the pairs of a *candidate* by those of the model *before* on *runs* (`featurestore.store.windows.read_holdout`).
 
     Told are the successes that lie in their block as a whole; all runs that touch it count as those beside them.
     """
-    functions = distinct(runs["function"])
-    held = _held(runs, functions)
-    return judge(held, _slowdowns(candidate, functions), _slowdowns(before, functions))
+    functions = unique_strings(runs["function"])
+    held = _build_holdout(runs, functions)
+    return compare_slowdowns(held, _slowdown_matrix(candidate, functions), _slowdown_matrix(before, functions))
 
 
-def _held(runs: pa.Table, functions: pa.Array) -> Held:
-    nodes = distinct(runs["node"])
-    node, hour = codes(runs["node"], nodes).astype(np.int64), integers(runs["hour"], -1)
-    start, end = micros(runs["start"]), micros(runs["end"])
-    function, seconds = codes(runs["function"], functions), floats(runs["latency_ms"]) / 1000
+def _build_holdout(runs: pa.Table, functions: pa.Array) -> Holdout:
+    nodes = unique_strings(runs["node"])
+    node, hour = to_codes(runs["node"], nodes).astype(np.int64), to_ints(runs["hour"], -1)
+    start, end = to_micros(runs["start"]), to_micros(runs["end"])
+    function, seconds = to_codes(runs["function"], functions), to_floats(runs["latency_ms"]) / 1000
     _, found_block = np.unique(np.stack([node, hour]), axis=1, return_inverse=True)
-    block: Codes = found_block.reshape(-1).astype(np.int32)
-    found = sweep(block, start, end, function, functions=len(functions))
-    told = flags(runs["success"]) & (start // BLOCK == hour) & (end // BLOCK == hour) & (seconds > 0)
+    block: Ids = found_block.reshape(-1).astype(np.int32)
+    found = sweep_exposure(block, start, end, function, functions=len(functions))
+    told = (
+        to_mask(runs["success"])
+        & (start // HOLDOUT_BLOCK_US == hour)
+        & (end // HOLDOUT_BLOCK_US == hour)
+        & (seconds > 0)
+    )
     taken = np.flatnonzero(told[found.rows])
     own = found.rows[taken]
     shape = (len(found.rows), len(functions))
     whole = sparse.csr_matrix((found.values, found.indices, found.indptr), shape=shape)
-    return Held(
+    return Holdout(
         victim=function[own].astype(np.int64),
         node=node[own],
         block=block[own].astype(np.int64),
         hour=hour[own],
-        cold=flags(runs["cold"])[own],
+        cold=to_mask(runs["cold"])[own],
         execution=seconds[own],
         exposure=whole[taken],
     )
 
 
-def _slowdowns(pairs: pa.Table, functions: pa.Array) -> sparse.csr_matrix:
+def _slowdown_matrix(pairs: pa.Table, functions: pa.Array) -> sparse.csr_matrix:
     """Return the told slowdowns [F, F] over *functions*, of all node types together, none where nothing is told."""
     pairs = pairs.filter(pc.equal(pairs["node_type"].cast(pa.string()), ""))
-    victim, aggressor = codes(pairs["victim"], functions), codes(pairs["aggressor"], functions)
-    told = floats(pairs["slowdown"])
+    victim, aggressor = to_codes(pairs["victim"], functions), to_codes(pairs["aggressor"], functions)
+    told = to_floats(pairs["slowdown"])
     known = (victim >= 0) & (aggressor >= 0) & np.isfinite(told)
     shape = (len(functions), len(functions))
     return sparse.csr_matrix((told[known], (victim[known], aggressor[known])), shape=shape)

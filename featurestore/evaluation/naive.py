@@ -27,7 +27,7 @@ _RUNS, _TIME, _BASE, _OWN, _OTHERS, _COLD = range(6)
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class NaiveComparison:
     """Of each *aggressor* [k] that a victim ran both with and without, in their order.
 
     *naive* is the slowdown of the obvious comparison; log(1 + naive) is the sum of *own*, *others*, *node_types* and
@@ -46,7 +46,9 @@ class Comparison:
     alone: int
 
 
-def compare(design: VictimDesign, met: Ints, slowdown: Floats, base: Mapping[int, float]) -> Comparison:
+def decompose_naive_estimate(
+    design: VictimDesign, met: Ints, slowdown: Floats, base: Mapping[int, float]
+) -> NaiveComparison:
     """Compare the runs of one victim with and without each aggressor. Time O(n + non-zeros + F).
 
     Runs whose execution is not finite and positive take no part. *slowdown* [m] is what was learned of the aggressors
@@ -69,7 +71,7 @@ def compare(design: VictimDesign, met: Ints, slowdown: Floats, base: Mapping[int
     mean, mean_without = with_it / with_it[:, :1], without / without[:, :1]
     difference = mean - mean_without
     total, own, others, types = (difference[:, at] for at in (_TIME, _OWN, _OTHERS, _BASE))
-    return Comparison(
+    return NaiveComparison(
         aggressor=both,
         naive=np.expm1(total),
         own=own,
@@ -125,7 +127,7 @@ def _sum(
     return alone
 
 
-def naive_pairs(
+def find_naive_pairs(
     exposure: Exposure, function: IntsKernel, execution: FloatsKernel, functions: int, above: float
 ) -> IntsKernel:
     """Return the pairs (k, 2) of victim and aggressor whose mean time together is *above* (fraction) that apart.

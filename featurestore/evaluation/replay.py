@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from featurestore.numeric.jit import compiled
+from featurestore.numeric.jit import jit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -27,7 +27,7 @@ NEVER = 1e300
 CPU, MEMORY = 0, 1
 
 
-class Load(NamedTuple):
+class ReplayInput(NamedTuple):
     """What is replayed: n runs by *arrival*, P pods, K nodes, F functions, T node types; times in seconds.
 
     *function*, *pod*, *arrival*, *work* (n,); *owner* (P,) the pods' functions, -1: of none, never a run's pod;
@@ -43,14 +43,14 @@ class Load(NamedTuple):
     owner: Ints
     node_type: Ints
     speed: Floats
-    first: Ints
+    indptr: Ints
     aggressor: Ints
     slowdown: Floats
     cpu: Floats
     memory: Floats
 
 
-class State(NamedTuple):
+class ReplayState(NamedTuple):
     """Where the replay stands; every array is changed in place.
 
     Results: *node*, *served* (the pod), *start*, *end* (n,), *node* -1 and times NaN for what did not happen.
@@ -59,17 +59,17 @@ class State(NamedTuple):
     """
 
     node: Ints
-    served: Ints
+    served_by: Ints
     start: Floats
     end: Floats
-    left: Floats
-    slow: Floats
+    remaining_work: Floats
+    slowdown_factor: Floats
     head: Ints
-    after: Ints
-    before: Ints
-    settled: Floats
-    due: Floats
-    cursor: Ints
+    next_in_list: Ints
+    previous_in_list: Ints
+    progress_time: Floats
+    next_end_tree: Floats
+    next_arrival: Ints
     pod_node: Ints
     ring: Ints
     ring_first: Ints
@@ -78,16 +78,16 @@ class State(NamedTuple):
     ring_turn: Ints
     wait_head: Ints
     wait_tail: Ints
-    use: Floats
-    use_seconds: Floats
-    use_squares: Floats
-    noted: Floats
+    usage: Floats
+    usage_integral: Floats
+    usage_square_integral: Floats
+    usage_time: Floats
     running: Ints
-    busy: Floats
-    pod_noted: Floats
+    busy_seconds: Floats
+    busy_time: Floats
 
 
-def begin(load: Load) -> State:
+def create_state(load: ReplayInput) -> ReplayState:
     """Return the state before anything happened."""
     n, pods, nodes, functions = len(load.arrival), len(load.owner), len(load.node_type), len(load.speed)
     leaves = 1
@@ -95,19 +95,19 @@ def begin(load: Load) -> State:
         leaves *= 2
     own = np.bincount(load.owner[load.owner >= 0], minlength=functions)
     none: Ints = np.full(n, -1, np.int64)
-    return State(
+    return ReplayState(
         node=none.copy(),
-        served=load.pod.copy(),
+        served_by=load.pod.copy(),
         start=np.full(n, np.nan),
         end=np.full(n, np.nan),
-        left=np.zeros(n),
-        slow=np.ones(n),
+        remaining_work=np.zeros(n),
+        slowdown_factor=np.ones(n),
         head=np.full(nodes, -1, np.int64),
-        after=none.copy(),
-        before=none.copy(),
-        settled=np.zeros(nodes),
-        due=np.full(2 * leaves, NEVER),
-        cursor=np.zeros(1, np.int64),
+        next_in_list=none.copy(),
+        previous_in_list=none.copy(),
+        progress_time=np.zeros(nodes),
+        next_end_tree=np.full(2 * leaves, NEVER),
+        next_arrival=np.zeros(1, np.int64),
         pod_node=np.full(pods, -1, np.int64),
         ring=np.full(pods, -1, np.int64),
         ring_first=np.concatenate([[0], np.cumsum(own)]).astype(np.int64),
@@ -116,162 +116,162 @@ def begin(load: Load) -> State:
         ring_turn=np.zeros(functions, np.int64),
         wait_head=np.full(functions, -1, np.int64),
         wait_tail=np.full(functions, -1, np.int64),
-        use=np.zeros((nodes, 2)),
-        use_seconds=np.zeros((nodes, 2)),
-        use_squares=np.zeros((nodes, 2)),
-        noted=np.zeros(nodes),
+        usage=np.zeros((nodes, 2)),
+        usage_integral=np.zeros((nodes, 2)),
+        usage_square_integral=np.zeros((nodes, 2)),
+        usage_time=np.zeros(nodes),
         running=np.zeros(pods, np.int64),
-        busy=np.zeros(pods),
-        pod_noted=np.zeros(pods),
+        busy_seconds=np.zeros(pods),
+        busy_time=np.zeros(pods),
     )
 
 
-@compiled
-def _slowdown(load: Load, victim: int, aggressor: int) -> float:
-    low, high = load.first[victim], load.first[victim + 1]
+@jit
+def _slowdown(load: ReplayInput, victim: int, aggressor: int) -> float:
+    low, high = load.indptr[victim], load.indptr[victim + 1]
     while low < high:
         middle = (low + high) // 2
         if load.aggressor[middle] < aggressor:
             low = middle + 1
         else:
             high = middle
-    if low < load.first[victim + 1] and load.aggressor[low] == aggressor:
+    if low < load.indptr[victim + 1] and load.aggressor[low] == aggressor:
         return float(load.slowdown[low])
     return 0.0
 
 
-@compiled
-def _pace(load: Load, state: State, run: int) -> float:
+@jit
+def _pace(load: ReplayInput, state: ReplayState, run: int) -> float:
     """Return the seconds that a second of a run's work takes now."""
     speed = load.speed[load.function[run], load.node_type[state.node[run]]]
-    return float(speed * max(state.slow[run], 1.0))
+    return float(speed * max(state.slowdown_factor[run], 1.0))
 
 
-@compiled
-def _set_due(state: State, node: int, at: float) -> None:
-    place = len(state.due) // 2 + node
-    state.due[place] = at
+@jit
+def _set_due(state: ReplayState, node: int, at: float) -> None:
+    place = len(state.next_end_tree) // 2 + node
+    state.next_end_tree[place] = at
     place //= 2
     while place >= 1:
-        state.due[place] = min(state.due[2 * place], state.due[2 * place + 1])
+        state.next_end_tree[place] = min(state.next_end_tree[2 * place], state.next_end_tree[2 * place + 1])
         place //= 2
 
 
-@compiled
-def _note_node(state: State, node: int, at: float) -> None:
-    gone = at - state.noted[node]
+@jit
+def _note_node(state: ReplayState, node: int, at: float) -> None:
+    gone = at - state.usage_time[node]
     for r in range(2):
-        state.use_seconds[node, r] += state.use[node, r] * gone
-        state.use_squares[node, r] += state.use[node, r] * state.use[node, r] * gone
-    state.noted[node] = at
+        state.usage_integral[node, r] += state.usage[node, r] * gone
+        state.usage_square_integral[node, r] += state.usage[node, r] * state.usage[node, r] * gone
+    state.usage_time[node] = at
 
 
-@compiled
-def _note_pod(state: State, pod: int, at: float) -> None:
-    state.busy[pod] += state.running[pod] * (at - state.pod_noted[pod])
-    state.pod_noted[pod] = at
+@jit
+def _note_pod(state: ReplayState, pod: int, at: float) -> None:
+    state.busy_seconds[pod] += state.running[pod] * (at - state.busy_time[pod])
+    state.busy_time[pod] = at
 
 
-@compiled
-def _settle(load: Load, state: State, node: int, at: float) -> None:
+@jit
+def _settle(load: ReplayInput, state: ReplayState, node: int, at: float) -> None:
     """Let the runs on *node* advance to *at*."""
-    gone = at - state.settled[node]
+    gone = at - state.progress_time[node]
     if gone > 0:
         i = state.head[node]
         while i >= 0:
-            state.left[i] -= gone / _pace(load, state, i)
-            i = state.after[i]
-    state.settled[node] = at
+            state.remaining_work[i] -= gone / _pace(load, state, i)
+            i = state.next_in_list[i]
+    state.progress_time[node] = at
 
 
-@compiled
-def _foresee(load: Load, state: State, node: int) -> None:
+@jit
+def _foresee(load: ReplayInput, state: ReplayState, node: int) -> None:
     first = NEVER
     i = state.head[node]
     while i >= 0:
-        first = min(first, state.settled[node] + max(state.left[i], 0.0) * _pace(load, state, i))
-        i = state.after[i]
+        first = min(first, state.progress_time[node] + max(state.remaining_work[i], 0.0) * _pace(load, state, i))
+        i = state.next_in_list[i]
     _set_due(state, node, first)
 
 
-@compiled
-def _start(load: Load, state: State, run: int, pod: int, at: float) -> None:
+@jit
+def _start(load: ReplayInput, state: ReplayState, run: int, pod: int, at: float) -> None:
     node, f = state.pod_node[pod], load.function[run]
     _settle(load, state, node, at)
     slow = 1.0
     i = state.head[node]
     while i >= 0:
         slow += _slowdown(load, f, load.function[i])
-        state.slow[i] += _slowdown(load, load.function[i], f)
-        i = state.after[i]
+        state.slowdown_factor[i] += _slowdown(load, load.function[i], f)
+        i = state.next_in_list[i]
     state.node[run], state.start[run] = node, at
-    state.left[run], state.slow[run] = load.work[run], slow
-    state.before[run], state.after[run] = -1, state.head[node]
+    state.remaining_work[run], state.slowdown_factor[run] = load.work[run], slow
+    state.previous_in_list[run], state.next_in_list[run] = -1, state.head[node]
     if state.head[node] >= 0:
-        state.before[state.head[node]] = run
+        state.previous_in_list[state.head[node]] = run
     state.head[node] = run
-    state.served[run] = pod
+    state.served_by[run] = pod
     _note_node(state, node, at)
-    state.use[node, 0] += load.cpu[f]
+    state.usage[node, 0] += load.cpu[f]
     _note_pod(state, pod, at)
     state.running[pod] += 1
     _foresee(load, state, node)
 
 
-@compiled
-def _finish(load: Load, state: State, run: int, node: int, at: float) -> None:
-    f, pod = load.function[run], state.served[run]
+@jit
+def _finish(load: ReplayInput, state: ReplayState, run: int, node: int, at: float) -> None:
+    f, pod = load.function[run], state.served_by[run]
     state.end[run] = at
-    ahead, behind = state.before[run], state.after[run]
+    ahead, behind = state.previous_in_list[run], state.next_in_list[run]
     if ahead >= 0:
-        state.after[ahead] = behind
+        state.next_in_list[ahead] = behind
     else:
         state.head[node] = behind
     if behind >= 0:
-        state.before[behind] = ahead
+        state.previous_in_list[behind] = ahead
     i = state.head[node]
     while i >= 0:
-        state.slow[i] -= _slowdown(load, load.function[i], f)
-        i = state.after[i]
+        state.slowdown_factor[i] -= _slowdown(load, load.function[i], f)
+        i = state.next_in_list[i]
     _note_node(state, node, at)
-    state.use[node, 0] -= load.cpu[f]
+    state.usage[node, 0] -= load.cpu[f]
     _note_pod(state, pod, at)
     state.running[pod] -= 1
 
 
-@compiled
-def _end(load: Load, state: State) -> None:
+@jit
+def _end(load: ReplayInput, state: ReplayState) -> None:
     """Finish what is due first: the run that has least left, and those that end with it."""
-    at, place = state.due[1], 1
-    while place < len(state.due) // 2:
-        place = 2 * place if state.due[2 * place] <= at else 2 * place + 1
-    node = place - len(state.due) // 2
+    at, place = state.next_end_tree[1], 1
+    while place < len(state.next_end_tree) // 2:
+        place = 2 * place if state.next_end_tree[2 * place] <= at else 2 * place + 1
+    node = place - len(state.next_end_tree) // 2
     _settle(load, state, node, at)
     least, nearest = NEVER, -1
     i = state.head[node]
     while i >= 0:
-        if state.left[i] * _pace(load, state, i) < least:
-            least, nearest = state.left[i] * _pace(load, state, i), i
-        i = state.after[i]
+        if state.remaining_work[i] * _pace(load, state, i) < least:
+            least, nearest = state.remaining_work[i] * _pace(load, state, i), i
+        i = state.next_in_list[i]
     dust = max(least, 0.0) + 1e-9 + 1e-14 * at
     i = state.head[node]
     while i >= 0:
-        following = state.after[i]
-        if i == nearest or state.left[i] * _pace(load, state, i) <= dust:
-            state.left[i] = 0.0
+        following = state.next_in_list[i]
+        if i == nearest or state.remaining_work[i] * _pace(load, state, i) <= dust:
+            state.remaining_work[i] = 0.0
             _finish(load, state, i, node, at)
         i = following
     _foresee(load, state, node)
 
 
-@compiled
-def _arrive(load: Load, state: State, run: int, at: float) -> None:
+@jit
+def _arrive(load: ReplayInput, state: ReplayState, run: int, at: float) -> None:
     pod, f = load.pod[run], load.function[run]
     if state.pod_node[pod] < 0:
         size = state.ring_size[f]
         if size == 0:
             if state.wait_tail[f] >= 0:
-                state.after[state.wait_tail[f]] = run
+                state.next_in_list[state.wait_tail[f]] = run
             else:
                 state.wait_head[f] = run
             state.wait_tail[f] = run
@@ -281,61 +281,61 @@ def _arrive(load: Load, state: State, run: int, at: float) -> None:
     _start(load, state, run, pod, at)
 
 
-@compiled
-def advance(load: Load, state: State, until: float) -> None:
+@jit
+def advance(load: ReplayInput, state: ReplayState, until: float) -> None:
     """Let everything happen that happens up to *until*; ends come before arrivals of the same moment."""
     while True:
-        run = state.cursor[0]
+        run = state.next_arrival[0]
         arrival = load.arrival[run] if run < len(load.arrival) else NEVER
-        if min(state.due[1], arrival) > until or min(state.due[1], arrival) >= NEVER:
+        if min(state.next_end_tree[1], arrival) > until or min(state.next_end_tree[1], arrival) >= NEVER:
             return
-        if state.due[1] <= arrival:
+        if state.next_end_tree[1] <= arrival:
             _end(load, state)
         else:
-            state.cursor[0] += 1
+            state.next_arrival[0] += 1
             _arrive(load, state, run, arrival)
 
 
-@compiled
-def place(load: Load, state: State, pod: int, node: int, at: float) -> None:
+@jit
+def add_pod(load: ReplayInput, state: ReplayState, pod: int, node: int, at: float) -> None:
     """Give *pod*, which has none, a *node* at *at*, up to which the replay has advanced; waiting runs start there."""
     f = load.owner[pod]
     state.pod_node[pod] = node
     spot = state.ring_first[f] + state.ring_size[f]
     state.ring[spot], state.ring_place[pod] = pod, spot
     state.ring_size[f] += 1
-    state.pod_noted[pod] = at
+    state.busy_time[pod] = at
     _note_node(state, node, at)
-    state.use[node, 1] += load.memory[f]
+    state.usage[node, 1] += load.memory[f]
     run = state.wait_head[f]
     state.wait_head[f] = state.wait_tail[f] = -1
     while run >= 0:
-        following = state.after[run]
+        following = state.next_in_list[run]
         _start(load, state, run, pod, at)
         run = following
 
 
-@compiled
-def leave(load: Load, state: State, pod: int, at: float) -> None:
+@jit
+def remove_pod(load: ReplayInput, state: ReplayState, pod: int, at: float) -> None:
     """Take a placed *pod* out of service at *at*."""
     f, spot = load.owner[pod], state.ring_place[pod]
     state.ring_size[f] -= 1
     last = state.ring[state.ring_first[f] + state.ring_size[f]]
     state.ring[spot], state.ring_place[last] = last, spot
     _note_node(state, state.pod_node[pod], at)
-    state.use[state.pod_node[pod], 1] -= load.memory[f]
+    state.usage[state.pod_node[pod], 1] -= load.memory[f]
 
 
-@compiled
-def note(state: State, at: float) -> None:
+@jit
+def update_integrals(state: ReplayState, at: float) -> None:
     """Bring all integrals up to *at*."""
-    for node in range(len(state.noted)):
+    for node in range(len(state.usage_time)):
         _note_node(state, node, at)
-    for pod in range(len(state.pod_noted)):
+    for pod in range(len(state.busy_time)):
         _note_pod(state, pod, at)
 
 
-@compiled
+@jit
 def _turns(
     group: Ints, at: Ints, offsets: Ints, pods: Ints, started: Ints, ended: Ints, ring: Ints, chosen: Ints
 ) -> None:
@@ -360,7 +360,7 @@ def _turns(
             ring[spot] = ring[first + size[g]]
 
 
-def serving(group: Ints, at: Ints, pod_group: Ints, started: Ints, ended: Ints) -> Ints:
+def assign_round_robin(group: Ints, at: Ints, pod_group: Ints, started: Ints, ended: Ints) -> Ints:
     """Return for each run (n,), by time *at*, a pod of its *group* that lives then, in turn; -1 where none does.
 
     *pod_group*, *started* and *ended* (P,) are the pods'; groups are numbered from 0, -1: none. Times in one unit.

@@ -4,10 +4,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from featurestore.features.exposure import OPEN, group
-from featurestore.features.exposure_jit import Codes, Floats, Ints
-from featurestore.features.pod_series import Samples
-from featurestore.numeric.jit import compiled
+from featurestore.array_types import OPEN_END, Floats, Ids, Ints
+from featurestore.features.exposure import group_by_code
+from featurestore.features.pod_series import PodSamples
+from featurestore.numeric.jit import jit
 
 #: Mean CPU of the busiest candidate below which nothing is inferred from it, in cores.
 _BUSY = 0.01
@@ -15,26 +15,26 @@ _BUSY = 0.01
 _SHARE = 0.5
 
 
-class Pods(NamedTuple):
+class PodLifetimes(NamedTuple):
     """Pods (p,): the *key* they are looked up by (function or name, -1 none), life in microseconds, *node* code.
 
     A pod lives from *born*, and is its function's from *since*, until *until*.
     """
 
-    key: Codes
+    key: Ids
     born: Ints
     since: Ints
     until: Ints
-    node: Codes
+    node: Ids
 
 
-def place(
-    key: Codes, start: Ints, ready: Ints, end: Ints, pods: Pods, samples: Samples, skew: int
+def match_pods(
+    key: Ids, start: Ints, ready: Ints, end: Ints, pods: PodLifetimes, samples: PodSamples, skew: int
 ) -> tuple[Ints, Ints, Ints, Ints]:
     """Return method, pod, node (-1 where not certain) and needed skew of every activation (n,).
 
     *key* -1 is not looked for; *ready*, between start and end, is from when the pod must be its function's. Method
-    codes are those of `featurestore.schemas.METHODS`.
+    codes are those of `featurestore.schemas.ATTRIBUTION_METHODS`.
     """
     n = len(key)
     method = np.full(n, 4, np.int64)
@@ -47,8 +47,8 @@ def place(
         return method, pod, node, needed
     wanted = wanted[np.argsort(ready[wanted], kind="stable")]
     usable = usable[np.argsort(pods.since[usable], kind="stable")]
-    by_key, key_offsets = group(key[wanted])
-    by_pod, pod_offsets = group(pods.key[usable])
+    by_key, key_offsets = group_by_code(key[wanted])
+    by_pod, pod_offsets = group_by_code(pods.key[usable])
     _place(
         wanted[by_key], key_offsets, usable[by_pod], pod_offsets, start, ready, end,
         pods.born, pods.since, pods.until, pods.node, samples.offsets, samples.begin, samples.end, samples.value,
@@ -57,7 +57,7 @@ def place(
     return method, pod, node, needed
 
 
-@compiled
+@jit
 def _used(
     offsets: Ints, begin: Ints, until: Ints, value: Floats, pod: int, start: int, end: int
 ) -> tuple[float, int]:
@@ -85,11 +85,11 @@ def _used(
     return total, covered if reached >= end else -1
 
 
-@compiled
+@jit
 def _place(
-    wanted: Codes,
+    wanted: Ids,
     key_offsets: Ints,
-    usable: Codes,
+    usable: Ids,
     pod_offsets: Ints,
     start: Ints,
     ready: Ints,
@@ -97,7 +97,7 @@ def _place(
     born: Ints,
     since: Ints,
     until: Ints,
-    on: Codes,
+    on: Ids,
     offsets: Ints,
     sample_begin: Ints,
     sample_end: Ints,
@@ -127,13 +127,13 @@ def _place(
             least = skew + 1
             for a in range(living):
                 p = alive[a]
-                over = 0 if until[p] == OPEN else warm - until[p]
+                over = 0 if until[p] == OPEN_END else warm - until[p]
                 if over > skew:
                     continue  # gone for every later activation as well
                 alive[kept] = p
                 kept += 1
                 gap = max(0, born[p] - first, since[p] - warm)
-                if until[p] != OPEN:
+                if until[p] != OPEN_END:
                     gap = max(gap, stop - until[p])
                 if gap > skew or (least == 0 and gap > 0):
                     continue

@@ -22,22 +22,21 @@ from sklearn.model_selection import KFold, cross_val_predict
 from sklearn.pipeline import Pipeline, make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from featurestore.arrow import codes, floats
+from featurestore.array_types import Ids
+from featurestore.arrow import to_codes, to_floats
 from featurestore.features import profiles
-from featurestore.features.activations import Runs
-from featurestore.features.exposure_jit import Codes
-from featurestore.features.exposure_jit import Floats as FloatsKernels
+from featurestore.features.activations import Activations
 from featurestore.features.profiles import RESOURCES, Profiles
-from featurestore.model.types import Floats, Told
-from featurestore.numeric.jit import compiled
-from featurestore.numeric.quantiles import quantiles
+from featurestore.model.types import Floats, SparseFit
+from featurestore.numeric.jit import jit
+from featurestore.numeric.quantiles import grouped_quantiles
 
 #: Fewer measured functions teach no class; so many parts they are cut into for the held-out score.
 _LEAST, _FOLDS = 20, 5
 
 
 @dataclass(frozen=True, slots=True)
-class Classes:
+class PredictedClasses:
     """*predicted* by target ("dominant" and the resources): a name for each function, "" where none is stated;
     *scores* by target: macro-F1 on held-out functions, that of the majority class, and the number of functions."""
 
@@ -45,7 +44,7 @@ class Classes:
     scores: Mapping[str, Mapping[str, float]]
 
 
-def effects(probability: sparse.coo_matrix, dominant: Sequence[str]) -> Floats:
+def interference_features(probability: sparse.coo_matrix, dominant: Sequence[str]) -> Floats:
     """Return what each function suffers from, and does to, functions of each dominant resource [F, 8].
 
     *probability* [F, F] victim by aggressor of interfering, where it is known, zeros included; *dominant* "" where
@@ -62,7 +61,7 @@ def effects(probability: sparse.coo_matrix, dominant: Sequence[str]) -> Floats:
     return found
 
 
-def predict(known: Floats, targets: Mapping[str, Sequence[str]]) -> Classes:
+def fit_predict_classes(known: Floats, targets: Mapping[str, Sequence[str]]) -> PredictedClasses:
     """Learn each of *targets* (a class for each function, "" where not measured) from what is *known* [F, k].
 
     NaN is filled with the median of the column. Deterministic.
@@ -82,7 +81,7 @@ def predict(known: Floats, targets: Mapping[str, Sequence[str]]) -> Classes:
             learned = _pipeline().fit(usable[rows], names[rows])
             for row, name in zip(rest, learned.predict(usable[rest]), strict=True):
                 predicted[target][row] = str(name)
-    return Classes(predicted, scores)
+    return PredictedClasses(predicted, scores)
 
 
 def _score(known: Floats, names: np.ndarray[tuple[int], np.dtype[np.str_]]) -> Mapping[str, float]:
@@ -113,7 +112,7 @@ _KINDS = 6
 _SURE = 0.25
 
 
-def facts(runs: Runs, activations: pa.Table) -> FloatsKernels:
+def build_function_features(runs: Activations, activations: pa.Table) -> Floats:
     """Return what is known of each function without measuring it [F, columns]: limits, runtime, durations.
 
     *activations* have function, memory_mb, timeout_ms and, where it is known, kind.
@@ -121,7 +120,9 @@ def facts(runs: Runs, activations: pa.Table) -> FloatsKernels:
     return np.concatenate([_limits(runs, activations), _durations(runs)], axis=1)
 
 
-def predicted(known: FloatsKernels, measured: Profiles, limits: FloatsKernels, fits: Sequence[Told]) -> Classes:
+def classify_unmeasured(
+    known: Floats, measured: Profiles, limits: Floats, fits: Sequence[SparseFit]
+) -> PredictedClasses:
     """Return the classes of functions that were not measured, in order of their codes.
 
     *known* are the `facts`; *limits* (4, 2) are those between the classes of what was measured.
@@ -130,13 +131,15 @@ def predicted(known: FloatsKernels, measured: Profiles, limits: FloatsKernels, f
     targets: dict[str, list[str]] = {name: [""] * number for name in ("dominant", *RESOURCES)}
     for row in np.flatnonzero(measured.node_type < 0):
         code = int(measured.function[row])
-        targets["dominant"][code] = profiles.dominant(measured.share[row])
-        for name, level in zip(RESOURCES, profiles.levels(measured.share[row], limits), strict=True):
+        targets["dominant"][code] = profiles.find_dominant_resource(measured.share[row])
+        for name, level in zip(RESOURCES, profiles.classify_levels(measured.share[row], limits), strict=True):
             targets[name][code] = level
-    return predict(np.concatenate([known, effects(_hurt(fits, number), targets["dominant"])], axis=1), targets)
+    return fit_predict_classes(
+        np.concatenate([known, interference_features(_hurt(fits, number), targets["dominant"])], axis=1), targets
+    )
 
 
-def _hurt(fits: Sequence[Told], number: int) -> sparse.coo_matrix:
+def _hurt(fits: Sequence[SparseFit], number: int) -> sparse.coo_matrix:
     """Return the log of what is surely known of a victim's slowdown by an aggressor [F, F]."""
     sure = [fit.se / (1.0 + fit.slowdown) < _SURE for fit in fits]
     parts = [np.log1p(np.maximum(fit.slowdown[own], -0.5)) for fit, own in zip(fits, sure, strict=True)]
@@ -147,11 +150,11 @@ def _hurt(fits: Sequence[Told], number: int) -> sparse.coo_matrix:
     return sparse.coo_matrix((np.concatenate(parts), (victim, np.concatenate(aggressor))), shape=(number, number))
 
 
-def _limits(runs: Runs, activations: pa.Table) -> FloatsKernels:
+def _limits(runs: Activations, activations: pa.Table) -> Floats:
     """Return memory and time limit (logs) and the runtime [F, 2 + kinds] of each function."""
-    function = codes(activations["function"], runs.functions)
+    function = to_codes(activations["function"], runs.functions)
     found = [
-        np.log(np.maximum(_mean(function, floats(activations[name]), len(runs.functions)), 1.0))
+        np.log(np.maximum(_mean(function, to_floats(activations[name]), len(runs.functions)), 1.0))
         for name in ("memory_mb", "timeout_ms")
     ]
     if "kind" in activations.column_names:
@@ -163,8 +166,8 @@ def _limits(runs: Runs, activations: pa.Table) -> FloatsKernels:
     return np.stack(found, axis=1)
 
 
-@compiled
-def _mean(group: Codes, values: FloatsKernels, groups: int) -> FloatsKernels:
+@jit
+def _mean(group: Ids, values: Floats, groups: int) -> Floats:
     """Return the mean by group (-1: none) of what is known and not negative; NaN where nothing is."""
     count, total = np.zeros(groups), np.zeros(groups)
     for row in range(len(group)):
@@ -174,9 +177,9 @@ def _mean(group: Codes, values: FloatsKernels, groups: int) -> FloatsKernels:
     return np.where(count > 0, total / np.maximum(count, 1), np.nan)
 
 
-def _durations(runs: Runs) -> FloatsKernels:
+def _durations(runs: Activations) -> Floats:
     """Return the median of the execution and how far its tail reaches (logs) [F, 2]."""
     own = runs.evidence & np.isfinite(runs.execution)
-    levels = quantiles(np.where(own, runs.function, -1), runs.execution, len(runs.functions), (0.5, 0.95))
+    levels = grouped_quantiles(np.where(own, runs.function, -1), runs.execution, len(runs.functions), (0.5, 0.95))
     usual = np.log(np.maximum(levels[:, 0], 1e-4))
     return np.stack([usual, np.log(np.maximum(levels[:, 1], 1e-4)) - usual], axis=1)

@@ -9,25 +9,25 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from featurestore.array_types import OPEN, Codes
+from featurestore.array_types import OPEN_END, Ids
 from featurestore.features.exposure_jit import grouped, sorted_order
-from featurestore.numeric.jit import compiled, fused, span
+from featurestore.numeric.jit import fused, jit, span
 from featurestore.recycling import Recycled
 
 Floats = NDArray[np.float64]
 Singles = NDArray[np.float32]
 Ints = NDArray[np.int64]
-Bools = NDArray[np.bool_]
+Mask = NDArray[np.bool_]
 Numbers = NDArray[np.uint32]
 
 #: Intervals shorter than this (microseconds) are widened to it: the resolution of an activation record.
-SHORTEST = 1_000
+MIN_DURATION_US = 1_000
 #: What has no end takes so long, microseconds: sums of many such stay whole numbers.
 _YEAR = 31_536_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Concurrency:
+class ConcurrencyIntegrals:
     """Integrals of the number of running activations, by function, over the whole cluster.
 
     *times* and *integral* hold, for function f, the rows ``offsets[f]:offsets[f + 1]``: event times in microseconds
@@ -41,7 +41,7 @@ class Concurrency:
     integral: Ints
 
 
-def build(function: Ints, start: Floats, end: Floats, functions: int) -> Concurrency:
+def build_integrals(function: Ints, start: Floats, end: Floats, functions: int) -> ConcurrencyIntegrals:
     """Return the integrals of activations of *function* index [n] that ran from *start* to *end* [n], seconds.
 
     Every activation with a known interval belongs here, also a failed one or one whose node is not known.
@@ -62,7 +62,7 @@ def build(function: Ints, start: Floats, end: Floats, functions: int) -> Concurr
     gaps = np.diff(times, append=times[-1:])
     gaps[offsets[1:-1][offsets[1:-1] > 0] - 1] = 0
     area = np.concatenate([[0], np.cumsum(level * np.maximum(gaps, 0))[:-1]]) if len(times) else times
-    return Concurrency(functions, offsets, times, area)
+    return ConcurrencyIntegrals(functions, offsets, times, area)
 
 
 def _micros(seconds: Floats) -> Ints:
@@ -70,20 +70,20 @@ def _micros(seconds: Floats) -> Ints:
     return np.rint(np.asarray(seconds) * 1e6).astype(np.int64)
 
 
-class Events(NamedTuple):
+class ClusterEvents(NamedTuple):
     """All starts and ends of n activations in order of time: the *activation* of each event, when it is (*moment*),
     and in *what* four times the function plus what happens: 0 a start, 1 an end, 2 where a short one is taken to end,
     3 where it did. *function* [n] is that of each activation, of so many *functions*.
     """
 
     functions: int
-    activation: Codes
+    activation: Ids
     what: Numbers
     moment: Ints
-    function: Codes
+    function: Ids
 
 
-class Met(NamedTuple):
+class ConcurrencyQuery(NamedTuple):
     """What activations [r] of some victims met: those of *victim* [r], in any order, are asked about the functions
     ``columns[offsets[victim]:offsets[victim + 1]]``; *activation* [r] says which of the events' they are."""
 
@@ -93,12 +93,12 @@ class Met(NamedTuple):
     columns: Ints
 
 
-def events(function: Codes, start: Ints, end: Ints, functions: int) -> Events:
+def build_events(function: Ids, start: Ints, end: Ints, functions: int) -> ClusterEvents:
     """Return the events of the activations that `build` takes, whose times are microseconds here. Time O(n log n)."""
     end = np.maximum(start, end)
-    short = np.flatnonzero(end - start < SHORTEST)
+    short = np.flatnonzero(end - start < MIN_DURATION_US)
     count = 2 * len(start) + len(short)
-    found = Events(
+    found = ClusterEvents(
         functions, np.empty(count, np.int32), np.empty(count, np.uint32), np.empty(count, np.int64), function
     )
     if count:
@@ -107,26 +107,28 @@ def events(function: Codes, start: Ints, end: Ints, functions: int) -> Events:
     return found
 
 
-@compiled
-def _merged(start: Ints, end: Ints, by_start: Codes, by_end: Codes, short: Ints, found: Events) -> None:
+@jit
+def _merged(start: Ints, end: Ints, by_start: Ids, by_end: Ids, short: Ints, found: ClusterEvents) -> None:
     """Fill what is *found* with the starts and ends [n], given the order of each, and with where the *short* ones,
     in order of start, are taken to end. Of one moment starts come first."""
     n, begun, ended, widened = len(start), 0, 0, 0
     for event in range(len(found.what)):
         first, last = by_start[min(begun, n - 1)], by_end[min(ended, n - 1)]
-        begins, ends = start[first] if begun < n else OPEN, end[last] if ended < n else OPEN
+        begins, ends = start[first] if begun < n else OPEN_END, end[last] if ended < n else OPEN_END
         starting = begun < n and begins <= ends
         own, now = (first, begins) if starting else (last, ends)
-        if widened < len(short) and start[short[widened]] + SHORTEST < now:
-            own, now, kind = short[widened], start[short[widened]] + SHORTEST, 2
+        if widened < len(short) and start[short[widened]] + MIN_DURATION_US < now:
+            own, now, kind = short[widened], start[short[widened]] + MIN_DURATION_US, 2
             widened += 1
         else:
-            kind = 0 if starting else 3 if len(short) and now - start[own] < SHORTEST else 1
+            kind = 0 if starting else 3 if len(short) and now - start[own] < MIN_DURATION_US else 1
             begun, ended = begun + starting, ended + (not starting)
         found.activation[event], found.what[event], found.moment[event] = own, 4 * found.function[own] + kind, now
 
 
-def swept(known: Events, met: Met, room: Recycled | None = None) -> tuple[Floats, Singles]:
+def sweep_concurrency(
+    known: ClusterEvents, met: ConcurrencyQuery, room: Recycled | None = None
+) -> tuple[Floats, Singles]:
     """Return how many ran on average, over each activation of *met*, of all functions together [r], and of those that
     it is asked about, one activation after the other. The activation itself counts.
 
@@ -148,7 +150,14 @@ def swept(known: Events, met: Met, room: Recycled | None = None) -> tuple[Floats
 
 @fused
 def _sweep(
-    known: Events, asked: Bools, row: Codes, met: Met, columns: Numbers, at: Ints, everywhere: Floats, beside: Singles
+    known: ClusterEvents,
+    asked: Mask,
+    row: Ids,
+    met: ConcurrencyQuery,
+    columns: Numbers,
+    at: Ints,
+    everywhere: Floats,
+    beside: Singles,
 ) -> None:
     """Fill *everywhere* [r] and *beside* [values] at the ends of activations with the means since their starts;
     *asked* [F] are the functions whose activations have a *row* [n] of theirs (else -1)."""

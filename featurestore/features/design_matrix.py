@@ -11,20 +11,20 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.arrow import codes, floats, micros
-from featurestore.features.activations import Runs
-from featurestore.features.concurrency import Events, Met, events, swept
-from featurestore.features.exposure import Exposure, group, sweep
-from featurestore.features.exposure_jit import Codes, Counts, Floats, Ints
-from featurestore.model.regression.victim import overlaps
-from featurestore.model.types import NO_ENDING, Around, VictimDesign
-from featurestore.numeric.jit import compiled
+from featurestore.array_types import Counts, Floats, Ids, Ints
+from featurestore.arrow import to_codes, to_floats, to_micros
+from featurestore.features.activations import Activations
+from featurestore.features.concurrency import ClusterEvents, ConcurrencyQuery, build_events, sweep_concurrency
+from featurestore.features.exposure import Exposure, group_by_code, sweep_exposure
+from featurestore.model.regression.victim import count_overlaps
+from featurestore.model.types import NO_END_COUNTS, ClusterConcurrency, VictimDesign
+from featurestore.numeric.jit import jit
 from featurestore.recycling import Recycled
 
 
-def expose(runs: Runs, threads: int = 1) -> Exposure:
+def compute_exposure(runs: Activations, threads: int = 1) -> Exposure:
     """Sweep the nodes by so many *threads*: exposures of all runs on known nodes; *rows* are positions in *runs*."""
-    swept_of = partial(sweep, functions=len(runs.functions), threads=threads)
+    swept_of = partial(sweep_exposure, functions=len(runs.functions), threads=threads)
     if runs.node.min(initial=0) >= 0:  # nothing to leave out, and so nothing to copy
         return swept_of(runs.node, runs.start, runs.end, runs.function)
     placed = np.flatnonzero(runs.node >= 0).astype(np.int32)
@@ -32,10 +32,12 @@ def expose(runs: Runs, threads: int = 1) -> Exposure:
     return replace(found, rows=placed[found.rows])
 
 
-def pressed(runs: Runs, usage: pa.Table, step: int) -> Runs:
+def add_pressure_covariates(runs: Activations, usage: pa.Table, step: int) -> Activations:
     """Return *runs* with CPU throttling and memory pressure as *usage* has them: the pods' samples, of *step*
     microseconds each. Of a run they are those of the first sample after its start, where the pod is certain."""
-    throttled, pressure = (sampled(runs, usage, metric, step) for metric in ("cpu_throttled", "memory_pressure"))
+    throttled, pressure = (
+        sample_after_start(runs, usage, metric, step) for metric in ("cpu_throttled", "memory_pressure")
+    )
     return replace(runs, throttled=throttled, pressure=pressure)
 
 
@@ -49,8 +51,12 @@ _AMONG = 20
 _Waiting = tuple[VictimDesign, Ints, Ints]
 
 
-def designs(
-    runs: Runs, exposure: Exposure, least: float, every: bool = True, among: tuple[Events, Ints] | None = None
+def iter_designs(
+    runs: Activations,
+    exposure: Exposure,
+    min_overlaps: float,
+    include_empty: bool = True,
+    cluster: tuple[ClusterEvents, Ints] | None = None,
 ) -> Iterator[tuple[VictimDesign, Ints]]:
     """Yield the evidence of each function in order of its code, and which of *runs* it is of; with *every* also of
     those that have none.
@@ -60,16 +66,18 @@ def designs(
     *among*: the events of the whole cluster, and which activation of theirs each of *runs* is; None: there are no
     other runs.
     """
-    passed = len(runs) if among is None else min(len(among[0].function), _AMONG * len(runs))
+    passed = len(runs) if cluster is None else min(len(cluster[0].function), _AMONG * len(runs))
     most = max(_VALUES, _VALUES_OF_RUN * passed)
-    parts, room = _parts(_alone(runs, exposure, every), least, most), Recycled(most)
-    places = None if among is None else among[1]
+    parts, room = _parts(_alone(runs, exposure, include_empty), min_overlaps, most), Recycled(most)
+    places = None if cluster is None else cluster[1]
 
-    def following(known: Events) -> deque[tuple[VictimDesign, Ints]]:
+    def following(known: ClusterEvents) -> deque[tuple[VictimDesign, Ints]]:
         return deque(_around(known, next(parts, []), places, room))
 
     with ThreadPoolExecutor(1) as ahead:
-        known = events(runs.function, runs.start, runs.end, len(runs.functions)) if among is None else among[0]
+        known = (
+            build_events(runs.function, runs.start, runs.end, len(runs.functions)) if cluster is None else cluster[0]
+        )
         waiting = ahead.submit(following, known)
         while found := waiting.result():
             waiting = ahead.submit(following, known)
@@ -81,7 +89,7 @@ def _parts(given: Iterable[tuple[VictimDesign, Ints]], least: float, most: int) 
     """Yield the victims that are swept together, of *most* values."""
     waiting, values = list[_Waiting](), 0
     for found, rows in given:
-        met, _ = overlaps(found)
+        met, _ = count_overlaps(found)
         columns = np.flatnonzero((met >= least) & (met > 0))
         values += len(rows) * len(columns)
         if waiting and values > most:
@@ -93,49 +101,49 @@ def _parts(given: Iterable[tuple[VictimDesign, Ints]], least: float, most: int) 
 
 
 def _around(
-    known: Events, some: Sequence[_Waiting], places: Ints | None, room: Recycled
+    known: ClusterEvents, some: Sequence[_Waiting], places: Ints | None, room: Recycled
 ) -> Iterator[tuple[VictimDesign, Ints]]:
     """Yield designs and their runs, given with the functions that they met, with the concurrencies of these;
     *places*, if any, are which activations the runs are."""
     if not some:
         return
     rows = np.concatenate([rows for _, rows, _ in some])
-    met = Met(
+    met = ConcurrencyQuery(
         rows if places is None else places[rows],
         np.repeat(np.arange(len(some)), [len(rows) for _, rows, _ in some]),
         np.concatenate([[0], np.cumsum([len(columns) for *_, columns in some])]),
         np.concatenate([columns for *_, columns in some]),
     )
-    everywhere, beside = swept(known, met, room)
+    everywhere, beside = sweep_concurrency(known, met, room)
     row = at = 0
     for found, rows, columns in some:
         n, c = len(rows), len(columns)
-        around = Around(everywhere[row : row + n], columns, beside[at : at + n * c].reshape(n, c))
+        around = ClusterConcurrency(everywhere[row : row + n], columns, beside[at : at + n * c].reshape(n, c))
         yield replace(found, around=around), rows
         row, at = row + n, at + n * c
 
 
-def _alone(runs: Runs, exposure: Exposure, every: bool) -> Iterator[tuple[VictimDesign, Ints]]:
+def _alone(runs: Activations, exposure: Exposure, every: bool) -> Iterator[tuple[VictimDesign, Ints]]:
     """Yield designs without concurrencies, and which runs they are of."""
     line = _lines(exposure, len(runs))
-    by_victim, offsets = group(
+    by_victim, offsets = group_by_code(
         np.where(runs.evidence & (line >= 0), runs.function + 1, 0).astype(np.int32, copy=False)
     )
     for code in range(len(runs.functions)) if every else np.flatnonzero(np.diff(offsets[1:])).tolist():
         some = by_victim[offsets[code + 1] : offsets[code + 2]] if code + 2 < len(offsets) else by_victim[:0]
-        yield design(code, runs, exposure, line[some]), some.astype(np.int64)
+        yield build_design(code, runs, exposure, line[some]), some.astype(np.int64)
 
 
-def _lines(exposure: Exposure, runs: int) -> Codes:
+def _lines(exposure: Exposure, runs: int) -> Ids:
     """Return which row of an exposure each of so many runs has, -1: none."""
     found = np.full(runs, -1, np.int32)
     found[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
     return found
 
 
-def design(victim: int, runs: Runs, exposure: Exposure, rows: Codes) -> VictimDesign:
+def build_design(victim: int, runs: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:
     """Return what the *rows* of an exposure (k,), in order of its runs, say of one *victim*."""
-    indptr, indices, values, ending = _taken(
+    indptr, indices, values, ending = _take_csr_rows(
         rows, exposure.indptr, exposure.indices, exposure.values, exposure.ending
     )
     own = exposure.rows[rows].astype(np.int64)
@@ -154,42 +162,42 @@ def design(victim: int, runs: Runs, exposure: Exposure, rows: Codes) -> VictimDe
         ending=ending,
         throttled=None if runs.throttled is None else runs.throttled[own],
         pressure=None if runs.pressure is None else runs.pressure[own],
-        version=_versions(runs.version[own]),
+        version=_recode_versions(runs.version[own]),
     )
 
 
-def taken(design: VictimDesign, rows: Ints) -> VictimDesign:
+def select_rows(design: VictimDesign, rows: Ints) -> VictimDesign:
     """Return the evidence of some *rows* (k,) of a design, ascending; what follows each other is not copied."""
     first, last = (int(rows[0]), int(rows[-1]) + 1) if len(rows) else (0, 0)
     low, high = design.indptr[first], design.indptr[last]
     indptr, indices, values = design.indptr[first : last + 1] - low, design.indices[low:high], design.values[low:high]
-    ending = NO_ENDING if design.ending is None else design.ending[low:high]
+    ending = NO_END_COUNTS if design.ending is None else design.ending[low:high]
     chosen: slice | Ints = slice(first, last)
     if last - first > len(rows):
         own = (rows - first).astype(np.int32)
-        indptr, columns, values, ending = _taken(own, indptr, indices.astype(np.int32), values, ending)
+        indptr, columns, values, ending = _take_csr_rows(own, indptr, indices.astype(np.int32), values, ending)
         indices, chosen = columns.astype(np.int64), rows
     names = ("execution", "start", "end", "cold", "node", "node_type", "throttled", "pressure", "version")
     told: dict[str, Any] = {name: column[chosen] for name in names if (column := getattr(design, name)) is not None}
     if (around := design.around) is not None:
-        told["around"] = Around(around.everywhere[chosen], around.columns, around.beside[chosen])
+        told["around"] = ClusterConcurrency(around.total[chosen], around.columns, around.per_function[chosen])
     if design.ending is not None:
         told["ending"] = ending
     return replace(design, indptr=indptr, indices=indices, values=values, **told)
 
 
-def sampled(runs: Runs, usage: pa.Table, metric: str, step: int) -> Floats | None:
+def sample_after_start(runs: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:
     """Return the pod's first sample of *metric* after the start of each run (n,), NaN where none came within two
     steps."""
     own = usage.filter(pc.equal(usage["metric"], metric))
     if own.num_rows == 0 or len(runs) == 0:
         return None
-    pod = codes(own["name"], runs.pods)
-    order = np.lexsort((micros(own["at"]), pod))
-    pod, at, value = pod[order], micros(own["at"])[order], floats(own["value"])[order]
+    pod = to_codes(own["name"], runs.pods)
+    order = np.lexsort((to_micros(own["at"]), pod))
+    pod, at, value = pod[order], to_micros(own["at"])[order], to_floats(own["value"])[order]
     found = np.full(len(runs), np.nan)
     first = np.searchsorted(pod, np.arange(len(runs.pods) + 1))
-    by_pod, offsets = group(runs.pod + 1)
+    by_pod, offsets = group_by_code(runs.pod + 1)
     for k in range(len(runs.pods)):
         if first[k] < first[k + 1] and k + 2 < len(offsets):
             mine = by_pod[offsets[k + 1] : offsets[k + 2]]
@@ -200,7 +208,7 @@ def sampled(runs: Runs, usage: pa.Table, metric: str, step: int) -> Floats | Non
     return found
 
 
-def _versions(version: Ints) -> Ints | None:
+def _recode_versions(version: Ints) -> Ints | None:
     """Return codes of the versions of one function, 0 that of the last run, or None where there is one."""
     if not len(version) or (version == version[0]).all():
         return None
@@ -210,10 +218,10 @@ def _versions(version: Ints) -> Ints | None:
     return newest
 
 
-@compiled
-def _taken(
-    rows: Codes, indptr: Ints, indices: Codes | Counts, values: Floats, ending: Counts
-) -> tuple[Ints, Codes, Floats, Counts]:
+@jit
+def _take_csr_rows(
+    rows: Ids, indptr: Ints, indices: Ids | Counts, values: Floats, ending: Counts
+) -> tuple[Ints, Ids, Floats, Counts]:
     """Copy *rows* of a sparse matrix, each in order of columns: that of a sweep depends on what ran long before.
     *ending* is [0] where it is not known."""
     starts = np.zeros(len(rows) + 1, np.int64)

@@ -19,9 +19,9 @@ from itertools import pairwise
 
 import numpy as np
 
-from featurestore.array_types import OPEN
-from featurestore.features.exposure_jit import Codes, Counts, Floats, Ints, advance, counted, grouped, prepare
-from featurestore.numeric.jit import compiled
+from featurestore.array_types import OPEN_END, Counts, Floats, Ids, Ints
+from featurestore.features.exposure_jit import advance, counted, grouped, prepare
+from featurestore.numeric.jit import jit
 
 #: Times may lie this far apart (microseconds; 36,000 years), so that no sum of theirs overflows.
 _REACH = 1 << 60
@@ -45,18 +45,18 @@ class Exposure:
     before it ended.
     """
 
-    rows: Codes
+    rows: Ids
     indptr: Ints
-    indices: Codes | Counts
+    indices: Ids | Counts
     values: Floats
     ending: Counts
 
 
-def sweep(
-    node: Codes,
+def sweep_exposure(
+    node: Ids,
     start: Ints,
     end: Ints,
-    function: Codes,
+    function: Ids,
     *,
     functions: int,
     horizon: int | None = None,
@@ -72,8 +72,8 @@ def sweep(
     activation at least. Raises `ValueError` for arrays that do not fit together.
     """
     _check(node, start, end, function, functions)
-    end = closed(start, end, horizon)
-    members, offsets = group(node)
+    end = close_open_ends(start, end, horizon)
+    members, offsets = group_by_code(node)
 
     def swept(nodes: Ints) -> _Growing:
         n = int(nodes[-1] - nodes[0])
@@ -98,7 +98,7 @@ def sweep(
     return whole.finished()
 
 
-def group(code: Codes) -> tuple[Codes, Ints]:
+def group_by_code(code: Ids) -> tuple[Ids, Ints]:
     """Return the stable order that groups equal codes, int32 (n,), and where each group starts, (max + 2,)."""
     groups = int(code.max(initial=-1)) + 1
     offsets = np.zeros(groups + 1, np.int64)
@@ -106,9 +106,9 @@ def group(code: Codes) -> tuple[Codes, Ints]:
     return grouped(code, offsets.copy()), offsets
 
 
-def closed(start: Ints, end: Ints, horizon: int | None = None) -> Ints:
+def close_open_ends(start: Ints, end: Ints, horizon: int | None = None) -> Ints:
     """Return *end* with `OPEN` replaced by the horizon (default: the last time given), never before the start."""
-    missing = end == OPEN
+    missing = end == OPEN_END
     if not missing.any():
         return end
     if horizon is None:
@@ -116,7 +116,7 @@ def closed(start: Ints, end: Ints, horizon: int | None = None) -> Ints:
     return np.where(missing, np.maximum(start, horizon), end)
 
 
-def effective_overlaps(exposure: Exposure, function: Codes, functions: int) -> Floats:
+def effective_overlaps(exposure: Exposure, function: Ids, functions: int) -> Floats:
     """Return N[a, b], the sum of E over the activations of a: (functions, functions).
 
     An activation that must not count is left out by giving it the function -1.
@@ -126,7 +126,7 @@ def effective_overlaps(exposure: Exposure, function: Codes, functions: int) -> F
     return total
 
 
-def _check(node: Codes, start: Ints, end: Ints, function: Codes, functions: int) -> None:
+def _check(node: Ids, start: Ints, end: Ints, function: Ids, functions: int) -> None:
     if not len(node) == len(start) == len(end) == len(function):
         raise ValueError("node, start, end and function differ in length")
     if len(start) == 0:
@@ -137,7 +137,7 @@ def _check(node: Codes, start: Ints, end: Ints, function: Codes, functions: int)
         raise ValueError("start times lie too far apart")
 
 
-def _codes(n: int, functions: int) -> Codes | Counts:
+def _codes(n: int, functions: int) -> Ids | Counts:
     return np.empty(n, np.uint16) if functions <= _SHORT else np.empty(n, np.int32)
 
 
@@ -179,10 +179,8 @@ class _Growing:
         self.ending.resize(room, refcheck=False)
 
 
-@compiled
-def _add_up(
-    rows: Codes, indptr: Ints, indices: Codes | Counts, values: Floats, function: Codes, total: Floats
-) -> None:
+@jit
+def _add_up(rows: Ids, indptr: Ints, indices: Ids | Counts, values: Floats, function: Ids, total: Floats) -> None:
     for r in range(len(rows)):
         victim = function[rows[r]]
         if victim >= 0:

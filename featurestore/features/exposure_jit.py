@@ -8,15 +8,15 @@ from typing import TypeAlias
 
 import numpy as np
 
-from featurestore.array_types import Codes, Counts, Floats, Ints
-from featurestore.numeric.jit import compiled
+from featurestore.array_types import Counts, Floats, Ids, Ints
+from featurestore.numeric.jit import jit
 
 #: starts, ends, activation, kind (the function's number on this node), names (its code), by_end;
 #: base, head, points; running, place; newer, older; progress. See `prepare` and `advance`.
-State: TypeAlias = tuple[Ints, Ints, Codes, Codes, Codes, Codes, Ints, Ints, Ints, Codes, Codes, Codes, Codes, Ints]
+State: TypeAlias = tuple[Ints, Ints, Ids, Ids, Ids, Ids, Ints, Ints, Ints, Ids, Ids, Ids, Ids, Ints]
 
 #: More runs of a function at once than this count as so many.
-MOST = 65_535
+MAX_COUNT = 65_535
 
 _DIGIT = 11
 #: The longest step back among breakpoints.
@@ -24,8 +24,8 @@ _FAR = 256
 _LONG_AGO = int(np.iinfo(np.int64).min)
 
 
-@compiled
-def counted(code: Codes, groups: int) -> Ints:
+@jit
+def counted(code: Ids, groups: int) -> Ints:
     """Return how often each of so many codes occurs; numpy's own would copy them first, twice as wide."""
     found = np.zeros(groups, np.int64)
     for each in code:
@@ -35,8 +35,8 @@ def counted(code: Codes, groups: int) -> Ints:
     return found
 
 
-@compiled
-def grouped(code: Codes, at: Ints) -> Codes:
+@jit
+def grouped(code: Ids, at: Ints) -> Ids:
     """Return the stable order that groups equal codes; *at* holds where each group starts and is used up."""
     order = np.empty(len(code), np.int32)
     for i in range(len(code)):
@@ -45,8 +45,8 @@ def grouped(code: Codes, at: Ints) -> Codes:
     return order
 
 
-@compiled
-def sorted_order(keys: Ints) -> Codes:
+@jit
+def sorted_order(keys: Ints) -> Ids:
     """Return the stable order of *keys* (n > 0): a radix sort by digits of 11 bits over the range that occurs."""
     n = len(keys)
     order = np.empty(n, np.int32)
@@ -83,8 +83,8 @@ def sorted_order(keys: Ints) -> Codes:
     return order
 
 
-@compiled
-def prepare(members: Codes, start: Ints, end: Ints, function: Codes, local: Codes) -> State:
+@jit
+def prepare(members: Ids, start: Ints, end: Ints, function: Ids, local: Ids) -> State:
     """Sort the activations *members* of one node by start and by end, and lay out the state of their sweep.
 
     *local* is a scratch of -1 for every function, left as it was found. Functions are numbered anew, as they occur.
@@ -150,7 +150,7 @@ def prepare(members: Codes, start: Ints, end: Ints, function: Codes, local: Code
             base, base.copy(), points, running, place, newer, older, progress)  # fmt: skip
 
 
-@compiled
+@jit
 def integral(points: Ints, base: int, head: int, top: int, since: int, until: int) -> int:
     """Return the integral over [since, until] of what runs; the newest breakpoint *head* is not after *until*.
 
@@ -180,33 +180,33 @@ def integral(points: Ints, base: int, head: int, top: int, since: int, until: in
     return total  # type: ignore[no-any-return]  # indexing an array is untyped
 
 
-@compiled
+@jit
 def before(points: Ints, head: int, now: int) -> int:
     """Return how many ran right before *now*; the newest breakpoint *head* is not after it."""
     return points[head if points[head, 0] < now else head - 1, 2]  # type: ignore[no-any-return]  # as above
 
 
-@compiled
+@jit
 def advance(
     starts: Ints,
     ends: Ints,
-    activation: Codes,
-    kind: Codes,
-    names: Codes,
-    by_end: Codes,
+    activation: Ids,
+    kind: Ids,
+    names: Ids,
+    by_end: Ids,
     base: Ints,
     head: Ints,
     points: Ints,
-    running: Codes,
-    place: Codes,
-    newer: Codes,
-    older: Codes,
+    running: Ids,
+    place: Ids,
+    newer: Ids,
+    older: Ids,
     progress: Ints,
-    indices: Codes | Counts,
+    indices: Ids | Counts,
     values: Floats,
     last: Counts,
     indptr: Ints,
-    rows: Codes,
+    rows: Ids,
     cursor: Ints,
 ) -> bool:
     """Go on with the sweep of one node until it is done (True) or the output is full (False: grow it, call again).
@@ -267,7 +267,7 @@ def advance(
                         continue
                 indices[out] = names[b]
                 values[out] = total / length
-                last[out] = min(before(points, head[b], now) - (b == own), MOST)
+                last[out] = min(before(points, head[b], now) - (b == own), MAX_COUNT)
                 out += 1
             b = older[seen]
             while b != seen and points[head[b], 0] > begin:
@@ -277,7 +277,7 @@ def advance(
                 if total != 0:
                     indices[out] = names[b]
                     values[out] = total / length
-                    last[out] = min(before(points, head[b], now) - (b == own), MOST)
+                    last[out] = min(before(points, head[b], now) - (b == own), MAX_COUNT)
                     out += 1
                 b = older[b]
         else:
@@ -286,7 +286,7 @@ def advance(
                 b = running[at]
                 indices[out] = names[b]
                 values[out] = points[head[b], 2]
-                last[out] = min(points[head[b], 2], MOST)
+                last[out] = min(points[head[b], 2], MAX_COUNT)
                 out += 1
         rows[row] = activation[i]
         row += 1

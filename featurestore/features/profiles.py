@@ -16,24 +16,24 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.arrow import codes, floats, integers, micros
-from featurestore.features.activations import Runs
-from featurestore.features.concurrency import build
-from featurestore.features.exposure_jit import Floats, Ints
-from featurestore.features.pod_series import pair
+from featurestore.array_types import Floats, Ints
+from featurestore.arrow import to_codes, to_floats, to_ints, to_micros
+from featurestore.features.activations import Activations
+from featurestore.features.concurrency import build_integrals
+from featurestore.features.pod_series import join_usage_to_pods
 from pipeline.records import Workflow
 
 RESOURCES = ("cpu", "memory", "network", "disk")
 AMOUNTS = ("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s")
 
 #: The usage metrics that make up each amount.
-METRICS: Mapping[str, tuple[str, ...]] = {
+AMOUNT_METRICS: Mapping[str, tuple[str, ...]] = {
     "cpu_cores": ("cpu_cores",),
     "memory_bytes": ("memory_bytes",),
     "network_bytes_per_s": ("network_receive_bytes_per_s", "network_transmit_bytes_per_s"),
     "disk_bytes_per_s": ("disk_read_bytes_per_s", "disk_write_bytes_per_s"),
 }
-_NAMES = pa.array([metric for metrics in METRICS.values() for metric in metrics])
+_NAMES = pa.array([metric for metrics in AMOUNT_METRICS.values() for metric in metrics])
 
 #: A step in which the function was busy for a smaller share says more of idling than of the function.
 _BUSY_SHARE = 0.02
@@ -59,22 +59,26 @@ class Profiles:
     share: Floats
 
 
-def measure(runs: Runs, placements: pa.Table, usage: pa.Table, specs: pa.Table, step_us: int) -> Profiles:
+def measure_profiles(
+    runs: Activations, placements: pa.Table, usage: pa.Table, specs: pa.Table, step_us: int
+) -> Profiles:
     """Measure the profiles of all functions that have samples: one row a function and node type, and one for all.
 
     Rows for all types come first, then the others, each by function and node type.
     """
-    found, most = amounts(runs, placements, usage, step_us)
-    return shared(found, most, specs, runs.node_types)
+    found, most = measure_amounts(runs, placements, usage, step_us)
+    return add_node_shares(found, most, specs, runs.node_types)
 
 
-def shared(found: Profiles, most: Floats, specs: pa.Table, node_types: pa.Array) -> Profiles:
+def add_node_shares(found: Profiles, most: Floats, specs: pa.Table, node_types: pa.Array) -> Profiles:
     """Return the profiles that were *found* with their shares of what nodes offer, by their *specs*; *most* (4,) is
     the largest use of a function's pods on one node that was seen."""
     return replace(found, share=found.p50 / _capacity(specs, most, node_types)[found.node_type + 1])
 
 
-def amounts(runs: Runs, placements: pa.Table, usage: pa.Table, step_us: int) -> tuple[Profiles, Floats]:
+def measure_amounts(
+    runs: Activations, placements: pa.Table, usage: pa.Table, step_us: int
+) -> tuple[Profiles, Floats]:
     """Return the profiles of the functions of *runs* without their shares (NaN), and the largest use seen (4,).
 
     A function's rows are made of its own runs, pods and samples.
@@ -105,13 +109,13 @@ def amounts(runs: Runs, placements: pa.Table, usage: pa.Table, step_us: int) -> 
     return Profiles(function, node_type, p50, p95, invocation, np.full_like(p50, np.nan)), most
 
 
-def nothing() -> Profiles:
+def empty_profiles() -> Profiles:
     """Return the profiles of one who measured nothing."""
     codes, amounts = np.zeros(0, np.int64), np.zeros((0, len(AMOUNTS)))
     return Profiles(codes, codes, amounts, amounts, amounts, amounts)
 
 
-def dominant(share: Sequence[float] | Floats) -> str:
+def find_dominant_resource(share: Sequence[float] | Floats) -> str:
     """Name the resource with the largest share if at least 1.5 times the second, else ``mixed``; "" if none known."""
     known = [(float(value), name) for value, name in zip(share, RESOURCES, strict=True) if np.isfinite(value)]
     known.sort(key=lambda pair: -pair[0])
@@ -122,7 +126,7 @@ def dominant(share: Sequence[float] | Floats) -> str:
     return known[0][1]
 
 
-def thresholds(share: Floats) -> Floats:
+def fit_level_thresholds(share: Floats) -> Floats:
     """Return the two limits (4, 2) between low, medium and high for each resource, from the functions' shares (k, 4).
 
     The limits cut the logarithms into the three groups of least squares (Fisher, J. Am. Statist. Assoc. 53 (1958)
@@ -137,7 +141,7 @@ def thresholds(share: Floats) -> Floats:
     return found
 
 
-def levels(share: Floats, limits: Floats) -> list[str]:
+def classify_levels(share: Floats, limits: Floats) -> list[str]:
     """Return low, medium or high for each resource of one function, "" where its share is not known."""
     return [
         "" if not np.isfinite(value) else ("low", "medium", "high")[int(np.sum(value > limit))]
@@ -179,21 +183,21 @@ class _Cells:
     busy: Floats
 
 
-def _cells(runs: Runs, placements: pa.Table, usage: pa.Table, step: int) -> Mapping[str, _Cells]:
+def _cells(runs: Activations, placements: pa.Table, usage: pa.Table, step: int) -> Mapping[str, _Cells]:
     kind = np.full(len(runs.nodes) + 1, -1, np.int64)
     kind[runs.node[::-1]] = runs.node_type[::-1]
     samples = _of_functions(runs, placements, usage)
     busy = _Busy(runs if len(samples) else runs.take(np.zeros(0, np.int64)))
     found = {}
-    for amount, metrics in METRICS.items():
+    for amount, metrics in AMOUNT_METRICS.items():
         mine = samples.filter(pc.is_in(samples["metric"], pc.index_in(pa.array(metrics), value_set=_NAMES)))
         summed = mine.group_by(["function", "node", "at"]).aggregate([("value", "sum"), ("pod", "count_distinct")])
-        function, node = (floats(summed[name]).astype(np.int64) for name in ("function", "node"))
-        at, total = integers(summed["at"], 0), floats(summed["value_sum"])
+        function, node = (to_floats(summed[name]).astype(np.int64) for name in ("function", "node"))
+        at, total = to_ints(summed["at"], 0), to_floats(summed["value_sum"])
         seconds = busy.between(function, node, at - step, at)
         enough = seconds >= _BUSY_SHARE * step / 1e6
         if amount == "memory_bytes":
-            value = total / floats(summed["pod_count_distinct"])
+            value = total / to_floats(summed["pod_count_distinct"])
         else:
             value = total * (step / 1e6) / np.maximum(seconds, 1e-9)
         found[amount] = _Cells(
@@ -202,12 +206,12 @@ def _cells(runs: Runs, placements: pa.Table, usage: pa.Table, step: int) -> Mapp
     return found
 
 
-def _of_functions(runs: Runs, placements: pa.Table, usage: pa.Table) -> pa.Table:
+def _of_functions(runs: Activations, placements: pa.Table, usage: pa.Table) -> pa.Table:
     """Return the samples of functions' pods as codes: function, node, pod (placement), metric, at, value."""
-    function, node = codes(placements["function"], runs.functions), codes(placements["node"], runs.nodes)
-    row, pod = pair(placements, usage)
-    at = micros(usage["at"])[row]
-    alive = (at > micros(placements["started"])[pod]) & (at <= micros(placements["ended"])[pod])
+    function, node = to_codes(placements["function"], runs.functions), to_codes(placements["node"], runs.nodes)
+    row, pod = join_usage_to_pods(placements, usage)
+    at = to_micros(usage["at"])[row]
+    alive = (at > to_micros(placements["started"])[pod]) & (at <= to_micros(placements["ended"])[pod])
     kept = np.flatnonzero(alive & (function[pod] >= 0) & (node[pod] >= 0))
     row, pod = row[kept], pod[kept]
     return pa.table(
@@ -215,9 +219,9 @@ def _of_functions(runs: Runs, placements: pa.Table, usage: pa.Table) -> pa.Table
             "function": function[pod],
             "node": node[pod],
             "pod": pod,
-            "metric": codes(usage["metric"], _NAMES)[row],
+            "metric": to_codes(usage["metric"], _NAMES)[row],
             "at": at[kept],
-            "value": floats(usage["value"])[row],
+            "value": to_floats(usage["value"])[row],
         }
     )
 
@@ -225,12 +229,12 @@ def _of_functions(runs: Runs, placements: pa.Table, usage: pa.Table) -> pa.Table
 class _Busy:
     """How long the activations of a function ran on a node within a span."""
 
-    def __init__(self, runs: Runs) -> None:
+    def __init__(self, runs: Activations) -> None:
         placed = runs.node >= 0
         key = runs.function[placed].astype(np.int64) * max(1, len(runs.nodes)) + runs.node[placed]
         self.present, code = np.unique(key, return_inverse=True)
         self.nodes = max(1, len(runs.nodes))
-        self.integrals = build(
+        self.integrals = build_integrals(
             code.astype(np.int64), runs.start[placed] / 1e6, runs.end[placed] / 1e6, len(self.present)
         )
 
@@ -252,11 +256,11 @@ class _Busy:
 
 def _capacity(specs: pa.Table, most: Floats, node_types: pa.Array) -> Floats:
     """Return what a node offers, (node types + 1, 4): the median over the nodes of each type, first over all."""
-    kind = codes(specs["node_type"], node_types)
+    kind = to_codes(specs["node_type"], node_types)
     stated = {
-        "cpu_cores": floats(specs["cpu_cores"]),
-        "memory_bytes": floats(specs["memory_bytes"]),
-        "network_bytes_per_s": floats(specs["network_bytes_per_s"]),
+        "cpu_cores": to_floats(specs["cpu_cores"]),
+        "memory_bytes": to_floats(specs["memory_bytes"]),
+        "network_bytes_per_s": to_floats(specs["network_bytes_per_s"]),
         "disk_bytes_per_s": np.full(len(kind), np.nan),
     }
     found = np.full((len(node_types) + 1, 4), np.nan)
@@ -271,7 +275,7 @@ def _capacity(specs: pa.Table, most: Floats, node_types: pa.Array) -> Floats:
     return found
 
 
-def _mean_execution(runs: Runs) -> Floats:
+def _mean_execution(runs: Activations) -> Floats:
     number = np.bincount(runs.function[runs.evidence], minlength=len(runs.functions))
     total = np.bincount(
         runs.function[runs.evidence],
@@ -296,7 +300,7 @@ def _weighted(group: Ints, value: Floats, weight: Floats, groups: int) -> Floats
     return found
 
 
-def levels_declared(workflows: pa.Table, functions: Iterable[str]) -> dict[str, dict[str, str]]:
+def read_declared_levels(workflows: pa.Table, functions: Iterable[str]) -> dict[str, dict[str, str]]:
     """Return the classes, by resource, that *workflows* (their documents) declare for those of *functions* that they
     name: an action is known by its last name."""
     by_action: dict[str, list[str]] = {}
@@ -310,14 +314,14 @@ def levels_declared(workflows: pa.Table, functions: Iterable[str]) -> dict[str, 
     return found
 
 
-def otherwise(functions: pa.Table, workflows: pa.Table) -> pa.Array:
+def describe_declared_mismatches(functions: pa.Table, workflows: pa.Table) -> pa.Array:
     """Return for each row of *functions* (a snapshot's, measured or not) which classes its workflow declares that are
     not the measured ones, such as ``cpu low, disk high``; "" where none differs."""
     stated: dict[str, dict[str, dict[str, str]]] = {}
     clusters = workflows["cluster"].cast(pa.string())
     for cluster in pc.unique(functions["cluster"].cast(pa.string())).to_pylist():
         own = functions.filter(pc.equal(functions["cluster"].cast(pa.string()), cluster))["function"].to_pylist()
-        stated[cluster] = levels_declared(workflows.filter(pc.equal(clusters, cluster)), own)
+        stated[cluster] = read_declared_levels(workflows.filter(pc.equal(clusters, cluster)), own)
     said = []
     for row in functions.select(["cluster", "function", "source", *RESOURCES]).to_pylist():
         declared = stated[row["cluster"]].get(row["function"], {}) if row["source"] == "measured" else {}
@@ -326,14 +330,14 @@ def otherwise(functions: pa.Table, workflows: pa.Table) -> pa.Array:
     return pa.array(said, pa.string())
 
 
-def disagreements(
+def find_declared_mismatches(
     functions: pa.Array, measured: Profiles, limits: Floats, declared: Mapping[str, Mapping[str, str]]
 ) -> list[dict[str, str]]:
     """Return where a class that a workflow declares is not the one that was measured, by function and resource."""
     found = []
     for row in np.flatnonzero(measured.node_type < 0):
         name = functions[int(measured.function[row])].as_py()
-        for resource, level in zip(RESOURCES, levels(measured.share[row], limits), strict=True):
+        for resource, level in zip(RESOURCES, classify_levels(measured.share[row], limits), strict=True):
             said = declared.get(name, {}).get(resource, "")
             if said and level and said != level:
                 found.append({"function": name, "resource": resource, "declared": said, "measured": level})

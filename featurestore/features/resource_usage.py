@@ -20,15 +20,14 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.arrow import TIME, codes, distinct, flags, floats, micros
-from featurestore.features.exposure import OPEN
-from featurestore.features.exposure_jit import Floats, Ints
-from featurestore.features.pod_series import Samples, samples
-from featurestore.features.profiles import METRICS
-from featurestore.numeric.jit import compiled
-from featurestore.schemas import USE
+from featurestore.array_types import OPEN_END, Floats, Ints
+from featurestore.arrow import TIME, to_codes, to_floats, to_mask, to_micros, unique_strings
+from featurestore.features.pod_series import PodSamples, build_pod_samples
+from featurestore.features.profiles import AMOUNT_METRICS
+from featurestore.numeric.jit import jit
+from featurestore.schemas import RESOURCE_USAGE
 
-Bools = npt.NDArray[np.bool_]
+Mask = npt.NDArray[np.bool_]
 
 #: The usage that makes up each amount.
 _AMOUNTS: Mapping[str, str] = {
@@ -39,7 +38,7 @@ _AMOUNTS: Mapping[str, str] = {
 }
 
 
-def measure(
+def measure_usage(
     activations: pa.Table,
     attributed: pa.Table,
     placements: pa.Table,
@@ -56,15 +55,15 @@ def measure(
     *memory_limit_bytes* the pod's limit, else the action's. O((n + samples) log n), and a visit for each step that a
     run touches.
     """
-    start, end = micros(activations["start"]), micros(activations["end"])
+    start, end = to_micros(activations["start"]), to_micros(activations["end"])
     last = np.maximum(start, end)
-    np.copyto(last, start, where=end == OPEN)
-    single = ~flags(activations["composite"])
+    np.copyto(last, start, where=end == OPEN_END)
+    single = ~to_mask(activations["composite"])
     near = wanted = single
     if since_us is not None:
         wanted = single & (last >= since_us)
         # Who shares a step with a wanted run counts too; the steps of earlier runs do not.
-        first = int(start[wanted].min(initial=OPEN)) - step_us
+        first = int(start[wanted].min(initial=OPEN_END)) - step_us
         near = single & (last >= first)
         usage = usage.filter(pc.greater(usage["at"], pa.scalar(first, pa.int64()).cast(TIME)))
     if not near.all():
@@ -81,9 +80,9 @@ def measure(
     unknown = pa.nulls(len(activations), pa.float64())
     told = {name: activations[name] for name in ("activation_id", "start", "end", "function")}
     told |= {name: attributed[name] for name in ("node", "pod", "method")}
-    columns = [told[name] if name in told else _known(amounts.get(name), unknown) for name in USE.names]
-    found = pa.table(columns, names=USE.names)
-    return (found if wanted.all() else found.filter(pa.array(wanted))).cast(USE)
+    columns = [told[name] if name in told else _known(amounts.get(name), unknown) for name in RESOURCE_USAGE.names]
+    found = pa.table(columns, names=RESOURCE_USAGE.names)
+    return (found if wanted.all() else found.filter(pa.array(wanted))).cast(RESOURCE_USAGE)
 
 
 def _by_pods(
@@ -99,29 +98,31 @@ def _by_pods(
     *times* are start, end, and the last moment that is known of each run.
     """
     start, end, last = times
-    nodes, names = distinct(placed["node"]), distinct(placed["pod"])
-    functions = distinct(placed["function"])
-    pod_node = codes(placed["node"], nodes).astype(np.int64)
-    node = codes(attributed["node"], nodes).astype(np.int64)
-    pods = pod_node * len(names) + codes(placed["pod"], names)
-    own = codes(attributed["pod"], names)
-    born = micros(placed["started"])
+    nodes, names = unique_strings(placed["node"]), unique_strings(placed["pod"])
+    functions = unique_strings(placed["function"])
+    pod_node = to_codes(placed["node"], nodes).astype(np.int64)
+    node = to_codes(attributed["node"], nodes).astype(np.int64)
+    pods = pod_node * len(names) + to_codes(placed["pod"], names)
+    own = to_codes(attributed["pod"], names)
+    born = to_micros(placed["started"])
     life = _life(np.where((node >= 0) & (own >= 0), node * len(names) + own, -1), last, pods, born)
     # By clocks that differ a run may begin before its pod does.
     begin = np.where(life >= 0, np.minimum(np.maximum(start, born[life]), last), start)
-    function = codes(activations["function"], functions)
+    function = to_codes(activations["function"], functions)
     pool_of_pod, pool = _pools(
-        pod_node * len(functions) + codes(placed["function"], functions),
+        pod_node * len(functions) + to_codes(placed["function"], functions),
         np.where((node >= 0) & (function >= 0), node * len(functions) + function, -1),
     )
     pool = np.where(life >= 0, pool_of_pod[life], pool)
-    known_end = end != OPEN
+    known_end = end != OPEN_END
     runs = _Runs(np.where(known_end, life, -1), np.where(known_end, pool, -1), begin, last, pool_of_pod)
     return {
-        "vcores": _limit(floats(placed["cpu_limit_cores"]), life, pool, pool_of_pod),
-        "memory_limit_bytes": _limit(floats(placed["memory_limit_bytes"]), life, pool, pool_of_pod),
+        "vcores": _limit(to_floats(placed["cpu_limit_cores"]), life, pool, pool_of_pod),
+        "memory_limit_bytes": _limit(to_floats(placed["memory_limit_bytes"]), life, pool, pool_of_pod),
         **{
-            amount: _amount(runs, samples(placed, _of(usage, METRICS[source]), step_us), amount != "memory_bytes")
+            amount: _amount(
+                runs, build_pod_samples(placed, _of(usage, AMOUNT_METRICS[source]), step_us), amount != "memory_bytes"
+            )
             for amount, source in _AMOUNTS.items()
         },
     }
@@ -137,7 +138,7 @@ class _Runs(NamedTuple):
     pool_of_pod: Ints
 
 
-def _amount(runs: _Runs, single: Samples, rate: bool) -> Floats | None:
+def _amount(runs: _Runs, single: PodSamples, rate: bool) -> Floats | None:
     """Return what each run used (of a rate), or the mean over it; NaN where the samples do not cover it, None where
     there are none."""
     if len(single.value) == 0:
@@ -159,7 +160,7 @@ def _amount(runs: _Runs, single: Samples, rate: bool) -> Floats | None:
     return np.where(runs.life >= 0, shared[0] + shared[1], shared[1])
 
 
-def _together(single: Samples, pool_of_pod: Ints) -> tuple[Samples, Ints, Ints]:
+def _together(single: PodSamples, pool_of_pod: Ints) -> tuple[PodSamples, Ints, Ints]:
     """Add the samples of pods by pool and time: the sums, where each sample went (m,), and how many each is of."""
     pools = int(pool_of_pod.max(initial=-1)) + 1
     pool = np.repeat(pool_of_pod, np.diff(single.offsets))
@@ -170,11 +171,11 @@ def _together(single: Samples, pool_of_pod: Ints) -> tuple[Samples, Ints, Ints]:
     step[order] = np.cumsum(new) - 1
     end = single.end[order][first]
     if len(first) == 0:
-        return Samples(np.zeros(pools + 1, np.int64), end, end, np.empty(0)), step, first
+        return PodSamples(np.zeros(pools + 1, np.int64), end, end, np.empty(0)), step, first
     begin = np.minimum.reduceat(single.begin[order], first)
     value = np.add.reduceat(single.value[order], first)
     offsets = np.searchsorted(pool[order][first], np.arange(pools + 1))
-    return Samples(offsets, begin, end, value), step, np.diff(first, append=len(pool))
+    return PodSamples(offsets, begin, end, value), step, np.diff(first, append=len(pool))
 
 
 def _pools(of_pods: Ints, of_runs: Ints) -> tuple[Ints, Ints]:
@@ -221,17 +222,17 @@ def _limit(limit: Floats, life: Ints, pool: Ints, pool_of_pod: Ints) -> Floats |
 
 def _latency(activations: pa.Table, start: Ints, end: Ints) -> Floats:
     """Return how long the runs (n,) took without their initialisation, milliseconds; NaN where it is not known."""
-    found = floats(activations["duration_ms"])
+    found = to_floats(activations["duration_ms"])
     untold = np.flatnonzero(~np.isfinite(found))
     first, last = start[untold], end[untold]
-    found[untold] = np.where(last != OPEN, (np.maximum(first, last) - first) / 1000, np.nan)
-    found[flags(activations["init_ms"].is_valid())] -= np.nan_to_num(floats(activations["init_ms"].drop_null()))
+    found[untold] = np.where(last != OPEN_END, (np.maximum(first, last) - first) / 1000, np.nan)
+    found[to_mask(activations["init_ms"].is_valid())] -= np.nan_to_num(to_floats(activations["init_ms"].drop_null()))
     return found
 
 
 def _memory(activations: pa.Table, limit: Floats | None) -> Floats:
     """Return the *limit* of the pods of the runs (n,), bytes, where they have one, else that of their action."""
-    stated = floats(activations["memory_mb"])
+    stated = to_floats(activations["memory_mb"])
     stated *= 2.0**20
     if limit is not None:
         np.copyto(stated, limit, where=np.isfinite(limit))
@@ -249,7 +250,7 @@ def _known(values: Floats | None, unknown: pa.Array) -> pa.Array:
     return pa.array(values) if known.all() else pa.array(values, mask=~known)
 
 
-@compiled
+@jit
 def _first(end: Ints, low: int, high: int, at: int) -> int:
     """Return the first of the steps low:high that ends after *at*."""
     while low < high:
@@ -261,7 +262,7 @@ def _first(end: Ints, low: int, high: int, at: int) -> int:
     return low
 
 
-@compiled
+@jit
 def _busy(offsets: Ints, begin: Ints, end: Ints, key: Ints, start: Ints, stop: Ints) -> Ints:
     """Return how long the runs of each step's key ran in it, together."""
     found = np.zeros(len(end), np.int64)
@@ -276,7 +277,7 @@ def _busy(offsets: Ints, begin: Ints, end: Ints, key: Ints, start: Ints, stop: I
     return found
 
 
-@compiled
+@jit
 def _over(
     offsets: Ints, begin: Ints, end: Ints, value: Floats, busy: Ints, key: Ints, start: Ints, stop: Ints
 ) -> Floats:

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-Codes = NDArray[np.int32]
+Ids = NDArray[np.int32]
 Counts = NDArray[np.uint16]
 Floats = NDArray[np.float64]
 Singles = NDArray[np.float32]
@@ -15,7 +15,7 @@ Ints = NDArray[np.int64]
 Bools = NDArray[np.bool_]
 
 #: Where it is not known who was there when runs ended.
-NO_ENDING: Counts = np.zeros(0, np.uint16)
+NO_END_COUNTS: Counts = np.zeros(0, np.uint16)
 
 #: An estimate whose error is a larger share of what was believed beforehand tells little but that belief: where two
 #: functions always ran together, the error is .8 of it, and nothing is known.
@@ -28,7 +28,7 @@ _HELPFUL, _SURELY = 0.1, 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class EstimatorOptions:
     """What the estimator and the decision take as given; the defaults hold for any cluster."""
 
     min_rows: int = 20  #: a victim with fewer successful activations is not fitted
@@ -50,24 +50,24 @@ class Options:
     tolerance: float = 0.02  #: a step below this share of each standard error ends them
 
 
-def sure(slowdown: Floats, se: Floats, options: Options) -> Bools:
+def is_informative(slowdown: Floats, se: Floats, options: EstimatorOptions) -> Bools:
     """Return which estimates [n] say more than what was believed beforehand, by their standard errors *se* [n]."""
     return np.asarray(se < np.maximum(_SURE * options.prior_sd, slowdown / _SHOWN), np.bool_)
 
 
-def impossible(estimate: Floats, error: Floats) -> Bools:
+def is_implausible_speedup(estimate: Floats, error: Floats) -> Bools:
     """Return which estimates [n] of log(1 + slowdown) with their *error* [n] no neighbour can have brought about."""
     return np.asarray(estimate < -np.maximum(_HELPFUL, _SURELY * error), np.bool_)
 
 
 @dataclass(frozen=True, slots=True)
-class Around:
+class ClusterConcurrency:
     """How many activations ran in the whole cluster while each of n ran, on average (`concurrency.swept`): in all
     *everywhere* [n], of the functions *columns* [c] (ascending) *beside* [n, c], single as a fit's columns are."""
 
-    everywhere: Floats
+    total: Floats
     columns: Ints
-    beside: Singles
+    per_function: Singles
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ class VictimDesign:
     throttled: Floats | None = None
     pressure: Floats | None = None
     version: Ints | None = None
-    around: Around | None = None
+    around: ClusterConcurrency | None = None
     ending: Counts | None = None
 
 
@@ -136,10 +136,10 @@ class _Fit:
     base: Mapping[int, float] = field(default_factory=dict)
     noise: float = float("nan")
     drift: float = float("nan")
-    controls: Mapping[str, float] = field(default_factory=dict)
-    crowd: Floats = field(default_factory=lambda: np.zeros(3))
+    covariate_effects: Mapping[str, float] = field(default_factory=dict)
+    cluster_load_effect: Floats = field(default_factory=lambda: np.zeros(3))
     halves: tuple[tuple[Floats, Floats], ...] = ()
-    ends: bool = False
+    end_corrected: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +148,7 @@ class VictimFit(_Fit):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Told(_Fit):
+class SparseFit(_Fit):
     """A fit without the aggressors of which it says nothing: of many fits, memory follows the pairs that met.
 
     *functions* is F, *met* [a] are the codes of the aggressors that are kept, ascending.
@@ -157,7 +157,7 @@ class Told(_Fit):
     functions: int
     met: Ints
 
-    def whole(self) -> VictimFit:
+    def to_dense(self) -> VictimFit:
         """Return the fit with all its aggressors."""
 
         def spread(name: str, missing: float) -> Floats:
@@ -166,36 +166,36 @@ class Told(_Fit):
             found[self.met] = values
             return found
 
-        told: dict[str, Any] = {name: spread(name, missing) for name, missing in OF_AGGRESSORS.items()}
-        return VictimFit(**told, **{name: getattr(self, name) for name in _OF_VICTIMS})
+        told: dict[str, Any] = {name: spread(name, missing) for name, missing in PER_AGGRESSOR_DEFAULTS.items()}
+        return VictimFit(**told, **{name: getattr(self, name) for name in _PER_VICTIM_FIELDS})
 
 
 #: The arrays of a fit that have a value for each aggressor, and what they say of those that it never met.
-OF_AGGRESSORS: Mapping[str, float] = {
+PER_AGGRESSOR_DEFAULTS: Mapping[str, float] = {
     **dict.fromkeys(("slowdown", "se", "placebo", "placebo_se"), float("nan")),
     "effective_overlaps": 0.0,
     "activations": 0,
     "inflation": 1.0,
 }
-_OF_VICTIMS = tuple(each.name for each in fields(VictimFit) if each.name not in OF_AGGRESSORS)
+_PER_VICTIM_FIELDS = tuple(each.name for each in fields(VictimFit) if each.name not in PER_AGGRESSOR_DEFAULTS)
 
 
-def told(fit: VictimFit | Told) -> Told:
+def to_sparse_fit(fit: VictimFit | SparseFit) -> SparseFit:
     """Return *fit* without the aggressors of which it says nothing."""
-    if isinstance(fit, Told):
+    if isinstance(fit, SparseFit):
         return fit
     something = (fit.effective_overlaps > 0) | (fit.activations > 0)
     for values in (fit.slowdown, fit.se, fit.placebo, fit.placebo_se):
         something |= np.isfinite(values)
     something[fit.columns] = True
     met = np.flatnonzero(something)
-    own: dict[str, Any] = {name: getattr(fit, name)[met] for name in OF_AGGRESSORS}
-    kept = {name: getattr(fit, name) for name in _OF_VICTIMS}
-    return Told(functions=len(fit.slowdown), met=met, **own, **kept)
+    own: dict[str, Any] = {name: getattr(fit, name)[met] for name in PER_AGGRESSOR_DEFAULTS}
+    kept = {name: getattr(fit, name) for name in _PER_VICTIM_FIELDS}
+    return SparseFit(functions=len(fit.slowdown), met=met, **own, **kept)
 
 
 @dataclass(frozen=True, slots=True)
-class Evidence:
+class PairEvidence:
     """What the evidence says of the k pairs of *functions* functions that have any, ordered by *victim* [k], then
     *aggressor* [k].
 
@@ -206,19 +206,19 @@ class Evidence:
     functions: int
     victim: Ints
     aggressor: Ints
-    odds: Floats
+    log_odds: Floats
     weight: Floats
-    likely: Floats | None = None
+    class_likelihoods: Floats | None = None
 
     @classmethod
-    def of(cls, odds: Floats, weight: Floats) -> "Evidence":
+    def from_matrices(cls, odds: Floats, weight: Floats) -> "PairEvidence":
         """Return what squares [F, F], victim by aggressor, say; NaN odds: nothing is known."""
         victim, aggressor = np.nonzero(np.isfinite(odds))
         return cls(len(odds), victim, aggressor, odds[victim, aggressor], weight[victim, aggressor])
 
 
 @dataclass(frozen=True, slots=True)
-class Predictions:
+class PairPredictions:
     """Probabilities of interfering [c, c], victim by aggressor, of the pairs among *functions* [c] (ascending codes).
 
     Of others nothing is predicted, nor where it is NaN.
@@ -228,30 +228,30 @@ class Predictions:
     probability: Floats
 
     @classmethod
-    def of(cls, probability: Floats) -> "Predictions":
+    def from_matrix(cls, probability: Floats) -> "PairPredictions":
         """Return what a square [F, F] over all functions predicts."""
         return cls(np.arange(len(probability)), probability)
 
-    def at(self, victim: Ints, aggressor: Ints) -> Floats:
+    def lookup(self, victim: Ints, aggressor: Ints) -> Floats:
         """Return the probabilities of pairs [k]; NaN where nothing is predicted."""
         found = np.full(len(victim), np.nan)
         if len(self.functions):
-            row, known = self._places(victim)
-            column, other = self._places(aggressor)
+            row, known = self._locate(victim)
+            column, other = self._locate(aggressor)
             there = known & other
             found[there] = self.probability[row[there], column[there]]
         return found
 
-    def among(self, known: Bools) -> "Predictions":
+    def restrict_to(self, known: Bools) -> "PairPredictions":
         """Return what is predicted of pairs of those functions alone that are *known* [F]."""
         kept = np.flatnonzero(known[self.functions])
-        return Predictions(self.functions[kept], self.probability[np.ix_(kept, kept)])
+        return PairPredictions(self.functions[kept], self.probability[np.ix_(kept, kept)])
 
     def pairs(self) -> tuple[Ints, Ints]:
         """Return victims and aggressors of all pairs that are predicted, in order."""
         row, column = np.nonzero(np.isfinite(self.probability))
         return self.functions[row], self.functions[column]
 
-    def _places(self, codes: Ints) -> tuple[Ints, Bools]:
+    def _locate(self, codes: Ints) -> tuple[Ints, Bools]:
         place = np.minimum(np.searchsorted(self.functions, codes), len(self.functions) - 1)
         return place, self.functions[place] == codes

@@ -15,7 +15,7 @@ _R = TypeVar("_R")
 _ANY_ORDER = {"reassoc", "contract", "nsz"}
 
 
-def compiled(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def jit(function: Callable[_P, _R]) -> Callable[_P, _R]:
     """Compile *function* on first use, without the interpreter's lock, so that nodes can run on several threads.
 
     The machine code is kept beside the module or in the user's cache; where neither can be written (a read-only

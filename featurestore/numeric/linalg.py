@@ -26,12 +26,12 @@ from scipy.linalg import lapack
 from threadpoolctl import ThreadpoolController
 
 from featurestore.model.types import Bools, Floats, Ints
-from featurestore.numeric.jit import compiled, fused, span, summed
+from featurestore.numeric.jit import fused, jit, span, summed
 
 _T = TypeVar("_T", bound=np.generic)
 
 
-@compiled
+@jit
 def put(to: Floats, top: int, left: int, part: Floats) -> None:
     """Put *part* [r, c] into *to* from row *top* and column *left* on."""
     for row in range(len(part)):
@@ -39,7 +39,7 @@ def put(to: Floats, top: int, left: int, part: Floats) -> None:
             to[top + row, np.uint64(left + column)] = part[row, column]
 
 
-@compiled
+@jit
 def cut(matrix: Floats, top: int, bottom: int, left: int, right: int) -> Floats:
     """Return a copy of ``matrix[top:bottom, left:right]``, which lies inside it."""
     found = np.empty((bottom - top, right - left))
@@ -49,7 +49,7 @@ def cut(matrix: Floats, top: int, bottom: int, left: int, right: int) -> Floats:
     return found
 
 
-@compiled
+@jit
 def chosen(matrix: NDArray[_T], rows: Ints) -> NDArray[_T]:
     """Return a copy of some *rows* [r] of *matrix*."""
     found = np.empty((len(rows), matrix.shape[1]), matrix.dtype)
@@ -59,7 +59,7 @@ def chosen(matrix: NDArray[_T], rows: Ints) -> NDArray[_T]:
     return found
 
 
-@compiled
+@jit
 def mirror(matrix: Floats) -> None:
     """Make *matrix* [p, p] symmetric by its lower triangle."""
     for row in range(len(matrix)):
@@ -91,13 +91,13 @@ _ROWS = 48
 _libraries = cache(ThreadpoolController)
 
 
-def one_thread() -> AbstractContextManager[object]:
+def single_threaded_blas() -> AbstractContextManager[object]:
     """Return a context within which BLAS has one thread: matrices are small and many, and threads that wait for each
     other on a busy machine take 30 times as long."""
     return cast(AbstractContextManager[object], _libraries().limit(limits=1, user_api="blas"))
 
 
-@compiled
+@jit
 def add_square(rows: Floats, to: Floats) -> None:
     """Add the products of the columns of *rows* [n, d] to the lower triangle of *to* [d, d]."""
     n, d = rows.shape
@@ -118,7 +118,7 @@ def add_square(rows: Floats, to: Floats) -> None:
     )
 
 
-@compiled
+@jit
 def factored(upper: Floats) -> bool:
     """Put the Cholesky factor in place of the upper triangle of *upper* [p, p]; return whether there is one."""
     p = len(upper)
@@ -131,7 +131,7 @@ def factored(upper: Floats) -> bool:
     return bool((np.diag(upper) > 0).all())  # what is no number passes without a word
 
 
-@compiled
+@jit
 def invert(upper: Floats) -> None:
     """Put the inverse of an *upper* triangle [p, p] in its place; what is below is not looked at, but for some rows
     at the diagonal, where it becomes zero."""
@@ -147,7 +147,7 @@ def invert(upper: Floats) -> None:
         put(upper, low, low, own)
 
 
-@compiled
+@jit
 def _times(side: int, rows: int, columns: int, by: float, triangle: Floats, step: int, to: Floats, each: int) -> None:
     """Multiply *to*, by Fortran's count of so many *rows* and *columns*, by a lower *triangle* from the *side*."""
     how = np.array([side, _L, _N, _N], np.uint8)
@@ -219,7 +219,7 @@ def inverted(matrix: Floats, more: Floats) -> tuple[Floats, Floats]:
     return upper, added
 
 
-@compiled
+@jit
 def mean(matrix: Floats, more: Floats, pull: Floats) -> Floats:
     """Return the inverse of *matrix* [p, p] with *more* [p] on its diagonal times *pull* [p]: a third of the work of
     the inverse itself."""
@@ -227,7 +227,7 @@ def mean(matrix: Floats, more: Floats, pull: Floats) -> Floats:
     return _leaned(upper, size, pull)
 
 
-@compiled
+@jit
 def conditional(matrix: Floats, more: Floats, pull: Floats, first: int) -> tuple[Floats, Floats]:
     """Return what `mean` does, and of the coefficients from *first* on the precision [p - first, p - first], all
     others integrated out: the product of the last rows of the Cholesky factor, without any inverse."""
@@ -306,7 +306,7 @@ def dot(first: int, some: Floats, others: Floats) -> float:
     return found
 
 
-def inverse(matrix: Floats) -> Floats:
+def invert_positive_definite(matrix: Floats) -> Floats:
     """Return the inverse of a symmetric matrix [k, k] that is positive definite but for rounding.
 
     The matrix is scaled to a unit diagonal; a singular one gets the least ridge that makes it invertible, so that

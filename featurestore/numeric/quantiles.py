@@ -6,10 +6,10 @@ import numpy as np
 import numpy.typing as npt
 
 from featurestore.array_types import Floats
-from featurestore.numeric.jit import compiled, span
+from featurestore.numeric.jit import jit, span
 
 
-def quantiles(group: npt.NDArray[np.integer], value: Floats, groups: int, levels: Sequence[float]) -> Floats:
+def grouped_quantiles(group: npt.NDArray[np.integer], value: Floats, groups: int, levels: Sequence[float]) -> Floats:
     """Return the quantiles of *value* (n,) within each group code: (groups, levels), NaN for an empty group.
 
     Of a negative group nothing is told. Linear between order statistics (Hyndman and Fan's type 7), which are found
@@ -19,7 +19,7 @@ def quantiles(group: npt.NDArray[np.integer], value: Floats, groups: int, levels
     return _selected(group, np.asarray(value, np.float64), groups, np.array(levels, np.float64), held)
 
 
-@compiled
+@jit
 def _selected(group: npt.NDArray[np.integer], value: Floats, groups: int, levels: Floats, held: Floats) -> Floats:
     first = np.zeros(groups + 1, np.int64)
     for code in group:
@@ -41,7 +41,7 @@ def _selected(group: npt.NDArray[np.integer], value: Floats, groups: int, levels
     return found
 
 
-@compiled
+@jit
 def quantile(value: Floats, level: float) -> float:
     """Return a quantile of *value* (n,), n > 0, as `quantiles` does; the values are moved about."""
     position = level * (len(value) - 1)
@@ -55,7 +55,7 @@ def quantile(value: Floats, level: float) -> float:
     return below if above == below else (1 - share) * below + share * above
 
 
-@compiled
+@jit
 def _select(value: Floats, place: int) -> float:
     """Return what would stand at *place* were *value* in order; what is less comes to stand before it, what is more
     behind it."""
@@ -75,7 +75,7 @@ def _select(value: Floats, place: int) -> float:
     return float(value[place])
 
 
-@compiled
+@jit
 def _parted(value: Floats, low: int, high: int, pivot: float) -> int:
     """Put first what is less than *pivot* of ``value[low:high]``, and return where that ends.
 

@@ -36,24 +36,24 @@ import numpy as np
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.array_types import Body
+from featurestore.array_types import Blob
 from featurestore.model.incremental.checkpoint import (
-    LAYOUT,
-    Head,
-    Packed,
-    Points,
-    State,
-    Step,
-    pack_blocks,
+    FORMAT_VERSION,
+    Checkpoint,
+    CheckpointHeader,
+    PackedStats,
+    PartitionStats,
+    PointsByVictim,
     pack_points,
     pack_predictions,
+    pack_stats,
     unpack_points,
     unpack_predictions,
 )
-from featurestore.model.incremental.statistics import Block
+from featurestore.model.incremental.statistics import SufficientStats
 from featurestore.registry import models
 from featurestore.store.database import Store
-from pipeline.errors import Permanent
+from pipeline.errors import PermanentError
 
 #: Bytes of a piece.
 SIZE = 256
@@ -65,7 +65,7 @@ _SCHEMA = pa.schema(
 )
 
 
-def cut(bodies: Sequence[Body], first: int = 1) -> Iterator[pa.Table]:
+def cut_pieces(bodies: Sequence[Blob], first: int = 1) -> Iterator[pa.Table]:
     """Yield the pieces of *bodies*, the first of which has the entry *first*, as tables of at most `PART` rows.
 
     Columns: entry, place (of the piece in its body, from 0), body. Nothing is copied.
@@ -85,14 +85,14 @@ def cut(bodies: Sequence[Body], first: int = 1) -> Iterator[pa.Table]:
         yield pa.Table.from_batches(waiting, _SCHEMA)
 
 
-def write(con: DuckDBPyConnection, pieces: pa.Table) -> None:
+def write_pieces(con: DuckDBPyConnection, pieces: pa.Table) -> None:
     """Add *pieces* of `cut`."""
     con.register("pieces", pieces)
     con.execute("INSERT INTO folded_pieces SELECT entry, place, body FROM pieces")
     con.unregister("pieces")
 
 
-def read(con: DuckDBPyConnection, entries: Sequence[int]) -> dict[int, bytes]:
+def read_pieces(con: DuckDBPyConnection, entries: Sequence[int]) -> dict[int, bytes]:
     """Return the bodies of *entries* by entry; of one that has no pieces nothing is said."""
     found: dict[int, list[tuple[int, bytes]]] = {}
     if not entries:
@@ -120,7 +120,7 @@ def clear(con: DuckDBPyConnection) -> None:
     )
 
 
-def last(con: DuckDBPyConnection) -> int:
+def last_entry(con: DuckDBPyConnection) -> int:
     """Return the last entry that is anybody's, 0 where there is none."""
     [[found]] = con.execute(
         """
@@ -133,7 +133,7 @@ def last(con: DuckDBPyConnection) -> int:
     return int(found)
 
 
-def _pieces(entry: int, body: Body) -> pa.RecordBatch:
+def _pieces(entry: int, body: Blob) -> pa.RecordBatch:
     number = -(-len(body) // SIZE)
     ends = np.minimum(np.arange(number + 1, dtype=np.int64) * SIZE, len(body))
     pieces = pa.Array.from_buffers(pa.large_binary(), number, [None, pa.py_buffer(ends), pa.py_buffer(body)])
@@ -155,13 +155,13 @@ def _runs(batch: pa.RecordBatch) -> Iterator[tuple[int, int, bytes]]:
 
 
 #: Rows of a model's tables that one transaction writes at most: whole row groups of DuckDB, like those of pieces.
-PART = PART_PIECES
+_TABLE_ROWS_PER_WRITE = PART_PIECES
 
 #: Entries are numbers of 63 bits: there are some millions of claims in them.
 _APART = 1 << 40
 
 
-class Outdated(Exception):
+class CheckpointConflict(Exception):
     """The state was changed by another run since it was read, or another run writes one."""
 
 
@@ -180,26 +180,26 @@ class Claim:
         return range(self.first, self.last + 1)
 
 
-def claim(con: DuckDBPyConnection, cluster: str, model: str, bodies: int) -> Claim:
+def take_claim(con: DuckDBPyConnection, cluster: str, model: str, bodies: int) -> Claim:
     """Return the claim for *model* with so many *bodies*; whoever had that of *cluster* has it no more."""
-    end(con, cluster)
+    end_claim(con, cluster)
     # Entries of a claim that was lost are free again: where they began tells two of the same name apart.
-    first = last(con) + 1 + secrets.randbelow(_APART)
+    first = last_entry(con) + 1 + secrets.randbelow(_APART)
     con.execute("INSERT INTO saving VALUES (?, ?, ?, ?)", [cluster, model, first, first + bodies - 1])
     return Claim(cluster, model, first, first + bodies - 1)
 
 
-def check(con: DuckDBPyConnection, own: Claim) -> None:
+def check_claim(con: DuckDBPyConnection, own: Claim) -> None:
     """Raise `Outdated` where another run has the claim now."""
     found = con.execute(
         "SELECT 1 FROM saving WHERE cluster = ? AND model = ? AND first = ? AND last = ?",
         [own.cluster, own.model, own.first, own.last],
     ).fetchall()
     if not found:
-        raise Outdated
+        raise CheckpointConflict
 
 
-def end(con: DuckDBPyConnection, cluster: str) -> None:
+def end_claim(con: DuckDBPyConnection, cluster: str) -> None:
     """End the claim of *cluster*, and delete what was written under it and counts for nothing."""
     if con.execute("SELECT 1 FROM saving WHERE cluster = ?", [cluster]).fetchall():
         con.execute("DELETE FROM saving WHERE cluster = ?", [cluster])
@@ -211,13 +211,13 @@ def in_parts(
     store: Store,
     cluster: str,
     model: str,
-    bodies: Sequence[Body],
+    bodies: Sequence[Blob],
     tables: Mapping[str, pa.Table],
     before: Callable[[DuckDBPyConnection], None],
 ) -> Claim:
     """Write *bodies* (`begun`) and rows of *tables* (`fill`); return the claim that they stand under."""
     own = begun(store, cluster, model, bodies, before)
-    fill(store, own, tables)
+    fill_under_claim(store, own, tables)
     return own
 
 
@@ -225,7 +225,7 @@ def begun(
     store: Store,
     cluster: str,
     model: str,
-    bodies: Sequence[Body],
+    bodies: Sequence[Blob],
     before: Callable[[DuckDBPyConnection], None],
     wanted: Callable[[], bool] = lambda: True,
 ) -> Claim:
@@ -236,23 +236,25 @@ def begun(
 
     def begin(con: DuckDBPyConnection) -> Claim:
         before(con)
-        return claim(con, cluster, model, len(bodies))
+        return take_claim(con, cluster, model, len(bodies))
 
     own = store.write(begin)
-    parts = takewhile(lambda _: wanted(), cut(bodies, own.first))
-    store.write_each(_under(own, partial(write, pieces=part)) for part in parts)
+    parts = takewhile(lambda _: wanted(), cut_pieces(bodies, own.first))
+    store.write_each(_under(own, partial(write_pieces, pieces=part)) for part in parts)
     return own
 
 
-def fill(store: Store, own: Claim, tables: Mapping[str, pa.Table]) -> None:
+def fill_under_claim(store: Store, own: Claim, tables: Mapping[str, pa.Table]) -> None:
     """Write rows of the claim's model (as `models.fill`) part by part. Raises `Outdated` as `begun` does."""
-    each = (partial(models.fill, cluster=own.cluster, model=own.model, tables=some) for some in _some(tables))
+    each = (
+        partial(models.insert_tables, cluster=own.cluster, model=own.model, tables=some) for some in _some(tables)
+    )
     store.write_each(_under(own, work) for work in each)
 
 
 def _under(own: Claim, work: Callable[[DuckDBPyConnection], None]) -> Callable[[DuckDBPyConnection], None]:
     def checked(con: DuckDBPyConnection) -> None:
-        check(con, own)
+        check_claim(con, own)
         work(con)
 
     return checked
@@ -262,9 +264,9 @@ def _some(tables: Mapping[str, pa.Table]) -> Iterator[Mapping[str, pa.Table]]:
     """Yield the rows of *tables*, at most `PART` at a time."""
     waiting: dict[str, pa.Table] = {}
     for name, rows in tables.items():
-        for at in range(0, rows.num_rows, PART):
-            part = rows.slice(at, PART)
-            if sum(each.num_rows for each in waiting.values()) + part.num_rows > PART:
+        for at in range(0, rows.num_rows, _TABLE_ROWS_PER_WRITE):
+            part = rows.slice(at, _TABLE_ROWS_PER_WRITE)
+            if sum(each.num_rows for each in waiting.values()) + part.num_rows > _TABLE_ROWS_PER_WRITE:
                 yield waiting
                 waiting = {}
             waiting[name] = part
@@ -282,14 +284,14 @@ class Row:
 
     kind: str
     part: int
-    body: Body
+    body: Blob
     number: int = 0
     since: int = 0
     until: int = 0
     rows: float = 0.0
 
 
-class Damaged(Permanent):
+class CheckpointDamaged(PermanentError):
     """Pieces of what is folded are missing."""
 
     def __init__(self, cluster: str, missing: int) -> None:
@@ -298,7 +300,7 @@ class Damaged(Permanent):
         )
 
 
-def long(rows: Sequence[Row]) -> list[Body]:
+def long(rows: Sequence[Row]) -> list[Blob]:
     """Return the bodies of *rows* that stand in pieces, in order."""
     return [row.body for row in rows if _is_long(row)]
 
@@ -307,7 +309,7 @@ def _is_long(row: Row) -> bool:
     return len(row.body) > LONG and row.kind != "head"
 
 
-def read_bodies(
+def read_rows(
     con: DuckDBPyConnection, cluster: str, kinds: Sequence[str], last: int | None = None, first: int = 0
 ) -> list[Row]:
     """Return what is stored of *kinds*, in order of numbers and parts, from the number *first* up to the *last*.
@@ -320,9 +322,9 @@ def read_bodies(
         """,
         [cluster, list(kinds), first, last],
     ).fetchall()
-    bodies = read(con, [entry for *_, entry, _ in rows if entry])
+    bodies = read_pieces(con, [entry for *_, entry, _ in rows if entry])
     if missing := sum(1 for *_, entry, _ in rows if entry and entry not in bodies):
-        raise Damaged(cluster, missing)
+        raise CheckpointDamaged(cluster, missing)
     short = con.execute(
         "SELECT rowid, body FROM folded WHERE cluster = ? AND kind IN ? AND entry = 0", [cluster, list(kinds)]
     ).fetchall()
@@ -336,13 +338,13 @@ def read_bodies(
     ]
 
 
-def write_bodies(con: DuckDBPyConnection, cluster: str, rows: Sequence[Row], written: range = range(0)) -> None:
+def write_rows(con: DuckDBPyConnection, cluster: str, rows: Sequence[Row], written: range = range(0)) -> None:
     """Add *rows*. The pieces of the first of their long bodies were *written* under these entries; those of the
     others are written here."""
     waiting = long(rows)[len(written) :]
-    first = last(con) + 1 if waiting else 0
-    for part in cut(waiting, first):
-        write(con, part)
+    first = last_entry(con) + 1 if waiting else 0
+    for part in cut_pieces(waiting, first):
+        write_pieces(con, part)
     entries = chain(written, range(first, first + len(waiting)))
     for row in rows:
         entry = next(entries) if _is_long(row) else 0
@@ -362,7 +364,7 @@ T = TypeVar("T")
 class Later(Mapping[int, T]):
     """What *unpack* makes of *parts*, by victim; unpacked once."""
 
-    def __init__(self, parts: Sequence[Body], unpack: Callable[[Iterable[Body]], dict[int, T]]) -> None:
+    def __init__(self, parts: Sequence[Blob], unpack: Callable[[Iterable[Blob]], dict[int, T]]) -> None:
         self._parts, self._unpack = parts, unpack
 
     @cached_property
@@ -384,59 +386,59 @@ class _Stored(msgspec.Struct, frozen=True):
     head: msgspec.Raw
 
 
-def load(con: DuckDBPyConnection, cluster: str) -> State | None:
+def load_checkpoint(con: DuckDBPyConnection, cluster: str) -> Checkpoint | None:
     """Return the state of *cluster* without its steps; None where there is none that this version reads."""
-    known = head(con, cluster)
+    known = read_header(con, cluster)
     if known is None:
         return None
     parts = _parts(con, cluster, ("point", "current", "predictions"))
-    return State(
+    return Checkpoint(
         known,
         Later(parts.get("point", ()), unpack_points),
-        Packed(parts.get("current", ())),
+        PackedStats(parts.get("current", ())),
         unpack_predictions(parts.get("predictions", ())),
     )
 
 
-def whole(con: DuckDBPyConnection, cluster: str) -> State | None:
+def load_full_checkpoint(con: DuckDBPyConnection, cluster: str) -> Checkpoint | None:
     """Return the state of *cluster* with what is known from before its window, every step since, in order, and the
     points that these had."""
-    state = load(con, cluster)
+    state = load_checkpoint(con, cluster)
     if state is None:
         return None
     steps, former = list(_steps(con, cluster).values()), _former(con, cluster)
-    return replace(state, aged=_aged(con, cluster), steps=steps, former=former)
+    return replace(state, carried_over=_aged(con, cluster), partitions=steps, previous_points=former)
 
 
-def outlined(con: DuckDBPyConnection, cluster: str) -> State | None:
+def outlined(con: DuckDBPyConnection, cluster: str) -> Checkpoint | None:
     """Return the `whole` state of *cluster* but for the blocks of its steps, which `filled` reads."""
-    state = load(con, cluster)
+    state = load_checkpoint(con, cluster)
     if state is None:
         return None
     rows = con.execute(
         "SELECT since, until, \"rows\" FROM folded WHERE cluster = ? AND kind = 'step' AND part = 0 ORDER BY number",
         [cluster],
     ).fetchall()
-    steps = [Step(since, until, count, Packed(())) for since, until, count in rows]
-    return replace(state, aged=_aged(con, cluster), steps=steps, former=_former(con, cluster))
+    steps = [PartitionStats(since, until, count, PackedStats(())) for since, until, count in rows]
+    return replace(state, carried_over=_aged(con, cluster), partitions=steps, previous_points=_former(con, cluster))
 
 
-def filled(store: Store, cluster: str, state: State) -> State:
+def filled(store: Store, cluster: str, state: Checkpoint) -> Checkpoint:
     """Return what is `outlined` with the blocks of its steps: short ones are read at once, long ones one at a
     time. Raises `Outdated` where the state was changed since."""
-    if not state.steps:
+    if not state.partitions:
         return state
 
-    def steps(con: DuckDBPyConnection, first: int, last: int) -> dict[int, Step]:
-        unchanged(con, cluster, state.head.serial)
+    def steps(con: DuckDBPyConnection, first: int, last: int) -> dict[int, PartitionStats]:
+        unchanged(con, cluster, state.header.serial)
         return _steps(con, cluster, last, first)
 
     numbers = store.read(lambda con: _numbers(con, cluster))
     spans = [(number, number) for number in numbers] if any(numbers.values()) else [(min(numbers), max(numbers))]
-    found: dict[int, Step] = {}
+    found: dict[int, PartitionStats] = {}
     for first, last in spans:
         found |= store.read(partial(steps, first=first, last=last))
-    return replace(state, steps=list(found.values()))
+    return replace(state, partitions=list(found.values()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -446,14 +448,14 @@ class Older:
 
     serial: int
     number: int
-    steps: Sequence[Step]
-    aged: Mapping[int, Block]
+    steps: Sequence[PartitionStats]
+    aged: Mapping[int, SufficientStats]
 
 
 def older(con: DuckDBPyConnection, cluster: str, rows: float) -> Older | None:
     """Return the oldest steps of the state of *cluster* without which the others still hold *rows* of evidence; None
     where there are none."""
-    known = head(con, cluster)
+    known = read_header(con, cluster)
     counts = con.execute(
         """
         SELECT number, sum("rows") OVER (ORDER BY number DESC) - "rows" FROM folded
@@ -467,10 +469,12 @@ def older(con: DuckDBPyConnection, cluster: str, rows: float) -> Older | None:
     return Older(known.serial, old[-1], list(_steps(con, cluster, old[-1]).values()), _aged(con, cluster))
 
 
-def forget(con: DuckDBPyConnection, cluster: str, old: Older, aged: Sequence[Row], written: range) -> None:
+def replace_old_partitions(
+    con: DuckDBPyConnection, cluster: str, old: Older, aged: Sequence[Row], written: range
+) -> None:
     """Put *aged* (`aged_rows`), what the *old* steps were folded into, in their place; nothing where the state has
     changed since. *written* as for `save`."""
-    known = head(con, cluster)
+    known = read_header(con, cluster)
     if known is None or known.serial != old.serial:
         return
     con.execute("DELETE FROM folded WHERE cluster = ? AND kind IN ('head', 'aged')", [cluster])
@@ -480,54 +484,56 @@ def forget(con: DuckDBPyConnection, cluster: str, old: Older, aged: Sequence[Row
     until = max(step.until for step in old.steps)
     con.execute("DELETE FROM folded WHERE cluster = ? AND kind = 'former' AND until <= ?", [cluster, until])
     later = replace(known, serial=known.serial + 1, aged=max(known.aged, until))
-    write_bodies(con, cluster, [*aged, _head_row(later)], written)
+    write_rows(con, cluster, [*aged, _head_row(later)], written)
 
 
-def aged_rows(aged: Mapping[int, Block]) -> list[Row]:
+def aged_rows(aged: Mapping[int, SufficientStats]) -> list[Row]:
     """Return what is known from before a window, packed."""
-    return _packed("aged", pack_blocks(aged))
+    return _packed("aged", pack_stats(aged))
 
 
 def unchanged(con: DuckDBPyConnection, cluster: str, serial: int) -> None:
     """Raise `Outdated` where the stored state is not the one of *serial* any more (0: there was none)."""
-    stored = head(con, cluster)
+    stored = read_header(con, cluster)
     if (0 if stored is None else stored.serial) != serial:
-        raise Outdated
+        raise CheckpointConflict
 
 
-def laid(state: State, before: State | None) -> list[Row]:
+def laid(state: Checkpoint, before: Checkpoint | None) -> list[Row]:
     """Return what is new of *state* beside the one *before*, packed, but for its head; steps are counted from 1.
 
     Of a state of the same full fit these are the steps, the sum of all, and where some moved the points; of another
     one all that it holds. Predictions come last: all else may be written before there are any.
     """
     rows: list[Row] = []
-    another = before is None or before.head.model != state.head.model
-    if another or state.former:
+    another = before is None or before.header.model != state.header.model
+    if another or state.previous_points:
         rows += _packed("point", pack_points(state.points))
     if another:
-        rows += aged_rows(state.aged)
-    rows += _packed("current", pack_blocks(state.current))
-    for number, step in enumerate(state.steps, start=1):
+        rows += aged_rows(state.carried_over)
+    rows += _packed("current", pack_stats(state.current))
+    for number, step in enumerate(state.partitions, start=1):
         of = Row("step", 0, b"", number, step.since, step.until, step.rows)
-        rows += [replace(of, part=part, body=body) for part, body in enumerate(pack_blocks(step.blocks))]
-        if step.running:
-            rows.append(replace(of, kind="running", body=msgspec.json.encode(step.running)))
-    for until, points in state.former.items():
+        rows += [replace(of, part=part, body=body) for part, body in enumerate(pack_stats(step.stats))]
+        if step.running_kernels:
+            rows.append(replace(of, kind="running", body=msgspec.json.encode(step.running_kernels)))
+    for until, points in state.previous_points.items():
         parts = _packed("former", pack_points(points))
-        rows += [replace(row, number=len(state.steps), until=until) for row in parts]
+        rows += [replace(row, number=len(state.partitions), until=until) for row in parts]
     if another:
         rows += _packed("predictions", pack_predictions(state.predictions))
     return rows
 
 
-def save(con: DuckDBPyConnection, cluster: str, known: Head, rows: Sequence[Row], written: range = range(0)) -> None:
+def save_checkpoint(
+    con: DuckDBPyConnection, cluster: str, known: CheckpointHeader, rows: Sequence[Row], written: range = range(0)
+) -> None:
     """Write a state under the next serial: what is *known* as its head, and its *rows* (`laid`).
 
     A state of the same full fit has its new steps added; another one takes the place of all that was. *written*: see
     `bodies.write`. Pieces that are not needed any more are left to `pieces.clear`.
     """
-    stored = head(con, cluster)
+    stored = read_header(con, cluster)
     if stored is None or stored.model != known.model:
         con.execute("DELETE FROM folded WHERE cluster = ?", [cluster])
     renewed = list({"head", "current", *(row.kind for row in rows if row.kind == "point")})
@@ -537,10 +543,10 @@ def save(con: DuckDBPyConnection, cluster: str, known: Head, rows: Sequence[Row]
     ).fetchall()
     head_row = _head_row(replace(known, serial=(0 if stored is None else stored.serial) + 1))
     new = [replace(row, number=last + row.number) if row.number else row for row in rows]
-    write_bodies(con, cluster, [*new, head_row], written)
+    write_rows(con, cluster, [*new, head_row], written)
 
 
-def reach(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime:
+def earliest_start_needed(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime:
     """Return from which start on activations are to be read so that all that ended at *since* or later are among
     them, and all that they ran beside. Those of which no end is known end with their timeout; a day is the most."""
     first = since
@@ -557,7 +563,7 @@ def reach(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime:
     return first
 
 
-def late(con: DuckDBPyConnection, cluster: str, closed: datetime, since: datetime) -> int:
+def count_late_activations(con: DuckDBPyConnection, cluster: str, closed: datetime, since: datetime) -> int:
     """Return how many activations that ended before *closed* were collected after *since*."""
     [[found]] = con.execute(
         'SELECT count(*) FROM activations WHERE cluster = ? AND "end" < ? AND collected > ? AND NOT composite',
@@ -566,7 +572,7 @@ def late(con: DuckDBPyConnection, cluster: str, closed: datetime, since: datetim
     return int(found)
 
 
-def newer(con: DuckDBPyConnection, cluster: str, learned: datetime, since: datetime) -> bool:
+def has_newer_activations(con: DuckDBPyConnection, cluster: str, learned: datetime, since: datetime) -> bool:
     """Return whether activations that were collected after *since* ended after *learned*."""
     found = con.execute(
         'SELECT 1 FROM activations WHERE cluster = ? AND "end" > ? AND collected > ? AND NOT composite LIMIT 1',
@@ -575,7 +581,7 @@ def newer(con: DuckDBPyConnection, cluster: str, learned: datetime, since: datet
     return found is not None
 
 
-def placed(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
+def count_placed_activations(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
     """Return how many activations that were collected after *since* name their node."""
     [[found]] = con.execute(
         "SELECT count(*) FROM activations WHERE cluster = ? AND collected > ? AND node IS NOT NULL AND NOT composite",
@@ -584,45 +590,49 @@ def placed(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
     return int(found)
 
 
-def head(con: DuckDBPyConnection, cluster: str) -> Head | None:
+def read_header(con: DuckDBPyConnection, cluster: str) -> CheckpointHeader | None:
     """Return the head of the state of *cluster*; None where there is none that this version reads."""
-    for row in read_bodies(con, cluster, ("head",)):
+    for row in read_rows(con, cluster, ("head",)):
         stored = msgspec.json.decode(row.body, type=_Stored)
-        return msgspec.json.decode(stored.head, type=Head) if stored.layout == LAYOUT else None
+        return msgspec.json.decode(stored.head, type=CheckpointHeader) if stored.layout == FORMAT_VERSION else None
     return None
 
 
-def _head_row(known: Head) -> Row:
-    return Row("head", 0, msgspec.json.encode({"layout": LAYOUT, "head": asdict(known)}))
+def _head_row(known: CheckpointHeader) -> Row:
+    return Row("head", 0, msgspec.json.encode({"layout": FORMAT_VERSION, "head": asdict(known)}))
 
 
-def _packed(kind: str, bodies: Sequence[Body]) -> list[Row]:
+def _packed(kind: str, bodies: Sequence[Blob]) -> list[Row]:
     return [Row(kind, part, body) for part, body in enumerate(bodies)]
 
 
-def _aged(con: DuckDBPyConnection, cluster: str) -> Mapping[int, Block]:
-    return Packed(_parts(con, cluster, ("aged",)).get("aged", ()))
+def _aged(con: DuckDBPyConnection, cluster: str) -> Mapping[int, SufficientStats]:
+    return PackedStats(_parts(con, cluster, ("aged",)).get("aged", ()))
 
 
-def _former(con: DuckDBPyConnection, cluster: str) -> dict[int, Points]:
+def _former(con: DuckDBPyConnection, cluster: str) -> dict[int, PointsByVictim]:
     """Return the points that moved, by the time up to which they held."""
-    found: dict[int, list[Body]] = {}
-    for row in read_bodies(con, cluster, ("former",)):
+    found: dict[int, list[Blob]] = {}
+    for row in read_rows(con, cluster, ("former",)):
         found.setdefault(row.until, []).append(row.body)
     return {until: unpack_points(parts) for until, parts in found.items()}
 
 
-def _steps(con: DuckDBPyConnection, cluster: str, last: int | None = None, first: int = 0) -> dict[int, Step]:
+def _steps(
+    con: DuckDBPyConnection, cluster: str, last: int | None = None, first: int = 0
+) -> dict[int, PartitionStats]:
     """Return the steps by number, in order, from the *first* up to the *last*; their blocks stay packed."""
-    rows = read_bodies(con, cluster, ("step", "running"), last, first)
+    rows = read_rows(con, cluster, ("step", "running"), last, first)
     running = {
         row.number: msgspec.json.decode(row.body, type=tuple[str, ...]) for row in rows if row.kind == "running"
     }
-    found: dict[int, Step] = {}
+    found: dict[int, PartitionStats] = {}
     for row in rows:
         if row.kind == "step":
             parts = [*_parts_of(found.get(row.number)), row.body]
-            found[row.number] = Step(row.since, row.until, row.rows, Packed(parts), running.get(row.number, ()))
+            found[row.number] = PartitionStats(
+                row.since, row.until, row.rows, PackedStats(parts), running.get(row.number, ())
+            )
     return found
 
 
@@ -639,12 +649,12 @@ def _numbers(con: DuckDBPyConnection, cluster: str) -> dict[int, bool]:
     )
 
 
-def _parts_of(step: Step | None) -> Sequence[Body]:
-    return step.blocks.parts if step is not None and isinstance(step.blocks, Packed) else ()
+def _parts_of(step: PartitionStats | None) -> Sequence[Blob]:
+    return step.stats.parts if step is not None and isinstance(step.stats, PackedStats) else ()
 
 
-def _parts(con: DuckDBPyConnection, cluster: str, kinds: Sequence[str]) -> Mapping[str, list[Body]]:
-    found: dict[str, list[Body]] = {}
-    for row in read_bodies(con, cluster, kinds):
+def _parts(con: DuckDBPyConnection, cluster: str, kinds: Sequence[str]) -> Mapping[str, list[Blob]]:
+    found: dict[str, list[Blob]] = {}
+    for row in read_rows(con, cluster, kinds):
         found.setdefault(row.kind, []).append(row.body)
     return found

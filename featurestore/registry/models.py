@@ -12,13 +12,13 @@ from typing import Any
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.schemas import DETAILS
+from featurestore.schemas import DETAIL_TABLES
 from featurestore.snapshot import TABLES
-from featurestore.store.queries import arrow
+from featurestore.store.queries import query_arrow
 from pipeline.errors import BadInput
 
 #: Where each learned table of `featurestore.snapshot.TABLES` lies in the store.
-LEARNED: Mapping[str, str] = {
+SNAPSHOT_TABLES: Mapping[str, str] = {
     "pairs": "pairs",
     "functions": "function_profiles",
     "latencies": "latencies",
@@ -28,7 +28,7 @@ LEARNED: Mapping[str, str] = {
 }
 
 #: Every table that belongs to a model.
-_PLACES: Mapping[str, str] = {**LEARNED, **{name: name for name in DETAILS}}
+_MODEL_TABLES: Mapping[str, str] = {**SNAPSHOT_TABLES, **{name: name for name in DETAIL_TABLES}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,10 +52,10 @@ class Model:
     chosen: bool = False
 
 
-def save(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Table], *, keep: int = 5) -> None:
+def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Table], *, keep: int = 5) -> None:
     """Save *model* with its learned *tables*, replacing one of the same name; keep the cluster's last *keep*.
 
-    *tables* are named as in `LEARNED` and `featurestore.schemas.DETAILS`, with or without the cluster; one that is
+    *tables* are named as in `LEARNED` and `featurestore.schemas.DETAIL_TABLES`, with or without the cluster; one that is
     missing is empty. The model gets the next number. A promoted model takes the place of the one before, unless a
     person chose that one; the promoted one is never dropped.
     """
@@ -68,7 +68,7 @@ def save(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Table], 
         {"model": model.model, "cluster": model.cluster},
     ).fetchall()
     same = con.execute("SELECT model FROM models WHERE cluster = ? AND model = ?", [model.cluster, model.model])
-    _drop(con, model.cluster, [known for (known,) in same.fetchall()])
+    _delete_models(con, model.cluster, [known for (known,) in same.fetchall()])
     if answers:
         con.execute("UPDATE models SET promoted = false, chosen = false WHERE cluster = ?", [model.cluster])
     con.execute(
@@ -87,22 +87,22 @@ def save(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Table], 
             model.chosen and answers,
         ],
     )
-    fill(con, model.cluster, model.model, tables)
+    insert_tables(con, model.cluster, model.model, tables)
     old = con.execute(
         "SELECT model FROM models WHERE cluster = ? AND NOT promoted ORDER BY number DESC OFFSET ?",
         [model.cluster, max(0, keep - 1)],
     ).fetchall()
-    _drop(con, model.cluster, [name for (name,) in old])
+    _delete_models(con, model.cluster, [name for (name,) in old])
 
 
-def fill(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str, pa.Table]) -> None:
+def insert_tables(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str, pa.Table]) -> None:
     """Add rows of *model* to its *tables*; nobody reads them before the model itself is saved."""
     for name, rows in tables.items():
         columns = [column for column in rows.column_names if column != "cluster"]
         listed = ", ".join(f'"{column}"' for column in columns)
         con.register("learned", rows.select(columns))
         con.execute(
-            f"INSERT INTO {_PLACES[name]} (model, cluster, {listed}) SELECT ?, ?, {listed} FROM learned",
+            f"INSERT INTO {_MODEL_TABLES[name]} (model, cluster, {listed}) SELECT ?, ?, {listed} FROM learned",
             [model, cluster],
         )
         con.unregister("learned")
@@ -110,7 +110,7 @@ def fill(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str,
 
 def sweep(con: DuckDBPyConnection, cluster: str) -> None:
     """Delete the rows of models of *cluster* that were never saved."""
-    for place in _PLACES.values():
+    for place in _MODEL_TABLES.values():
         con.execute(
             f"""
             DELETE FROM {place} WHERE cluster = $cluster
@@ -120,7 +120,7 @@ def sweep(con: DuckDBPyConnection, cluster: str) -> None:
         )
 
 
-def saved(con: DuckDBPyConnection, cluster: str) -> list[Model]:
+def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:
     """Return the models of *cluster* that are kept, newest first."""
     rows = con.execute(
         """
@@ -131,32 +131,44 @@ def saved(con: DuckDBPyConnection, cluster: str) -> list[Model]:
         [cluster],
     ).fetchall()
     return [
-        Model(model, of, _utc(created), _utc(since), _utc(until), code, why, up, json.loads(metrics), number, chosen)
+        Model(
+            model,
+            of,
+            _to_utc(created),
+            _to_utc(since),
+            _to_utc(until),
+            code,
+            why,
+            up,
+            json.loads(metrics),
+            number,
+            chosen,
+        )
         for model, of, created, since, until, code, why, up, metrics, number, chosen in rows
     ]
 
 
-def promoted(con: DuckDBPyConnection, cluster: str) -> Model | None:
+def get_active_model(con: DuckDBPyConnection, cluster: str) -> Model | None:
     """Return the model that answers for *cluster*, or None before the first."""
-    return next((model for model in saved(con, cluster) if model.promoted), None)
+    return next((model for model in list_models(con, cluster) if model.promoted), None)
 
 
-def find(con: DuckDBPyConnection, cluster: str, which: str) -> Model:
+def find_model(con: DuckDBPyConnection, cluster: str, name_or_number: str) -> Model:
     """Return the saved model of *cluster* that *which* names or numbers; raises `BadInput` where there is none."""
-    known = saved(con, cluster)
+    known = list_models(con, cluster)
     for model in known:
-        if which in (model.model, str(model.number)):
+        if name_or_number in (model.model, str(model.number)):
             return model
     there = ", ".join(str(model.number) for model in known) or "none"
-    raise BadInput(f"model {which!r}: no such model of cluster {cluster}; there are {there}")
+    raise BadInput(f"model {name_or_number!r}: no such model of cluster {cluster}; there are {there}")
 
 
-def use(con: DuckDBPyConnection, cluster: str, model: str, *, chosen: bool = True) -> None:
+def activate_model(con: DuckDBPyConnection, cluster: str, model: str, *, chosen: bool = True) -> None:
     """Promote the saved *model* of *cluster*; raises `BadInput` where there is none of that name or number.
 
     *chosen*: a person wants this one, and no later one takes its place by itself.
     """
-    name = find(con, cluster, model).model
+    name = find_model(con, cluster, model).model
     con.execute(
         """
         UPDATE models SET promoted = (model = $model), chosen = ($chosen AND model = $model) WHERE cluster = $cluster
@@ -165,10 +177,10 @@ def use(con: DuckDBPyConnection, cluster: str, model: str, *, chosen: bool = Tru
     )
 
 
-def carry(con: DuckDBPyConnection, cluster: str, model: str, names: Sequence[str]) -> None:
+def copy_from_previous(con: DuckDBPyConnection, cluster: str, model: str, names: Sequence[str]) -> None:
     """Give *model* the rows that the newest model before it has in each of the tables *names*."""
     for name in names:
-        columns = ", ".join(f'"{column}"' for column in DETAILS[name].names)
+        columns = ", ".join(f'"{column}"' for column in DETAIL_TABLES[name].names)
         con.execute(
             f"""
             INSERT INTO {name} (model, cluster, {columns})
@@ -180,23 +192,25 @@ def carry(con: DuckDBPyConnection, cluster: str, model: str, names: Sequence[str
         )
 
 
-def table(con: DuckDBPyConnection, model: Model, name: str, given: Mapping[str, str] | None = None) -> pa.Table:
+def read_table(
+    con: DuckDBPyConnection, model: Model, name: str, filters: Mapping[str, str] | None = None
+) -> pa.Table:
     """Copy one table of *model*: the columns of `featurestore.snapshot.TABLES` or `DETAILS`, without the cluster.
 
     *given* values of columns choose the rows.
     """
-    names = DETAILS[name].names if name in DETAILS else TABLES[name].names
+    names = DETAIL_TABLES[name].names if name in DETAIL_TABLES else TABLES[name].names
     columns = ", ".join(f'"{column}"' for column in names if column != "cluster")
-    match = "".join(f' AND "{column}" = ?' for column in given or ())
-    query = f"SELECT {columns} FROM {_PLACES[name]} WHERE model = ? AND cluster = ?{match} ORDER BY ALL"
-    return arrow(con, query, [model.model, model.cluster, *(given or {}).values()])
+    match = "".join(f' AND "{column}" = ?' for column in filters or ())
+    query = f"SELECT {columns} FROM {_MODEL_TABLES[name]} WHERE model = ? AND cluster = ?{match} ORDER BY ALL"
+    return query_arrow(con, query, [model.model, model.cluster, *(filters or {}).values()])
 
 
-def _drop(con: DuckDBPyConnection, cluster: str, models: list[str]) -> None:
+def _delete_models(con: DuckDBPyConnection, cluster: str, models: list[str]) -> None:
     if models:
-        for place in ("models", *_PLACES.values()):
+        for place in ("models", *_MODEL_TABLES.values()):
             con.execute(f"DELETE FROM {place} WHERE cluster = ? AND model IN ?", [cluster, models])
 
 
-def _utc(time: datetime | None) -> Any:
+def _to_utc(time: datetime | None) -> Any:
     return None if time is None else time.astimezone(UTC)

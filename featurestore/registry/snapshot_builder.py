@@ -9,12 +9,12 @@ from typing import Any
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.registry.models import LEARNED
+from featurestore.registry.models import SNAPSHOT_TABLES
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import queries, regions
 
 #: Usage older than this says nothing about how busy a node is now.
-FRESH = timedelta(hours=1)
+MAX_USAGE_AGE = timedelta(hours=1)
 
 _NODES = """
 WITH latest AS (
@@ -55,7 +55,7 @@ UNION SELECT cluster FROM disks ORDER BY 1
 """
 
 
-def snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
+def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
     """Copy what is known at *at* out of the store.
 
     Nodes as last listed with their use of the last hour, pods that are alive, workflows, the promoted models of
@@ -63,34 +63,36 @@ def snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
     """
     models = con.execute("SELECT cluster, model, metrics FROM models WHERE promoted ORDER BY cluster").fetchall()
     found = {
-        "nodes": queries.arrow(con, _NODES, {"since": at - FRESH, "at": at}),
-        "placements": queries.arrow(con, _PLACEMENTS),
-        "workflows": queries.arrow(con, _WORKFLOWS),
-        "disks": queries.arrow(con, _DISKS),
-        "drives": queries.arrow(con, _DRIVES, {"since": at - FRESH, "at": at}),
-        "regions": regions.current(con),
-        "health": queries.health(con),
-        **{name: _learned(con, name, place) for name, place in LEARNED.items()},
+        "nodes": queries.query_arrow(con, _NODES, {"since": at - MAX_USAGE_AGE, "at": at}),
+        "placements": queries.query_arrow(con, _PLACEMENTS),
+        "workflows": queries.query_arrow(con, _WORKFLOWS),
+        "disks": queries.query_arrow(con, _DISKS),
+        "drives": queries.query_arrow(con, _DRIVES, {"since": at - MAX_USAGE_AGE, "at": at}),
+        "regions": regions.read_regions(con),
+        "health": queries.read_source_health(con),
+        **{name: _read_model_table(con, name, place) for name, place in SNAPSHOT_TABLES.items()},
     }
     tables = {name: found[name].select(schema.names).cast(schema) for name, schema in TABLES.items()}
     return Snapshot(
-        version=f"{at.astimezone(UTC):%Y%m%dT%H%M%SZ}-{_digest(tables)}",
+        version=f"{at.astimezone(UTC):%Y%m%dT%H%M%SZ}-{_content_digest(tables)}",
         created=at,
         clusters=tuple(cluster for (cluster,) in con.execute(_CLUSTERS).fetchall()),
         models={cluster: model for cluster, model, _ in models},
         attribution={cluster: json.loads(metrics).get("attribution", {}) for cluster, _, metrics in models},
         tables=tables,
-        learning={cluster: _said(told) for cluster, _, metrics in models if (told := json.loads(metrics))},
+        learning={
+            cluster: _training_metrics(told) for cluster, _, metrics in models if (told := json.loads(metrics))
+        },
     )
 
 
-def of_model(con: DuckDBPyConnection, cluster: str, model: str) -> Snapshot:
+def build_model_snapshot(con: DuckDBPyConnection, cluster: str, model: str) -> Snapshot:
     """Copy what the saved *model* of *cluster* says, and nothing else; it need not be promoted."""
     chosen = "m.cluster = $cluster AND m.model = $model"
     given = {"cluster": cluster, "model": model}
     [[created, text]] = con.execute(f"SELECT created, metrics FROM models AS m WHERE {chosen}", given).fetchall()
     metrics = json.loads(text)
-    found = {name: _learned(con, name, place, chosen, given) for name, place in LEARNED.items()}
+    found = {name: _read_model_table(con, name, place, chosen, given) for name, place in SNAPSHOT_TABLES.items()}
     return Snapshot(
         version=model,
         created=created,
@@ -101,11 +103,11 @@ def of_model(con: DuckDBPyConnection, cluster: str, model: str) -> Snapshot:
             name: found[name].select(schema.names).cast(schema) if name in found else schema.empty_table()
             for name, schema in TABLES.items()
         },
-        learning={cluster: _said(metrics)},
+        learning={cluster: _training_metrics(metrics)},
     )
 
 
-def _learned(
+def _read_model_table(
     con: DuckDBPyConnection,
     name: str,
     place: str,
@@ -115,19 +117,19 @@ def _learned(
     """A learned table of the promoted models, or of those *chosen*; regions stand in it as victims alone."""
     function = "aggressor" if name == "pairs" else "function"
     columns = ", ".join(f'p."{column}"' for column in TABLES[name].names)
-    return queries.arrow(
+    return queries.query_arrow(
         con,
         f"""
         SELECT {columns} FROM {place} AS p
         JOIN (SELECT cluster, model FROM models AS m WHERE {chosen}) AS m
             ON m.cluster = p.cluster AND m.model = p.model
-        WHERE NOT starts_with(p.{function}, '{regions.PREFIX}') ORDER BY ALL
+        WHERE NOT starts_with(p.{function}, '{regions.REGION_PREFIX}') ORDER BY ALL
         """,
         given or {},
     )
 
 
-def _said(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]:
+def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]:
     """What a model says of itself, flat: bins of its calibration are keyed ``status/number``."""
     found = {name: dict(metrics[name]) for name in ("drift", "distance") if metrics.get(name)}
     for status, told in metrics.get("calibration", {}).items():
@@ -139,7 +141,7 @@ def _said(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]:
     return found
 
 
-def _digest(tables: Mapping[str, pa.Table]) -> str:
+def _content_digest(tables: Mapping[str, pa.Table]) -> str:
     digest = hashlib.blake2b(digest_size=4)
     for name in sorted(tables):
         sink = pa.BufferOutputStream()

@@ -29,36 +29,36 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
 
-from featurestore.arrow import codes, distinct, named
-from featurestore.snapshot import FUNCTIONS, TABLES, Column, Snapshot
-from pipeline.errors import NOT_JSON, BadInput
+from featurestore.arrow import from_codes, to_codes, unique_strings
+from featurestore.snapshot import FUNCTION_COLUMNS, TABLES, Column, Snapshot
+from pipeline.errors import JSON_ERRORS, BadInput
 
 _log = structlog.get_logger(__name__)
 
-_SUFFIX: Final = ".copy"
+_COPY_SUFFIX: Final = ".copy"
 #: What was written aside and not since so many seconds nobody will finish any more.
-_LEFT: Final = 3600.0
+_STALE_TEMP_FILE_S: Final = 3600.0
 
 
-class CutOff(OSError):
+class TruncatedFile(OSError):
     """A file gave fewer bytes than it should have."""
 
 
-def content(file: FileIO, size: int, directory: Path | None, name: str) -> pa.Buffer:
+def _read_content(file: FileIO, size: int, directory: Path | None, name: str) -> pa.Buffer:
     """Return the *size* bytes of *file*, of which a copy is kept as *name* in *directory*, and mapped.
 
     Processes with one *directory*, which is theirs alone, map the same pages. Without one, or where it takes no
     copy, the bytes are in this process's own memory. Raises `CutOff` and what reading raises.
     """
     if directory is not None:
-        kept = directory / f"{name}{_SUFFIX}"
+        kept = directory / f"{name}{_COPY_SUFFIX}"
         try:
-            if not _there(kept, size):
+            if not _has_size(kept, size):
                 kept.unlink(missing_ok=True)
-                _copy(file, size, kept)
+                _create_copy(file, size, kept)
             with pa.memory_map(str(kept)) as source:
                 return source.read_buffer()
-        except CutOff:
+        except TruncatedFile:
             raise
         except OSError as error:
             _log.warning("no copy to share, this process has one of its own", file=str(kept), error=str(error))
@@ -68,56 +68,56 @@ def content(file: FileIO, size: int, directory: Path | None, name: str) -> pa.Bu
     taken = 0
     while taken < size:
         if not (more := file.readinto(whole[taken:])):
-            raise CutOff(f"ends after {taken} of {size} bytes")
+            raise TruncatedFile(f"ends after {taken} of {size} bytes")
         taken += more
     return buffer
 
 
-def copies(directory: Path) -> list[Path]:
+def list_copies(directory: Path) -> list[Path]:
     """Return the copies that are kept in *directory*, the newest first."""
     found: list[tuple[float, Path]] = []
-    for each in directory.glob(f"*{_SUFFIX}"):
+    for each in directory.glob(f"*{_COPY_SUFFIX}"):
         with suppress(OSError):  # another process may have tidied up
             found.append((each.stat().st_mtime, each))
     return [path for _, path in sorted(found, reverse=True)]
 
 
-def keep(directory: Path, name: str) -> None:
+def _delete_other_copies(directory: Path, name: str) -> None:
     """Delete all copies in *directory* but that of *name*; whoever has mapped one keeps it."""
-    for each in copies(directory):
-        if each.name != f"{name}{_SUFFIX}":
+    for each in list_copies(directory):
+        if each.name != f"{name}{_COPY_SUFFIX}":
             each.unlink(missing_ok=True)
-    tidy(directory, f"*{_SUFFIX}.*")
+    _delete_stale_temp_files(directory, f"*{_COPY_SUFFIX}.*")
 
 
-def forget(directory: Path, name: str) -> None:
+def _delete_copy(directory: Path, name: str) -> None:
     """Delete the copy of *name*, which turned out to be damaged: the next process makes a new one."""
-    (directory / f"{name}{_SUFFIX}").unlink(missing_ok=True)
+    (directory / f"{name}{_COPY_SUFFIX}").unlink(missing_ok=True)
 
 
-def tidy(directory: Path, pattern: str) -> None:
+def _delete_stale_temp_files(directory: Path, pattern: str) -> None:
     """Delete what processes that were killed have left aside in *directory*: it ends in their number."""
     for left in directory.glob(pattern):
         with suppress(OSError):
-            if left.suffix[1:].isdecimal() and time.time() - left.stat().st_mtime > _LEFT:
+            if left.suffix[1:].isdecimal() and time.time() - left.stat().st_mtime > _STALE_TEMP_FILE_S:
                 left.unlink()
 
 
-def _there(kept: Path, size: int) -> bool:
+def _has_size(kept: Path, size: int) -> bool:
     try:
         return kept.stat().st_size == size
     except FileNotFoundError:
         return False
 
 
-def _copy(file: FileIO, size: int, kept: Path) -> None:
+def _create_copy(file: FileIO, size: int, kept: Path) -> None:
     aside = kept.with_name(f"{kept.name}.{os.getpid()}")
     file.seek(0)
     try:
         with aside.open("wb") as out:
             shutil.copyfileobj(file, out, 1 << 20)
             if out.tell() != size:
-                raise CutOff(f"ends after {out.tell()} of {size} bytes")
+                raise TruncatedFile(f"ends after {out.tell()} of {size} bytes")
         # Not renamed: of two that begin at once the second would put another file in the place of the first's.
         with suppress(FileExistsError):
             kept.hardlink_to(aside)
@@ -127,7 +127,7 @@ def _copy(file: FileIO, size: int, kept: Path) -> None:
 
 _MAGIC = b"COLOSNP2"
 #: Bytes before the header.
-_FIRST: Final = 24
+_PREAMBLE_BYTES: Final = 24
 _ALIGN = 64
 #: What numbers of a column may be.
 _KINDS: Final = ("|b1", "|i1", "|u1", "<i4", "<u4", "<i8", "<u8", "<f8")
@@ -149,7 +149,7 @@ class _Header(msgspec.Struct, frozen=True):
     laid: dict[str, dict[str, tuple[int, int, str]]] = {}
 
 
-def write(snapshot: Snapshot, path: Path, lay: Lay = lambda coded: {}) -> None:
+def write_snapshot(snapshot: Snapshot, path: Path, lay: Lay = lambda coded: {}) -> None:
     """Publish *snapshot* at *path*: written aside, synced, then renamed, so that a reader never sees half of it.
 
     Behind its tables are the columns that *lay* makes of them.
@@ -165,7 +165,7 @@ def write(snapshot: Snapshot, path: Path, lay: Lay = lambda coded: {}) -> None:
         return at, buffer.size
 
     offsets, tables = {}, {}
-    for name, table in _coded(snapshot).items():
+    for name, table in _encode_tables(snapshot).items():
         sink = pa.BufferOutputStream()
         with pa.ipc.new_file(sink, table.schema) as writer:
             writer.write_table(table)
@@ -189,7 +189,7 @@ def write(snapshot: Snapshot, path: Path, lay: Lay = lambda coded: {}) -> None:
             laid,
         )
     )
-    start = _start(len(header))
+    start = _body_offset(len(header))
     head = b"".join((_MAGIC, *(number.to_bytes(8, "little") for number in (len(header), zlib.crc32(header))), header))
     aside = path.with_name(f".{path.name}.{os.getpid()}")
     try:
@@ -204,29 +204,29 @@ def write(snapshot: Snapshot, path: Path, lay: Lay = lambda coded: {}) -> None:
         aside.replace(path)
     finally:
         aside.unlink(missing_ok=True)
-    tidy(path.parent, f".{escape(path.name)}.*")
+    _delete_stale_temp_files(path.parent, f".{escape(path.name)}.*")
 
 
-def _coded(snapshot: Snapshot) -> dict[str, pa.Table]:
+def _encode_tables(snapshot: Snapshot) -> dict[str, pa.Table]:
     """Return the tables in one piece each, all names of functions by one dictionary.
 
     Its codes are then the numbers that functions have where a cluster is alone, and are read where they lie.
     """
     tables = {name: snapshot.tables[name].cast(schema) for name, schema in TABLES.items()}
-    functions = distinct(*(tables[table][column] for table, column in FUNCTIONS))
+    functions = unique_strings(*(tables[table][column] for table, column in FUNCTION_COLUMNS))
     functions = pa.concat_arrays([functions.filter(pc.not_equal(functions, "")), pa.array([""])])
-    for table, column in FUNCTIONS:
+    for table, column in FUNCTION_COLUMNS:
         field = TABLES[table].field(column)
         if pa.types.is_dictionary(field.type):
             at = TABLES[table].get_field_index(column)
-            numbers = codes(tables[table][column], functions)
-            tables[table] = tables[table].set_column(at, field, named(numbers, functions))
+            numbers = to_codes(tables[table][column], functions)
+            tables[table] = tables[table].set_column(at, field, from_codes(numbers, functions))
     return {name: table.unify_dictionaries().combine_chunks() for name, table in tables.items()}
 
 
-def _start(length: int) -> int:
+def _body_offset(length: int) -> int:
     """Return where what follows a header of *length* bytes begins."""
-    return -(-(_FIRST + length) // _ALIGN) * _ALIGN
+    return -(-(_PREAMBLE_BYTES + length) // _ALIGN) * _ALIGN
 
 
 def _checksum(parts: Iterable[tuple[int, pa.Buffer]]) -> int:
@@ -237,7 +237,7 @@ def _checksum(parts: Iterable[tuple[int, pa.Buffer]]) -> int:
     return sum_
 
 
-def load(path: Path, directory: Path | None = None) -> Snapshot:
+def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
     """Read the snapshot at *path*; raises `BadInput` naming the file where it is none or damaged.
 
     Whatever becomes of the file, the snapshot stays what it is: it lies in this process's own memory or, for
@@ -247,15 +247,15 @@ def load(path: Path, directory: Path | None = None) -> Snapshot:
         raise BadInput(f"{path}: is a pipe or a device, not a snapshot")
     try:
         with path.open("rb", buffering=0) as file:
-            header, start, called = _head(path, file)
+            header, start, called = _read_header(path, file)
             if (size := os.fstat(file.fileno()).st_size) != start + header.size:
                 raise BadInput(f"{path}: is damaged: it has {size} bytes of {start + header.size}")
             for _ in range(1 if directory is None else 2):  # a copy may be what is damaged: then from a new one
-                whole = content(file, size, directory, called)
+                whole = _read_content(file, size, directory, called)
                 if zlib.crc32(whole.slice(start)) == header.checksum:
                     break
                 if directory is not None:
-                    forget(directory, called)
+                    _delete_copy(directory, called)
             else:
                 raise BadInput(f"{path}: is damaged: its content is not what was written (CRC-32)")
         tables = {
@@ -272,7 +272,7 @@ def load(path: Path, directory: Path | None = None) -> Snapshot:
             }
             for cluster, columns in header.laid.items()
         }
-    except NOT_JSON:
+    except JSON_ERRORS:
         raise BadInput(f"{path}: cannot be read as a snapshot: its head is damaged") from None
     except OSError as error:
         said = error.strerror or str(error).splitlines()[0]
@@ -283,7 +283,7 @@ def load(path: Path, directory: Path | None = None) -> Snapshot:
         if name not in tables or not tables[name].schema.equals(schema):
             raise BadInput(f"{path}: table {name} is not of this version (colocate learn publishes a new one)")
     if directory is not None:
-        keep(directory, called)
+        _delete_other_copies(directory, called)
     return Snapshot(
         header.version,
         header.created,
@@ -296,17 +296,17 @@ def load(path: Path, directory: Path | None = None) -> Snapshot:
     )
 
 
-def former(directory: Path) -> Snapshot | None:
+def load_last_copy(directory: Path) -> Snapshot | None:
     """Return the snapshot that processes with this *directory* read last, where a copy is left."""
-    for copy in copies(directory):
+    for copy in list_copies(directory):
         with suppress(BadInput):
-            return load(copy, directory)
+            return load_snapshot(copy, directory)
     return None
 
 
-def _head(path: Path, file: FileIO) -> tuple[_Header, int, str]:
+def _read_header(path: Path, file: FileIO) -> tuple[_Header, int, str]:
     """Return the header of *file*, where that which follows begins, and a name that says what is in it."""
-    first = file.read(_FIRST)
+    first = file.read(_PREAMBLE_BYTES)
     if first[:8] != _MAGIC:
         raise BadInput(f"{path}: not a snapshot of this version (colocate learn publishes one)")
     length, checksum = (int.from_bytes(first[at : at + 8], "little") for at in (8, 16))
@@ -315,4 +315,4 @@ def _head(path: Path, file: FileIO) -> tuple[_Header, int, str]:
     encoded = file.read(length)
     if len(encoded) < length or zlib.crc32(encoded) != checksum:
         raise BadInput(f"{path}: is damaged: its head is not what was written (CRC-32)")
-    return msgspec.json.decode(encoded, type=_Header), _start(length), f"{checksum:08x}-{length}"
+    return msgspec.json.decode(encoded, type=_Header), _body_offset(length), f"{checksum:08x}-{length}"

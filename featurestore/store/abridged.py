@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import structs
 
-from featurestore.store.decisions import Decision, Line
+from featurestore.store.decisions import Decision, RawDecision
 
 #: Names as short as these may stand in a document by chance: such decisions are written whole.
 _SHORT: Final = 32
@@ -57,7 +57,7 @@ class Abridging:
         return structs.replace(decision, document=document)
 
 
-def whole(lines: Iterable[Line | None]) -> Iterator[Line | None]:
+def whole(lines: Iterable[RawDecision | None]) -> Iterator[RawDecision | None]:
     """Yield the decisions of one file with their documents; None for one that is none, or whose document is lost."""
     documents: dict[str, tuple[bytes, bytes]] = {}
     for line in lines:

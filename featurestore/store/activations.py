@@ -30,25 +30,25 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
-from featurestore.schemas import USE
-from featurestore.store.queries import arrow
-from pipeline.errors import NOT_JSON, BadInput
-from pipeline.records import Refusal
+from featurestore.schemas import RESOURCE_USAGE
+from featurestore.store.queries import query_arrow
+from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.records import Rejection
 
 #: Verdict on a record that is understood but no workload.
-NOISE = "health action"
+HEALTH_CHECK_VERDICT = "health action"
 
 #: So many refused records are told one by one.
-_TOLD = 5
+_MAX_REPORTED_REJECTIONS = 5
 
 # The reader's own limit of one record, raised where one is longer; it takes a multiple of that in memory.
-_OBJECT = 16 << 20
+_MAX_RECORD_BYTES = 16 << 20
 
 _BOM = b"\xef\xbb\xbf"
 
 # ignore_errors: a field of a wrong kind becomes null and the record is judged by what is left of it; text that is no
 # JSON is an error all the same.
-_RECORDS = """
+_READ_RECORDS = """
 SELECT * FROM read_json(?, columns = {
     activationId: 'VARCHAR', namespace: 'VARCHAR', name: 'VARCHAR', version: 'VARCHAR',
     "start": 'BIGINT', "end": 'BIGINT', duration: 'DOUBLE', statusCode: 'INTEGER',
@@ -59,7 +59,7 @@ SELECT * FROM read_json(?, columns = {
 """
 
 # Years 1 to 9999 are what a datetime holds.
-_FACTS = """
+_EXTRACT_FIELDS = """
 WITH listed AS (
     SELECT *, list_transform(annotations, lambda a: a."key") AS k,
         list_transform(annotations, lambda a: a."value") AS v
@@ -97,14 +97,14 @@ SELECT activationId AS activation_id, coalesce(path, namespace || '/' || nullif(
 FROM limited
 """
 
-_GIVEN = """
+_SELECT_IMPORTED = """
 SELECT activation_id, function, version, kind, epoch_us("start") AS start_us, epoch_us("end") AS end_us, duration_ms,
     init_ms, wait_ms, status_code, memory_mb, timeout_ms, concurrency, composite, caused_by, node, pod, node_type
 FROM given
 """
 
 # No limit is longer than the years that there are, and none is no time at all.
-_JUDGED = """
+_VALIDATE = """
 WITH facts AS (
     SELECT * REPLACE (CASE WHEN timeout_ms BETWEEN 1 AND 315537897600000 THEN timeout_ms END AS timeout_ms)
     FROM told
@@ -132,8 +132,8 @@ FROM facts
 """
 
 
-def _staged(records: str) -> str:
-    return f"WITH records AS ({records}), told AS ({_FACTS}) SELECT * FROM ({_JUDGED})"
+def _staging_query(records: str) -> str:
+    return f"WITH records AS ({records}), told AS ({_EXTRACT_FIELDS}) SELECT * FROM ({_VALIDATE})"
 
 
 def stage_files(con: DuckDBPyConnection, files: Sequence[Path]) -> None:
@@ -143,16 +143,16 @@ def stage_files(con: DuckDBPyConnection, files: Sequence[Path]) -> None:
     `pipeline.schemas.ACTIVATIONS` and ``verdict``: null, `NOISE`, or why the record is refused.
     Raises `BadInput` naming a file that holds no records at all, such as half a page.
     """
-    create = f"CREATE OR REPLACE TEMP TABLE staged AS {_staged(_RECORDS)}"
+    create = f"CREATE OR REPLACE TEMP TABLE staged AS {_staging_query(_READ_RECORDS)}"
     try:
-        form = "newline_delimited" if all(map(_a_record_a_line, files)) else "array"
-        con.execute(create, [[_literal(file) for file in files], form, _OBJECT])
+        form = "newline_delimited" if all(map(_is_json_lines, files)) else "array"
+        con.execute(create, [[_escape_glob(file) for file in files], form, _MAX_RECORD_BYTES])
     except duckdb.InvalidInputException:
         # One text the reader cannot take, such as half a surrogate, must cost only its own record.
         with tempfile.TemporaryDirectory() as aside:
             lines = Path(aside) / "records.json"
             refused, longest = _salvage(con, files, lines)
-            con.execute(create, [[_literal(lines)], "newline_delimited", max(_OBJECT, longest)])
+            con.execute(create, [[_escape_glob(lines)], "newline_delimited", max(_MAX_RECORD_BYTES, longest)])
         if refused:
             con.execute(
                 "INSERT INTO staged (verdict, composite) SELECT 'no JSON that can be kept', false FROM range(?)",
@@ -163,37 +163,41 @@ def stage_files(con: DuckDBPyConnection, files: Sequence[Path]) -> None:
 def stage_rows(con: DuckDBPyConnection, rows: pa.Table) -> None:
     """Take *rows* (`pipeline.schemas.ACTIVATIONS`) into ``staged`` as `stage_files` does."""
     con.register("given", rows)
-    con.execute(f"CREATE OR REPLACE TEMP TABLE staged AS WITH told AS ({_GIVEN}) SELECT * FROM ({_JUDGED})")
+    con.execute(
+        f"CREATE OR REPLACE TEMP TABLE staged AS WITH told AS ({_SELECT_IMPORTED}) SELECT * FROM ({_VALIDATE})"
+    )
     con.unregister("given")
 
 
-def refusals(con: DuckDBPyConnection, files: Sequence[Path]) -> tuple[Refusal, ...]:
+def find_rejections(con: DuckDBPyConnection, files: Sequence[Path]) -> tuple[Rejection, ...]:
     """Return the first records of *files* that are refused: each is read again, since to keep with every record where
     it came from would cost all of them."""
-    found: list[Refusal] = []
+    found: list[Rejection] = []
     for file in files:
         stage_files(con, [file])
         asked = (
             "SELECT rowid + 1, activation_id, verdict FROM staged WHERE verdict IS NOT NULL AND verdict <> ?"
             " ORDER BY rowid LIMIT ?"
         )
-        for number, name, why in con.execute(asked, [NOISE, _TOLD - len(found)]).fetchall():
-            found.append(Refusal(f"{file}, {f'activation {name[:60]}' if name else f'record {number}'}", why))
-        if len(found) == _TOLD:
+        for number, name, why in con.execute(
+            asked, [HEALTH_CHECK_VERDICT, _MAX_REPORTED_REJECTIONS - len(found)]
+        ).fetchall():
+            found.append(Rejection(f"{file}, {f'activation {name[:60]}' if name else f'record {number}'}", why))
+        if len(found) == _MAX_REPORTED_REJECTIONS:
             break
     return tuple(found)
 
 
-def _literal(file: Path) -> str:
+def _escape_glob(file: Path) -> str:
     """Return the name of *file* as the reader takes it, which would look for others by some signs in it."""
     return re.sub(r"[*?[]", r"[\g<0>]", str(file))
 
 
-def _a_record_a_line(file: Path) -> bool:
+def _is_json_lines(file: Path) -> bool:
     with file.open("rb") as content:
         try:
             return isinstance(msgspec.json.decode(content.readline().removeprefix(_BOM)), dict)
-        except NOT_JSON:
+        except JSON_ERRORS:
             return False
 
 
@@ -205,7 +209,7 @@ def _salvage(con: DuckDBPyConnection, files: Sequence[Path], lines: Path) -> tup
     refused = longest = 0
     with lines.open("w", encoding="utf-8") as out:
         for file in files:
-            texts = [text.encode("utf-8", "backslashreplace").decode() for text in _records(file)]
+            texts = [text.encode("utf-8", "backslashreplace").decode() for text in _split_records(file)]
             [[valid]] = con.execute(
                 "SELECT list_transform(?::VARCHAR[], lambda t: json_valid(t))", [texts]
             ).fetchall()
@@ -215,7 +219,7 @@ def _salvage(con: DuckDBPyConnection, files: Sequence[Path], lines: Path) -> tup
     return refused, longest
 
 
-def _records(file: Path) -> Iterable[str]:
+def _split_records(file: Path) -> Iterable[str]:
     """Take *file* apart into its records, each on one line; bytes that are no UTF-8 become text that is no JSON."""
     text = file.read_bytes().removeprefix(_BOM).decode("utf-8", "surrogateescape")
     if not text.strip():
@@ -231,28 +235,31 @@ def _records(file: Path) -> Iterable[str]:
 
 #: Rows that one transaction writes at most: a whole row group of DuckDB, which is compressed as it comes; of less all
 #: is compressed again with each transaction.
-PART = 122_880
+USAGE_ROWS_PER_TRANSACTION = 122_880
 
-_COLUMNS = ", ".join(f'"{name}"' for name in USE.names)
+_USAGE_COLUMNS = ", ".join(f'"{name}"' for name in RESOURCE_USAGE.names)
 
 
-def parts(rows: pa.Table) -> list[pa.Table]:
+def split_resource_usage(rows: pa.Table) -> list[pa.Table]:
     """Return *rows* (`used.USE`) as parts that are written one at a time; at least one, which may be empty."""
-    return [rows.slice(at, PART) for at in range(0, max(1, rows.num_rows), PART)]
+    return [
+        rows.slice(at, USAGE_ROWS_PER_TRANSACTION)
+        for at in range(0, max(1, rows.num_rows), USAGE_ROWS_PER_TRANSACTION)
+    ]
 
 
-def write(con: DuckDBPyConnection, cluster: str, rows: pa.Table) -> int:
+def write_resource_usage(con: DuckDBPyConnection, cluster: str, rows: pa.Table) -> int:
     """Write *rows* (`used.USE`); return how many were new or said something else than before."""
     if rows.num_rows == 0:
         return 0
     span = pc.min_max(rows["start"]).as_py()  # as values, so that blocks of other times are not even read
     con.register("measured", rows)
-    kept = _others_replaced(con, cluster, span) if _any(con, cluster, span) else False
+    kept = _delete_changed_usage(con, cluster, span) if _has_usage_in(con, cluster, span) else False
     left = "ANTI JOIN (SELECT activation_id FROM known WHERE same) AS kept USING (activation_id)" if kept else ""
     row = con.execute(
         f"""
-        INSERT INTO activation_use (cluster, {_COLUMNS})
-        SELECT $cluster, {_COLUMNS} FROM measured {left}
+        INSERT INTO activation_use (cluster, {_USAGE_COLUMNS})
+        SELECT $cluster, {_USAGE_COLUMNS} FROM measured {left}
         """,
         {"cluster": cluster},
     ).fetchone()
@@ -261,19 +268,19 @@ def write(con: DuckDBPyConnection, cluster: str, rows: pa.Table) -> int:
     return int(row[0]) if row is not None else 0
 
 
-def _any(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
+def _has_usage_in(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
     """Return whether anything is known of the time of *span*: most rows are new, and of new times."""
     query = 'SELECT 1 FROM activation_use WHERE cluster = $cluster AND "start" BETWEEN $min AND $max LIMIT 1'
     return bool(con.execute(query, {"cluster": cluster, **span}).fetchall())
 
 
-def _others_replaced(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
+def _delete_changed_usage(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
     """Delete what is known otherwise than ``measured`` says; list in ``known`` what is the same, and return whether
     any is."""
     con.execute(
         f"""
         CREATE OR REPLACE TEMP TABLE known AS
-        SELECT u.rowid AS place, u.activation_id, ({_row("u")}) IS NOT DISTINCT FROM ({_row("measured")}) AS same
+        SELECT u.rowid AS place, u.activation_id, ({_qualified_usage_columns("u")}) IS NOT DISTINCT FROM ({_qualified_usage_columns("measured")}) AS same
         FROM activation_use AS u, measured WHERE u.cluster = $cluster AND u."start" BETWEEN $min AND $max
             AND u.activation_id = measured.activation_id
         """,
@@ -285,7 +292,7 @@ def _others_replaced(con: DuckDBPyConnection, cluster: str, span: Mapping[str, d
     return bool(same)
 
 
-def touched(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime | None:
+def earliest_end_collected_since(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime | None:
     """Return the earliest end of the activations that were collected at *since* or later; None where none was."""
     row = con.execute(
         'SELECT min(coalesce("end", "start")) FROM activations WHERE cluster = ? AND collected >= ?', [cluster, since]
@@ -293,9 +300,11 @@ def touched(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime 
     return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
 
 
-def runs(con: DuckDBPyConnection, cluster: str, function: str, since: datetime, limit: int = 500_000) -> pa.Table:
+def read_function_intervals(
+    con: DuckDBPyConnection, cluster: str, function: str, since: datetime, limit: int = 500_000
+) -> pa.Table:
     """Copy when and where *function* ran since then, on certain nodes, the last *limit* runs: node, start, end."""
-    return arrow(
+    return query_arrow(
         con,
         """
         SELECT node, "start", "end" FROM activation_use
@@ -306,5 +315,5 @@ def runs(con: DuckDBPyConnection, cluster: str, function: str, since: datetime, 
     )
 
 
-def _row(table: str) -> str:
-    return ", ".join(f'{table}."{name}"' for name in USE.names)
+def _qualified_usage_columns(table: str) -> str:
+    return ", ".join(f'{table}."{name}"' for name in RESOURCE_USAGE.names)

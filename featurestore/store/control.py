@@ -24,19 +24,19 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from featurestore.store import migrations
-from pipeline.errors import NOT_JSON, BadInput, ColocationError, Permanent, Temporary
+from pipeline.errors import JSON_ERRORS, BadInput, ColocationError, PermanentError, TemporaryError
 
 T = TypeVar("T")
 
-_FOLDER = "control"
+_MIGRATIONS_FOLDER = "control"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-class Conflict(ColocationError):
+class RevisionConflictError(ColocationError):
     """A document was changed by somebody else since it was read."""
 
 
-class Control:
+class ControlStore:
     """The SQLite file at *path*, which is created and migrated when it is first used.
 
     *deadline* is how long to wait while others write. Holds nothing between calls; may be shared by threads.
@@ -75,13 +75,15 @@ class Control:
                     return result
             except sqlite3.OperationalError as error:
                 # SQLite's own waiting does not cover the change to a write-ahead log and stale reads.
-                if not _busy(error):
-                    raise self._explained(error) from error
+                if not _is_busy(error):
+                    raise self._translate_error(error) from error
                 if time.monotonic() + pause > until:
                     waited = f"{self.deadline.total_seconds():g} s"
-                    raise Temporary("control", "locked", f"{self.path}: locked for longer than {waited}") from error
+                    raise TemporaryError(
+                        "control", "locked", f"{self.path}: locked for longer than {waited}"
+                    ) from error
             except sqlite3.DatabaseError as error:
-                raise self._explained(error) from error
+                raise self._translate_error(error) from error
             time.sleep(random.uniform(pause / 2, pause))
             pause = min(pause * 1.5, 0.1)
 
@@ -96,7 +98,7 @@ class Control:
         return con
 
     def _migrate(self, con: sqlite3.Connection) -> None:
-        newest = migrations.newest(_FOLDER)
+        newest = migrations.latest_version(_MIGRATIONS_FOLDER)
         [at] = con.execute("PRAGMA user_version").fetchone()
         if at == newest:
             return
@@ -105,9 +107,9 @@ class Control:
             [at] = con.execute("PRAGMA user_version").fetchone()  # another process may have been faster
             if at > newest:
                 raise BadInput(f"{self.path}: written by a newer version (schema {at}, this one knows {newest})")
-            for number, script in migrations.scripts(_FOLDER):
+            for number, script in migrations.load_scripts(_MIGRATIONS_FOLDER):
                 if number > at:
-                    for statement in _statements(script):
+                    for statement in _split_statements(script):
                         con.execute(statement)
                     con.execute(f"PRAGMA user_version = {number:d}")
             con.execute("COMMIT")
@@ -116,7 +118,7 @@ class Control:
                 con.execute("ROLLBACK")
             raise
 
-    def _explained(self, error: sqlite3.DatabaseError) -> ColocationError:
+    def _translate_error(self, error: sqlite3.DatabaseError) -> ColocationError:
         if self.path.is_dir():
             return BadInput(f"{self.path}: is a directory, not an SQLite file")
         if not self.path.parent.is_dir():
@@ -128,14 +130,14 @@ class Control:
             return BadInput(f"{self.path}: a damaged SQLite database")
         if "unable to open" in text or "readonly" in text:
             return BadInput(f"{self.path}: cannot be opened for writing")
-        return Permanent("control", "io", f"{self.path}: {text}")
+        return PermanentError("control", "io", f"{self.path}: {text}")
 
 
-def _busy(error: sqlite3.OperationalError) -> bool:
+def _is_busy(error: sqlite3.OperationalError) -> bool:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 
 
-def _statements(script: str) -> Iterator[str]:
+def _split_statements(script: str) -> Iterator[str]:
     """Split *script* where a statement is complete: executescript would commit the transaction around it."""
     statement = ""
     for part in script.splitlines(keepends=True):
@@ -156,56 +158,56 @@ class Document:
     revision: int
 
 
-def put(
+def put_document(
     con: sqlite3.Connection, kind: str, name: str, body: object, at: datetime, *, expected: int | None = None
 ) -> int:
     """Write a document and return its new revision.
 
     *expected* is the revision that was read, 0 for none: raises `Conflict` where it is another by now.
     """
-    known = get(con, kind, name)
+    known = get_document(con, kind, name)
     revision = 0 if known is None else known.revision
     if expected is not None and expected != revision:
-        raise Conflict(f"{kind} {name}: changed meanwhile (revision {revision}, not {expected})")
+        raise RevisionConflictError(f"{kind} {name}: changed meanwhile (revision {revision}, not {expected})")
     con.execute(
         """
         INSERT INTO documents (kind, name, body, updated, revision) VALUES (?, ?, ?, ?, ?)
         ON CONFLICT (kind, name) DO UPDATE
         SET body = excluded.body, updated = excluded.updated, revision = excluded.revision
         """,
-        [kind, name, json.dumps(body, allow_nan=False), microseconds(at), revision + 1],
+        [kind, name, json.dumps(body, allow_nan=False), to_microseconds(at), revision + 1],
     )
     return revision + 1
 
 
-def get(con: sqlite3.Connection, kind: str, name: str) -> Document | None:
+def get_document(con: sqlite3.Connection, kind: str, name: str) -> Document | None:
     """Return the document, or None."""
-    return next(_documents(con, "WHERE kind = ? AND name = ?", [kind, name]), None)
+    return next(_select_documents(con, "WHERE kind = ? AND name = ?", [kind, name]), None)
 
 
-def listed(con: sqlite3.Connection, kind: str) -> list[Document]:
+def list_documents(con: sqlite3.Connection, kind: str) -> list[Document]:
     """Return the documents of *kind*, in order of name."""
-    return list(_documents(con, "WHERE kind = ? ORDER BY name", [kind]))
+    return list(_select_documents(con, "WHERE kind = ? ORDER BY name", [kind]))
 
 
-def delete(con: sqlite3.Connection, kind: str, name: str) -> bool:
+def delete_document(con: sqlite3.Connection, kind: str, name: str) -> bool:
     """Remove the document; returns whether there was one."""
     return con.execute("DELETE FROM documents WHERE kind = ? AND name = ?", [kind, name]).rowcount > 0
 
 
-def microseconds(at: datetime) -> int:
+def to_microseconds(at: datetime) -> int:
     """Return *at* (aware) as the store keeps times."""
     return (at - _EPOCH) // timedelta(microseconds=1)
 
 
-def _documents(con: sqlite3.Connection, where: str, values: list[str]) -> Iterator[Document]:
+def _select_documents(con: sqlite3.Connection, where: str, values: list[str]) -> Iterator[Document]:
     for kind, name, body, updated, revision in con.execute(
         f"SELECT kind, name, body, updated, revision FROM documents {where}", values
     ):
         yield Document(kind, name, json.loads(body), _EPOCH + timedelta(microseconds=updated), revision)
 
 
-def setting(con: sqlite3.Connection, key: str) -> str | None:
+def get_setting(con: sqlite3.Connection, key: str) -> str | None:
     """Return the value of a setting, or None."""
     row = con.execute("SELECT value FROM settings WHERE key = ?", [key]).fetchone()
     return None if row is None else str(row[0])
@@ -218,19 +220,19 @@ def set_setting(con: sqlite3.Connection, key: str, value: str) -> None:
     )
 
 
-_CHANGES: Final = "resources.changes"
+_CHANGE_COUNTER_KEY: Final = "resources.changes"
 
 
-class Missing(ColocationError):
+class ItemNotFoundError(ColocationError):
     """The item, or one of its parents, does not exist."""
 
 
-class Taken(ColocationError):
+class ItemConflictError(ColocationError):
     """The item exists already, or something else stands in the way of the change."""
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class TreeItem:
     """One item: its *path*, and its *body* as plain JSON values."""
 
     path: str
@@ -242,93 +244,95 @@ class Item:
         return self.path.rpartition("/")[2]
 
 
-def add(con: sqlite3.Connection, parent: str, collection: str, path: str, body: object, at: datetime) -> None:
+def add_item(con: sqlite3.Connection, parent: str, collection: str, path: str, body: object, at: datetime) -> None:
     """Create an item below *parent* ("" for none); raises `Missing` without the parent, `Taken` where it exists."""
-    need(con, parent)
-    if _exists(con, path):
-        raise Taken(f"{path}: exists already")
+    require_item(con, parent)
+    if _item_exists(con, path):
+        raise ItemConflictError(f"{path}: exists already")
     con.execute(
         "INSERT INTO resources (path, parent, collection, body, updated, revision) VALUES (?, ?, ?, ?, ?, 1)",
-        [path, parent or None, collection, json.dumps(body, allow_nan=False), microseconds(at)],
+        [path, parent or None, collection, json.dumps(body, allow_nan=False), to_microseconds(at)],
     )
-    _changed(con)
+    _record_change(con)
 
 
-def put_tree(con: sqlite3.Connection, path: str, body: object, at: datetime, *, childless: bool) -> None:
+def update_item(con: sqlite3.Connection, path: str, body: object, at: datetime, *, childless: bool) -> None:
     """Replace the body of an item; raises `Missing`, and with *childless* `Taken` where it has children."""
-    need(con, path)
+    require_item(con, path)
     if childless:
-        _no_children(con, path)
+        _require_no_children(con, path)
     con.execute(
         "UPDATE resources SET body = ?, updated = ?, revision = revision + 1 WHERE path = ?",
-        [json.dumps(body, allow_nan=False), microseconds(at), path],
+        [json.dumps(body, allow_nan=False), to_microseconds(at), path],
     )
-    _changed(con)
+    _record_change(con)
 
 
-def remove(con: sqlite3.Connection, path: str) -> None:
+def delete_item(con: sqlite3.Connection, path: str) -> None:
     """Delete an item; raises `Missing`, and `Taken` where it has children."""
-    need(con, path)
-    _no_children(con, path)
+    require_item(con, path)
+    _require_no_children(con, path)
     con.execute("DELETE FROM resources WHERE path = ?", [path])
-    _changed(con)
+    _record_change(con)
 
 
-def need(con: sqlite3.Connection, path: str) -> None:
+def require_item(con: sqlite3.Connection, path: str) -> None:
     """Raise `Missing` where there is no item at *path*; "" is the root, which is always there."""
-    if path and not _exists(con, path):
-        raise Missing(f"{path}: does not exist")
+    if path and not _item_exists(con, path):
+        raise ItemNotFoundError(f"{path}: does not exist")
 
 
-def one(con: sqlite3.Connection, path: str) -> Item:
+def get_item(con: sqlite3.Connection, path: str) -> TreeItem:
     """Return one item; raises `Missing`."""
-    found = next(_items(con, "path = ?", path), None)
+    found = next(_select_items(con, "path = ?", path), None)
     if found is None:
-        raise Missing(f"{path}: does not exist")
+        raise ItemNotFoundError(f"{path}: does not exist")
     return found
 
 
-def listed_tree(con: sqlite3.Connection, collection: str) -> list[Item]:
+def list_items(con: sqlite3.Connection, collection: str) -> list[TreeItem]:
     """Return the items of a collection, in order of their names."""
-    return list(_items(con, "collection = ? ORDER BY path", collection))
+    return list(_select_items(con, "collection = ? ORDER BY path", collection))
 
 
-def below(con: sqlite3.Connection, path: str) -> list[Item]:
+def list_descendants(con: sqlite3.Connection, path: str) -> list[TreeItem]:
     """Return everything below *path* ("" for everything there is), parents before their children."""
     if not path:
-        return list(_items(con, "path > ? ORDER BY path", ""))
+        return list(_select_items(con, "path > ? ORDER BY path", ""))
     # "0" is the character that follows "/": a range, which the primary key answers.
-    return list(_items(con, "path > ? AND path < ? ORDER BY path", f"{path}/", f"{path}0"))
+    return list(_select_items(con, "path > ? AND path < ? ORDER BY path", f"{path}/", f"{path}0"))
 
 
-def changes(con: sqlite3.Connection) -> int:
+def count_changes(con: sqlite3.Connection) -> int:
     """Return a number that grows with every change of any item."""
-    return int(setting(con, _CHANGES) or 0)
+    return int(get_setting(con, _CHANGE_COUNTER_KEY) or 0)
 
 
-def _changed(con: sqlite3.Connection) -> None:
-    set_setting(con, _CHANGES, str(changes(con) + 1))
+def _record_change(con: sqlite3.Connection) -> None:
+    set_setting(con, _CHANGE_COUNTER_KEY, str(count_changes(con) + 1))
 
 
-def _exists(con: sqlite3.Connection, path: str) -> bool:
+def _item_exists(con: sqlite3.Connection, path: str) -> bool:
     return con.execute("SELECT 1 FROM resources WHERE path = ?", [path]).fetchone() is not None
 
 
-def _no_children(con: sqlite3.Connection, path: str) -> None:
+def _require_no_children(con: sqlite3.Connection, path: str) -> None:
     child = con.execute("SELECT path FROM resources WHERE parent = ? ORDER BY path LIMIT 1", [path]).fetchone()
     if child is not None:
-        raise Taken(f"{path}: has {child[0].removeprefix(path)[1:]} below it, which has to be deleted first")
+        raise ItemConflictError(
+            f"{path}: has {child[0].removeprefix(path)[1:]} below it, which has to be deleted first"
+        )
 
 
-def _items(con: sqlite3.Connection, where: str, *values: str) -> Iterator[Item]:
+def _select_items(con: sqlite3.Connection, where: str, *values: str) -> Iterator[TreeItem]:
     for path, body in con.execute(f"SELECT path, body FROM resources WHERE {where}", values):
-        yield Item(path, json.loads(body))
+        yield TreeItem(path, json.loads(body))
 
 
 _FOLDER_COPIED: Final = "control"
 
 
-class _Copy(msgspec.Struct, array_like=True):
+class _Dump(msgspec.Struct, array_like=True):
     schema: int
     settings: list[tuple[str, str]] = []
     documents: list[tuple[str, str, str, int, int]] = []
@@ -336,40 +340,40 @@ class _Copy(msgspec.Struct, array_like=True):
 
 
 #: What is copied, in the order in which a parent comes before its children.
-_COLUMNS: Final = {
+_DUMP_COLUMNS: Final = {
     "settings": "key, value",
     "documents": "kind, name, body, updated, revision",
     "resources": "path, parent, collection, body, updated, revision",
 }
 
 
-def dump(control: Control) -> bytes:
+def dump_control_store(control: ControlStore) -> bytes:
     """Return all rows as JSON, the same bytes for the same rows; a store that is not there yet has none."""
     if not control.path.exists():
-        return msgspec.json.encode(_Copy(migrations.newest(_FOLDER_COPIED)))
+        return msgspec.json.encode(_Dump(migrations.latest_version(_FOLDER_COPIED)))
 
     def work(con: sqlite3.Connection) -> bytes:
-        rows = (con.execute(f"SELECT {columns} FROM {name} ORDER BY 1, 2") for name, columns in _COLUMNS.items())
-        return msgspec.json.encode([migrations.newest(_FOLDER_COPIED), *(each.fetchall() for each in rows)])
+        rows = (con.execute(f"SELECT {columns} FROM {name} ORDER BY 1, 2") for name, columns in _DUMP_COLUMNS.items())
+        return msgspec.json.encode([migrations.latest_version(_FOLDER_COPIED), *(each.fetchall() for each in rows)])
 
     return control.read(work)
 
 
-def restore(control: Control, content: bytes) -> None:
+def restore_control_store(control: ControlStore, content: bytes) -> None:
     """Make the store hold the rows of *content* and no others, in one transaction.
 
     Raises `BadInput` where *content* is no such document or of another version, and as `Control.write` does.
     """
     try:
-        copy = msgspec.json.decode(content, type=_Copy)
-    except NOT_JSON:
+        copy = msgspec.json.decode(content, type=_Dump)
+    except JSON_ERRORS:
         raise BadInput("the copy of the control store cannot be read") from None
-    if copy.schema != (known := migrations.newest(_FOLDER_COPIED)):
+    if copy.schema != (known := migrations.latest_version(_FOLDER_COPIED)):
         raise BadInput(f"the copy of the control store is of schema {copy.schema}, this version knows {known}")
 
     def work(con: sqlite3.Connection) -> None:
         con.execute("PRAGMA defer_foreign_keys = ON")
-        for name, columns in _COLUMNS.items():
+        for name, columns in _DUMP_COLUMNS.items():
             con.execute(f"DELETE FROM {name}")
             places = ", ".join("?" for _ in columns.split(","))
             con.executemany(f"INSERT INTO {name} ({columns}) VALUES ({places})", getattr(copy, name))

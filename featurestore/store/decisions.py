@@ -14,7 +14,7 @@ import msgspec
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.store.queries import arrow
+from featurestore.store.queries import query_arrow
 
 
 class Decision(msgspec.Struct, frozen=True, gc=False):
@@ -37,20 +37,20 @@ class Decision(msgspec.Struct, frozen=True, gc=False):
     document: object
 
 
-class Line(Decision, frozen=True, gc=False):
+class RawDecision(Decision, frozen=True, gc=False):
     """A decision as it is read, its document not looked into."""
 
     document: msgspec.Raw
 
 
 #: A pod that has waited longer for its node is not looked for any more.
-WAITS = timedelta(days=1)
+MAX_SCHEDULING_DELAY = timedelta(days=1)
 #: Runs of a pod that has ended come to be known for so long.
-LATE = timedelta(hours=1)
+LATE_DATA_WINDOW = timedelta(hours=1)
 #: A pod's creation is told in whole seconds, by a clock that may differ by another.
-SLACK = timedelta(seconds=2)
+CLOCK_TOLERANCE = timedelta(seconds=2)
 
-_ASKED = """
+_SELECT_PENDING = """
 CREATE OR REPLACE TEMP TABLE asked AS
 SELECT d.cluster, d.decision, d."at", d.namespace, d.pod, d.function, d.document
 FROM decisions AS d LEFT JOIN decision_outcomes AS o ON o.cluster = d.cluster AND o.decision = d.decision
@@ -61,7 +61,7 @@ WHERE d.pod <> '' AND (
 """
 
 # All decisions about a name part its pods among them, settled ones too.
-_PLACED = """
+_MATCH_PODS = """
 CREATE OR REPLACE TEMP TABLE placed AS
 WITH about AS (
     SELECT cluster, namespace, pod, decision, "at", "at" - $slack AS since FROM decisions
@@ -78,7 +78,7 @@ SELECT pods.* EXCLUDE (function), coalesce(pods.function, asked.function) AS fun
 FROM pods JOIN asked ON asked.cluster = pods.cluster AND asked.decision = pods.decision
 """
 
-_INSERT = """
+_INSERT_OUTCOMES = """
 INSERT INTO decision_outcomes
 WITH runs AS (
     SELECT p.cluster, p.decision, u.latency_ms FROM activation_use AS u ASOF JOIN placed AS p
@@ -107,7 +107,7 @@ FROM seen LEFT JOIN fared ON fared.cluster = seen.cluster AND fared.decision = s
 """
 
 
-_SUMMARY = """
+_SUMMARIZE_OUTCOMES = """
 SELECT o.cluster, d.mode,
     CASE WHEN o.followed THEN 'yes' WHEN NOT o.followed THEN 'no' ELSE 'unknown' END AS followed,
     count(*) AS pods, median(o.p50_ms / o.usual_ms) FILTER (o.usual_ms > 0) AS latency_ratio
@@ -117,26 +117,26 @@ GROUP BY ALL ORDER BY ALL
 """
 
 
-def summary(con: DuckDBPyConnection, until: datetime | None = None) -> pa.Table:
+def summarize_outcomes(con: DuckDBPyConnection, until: datetime | None = None) -> pa.Table:
     """Return what became of the decisions that are kept, of those made up to *until* where it is given.
 
     Columns: cluster, mode, *followed* (yes, no, unknown), *pods*, *latency_ratio*: the median over the pods of their
     median run time over what is usual for their function, null where none ran.
     """
-    return arrow(con, _SUMMARY, {"until": until})
+    return query_arrow(con, _SUMMARIZE_OUTCOMES, {"until": until})
 
 
-def follow(con: DuckDBPyConnection, now: datetime) -> int:
+def update_outcomes(con: DuckDBPyConnection, now: datetime) -> int:
     """Join decisions with their pods as far as they are known at *now*; return how many now have a pod.
 
     Looked at again are decisions of the last `WAITS` without a pod, and those whose pod lives, or lived until lately.
     """
-    con.execute(_ASKED, {"now": now, "waits": WAITS, "late": LATE})
-    con.execute(_PLACED, {"slack": SLACK, "waits": WAITS})
+    con.execute(_SELECT_PENDING, {"now": now, "waits": MAX_SCHEDULING_DELAY, "late": LATE_DATA_WINDOW})
+    con.execute(_MATCH_PODS, {"slack": CLOCK_TOLERANCE, "waits": MAX_SCHEDULING_DELAY})
     con.execute(
         "DELETE FROM decision_outcomes USING placed WHERE decision_outcomes.cluster = placed.cluster"
         " AND decision_outcomes.decision = placed.decision"
     )
-    row = con.execute(_INSERT, {"now": now}).fetchone()
+    row = con.execute(_INSERT_OUTCOMES, {"now": now}).fetchone()
     con.execute("DROP TABLE asked; DROP TABLE placed")
     return int(row[0]) if row is not None else 0

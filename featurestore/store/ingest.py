@@ -26,69 +26,81 @@ import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import activations, queries, upserts
-from featurestore.store.database import PAUSE, Listed, Store, changed, one_thread, staging
+from featurestore.store.database import (
+    YIELD_DELAY_S,
+    StagedBatch,
+    Store,
+    execute_counting,
+    single_threaded,
+    staging_connection,
+)
 from pipeline.records import Batch
 
 #: Known activations that one transaction looks through, about; and how many starts of them tell where to cut.
-SLICE, _SAMPLED = 4_000_000, 8
-_EVER = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
-_KNOWN = 'a.cluster = $cluster AND a."start" >= $since AND a."start" < $until'
+RECONCILE_SLICE_ROWS, _SAMPLES_PER_SLICE = 4_000_000, 8
+_ALL_TIME = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
+_IN_SLICE = 'a.cluster = $cluster AND a."start" >= $since AND a."start" < $until'
 
 #: Where an activation ran, which OpenWhisk's own records do not say.
-_PLACE = ("node", "pod", "node_type")
-_MISSING = " OR ".join(f"a.{name} IS NULL AND s.{name} IS NOT NULL" for name in _PLACE)
-_SAID = ("start", "end", "function", "status_code", *_PLACE)
+_PLACEMENT_COLUMNS = ("node", "pod", "node_type")
+_ADDS_PLACEMENT = " OR ".join(f"a.{name} IS NULL AND s.{name} IS NOT NULL" for name in _PLACEMENT_COLUMNS)
+_COMPARED_COLUMNS = ("start", "end", "function", "status_code", *_PLACEMENT_COLUMNS)
 
-_TAKEN = ", ".join(f"{name} = coalesce(a.{name}, s.{name})" for name in _PLACE)
+_SET_PLACEMENT = ", ".join(f"{name} = coalesce(a.{name}, s.{name})" for name in _PLACEMENT_COLUMNS)
 
-_FILL = f"""
-UPDATE activations AS a SET collected = $collected, {_TAKEN} FROM staged AS s
-WHERE {_KNOWN} AND a.activation_id = s.activation_id AND s.verdict IS NULL AND ({_MISSING})
+_FILL_PLACEMENTS = f"""
+UPDATE activations AS a SET collected = $collected, {_SET_PLACEMENT} FROM staged AS s
+WHERE {_IN_SLICE} AND a.activation_id = s.activation_id AND s.verdict IS NULL AND ({_ADDS_PLACEMENT})
 """
 
 # A file that does not say where a run was contradicts nothing.
-_OTHER = " OR ".join(
-    f'a."{name}" IS DISTINCT FROM ' + (f'coalesce(s."{name}", a."{name}")' if name in _PLACE else f's."{name}"')
-    for name in _SAID
+_CONFLICT_CONDITION = " OR ".join(
+    f'a."{name}" IS DISTINCT FROM '
+    + (f'coalesce(s."{name}", a."{name}")' if name in _PLACEMENT_COLUMNS else f's."{name}"')
+    for name in _COMPARED_COLUMNS
 )
-_DIFFER = f"""
+_FIND_CONFLICTS = f"""
 CREATE OR REPLACE TEMP TABLE differ AS SELECT s.rowid AS place, a."start" IS DISTINCT FROM s."start" AS elsewhere
 FROM staged AS s JOIN activations AS a ON a.activation_id = s.activation_id
-WHERE {_KNOWN} AND s.verdict IS NULL AND ({_OTHER})
+WHERE {_IN_SLICE} AND s.verdict IS NULL AND ({_CONFLICT_CONDITION})
 """
 
 
-def reconciled(store: Store, staged: DuckDBPyConnection, cluster: str, collected: datetime) -> tuple[int, int]:
+def reconcile_import(store: Store, staged: DuckDBPyConnection, cluster: str, collected: datetime) -> tuple[int, int]:
     """Take up where known activations ran from the rows in *staged* (`openwhisk`) that say so, and leave out those
     that are known at another time; return how many were told more, and how many of the others contradict."""
     told = differ = 0
-    for number, span in enumerate(pairwise([_EVER[0], *store.read(partial(_cuts, cluster=cluster)), _EVER[1]])):
-        time.sleep(PAUSE if number else 0.0)
-        filled, others = store.write(partial(_within, cluster=cluster, collected=collected, span=span), staged)
+    for number, span in enumerate(
+        pairwise([_ALL_TIME[0], *store.read(partial(_slice_boundaries, cluster=cluster)), _ALL_TIME[1]])
+    ):
+        time.sleep(YIELD_DELAY_S if number else 0.0)
+        filled, others = store.write(
+            partial(_reconcile_slice, cluster=cluster, collected=collected, span=span), staged
+        )
         told, differ = told + filled, differ + others
     return told, differ
 
 
-def _cuts(con: DuckDBPyConnection, cluster: str) -> list[datetime]:
+def _slice_boundaries(con: DuckDBPyConnection, cluster: str) -> list[datetime]:
     """Return starts, ascending, between which about `SLICE` activations are known."""
-    every = max(SLICE // _SAMPLED, 1)
+    every = max(RECONCILE_SLICE_ROWS // _SAMPLES_PER_SLICE, 1)
     [[last]] = con.execute("SELECT coalesce(max(rowid), 0) FROM activations").fetchall()
     rows = ", ".join(map(str, range(0, last + 1, every)))  # named one by one, or all others are read as well
     asked = f'SELECT "start" FROM activations WHERE cluster = ? AND rowid IN ({rows}) ORDER BY 1'
     starts = con.execute(asked, [cluster]).fetchall()
-    return [start for (start,) in starts[:: SLICE // every][1:]]
+    return [start for (start,) in starts[:: RECONCILE_SLICE_ROWS // every][1:]]
 
 
-def _within(
+def _reconcile_slice(
     con: DuckDBPyConnection, cluster: str, collected: datetime, span: tuple[datetime, datetime]
 ) -> tuple[int, int]:
     values = {"cluster": cluster, "since": span[0], "until": span[1]}
     # Mostly none is known, which the ids alone tell.
-    any_known = f"SELECT 1 FROM activations AS a SEMI JOIN staged USING (activation_id) WHERE {_KNOWN} LIMIT 1"
+    any_known = f"SELECT 1 FROM activations AS a SEMI JOIN staged USING (activation_id) WHERE {_IN_SLICE} LIMIT 1"
     if not con.execute(any_known, values).fetchall():
         return 0, 0
-    filled = changed(con, _FILL, values | {"collected": collected})
-    con.execute(_DIFFER, values)
+    filled = execute_counting(con, _FILL_PLACEMENTS, values | {"collected": collected})
+    con.execute(_FIND_CONFLICTS, values)
     con.execute("DELETE FROM staged USING differ WHERE staged.rowid = differ.place AND differ.elsewhere")
     [[differ]] = con.execute("SELECT count(DISTINCT place) FROM differ").fetchall()
     return filled, int(differ)
@@ -97,14 +109,14 @@ def _within(
 _log = structlog.get_logger(__name__)
 
 #: The source of what comes from files.
-FILES = "import"
+IMPORT_SOURCE = "import"
 
 #: Activations that one transaction writes at most: whole row groups, as `samples.PART`.
-PART = 245_760
+ACTIVATIONS_PER_TRANSACTION = 245_760
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class IngestResult:
     """What became of a batch.
 
     *rows* are new, changed or gone, *duplicates* known before or given twice, *refused* what the store could not use
@@ -114,19 +126,19 @@ class Written:
 
     rows: int = 0
     duplicates: int = 0
-    refused: int = 0
-    noise: int = 0
+    rejected: int = 0
+    health_checks: int = 0
     late: int = 0
-    differ: int = 0
+    conflicts: int = 0
 
-    def __add__(self, other: "Written") -> "Written":
-        return Written(
+    def __add__(self, other: "IngestResult") -> "IngestResult":
+        return IngestResult(
             self.rows + other.rows,
             self.duplicates + other.duplicates,
-            self.refused + other.refused,
-            self.noise + other.noise,
+            self.rejected + other.rejected,
+            self.health_checks + other.health_checks,
             self.late + other.late,
-            self.differ + other.differ,
+            self.conflicts + other.conflicts,
         )
 
 
@@ -139,7 +151,7 @@ def ingest(
     overlap: timedelta,
     source: str = "",
     started: datetime | None = None,
-) -> Written:
+) -> IngestResult:
     """Write *batch* of *cluster*, as it was at *collected*; the same batch again adds nothing.
 
     The watermark of (*source*, default the table's name; ``batch.scope``) moves to ``batch.watermark``, never back,
@@ -150,112 +162,112 @@ def ingest(
     """
     source = source or batch.table
 
-    def finish(con: DuckDBPyConnection, written: Written) -> Written:
+    def finish(con: DuckDBPyConnection, written: IngestResult) -> IngestResult:
         if batch.watermark is not None:
-            queries.advance(con, cluster, source, batch.scope, batch.watermark)
+            queries.advance_watermark(con, cluster, source, batch.scope, batch.watermark)
         if started is not None:
-            refused = written.refused + len(batch.refused)
-            run = queries.Run(cluster, source, started, collected, written.rows, refused)
+            refused = written.rejected + len(batch.rejected)
+            run = queries.JobRun(cluster, source, started, collected, written.rows, refused)
             queries.record_run(con, run)
         return written
 
-    with staging(store.spill) as con:
+    with staging_connection(store.spill_directory) as con:
         *parts, last = _prepare(con, cluster, batch, collected, overlap, source)
-        written = Written()
-        if source == FILES and batch.table == "activations" and (batch.rows is not None or batch.files):
-            told, differ = reconciled(store, con, cluster, collected)
-            written = Written(rows=told, duplicates=-told, differ=differ)
+        written = IngestResult()
+        if source == IMPORT_SOURCE and batch.table == "activations" and (batch.rows is not None or batch.files):
+            told, differ = reconcile_import(store, con, cluster, collected)
+            written = IngestResult(rows=told, duplicates=-told, conflicts=differ)
         for part in parts:
             written += store.write(part, prepared=con)
         return store.write(lambda con: finish(con, written + last(con)), prepared=con)
 
 
-Work = Callable[[DuckDBPyConnection], Written]
+WriteStep = Callable[[DuckDBPyConnection], IngestResult]
 
 
 def _prepare(
     con: DuckDBPyConnection, cluster: str, batch: Batch, collected: datetime, overlap: timedelta, source: str
-) -> list[Work]:
+) -> list[WriteStep]:
     if batch.table == "activations":
-        return _activations(con, cluster, batch, collected, overlap, source)
-    listed, unusable = upserts.stage(con, batch)
+        return _prepare_activations(con, cluster, batch, collected, overlap, source)
+    listed, unusable = upserts.stage_batch(con, batch)
     given = batch.rows.num_rows if batch.rows is not None else 0
     if batch.table == "usage":
-        return _usage(con, cluster, Written(duplicates=given - unusable, refused=unusable))
-    whole = Listed(cluster, _listed_at(batch, collected), batch.whole and batch.rows is not None)
+        return _prepare_usage(con, cluster, IngestResult(duplicates=given - unusable, rejected=unusable))
+    whole = StagedBatch(cluster, _listing_time(batch, collected), batch.complete and batch.rows is not None)
     merge = upserts.MERGES[batch.table]
 
-    def work(con: DuckDBPyConnection) -> Written:
-        rows = merge(con, whole) if listed or whole.whole else 0
-        return Written(rows, max(0, given - unusable - rows), unusable)
+    def work(con: DuckDBPyConnection) -> IngestResult:
+        rows = merge(con, whole) if listed or whole.complete else 0
+        return IngestResult(rows, max(0, given - unusable - rows), unusable)
 
     return [work]
 
 
-def _usage(con: DuckDBPyConnection, cluster: str, seen: Written) -> list[Work]:
-    def work(con: DuckDBPyConnection, part: upserts.Range) -> Written:
-        rows = upserts.merge(con, cluster, part)
-        return Written(rows, -rows)
+def _prepare_usage(con: DuckDBPyConnection, cluster: str, seen: IngestResult) -> list[WriteStep]:
+    def work(con: DuckDBPyConnection, part: upserts.SampleRange) -> IngestResult:
+        rows = upserts.merge_samples(con, cluster, part)
+        return IngestResult(rows, -rows)
 
-    parts: list[Work] = [partial(work, part=part) for part in upserts.ranges(con)]
-    end = parts.pop() if parts else lambda _: Written()
+    parts: list[WriteStep] = [partial(work, part=part) for part in upserts.split_samples(con)]
+    end = parts.pop() if parts else lambda _: IngestResult()
     return [*parts, lambda con: seen + end(con)]
 
 
-def _listed_at(batch: Batch, collected: datetime) -> datetime:
+def _listing_time(batch: Batch, collected: datetime) -> datetime:
     """Return when the list was made, as its rows say; an empty list at the time of its collection."""
     if batch.rows is None or not batch.rows.num_rows or batch.table not in ("nodes", "placements"):
         return collected
     return cast(datetime, pc.max(batch.rows["at"]).as_py())
 
 
-def _activations(
+def _prepare_activations(
     con: DuckDBPyConnection, cluster: str, batch: Batch, collected: datetime, overlap: timedelta, source: str
-) -> list[Work]:
+) -> list[WriteStep]:
     if batch.rows is not None:
         activations.stage_rows(con, batch.rows)
     elif batch.files:
         activations.stage_files(con, batch.files)
     else:
-        return [lambda _: Written()]
+        return [lambda _: IngestResult()]
     verdicts = dict(con.execute("SELECT verdict, count(*) FROM staged GROUP BY verdict").fetchall())
-    good, noise = verdicts.pop(None, 0), verdicts.pop(activations.NOISE, 0)
-    if verdicts and source != FILES:  # who imports is told of each
+    good, noise = verdicts.pop(None, 0), verdicts.pop(activations.HEALTH_CHECK_VERDICT, 0)
+    if verdicts and source != IMPORT_SOURCE:  # who imports is told of each
         _log.warning("activation records refused", cluster=cluster, scope=batch.scope, reasons=verdicts)
     twice = _deduplicate(con)
 
-    def work(con: DuckDBPyConnection, first: datetime | None, last: datetime | None) -> Written:
-        before = queries.watermark(con, cluster, source, batch.scope)
+    def work(con: DuckDBPyConnection, first: datetime | None, last: datetime | None) -> IngestResult:
+        before = queries.read_watermark(con, cluster, source, batch.scope)
         values = {"cluster": cluster, "first": first, "last": last}
         late = 0
         if before is not None and first is not None and first < before - overlap:
             [[late]] = con.execute(
-                f'SELECT count(*) FROM {_FRESH} AND "start" < $edge', values | {"edge": before - overlap}
+                f'SELECT count(*) FROM {_NEW_ACTIVATIONS} AND "start" < $edge', values | {"edge": before - overlap}
             ).fetchall()
-        with one_thread(con):
+        with single_threaded(con):
             [[rows]] = con.execute(
-                f"INSERT INTO activations SELECT $cluster, * EXCLUDE (verdict), $collected FROM {_FRESH}",
+                f"INSERT INTO activations SELECT $cluster, * EXCLUDE (verdict), $collected FROM {_NEW_ACTIVATIONS}",
                 values | {"collected": collected},
             ).fetchall()
-        return Written(rows=rows, duplicates=-rows, late=late)
+        return IngestResult(rows=rows, duplicates=-rows, late=late)
 
-    seen = Written(duplicates=good, refused=sum(verdicts.values()), noise=noise)
-    *parts, end = [partial(work, first=first, last=last) for first, last in _ranges(con, good - twice)]
+    seen = IngestResult(duplicates=good, rejected=sum(verdicts.values()), health_checks=noise)
+    *parts, end = [partial(work, first=first, last=last) for first, last in _split_by_start(con, good - twice)]
     return [*parts, lambda con: seen + end(con)]
 
 
 # Only the batch's own range of starts is looked through, which the zone maps of the large table find quickly.
-_FRESH = """
+_NEW_ACTIVATIONS = """
 staged ANTI JOIN (
     SELECT activation_id FROM activations WHERE cluster = $cluster AND "start" BETWEEN $first AND $last
 ) AS known USING (activation_id) WHERE verdict IS NULL AND "start" BETWEEN $first AND $last
 """
 
 
-def _ranges(con: DuckDBPyConnection, rows: int) -> list[tuple[datetime | None, datetime | None]]:
+def _split_by_start(con: DuckDBPyConnection, rows: int) -> list[tuple[datetime | None, datetime | None]]:
     """Cut the starts in ``staged`` into closed ranges of about `PART` rows, no start in two of them."""
     [[first, last]] = con.execute('SELECT min("start"), max("start") FROM staged WHERE verdict IS NULL').fetchall()
-    if rows <= PART:
+    if rows <= ACTIVATIONS_PER_TRANSACTION:
         return [(first, last)]
     cuts = con.execute(
         """
@@ -263,7 +275,7 @@ def _ranges(con: DuckDBPyConnection, rows: int) -> list[tuple[datetime | None, d
             SELECT "start", row_number() OVER (ORDER BY "start") AS place FROM staged WHERE verdict IS NULL
         ) WHERE place % ? = 0 AND "start" < ? ORDER BY "start"
         """,
-        [PART, last],
+        [ACTIVATIONS_PER_TRANSACTION, last],
     ).fetchall()
     ends = [*(cut for (cut,) in cuts), last]
     return list(zip([first, *(end + timedelta(microseconds=1) for end in ends[:-1])], ends, strict=True))

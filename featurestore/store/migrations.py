@@ -13,7 +13,7 @@ from pipeline.errors import BadInput
 
 
 @functools.cache
-def scripts(folder: str = "") -> tuple[tuple[int, str], ...]:
+def load_scripts(folder: str = "") -> tuple[tuple[int, str], ...]:
     """Return the (number, SQL) of every file ``NNNN_name.sql`` in *folder* of the package's schema, ascending."""
     place = resources.files("featurestore").joinpath("schema", *filter(None, [folder]))
     found = [
@@ -24,12 +24,12 @@ def scripts(folder: str = "") -> tuple[tuple[int, str], ...]:
     return tuple(sorted(found))
 
 
-def newest(folder: str = "") -> int:
+def latest_version(folder: str = "") -> int:
     """Return the number of the newest migration that this version knows."""
-    return scripts(folder)[-1][0]
+    return load_scripts(folder)[-1][0]
 
 
-def version(con: DuckDBPyConnection) -> int:
+def current_version(con: DuckDBPyConnection) -> int:
     """Return the number of the last migration applied to the database in use; 0 for an empty one, and for one that is
     no store."""
     try:
@@ -45,18 +45,18 @@ def migrate(con: DuckDBPyConnection, path: Path, *, read_only: bool = False) -> 
 
     Raises `BadInput` naming *path* where it is newer, and where it is somebody else's.
     """
-    at = version(con)
-    if not at and _relations(con):
+    at = current_version(con)
+    if not at and _count_relations(con):
         raise BadInput(f"{path}: a DuckDB file, but no store of this product")
-    if at > newest():
-        raise BadInput(f"{path}: written by a newer version (schema {at}, this one knows {newest()})")
-    if at == newest() or read_only:
-        return at == newest()
+    if at > latest_version():
+        raise BadInput(f"{path}: written by a newer version (schema {at}, this one knows {latest_version()})")
+    if at == latest_version() or read_only:
+        return at == latest_version()
     con.execute("BEGIN")
     try:
         if not at:
             con.execute("CREATE TABLE schema_version (version INTEGER NOT NULL, applied TIMESTAMPTZ NOT NULL)")
-        for number, script in scripts():
+        for number, script in load_scripts():
             if number > at:
                 con.execute(script)
                 con.execute("INSERT INTO schema_version VALUES (?, now())", [number])
@@ -68,7 +68,7 @@ def migrate(con: DuckDBPyConnection, path: Path, *, read_only: bool = False) -> 
     return True
 
 
-def _relations(con: DuckDBPyConnection) -> int:
+def _count_relations(con: DuckDBPyConnection) -> int:
     """Return how many tables and views there are in the database in use, whatever their schema."""
     [(count,)] = con.execute(
         "SELECT count(*) FROM (SELECT database_name FROM duckdb_tables() UNION ALL"
@@ -77,7 +77,7 @@ def _relations(con: DuckDBPyConnection) -> int:
     return int(count)
 
 
-def create(path: Path) -> None:
+def create_store(path: Path) -> None:
     """Create the store at *path*: made aside and linked, so that being killed leaves no half file under its name.
 
     Does nothing where another process was faster. Raises `duckdb.IOException` where the directory is not writable.

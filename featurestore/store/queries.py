@@ -16,39 +16,41 @@ from datetime import UTC, datetime, timedelta
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.store.database import Listed, Store, changed
+from featurestore.store.database import StagedBatch, Store, execute_counting
 
-_EVER = datetime(9999, 1, 1, tzinfo=UTC)
+_FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
 
 
-def arrow(con: DuckDBPyConnection, query: str, values: Sequence[object] | Mapping[str, object] = ()) -> pa.Table:
+def query_arrow(
+    con: DuckDBPyConnection, query: str, values: Sequence[object] | Mapping[str, object] = ()
+) -> pa.Table:
     """Return the answer to *query* as a table of its own, independent of the connection."""
     return con.sql(query, params=dict(values) if isinstance(values, Mapping) else list(values)).to_arrow_table()
 
 
-def placements(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> pa.Table:
+def read_placements(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> pa.Table:
     """Copy the lives of pods that overlap [since, until): the table's columns without the cluster.
 
     *ended* is null where the pod was alive at *last_seen*; *function_from* is from when it is its function's.
     """
-    return arrow(
+    return query_arrow(
         con,
         """
         SELECT * EXCLUDE (cluster) FROM placements
         WHERE cluster = ? AND started < ? AND coalesce(ended, ?) > ? ORDER BY started, uid
         """,
-        [cluster, until, _EVER, since],
+        [cluster, until, _FAR_FUTURE, since],
     )
 
 
-def usage(
+def read_usage(
     con: DuckDBPyConnection, cluster: str, scope: str, since: datetime, until: datetime, metrics: Sequence[str] = ()
 ) -> pa.Table:
     """Copy the samples of *scope* (``node`` or ``pod``) in [since, until): namespace, name, metric, at, value.
 
     Units are those of `pipeline.schemas.METRICS`; *metrics* empty means all of them.
     """
-    return arrow(
+    return query_arrow(
         con,
         """
         SELECT namespace, name, metric, "at", value FROM usage
@@ -59,19 +61,19 @@ def usage(
     )
 
 
-def nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Table:
+def read_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Table:
     """Copy the specifications of nodes that were valid at *since* or later: *valid_to* null is the current one."""
-    return arrow(
+    return query_arrow(
         con,
         """
         SELECT * EXCLUDE (cluster) FROM node_specs
         WHERE cluster = ? AND coalesce(valid_to, ?) > ? ORDER BY node, valid_from
         """,
-        [cluster, _EVER, since],
+        [cluster, _FAR_FUTURE, since],
     )
 
 
-def typed(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
+def count_newly_typed_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
     """Return of how many nodes the first specification came after *since*, though an activation that names the node,
     and no type, ran there before: it is taken to have run on that type."""
     fresh = con.execute(
@@ -87,23 +89,23 @@ def typed(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
     return int(found)
 
 
-def workflows(con: DuckDBPyConnection, cluster: str) -> pa.Table:
+def read_workflows(con: DuckDBPyConnection, cluster: str) -> pa.Table:
     """Copy the workflows last listed: namespace, workflow, seen, document (JSON)."""
-    return arrow(
+    return query_arrow(
         con, "SELECT * EXCLUDE (cluster) FROM workflows WHERE cluster = ? ORDER BY namespace, workflow", [cluster]
     )
 
 
-def declared_profiles(con: DuckDBPyConnection, cluster: str) -> pa.Table:
+def read_declared_profiles(con: DuckDBPyConnection, cluster: str) -> pa.Table:
     """Copy the declared profiles: `pipeline.schemas.PROFILES` and *seen*."""
-    return arrow(
+    return query_arrow(
         con,
         "SELECT * EXCLUDE (cluster) FROM declared_profiles WHERE cluster = ? ORDER BY function, node_type",
         [cluster],
     )
 
 
-def functions(con: DuckDBPyConnection, cluster: str) -> list[str]:
+def list_functions(con: DuckDBPyConnection, cluster: str) -> list[str]:
     """Return the names of every function that has been seen in *cluster*, in order."""
     found = con.execute(
         "SELECT DISTINCT function FROM activations WHERE cluster = ? AND NOT composite ORDER BY function", [cluster]
@@ -111,7 +113,7 @@ def functions(con: DuckDBPyConnection, cluster: str) -> list[str]:
     return [row[0] for row in found]
 
 
-def addresses(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
+def read_node_addresses(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
     """Return the current nodes' names by each of their addresses."""
     found = con.execute(
         "SELECT node, addresses FROM node_specs WHERE cluster = ? AND valid_to IS NULL ORDER BY node", [cluster]
@@ -119,7 +121,7 @@ def addresses(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
     return {address: node for node, text in found for address in json.loads(text).values()}
 
 
-def watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str = "") -> datetime | None:
+def read_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str = "") -> datetime | None:
     """Return up to when *source* is known in *scope*, or None before its first collection."""
     row = con.execute(
         'SELECT max("at") FROM watermarks WHERE cluster = ? AND source = ? AND scope = ?', [cluster, source, scope]
@@ -127,7 +129,7 @@ def watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str = "
     return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
 
 
-def oldest(con: DuckDBPyConnection, cluster: str, source: str) -> datetime | None:
+def oldest_watermark(con: DuckDBPyConnection, cluster: str, source: str) -> datetime | None:
     """Return up to when *source* is known in all its scopes, or None before its first collection."""
     [[at]] = con.execute(
         'SELECT min("at") FROM (SELECT max("at") AS "at" FROM watermarks WHERE cluster = ? AND source = ?'
@@ -137,9 +139,9 @@ def oldest(con: DuckDBPyConnection, cluster: str, source: str) -> datetime | Non
     return None if at is None else at.astimezone(UTC)
 
 
-def advance(con: DuckDBPyConnection, cluster: str, source: str, scope: str, at: datetime) -> None:
+def advance_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str, at: datetime) -> None:
     """Move the watermark of *source* in *scope* to *at*, never back."""
-    known = watermark(con, cluster, source, scope)
+    known = read_watermark(con, cluster, source, scope)
     if known is None:
         con.execute("INSERT INTO watermarks VALUES (?, ?, ?, ?)", [cluster, source, scope, at])
     elif known < at:
@@ -150,7 +152,7 @@ def advance(con: DuckDBPyConnection, cluster: str, source: str, scope: str, at: 
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class JobRun:
     """One collection or learning run; *outcome* is ok, partial or failed, *reason* a short word or ''."""
 
     cluster: str
@@ -164,7 +166,7 @@ class Run:
     message: str = ""
 
 
-def record_run(con: DuckDBPyConnection, run: Run) -> None:
+def record_run(con: DuckDBPyConnection, run: JobRun) -> None:
     """Remember a run; its message must not hold a secret."""
     con.execute(
         "INSERT INTO runs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
@@ -182,13 +184,13 @@ def record_run(con: DuckDBPyConnection, run: Run) -> None:
     )
 
 
-def health(con: DuckDBPyConnection) -> pa.Table:
+def read_source_health(con: DuckDBPyConnection) -> pa.Table:
     """Return one row a cluster and source: the columns of table ``health`` of `featurestore.snapshot.TABLES`.
 
     The watermark is the oldest of the source's scopes; the lag is what has passed since then. Attempt, outcome,
     rows and refused are those of the last run; the totals are over the runs that are kept.
     """
-    return arrow(
+    return query_arrow(
         con,
         """
         WITH last AS (
@@ -221,7 +223,7 @@ class Retention:
 
 #: What is deleted, as table, condition on the last moment that is kept, and the span that applies. An imported
 #: history may be old when it comes: an activation is kept that long after it was brought in, too.
-_RETAINED = (
+_RETENTION_RULES = (
     ("usage", '"at" < ?', "usage"),
     ("activations", 'greatest("start", collected) < ?', "activations"),
     (
@@ -239,53 +241,60 @@ _RETAINED = (
 )
 
 
-def retain(con: DuckDBPyConnection, now: datetime, retention: Retention) -> dict[str, int]:
+def apply_retention(con: DuckDBPyConnection, now: datetime, retention: Retention) -> dict[str, int]:
     """Delete what is older than *retention* allows at *now*; return the number of rows deleted by table."""
     gone: dict[str, int] = {}
-    for table, older, span in _RETAINED:
+    for table, older, span in _RETENTION_RULES:
         row = con.execute(f"DELETE FROM {table} WHERE {older}", [now - getattr(retention, span)]).fetchone()
         gone[table] = int(row[0]) if row is not None else 0
     return gone
 
 
-_TABLES = """
+_CLUSTER_TABLES = """
 SELECT table_name FROM duckdb_columns()
 WHERE database_name = current_database() AND column_name = 'cluster' ORDER BY table_name
 """
 
 
-def known(con: DuckDBPyConnection) -> list[str]:
+def list_stored_clusters(con: DuckDBPyConnection) -> list[str]:
     """Return the clusters of which anything is stored, sorted."""
-    return [cluster for (cluster,) in con.execute(" UNION ".join(map(_of, _tables(con))) + " ORDER BY 1").fetchall()]
+    return [
+        cluster
+        for (cluster,) in con.execute(
+            " UNION ".join(map(_select_clusters, _list_cluster_tables(con))) + " ORDER BY 1"
+        ).fetchall()
+    ]
 
 
-def forget(store: Store, cluster: str, told: Callable[[int, int], None] = lambda done, of: None) -> dict[str, int]:
+def purge_cluster(
+    store: Store, cluster: str, progress: Callable[[int, int], None] = lambda done, of: None
+) -> dict[str, int]:
     """Delete all of *cluster*; return how many rows by table, where there were any. A run that is killed is mended by
     the next. *told* hears of how many tables how many are done."""
-    tables, gone = store.read(_tables), dict[str, int]()
+    tables, gone = store.read(_list_cluster_tables), dict[str, int]()
     for done, table in enumerate(tables, 1):
 
         def delete(con: DuckDBPyConnection, table: str = table) -> int:
-            return changed(con, f"DELETE FROM {table} WHERE cluster = $cluster", {"cluster": cluster})
+            return execute_counting(con, f"DELETE FROM {table} WHERE cluster = $cluster", {"cluster": cluster})
 
         if rows := store.write(delete):
             gone[table] = rows
-        told(done, len(tables))
+        progress(done, len(tables))
     return gone
 
 
-def _tables(con: DuckDBPyConnection) -> list[str]:
-    return [name for (name,) in con.execute(_TABLES).fetchall()]
+def _list_cluster_tables(con: DuckDBPyConnection) -> list[str]:
+    return [name for (name,) in con.execute(_CLUSTER_TABLES).fetchall()]
 
 
-def _of(table: str) -> str:
+def _select_clusters(table: str) -> str:
     return f"SELECT cluster FROM {table}"
 
 
-KEYS = "kind, namespace, name"
+DISK_KEYS = "kind, namespace, name"
 
 
-def merge(con: DuckDBPyConnection, listed: Listed) -> int:
+def merge_disks(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     """Keep the objects as they were last listed; a list older than what is stored changes nothing.
 
     Only the last state matters, so that all rows of the cluster but those that nobody could read are replaced.
@@ -294,7 +303,7 @@ def merge(con: DuckDBPyConnection, listed: Listed) -> int:
     [[newer]] = con.execute("SELECT count(*) FROM disks WHERE cluster = $cluster AND seen > $at", values).fetchall()
     if newer:
         return 0
-    rows = changed(
+    rows = execute_counting(
         con,
         """
         DELETE FROM disks WHERE cluster = $cluster AND NOT EXISTS (
@@ -306,11 +315,11 @@ def merge(con: DuckDBPyConnection, listed: Listed) -> int:
     )
     rows = max(
         rows,
-        changed(
+        execute_counting(
             con,
             f"""
-            INSERT INTO disks SELECT $cluster, {KEYS}, $at, document FROM listed
-            ANTI JOIN (SELECT {KEYS} FROM disks WHERE cluster = $cluster) AS known USING ({KEYS})
+            INSERT INTO disks SELECT $cluster, {DISK_KEYS}, $at, document FROM listed
+            ANTI JOIN (SELECT {DISK_KEYS} FROM disks WHERE cluster = $cluster) AS known USING ({DISK_KEYS})
             """,
             values,
         ),
@@ -319,7 +328,7 @@ def merge(con: DuckDBPyConnection, listed: Listed) -> int:
     return rows
 
 
-def known_disks(con: DuckDBPyConnection, cluster: str) -> bool:
+def has_drives(con: DuckDBPyConnection, cluster: str) -> bool:
     """Say whether any drive of *cluster* is known."""
     query = "SELECT count(*) FROM (FROM disks WHERE cluster = ? AND kind = 'Drive' LIMIT 1)"
     [[found]] = con.execute(query, [cluster]).fetchall()

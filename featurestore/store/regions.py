@@ -6,22 +6,22 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import queries
-from featurestore.store.database import Listed
+from featurestore.store.database import StagedBatch
 
 #: What makes two rows of a batch the same region.
-KEYS = "namespace, name"
+REGION_KEYS = "namespace, name"
 
 #: A region's columns besides the cluster and when it was seen, as listed and as stored.
-_FACTS = (
+_REGION_COLUMNS = (
     'namespace, name, stream_job, region, "trigger", state, healthy, current_seq_id, last_completed_seq_id,'
     " reset_attempts, max_reset_attempts, average_drain_ms, average_reset_ms, last_consistent_at, last_reset_at,"
     " last_completed_drain, last_completed_reset, pes, members"
 )
 
 #: How the name of a region among functions begins: PREFIX, then namespace/job/index. No namespace holds a colon.
-PREFIX = "regions:"
+REGION_PREFIX = "regions:"
 
-_SPANS = """
+_EXTRACT_SPANS = """
 CREATE OR REPLACE TEMP TABLE ended AS
 SELECT DISTINCT namespace, stream_job, region, span.kind AS kind, span.seq AS seq_id,
     make_timestamptz(span.started * 1000) AS started,
@@ -34,14 +34,14 @@ FROM (
 """
 
 
-def merge(con: DuckDBPyConnection, listed: Listed) -> int:
+def merge_regions(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     """Put what is ``listed`` in the place of what was, as `featurestore.store.upserts` says; add new spans.
 
     A list older than what is stored changes no state.
     """
     cluster = listed.cluster
     values = {"cluster": cluster, "at": listed.at}
-    con.execute(_SPANS)
+    con.execute(_EXTRACT_SPANS)
     [[rows]] = con.execute(
         """
         INSERT INTO region_spans SELECT $cluster, * FROM ended AS e
@@ -56,30 +56,32 @@ def merge(con: DuckDBPyConnection, listed: Listed) -> int:
     [[newer]] = con.execute("SELECT count(*) FROM regions WHERE cluster = $cluster AND seen > $at", values).fetchall()
     if newer:
         return int(rows)
-    known = f"SELECT {_FACTS} FROM regions WHERE cluster = $cluster"
+    known = f"SELECT {_REGION_COLUMNS} FROM regions WHERE cluster = $cluster"
     [[changed]] = con.execute(
-        f"SELECT count(*) FROM (SELECT {_FACTS} FROM listed EXCEPT {known})", {"cluster": cluster}
+        f"SELECT count(*) FROM (SELECT {_REGION_COLUMNS} FROM listed EXCEPT {known})", {"cluster": cluster}
     ).fetchall()
-    kept, of = ("NOT EXISTS", "spared") if listed.whole else ("EXISTS", "listed")
+    kept, of = ("NOT EXISTS", "spared") if listed.complete else ("EXISTS", "listed")
     gone = f" AND {kept} (FROM {of} AS o WHERE o.namespace = regions.namespace AND o.name = regions.name)"
     [[before]] = con.execute("SELECT count(*) FROM regions WHERE cluster = $cluster", {"cluster": cluster}).fetchall()
     con.execute(f"DELETE FROM regions WHERE cluster = $cluster{gone}", {"cluster": cluster})
-    con.execute(f"INSERT INTO regions SELECT $cluster, {_FACTS}, $at FROM listed", values)
+    con.execute(f"INSERT INTO regions SELECT $cluster, {_REGION_COLUMNS}, $at FROM listed", values)
     [[after]] = con.execute("SELECT count(*) FROM regions WHERE cluster = $cluster", {"cluster": cluster}).fetchall()
     return int(rows) + int(changed) + max(0, int(before) - int(after))
 
 
-def name(namespace: str, stream_job: str, region: int) -> str:
+def region_function_name(namespace: str, stream_job: str, region: int) -> str:
     """What a region is called among functions."""
-    return f"{PREFIX}{namespace}/{stream_job}/{region}"
+    return f"{REGION_PREFIX}{namespace}/{stream_job}/{region}"
 
 
-def current(con: DuckDBPyConnection) -> pa.Table:
+def read_regions(con: DuckDBPyConnection) -> pa.Table:
     """The regions of all clusters as last listed."""
-    return queries.arrow(con, f"SELECT cluster, {_FACTS}, seen FROM regions ORDER BY cluster, namespace, name")
+    return queries.query_arrow(
+        con, f"SELECT cluster, {_REGION_COLUMNS}, seen FROM regions ORDER BY cluster, namespace, name"
+    )
 
 
-def known(con: DuckDBPyConnection, cluster: str) -> bool:
+def has_regions(con: DuckDBPyConnection, cluster: str) -> bool:
     """Whether *cluster* has any region: only then are there drains to look for."""
     return bool(con.execute("SELECT 1 FROM regions WHERE cluster = ? LIMIT 1", [cluster]).fetchall())
 
@@ -101,9 +103,9 @@ WITH drains AS (
         AND p.started <= d.started AND (p.ended IS NULL OR p.ended >= d.ended) AND list_contains(d.members, p.pe)
     GROUP BY ALL
 )
-SELECT '{PREFIX}' || namespace || '/' || stream_job || '/' || region || ':' || seq_id || ':' || epoch_ms(started)
+SELECT '{REGION_PREFIX}' || namespace || '/' || stream_job || '/' || region || ':' || seq_id || ':' || epoch_ms(started)
         AS activation_id,
-    '{PREFIX}' || namespace || '/' || stream_job || '/' || region AS function, '' AS version,
+    '{REGION_PREFIX}' || namespace || '/' || stream_job || '/' || region AS function, '' AS version,
     started AS "start", ended AS "end", epoch_us(ended - started) / 1000.0 AS duration_ms,
     NULL::DOUBLE AS init_ms, 0::INTEGER AS status_code, NULL::INTEGER AS memory_mb, NULL::BIGINT AS timeout_ms,
     false AS composite, node, NULL::VARCHAR AS pod, NULL::VARCHAR AS node_type
@@ -113,11 +115,11 @@ ORDER BY "start", activation_id
 """
 
 
-def drains(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> pa.Table:
-    """The drains that began in [since, until), with the columns of `featurestore.store.windows.activations`.
+def read_drains(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> pa.Table:
+    """The drains that began in [since, until), with the columns of `featurestore.store.windows.read_activations`.
 
     Each is a run of its region on the node that held most of its PEs throughout, since the time of a drain is one
     measurement, wherever the PEs are; a drain whose PEs' pods are not known is left out. The reports do not say which
     PE was the last: neighbours of the others only add noise, so that effects are rather missed than made up.
     """
-    return queries.arrow(con, _DRAINS, {"cluster": cluster, "since": since, "until": until})
+    return queries.query_arrow(con, _DRAINS, {"cluster": cluster, "since": since, "until": until})

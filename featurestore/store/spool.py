@@ -7,7 +7,7 @@ since the decisions' ids are compared with those stored.
 Decisions handed from one process's spool to another's, by whatever way lies between them: at least once.
 
 Who hands over keeps its file until the other has said that it is safe; who receives has it on disk before it says so.
-What comes twice is known by its id when the store takes it (`featurestore.store.spool.flush`).
+What comes twice is known by its id when the store takes it (`featurestore.store.spool.flush_spool`).
 """
 
 import contextlib
@@ -27,18 +27,18 @@ import structlog
 from duckdb import DuckDBPyConnection
 
 from featurestore.store.abridged import Abridging, whole
-from featurestore.store.database import Store, staging
-from featurestore.store.decisions import Decision, Line
-from featurestore.store.queries import arrow
-from pipeline.errors import BadInput, Temporary
+from featurestore.store.database import Store, staging_connection
+from featurestore.store.decisions import Decision, RawDecision
+from featurestore.store.queries import query_arrow
+from pipeline.errors import BadInput, TemporaryError
 
 _log = structlog.get_logger(__name__)
 
 
 #: What is told of a decision, and what that is read from.
-_TOLD = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, followed, activations, p50_ms,
+_DECISION_COLUMNS = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, followed, activations, p50_ms,
     usual_ms, snapshot, cluster"""
-_FOLLOWED = """decisions LEFT JOIN (
+_DECISIONS_WITH_OUTCOMES = """decisions LEFT JOIN (
     SELECT cluster, decision, node, followed, activations, p50_ms, usual_ms FROM decision_outcomes
 ) USING (cluster, decision)"""
 
@@ -47,7 +47,7 @@ _FOLLOWED = """decisions LEFT JOIN (
 _WHOLE = 8
 
 _ENCODER = msgspec.json.Encoder()
-_DECODER = msgspec.json.Decoder(Line)
+_DECODER = msgspec.json.Decoder(RawDecision)
 
 
 class Spool:
@@ -106,7 +106,7 @@ class Spool:
 
 
 @dataclass(frozen=True, slots=True)
-class Flushed:
+class FlushResult:
     """What a flush did: *rows* new, *duplicates* stored before, *refused* lines that are no decision."""
 
     rows: int = 0
@@ -114,33 +114,33 @@ class Flushed:
     refused: int = 0
 
 
-def flush(store: Store, directory: Path, *, files: int = 256) -> Flushed:
+def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResult:
     """Move what was handed over in *directory* into the store, at most *files* files at once; any number may flush.
 
     Files left behind by a process that died are taken too. Raises as `Store.write` does, and then leaves all files.
     """
-    adopt(directory)
+    adopt_orphaned_files(directory)
     taken = sorted(directory.glob("decisions-*.jsonl"))[:files]
-    decisions: list[Line] = []
+    decisions: list[RawDecision] = []
     refused = 0
     for path in taken:
-        found, bad = _read(path)
+        found, bad = _read_spool_file(path)
         decisions += found
         refused += bad
     if not taken:
-        return Flushed()
+        return FlushResult()
     if refused:
         _log.warning("lines that are no decision", lines=refused)
     unique = {decision.decision: decision for decision in decisions}
-    with staging(store.spill) as con:
-        con.register("spooled", _table(list(unique.values())))
-        rows = store.write(_insert, prepared=con) if unique else 0
+    with staging_connection(store.spill_directory) as con:
+        con.register("spooled", _to_table(list(unique.values())))
+        rows = store.write(_insert_spooled, prepared=con) if unique else 0
     for path in taken:
         path.unlink(missing_ok=True)
-    return Flushed(rows, len(decisions) - rows, refused)
+    return FlushResult(rows, len(decisions) - rows, refused)
 
 
-def recent(
+def list_decisions(
     con: DuckDBPyConnection,
     *,
     limit: int,
@@ -165,10 +165,10 @@ def recent(
         "mode": mode,
         "outcome": outcome,
     }
-    return arrow(
+    return query_arrow(
         con,
         f"""
-        SELECT {_TOLD} FROM {_FOLLOWED}
+        SELECT {_DECISION_COLUMNS} FROM {_DECISIONS_WITH_OUTCOMES}
         WHERE ($cluster IS NULL OR cluster = $cluster) AND ($namespace IS NULL OR namespace = $namespace)
             AND ($pod IS NULL OR pod = $pod) AND ($function IS NULL OR function = $function)
             AND ($mode IS NULL OR mode = $mode) AND ($outcome IS NULL OR outcome = $outcome)
@@ -178,16 +178,18 @@ def recent(
     )
 
 
-def one(con: DuckDBPyConnection, decision: str) -> dict[str, Any] | None:
+def get_decision(con: DuckDBPyConnection, decision: str) -> dict[str, Any] | None:
     """Return a stored decision with the columns of `recent` and its *document*, a text of JSON; None for none."""
-    found = arrow(
-        con, f"SELECT {_TOLD}, document FROM {_FOLLOWED} WHERE decision = $decision", {"decision": decision}
+    found = query_arrow(
+        con,
+        f"SELECT {_DECISION_COLUMNS}, document FROM {_DECISIONS_WITH_OUTCOMES} WHERE decision = $decision",
+        {"decision": decision},
     )
     rows: list[dict[str, Any]] = found.slice(0, 1).to_pylist()
     return rows[0] if rows else None
 
 
-def _insert(con: DuckDBPyConnection) -> int:
+def _insert_spooled(con: DuckDBPyConnection) -> int:
     [[rows]] = con.execute(
         """
         INSERT INTO decisions SELECT spooled.* FROM spooled ANTI JOIN (
@@ -199,7 +201,7 @@ def _insert(con: DuckDBPyConnection) -> int:
     return int(rows)
 
 
-def adopt(directory: Path) -> None:
+def adopt_orphaned_files(directory: Path) -> None:
     """Hand over the files of processes that died: nobody holds their locks any more."""
     for path in directory.glob("decisions-*.part"):
         with contextlib.suppress(OSError), path.open("rb") as file:
@@ -208,14 +210,14 @@ def adopt(directory: Path) -> None:
                 path.replace(path.with_suffix(".jsonl"))
 
 
-def _read(path: Path) -> tuple[list[Line], int]:
-    found: list[Line] = []
+def _read_spool_file(path: Path) -> tuple[list[RawDecision], int]:
+    found: list[RawDecision] = []
     refused = 0
     try:
         content = path.read_bytes()
     except FileNotFoundError:  # another flush was faster
         return [], 0
-    for decision in whole(map(_decoded, content.splitlines())):
+    for decision in whole(map(_decode_line, content.splitlines())):
         if decision is None:
             refused += 1
         else:
@@ -226,16 +228,16 @@ def _read(path: Path) -> tuple[list[Line], int]:
 def in_full(content: bytes) -> Iterator[bytes]:
     """Yield the lines of a spool's file with the document in each; what is no decision stays as it is."""
     given = content.splitlines(keepends=True)
-    for line, decision in zip(given, whole(map(_decoded, given)), strict=True):
+    for line, decision in zip(given, whole(map(_decode_line, given)), strict=True):
         yield line if decision is None else _ENCODER.encode(decision) + b"\n"
 
 
 def is_decision(line: bytes) -> bool:
     """Whether a flush would take *line*."""
-    return _decoded(line) is not None
+    return _decode_line(line) is not None
 
 
-def _decoded(line: bytes) -> Line | None:
+def _decode_line(line: bytes) -> RawDecision | None:
     try:
         decision = _DECODER.decode(line)
         _ = bytes(decision.document).decode()
@@ -244,7 +246,7 @@ def _decoded(line: bytes) -> Line | None:
     return decision
 
 
-def _table(decisions: list[Line]) -> pa.Table:
+def _to_table(decisions: list[RawDecision]) -> pa.Table:
     text = ("decision", "cluster", "namespace", "pod", "function", "mode", "snapshot", "outcome")
     columns: dict[str, pa.Array] = {
         name: pa.array([getattr(decision, name) for decision in decisions], pa.string()) for name in text
@@ -257,17 +259,17 @@ def _table(decisions: list[Line]) -> pa.Table:
 
 
 #: So many files may wait for the store before no more are received.
-_FILES: Final = 4096
+_MAX_PENDING_FILES: Final = 4096
 
 
-class Received(msgspec.Struct, frozen=True):
+class ReceiveResult(msgspec.Struct, frozen=True):
     """What came of a batch: lines *accepted*, and lines *refused* that are no decision."""
 
     accepted: int
     refused: int
 
 
-def receive(directory: Path, content: bytes, *, files: int = _FILES) -> Received:
+def receive_decisions(directory: Path, content: bytes, *, files: int = _MAX_PENDING_FILES) -> ReceiveResult:
     """Put the decisions of *content*, a JSON document a line, into the spool in *directory*, synced to its disk.
 
     Raises `Temporary` where *files* files wait there already, and `BadInput` where the directory cannot be written.
@@ -278,14 +280,14 @@ def receive(directory: Path, content: bytes, *, files: int = _FILES) -> Received
         try:
             directory.mkdir(parents=True, exist_ok=True)
             if len(os.listdir(directory)) >= files:  # noqa: PTH208
-                raise Temporary("spool", "full", f"{directory}: {files} files wait for the store", delay=10.0)
-            _write(directory, b"".join(line + b"\n" for line in kept))
+                raise TemporaryError("spool", "full", f"{directory}: {files} files wait for the store", delay=10.0)
+            _write_spool_file(directory, b"".join(line + b"\n" for line in kept))
         except OSError as error:
             raise BadInput(f"{directory}: cannot be written: {error.strerror}") from error
-    return Received(len(kept), len(lines) - len(kept))
+    return ReceiveResult(len(kept), len(lines) - len(kept))
 
 
-def _write(directory: Path, content: bytes) -> None:
+def _write_spool_file(directory: Path, content: bytes) -> None:
     name = f"decisions-{time.time_ns():020d}-{os.getpid()}-{secrets.token_hex(4)}.jsonl"
     aside = directory / f".{name}"
     try:
@@ -303,16 +305,16 @@ def _write(directory: Path, content: bytes) -> None:
         os.close(entry)
 
 
-def waiting(directory: Path) -> list[Path]:
+def list_ready_files(directory: Path) -> list[Path]:
     """Return the files of the spool in *directory* that are ready to be handed over, the oldest first.
 
     Files left behind by a process that died are among them.
     """
-    adopt(directory)
+    adopt_orphaned_files(directory)
     return sorted(directory.glob("decisions-*.jsonl"))
 
 
-def batches(path: Path, size: int) -> Iterator[bytes]:
+def read_batches(path: Path, size: int) -> Iterator[bytes]:
     """Yield the lines of *path*, in full, in batches of at most *size* bytes; a longer line makes one of its own."""
     batch: list[bytes] = []
     held = 0
@@ -326,13 +328,13 @@ def batches(path: Path, size: int) -> Iterator[bytes]:
         yield b"".join(batch)
 
 
-def shed(directory: Path, room: int) -> int:
+def trim_spool(directory: Path, max_bytes: int) -> int:
     """Delete the oldest files that wait in *directory* until the rest takes at most *room* bytes.
 
     Returns how many decisions are lost with them.
     """
-    sizes = [(path, path.stat().st_size) for path in waiting(directory)]
-    over = sum(size for _, size in sizes) - room
+    sizes = [(path, path.stat().st_size) for path in list_ready_files(directory)]
+    over = sum(size for _, size in sizes) - max_bytes
     lost = 0
     for path, size in sizes:
         if over <= 0:

@@ -14,22 +14,22 @@ import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.store import queries, regions
-from featurestore.store.database import Listed, Merge, changed
+from featurestore.store.database import Merge, StagedBatch, execute_counting
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 
 #: Samples that one transaction writes at most: two whole row groups of DuckDB, which are
 #: compressed as they come; what is less than one is compressed again with each transaction.
-PART = 245_760
+SAMPLES_PER_TRANSACTION = 245_760
 
 #: How they stand in ``listed``: by time, so that of what is stored little is looked through, else as they came.
-ORDER = '"at", place'
+SAMPLE_ORDER = '"at", place'
 
-KEYS = 'scope, namespace, name, metric, "at"'
+SAMPLE_KEYS = 'scope, namespace, name, metric, "at"'
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class SampleRange:
     """Rows *first* to *last* of ``listed``, whose times are *since* to *until*, all inclusive."""
 
     first: int
@@ -38,19 +38,19 @@ class Range:
     until: datetime
 
 
-def ranges(con: DuckDBPyConnection) -> Iterator[Range]:
+def split_samples(con: DuckDBPyConnection) -> Iterator[SampleRange]:
     """Yield the ranges of ``listed``, which is in `ORDER`, that one transaction each takes."""
     found = con.execute(
         """
         SELECT min(rowid), max(rowid), min("at"), max("at") FROM listed
         GROUP BY rowid // ? ORDER BY 1
         """,
-        [PART],
+        [SAMPLES_PER_TRANSACTION],
     ).fetchall()
-    return (Range(*row) for row in found)
+    return (SampleRange(*row) for row in found)
 
 
-def merge(con: DuckDBPyConnection, cluster: str, part: Range) -> int:
+def merge_samples(con: DuckDBPyConnection, cluster: str, part: SampleRange) -> int:
     """Write *part* of ``listed``; a sample that is known with another value takes the new one.
 
     Return how many are new or have another value.
@@ -70,7 +70,7 @@ def merge(con: DuckDBPyConnection, cluster: str, part: Range) -> int:
     [[others]] = con.execute("SELECT count(*) FROM known WHERE other").fetchall()
     if others:
         con.execute("UPDATE usage SET value = known.value FROM known WHERE known.other AND usage.rowid = known.place")
-    return int(others) + changed(
+    return int(others) + execute_counting(
         con,
         """
         INSERT INTO usage
@@ -84,22 +84,22 @@ def merge(con: DuckDBPyConnection, cluster: str, part: Range) -> int:
 #: What makes two rows of a batch the same thing, by table.
 _KEYS: Mapping[str, str] = {
     "nodes": "node",
-    "usage": KEYS,
+    "usage": SAMPLE_KEYS,
     "placements": "uid",
     "workflows": "namespace, workflow",
-    "regions": regions.KEYS,
+    "regions": regions.REGION_KEYS,
     "profiles": "function, node_type",
-    "disks": queries.KEYS,
+    "disks": queries.DISK_KEYS,
 }
 
 
-def stage(con: DuckDBPyConnection, batch: Batch) -> tuple[int, int]:
+def stage_batch(con: DuckDBPyConnection, batch: Batch) -> tuple[int, int]:
     """Put *batch* into ``listed`` and ``spared``; return the number of its rows and of unusable ones.
 
     Unusable are usage samples that are no finite number; the others stand in `samples.ORDER`.
     """
-    con.register("given", _with_columns(batch))
-    keep, order = ("WHERE isfinite(value)", ORDER) if batch.table == "usage" else ("", "place")
+    con.register("given", _batch_rows(batch))
+    keep, order = ("WHERE isfinite(value)", SAMPLE_ORDER) if batch.table == "usage" else ("", "place")
     keys = _KEYS[batch.table]
     # Almost never is anything there twice, and hashes are compared in no time.
     [[twice]] = con.execute(f"SELECT count(*) > count(DISTINCT hash({keys})) FROM given {keep}").fetchall()
@@ -113,19 +113,19 @@ def stage(con: DuckDBPyConnection, batch: Batch) -> tuple[int, int]:
     )
     [[usable]] = con.execute(f"SELECT count(*) FROM given {keep}").fetchall()
     con.unregister("given")
-    con.register("names", _names(refusal.what for refusal in batch.refused))
+    con.register("names", _split_object_names(refusal.what for refusal in batch.rejected))
     con.execute("CREATE OR REPLACE TEMP TABLE spared AS SELECT DISTINCT * FROM names")
     con.unregister("names")
     [[listed]] = con.execute("SELECT count(*) FROM listed").fetchall()
     return listed, (batch.rows.num_rows if batch.rows is not None else 0) - usable
 
 
-def _with_columns(batch: Batch) -> pa.Table:
+def _batch_rows(batch: Batch) -> pa.Table:
     schema = TABLES[batch.table]
     return schema.empty_table() if batch.rows is None else batch.rows.select(schema.names).cast(schema)
 
 
-def _names(what: Iterable[str]) -> pa.Table:
+def _split_object_names(what: Iterable[str]) -> pa.Table:
     """Take apart ``plural/name`` and ``plural/namespace/name``, as collectors name what they refuse."""
     parts = [one.split("/") for one in what]
     pairs = [(part[1] if len(part) > 2 else "", part[-1]) for part in parts]
@@ -135,13 +135,13 @@ def _names(what: Iterable[str]) -> pa.Table:
     )
 
 
-_NODE_FACTS = (
+_NODE_COLUMNS = (
     "uid, node_type, ready, schedulable, cpu_cores, memory_bytes, pods, gpu_count, gpu_model, disk_type,"
     " network_bytes_per_s, labels, taints, addresses, conditions, capacity, allocatable, kernel"
 )
 
 
-def nodes(con: DuckDBPyConnection, listed: Listed) -> int:
+def merge_nodes(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     """Close the row of each node whose facts changed or that is gone, and open one for what it is now.
 
     A list that is older than what is stored changes nothing.
@@ -153,7 +153,7 @@ def nodes(con: DuckDBPyConnection, listed: Listed) -> int:
             FROM node_specs AS s WHERE s.cluster = ? AND s.node = listed.node AND (
                 coalesce(s.valid_to, s.valid_from) > listed."at"
                 OR (s.valid_to IS NULL
-                    AND ({_row("s", _NODE_FACTS)}) IS NOT DISTINCT FROM ({_row("listed", _NODE_FACTS)}))
+                    AND ({_qualify("s", _NODE_COLUMNS)}) IS NOT DISTINCT FROM ({_qualify("listed", _NODE_COLUMNS)}))
             )
         )
         """,
@@ -167,16 +167,16 @@ def nodes(con: DuckDBPyConnection, listed: Listed) -> int:
         """,
         values,
     )
-    rows = changed(
+    rows = execute_counting(
         con,
         f"""
-        INSERT INTO node_specs (cluster, node, valid_from, {_NODE_FACTS})
-        SELECT $cluster, node, "at", {_NODE_FACTS} FROM moved
+        INSERT INTO node_specs (cluster, node, valid_from, {_NODE_COLUMNS})
+        SELECT $cluster, node, "at", {_NODE_COLUMNS} FROM moved
         """,
         values,
     )
-    if listed.whole:
-        rows += changed(
+    if listed.complete:
+        rows += execute_counting(
             con,
             """
             UPDATE node_specs SET valid_to = $at
@@ -188,11 +188,11 @@ def nodes(con: DuckDBPyConnection, listed: Listed) -> int:
     return rows
 
 
-def _row(table: str, columns: str) -> str:
+def _qualify(table: str, columns: str) -> str:
     return ", ".join(f"{table}.{column}" for column in columns.split(", "))
 
 
-_LATEST = (
+_LATEST_COLUMNS = (
     "namespace, pod, node, phase, cpu_limit_cores, memory_limit_bytes, cpu_request_cores, memory_request_bytes,"
     " other_requests, labels"
 )
@@ -201,10 +201,10 @@ _LATEST = (
 # function_from: when a watch saw its label come, its start where the name said it from the start, else the last time
 # it was seen without, else its start. ended: as stated for a terminal pod, or for one whose deletion a watch saw; a
 # pod that is seen alive again was not gone.
-_LIVES = f"""
+_MERGE_LIFETIMES = f"""
 CREATE OR REPLACE TEMP TABLE lives AS
 SELECT listed.uid, p.uid IS NULL AS fresh, coalesce(listed."at" >= p.last_seen, true) AS newer,
-    {", ".join(f"CASE WHEN newer THEN listed.{c} ELSE p.{c} END AS {c}" for c in _LATEST.split(", "))},
+    {", ".join(f"CASE WHEN newer THEN listed.{c} ELSE p.{c} END AS {c}" for c in _LATEST_COLUMNS.split(", "))},
     coalesce(p.function, listed.function) AS function,
     least(p.started, listed.started) AS started,
     CASE
@@ -219,28 +219,28 @@ SELECT listed.uid, p.uid IS NULL AS fresh, coalesce(listed."at" >= p.last_seen, 
     END AS function_from,
     CASE WHEN newer THEN listed.ended ELSE p.ended END AS ended,
     greatest(p.last_seen, listed."at") AS last_seen,
-    (p.function, p.function_from, p.started, p.ended, {_row("p", _LATEST)}) AS before
+    (p.function, p.function_from, p.started, p.ended, {_qualify("p", _LATEST_COLUMNS)}) AS before
 FROM listed LEFT JOIN (SELECT * FROM placements WHERE cluster = $cluster) AS p ON p.uid = listed.uid
 """
 
-_LIFE = f"function, function_from, started, ended, {_LATEST}"
+_LIFETIME_COLUMNS = f"function, function_from, started, ended, {_LATEST_COLUMNS}"
 
 
-def placements(con: DuckDBPyConnection, listed: Listed) -> int:
+def merge_placements(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     """Write what a list says about the lives of pods, one row a pod.
 
     A pod that a whole list lacks ended by then: *ended* is the time of the list, an upper bound, and *last_seen*
     keeps the last time it was confirmed.
     """
     values: dict[str, object] = {"cluster": listed.cluster}
-    con.execute(_LIVES, values)
-    rows = changed(
+    con.execute(_MERGE_LIFETIMES, values)
+    rows = execute_counting(
         con,
         f"""
-        UPDATE placements SET {", ".join(f"{c} = lives.{c}" for c in _LIFE.split(", "))},
+        UPDATE placements SET {", ".join(f"{c} = lives.{c}" for c in _LIFETIME_COLUMNS.split(", "))},
             last_seen = lives.last_seen
         FROM lives WHERE placements.cluster = $cluster AND placements.uid = lives.uid AND NOT lives.fresh
-            AND ({_row("lives", _LIFE)}) IS DISTINCT FROM lives.before
+            AND ({_qualify("lives", _LIFETIME_COLUMNS)}) IS DISTINCT FROM lives.before
         """,
         values,
     )
@@ -251,16 +251,16 @@ def placements(con: DuckDBPyConnection, listed: Listed) -> int:
         """,
         values,
     )
-    rows += changed(
+    rows += execute_counting(
         con,
         f"""
-        INSERT INTO placements (cluster, uid, last_seen, {_LIFE})
-        SELECT $cluster, uid, last_seen, {_LIFE} FROM lives WHERE fresh
+        INSERT INTO placements (cluster, uid, last_seen, {_LIFETIME_COLUMNS})
+        SELECT $cluster, uid, last_seen, {_LIFETIME_COLUMNS} FROM lives WHERE fresh
         """,
         values,
     )
-    if listed.whole:
-        rows += changed(
+    if listed.complete:
+        rows += execute_counting(
             con,
             """
             UPDATE placements SET ended = greatest($at, started)
@@ -272,10 +272,10 @@ def placements(con: DuckDBPyConnection, listed: Listed) -> int:
     return rows
 
 
-def workflows(con: DuckDBPyConnection, listed: Listed) -> int:
+def merge_workflows(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     """Keep the workflows as they were last listed; a list older than what is stored changes nothing."""
     values: dict[str, object] = {"cluster": listed.cluster, "at": listed.at}
-    rows = changed(
+    rows = execute_counting(
         con,
         """
         UPDATE workflows SET document = listed.document, seen = $at FROM listed
@@ -284,7 +284,7 @@ def workflows(con: DuckDBPyConnection, listed: Listed) -> int:
         """,
         values,
     )
-    rows += changed(
+    rows += execute_counting(
         con,
         """
         INSERT INTO workflows
@@ -302,8 +302,8 @@ def workflows(con: DuckDBPyConnection, listed: Listed) -> int:
         """,
         values,
     )
-    if listed.whole:
-        rows += changed(
+    if listed.complete:
+        rows += execute_counting(
             con,
             """
             DELETE FROM workflows WHERE cluster = $cluster AND seen <= $at
@@ -318,7 +318,7 @@ def workflows(con: DuckDBPyConnection, listed: Listed) -> int:
     return rows
 
 
-def profiles(con: DuckDBPyConnection, listed: Listed) -> int:
+def merge_profiles(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     """Write declared profiles; the last one given for a function and node type stands."""
     amounts = "cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s"
     con.execute(
@@ -326,7 +326,7 @@ def profiles(con: DuckDBPyConnection, listed: Listed) -> int:
         CREATE OR REPLACE TEMP TABLE other AS SELECT listed.* FROM listed WHERE NOT EXISTS (
             FROM declared_profiles AS d
             WHERE d.cluster = $cluster AND d.function = listed.function AND d.node_type = listed.node_type
-                AND ({_row("d", amounts)}) IS NOT DISTINCT FROM ({_row("listed", amounts)}))
+                AND ({_qualify("d", amounts)}) IS NOT DISTINCT FROM ({_qualify("listed", amounts)}))
         """,
         {"cluster": listed.cluster},
     )
@@ -337,7 +337,7 @@ def profiles(con: DuckDBPyConnection, listed: Listed) -> int:
         """,
         {"cluster": listed.cluster},
     )
-    return changed(
+    return execute_counting(
         con,
         f"INSERT INTO declared_profiles SELECT $cluster, function, node_type, {amounts}, $at FROM other",
         {"cluster": listed.cluster, "at": listed.at},
@@ -346,10 +346,10 @@ def profiles(con: DuckDBPyConnection, listed: Listed) -> int:
 
 #: By the name of the batch's table; samples of usage are written in parts.
 MERGES: Mapping[str, Merge] = {
-    "nodes": nodes,
-    "placements": placements,
-    "workflows": workflows,
-    "regions": regions.merge,
-    "profiles": profiles,
-    "disks": queries.merge,
+    "nodes": merge_nodes,
+    "placements": merge_placements,
+    "workflows": merge_workflows,
+    "regions": regions.merge_regions,
+    "profiles": merge_profiles,
+    "disks": queries.merge_disks,
 }

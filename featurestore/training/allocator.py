@@ -13,15 +13,15 @@ from featurestore.store.database import Store
 
 #: Numbers of glibc's ``mallopt``: how much a heap keeps that is free at its end, by how much more than is asked for
 #: it grows, from which size on an allocation has pages of its own, and how many heaps exist.
-_KEPT, _MORE, _OF_ITS_OWN, _HEAPS = -1, -2, -3, -8
+_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8
 #: Packed states are arrays of tens of megabytes: each goes back once freed. With 128 KiB fits take a tenth more.
 _LARGE = 4 * 1024**2
 #: Where a heap ends changes with every victim: with 128 KiB it goes back each time, and learning takes a twelfth
 #: more.
 _END = 64 * 1024**2
-_LEAN = {_OF_ITS_OWN: _LARGE, _KEPT: _END, _MORE: 128 * 1024}
+_LEAN = {_M_MMAP_THRESHOLD: _LARGE, _M_TRIM_THRESHOLD: _END, _M_TOP_PAD: 128 * 1024}
 #: The most that glibc takes from a heap, and so much at its end that no thread's heap is made anew for each victim.
-_ROOMY = {_OF_ITS_OWN: 32 * 1024**2, _KEPT: 8 * _END, _MORE: _END}
+_ROOMY = {_M_MMAP_THRESHOLD: 32 * 1024**2, _M_TRIM_THRESHOLD: 8 * _END, _M_TOP_PAD: _END}
 #: A fit of so many activations takes gigabytes, beside which what heaps keep is little.
 _MANY = 2_000_000
 #: During such a fit all objects are searched for cycles after so many searches of the young ones: each time all
@@ -30,14 +30,14 @@ _SELDOM = 1_000
 
 
 @cache
-def lean(activations: int) -> None:
+def configure_allocator(activations: int) -> None:
     """Have what is large go back to the system once it is freed, and this process have a heap for each core.
 
     Left alone it has eight, with holes in them, and what is freed once makes larger allocations be kept: a fifth of
     what learning needs. Where very many *activations* may be fitted together the eight stay: they are a twentieth of
     that memory, and threads that share a heap seek longer in it. Nothing where the C library has no such settings.
     """
-    _set(_LEAN if activations >= _MANY else {**_LEAN, _HEAPS: os.cpu_count() or 1})
+    _set(_LEAN if activations >= _MANY else {**_LEAN, _M_ARENA_MAX: os.cpu_count() or 1})
 
 
 @contextlib.contextmanager
@@ -67,7 +67,7 @@ def _set(settings: Mapping[int, int]) -> None:
             library.mallopt(number, value)
 
 
-def release(*, cycles: bool = False) -> None:
+def release_memory(*, cycles: bool = False) -> None:
     """Give memory that one step needed back to the system: the next one's would come on top.
 
     What refers to itself is sought too where *cycles* are asked for: that takes a tenth of a second and more, however

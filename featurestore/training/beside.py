@@ -16,14 +16,14 @@ import numpy as np
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.array_types import Body
-from featurestore.model.incremental.checkpoint import State
+from featurestore.array_types import Blob
+from featurestore.model.incremental.checkpoint import Checkpoint
 from featurestore.registry import checkpoints
 from featurestore.registry.checkpoints import Claim
 from featurestore.store import activations
-from featurestore.store.database import PAUSE, Store
+from featurestore.store.database import YIELD_DELAY_S, Store
 from featurestore.training.saving import BYTES_AT_ONCE
-from pipeline.errors import Temporary
+from pipeline.errors import TemporaryError
 
 
 @contextmanager
@@ -35,7 +35,7 @@ def writing(store: Store, cluster: str) -> Iterator[Callable[[pa.Table], pa.Tabl
     failed = Event()
 
     def begin(rows: pa.Table) -> pa.Table:
-        *parts, last = activations.parts(rows)
+        *parts, last = activations.split_resource_usage(rows)
         if not parts:
             return rows
         parts.reverse()
@@ -46,7 +46,7 @@ def writing(store: Store, cluster: str) -> Iterator[Callable[[pa.Table], pa.Tabl
         try:
             yield begin
             for writing_them, left in begun:
-                with suppress(Temporary):
+                with suppress(TemporaryError):
                     writing_them.result()
                 if left:
                     _write(store, cluster, left, failed)
@@ -59,9 +59,9 @@ def _write(store: Store, cluster: str, parts: list[pa.Table], failed: Event) -> 
     """Write *parts*, the last one first, until something *failed*; those that are written are taken off."""
     with store.session(threads=1) as own:  # two that wait for each other take half as much again of the processor
         while parts and not failed.is_set():
-            own.write(partial(activations.write, cluster=cluster, rows=parts[-1]))
+            own.write(partial(activations.write_resource_usage, cluster=cluster, rows=parts[-1]))
             parts.pop()
-            failed.wait(PAUSE)
+            failed.wait(YIELD_DELAY_S)
 
 
 class Bodies:
@@ -77,7 +77,7 @@ class Bodies:
         store: Store,
         cluster: str,
         model: str,
-        before: State | None,
+        before: Checkpoint | None,
         unchanged: Callable[[DuckDBPyConnection], None],
     ) -> None:
         self._store, self._cluster, self._model, self._before = store, cluster, model, before
@@ -94,7 +94,7 @@ class Bodies:
             self._failed.set()
         self._pool.shutdown()
 
-    def begin(self, state: State) -> None:
+    def begin(self, state: Checkpoint) -> None:
         """Begin to write those of *state*, where they are more than is written together with the model."""
         found = checkpoints.long(checkpoints.laid(state, self._before))
         if sum(map(len, found)) > BYTES_AT_ONCE:
@@ -105,11 +105,11 @@ class Bodies:
 
         Raises what writing raised, but where others held the file for too long.
         """
-        with suppress(Temporary):
+        with suppress(TemporaryError):
             return None if self._begun is None else self._begun.result()
         return None
 
-    def _write(self, found: list[Body]) -> Claim:
+    def _write(self, found: list[Blob]) -> Claim:
         with self._store.session(threads=1) as own:
             return checkpoints.begun(own, self._cluster, self._model, found, self._unchanged, self._wanted)
 

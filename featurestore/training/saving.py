@@ -10,16 +10,16 @@ import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.engines.base import Learned
+from featurestore.engines.base import TrainingResult
 from featurestore.registry import checkpoints, models, snapshot_builder, snapshot_file
 from featurestore.registry.checkpoints import Claim
-from featurestore.schemas import DETAILS
+from featurestore.schemas import DETAIL_TABLES
 from featurestore.snapshot import Column, Snapshot
 from featurestore.store import activations, queries
 from featurestore.store.database import Store
 from featurestore.training import plan as training_plan
-from featurestore.training.plan import Plan, micros
-from featurestore.training.promotion import Promotion, Standing, consider, look, unmoved
+from featurestore.training.plan import Plan, to_micros
+from featurestore.training.promotion import Incumbent, Promotion, current_promotion, decide_promotion, load_incumbent
 from jobs.config import Settings
 from pipeline.errors import BadInput
 from rules.view.publishing import columns
@@ -32,12 +32,12 @@ _log = structlog.get_logger(__name__)
 _AT_ONCE, BYTES_AT_ONCE = 50_000, 4_000_000
 
 
-def saved(
+def save_result(
     held: Store,
     settings: Settings,
     cluster: str,
     plan: Plan,
-    learned: Learned,
+    learned: TrainingResult,
     name: str,
     times: tuple[datetime, datetime],
     begun: Claim | None = None,
@@ -48,9 +48,9 @@ def saved(
     *begun* is the claim under which the long bodies of the state, but predictions, were written already
     (`beside.Bodies`)."""
     started, finished = times
-    *parts, last = activations.parts(learned.used)
-    held.write_each(partial(activations.write, cluster=cluster, rows=part) for part in parts)
-    rows = [] if learned.state is None else checkpoints.laid(learned.state, plan.state)
+    *parts, last = activations.split_resource_usage(learned.resource_usage)
+    held.write_each(partial(activations.write_resource_usage, cluster=cluster, rows=part) for part in parts)
+    rows = [] if learned.checkpoint is None else checkpoints.laid(learned.checkpoint, plan.state)
     tables = {**learned.tables, **learned.details} if learned.changed else {}
 
     def unchanged(con: DuckDBPyConnection) -> None:
@@ -61,46 +61,52 @@ def saved(
     ) -> models.Model:
         unchanged(con)
         if claim is not None:
-            checkpoints.check(con, claim)
+            checkpoints.check_claim(con, claim)
         model = _model(cluster, plan, learned, name, promotion, started)
         if learned.changed:
-            models.save(con, model, left)
-            models.carry(con, cluster, model.model, [each for each in DETAILS if each not in learned.details])
-        if learned.state is not None:
-            known = replace(learned.state.head, read=micros(started))
-            checkpoints.save(con, cluster, known, rows, range(0) if claim is None else claim.entries)
+            models.save_model(con, model, left)
+            models.copy_from_previous(
+                con, cluster, model.model, [each for each in DETAIL_TABLES if each not in learned.details]
+            )
+        if learned.checkpoint is not None:
+            known = replace(learned.checkpoint.header, read=to_micros(started))
+            checkpoints.save_checkpoint(con, cluster, known, rows, range(0) if claim is None else claim.entries)
         count = int(learned.metrics["activations"])
-        run = queries.Run(cluster, "learn", started, finished, count, outcome=promotion.outcome)
+        run = queries.JobRun(cluster, "learn", started, finished, count, outcome=promotion.outcome)
         queries.record_run(con, replace(run, reason=promotion.reason, message=promotion.message))
-        checkpoints.end(con, cluster)
+        checkpoints.end_claim(con, cluster)
         return model
 
-    def judged(found: Standing) -> Promotion:
-        return consider(found, learned.tables["pairs"], aside=plan.holdout) if learned.changed else unmoved(found)
+    def judged(found: Incumbent) -> Promotion:
+        return (
+            decide_promotion(found, learned.tables["pairs"], aside=plan.holdout)
+            if learned.changed
+            else current_promotion(found)
+        )
 
-    def finish(con: DuckDBPyConnection) -> Standing | tuple[models.Model, Promotion, Snapshot]:
-        activations.write(con, cluster, last)
-        found = look(con, cluster, plan.span, aside=plan.holdout, carried=_answered(plan))
+    def finish(con: DuckDBPyConnection) -> Incumbent | tuple[models.Model, Promotion, Snapshot]:
+        activations.write_resource_usage(con, cluster, last)
+        found = load_incumbent(con, cluster, plan.span, aside=plan.holdout, carried=_answered(plan))
         little = found.rows + learned.tables["pairs"].num_rows <= _AT_ONCE
         if begun is not None or not little or sum(map(len, checkpoints.long(rows))) > BYTES_AT_ONCE:
             return found
         promotion = judged(found)
-        return save(con, promotion, None, tables), promotion, snapshot_builder.snapshot(con, finished)
+        return save(con, promotion, None, tables), promotion, snapshot_builder.build_snapshot(con, finished)
 
     done = held.write(finish)
-    if isinstance(done, Standing):
+    if isinstance(done, Incumbent):
         verdict = judged(done)
         # A model of this name that is known already would lose its rows before the new one has all of its own.
         known = done.newest is not None and done.newest.model == name
         claim = begun
         if claim is not None and not known:
-            checkpoints.fill(held, claim, tables)
+            checkpoints.fill_under_claim(held, claim, tables)
         elif not known:
             claim = checkpoints.in_parts(held, cluster, name, checkpoints.long(rows), tables, unchanged)
         model = held.write(lambda con: save(con, verdict, claim, tables if known else {}))
-        done = model, verdict, held.read(lambda con: snapshot_builder.snapshot(con, finished))
+        done = model, verdict, held.read(lambda con: snapshot_builder.build_snapshot(con, finished))
     model, promotion, snapshot = done
-    put(settings, snapshot)
+    write_snapshot_file(settings, snapshot)
     return (plan.newest if not learned.changed and plan.newest is not None else model), promotion, snapshot
 
 
@@ -110,7 +116,7 @@ def _answered(plan: Plan) -> tuple[str, pa.Table] | None:
 
 
 def _model(
-    cluster: str, plan: Plan, learned: Learned, name: str, promotion: Promotion, started: datetime
+    cluster: str, plan: Plan, learned: TrainingResult, name: str, promotion: Promotion, started: datetime
 ) -> models.Model:
     return models.Model(
         model=name,
@@ -123,23 +129,23 @@ def _model(
         promoted=promotion.promoted,
         metrics={
             **learned.metrics,
-            training_plan.USE_SETTLED: micros(plan.use_settled),
+            training_plan.USE_SETTLED: to_micros(plan.use_settled),
             "holdout": dict(promotion.holdout),
         },
     )
 
 
-def publish(settings: Settings, store: Store, at: datetime) -> Snapshot:
+def publish_snapshot(settings: Settings, store: Store, at: datetime) -> Snapshot:
     """Make the snapshot of all that is known at *at* and put it where answers come from."""
-    snapshot = store.read(lambda con: snapshot_builder.snapshot(con, at))
-    put(settings, snapshot)
+    snapshot = store.read(lambda con: snapshot_builder.build_snapshot(con, at))
+    write_snapshot_file(settings, snapshot)
     return snapshot
 
 
-def put(settings: Settings, snapshot: Snapshot) -> None:
+def write_snapshot_file(settings: Settings, snapshot: Snapshot) -> None:
     """Put *snapshot* where answers come from."""
     try:
-        snapshot_file.write(snapshot, settings.store.snapshot, _laid)
+        snapshot_file.write_snapshot(snapshot, settings.store.snapshot, _laid)
     except OSError as error:
         raise BadInput(f"{settings.store.snapshot}: cannot be written: {error.strerror}") from error
 

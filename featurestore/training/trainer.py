@@ -16,27 +16,27 @@ from functools import partial
 
 from duckdb import DuckDBPyConnection
 
-from featurestore.engines.base import Inputs, Learned, Options
-from featurestore.engines.incremental import Carried, advance
-from featurestore.engines.local import learn
+from featurestore.engines.base import TrainingData, TrainingOptions, TrainingResult
+from featurestore.engines.incremental import PreviousModel, fit_increment
+from featurestore.engines.local import fit_full
 from featurestore.registry import checkpoints, models
 from featurestore.registry.checkpoints import Claim
-from featurestore.schemas import TELLS, unplaced
+from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
 from featurestore.snapshot import Snapshot
 from featurestore.store import decisions, queries, windows
 from featurestore.store.database import Store
 from featurestore.training import allocator, beside
 from featurestore.training import plan as training_plan
-from featurestore.training.plan import Plan, micros
-from featurestore.training.saving import code_version, saved
+from featurestore.training.plan import Plan, to_micros
+from featurestore.training.saving import code_version, save_result
 from jobs.config import Settings
 from jobs.runtime import tracing
 from pipeline.records import Window
-from pipeline.timestamps import minute
+from pipeline.timestamps import format_minute
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class TrainingReport:
     """What a learning run found: counts of *activations*, of those that are *evidence*, of functions and pairs by
     status, of activations by method of *attribution*; *message* says in words what is missing, "" when nothing is.
 
@@ -60,7 +60,7 @@ class Outcome:
     changed: bool = True
 
 
-def run(
+def run_training(
     settings: Settings,
     cluster: str,
     *,
@@ -68,18 +68,18 @@ def run(
     full: bool = False,
     store: Store | None = None,
     progress: Callable[[int, int], None] = lambda done, of: None,
-) -> Outcome:
+) -> TrainingReport:
     """Learn what is new of *cluster* in the store, save and promote the model, and publish the snapshot.
 
     A full fit is made where *full* says that a person asked for it, or where increments cannot go on; the model's
     reason says which. *progress* is told how many of how many functions are fitted. Without news there is no new
     model. Raises `BadInput` where the store or the snapshot cannot be written.
     """
-    allocator.lean(settings.learn.activations)
+    allocator.configure_allocator(settings.learn.activations)
     opened = store or Store(settings.store.path, settings.store.deadline)
     with opened.session() as held, tracing.span("learn", {"cluster": cluster, "full": full}) as tell:
 
-        def left() -> Outcome:
+        def left() -> TrainingReport:
             parts = _pass(held, settings, cluster, now, progress)
             last = _once(held, settings, cluster, now, full, progress)
             said = f"learned in {parts + 1} parts (learn.activations); counts and seconds may be of the last alone"
@@ -91,12 +91,12 @@ def run(
         return found
 
 
-def until_saved(work: Callable[[], Outcome]) -> Outcome:
+def until_saved(work: Callable[[], TrainingReport]) -> TrainingReport:
     """Return what *work* does, which is begun again as often as another run saved before it (`claims.Outdated`)."""
     attempt = 0
     while True:
         attempt, began = attempt + 1, time.monotonic()
-        with contextlib.suppress(checkpoints.Outdated):
+        with contextlib.suppress(checkpoints.CheckpointConflict):
             return work()
         # Two that begin again at once would take the claim from each other for ever.
         time.sleep(random.uniform(0.0, attempt * (time.monotonic() - began)))
@@ -110,18 +110,18 @@ def _pass(
     progress: Callable[[int, int], None],
 ) -> int:
     """Learn, part by part, what is too much to learn from together, until the rest is not; count the parts."""
-    known = held.read(lambda con: checkpoints.head(con, cluster))
+    known = held.read(lambda con: checkpoints.read_header(con, cluster))
     closed, beyond = 0 if known is None else known.closed, None
     parts = 0
 
-    def following(con: DuckDBPyConnection) -> training_plan.Part | None:
-        return training_plan.part(con, cluster, now(), settings, beyond)
+    def following(con: DuckDBPyConnection) -> training_plan.Chunk | None:
+        return training_plan.next_chunk(con, cluster, now(), settings, beyond)
 
     while (next_part := held.read(following)) is not None:
         _once(held, settings, cluster, now, False, progress, next_part)
-        allocator.release(cycles=True)
-        training_plan.age(held, cluster, settings, training_plan.options(settings).memory)
-        known = held.read(lambda con: checkpoints.head(con, cluster))
+        allocator.release_memory(cycles=True)
+        training_plan.compact_checkpoint(held, cluster, settings, training_plan.training_options(settings).memory)
+        known = held.read(lambda con: checkpoints.read_header(con, cluster))
         # A full fit cuts blocks by evidence, of which there is less than was counted: one may end an hour later.
         beyond = next_part.closed if known is None or known.closed <= closed else None
         closed = closed if known is None else known.closed
@@ -136,14 +136,16 @@ def _once(
     now: Callable[[], datetime],
     full: bool,
     progress: Callable[[int, int], None],
-    part: training_plan.Part | None = None,
-) -> Outcome:
+    part: training_plan.Chunk | None = None,
+) -> TrainingReport:
     started = now()
     at, come = (started, None) if part is None else (part.until, started)
 
-    def prepare(con: DuckDBPyConnection) -> tuple[Plan, windows.Copied]:
+    def prepare(con: DuckDBPyConnection) -> tuple[Plan, windows.PartialWindow]:
         begins = training_plan.begins(con, cluster, at, settings) if part is None else part.since
-        made = training_plan.plan(con, cluster, at, settings, code_version(), full=full, come=come, begins=begins)
+        made = training_plan.plan_training(
+            con, cluster, at, settings, code_version(), full=full, come=come, begins=begins
+        )
         return made, _begun(con, cluster, made)
 
     plan, begun = held.read(prepare)
@@ -158,14 +160,14 @@ def conclude(
     settings: Settings,
     cluster: str,
     plan: Plan,
-    learned: Learned,
+    learned: TrainingResult,
     name: str,
     times: tuple[datetime, datetime],
     claim: Claim | None = None,
-) -> Outcome:
+) -> TrainingReport:
     """Save and publish what any engine learned from one time to the other; return what is said of it. *claim*: see
     `saving.saved`."""
-    model, promotion, snapshot = saved(held, settings, cluster, plan, learned, name, times, claim)
+    model, promotion, snapshot = save_result(held, settings, cluster, plan, learned, name, times, claim)
     outcome = _outcome(cluster, model, plan.span, learned, snapshot, (times[1] - times[0]).total_seconds())
     again = f"learned in full: {plan.retold}" if plan.retold else ""
     message = "; ".join(filter(None, (_stays(model, learned), again, outcome.message, promotion.message)))
@@ -177,96 +179,100 @@ def _learned(
     settings: Settings,
     cluster: str,
     plan: Plan,
-    begun: windows.Copied,
+    begun: windows.PartialWindow,
     name: str,
     progress: Callable[[int, int], None],
-) -> tuple[Plan, Learned, Claim | None]:
+) -> tuple[Plan, TrainingResult, Claim | None]:
     """Return the candidate, the plan with the reason that turned out, and under which claim bodies of its state are
     written already: the one place where a model is made."""
-    chosen = options(settings, name, plan)
+    chosen = run_options(settings, name, plan)
     if plan.state is not None and plan.newest is not None and not plan.reason:
-        carried = Carried(plan.tables, plan.newest.metrics)
+        carried = PreviousModel(plan.tables, plan.newest.metrics)
         inputs = _inputs(held, cluster, plan, begun)
-        found = advance(inputs, chosen, plan.state, carried, passing=plan.passing)
-        if isinstance(found, Learned):
+        found = fit_increment(inputs, chosen, plan.state, carried, passing=plan.passing)
+        if isinstance(found, TrainingResult):
             reason = f"newer history: {_news(found, plan.newest)}"
-            return replace(plan, reason=reason, state=plan.state.emptied()), found, None
+            return replace(plan, reason=reason, state=plan.state.header_only()), found, None
         reason = found
         del inputs, carried
 
-        def prepare(con: DuckDBPyConnection) -> tuple[Plan, windows.Copied]:
-            made = training_plan.refit(con, cluster, plan, reason, settings)
+        def prepare(con: DuckDBPyConnection) -> tuple[Plan, windows.PartialWindow]:
+            made = training_plan.plan_full_fit(con, cluster, plan, reason, settings)
             return made, _begun(con, cluster, made)
 
         plan, begun = held.read(prepare)
     before = None
     try:
         before = None if plan.state is None else checkpoints.filled(held, cluster, plan.state)
-    except checkpoints.Damaged as error:
+    except checkpoints.CheckpointDamaged as error:
         plan = replace(plan, reason=training_plan.lost(error))
-    plan = replace(plan, state=None if before is None else before.emptied())
+    plan = replace(plan, state=None if before is None else before.header_only())
     unchanged = partial(checkpoints.unchanged, cluster=cluster, serial=plan.serial)
     with (
-        allocator.roomy(held, begun.activations) as meanwhile,
+        allocator.roomy(held, begun.estimated_activations) as meanwhile,
         beside.writing(meanwhile, cluster) as keep,
         beside.Bodies(meanwhile, cluster, name, plan.state, unchanged) as ahead,
     ):
-        chosen = options(settings, name, plan)
-        learned = learn(_inputs(meanwhile, cluster, plan, begun), chosen, progress, before, keep, ahead.begin)
+        chosen = run_options(settings, name, plan)
+        learned = fit_full(_inputs(meanwhile, cluster, plan, begun), chosen, progress, before, keep, ahead.begin)
         return plan, learned, ahead.claim()
 
 
-def _begun(con: DuckDBPyConnection, cluster: str, plan: Plan) -> windows.Copied:
-    return windows.begin(con, cluster, Window(plan.first, plan.span.until))
+def _begun(con: DuckDBPyConnection, cluster: str, plan: Plan) -> windows.PartialWindow:
+    return windows.begin_window_read(con, cluster, Window(plan.first, plan.span.until))
 
 
-def _inputs(held: Store, cluster: str, plan: Plan, begun: windows.Copied) -> Inputs:
-    tables = windows.rest(held, cluster, begun)
-    allocator.release(cycles=bool(plan.reason))  # what DuckDB needed to look through a long history, or an increment
-    return Inputs(**tables, since=micros(plan.since), until=micros(plan.span.until), settled=micros(plan.settled))
+def _inputs(held: Store, cluster: str, plan: Plan, begun: windows.PartialWindow) -> TrainingData:
+    tables = windows.finish_window_read(held, cluster, begun)
+    allocator.release_memory(
+        cycles=bool(plan.reason)
+    )  # what DuckDB needed to look through a long history, or an increment
+    return TrainingData(
+        **tables, since=to_micros(plan.since), until=to_micros(plan.span.until), settled=to_micros(plan.settled)
+    )
 
 
-def _news(learned: Learned, newest: models.Model) -> str:
+def _news(learned: TrainingResult, newest: models.Model) -> str:
     if (more := learned.metrics["evidence"] - newest.metrics["evidence"]) > 0:
         return f"{more:,} activations more"
-    return "days were closed" if learned.state is not None else "how busy functions were in the last hour"
+    return "days were closed" if learned.checkpoint is not None else "how busy functions were in the last hour"
 
 
-def follow(store: Store, at: datetime) -> int:
+def join_decision_outcomes(store: Store, at: datetime) -> int:
     """Join decisions with the nodes that their pods got and how these fared; returns how many have a pod."""
-    return store.write(lambda con: decisions.follow(con, at))
+    return store.write(lambda con: decisions.update_outcomes(con, at))
 
 
-def retain(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
+def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
     """Delete what is older than the settings keep; returns the number of rows by table."""
     kept = settings.store
     spans = queries.Retention(
         kept.retain_usage, kept.retain_activations, kept.retain_placements, kept.retain_decisions
     )
-    return store.write(lambda con: queries.retain(con, at, spans))
+    return store.write(lambda con: queries.apply_retention(con, at, spans))
 
 
-def clusters(settings: Settings, store: Store) -> list[str]:
+def list_clusters(settings: Settings, store: Store) -> list[str]:
     """Return the clusters to learn from: those configured, and those of which there is imported history."""
     configured = [cluster.name for cluster in settings.clusters]
-    known = store.read(windows.clusters)
+    known = store.read(windows.list_clusters)
     return configured + [name for name in known if name not in configured]
 
 
-def options(settings: Settings, name: str, plan: Plan) -> Options:
+def run_options(settings: Settings, name: str, plan: Plan) -> TrainingOptions:
     return replace(
-        training_plan.options(settings, holdout=plan.holdout),
+        training_plan.training_options(settings, holdout=plan.holdout),
         model=name,
         code_version=code_version(),
-        use_since_us=None if plan.use_since is None else micros(plan.use_since),
+        use_since_us=None if plan.use_since is None else to_micros(plan.use_since),
     )
 
 
 def _outcome(
-    cluster: str, model: models.Model, span: Window, learned: Learned, snapshot: Snapshot, seconds: float
-) -> Outcome:
+    cluster: str, model: models.Model, span: Window, learned: TrainingResult, snapshot: Snapshot, seconds: float
+) -> TrainingReport:
     metrics = learned.metrics
-    return Outcome(
+    return TrainingReport(
         cluster=cluster,
         model=model.model,
         snapshot=snapshot.version,
@@ -283,20 +289,20 @@ def _outcome(
     )
 
 
-def _stays(model: models.Model, learned: Learned) -> str:
+def _stays(model: models.Model, learned: TrainingResult) -> str:
     """Say that no model was made, "" where one was."""
     at = model.created.astimezone(UTC)
-    return "" if learned.changed else f"nothing new since model {model.number} was learned, {minute(at)} UTC"
+    return "" if learned.changed else f"nothing new since model {model.number} was learned, {format_minute(at)} UTC"
 
 
-def _missing(learned: Learned) -> str:
+def _missing(learned: TrainingResult) -> str:
     """Say why nothing, or little, is known."""
     metrics = learned.metrics
     if not metrics["activations"]:
         return "no activations in the window: nothing is known"
     if not metrics["evidence"]:
-        if without := unplaced(learned.attribution):
-            return f"{without}: {TELLS}"
+        if without := describe_unattributed(learned.attribution):
+            return f"{without}: {UNATTRIBUTED_HINT}"
         return "no successful activation could be placed on a node: nothing is known of interference"
     if metrics["functions"] < 2:
         return "only one function ran: what can be known is of its runs beside each other alone"

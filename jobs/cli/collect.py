@@ -32,10 +32,10 @@ def collect(
     from jobs.runtime import tracing
 
     held = settings(context)
-    with tracing.during(held.trace, "collect"), progress_bar() as bar:
+    with tracing.session(held.trace, "collect"), progress_bar() as bar:
         task = bar.add_task("collecting", total=None)
 
-        def done(outcome: collection.Outcome) -> None:
+        def done(outcome: collection.CollectionResult) -> None:
             bar.advance(task)
             if bar.disable:
                 _say(outcome)
@@ -49,7 +49,7 @@ def collect(
     raise typer.Exit(collection.exit_code(outcomes))
 
 
-def _say(outcome: "collection.Outcome") -> None:
+def _say(outcome: "collection.CollectionResult") -> None:
     scope = f"/{outcome.scope}" if outcome.scope else ""
     said = f": {outcome.message}" if outcome.message else ""
     say(

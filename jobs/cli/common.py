@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from jobs.cli.output import Format
-from jobs.runtime.json import line
+from jobs.runtime.json import escape_unprintable
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def named(given: Any) -> Any:
     from jobs.config import wiring
 
     for name in [given] if isinstance(given, str) else given or ():
-        wiring.named(name)
+        wiring.validate_cluster_name(name)
     return given
 
 
@@ -55,7 +55,7 @@ def settings(context: typer.Context) -> "Settings":
     from jobs.runtime import logs
 
     root = context.find_root()
-    held = config.load(root.obj if isinstance(root.obj, Path) else None)
+    held = config.load_settings(root.obj if isinstance(root.obj, Path) else None)
     verbose = root.params.get("verbose") or LOGGED in os.environ
     logs.configure(logs.LEVELS[held.log.level if verbose else "warning"], held.log.form)
     return held
@@ -69,30 +69,30 @@ def utc_now() -> datetime:
 def snapshot(held: "Settings") -> "Snapshot":
     """Map the published snapshot; an empty one, with a warning on standard error, where none was published."""
     from featurestore.registry import snapshot_file
-    from featurestore.snapshot import empty
+    from featurestore.snapshot import empty_snapshot
 
     if held.store.snapshot.exists():
-        return snapshot_file.load(held.store.snapshot)
+        return snapshot_file.load_snapshot(held.store.snapshot)
     brings = "colocate collect or import, then colocate learn"
     warn(f"{held.store.snapshot}: no snapshot yet ({brings}); answering from nothing")
-    return empty(utc_now())
+    return empty_snapshot(utc_now())
 
 
 def warn(message: str) -> None:
     """Say *message* in one line on standard error."""
     if LOGGED in os.environ:
-        _logger().error(line(message))
+        _logger().error(escape_unprintable(message))
     else:
-        print(f"colocate: {line(message)}", file=sys.stderr)
+        print(f"colocate: {escape_unprintable(message)}", file=sys.stderr)
 
 
 def say(message: str, *, well: bool = True, **about: object) -> None:
     """Say how work that takes long goes on, in one line on standard error; in a log with what it is *about*, as a
     warning where not all is *well*."""
     if LOGGED in os.environ:
-        (_logger().info if well else _logger().warning)(line(message), **about)
+        (_logger().info if well else _logger().warning)(escape_unprintable(message), **about)
     else:
-        print(line(message), file=sys.stderr, flush=True)
+        print(escape_unprintable(message), file=sys.stderr, flush=True)
 
 
 def _logger() -> Any:
@@ -118,7 +118,7 @@ def there(name: str, held: "Settings", known: "Snapshot") -> str:
     """Return the *name* of a cluster; raises `BadInput` where it is none of those known, if any is."""
     from jobs.config import wiring
 
-    return wiring.there(name, wiring.configured(held), known.clusters)
+    return wiring.require_known_cluster(name, wiring.configured_clusters(held), known.clusters)
 
 
 def _ambiguous(names: list[str]) -> str:

@@ -8,7 +8,7 @@ import typer
 from jobs.cli.common import DONE, NO, Cluster, Output, cluster_of, settings, snapshot
 from jobs.cli.output import Format, document, rows
 from pipeline.errors import BadInput
-from pipeline.files import standard_input
+from pipeline.files import read_stdin
 
 commands = typer.Typer(help="Disk affinity of volumes: plans by the annotations of a pod.", no_args_is_help=True)
 
@@ -43,29 +43,29 @@ def plan(
     Exit code 1 where no node can hold them.
     """
     from jobs.disks import api, inputs
-    from rules.disks.plan import plan as planned
+    from rules.disks.plan import plan_volumes
 
-    wanted = inputs.wanted(file, standard_input() if str(file) == "-" else None)
+    wanted = inputs.read_pods(file, read_stdin() if str(file) == "-" else None)
     if state is not None:
-        objects = inputs.state(state)
-        layouts = [inputs.lay_out_of([*each.beside, *objects]) for each in wanted]
+        objects = inputs.read_state_directory(state)
+        layouts = [inputs.inventory_from_objects([*each.extra_objects, *objects]) for each in wanted]
     else:
         held = settings(context)
         sequential, symmetric = sequential or held.disks.sequential, symmetric or held.disks.symmetric
         known = snapshot(held)
         chosen = cluster_of(cluster, held, known)
-        layouts = [inputs.of_snapshot(known, chosen, each.beside) for each in wanted]
+        layouts = [inputs.inventory_from_snapshot(known, chosen, each.extra_objects) for each in wanted]
     plans = []
     for each, disks in zip(wanted, layouts, strict=True):
         try:
-            plans.append(planned(each.pod, disks, sequential=sequential, symmetric=symmetric))
+            plans.append(plan_volumes(each.pod, disks, sequential=sequential, symmetric=symmetric))
         except BadInput as error:
             raise BadInput(f"{file}: pod {each.pod.name}: {error}") from None
     if output in (Format.json, Format.yaml):
-        found = [api.document(each) for each in plans]
+        found = [api.plan_document(each) for each in plans]
         typer.echo(document(found[0] if len(found) == 1 else found, output), nl=False)
     else:
         columns = ("pod", "node", "score", "plan", "notes")
-        told = (row for each, of in zip(wanted, plans, strict=True) for row in api.rows(each.pod.name, of))
+        told = (row for each, of in zip(wanted, plans, strict=True) for row in api.plan_rows(each.pod.name, of))
         typer.echo(rows(columns, told, output), nl=False)
     raise typer.Exit(NO if any(each.status == "REJECTED" for each in plans) else DONE)

@@ -56,7 +56,7 @@ def openmetrics(
     Load each into Prometheus: promtool tsdb create-blocks-from openmetrics FILE DATA_DIRECTORY
     """
     from featurestore.store.database import Store
-    from jobs.export.openmetrics import Written, export
+    from jobs.export.openmetrics import ExportedFile, export_openmetrics
 
     begin, end = moment("--since", since, day=True), moment("--until", until, day=True)
     if begin is not None and end is not None and begin > end:
@@ -65,18 +65,18 @@ def openmetrics(
     with progress_bar() as bar:
         task = bar.add_task("exporting days", total=None)
 
-        def told(one: Written) -> None:
+        def told(one: ExportedFile) -> None:
             if bar.disable:
                 say(f"{one.path}: {one.samples:,} samples")
 
-        written = export(
+        written = export_openmetrics(
             Store(held.store.path, held.store.deadline),
             directory,
-            most=held.serve.metrics_pairs,
+            max_series=held.serve.metrics_pairs,
             step=timedelta(seconds=step),
             since=begin,
             until=now if end is None else min(end, now),  # a clock that is ahead must not tell what is to come
-            told=told,
+            on_file=told,
             progress=lambda done, of: bar.update(task, completed=done, total=of),
         )
     found = ({"file": str(each.path), "samples": each.samples} for each in written)
@@ -101,14 +101,13 @@ def parquet(
     A day is there as a whole or not at all; exporting again replaces it. Copy DIR to an object store as it is.
     """
     from featurestore.store.database import Store
-    from jobs.export.parquet import Written as WrittenParquet
-    from jobs.export.parquet import export as export_parquet
+    from jobs.export.parquet import ExportedPartition, export_parquet
 
     held = settings(context)
     with progress_bar() as bar:
         task = bar.add_task("exporting tables by day", total=None)
 
-        def told(one: WrittenParquet) -> None:
+        def told(one: ExportedPartition) -> None:
             bar.advance(task)
             if bar.disable:
                 say(f"{one.path}: {one.rows:,} rows")
@@ -118,7 +117,7 @@ def parquet(
             directory,
             clusters=cluster or (),
             since=moment("--since", since, day=True),
-            told=told,
+            on_partition=told,
         )
     found = ({"file": str(each.path), "rows": each.rows} for each in written)
     typer.echo(rows(TABLES, found, output, title="files"), nl=False)

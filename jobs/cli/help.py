@@ -14,8 +14,8 @@ from jobs.cli import export, learn
 from jobs.cli.regions import ASKED
 from jobs.doctor.finding import Finding
 from jobs.regions import apply, client
-from jobs.server.api.recommendations import DECISIONS
-from jobs.server.api.tables import KNOWN
+from jobs.server.api.recommendations import DECISION_SCHEMA
+from jobs.server.api.tables import TABLE_SPECS
 from jobs.simulation import run
 from jobs.simulation.run import Outcome
 from rules.disks.plan import Plan
@@ -101,7 +101,7 @@ def _of(kind: type) -> tuple[str, ...]:
     return tuple(each.name for each in fields(kind))
 
 
-*_FUNCTIONS, _CLUSTER = KNOWN["functions"].columns
+*_FUNCTIONS, _CLUSTER = TABLE_SPECS["functions"].columns
 
 _HOSTS = (
     "A mapping: `pods` (`pe`, `manifest`) and `nodes` (`name`, `labels`, `taints` and what is removed); where it "
@@ -118,28 +118,28 @@ UNTOLD: Mapping[str, str] = {
 
 #: By command, and there by the option that changes the answer, "" for none.
 FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
-    "collect": {"": _of(collection.Outcome)},
+    "collect": {"": _of(collection.CollectionResult)},
     "learn": {
-        "": _of(trainer.Outcome),
+        "": _of(trainer.TrainingReport),
         "--list": models.COLUMNS,
-        "--use": _of(models.Chosen),
+        "--use": _of(models.ModelSelection),
         "--refold": learn.REFOLDED,
     },
-    "import": {"": _of(import_history.Outcome)},
-    "forget": {"": _of(import_history.Forgotten)},
+    "import": {"": _of(import_history.ImportResult)},
+    "forget": {"": _of(import_history.PurgedTable)},
     "doctor": {"": _of(Finding)},
     "recommend": {"": _of(Recommendation), "-o patch": "`-o patch` is a JSON Patch, a list of operations."},
     "interference": {
-        "": KNOWN["interference"].columns,
+        "": TABLE_SPECS["interference"].columns,
         "VICTIM AGGRESSOR": "Of one pair: the answer of `GET /v1/evidence`, see [HTTP](http.md).",
     },
     "functions": {"": (*_FUNCTIONS, "declared_otherwise", _CLUSTER)},
-    "nodes": {"": KNOWN["nodes"].columns},
-    "decisions": {"": tuple(DECISIONS.names)},
-    "simulate": {"": _of(run.Simulated), "outcomes": _of(Outcome)},
+    "nodes": {"": TABLE_SPECS["nodes"].columns},
+    "decisions": {"": tuple(DECISION_SCHEMA.names)},
+    "simulate": {"": _of(run.SimulationResult), "outcomes": _of(Outcome)},
     "export openmetrics": {"": export.SERIES},
     "export parquet": {"": export.TABLES},
-    "regions apply": {"": apply.Applied._fields},
+    "regions apply": {"": apply.ApplyResult._fields},
     "regions list": {"": client.COLUMNS},
     "regions show": {"": "The resource of the region, as the API server has it."},
     "regions reset": {"": ASKED},

@@ -12,9 +12,9 @@ from jobs.cli.output import Format, document, rows
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
-    from featurestore.store.control import Control
+    from featurestore.store.control import ControlStore
     from jobs.config import Settings
-    from jobs.hosts.submit import Answer
+    from jobs.hosts.submit import JobEvaluation
     from pipeline.clients.kubernetes import KubernetesClient
     from rules.hosts.plan import NodeAction
 
@@ -53,29 +53,33 @@ def apply(
     """
     from jobs.hosts import inputs
     from jobs.hosts import store as hosts_store
-    from jobs.hosts.submit import Submission, answer, submit
-    from pipeline.files import standard_input
+    from jobs.hosts.submit import Submission, evaluate_job, submit_job
+    from pipeline.files import read_stdin
 
     held = settings(context)
     if create and nodes is not None:
         raise typer.BadParameter("--create: checks against the cluster itself, so leave --nodes out")
-    job, given = inputs.job_of(file, standard_input() if str(file) == "-" else None)
+    job, given = inputs.read_job(file, read_stdin() if str(file) == "-" else None)
     limit = timedelta(seconds=deadline) if deadline is not None else held.hosts.deadline
     chosen = cluster or _admitted(held)
     store = _store(held)
     if create:
         submission = Submission(job, given, chosen, utc_now(), limit, change_nodes)
-        done = submit(_client(held, chosen), store, submission)
-        found = done.answer
+        done = submit_job(_client(held, chosen), store, submission)
+        found = done.evaluation
         if done.warning:
             warn(done.warning)
     else:
-        before = hosts_store.known(store, chosen, job)
-        seen = inputs.nodes_of(nodes) if nodes is not None else inputs.live(_client(held, chosen))
-        found = answer(job, seen, limit, None if before is None else before.pools)
+        before = hosts_store.find_job(store, chosen, job)
+        seen = (
+            inputs.read_cluster_state(nodes)
+            if nodes is not None
+            else inputs.fetch_cluster_state(_client(held, chosen))
+        )
+        found = evaluate_job(job, seen, limit, None if before is None else before.pools)
     typer.echo(_shown(found, output), nl=False)
     if create and found.plan is not None and output is Format.table:
-        typer.echo(f"{done.created} pods created, {done.changed} nodes changed")
+        typer.echo(f"{done.created_pods} pods created, {done.changed_nodes} nodes changed")
     raise typer.Exit(DONE if found.plan is not None else NO)
 
 
@@ -96,20 +100,20 @@ def release(
     Exit code 1 where nothing of the job is known.
     """
     from jobs.hosts import inputs
-    from jobs.hosts.reconcile import release as given_back
-    from rules.hosts.plan import released
+    from jobs.hosts.reconcile import release_job
+    from rules.hosts.plan import release_actions
 
     held = settings(context)
     if nodes is not None:
-        actions = released(job, (each.node for each in inputs.nodes_of(nodes).nodes))
+        actions = release_actions(job, (each.node for each in inputs.read_cluster_state(nodes).nodes))
         typer.echo(_actions(actions, output), nl=False)
         raise typer.Exit(DONE if actions else NO)
     chosen = cluster or _admitted(held)
-    done = given_back(_client(held, chosen), _store(held), chosen, job, dry=dry_run)
+    done = release_job(_client(held, chosen), _store(held), chosen, job, dry_run=dry_run)
     typer.echo(_actions(done.actions, output), nl=False)
-    if done.running:
-        warn(f"job {job}: {done.running} of its pods still run on nodes that are open to others now")
-    if not done.known and not done.actions:
+    if done.running_pes:
+        warn(f"job {job}: {done.running_pes} of its pods still run on nodes that are open to others now")
+    if not done.was_stored and not done.actions:
         warn(f"job {job}: nothing is known of it")
         raise typer.Exit(NO)
 
@@ -121,37 +125,37 @@ def reconcile(
 
     Exit code 3 where some job could not be met.
     """
-    from jobs.hosts.reconcile import reconcile as reconciled
+    from jobs.hosts.reconcile import reconcile_jobs
 
     held = settings(context)
     if not change_nodes:
         raise BadInput("hosts reconcile: changes labels and taints of nodes: allow it by --change-nodes")
     chosen = cluster or _admitted(held)
-    found = list(reconciled(_client(held, chosen), _store(held), chosen, utc_now(), held.hosts.deadline))
+    found = list(reconcile_jobs(_client(held, chosen), _store(held), chosen, utc_now(), held.hosts.deadline))
     told = [{"job": each.job, "outcome": each.outcome, "nodes": each.nodes, "why": each.why} for each in found]
     typer.echo(rows(("job", "outcome", "nodes", "why"), told, output, "jobs"), nl=False)
     raise typer.Exit(PARTLY if any(each.outcome in ("refused", "failed") for each in found) else DONE)
 
 
 def _admitted(held: "Settings") -> str:
-    from jobs.config import admitted
+    from jobs.config import served_cluster_name
 
-    return admitted(held)
+    return served_cluster_name(held)
 
 
-def _store(held: "Settings") -> "Control":
-    from featurestore.store.control import Control
+def _store(held: "Settings") -> "ControlStore":
+    from featurestore.store.control import ControlStore
 
-    return Control(held.store.control, held.store.deadline)
+    return ControlStore(held.store.control, held.store.deadline)
 
 
 def _client(held: "Settings", cluster: str) -> "KubernetesClient":
     from jobs.config import wiring
 
-    return wiring.kubernetes_of(held, cluster)
+    return wiring.connect_cluster(held, cluster)
 
 
-def _shown(found: "Answer", output: Format) -> str:
+def _shown(found: "JobEvaluation", output: Format) -> str:
     if output in (Format.json, Format.yaml):
         return document(found.document, output)
     if found.plan is None:
@@ -215,7 +219,9 @@ def _actions(actions: "Sequence[NodeAction]", output: Format) -> str:
             "node": each.name,
             "labels": ", ".join(f"{key}={value}" for key, value in each.labels.items()),
             "taints": ", ".join(f"{taint['key']}={taint['value']}:{taint['effect']}" for taint in each.taints),
-            "remove": ", ".join([*each.stale, *(["taint streams.ibm.com/exclusive"] if each.untaint else [])]),
+            "remove": ", ".join(
+                [*each.stale_labels, *(["taint streams.ibm.com/exclusive"] if each.remove_taint else [])]
+            ),
         }
         for each in actions
     ]

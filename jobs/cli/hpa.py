@@ -10,13 +10,13 @@ from typer.core import TyperCommand
 
 from jobs.cli.common import DONE, NO, named, settings, warn
 from jobs.cli.output import Format, document
-from jobs.runtime.json import line
+from jobs.runtime.json import escape_unprintable
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
     from rules.hpa.fleet import Fleet
-    from rules.hpa.placement import Placed
-    from rules.hpa.requirements import Stated, Workload
+    from rules.hpa.placement import PlacementResult
+    from rules.hpa.requirements import ConsumerRequirement, Workload
 
 hpa = typer.Typer(no_args_is_help=True, help="Hardware intents: where applications fit.")
 
@@ -74,11 +74,11 @@ def place(
 
     Exit code 1 where an application fits nowhere: the answer then says why.
     """
-    from rules.hpa.placement import place as placed
-    from rules.hpa.reasons import told
+    from rules.hpa.placement import place_applications
+    from rules.hpa.reasons import explain_clusters
 
     intents = _intents(files)
-    found = placed(intents, _fleet(context, nodes or [], cluster or []))
+    found = place_applications(intents, _fleet(context, nodes or [], cluster or []))
     if found.unsatisfied:
         typer.echo(document({"unsatisfied": found.unsatisfied}, Format(output.value)), nl=False)
         raise typer.Exit(NO)
@@ -87,7 +87,7 @@ def place(
         left = {each.app: each.combined for each in found.partitions}
         answer["scores"] = found.scores()
         answer["reasons"] = {
-            each.key: told(each.key, each.loads, found.fleet, each.scored, left[each.key])
+            each.key: explain_clusters(each.key, each.workloads, found.fleet, each.scored, left[each.key])
             for each in found.applications
         }
     typer.echo(document(answer, Format(output.value)), nl=False)
@@ -112,15 +112,15 @@ def apply(
     """
     from jobs.hpa import files as hpa_files
     from rules.hpa.amounts import Contradiction
-    from rules.hpa.mutate import apply as applied
-    from rules.hpa.placement import place as placed
+    from rules.hpa.mutate import mutate_manifests
+    from rules.hpa.placement import place_applications
 
     intents = _intents(files)
-    read = [hpa_files.manifests(file) for file in manifests]
-    found = placed(intents, _fleet(context, nodes or [], [cluster] * max(1, len(nodes or ()))))
+    read = [hpa_files.read_manifests(file) for file in manifests]
+    found = place_applications(intents, _fleet(context, nodes or [], [cluster] * max(1, len(nodes or ()))))
     granted = _granted(found, cluster)
 
-    def chosen(load: "Workload") -> list["Stated"]:
+    def chosen(load: "Workload") -> list["ConsumerRequirement"]:
         wishes = [each for each in load.optional if each in granted]
         for consumer, requirement in load.optional if explain else ():
             said = "granted" if (consumer, requirement) in wishes else "not there, left out"
@@ -129,19 +129,19 @@ def apply(
 
     try:
         every = [each for file in read for each in file.documents]
-        done = applied(every, intents.consumers, cluster, chosen, hpa_files.text)
+        done = mutate_manifests(every, intents.consumers, cluster, chosen, hpa_files.quote_scalar)
     except Contradiction as error:
         warn(str(error))
         raise typer.Exit(NO) from None
     for warning in (*done.warnings, *_misplaced(found, cluster)):
         warn(f"warning: {warning}")
     if output is Form.json:
-        plain = [hpa_files.plain(each) for each in done.manifests]
+        plain = [hpa_files.to_builtins(each) for each in done.manifests]
         typer.echo(document(plain[0] if len(plain) == 1 else plain, Format.json), nl=False)
         return
     texts, first = [], 0
     for file in read:
-        texts.append(file.written(done.manifests[first : first + len(file.documents)]))
+        texts.append(file.dump(done.manifests[first : first + len(file.documents)]))
         first += len(file.documents)
     typer.echo("".join(t if not n or t.startswith("---") else f"---\n{t}" for n, t in enumerate(texts)), nl=False)
 
@@ -149,9 +149,11 @@ def apply(
 def _intents(files: list[Path]) -> Any:
     from jobs.hpa import files as hpa_files
 
-    read = hpa_files.read(files)
+    read = hpa_files.read_intents(files)
     for kind, count in sorted(read.ignored.items()):
-        warn(f"{line(kind)}: {count} document{'s' if count > 1 else ''} of no hardware intent, passed over")
+        warn(
+            f"{escape_unprintable(kind)}: {count} document{'s' if count > 1 else ''} of no hardware intent, passed over"
+        )
     if not read.intents.apps:
         raise BadInput(f"{files[0]}: no hardware intent in it (path .../hpa-intents)")
     return read.intents
@@ -169,39 +171,41 @@ def _fleet(context: typer.Context, files: list[Path], names: list[str]) -> "Flee
         held = settings(context)
         if not held.store.snapshot.exists():
             warn(f"{held.store.snapshot}: no snapshot and no --nodes: nothing is known of any cluster")
-            return fleet.of_records(dict.fromkeys(names, ((), ())))
-        whole = fleet.of_snapshot(snapshot_file.load(held.store.snapshot), names)
+            return fleet.fleet_from_records(dict.fromkeys(names, ((), ())))
+        whole = fleet.fleet_from_snapshot(snapshot_file.load_snapshot(held.store.snapshot), names)
         if not names:
             return whole
         chosen = [number for number, name in enumerate(whole.clusters) if name in names]
-        return fleet.part(whole, np.array(chosen, dtype=np.intp))[0]
+        return fleet.select_clusters(whole, np.array(chosen, dtype=np.intp))[0]
     if len(files) != len(names):
         raise BadInput(f"--nodes: {len(files)} files for {len(names)} times --cluster; each file is of one cluster")
     found: dict[str, tuple[list[Any], list[Any]]] = {}
     for name, file in zip(names, files, strict=True):
-        nodes, pods = hpa_files.nodes(file)
+        nodes, pods = hpa_files.read_nodes(file)
         known = found.setdefault(name, ([], []))
         known[0].extend(nodes)
         known[1].extend(pods)
-    return fleet.of_records(found)
+    return fleet.fleet_from_records(found)
 
 
-def _granted(found: "Placed", cluster: str) -> list["Stated"]:
-    chosen: Mapping[str, list[Stated]] = found.chosen(cluster) if cluster in found.fleet.clusters else {}
+def _granted(found: "PlacementResult", cluster: str) -> list["ConsumerRequirement"]:
+    chosen: Mapping[str, list[ConsumerRequirement]] = (
+        found.granted_requirements(cluster) if cluster in found.fleet.clusters else {}
+    )
     return [each for wishes in chosen.values() for each in wishes]
 
 
-def _misplaced(found: "Placed", cluster: str) -> list[str]:
+def _misplaced(found: "PlacementResult", cluster: str) -> list[str]:
     """Return what keeps the applications from *cluster*, where something is known of it."""
-    from rules.hpa.reasons import blamed
+    from rules.hpa.reasons import explain_unfit_clusters
 
-    if not found.fleet.nodes or cluster not in found.fleet.clusters:
+    if not found.fleet.node_count or cluster not in found.fleet.clusters:
         return [f"nothing is known of cluster {cluster}: wishes are left out"]
     here = [name == cluster for name in found.fleet.clusters]
     return [
         f"{each.key} does not fit on {cluster}: {refusal.message}"
         for each in found.applications
-        for refusal in blamed(each.key, each.loads, found.fleet, each.scored, _mask(here))
+        for refusal in explain_unfit_clusters(each.key, each.workloads, found.fleet, each.scored, _mask(here))
     ]
 
 

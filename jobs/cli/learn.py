@@ -32,7 +32,7 @@ from jobs.cli.common import (
 )
 from jobs.cli.output import Format, document, rows
 from jobs.config import Settings
-from jobs.runtime.json import line
+from jobs.runtime.json import escape_unprintable
 from pipeline.errors import BadInput
 
 #: What `refold` says of each cluster.
@@ -41,15 +41,15 @@ REFOLDED = ("difference", "agrees", "cluster")
 
 def show(store: Store, clusters: Sequence[str], output: Format) -> None:
     """Print the models of *clusters*, the newest first; a table has what is essential."""
-    columns = models.ESSENTIAL if output is Format.table else models.COLUMNS
-    typer.echo(rows(columns, models.listed(store, clusters), output, title="models"), nl=False)
+    columns = models.DEFAULT_COLUMNS if output is Format.table else models.COLUMNS
+    typer.echo(rows(columns, models.list_model_rows(store, clusters), output, title="models"), nl=False)
 
 
 def use_models(settings: Settings, store: Store, clusters: Sequence[str], which: str, output: Format) -> None:
     """Let the model *which* answer, and say so; raises `BadInput` where it is not clear of which cluster."""
     if len(clusters) != 1:
         raise BadInput(f"--use: of which cluster? name it with --cluster; there are {', '.join(clusters)}")
-    chosen = models.choose(settings, store, clusters[0], which, utc_now)
+    chosen = models.select_model(settings, store, clusters[0], which, utc_now)
     if output in (Format.json, Format.yaml):
         typer.echo(document(chosen, output), nl=False)
     elif output is Format.csv:
@@ -62,18 +62,18 @@ def use_models(settings: Settings, store: Store, clusters: Sequence[str], which:
 def refold_models(settings: Settings, store: Store, clusters: Sequence[str], output: Format) -> bool:
     """Print how far the stored days of *clusters*, folded again in order, lie from their states; return whether all
     agree."""
-    found = {name: verify.again(settings, store, name) for name in clusters}
+    found = {name: verify.verify_checkpoint(settings, store, name) for name in clusters}
     shown = [
-        {"difference": f"{by:.1e}", "agrees": "yes" if by <= verify.AGREES else "no", "cluster": name}
+        {"difference": f"{by:.1e}", "agrees": "yes" if by <= verify.TOLERANCE else "no", "cluster": name}
         for name, by in found.items()
     ]
     typer.echo(rows(REFOLDED, shown, output, title="states"), nl=False)
-    return all(by <= verify.AGREES for by in found.values())
+    return all(by <= verify.TOLERANCE for by in found.values())
 
 
 if TYPE_CHECKING:
     from featurestore.store.database import Store
-    from featurestore.training.trainer import Outcome
+    from featurestore.training.trainer import TrainingReport
     from jobs.config import Settings
 
 
@@ -148,11 +148,11 @@ def learn(
     elif given := [name for name, value in (("--from", tables), ("--master", master)) if value is not None]:
         raise BadInput(f"{given[0]}: only with --engine spark")
     held = settings(context)
-    tracing.check(held.trace)
+    tracing.check_settings(held.trace)
     store = Store(held.store.path, held.store.deadline)
-    known = trainer.clusters(held, store) if held.clusters or held.store.path.exists() else []
+    known = trainer.list_clusters(held, store) if held.clusters or held.store.path.exists() else []
     for name in cluster or ():
-        wiring.there(name, known, ())
+        wiring.require_known_cluster(name, known, ())
     if not known:
         raise BadInput("clusters: none is configured in colocate.toml and none was imported; nothing to learn from")
     if listed:
@@ -164,16 +164,16 @@ def learn(
     if refold:
         raise typer.Exit(DONE if refold_models(held, store, cluster or known, output) else NO)
     outcomes = []
-    with tracing.during(held.trace, "learn"), progress_bar() as bar:
+    with tracing.session(held.trace, "learn"), progress_bar() as bar:
         for name in cluster or known:
             if tables is not None:
                 steps = advance(bar, f"learning {name}", "steps")
                 outcomes.append(_on_spark(held, store, name, master or _MASTER, tables, steps))
                 continue
             progress = advance(bar, f"learning {name}", "functions")
-            outcomes.append(trainer.run(held, name, now=utc_now, full=full, store=store, progress=progress))
-    trainer.follow(store, utc_now())
-    trainer.retain(held, store, utc_now())
+            outcomes.append(trainer.run_training(held, name, now=utc_now, full=full, store=store, progress=progress))
+    trainer.join_decision_outcomes(store, utc_now())
+    trainer.apply_retention(held, store, utc_now())
     for outcome in outcomes:
         if outcome.message:
             as_before = not outcome.changed and not outcome.held_back
@@ -184,13 +184,15 @@ def learn(
 
 def _on_spark(
     held: "Settings", store: "Store", cluster: str, master: str, tables: str, progress: Callable[[int, int], None]
-) -> "Outcome":
+) -> "TrainingReport":
     from jobs import learn as jobs_learn
 
-    return jobs_learn.run(held, cluster, master=master, tables=tables, now=utc_now, store=store, progress=progress)
+    return jobs_learn.run_spark_training(
+        held, cluster, master=master, tables=tables, now=utc_now, store=store, progress=progress
+    )
 
 
-def _show(outcomes: "list[Outcome]", output: Format) -> None:
+def _show(outcomes: "list[TrainingReport]", output: Format) -> None:
     if output in (Format.json, Format.yaml):
         typer.echo(document(outcomes, output), nl=False)
         return
@@ -228,8 +230,10 @@ def import_(
     from jobs import import_history
 
     with progress_bar() as bar:
-        progress = advance(bar, f"importing {line(kind)}", "steps")
-        found = import_history.run(settings(context), kind, files, cluster=cluster, now=utc_now, progress=progress)
+        progress = advance(bar, f"importing {escape_unprintable(kind)}", "steps")
+        found = import_history.import_files(
+            settings(context), kind, files, cluster=cluster, now=utc_now, progress=progress
+        )
     for refusal in found.refusals:
         warn(f"{refusal.what}: {refusal.why}")
     for note in found.notes:
@@ -255,8 +259,8 @@ def forget(
     from jobs import import_history
 
     with progress_bar() as bar:
-        progress = advance(bar, f"forgetting {line(cluster)}", "tables")
-        found = import_history.run_forgetting(settings(context), cluster, now=utc_now, progress=progress)
+        progress = advance(bar, f"forgetting {escape_unprintable(cluster)}", "tables")
+        found = import_history.forget_cluster(settings(context), cluster, now=utc_now, progress=progress)
     shown = [{"table": each.table, "rows": each.rows, "cluster": each.cluster} for each in found]
     typer.echo(rows(("table", "rows", "cluster"), shown, output), nl=False)
 
@@ -265,7 +269,7 @@ def doctor(context: typer.Context, output: Output = Format.table) -> None:
     """Reach every source, check each metric and label that is needed, and say what to fix."""
     from jobs.doctor import checks
 
-    found = list(checks.examine(settings(context), utc_now()))
+    found = list(checks.run_checks(settings(context), utc_now()))
     if output in (Format.json, Format.yaml):
         typer.echo(document(found, output), nl=False)
     else:

@@ -27,7 +27,7 @@ from jobs.cli.serve import register as serving
 from jobs.cli.serve import register_bootstrapping as bootstrapping
 from jobs.cli.show import register as listing
 from jobs.cli.simulate import register as simulating
-from pipeline.errors import ColocationError, Temporary
+from pipeline.errors import ColocationError, TemporaryError
 
 #: Characters beside the longest name of a command in 80 columns.
 _ROOM = 62
@@ -151,7 +151,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _silence()
         warn(f"{error.filename or 'output'}: {error.strerror or error}")
         return BAD
-    except Temporary as error:
+    except TemporaryError as error:
         warn(str(error))
         return PARTLY
     except ColocationError as error:

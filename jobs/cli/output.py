@@ -21,8 +21,8 @@ from rich.console import Console, JustifyMethod
 from rich.table import Table
 from rich.text import Text
 
-from jobs.runtime.json import line, plain
-from pipeline.timestamps import minute
+from jobs.runtime.json import escape_unprintable, to_jsonable
+from pipeline.timestamps import format_minute
 
 #: Numbers nearer to nothing are shown as less than this.
 _LEAST = 0.0001
@@ -104,8 +104,8 @@ def _rendered(grid: Table, width: int) -> str:
 def _cell(value: object) -> str:
     if isinstance(value, datetime):
         at = value.astimezone(UTC)
-        return f"{minute(at)}:{at:%S}Z"
-    value = plain(value)
+        return f"{format_minute(at)}:{at:%S}Z"
+    value = to_jsonable(value)
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -116,7 +116,7 @@ def _cell(value: object) -> str:
         if 0 < abs(value) < _LEAST:
             return f"<{_LEAST:g}" if value > 0 else f">-{_LEAST:g}"
         return f"{value:.4g}" if abs(value) < 9999.5 else f"{value:,.0f}"
-    return line(str(value))
+    return escape_unprintable(str(value))
 
 
 #: What a terminal may obey: of JSON only such as stands there as it is.
@@ -135,7 +135,7 @@ class Format(StrEnum):
 
 def document(value: object, form: Format) -> str:
     """Render one *value* as JSON or YAML."""
-    ready = plain(value)
+    ready = to_jsonable(value)
     if form is Format.yaml:
         import yaml
 
@@ -153,7 +153,7 @@ def rows(columns: Sequence[str], records: Iterable[Mapping[str, object]], form: 
         # rich takes long to import
 
         return table(columns, kept, title)
-    chosen = [{column: plain(record.get(column)) for column in columns} for record in kept]
+    chosen = [{column: to_jsonable(record.get(column)) for column in columns} for record in kept]
     if form is not Format.csv:
         return document(chosen, form)
     text = io.StringIO()

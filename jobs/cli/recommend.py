@@ -8,8 +8,8 @@ import typer
 
 from jobs.cli.common import DONE, NO, Cluster, cluster_of, settings, snapshot, utc_now
 from jobs.cli.output import Format, document, rows
-from jobs.runtime.json import line
-from pipeline.files import standard_input
+from jobs.runtime.json import escape_unprintable
+from pipeline.files import read_stdin
 from rules.view.policy import Mode
 
 if TYPE_CHECKING:
@@ -49,18 +49,18 @@ def recommend(
 
     Exit code 1 where no node can hold the pod as it states its needs.
     """
-    from featurestore.store.control import Control
+    from featurestore.store.control import ControlStore
     from jobs.config import wiring
-    from jobs.disks.inputs import wanted
+    from jobs.disks.inputs import read_pods
     from jobs.hosts import store
     from jobs.recommend import answer
 
     held = settings(context)
-    given = wanted(file, standard_input() if str(file) == "-" else None, namespace=namespace)
+    given = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace)
     known = snapshot(held)
     chosen = cluster_of(cluster, held, known)
-    policy = wiring.policy(held, chosen, mode=mode or "prefer")
-    hosts = store.rules(Control(held.store.control, held.store.deadline), chosen)
+    policy = wiring.build_policy(held, chosen, mode=mode or "prefer")
+    hosts = store.load_host_rules(ControlStore(held.store.control, held.store.deadline), chosen)
     answers = [
         answer(
             each,
@@ -95,7 +95,7 @@ def _shown(answers: list["Answer"], output: AnswerFormat) -> str:
 def _told(answered: "Answer") -> str:
     from jobs import recommend as jobs_recommend
 
-    return "\n".join(map(line, jobs_recommend.text(answered.recommendation).split("\n")))
+    return "\n".join(map(escape_unprintable, jobs_recommend.text(answered.recommendation).split("\n")))
 
 
 def _affinity(answered: "Answer") -> str:

@@ -20,13 +20,13 @@ def _job_name(value: str | None) -> str | None:
     """Refuse, as a parameter, what no job can be named."""
     from jobs.regions import resources
 
-    return value if value is None else resources.job(value, "job")
+    return value if value is None else resources.validate_job_name(value, "job")
 
 
 def _namespace_name(value: str | None) -> str | None:
     from jobs.regions import resources
 
-    return value if value is None else resources.namespace(value, "--namespace")
+    return value if value is None else resources.validate_namespace(value, "--namespace")
 
 
 _JOB = Annotated[str, typer.Argument(metavar="JOB", help="name of the stream job", callback=_job_name)]
@@ -60,10 +60,10 @@ def apply(
     """Create or change the regions of a job and the resource of their operator."""
     from jobs.regions import apply as regions_apply
 
-    read = regions_apply.read(file)
+    read = regions_apply.read_job_file(file)
     client = _client(context, cluster)
-    done = list(regions_apply.apply(client, read, namespace or read.namespace or "default"))
-    typer.echo(rows(regions_apply.Applied._fields, (each._asdict() for each in done), output), nl=False)
+    done = list(regions_apply.apply_job(client, read, namespace or read.namespace or "default"))
+    typer.echo(rows(regions_apply.ApplyResult._fields, (each._asdict() for each in done), output), nl=False)
 
 
 def list_(
@@ -78,7 +78,7 @@ def list_(
     """The regions with their states, ids and times."""
     from jobs.regions import client as regions_client
 
-    found = list(regions_client.rows(_client(context, cluster), namespace, job))
+    found = list(regions_client.list_regions(_client(context, cluster), namespace, job))
     typer.echo(rows(regions_client.COLUMNS, found, output, title="regions"), nl=False)
 
 
@@ -95,7 +95,9 @@ def show(
 
     if output not in (Format.json, Format.yaml):
         raise BadInput(f"--output: {output.value}: a region is shown as json or yaml")
-    typer.echo(document(regions_client.one(_client(context, cluster), namespace, job, region), output), nl=False)
+    typer.echo(
+        document(regions_client.get_region(_client(context, cluster), namespace, job, region), output), nl=False
+    )
 
 
 def reset(
@@ -112,12 +114,12 @@ def reset(
     from jobs.regions import client as regions_client
 
     client = _client(context, cluster)
-    found = regions_client.one(client, namespace, job, region)
+    found = regions_client.get_region(client, namespace, job, region)
     state = (found.get("status") or {}).get("state", "STARTED")
     refused = state == "MAXIMUM_RESET_ATTEMPTS_REACHED" and not force
     why = f"region {region} of {job} has used up its attempts: only --force resets it" if refused else ""
     request = {"request": {"operator": "colocate", "force": str(force).lower()}}
-    regions_client.ask(client, url, namespace, job, f"region/{region}/reset", request)
+    regions_client.send_operator_request(client, url, namespace, job, f"region/{region}/reset", request)
     _asked("reset", (namespace, job, region), state, why, output)
 
 
@@ -138,7 +140,7 @@ def drain(
     from jobs.regions import client as regions_client
 
     client = _client(context, cluster)
-    found = regions_client.one(client, namespace, job, region)
+    found = regions_client.get_region(client, namespace, job, region)
     spec, status = found.get("spec") or {}, found.get("status") or {}
     state = status.get("state", "STARTED")
     why = ""
@@ -153,7 +155,7 @@ def drain(
     if chosen not in known:
         raise BadInput(f"--operator: name one of {', '.join(known) or 'none'}")
     request = {"request": {"seqId": str(status.get("currentSeqID", 1)), "operator": chosen}}
-    regions_client.ask(client, url, namespace, job, f"region/{region}/drain", request)
+    regions_client.send_operator_request(client, url, namespace, job, f"region/{region}/drain", request)
     _asked("drain", (namespace, job, region), state, "", output)
 
 
@@ -211,9 +213,9 @@ def serve(
     cluster: Cluster = None,
 ) -> None:
     """Run the operator of one job: one acts, others wait for its lease."""
-    from jobs.regions.operator import Operator, Options, Told
+    from jobs.regions.operator import Operator, OperatorArgs, OperatorOptions
     from jobs.runtime import logs
-    from jobs.runtime.signals import on_signals
+    from jobs.runtime.signals import install_shutdown_handlers
 
     try:
         pe_address.format(job=job, pe=0, namespace=namespace, high=0, low=1)
@@ -225,7 +227,7 @@ def serve(
     levels = {**logs.LEVELS, "warn": logs.LEVELS["warning"]}
     level = levels.get(os.environ.get("STREAMS_LOG_LEVEL", "info").lower(), logs.LEVELS["info"])
     logs.configure(level, settings(context).log.form)
-    options = Options(
+    options = OperatorOptions(
         job=job,
         namespace=namespace,
         identity=identity or f"{socket.gethostname()}-{os.getpid()}",
@@ -235,10 +237,10 @@ def serve(
         notify_port=notify_port,
         address=pe_address,
         lease_seconds=lease,
-        told=Told(regions, job_id, generation),
+        args=OperatorArgs(regions, job_id, generation),
     )
     operator = Operator(client, options)
-    on_signals(operator.stop)
+    install_shutdown_handlers(operator.stop)
     raise typer.Exit(DONE if operator.run() else PARTLY)
 
 
@@ -257,4 +259,4 @@ def _client(context: typer.Context, cluster: str | None, timeout: float | None =
     chosen = with_api[cluster] if cluster is not None else next(iter(with_api.values()), KubernetesSettings())
     if timeout is not None:
         chosen = chosen.model_copy(update={"timeout": timedelta(seconds=timeout)})
-    return wiring.kubernetes(chosen)
+    return wiring.connect_kubernetes(chosen)

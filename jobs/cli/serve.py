@@ -24,11 +24,13 @@ def serve(
     ] = True,
 ) -> None:
     """Serve the admission webhook, the API and the metrics; collect and learn on a schedule."""
-    from jobs.runtime.signals import orderly
+    from jobs.runtime.signals import run_and_exit_cleanly
     from jobs.supervisor.main import serve as run
 
     given, root = settings(context), context.find_root().obj
-    raise typer.Exit(orderly(lambda: run(given, root if isinstance(root, Path) else None, schedule=schedule)))
+    raise typer.Exit(
+        run_and_exit_cleanly(lambda: run(given, root if isinstance(root, Path) else None, schedule=schedule))
+    )
 
 
 def demo(
@@ -45,12 +47,12 @@ def demo(
 ) -> None:
     """Run the whole pipeline on the recorded cluster; ends with a recommendation and its reasons."""
     from jobs.demo.run import demo as demo_run
-    from jobs.runtime.signals import orderly
+    from jobs.runtime.signals import run_and_exit_cleanly
 
     def shown() -> int:
         return demo_run(directory=directory, serve=serve, port=port, swap=swap)
 
-    raise typer.Exit(orderly(shown) if serve else shown())
+    raise typer.Exit(run_and_exit_cleanly(shown) if serve else shown())
 
 
 def register_bootstrapping(app: typer.Typer) -> None:
@@ -71,15 +73,17 @@ def bootstrap(
     every: Annotated[float, typer.Option("--every", min=1.0, help="seconds between two looks")] = 43200.0,
 ) -> None:
     """Make the Secrets of an installation (tokens, CA, certificate), and renew certificates before they expire."""
-    from jobs.certificates.secrets import Keeper, Objects, keep
+    from jobs.certificates.secrets import CertificateConfig, CertificateController, run_controller
     from jobs.runtime import logs
-    from jobs.runtime.signals import Ending, on_signals
+    from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
     from pipeline.clients.kubernetes import KubernetesClient
 
     logs.configure()
-    keeper = Keeper(KubernetesClient(), Objects(namespace, host, webhook, tokens_only=tokens_only))
+    keeper = CertificateController(
+        KubernetesClient(), CertificateConfig(namespace, host, webhook, tokens_only=tokens_only)
+    )
     if once:
-        raise typer.Exit(0 if keeper.turn() else 3)
-    stopping = Ending()
-    on_signals(stopping.set)
-    keep(keeper, stopping.wait, every)
+        raise typer.Exit(0 if keeper.reconcile() else 3)
+    stopping = ShutdownEvent()
+    install_shutdown_handlers(stopping.set)
+    run_controller(keeper, stopping.wait, every)

@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from featurestore.evaluation.explain import percent
+from featurestore.evaluation.explain import format_percent
 from jobs.cli.common import Cluster, Output, settings, snapshot, there, warn
 from jobs.cli.output import Format, document, rows
-from jobs.runtime.json import line
+from jobs.runtime.json import escape_unprintable
 from jobs.server.api.tables import Dominant, Status
 from pipeline.errors import BadInput
-from rules.framework.messages import digits
+from rules.framework.messages import format_number
 
 #: Nodes that are listed where two functions met.
 _PLACES = 5
 
 
 def shown(told: Mapping[str, Any]) -> str:
-    """Render one explanation of `featurestore.evaluation.explain.explanation` as text."""
-    victim, aggressor = line(told["victim"]), line(told["aggressor"])
-    where = f" on node type {line(told['node_type'])}" if told["node_type"] else ""
+    """Render one explanation of `featurestore.evaluation.explain.explain_pair` as text."""
+    victim, aggressor = escape_unprintable(told["victim"]), escape_unprintable(told["aggressor"])
+    where = f" on node type {escape_unprintable(told['node_type'])}" if told["node_type"] else ""
     parts = [f"{victim} beside {aggressor}{where}: {told['status']}\n"]
-    parts += [f"In short: {line(told['verdict'])}.\n", f"{line(told['meaning'])}.\n"]
+    parts += [f"In short: {escape_unprintable(told['verdict'])}.\n", f"{escape_unprintable(told['meaning'])}.\n"]
     parts.append(_evidence(told))
     places = told["evidence"]["nodes"]
     if places:
@@ -35,13 +35,18 @@ def shown(told: Mapping[str, Any]) -> str:
         if len(places) > _PLACES:
             parts.append(f"and {len(places) - _PLACES} more nodes\n")
     if told["controls"]:
-        held = ", ".join(f"{line(name)} {percent(moved)}" for name, moved in told["controls"].items())
+        held = ", ".join(
+            f"{escape_unprintable(name)} {format_percent(moved)}" for name, moved in told["controls"].items()
+        )
         parts.append(f"Held constant (and how much each moves the time of {victim}): {held}.\n")
     for name, head in (("placebo", "Other nodes"), ("naive", "Obvious comparison")):
         if told[name] is not None:
-            parts.append(f"{head}: {line(told[name]['meaning'])}.\n")
+            parts.append(f"{head}: {escape_unprintable(told[name]['meaning'])}.\n")
     if told["base_ms"]:
-        alone = ", ".join(f"{digits(ms)} ms on {line(kind) or 'any node'}" for kind, ms in told["base_ms"].items())
+        alone = ", ".join(
+            f"{format_number(ms)} ms on {escape_unprintable(kind) or 'any node'}"
+            for kind, ms in told["base_ms"].items()
+        )
         parts.append(f"Undisturbed, {victim} takes: {alone}.\n")
     if told["other_direction"] is not None:
         parts.append(_other(told["other_direction"]))
@@ -62,29 +67,29 @@ def _evidence(told: Mapping[str, Any]) -> str:
     if estimate["slowdown"] is not None:
         beyond = estimate["beyond_chance"]
         chance = "" if beyond is None else f" ({'beyond' if beyond else 'within'} chance among all pairs)"
-        alone, error = percent(estimate["slowdown"], sign=True), percent(estimate["error"])
+        alone, error = format_percent(estimate["slowdown"], sign=True), format_percent(estimate["error"])
         said += f". By its own evidence {alone}, standard error {error}{chance}"
     return f"{said}.\n"
 
 
 def _other(row: Mapping[str, Any]) -> str:
-    pair = f"The other way, {line(row['victim'])} beside {line(row['aggressor'])}: {row['status']}"
+    pair = f"The other way, {escape_unprintable(row['victim'])} beside {escape_unprintable(row['aggressor'])}: {row['status']}"
     if row["slowdown"] is None:
         return f"{pair}.\n"
-    slowdown, low, high = (percent(row[name]) for name in ("slowdown", "low", "high"))
+    slowdown, low, high = (format_percent(row[name]) for name in ("slowdown", "low", "high"))
     return f"{pair}, {slowdown} longer ({low} to {high}), probability {row['probability']:.2f}.\n"
 
 
 def _listed(head: str, sentences: Sequence[str]) -> str:
-    return "".join([f"{head}:\n", *(f"  - {line(each)}\n" for each in sentences)]) if sentences else ""
+    return "".join([f"{head}:\n", *(f"  - {escape_unprintable(each)}\n" for each in sentences)]) if sentences else ""
 
 
 def _model(model: Mapping[str, Any], cluster: str) -> str:
     if not model.get("model"):
-        return f"Cluster {line(cluster)}; nothing has been learned yet.\n"
+        return f"Cluster {escape_unprintable(cluster)}; nothing has been learned yet.\n"
     number = f"{model['number']} " if model.get("number") else ""
     reason = f", {model['reason']}" if model.get("reason") else ""
-    return f"Cluster {line(cluster)}, model {number}({model['model']}{reason}).\n"
+    return f"Cluster {escape_unprintable(cluster)}, model {number}({model['model']}{reason}).\n"
 
 
 if TYPE_CHECKING:
@@ -165,10 +170,10 @@ def functions(
     output: Output = Format.table,
 ) -> None:
     """What functions use, how much of each resource, how fast they answer, and what is declared otherwise."""
-    from featurestore.features.profiles import otherwise
+    from featurestore.features.profiles import describe_declared_mismatches
 
     def told(found: "pa.Table", known: "Snapshot") -> "pa.Table":
-        differ = otherwise(found, known["workflows"])
+        differ = describe_declared_mismatches(found, known["workflows"])
         return found.add_column(found.num_columns - 1, "declared_otherwise", differ)  # the cluster stays the last
 
     given = {"function": function, "dominant": dominant, "node_type": node_type, "cluster": cluster}
@@ -204,7 +209,7 @@ def decisions(
         raise BadInput(f"store.path: {held.store.path}: no such file (colocate serve records decisions)")
     store = Store(held.store.path, held.store.deadline)
     found = store.read(
-        lambda con: spool.recent(con, limit=limit, cluster=cluster, namespace=namespace, function=function)
+        lambda con: spool.list_decisions(con, limit=limit, cluster=cluster, namespace=namespace, function=function)
     )
     if cluster is not None and not len(found):
         there(cluster, held, snapshot(held))
@@ -223,14 +228,14 @@ def _show(
     told: "Callable[[pa.Table, Snapshot], pa.Table]" = lambda found, known: found,
 ) -> None:
     from jobs import explain as jobs_explain
-    from jobs.server.api.tables import KNOWN, select
+    from jobs.server.api.tables import TABLE_SPECS, select_rows
 
     held = settings(context)
     known = snapshot(held)
     if (cluster := given.get("cluster")) is not None:
         there(cluster, held, known)
     chosen = {key: value for key, value in given.items() if value is not None}
-    found = select(KNOWN[name], known, chosen, wide=wide)
+    found = select_rows(TABLE_SPECS[name], known, chosen, wide=wide)
     if not len(found):
         jobs_explain.there([each for each in named if each is not None], jobs_explain.known_names(known), cluster)
     if len(found) > limit:

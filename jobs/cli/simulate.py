@@ -7,7 +7,7 @@ import typer
 
 from jobs.cli.common import Cluster, Output, moment, progress_bar, settings, utc_now, warn
 from jobs.cli.output import Format, document, rows
-from pipeline.timestamps import minute
+from pipeline.timestamps import format_minute
 from rules.view.policy import Mode
 
 _COLUMNS = ("policy", "mean", "p95", "p99", "slowed", "pending", "delayed", "unserved", "nodes", "pods", "runs")
@@ -52,10 +52,10 @@ def simulate(
     from jobs.simulation import run
 
     held = settings(context)
-    chosen = run.cluster_of(held, cluster)
+    chosen = run.resolve_cluster(held, cluster)
     with progress_bar() as bar:
         task = bar.add_task(f"simulating {chosen}", total=None)
-        found = run.run(
+        found = run.run_simulation(
             held,
             chosen,
             now=utc_now(),
@@ -74,5 +74,5 @@ def simulate(
         typer.echo(document(found, output), nl=False)
         return
     shown = [{name: getattr(each, name) for name in _COLUMNS} | {"cluster": found.cluster} for each in found.outcomes]
-    title = f"{found.cluster}, {minute(found.split)} to {minute(found.until)} UTC"
+    title = f"{found.cluster}, {format_minute(found.split)} to {format_minute(found.until)} UTC"
     typer.echo(rows((*_COLUMNS, "cluster"), shown, output, title=title), nl=False)

@@ -5,7 +5,7 @@ variable, and never printed.
 """
 
 from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings
-from jobs.config.settings import Settings, admitted, load
+from jobs.config.settings import Settings, load_settings, served_cluster_name
 from jobs.config.sources import (
     ClusterSettings,
     KubernetesSettings,
@@ -22,14 +22,14 @@ from jobs.config.tasks import (
     ScheduleSettings,
     StoreSettings,
 )
-from jobs.config.types import File, Group, Span
+from jobs.config.types import Duration, File, SettingsGroup
 
 __all__ = [
     "AdviceSettings",
     "ClusterSettings",
     "DiskSettings",
+    "Duration",
     "File",
-    "Group",
     "HostsSettings",
     "KubernetesSettings",
     "LearnSettings",
@@ -42,9 +42,9 @@ __all__ = [
     "ScheduleSettings",
     "ServeSettings",
     "Settings",
-    "Span",
+    "SettingsGroup",
     "StoreSettings",
     "TraceSettings",
-    "admitted",
-    "load",
+    "load_settings",
+    "served_cluster_name",
 ]

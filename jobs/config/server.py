@@ -5,15 +5,15 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from jobs.config.sources import CLUSTER_NAME
-from jobs.config.types import File, Group, Headers, Secret, Span, base_url
+from jobs.config.sources import CLUSTER_NAME_PATTERN
+from jobs.config.types import Duration, File, Headers, Secret, SettingsGroup, base_url_validator
 
 
-class ServeSettings(Group):
+class ServeSettings(SettingsGroup):
     cluster: str | None = Field(
         None,
         min_length=1,
-        pattern=CLUSTER_NAME,
+        pattern=CLUSTER_NAME_PATTERN,
         description="the cluster whose pods are admitted; default: the only one configured, else the only one known",
     )
     host: str | None = Field(
@@ -38,8 +38,8 @@ class ServeSettings(Group):
     metrics_pairs: int = Field(100, ge=0, description="pairs, functions and drives in the metrics: the strongest")
 
 
-class ReplicaSettings(Group):
-    writer: Annotated[str, base_url("give token or token_file")] | None = Field(
+class ReplicaSettings(SettingsGroup):
+    writer: Annotated[str, base_url_validator("give token or token_file")] | None = Field(
         None,
         description="base URL of the service that collects and learns: this one then answers from that one's "
         "snapshot, and hands its decisions back",
@@ -47,19 +47,19 @@ class ReplicaSettings(Group):
     token: Secret | None = Field(None, description="bearer token for the writer (its `serve.replica_token`)")
     token_file: File | None = Field(None, description="file holding the bearer token, read again each time")
     ca_file: File | None = Field(None, description="CA certificates to verify the writer with, read again each time")
-    every: Span = Field(
+    every: Duration = Field(
         timedelta(seconds=5), description="how often the writer is asked for news and decisions are handed back"
     )
-    timeout: Span = Field(timedelta(seconds=30), description="limit of one request")
+    timeout: Duration = Field(timedelta(seconds=30), description="limit of one request")
 
     @model_validator(mode="after")
-    def _one_token(self) -> "ReplicaSettings":
+    def _check_one_token(self) -> "ReplicaSettings":
         if self.token is not None and self.token_file is not None:
             raise ValueError("give token or token_file, not both")
         return self
 
 
-class LogSettings(Group):
+class LogSettings(SettingsGroup):
     form: Literal["json", "console"] = Field(
         "json", description="json: an object a line, for programs; console: a line for people"
     )
@@ -68,8 +68,8 @@ class LogSettings(Group):
     )
 
 
-class TraceSettings(Group):
-    endpoint: Annotated[str, base_url("give headers")] | None = Field(
+class TraceSettings(SettingsGroup):
+    endpoint: Annotated[str, base_url_validator("give headers")] | None = Field(
         None,
         description="base URL that takes OpenTelemetry traces by OTLP over HTTP, such as http://collector:4318; "
         "needs the extra `otel`",
@@ -79,4 +79,4 @@ class TraceSettings(Group):
     ratio: float = Field(
         1.0, ge=0, le=1, description="share of traces that are kept, where the caller has not decided that already"
     )
-    timeout: Span = Field(timedelta(seconds=5), description="limit of one batch, its repetitions included")
+    timeout: Duration = Field(timedelta(seconds=5), description="limit of one batch, its repetitions included")

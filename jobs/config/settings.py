@@ -31,7 +31,7 @@ from pipeline import files
 from pipeline.errors import BadInput
 
 
-class _Environment(EnvSettingsSource):
+class _EnvironmentSource(EnvSettingsSource):
     """The environment, where nesting of any depth is an error like others."""
 
     def decode_complex_value(self, field_name: str, field: FieldInfo, value: Any) -> Any:
@@ -72,17 +72,17 @@ class Settings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
-        return _Environment(settings_cls), init_settings
+        return _EnvironmentSource(settings_cls), init_settings
 
     @model_validator(mode="after")
-    def _names_differ(self) -> "Settings":
+    def _check_unique_cluster_names(self) -> "Settings":
         names = [cluster.name for cluster in self.clusters]
         if len(set(names)) != len(names):
             raise ValueError("clusters: two clusters have the same name")
         return self
 
 
-def admitted(settings: Settings) -> str:
+def served_cluster_name(settings: Settings) -> str:
     """Return the cluster whose pods are admitted; raises `BadInput` where it is not clear."""
     names = [cluster.name for cluster in settings.clusters]
     if settings.serve.cluster is not None:
@@ -95,13 +95,13 @@ def admitted(settings: Settings) -> str:
 
 
 #: Bytes of a settings file.
-_LONGEST: Final = 1 << 20
+_MAX_FILE_BYTES: Final = 1 << 20
 
 #: Environment variables with the prefix that are not settings.
 _NOT_SETTINGS = frozenset({"COLOCATE_CONFIG", "COLOCATE_LOGGED"})
 
 
-def load(path: Path | None) -> Settings:
+def load_settings(path: Path | None) -> Settings:
     """Read the settings from *path* (default ``colocate.toml`` if present) under the environment's.
 
     Files that they name are relative to the working directory, wherever they are named, or begin with ``~``, and come
@@ -112,7 +112,7 @@ def load(path: Path | None) -> Settings:
     given: dict[str, Any] = {}
     if path is not None or "COLOCATE_CONFIG" in os.environ or where.exists():
         try:
-            given = tomllib.loads(files.text(_in_full(where), _LONGEST))
+            given = tomllib.loads(files.read_text(_absolute_if_possible(where), _MAX_FILE_BYTES))
         except tomllib.TOMLDecodeError as error:
             raise BadInput(f"{where}: {str(error).splitlines()[0]}") from None
         except ValueError:  # of Python's, that reads no number of thousands of digits
@@ -125,7 +125,7 @@ def load(path: Path | None) -> Settings:
         if upper.startswith("COLOCATE_") and upper not in _NOT_SETTINGS and upper.split("__")[0] not in known:
             raise BadInput(f"environment variable {variable}: no such setting")
     try:
-        return _from_here(Settings(**given))
+        return _with_absolute_paths(Settings(**given))
     except FileNotFoundError:  # of the working directory: nothing else is looked for
         raise BadInput("the working directory, which files are relative to, is not there any more") from None
     except SettingsError as error:
@@ -135,35 +135,35 @@ def load(path: Path | None) -> Settings:
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False)[0]
         field = ".".join(str(part) for part in first["loc"])
-        reason = _plain(first["type"]) or first["msg"].removeprefix("Value error, ")
+        reason = _describe_error_type(first["type"]) or first["msg"].removeprefix("Value error, ")
         raise BadInput(f"{where} or environment: {field or 'settings'}: {reason}") from None
 
 
 _Model = TypeVar("_Model", bound=BaseModel)
 
 
-def _from_here(group: _Model) -> _Model:
+def _with_absolute_paths(group: _Model) -> _Model:
     """Return *group* with each file that it names in full, so that every message says which one is meant."""
-    return group.model_copy(update={name: _named(getattr(group, name)) for name in type(group).model_fields})
+    return group.model_copy(update={name: _make_absolute(getattr(group, name)) for name in type(group).model_fields})
 
 
-def _named(value: Any) -> Any:
+def _make_absolute(value: Any) -> Any:
     if isinstance(value, Path):
         with contextlib.suppress(RuntimeError):  # of a user without a home, as containers have them
             value = value.expanduser()
         return value.absolute()
     if isinstance(value, BaseModel):
-        return _from_here(value)
-    return [_named(each) for each in value] if isinstance(value, list) else value
+        return _with_absolute_paths(value)
+    return [_make_absolute(each) for each in value] if isinstance(value, list) else value
 
 
-def _in_full(path: Path) -> Path:
+def _absolute_if_possible(path: Path) -> Path:
     with contextlib.suppress(FileNotFoundError):  # without a working directory there is no more to say
         return path.absolute()
     return path
 
 
-def _plain(kind: str) -> str:
+def _describe_error_type(kind: str) -> str:
     """Return what is wrong in the words of this product, where its own settings have a form that pydantic does not
     know."""
     if kind == "extra_forbidden":

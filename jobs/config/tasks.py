@@ -6,23 +6,27 @@ from pathlib import Path
 
 from pydantic import Field, model_validator
 
-from jobs.config.types import DOMAIN, LABEL, File, Group, Span
+from jobs.config.types import DOMAIN_PATTERN, LABEL_KEY_PATTERN, Duration, File, SettingsGroup
 from rules.view.policy import Mode
 
 
-class StoreSettings(Group):
+class StoreSettings(SettingsGroup):
     path: File = Field(Path("colocation.duckdb"), description="the DuckDB file of what happened and was learned")
     control: File = Field(Path("colocation.control.sqlite"), description="the SQLite file of what was asked for")
     snapshot: File = Field(Path("colocation.snapshot"), description="the published snapshot that answers come from")
     spool: File = Field(Path("colocation.spool"), description="directory for pages and decisions not yet stored")
-    deadline: Span = Field(timedelta(seconds=30), description="how long to wait for the file while another holds it")
-    retain_usage: Span = Field(timedelta(days=30), description="usage older than this is deleted")
-    retain_activations: Span = Field(timedelta(days=30), description="activations older than this are deleted")
-    retain_placements: Span = Field(timedelta(days=90), description="ended placements older than this are deleted")
-    retain_decisions: Span = Field(timedelta(days=90), description="decisions older than this are deleted")
+    deadline: Duration = Field(
+        timedelta(seconds=30), description="how long to wait for the file while another holds it"
+    )
+    retain_usage: Duration = Field(timedelta(days=30), description="usage older than this is deleted")
+    retain_activations: Duration = Field(timedelta(days=30), description="activations older than this are deleted")
+    retain_placements: Duration = Field(
+        timedelta(days=90), description="ended placements older than this are deleted"
+    )
+    retain_decisions: Duration = Field(timedelta(days=90), description="decisions older than this are deleted")
 
     @model_validator(mode="after")
-    def _apart(self) -> "StoreSettings":
+    def _check_distinct_paths(self) -> "StoreSettings":
         """A snapshot replaces the file that has its name: under that of the history nothing would be left of it."""
         seen: dict[Path, str] = {}
         for name in ("path", "control", "snapshot", "spool"):
@@ -33,60 +37,66 @@ class StoreSettings(Group):
         return self
 
 
-class ScheduleSettings(Group):
+class ScheduleSettings(SettingsGroup):
     built_in: bool = Field(True, description="collect and learn while serving; false where cron does")
-    usage: Span = Field(timedelta(minutes=5), description="how often usage is collected")
-    activations: Span = Field(timedelta(minutes=5), description="how often activations are collected")
-    placements: Span = Field(
+    usage: Duration = Field(timedelta(minutes=5), description="how often usage is collected")
+    activations: Duration = Field(timedelta(minutes=5), description="how often activations are collected")
+    placements: Duration = Field(
         timedelta(minutes=5), description="how often placements are listed; changes are watched while serving"
     )
-    workflows: Span = Field(timedelta(minutes=5), description="how often workflows are listed")
-    disks: Span = Field(timedelta(minutes=5), description="how often drives, volumes and claims are listed")
-    nodes: Span = Field(
+    workflows: Duration = Field(timedelta(minutes=5), description="how often workflows are listed")
+    disks: Duration = Field(timedelta(minutes=5), description="how often drives, volumes and claims are listed")
+    nodes: Duration = Field(
         timedelta(days=1), description="how often nodes are listed; changes are watched while serving"
     )
-    learn: Span = Field(
+    learn: Duration = Field(
         timedelta(minutes=15), description="how often what is new is learned and the snapshot published"
     )
-    overlap: Span = Field(timedelta(minutes=10), description="how much before the watermark a collection reads again")
-    first_window: Span = Field(timedelta(hours=24), description="how far back the first collection reads")
-    step: Span = Field(timedelta(minutes=5), description="step of usage series")
-    job_limit: Span = Field(timedelta(minutes=10), description="a job running longer than this is ended")
+    overlap: Duration = Field(
+        timedelta(minutes=10), description="how much before the watermark a collection reads again"
+    )
+    first_window: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
+    step: Duration = Field(timedelta(minutes=5), description="step of usage series")
+    job_limit: Duration = Field(timedelta(minutes=10), description="a job running longer than this is ended")
 
 
 #: So many activations of a thousand functions are learned from together in some 2.6 gigabytes; parts cost more time.
-MOST_FITTED = 1_000_000
+DEFAULT_MAX_ACTIVATIONS = 1_000_000
 
 
-class LearnSettings(Group):
-    skew: Span = Field(timedelta(seconds=1), description="tolerated difference between clocks of machines")
-    window: Span = Field(timedelta(days=14), description="history that a full fit looks at")
+class LearnSettings(SettingsGroup):
+    skew: Duration = Field(timedelta(seconds=1), description="tolerated difference between clocks of machines")
+    window: Duration = Field(timedelta(days=14), description="history that a full fit looks at")
     activations: int = Field(
-        MOST_FITTED,
+        DEFAULT_MAX_ACTIVATIONS,
         ge=1,
         description="activations fitted together, in memory (two hours at least); older ones stay known as folded",
     )
-    full_every: Span = Field(timedelta(days=1), description="how long increments go on before all is fitted in full")
+    full_every: Duration = Field(
+        timedelta(days=1), description="how long increments go on before all is fitted in full"
+    )
     min_overlaps: float = Field(
         30.0, ge=0, allow_inf_nan=False, description="effective overlaps below which a pair is unknown"
     )
     min_effect: float = Field(0.05, ge=0, allow_inf_nan=False, description="slowdown that counts as interference")
 
 
-class AdviceSettings(Group):
+class AdviceSettings(SettingsGroup):
     mode: Mode = Field(
         "observe", description="observe: record only; prefer: preferred rules; require: required where sure"
     )
     namespaces: dict[str, Mode] = Field(default_factory=dict, description="mode by namespace")
     probability: float = Field(0.9, gt=0, le=1, description="probability from which a pair is acted upon")
     topology_key: str = Field(
-        "kubernetes.io/hostname", pattern=LABEL, description="topology key of emitted pod terms"
+        "kubernetes.io/hostname", pattern=LABEL_KEY_PATTERN, description="topology key of emitted pod terms"
     )
     label_prefix: str = Field(
-        "colocation.internal", pattern=DOMAIN, description="prefix of the product's own labels and annotations"
+        "colocation.internal",
+        pattern=DOMAIN_PATTERN,
+        description="prefix of the product's own labels and annotations",
     )
-    stale_after: Span = Field(timedelta(hours=1), description="older snapshots give stated hard needs only")
-    deadline: Span = Field(
+    stale_after: Duration = Field(timedelta(hours=1), description="older snapshots give stated hard needs only")
+    deadline: Duration = Field(
         timedelta(milliseconds=250), description="rules that a pod would wait longer for are left out of its answer"
     )
     excluded_namespaces: tuple[str, ...] = Field(
@@ -98,18 +108,18 @@ class AdviceSettings(Group):
     )
 
 
-class HostsSettings(Group):
-    deadline: Span = Field(timedelta(seconds=5), description="how long to search for a placement of a stream job")
+class HostsSettings(SettingsGroup):
+    deadline: Duration = Field(timedelta(seconds=5), description="how long to search for a placement of a stream job")
     change_nodes: bool = Field(
         False, description="let the service label and taint nodes for the host pools of stream jobs"
     )
-    reconcile: Span = Field(
+    reconcile: Duration = Field(
         timedelta(minutes=1),
         description="how often nodes are brought back to what stored jobs ask for, if they may be",
     )
 
 
-class RegionsSettings(Group):
+class RegionsSettings(SettingsGroup):
     follow: bool = Field(True, description="list consistent regions, while serving every ten seconds")
     manage: bool = Field(False, description="while serving, run an operator for each job with consistent regions")
     image: str | None = Field(None, description="image of the operators, needed to manage them")
@@ -118,13 +128,13 @@ class RegionsSettings(Group):
     )
 
     @model_validator(mode="after")
-    def _an_image(self) -> "RegionsSettings":
+    def _check_image(self) -> "RegionsSettings":
         if self.manage and not self.image:
             raise ValueError("image: needed where manage is true")
         return self
 
 
-class DiskSettings(Group):
+class DiskSettings(SettingsGroup):
     collect: bool = Field(True, description="list drives, volumes and claims for the history")
     live: bool = Field(
         False,
@@ -148,7 +158,7 @@ class DiskSettings(Group):
     )
 
     @model_validator(mode="after")
-    def _reserves_live(self) -> "DiskSettings":
+    def _check_reserve_needs_live(self) -> "DiskSettings":
         if self.reserve and not self.live:
             raise ValueError("reserve: needs live = true")
         return self

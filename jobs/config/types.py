@@ -7,48 +7,48 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, SecretStr
 
-from pipeline.clients.http import plain, split
+from pipeline.clients.http import is_header_safe, parse_base_url
 from pipeline.errors import BadInput
 
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
-def _span(value: object) -> object:
+def _parse_duration(value: object) -> object:
     """Read ``30s``, ``5m``, ``24h``, ``14d`` and ``1h30m``; leave other forms to pydantic."""
     if isinstance(value, str):
         parts = re.findall(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)", value)
         if parts and "".join(number + unit for number, unit in parts) == value:
             try:
-                return timedelta(seconds=sum(float(number) * _UNITS[unit] for number, unit in parts))
+                return timedelta(seconds=sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts))
             except OverflowError:
                 return timedelta.max
     return value
 
 
-_LONGEST = timedelta(days=36525)
+_MAX_DURATION = timedelta(days=36525)
 
 
-def _sensible(value: timedelta) -> timedelta:
+def _check_duration(value: timedelta) -> timedelta:
     if value <= timedelta(0):
         raise ValueError("must be longer than zero")
-    if value > _LONGEST:
+    if value > _MAX_DURATION:
         raise ValueError("must be no longer than 100 years")
     return value
 
 
-Span = Annotated[timedelta, BeforeValidator(_span), AfterValidator(_sensible)]
+Duration = Annotated[timedelta, BeforeValidator(_parse_duration), AfterValidator(_check_duration)]
 
 
-def _nameable(value: Path) -> Path:
+def _check_file_name(value: Path) -> Path:
     if "\0" in str(value) or value == Path():
         raise ValueError("is no file name")
     return value
 
 
-File = Annotated[Path, AfterValidator(_nameable)]
+File = Annotated[Path, AfterValidator(_check_file_name)]
 
 
-def base_url(instead: str) -> AfterValidator:
+def base_url_validator(credentials_hint: str) -> AfterValidator:
     """Return the check of a base URL; where it has a user or a password, *instead* says where these belong.
 
     No message has a part of the URL: what stands in it may be a secret.
@@ -56,11 +56,11 @@ def base_url(instead: str) -> AfterValidator:
 
     def check(url: str) -> str:
         try:
-            parts = split("url", url)
+            parts = parse_base_url("url", url)
         except BadInput:
             raise ValueError("must be http(s)://HOST[:PORT][/PATH]") from None
         if "@" in parts.netloc:
-            raise ValueError(f"must be without user and password: {instead}")
+            raise ValueError(f"must be without user and password: {credentials_hint}")
         if parts.query or parts.fragment:
             raise ValueError("must be http(s)://HOST[:PORT][/PATH], without a query")
         return url.strip()
@@ -68,46 +68,46 @@ def base_url(instead: str) -> AfterValidator:
     return AfterValidator(check)
 
 
-def _told(value: SecretStr) -> SecretStr:
+def _check_not_blank(value: SecretStr) -> SecretStr:
     if not value.get_secret_value().strip():
         raise ValueError("is empty: nobody would be asked for it")
     return value
 
 
 #: A token that is empty, such as that of a variable which is not set, is a mistake and never no token.
-Secret = Annotated[SecretStr, AfterValidator(_told)]
+Secret = Annotated[SecretStr, AfterValidator(_check_not_blank)]
 
 
-def _plain(value: SecretStr) -> SecretStr:
-    if not plain(value.get_secret_value()):
+def _check_printable(value: SecretStr) -> SecretStr:
+    if not is_header_safe(value.get_secret_value()):
         raise ValueError("is not one line of plain characters")
     return value
 
 
 #: A token that is sent in a header.
-Bearer = Annotated[SecretStr, AfterValidator(_plain)]
+BearerToken = Annotated[SecretStr, AfterValidator(_check_printable)]
 
-_HEADER = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 
 
-def _sendable(value: dict[str, SecretStr]) -> dict[str, SecretStr]:
+def _check_headers(value: dict[str, SecretStr]) -> dict[str, SecretStr]:
     for name, secret in value.items():
         given = secret.get_secret_value()
-        if not _HEADER.fullmatch(name):
+        if not _HEADER_NAME.fullmatch(name):
             raise ValueError(f"{name!r} is no name of a header")
-        if not plain(given) or given != given.strip():
+        if not is_header_safe(given) or given != given.strip():
             raise ValueError(f"{name}: the value is not one line of plain characters")
     return value
 
 
-Headers = Annotated[dict[str, SecretStr], AfterValidator(_sendable)]
+Headers = Annotated[dict[str, SecretStr], AfterValidator(_check_headers)]
 
 #: What a label's key, and the domain before its slash, look like.
-LABEL = r"^([a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$"
-DOMAIN = r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$"
+LABEL_KEY_PATTERN = r"^([a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$"
+DOMAIN_PATTERN = r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$"
 
 
-class Group(BaseModel):
+class SettingsGroup(BaseModel):
     """A group of settings; a misspelled field is an error, not a default."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)

@@ -23,15 +23,15 @@ from jobs.config import (
     OpenWhiskSettings,
     PrometheusSettings,
     Settings,
-    admitted,
+    served_cluster_name,
 )
-from jobs.config.sources import CLUSTER_NAME
+from jobs.config.sources import CLUSTER_NAME_PATTERN
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.clients.openwhisk import ATTEMPTS, OpenWhiskClient, read_key
+from pipeline.clients.openwhisk import MAX_ATTEMPTS, OpenWhiskClient, read_key
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import activations, disks, node_usage, nodes, placements, pod_usage, regions, workflows
 from pipeline.errors import BadInput
-from pipeline.function_names import Index
+from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Window
 from rules.view.policy import Mode, Policy
 
@@ -49,8 +49,8 @@ class Source:
     name: str
     scope: str
     slice: timedelta | None
-    client: Callable[[], AbstractContextManager[Collector]]
-    idle: str = ""
+    open_collector: Callable[[], AbstractContextManager[Collector]]
+    skip_reason: str = ""
 
 
 #: Every source that ``colocate collect`` knows, in the order in which a first collection profits most.
@@ -61,23 +61,25 @@ _USAGE_SLICE = timedelta(hours=6)
 _ACTIVATIONS_SLICE = timedelta(hours=1)
 
 
-def sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
+def configured_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
     """Yield what is configured to be collected from *cluster*, in the order of `SOURCES`.
 
     Nothing but the store is asked before a source's *client* is entered.
     """
     if cluster.kubernetes is not None:
         off = {"disks": not settings.disks.collect, "regions": not settings.regions.follow}
-        for name, collector in _KUBERNETES.items():
+        for name, collector in _KUBERNETES_COLLECTORS.items():
             if off.get(name):
                 continue
             client = partial(_kubernetes_source, cluster.kubernetes, collector, store, cluster.name)
             yield Source(name, "", None, client)
     if cluster.prometheus is not None:
-        drives = store.read(lambda con: queries.known_disks(con, cluster.name))
-        for scope, usage in _USAGE.items():
+        drives = store.read(lambda con: queries.has_drives(con, cluster.name))
+        for scope, usage in _USAGE_COLLECTORS.items():
             if scope == "drive" and not drives:  # nothing would read it
-                yield Source("usage", scope, None, _no_drives, "not asked: the cluster has no drive that is known")
+                yield Source(
+                    "usage", scope, None, _empty_drive_source, "not asked: the cluster has no drive that is known"
+                )
                 continue
             opened = partial(_usage_source, cluster.prometheus, settings, usage, store, cluster.name)
             yield Source("usage", scope, _USAGE_SLICE, opened)
@@ -87,14 +89,14 @@ def sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Itera
             yield Source("activations", namespace.name, _ACTIVATIONS_SLICE, pages)
 
 
-def kubernetes(settings: KubernetesSettings) -> KubernetesClient:
+def connect_kubernetes(settings: KubernetesSettings) -> KubernetesClient:
     """Connect to a cluster's API server."""
     return KubernetesClient(
         kubeconfig=settings.kubeconfig, context=settings.context, page=settings.page, timeout=settings.timeout
     )
 
 
-def kubernetes_of(settings: Settings, cluster: str) -> KubernetesClient:
+def connect_cluster(settings: Settings, cluster: str) -> KubernetesClient:
     """Connect to the API server of *cluster*: as it is configured, and as usual where no cluster is."""
     given = next((each for each in settings.clusters if each.name == cluster), None)
     if given is None and settings.clusters:
@@ -103,17 +105,17 @@ def kubernetes_of(settings: Settings, cluster: str) -> KubernetesClient:
     found = given.kubernetes if given is not None else KubernetesSettings()
     if found is None:
         raise BadInput(f"clusters.kubernetes: cluster {cluster} has none")
-    return kubernetes(found)
+    return connect_kubernetes(found)
 
 
-def prometheus(settings: PrometheusSettings) -> PrometheusClient:
+def connect_prometheus(settings: PrometheusSettings) -> PrometheusClient:
     """Connect to a Prometheus server."""
     return PrometheusClient(
         settings.url,
-        token=_revealed(settings.token),
+        token=_secret_value(settings.token),
         token_file=settings.token_file,
         username=settings.username,
-        password=_revealed(settings.password),
+        password=_secret_value(settings.password),
         ca_file=settings.ca_file,
         insecure=settings.insecure,
         headers={name: value.get_secret_value() for name, value in settings.headers.items()},
@@ -122,14 +124,14 @@ def prometheus(settings: PrometheusSettings) -> PrometheusClient:
     )
 
 
-def openwhisk(
-    settings: OpenWhiskSettings, namespace: OpenWhiskNamespace, *, attempts: int = ATTEMPTS
+def connect_openwhisk(
+    settings: OpenWhiskSettings, namespace: OpenWhiskNamespace, *, attempts: int = MAX_ATTEMPTS
 ) -> OpenWhiskClient:
     """Connect to one namespace of an OpenWhisk API host."""
     return OpenWhiskClient(
         settings.url,
         namespace.name,
-        read_key(key=_revealed(namespace.key), file=namespace.key_file, variable=namespace.key_env),
+        read_key(key=_secret_value(namespace.key), file=namespace.key_file, variable=namespace.key_env),
         page=settings.page,
         ca_file=settings.ca_file,
         insecure=settings.insecure,
@@ -138,7 +140,7 @@ def openwhisk(
     )
 
 
-def policy(settings: Settings, cluster: str, mode: Mode | None = None) -> Policy:
+def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> Policy:
     """Return the rules' limits for *cluster*; *mode* stands for the configured ones, everywhere."""
     advice = settings.advice
     given = next((each.kubernetes for each in settings.clusters if each.name == cluster), None)
@@ -157,58 +159,62 @@ def policy(settings: Settings, cluster: str, mode: Mode | None = None) -> Policy
     )
 
 
-_Listed = Callable[[KubernetesClient, KubernetesSettings, datetime, Store, str], Batch]
+_KubernetesCollector = Callable[[KubernetesClient, KubernetesSettings, datetime, Store, str], Batch]
 
 
-def _nodes(client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str) -> Batch:
+def _collect_nodes(
+    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
+) -> Batch:
     return nodes.collect(client.list, at, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label)
 
 
-def _placements(
+def _collect_placements(
     client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
 ) -> Batch:
-    known = Index(store.read(lambda con: queries.functions(con, cluster)))
-    return placements.collect(client.list, at, function_labels=settings.function_labels, known=known)
+    known = FunctionIndex(store.read(lambda con: queries.list_functions(con, cluster)))
+    return placements.collect(client.list, at, function_labels=settings.function_labels, functions=known)
 
 
-def _workflows(
+def _collect_workflows(
     client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
 ) -> Batch:
     return workflows.collect(client.list, at)
 
 
-def _disks(client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str) -> Batch:
+def _collect_disks(
+    client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
+) -> Batch:
     return disks.collect(client.list, at)
 
 
-def _regions(
+def _collect_regions(
     client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
 ) -> Batch:
     return regions.collect(client.list, at)
 
 
 #: One line a collector that lists Kubernetes objects.
-_KUBERNETES: Mapping[str, _Listed] = {
-    "nodes": _nodes,
-    "workflows": _workflows,
-    "placements": _placements,
-    "disks": _disks,
-    "regions": _regions,
+_KUBERNETES_COLLECTORS: Mapping[str, _KubernetesCollector] = {
+    "nodes": _collect_nodes,
+    "workflows": _collect_workflows,
+    "placements": _collect_placements,
+    "disks": _collect_disks,
+    "regions": _collect_regions,
 }
 
 
 @contextmanager
 def _kubernetes_source(
-    settings: KubernetesSettings, collect: _Listed, store: Store, cluster: str
+    settings: KubernetesSettings, collect: _KubernetesCollector, store: Store, cluster: str
 ) -> Iterator[Collector]:
-    client = kubernetes(settings)
+    client = connect_kubernetes(settings)
     yield lambda window, spool: collect(client, settings, window.until, store, cluster)
 
 
-_Usage = Callable[[PrometheusClient, PrometheusSettings, Window, timedelta, Mapping[str, str]], Batch]
+_UsageCollector = Callable[[PrometheusClient, PrometheusSettings, Window, timedelta, Mapping[str, str]], Batch]
 
 
-def _by_address(collect: Callable[..., Batch]) -> _Usage:
+def _with_node_addresses(collect: Callable[..., Batch]) -> _UsageCollector:
     """Hand a collector of node_exporter's series what names their nodes."""
 
     def usage(
@@ -231,36 +237,36 @@ def _by_address(collect: Callable[..., Batch]) -> _Usage:
     return usage
 
 
-def _usage_of_pods(
+def _collect_pod_usage(
     client: PrometheusClient,
     settings: PrometheusSettings,
     window: Window,
     step: timedelta,
     addresses: Mapping[str, str],
 ) -> Batch:
-    return pod_usage.collect(client, window, step=step, queries=settings.queries, match=settings.match)
+    return pod_usage.collect_pod_usage(client, window, step=step, queries=settings.queries, match=settings.match)
 
 
 #: One line a collector of usage, by the scope of its rows.
-_USAGE: Mapping[str, _Usage] = {
-    "node": _by_address(node_usage.collect),
-    "pod": _usage_of_pods,
-    "drive": _by_address(node_usage.collect_usage_drives),
+_USAGE_COLLECTORS: Mapping[str, _UsageCollector] = {
+    "node": _with_node_addresses(node_usage.collect_node_usage),
+    "pod": _collect_pod_usage,
+    "drive": _with_node_addresses(node_usage.collect_drive_usage),
 }
 
 
 @contextmanager
 def _usage_source(
-    settings: PrometheusSettings, everything: Settings, collect: _Usage, store: Store, cluster: str
+    settings: PrometheusSettings, everything: Settings, collect: _UsageCollector, store: Store, cluster: str
 ) -> Iterator[Collector]:
-    client = prometheus(settings)
+    client = connect_prometheus(settings)
     try:
-        addresses = store.read(lambda con: queries.addresses(con, cluster))
+        addresses = store.read(lambda con: queries.read_node_addresses(con, cluster))
         step = everything.schedule.step
 
         def collector(window: Window, spool: Path) -> Batch:
             batch = collect(client, settings, window, step, addresses)
-            return replace(batch, refused=batch.refused + client.take_refused())
+            return replace(batch, rejected=batch.rejected + client.pop_rejections())
 
         yield collector
     finally:
@@ -268,61 +274,61 @@ def _usage_source(
 
 
 @contextmanager
-def _no_drives() -> Iterator[Collector]:
+def _empty_drive_source() -> Iterator[Collector]:
     """Stand for the usage of drives where none of the cluster is known: up to now there is nothing to be had."""
     yield lambda window, spool: Batch("usage", watermark=window.until, scope="drive")
 
 
 @contextmanager
 def _activations_source(settings: OpenWhiskSettings, namespace: OpenWhiskNamespace) -> Iterator[Collector]:
-    with openwhisk(settings, namespace) as client:
+    with connect_openwhisk(settings, namespace) as client:
         yield lambda window, spool: activations.collect(client, window, spool, scope=namespace.name)
 
 
-def _revealed(secret: SecretStr | None) -> str | None:
+def _secret_value(secret: SecretStr | None) -> str | None:
     return None if secret is None else secret.get_secret_value()
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
+class ServedCluster:
     """Which cluster's pods are admitted, and which is meant where nobody says one: that of a *name*, or, where the
     settings have not *named* any, the only one that is known."""
 
     name: str
-    named: bool = True
+    explicit: bool = True
 
     @classmethod
-    def by(cls, settings: Settings) -> "Served":
+    def from_settings(cls, settings: Settings) -> "ServedCluster":
         """Return what *settings* say; raises `BadInput` where they leave it open."""
-        return cls(admitted(settings), bool(configured(settings)))
+        return cls(served_cluster_name(settings), bool(configured_clusters(settings)))
 
-    def among(self, known: Sequence[str]) -> str | None:
+    def resolve(self, known: Sequence[str]) -> str | None:
         """Return the cluster that is meant among those *known*; None where it may be any of several."""
-        if self.named or not known or self.name in known:
+        if self.explicit or not known or self.name in known:
             return self.name
         return known[0] if len(known) == 1 else None
 
     def __call__(self, snapshot: Snapshot) -> str:
         """Return the cluster whose pods are advised from *snapshot*; the one of the name where it is not clear."""
-        return self.among(snapshot.clusters) or self.name
+        return self.resolve(snapshot.clusters) or self.name
 
 
-def named(name: str) -> str:
+def validate_cluster_name(name: str) -> str:
     """Return the *name* that ``--cluster`` was given; raises `BadInput` where no setting could name one so."""
     if not name:
         raise BadInput("--cluster: names no cluster")
-    if not re.fullmatch(CLUSTER_NAME, name):
+    if not re.fullmatch(CLUSTER_NAME_PATTERN, name):
         raise BadInput(f"--cluster {name[:60]!r}: a name holds no control characters")
     return name
 
 
-def configured(settings: Settings) -> tuple[str, ...]:
+def configured_clusters(settings: Settings) -> tuple[str, ...]:
     """Return the names of the clusters that *settings* name, that which is served among them."""
     served = (settings.serve.cluster,) if settings.serve.cluster is not None else ()
     return tuple(dict.fromkeys((*(cluster.name for cluster in settings.clusters), *served)))
 
 
-def there(name: str, configured: Iterable[str], imported: Iterable[str]) -> str:
+def require_known_cluster(name: str, configured: Iterable[str], imported: Iterable[str]) -> str:
     """Return the *name* of a cluster; raises `BadInput` where it is none of those known, if any is."""
     names = tuple(dict.fromkeys((*configured, *imported)))
     if names and name not in names:

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from rules.regions.events import Notification, read
+from rules.regions.events import Notification, parse_notification
 
 BASE = "/api/consistentregion"
 _AGAIN = 0.05
@@ -187,7 +187,7 @@ class _Running(asyncio.DatagramProtocol):
             self._act(region, notification)
 
     def _act(self, region: int, notification: Notification) -> None:
-        numbers, manner, pe = read(notification), self._simulator.manner, self._pe
+        numbers, manner, pe = parse_notification(notification), self._simulator.manner, self._pe
         if manner.refuses(pe.number, notification):
             return
         if notification.type == "triggerDrain":

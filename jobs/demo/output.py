@@ -28,7 +28,7 @@ from jobs.demo import recording as demo_recording
 from jobs.demo.environment import CLUSTER
 from jobs.recommend import Answer
 from rules.framework.advice import Evidence
-from rules.framework.scoring import told
+from rules.framework.scoring import format_score
 from rules.view.policy import Policy
 
 
@@ -124,7 +124,7 @@ class Result:
     """What one run of the demo came to."""
 
     recording: demo_recording.Recording
-    outcomes: list[collect.Outcome]
+    outcomes: list[collect.CollectionResult]
     snapshot: Snapshot
     policy: Policy
     findings: list[Finding]
@@ -282,7 +282,7 @@ def _recommended(console: Console, result: Result) -> None:
     for column in ("node", "score", "reasons"):
         table.add_column(column)
     for node in recommendation.nodes:
-        table.add_row(escape(node.name), told(node.score), escape("; ".join(node.reasons)))
+        table.add_row(escape(node.name), format_score(node.score), escape("; ".join(node.reasons)))
     console.print(table)
     console.print("\n[bold]Because[/bold]")
     for reason in recommendation.reasons:

@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 from jobs.demo.fake_pes import Faults, Manner, Simulator
 from jobs.regions.api import Rest
-from jobs.regions.notifier import Addresses, Boards, Messenger
-from jobs.regions.queue import Inbox, Listed
-from jobs.regions.reconciler import Consumer
-from jobs.regions.resources import Resource
-from jobs.runtime.http_limits import Web
+from jobs.regions.notifier import AddressResolver, NotificationStore, Notifier
+from jobs.regions.queue import RegionsListed, WorkQueue
+from jobs.regions.reconciler import Reconciler
+from jobs.regions.resources import RegionResource
+from jobs.runtime.http_limits import ServerThread
 from pipeline.errors import BadInput
 from rules.regions.health import Health
-from rules.regions.model import Region, RegionSpec, RegionStatus, State, Trigger, initial
+from rules.regions.model import Region, RegionSpec, RegionStatus, State, Trigger, create_region
 
 PES, DRAINS, LOST = 4, 3, 0.2
 
@@ -41,10 +41,10 @@ class _Memory:
     def __init__(self, region: Region) -> None:
         self._region, self._version = region, 1
 
-    def region(self, name: str) -> Resource:
-        return Resource(name, str(self._version), self._region, self._version > 1)
+    def read_region(self, name: str) -> RegionResource:
+        return RegionResource(name, str(self._version), self._region, self._version > 1)
 
-    def write(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
+    def write_status(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
         self._region, self._version = Region(spec, status), self._version + 1
         return str(self._version)
 
@@ -54,15 +54,15 @@ def play() -> Played:
     spec = RegionSpec(
         region_index=0, pes_in_region=tuple(range(PES)), trigger=Trigger.PERIODIC, period=0.05, drain_timeout=5.0
     )
-    inbox, boards, memory = Inbox(), Boards(), _Memory(initial(spec))
+    inbox, boards, memory = WorkQueue(), NotificationStore(), _Memory(create_region(spec))
     well = Health(True, True)
     port = _free_port()
-    messenger = Messenger(boards, Addresses(_ADDRESS, port, "demo", "demo"))
+    messenger = Notifier(boards, AddressResolver(_ADDRESS, port, "demo", "demo"))
 
     def health(_: Iterable[int]) -> Health:
         return well
 
-    consumer = Consumer(inbox, memory, boards, messenger, health, expected=1, restarted=False)
+    consumer = Reconciler(inbox, memory, boards, messenger, health, expected=1, restarted=False)
 
     def until(holds: Callable[[RegionStatus], bool]) -> RegionStatus:
         end = time.monotonic() + _PATIENCE
@@ -72,10 +72,10 @@ def play() -> Played:
             time.sleep(0.005)
         return region.status
 
-    rest = Rest(boards.of, boards.entry, consumer.region, inbox.report)
+    rest = Rest(boards.encode_all, boards.encode_one, consumer.region, inbox.put_event)
     ended = threading.Event()
     consuming = threading.Thread(target=consumer.run, args=(ended.is_set,), daemon=True)
-    with Web((rest, 0), (rest, 0), host="127.0.0.1") as web, asyncio.Runner() as runner:
+    with ServerThread((rest, 0), (rest, 0), host="127.0.0.1") as web, asyncio.Runner() as runner:
         manner = Manner(drain=0.01, reset=0.01, poll=0.1, faults=Faults(lost=LOST))
         addresses = [_ADDRESS.format(high=0, low=pe + 1) for pe in range(PES)]
         pes = Simulator(
@@ -88,11 +88,11 @@ def play() -> Played:
             drained = await asyncio.to_thread(until, lambda status: status.last_completed_seq_id >= DRAINS)
             await pes.crash(PES - 1)
             well = Health(False, False)
-            inbox.recheck(0)
+            inbox.put_recheck(0)
             await asyncio.to_thread(until, lambda status: status.state is State.UNHEALTHY)
             await pes.start([PES - 1])
             well = Health(True, False)
-            inbox.recheck(0)
+            inbox.put_recheck(0)
             reset = await asyncio.to_thread(until, lambda status: status.last_completed_reset >= 0)
             last = reset.last_completed_seq_id
             again = await asyncio.to_thread(until, lambda status: status.last_completed_seq_id > last)
@@ -102,8 +102,8 @@ def play() -> Played:
         try:
             messenger.start()
             consuming.start()
-            inbox.watched(Listed([memory.region("demo-cr0")], frozenset({"demo-cr0"})))
-            inbox.recheck(0)
+            inbox.put_watch_event(RegionsListed([memory.region("demo-cr0")], frozenset({"demo-cr0"})))
+            inbox.put_recheck(0)
             return runner.run(played())
         finally:
             ended.set()

@@ -31,9 +31,9 @@ def demo(*, directory: Path | None, serve: bool, port: int | None = None, swap: 
     """
     recording = demo_recording.load(swap)
     with _directory(directory) as home, _own_settings_only(), replay(recording, home, port=port) as path:
-        settings = config.load(path)
+        settings = config.load_settings(path)
         if serve:
-            listener.bind(settings.serve).close()  # a port that is taken is told before all else is shown
+            listener.bind_socket(settings.serve).close()  # a port that is taken is told before all else is shown
         output.opening(recording)
         result = run(recording, settings, told=output.step)
         output.step("Playing a consistent region of simulated PEs")
@@ -42,7 +42,7 @@ def demo(*, directory: Path | None, serve: bool, port: int | None = None, swap: 
         if serve:
             from jobs.supervisor.main import serve as keep_up
 
-            number = listener.port(settings.serve)
+            number = listener.listen_port(settings.serve)
             where = f"http://127.0.0.1:{number}/" if number else "/ on the port that is logged"
             sys.stdout.write(f"\nThe page: {where}   Beside it /v1/interference and the like, and /metrics.\n")
             sys.stdout.write(f"Serving with the settings in {path}. Interrupt to end.\n")
@@ -60,9 +60,9 @@ def run(
     outcomes = collect.run(settings, now=lambda: at)
     told("Learning which functions disturb which")
     # What was collected counts from then on, so that learning comes after it.
-    trainer.run(settings, CLUSTER, now=lambda: at + timedelta(seconds=1))
-    snapshot = snapshot_file.load(settings.store.snapshot)
-    policy = wiring.policy(settings, CLUSTER, mode="prefer")
+    trainer.run_training(settings, CLUSTER, now=lambda: at + timedelta(seconds=1))
+    snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
+    policy = wiring.build_policy(settings, CLUSTER, mode="prefer")
     found = findings(snapshot, CLUSTER, recording.measured, policy)
     worst = strongest(found)
     function = worst.evidence.victim if worst is not None else min(recording.manifest["functions"])

@@ -15,18 +15,18 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from jobs.disks.extender import (
-    Company,
     ExtenderArgs,
     ExtenderFilterResult,
     HostPriority,
-    Plans,
-    filtered,
-    prioritized,
+    InterferenceScores,
+    PlanFunction,
+    filter_nodes,
+    prioritize_nodes,
 )
-from jobs.disks.planner import DiskDesk
-from jobs.metrics.counters import TurnedDown
+from jobs.disks.planner import DiskPlanner
+from jobs.metrics.counters import OnRefusal
 from jobs.runtime import http_limits
-from jobs.runtime.problems import problem
+from jobs.runtime.problems import problem_response
 from jobs.server.api import recommendations
 from jobs.server.api.recommendations import Handler
 from jobs.server.operation import Operation
@@ -70,7 +70,7 @@ DISKS: Final = (
 )
 
 
-def document(plan: Plan) -> dict[str, Any]:
+def plan_document(plan: Plan) -> dict[str, Any]:
     """Return *plan* with its parts by name; what it waits for only where it waits."""
     found = asdict(plan)
     if not plan.waits:
@@ -78,7 +78,7 @@ def document(plan: Plan) -> dict[str, Any]:
     return found
 
 
-def rows(pod: str, plan: Plan) -> Iterator[dict[str, object]]:
+def plan_rows(pod: str, plan: Plan) -> Iterator[dict[str, object]]:
     """Yield a row for each node: those that can hold the volumes by score, then the others."""
     if plan.waits:
         yield {
@@ -113,7 +113,10 @@ _OBJECT = msgspec.json.Decoder(dict[str, Any])
 
 
 def handlers(
-    desk: DiskDesk, reserving: Plans | None, turned_down: TurnedDown, company: Company | None = None
+    desk: DiskPlanner,
+    reserving: PlanFunction | None,
+    turned_down: OnRefusal,
+    company: InterferenceScores | None = None,
 ) -> Mapping[str, Handler]:
     """Return the handlers by the names of their operations; *reserving*, where it is given, answers the scheduler.
 
@@ -123,7 +126,7 @@ def handlers(
 
     def plans(given: bytes) -> object:
         asked = _asked(given)
-        return document(noted(desk.plan(asked.pod, asked.nodes, objects=asked.objects, cluster=asked.cluster)))
+        return plan_document(noted(desk.plan(asked.pod, asked.nodes, objects=asked.objects, cluster=asked.cluster)))
 
     def noted(found: Plan) -> Plan:
         if found.status != "RESERVED":
@@ -133,9 +136,9 @@ def handlers(
     return {
         "disk_plans": _handler(plans),
         "extender_filter": _handler(
-            lambda given: filtered(_args(given), lambda pod, nodes: noted(plans_of(pod, nodes)))
+            lambda given: filter_nodes(_args(given), lambda pod, nodes: noted(plans_of(pod, nodes)))
         ),
-        "extender_prioritize": _handler(lambda given: prioritized(_args(given), plans_of, company)),
+        "extender_prioritize": _handler(lambda given: prioritize_nodes(_args(given), plans_of, company)),
     }
 
 
@@ -145,9 +148,9 @@ def _handler(work: Callable[[bytes], object]) -> Handler:
 
     async def handle(request: Request) -> Response:
         try:
-            given = await http_limits.read(request.scope, request.receive)
-        except http_limits.TooLarge as error:
-            return problem(413, str(error))
+            given = await http_limits.read_body(request.scope, request.receive)
+        except http_limits.BodyTooLarge as error:
+            return problem_response(413, str(error))
         return await run_in_threadpool(answered, given)
 
     return handle
@@ -155,7 +158,7 @@ def _handler(work: Callable[[bytes], object]) -> Handler:
 
 def _asked(given: bytes) -> DiskPlanRequest:
     """Read a Pod, or what holds one beside other things."""
-    found: dict[str, Any] = recommendations.mapping(given)
+    found: dict[str, Any] = recommendations.parse_object(given)
     if "pod" not in found or "kind" in found:
         return DiskPlanRequest(found)
     try:

@@ -13,16 +13,16 @@ from typing import Any, Final, Protocol
 import msgspec
 import structlog
 
-from jobs.regions.resources import Api
+from jobs.regions.resources import KubernetesApi
 from pipeline.disk_records import DiskPod, Reservation
 from pipeline.errors import BadInput, SourceError
 from pipeline.objects import disks as wire
 from rules.disks import plan as planning
-from rules.disks.annotations import parse
-from rules.disks.inventory import Disks
-from rules.disks.plan import HIGHEST, Plan
-from rules.disks.requests import requests
-from rules.disks.reservations import name_of, requested, step
+from rules.disks.annotations import parse_affinities
+from rules.disks.inventory import Inventory
+from rules.disks.plan import MAX_SCORE, Plan
+from rules.disks.requests import volume_requests
+from rules.disks.reservations import next_step, requested_spec, reservation_name
 
 
 class NodeList(msgspec.Struct):
@@ -56,22 +56,22 @@ class HostPriority(msgspec.Struct):
     score: int
 
 
-class Plans(Protocol):
+class PlanFunction(Protocol):
     """Plan the volumes of a pod on the named nodes; raises `BadInput` for annotations that cannot be read."""
 
     def __call__(self, pod: dict[str, Any], nodes: list[str], /) -> Plan: ...
 
 
 #: How good the company on each node is for a pod, 0 to 1; empty where nothing is known of it.
-Company = Callable[[dict[str, Any]], Mapping[str, float]]
+InterferenceScores = Callable[[dict[str, Any]], Mapping[str, float]]
 
 
-def filtered(asked: ExtenderArgs, plans: Plans) -> ExtenderFilterResult:
+def filter_nodes(asked: ExtenderArgs, plans: PlanFunction) -> ExtenderFilterResult:
     """Return the nodes that can hold the pod's volumes.
 
     A pod that has to wait gets no node, no failure and no error: the scheduler tries again.
     """
-    names = _names(asked)
+    names = _node_names(asked)
     try:
         found = plans(asked.pod, names)
     except BadInput as error:
@@ -82,31 +82,33 @@ def filtered(asked: ExtenderArgs, plans: Plans) -> ExtenderFilterResult:
         result.nodenames = [name for name in names if name in kept]
     else:
         items = asked.nodes.items or [] if asked.nodes else []
-        result.nodes = NodeList([each for each in items if _name(each) in kept])
+        result.nodes = NodeList([each for each in items if _node_name(each) in kept])
     return result
 
 
-def prioritized(asked: ExtenderArgs, plans: Plans, company: Company | None = None) -> list[HostPriority]:
+def prioritize_nodes(
+    asked: ExtenderArgs, plans: PlanFunction, company: InterferenceScores | None = None
+) -> list[HostPriority]:
     """Return a score for each node that is named: by its disks, and half by *company* where that is known of it."""
-    names = _names(asked)
+    names = _node_names(asked)
     try:
         scores = plans(asked.pod, names).scores
         beside = company(asked.pod) if company is not None else {}
     except BadInput:
         scores, beside = {}, {}
     return [
-        HostPriority(name, round((score + HIGHEST * beside[name]) / 2) if name in beside else score)
+        HostPriority(name, round((score + MAX_SCORE * beside[name]) / 2) if name in beside else score)
         for name, score in ((name, scores.get(name, 0)) for name in names)
     ]
 
 
-def _names(asked: ExtenderArgs) -> list[str]:
+def _node_names(asked: ExtenderArgs) -> list[str]:
     if asked.nodenames is not None:
         return asked.nodenames
-    return [_name(each) for each in (asked.nodes.items or [] if asked.nodes else [])]
+    return [_node_name(each) for each in (asked.nodes.items or [] if asked.nodes else [])]
 
 
-def _name(node: dict[str, Any]) -> str:
+def _node_name(node: dict[str, Any]) -> str:
     metadata = node.get("metadata")
     return str(metadata.get("name", "")) if isinstance(metadata, dict) else ""
 
@@ -114,15 +116,17 @@ def _name(node: dict[str, Any]) -> str:
 _log = structlog.get_logger(__name__)
 
 #: Where reservations lie.
-PATH: Final = f"/apis/{wire.GROUP}/v1/availablecapacityreservations"
+RESERVATIONS_PATH: Final = f"/apis/{wire.GROUP}/v1/availablecapacityreservations"
 
 
-class Reserving:
+class ReservingPlanner:
     """Answers the scheduler from reservations in a pod's live *layout*; *api* is asked to make and renew them."""
 
-    def __init__(self, api: Api, layout: Callable[[DiskPod], Disks | None], *, symmetric: bool = False) -> None:
+    def __init__(
+        self, api: KubernetesApi, layout: Callable[[DiskPod], Inventory | None], *, symmetric: bool = False
+    ) -> None:
         self._api = api
-        self._layout = layout
+        self._inventory_for = layout
         self._symmetric = symmetric
 
     def __call__(self, pod: Mapping[str, Any], nodes: list[str]) -> Plan:
@@ -130,40 +134,40 @@ class Reserving:
 
         Raises `BadInput` for annotations that cannot be read, and for a reservation in a state that nobody knows.
         """
-        read = wire.read({"kind": "Pod", **pod})
+        read = wire.parse_disk_object({"kind": "Pod", **pod})
         if not isinstance(read, DiskPod):
             raise BadInput(f"kind {pod.get('kind')!r}: not a Pod")
-        disks = self._layout(read)
+        disks = self._inventory_for(read)
         if disks is None:
             return Plan("REQUEUE", waits=("the disks are not known yet",))
-        asked = requests(read, disks)
-        affinities = parse(read.annotations, read.namespace)
-        planning.check(affinities, asked)
+        asked = volume_requests(read, disks)
+        affinities = parse_affinities(read.annotations, read.namespace)
+        planning.check_satisfiable(affinities, asked)
         if asked.missing:
             return Plan("REQUEUE", waits=asked.missing)
         if not asked.requests:
-            return planning.plan(read, disks, nodes)
-        name = name_of(read.namespace, read.name)
+            return planning.plan_volumes(read, disks, nodes)
+        name = reservation_name(read.namespace, read.name)
         held = next((each for each in disks.objects.reservations if each.name == name), None)
         if held is not None and held.namespace not in ("", read.namespace):
             return Plan("REQUEUE", waits=(f"reservation {name}, which a pod of namespace {held.namespace} has",))
-        found = step(held, nodes, disks.identities)
+        found = next_step(held, nodes, disks.node_ids)
         if found.error:
             raise BadInput(found.error)
         if found.write:
-            identities = [disks.identities.get(node, node) for node in nodes]
-            spec = requested(read.namespace, asked.requests, identities, affinities)
+            identities = [disks.node_ids.get(node, node) for node in nodes]
+            spec = requested_spec(read.namespace, asked.requests, identities, affinities)
             self._write(held, name, spec)
         if not found.passed:
             return Plan("REQUEUE", waits=(f"reservation {name}",))
         # What is reserved stands; what was given up for it, and why others cannot hold it, is as it would be now.
-        now = planning.plan(read, disks, nodes, symmetric=self._symmetric)
+        now = planning.plan_volumes(read, disks, nodes, symmetric=self._symmetric)
         given_up = {node: len(now.violated.get(node, ())) for node in found.passed}
         return Plan(
             "RESERVED",
-            plan={node: _on(node, held, disks) for node in found.passed},
+            plan={node: _reserved_capacities(node, held, disks) for node in found.passed},
             violated={node: now.violated[node] for node in found.passed if node in now.violated},
-            scores=planning.scores(given_up, disks, len(affinities.sacrifices()[-1])),
+            scores=planning.score_nodes(given_up, disks, len(affinities.relaxations()[-1])),
             failed={node: now.failed.get(node, said) for node, said in found.failed.items()},
         )
 
@@ -180,21 +184,21 @@ class Reserving:
         }
         try:
             if held is None:
-                self._api.send("POST", PATH, msgspec.json.encode(thing))
+                self._api.send("POST", RESERVATIONS_PATH, msgspec.json.encode(thing))
             else:
-                now = msgspec.json.decode(self._api.get(f"{PATH}/{name}"))
+                now = msgspec.json.decode(self._api.get(f"{RESERVATIONS_PATH}/{name}"))
                 if now["spec"].get("Status", "") != held.status:
                     return
                 thing["metadata"] = now["metadata"]
-                self._api.send("PUT", f"{PATH}/{name}", msgspec.json.encode(thing))
+                self._api.send("PUT", f"{RESERVATIONS_PATH}/{name}", msgspec.json.encode(thing))
         except SourceError as error:
             if error.reason not in ("status_409", "status_404"):
                 _log.warning("reservation not written", reservation=name, error=str(error))
 
 
-def _on(node: str, held: Reservation | None, disks: Disks) -> Mapping[str, str]:
+def _reserved_capacities(node: str, held: Reservation | None, disks: Inventory) -> Mapping[str, str]:
     """Return the capacity of *node* that is held for each request."""
-    here = {capacity.name for capacity in disks.capacities_on.get(node, ())}
+    here = {capacity.name for capacity in disks.capacities_by_node.get(node, ())}
     return {
         each.request.name: capacity
         for each in (held.requests if held is not None else ())

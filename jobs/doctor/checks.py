@@ -16,17 +16,17 @@ from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, Settings, wiring
 from jobs.doctor import kubernetes, sources, storage
-from jobs.doctor.finding import Finding, Verdict, remedy
-from jobs.doctor.sources import T, within
+from jobs.doctor.finding import Finding, Verdict, suggest_fix
+from jobs.doctor.sources import T, call_with_timeout
 from pipeline.collectors import node_usage, nodes, placements, pod_usage, regions, workflows
-from pipeline.errors import ColocationError, SourceError, Temporary
+from pipeline.errors import ColocationError, SourceError, TemporaryError
 from pipeline.records import Batch, Window
-from rules.affinity.warnings import WARNING, recognised
+from rules.affinity.warnings import AUTOSCALER_WARNING, detect_autoscalers
 
 _log = structlog.get_logger(__name__)
 
 
-class Usage(TypedDict):
+class _UsageOptions(TypedDict):
     """What both collectors of usage are handed."""
 
     step: timedelta
@@ -35,39 +35,39 @@ class Usage(TypedDict):
 
 
 #: Unreadable objects that are told one by one.
-_TOLD = 3
+_MAX_LISTED_ERRORS = 3
 #: HTTP's dates are whole seconds.
-_WHOLE = timedelta(seconds=1)
+_HTTP_DATE_RESOLUTION = timedelta(seconds=1)
 #: What an API server says that is there and gives something else: of all other reasons one finding is enough.
-_THERE = ("status_403", "status_404")
+_REACHABLE_REASONS = ("status_403", "status_404")
 
 
 def _utc_now() -> datetime:
     return datetime.now(UTC)
 
 
-def examine(settings: Settings, now: datetime, clock: sources.Clock = _utc_now) -> Iterator[Finding]:
+def run_checks(settings: Settings, now: datetime, clock: sources.Clock = _utc_now) -> Iterator[Finding]:
     """Check everything that is configured; a dead source costs only its own checks.
 
     *now* is where histories end; *clock* is this machine's, which those of the sources are compared with.
     """
-    told = list(storage.files(settings, now))
+    told = list(storage.check_files(settings, now))
     yield from told
     for cluster in settings.clusters:
-        for source, check in _SOURCES.items():
-            yield from _guarded(cluster.name, source, partial(check, settings, cluster, now, clock))
-    yield from sources.examine_peers(settings)
+        for source, check in _SOURCE_CHECKS.items():
+            yield from _run_guarded(cluster.name, source, partial(check, settings, cluster, now, clock))
+    yield from sources.check_peers(settings)
     if not settings.clusters and settings.replica.writer is None:
-        known = _guarded("", "settings", partial(storage.unconfigured, settings))
+        known = _run_guarded("", "settings", partial(storage.check_without_clusters, settings))
         broken = {(each.source, each.check) for each in told if each.verdict == "failed"}
         yield from (each for each in known if (each.source, each.check) not in broken)
 
 
-def _guarded(cluster: str, source: str, check: Callable[[], Iterator[Finding]]) -> Iterator[Finding]:
+def _run_guarded(cluster: str, source: str, check: Callable[[], Iterator[Finding]]) -> Iterator[Finding]:
     try:
         yield from check()
     except SourceError as error:
-        yield Finding(cluster, source, "reach", "failed", str(error), remedy(error.reason, source))
+        yield Finding(cluster, source, "reach", "failed", str(error), suggest_fix(error.reason, source))
     except ColocationError as error:
         yield Finding(cluster, source, "settings", "failed", str(error), "correct the setting")
     except Exception as error:  # a fault of ours in one check must not cost the others
@@ -75,7 +75,7 @@ def _guarded(cluster: str, source: str, check: Callable[[], Iterator[Finding]]) 
         yield Finding(cluster, source, "check", "failed", f"{type(error).__name__} in the check itself", "report it")
 
 
-def _kubernetes(
+def _check_kubernetes(
     settings: Settings, cluster: ClusterSettings, now: datetime, clock: sources.Clock
 ) -> Iterator[Finding]:
     given = cluster.kubernetes
@@ -84,12 +84,17 @@ def _kubernetes(
             cluster.name, "kubernetes", "settings", "warning", "not configured", "add [clusters.kubernetes]"
         )
         return
-    client = wiring.kubernetes(given)
-    seen = _Seen()
+    client = wiring.connect_kubernetes(given)
+    seen = _AutoscalerSigns()
     try:
-        reading = _first("kubernetes", given.timeout, client.host, lambda: sources.read(client.date, clock, _WHOLE))
+        reading = _probe(
+            "kubernetes",
+            given.timeout,
+            client.host,
+            lambda: sources.read_server_clock(client.server_time, clock, _HTTP_DATE_RESOLUTION),
+        )
     except SourceError as error:
-        if error.reason not in _THERE:
+        if error.reason not in _REACHABLE_REASONS:
             raise
         reading = None
     for name, check in (
@@ -103,55 +108,55 @@ def _kubernetes(
         ("workflows", lambda: workflows.collect(client.list, now)),
         *([("regions", lambda: regions.collect(client.list, now))] if settings.regions.follow else []),
     ):
-        yield from _listed(cluster.name, name, check, seen)
-    yield from kubernetes.examine_misplaced(client.list, cluster.name, settings)
-    yield from kubernetes.examine(client, cluster.name, settings)
-    yield from sources.examine(cluster.name, "kubernetes", reading, settings.learn.skew)
-    if autoscalers := recognised(*seen.signs()):
-        said = f"{' and '.join(autoscalers)} found: {WARNING}"
+        yield from _check_listing(cluster.name, name, check, seen)
+    yield from kubernetes.check_namespace_modes(client.list, cluster.name, settings)
+    yield from kubernetes.check_permissions(client, cluster.name, settings)
+    yield from sources.check_clock(cluster.name, "kubernetes", reading, settings.learn.skew)
+    if autoscalers := detect_autoscalers(*seen.decode()):
+        said = f"{' and '.join(autoscalers)} found: {AUTOSCALER_WARNING}"
         fix = "see Modes in README.md" if settings.advice.mode == "observe" else "set advice.mode to observe at first"
         yield Finding(cluster.name, "kubernetes", "node autoscaler", "warning", said, fix)
 
 
 @dataclass(slots=True)
-class _Seen:
+class _AutoscalerSigns:
     """What nodes and pods carry, as JSON texts."""
 
     labels: set[str] = field(default_factory=set)
     taints: set[str] = field(default_factory=set)
     pods: set[str] = field(default_factory=set)
 
-    def signs(self) -> tuple[set[str], set[str], list[dict[str, str]]]:
+    def decode(self) -> tuple[set[str], set[str], list[dict[str, str]]]:
         """Return the keys of node labels and of taints, and the distinct labels of pods."""
         keys = {key for text in self.labels for key in json.loads(text)}
         taints = {taint["key"] for text in self.taints for taint in json.loads(text)}
         return keys, taints, [json.loads(text) for text in self.pods]
 
 
-def _listed(cluster: str, name: str, check: Callable[[], Batch], seen: _Seen) -> Iterator[Finding]:
+def _check_listing(cluster: str, name: str, check: Callable[[], Batch], seen: _AutoscalerSigns) -> Iterator[Finding]:
     try:
         batch = check()
     except SourceError as error:
-        if name == "nodes" and error.reason not in _THERE:
+        if name == "nodes" and error.reason not in _REACHABLE_REASONS:
             raise
-        fix = remedy(error.reason, "kubernetes")
+        fix = suggest_fix(error.reason, "kubernetes")
         if error.reason == "status_403":
             fix = f"allow this account to list {name} (deploy/ has the roles)"
         yield Finding(cluster, "kubernetes", f"list {name}", "failed", str(error), fix)
         return
     count = batch.rows.num_rows if batch.rows is not None else 0
-    said = f"{count} found{_unreadable(batch)}"
+    said = f"{count} found{_describe_unreadable(batch)}"
     needed = name == "nodes" and not count
-    verdict: Verdict = "failed" if needed else "warning" if batch.refused else "ok"
+    verdict: Verdict = "failed" if needed else "warning" if batch.rejected else "ok"
     fix = "check that this is the cluster that is meant" if needed else ""
     yield Finding(
-        cluster, "kubernetes", f"list {name}", verdict, said, fix or ("mend the objects" if batch.refused else "")
+        cluster, "kubernetes", f"list {name}", verdict, said, fix or ("mend the objects" if batch.rejected else "")
     )
     if name == "pods" and batch.rows is not None:
-        seen.pods |= _texts(batch.rows["labels"])
+        seen.pods |= _distinct_strings(batch.rows["labels"])
     if name == "nodes" and batch.rows is not None:
-        seen.labels |= _texts(batch.rows["labels"])
-        seen.taints |= _texts(batch.rows["taints"])
+        seen.labels |= _distinct_strings(batch.rows["labels"])
+        seen.taints |= _distinct_strings(batch.rows["taints"])
     if name == "pods" and batch.rows is not None and count:
         labelled = count - batch.rows["function"].null_count
         hint = (
@@ -181,20 +186,22 @@ def _listed(cluster: str, name: str, check: Callable[[], Batch], seen: _Seen) ->
             )
 
 
-def _unreadable(batch: Batch) -> str:
+def _describe_unreadable(batch: Batch) -> str:
     """Say which objects of a list could not be read, and why."""
-    if not batch.refused:
+    if not batch.rejected:
         return ""
-    told = "; ".join(each.why for each in batch.refused[:_TOLD])
-    more = f"; and {len(batch.refused) - _TOLD} more" if len(batch.refused) > _TOLD else ""
-    return f", {len(batch.refused)} unreadable: {told}{more}"
+    told = "; ".join(each.why for each in batch.rejected[:_MAX_LISTED_ERRORS])
+    more = (
+        f"; and {len(batch.rejected) - _MAX_LISTED_ERRORS} more" if len(batch.rejected) > _MAX_LISTED_ERRORS else ""
+    )
+    return f", {len(batch.rejected)} unreadable: {told}{more}"
 
 
-def _texts(column: pa.ChunkedArray) -> set[str]:
+def _distinct_strings(column: pa.ChunkedArray) -> set[str]:
     return {text for text in pc.unique(column).to_pylist() if text}
 
 
-def _prometheus(
+def _check_prometheus(
     settings: Settings, cluster: ClusterSettings, now: datetime, clock: sources.Clock
 ) -> Iterator[Finding]:
     given = cluster.prometheus
@@ -203,35 +210,37 @@ def _prometheus(
             cluster.name, "prometheus", "settings", "warning", "not configured", "add [clusters.prometheus]"
         )
         return
-    client = wiring.prometheus(given)
+    client = wiring.connect_prometheus(given)
     try:
-        _first("prometheus", given.timeout, client.url, lambda: client.instant("vector(1)", now))
+        _probe("prometheus", given.timeout, client.url, lambda: client.instant("vector(1)", now))
         yield Finding(cluster.name, "prometheus", "reach", "ok", client.url)
-        reading = sources.read(client.now, clock)
-        yield from sources.examine(cluster.name, "prometheus", reading, settings.learn.skew)
+        reading = sources.read_server_clock(client.server_time, clock)
+        yield from sources.check_clock(cluster.name, "prometheus", reading, settings.learn.skew)
         step = settings.schedule.step
-        yield from sources.scrapes(cluster.name, client, step, now)
+        yield from sources.check_scrape_interval(cluster.name, client, step, now)
         window = Window(now - 3 * step, now)
-        known = _addresses(settings, cluster.name)
-        common: Usage = {"step": step, "queries": given.queries, "match": given.match}
+        known = _node_addresses(settings, cluster.name)
+        common: _UsageOptions = {"step": step, "queries": given.queries, "match": given.match}
         of_nodes = partial(
-            node_usage.collect, client, window, addresses=known, node_labels=given.node_label, **common
+            node_usage.collect_node_usage, client, window, addresses=known, node_labels=given.node_label, **common
         )
-        yield from sources.metrics(cluster.name, "node", of_nodes)
-        yield from sources.metrics(cluster.name, "pod", partial(pod_usage.collect, client, window, **common))
+        yield from sources.check_metrics(cluster.name, "node", of_nodes)
+        yield from sources.check_metrics(
+            cluster.name, "pod", partial(pod_usage.collect_pod_usage, client, window, **common)
+        )
     finally:
         client.close()
 
 
-def _first(source: str, timeout: timedelta, where: str, ask: Callable[[], T]) -> T:
+def _probe(source: str, timeout: timedelta, where: str, ask: Callable[[], T]) -> T:
     """Ask a source for the first time: whatever it does, within about its *timeout*."""
     try:
-        return within(timeout, ask)
+        return call_with_timeout(timeout, ask)
     except TimeoutError as error:
-        raise Temporary(source, "timeout", f"{where}: {error}") from None
+        raise TemporaryError(source, "timeout", f"{where}: {error}") from None
 
 
-def _openwhisk(
+def _check_openwhisk(
     settings: Settings, cluster: ClusterSettings, now: datetime, clock: sources.Clock
 ) -> Iterator[Finding]:
     given = cluster.openwhisk
@@ -241,16 +250,16 @@ def _openwhisk(
     for namespace in given.namespaces:
         check = f"namespace {namespace.name}"
         try:
-            with wiring.openwhisk(given, namespace, attempts=1) as client:
+            with wiring.connect_openwhisk(given, namespace, attempts=1) as client:
                 ask = partial(client.count, now - timedelta(hours=1), now)
                 before = clock()
-                count = _first("openwhisk", given.timeout, client.url, ask)
+                count = _probe("openwhisk", given.timeout, client.url, ask)
                 after, date = clock(), client.date
         except ColocationError as error:
             reason = error.reason if isinstance(error, SourceError) else ""
             if isinstance(error, SourceError) and not reason.startswith("status_4"):
                 raise  # of the host, whatever the namespace
-            yield Finding(cluster.name, "openwhisk", check, "failed", str(error), remedy(reason))
+            yield Finding(cluster.name, "openwhisk", check, "failed", str(error), suggest_fix(reason))
             continue
         fix = "" if count else "nothing ran; if something did, look at the clock below"
         yield Finding(
@@ -262,18 +271,22 @@ def _openwhisk(
             fix,
         )
         if namespace is given.namespaces[0] and date is not None:
-            reading = sources.Reading(before, date, after, _WHOLE)
-            yield from sources.examine(cluster.name, "openwhisk", reading, settings.learn.skew)
+            reading = sources.ClockReading(before, date, after, _HTTP_DATE_RESOLUTION)
+            yield from sources.check_clock(cluster.name, "openwhisk", reading, settings.learn.skew)
 
 
 _Check = Callable[[Settings, ClusterSettings, datetime, sources.Clock], Iterator[Finding]]
 
 #: One line a source.
-_SOURCES: dict[str, _Check] = {"kubernetes": _kubernetes, "prometheus": _prometheus, "openwhisk": _openwhisk}
+_SOURCE_CHECKS: dict[str, _Check] = {
+    "kubernetes": _check_kubernetes,
+    "prometheus": _check_prometheus,
+    "openwhisk": _check_openwhisk,
+}
 
 
-def _addresses(settings: Settings, cluster: str) -> dict[str, str]:
+def _node_addresses(settings: Settings, cluster: str) -> dict[str, str]:
     path: Path = settings.store.path
     if not path.exists():
         return {}
-    return Store(path, settings.store.deadline).read(lambda con: queries.addresses(con, cluster))
+    return Store(path, settings.store.deadline).read(lambda con: queries.read_node_addresses(con, cluster))

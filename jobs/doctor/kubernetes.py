@@ -11,14 +11,14 @@ import msgspec
 from jobs.config import Settings
 from jobs.doctor.finding import Finding
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.errors import NOT_JSON, SourceError
+from pipeline.errors import JSON_ERRORS, SourceError
 from pipeline.ports import ListObjects
 
-_REVIEWS: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-_READ: Final = ("get", "list", "watch")
+_ACCESS_REVIEW_PATH: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+_READ_VERBS: Final = ("get", "list", "watch")
 
 
-class Right(NamedTuple):
+class Permission(NamedTuple):
     """May *verbs* be done to *resource* of the API group *group*."""
 
     group: str
@@ -26,77 +26,77 @@ class Right(NamedTuple):
     verbs: tuple[str, ...]
 
 
-class Need(NamedTuple):
+class FeaturePermissions(NamedTuple):
     """A feature that needs *rights* where *on* says so, *inside* a namespace; *off* tells how to do without it."""
 
-    on: Callable[[Settings], bool]
-    rights: tuple[Right, ...]
-    off: str
-    inside: Callable[[Settings], str] = lambda settings: ""
+    enabled: Callable[[Settings], bool]
+    permissions: tuple[Permission, ...]
+    disable_hint: str
+    namespace: Callable[[Settings], str] = lambda settings: ""
 
 
 _CSI: Final = "csi-baremetal.dell.com"
 _STREAMS: Final = "streams.ibm.com"
-_CHANGE: Final = ("get", "list", "create", "update", "delete")
+_MANAGE_VERBS: Final = ("get", "list", "create", "update", "delete")
 
 #: One line a feature; the same rights as the roles in deploy/, as a test compares.
-NEEDS: Mapping[str, Need] = {
-    "answering": Need(
+FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
+    "answering": FeaturePermissions(
         lambda settings: True,
         (
-            *(Right("", each, _READ) for each in ("namespaces", "nodes", "pods", "services")),
-            Right("wp5.physics-faas.eu", "workflows", _READ),
+            *(Permission("", each, _READ_VERBS) for each in ("namespaces", "nodes", "pods", "services")),
+            Permission("wp5.physics-faas.eu", "workflows", _READ_VERBS),
         ),
         "",
     ),
-    "disks": Need(
+    "disks": FeaturePermissions(
         lambda settings: settings.disks.live or (settings.disks.collect and settings.replica.writer is None),
         (
             *(
-                Right(_CSI, each, _READ)
+                Permission(_CSI, each, _READ_VERBS)
                 for each in (
                     *("availablecapacities", "availablecapacityreservations"),
                     *("drives", "volumes", "logicalvolumegroups"),
                 )
             ),
-            Right("", "persistentvolumeclaims", _READ),
-            *(Right("storage.k8s.io", each, _READ) for each in ("storageclasses", "csinodes")),
+            Permission("", "persistentvolumeclaims", _READ_VERBS),
+            *(Permission("storage.k8s.io", each, _READ_VERBS) for each in ("storageclasses", "csinodes")),
         ),
         "set disks.collect and disks.live to false",
     ),
-    "disk reservations": Need(
+    "disk reservations": FeaturePermissions(
         lambda settings: settings.disks.reserve,
         (
-            Right(_CSI, "availablecapacityreservations", ("create", "update")),
-            Right(_CSI, "availablecapacities", ("patch",)),
+            Permission(_CSI, "availablecapacityreservations", ("create", "update")),
+            Permission(_CSI, "availablecapacities", ("patch",)),
         ),
         "set disks.reserve to false",
     ),
-    "lease of disk reservations": Need(
+    "lease of disk reservations": FeaturePermissions(
         lambda settings: settings.disks.reserve,
-        (Right("coordination.k8s.io", "leases", ("get", "create", "update")),),
+        (Permission("coordination.k8s.io", "leases", ("get", "create", "update")),),
         "set disks.reserve to false",
         lambda settings: settings.disks.namespace,
     ),
-    "host pools": Need(
+    "host pools": FeaturePermissions(
         lambda settings: settings.hosts.change_nodes,
         (
-            Right("", "nodes", ("get", "list", "patch")),
-            Right(_STREAMS, "hostpools", ("get", "list", "create", "patch", "delete")),
+            Permission("", "nodes", ("get", "list", "patch")),
+            Permission(_STREAMS, "hostpools", ("get", "list", "create", "patch", "delete")),
         ),
         "set hosts.change_nodes to false",
     ),
-    "regions": Need(
+    "regions": FeaturePermissions(
         lambda settings: settings.regions.follow and settings.replica.writer is None,
-        (Right(_STREAMS, "streamscrs", _READ),),
+        (Permission(_STREAMS, "streamscrs", _READ_VERBS),),
         "set regions.follow to false",
     ),
-    "region operators": Need(
+    "region operators": FeaturePermissions(
         lambda settings: settings.regions.manage,
         (
-            *(Right(_STREAMS, each, _READ) for each in ("streamscrs", "streamscros")),
-            Right("apps", "deployments", _CHANGE),
-            Right("", "services", _CHANGE),
+            *(Permission(_STREAMS, each, _READ_VERBS) for each in ("streamscrs", "streamscros")),
+            Permission("apps", "deployments", _MANAGE_VERBS),
+            Permission("", "services", _MANAGE_VERBS),
         ),
         "set regions.manage to false",
     ),
@@ -111,21 +111,21 @@ class _Review(msgspec.Struct):
     status: _Status
 
 
-_ANSWERS = msgspec.json.Decoder(_Review)
+_REVIEW_DECODER = msgspec.json.Decoder(_Review)
 
 
-def examine(client: KubernetesClient, cluster: str, settings: Settings) -> Iterator[Finding]:
+def check_permissions(client: KubernetesClient, cluster: str, settings: Settings) -> Iterator[Finding]:
     """Ask the server about each right that is needed (a SelfSubjectAccessReview each); one finding a feature."""
-    for feature, need in NEEDS.items():
-        if not need.on(settings):
+    for feature, need in FEATURE_PERMISSIONS.items():
+        if not need.enabled(settings):
             continue
-        namespace = need.inside(settings)
+        namespace = need.namespace(settings)
         try:
             missing = [
                 f"{verb} {right.resource}{f'.{right.group}' if right.group else ''}"
-                for right in need.rights
+                for right in need.permissions
                 for verb in right.verbs
-                if not _allowed(client, right, verb, namespace)
+                if not _is_allowed(client, right, verb, namespace)
             ]
         except SourceError as error:
             said = f"could not be asked: {error}"
@@ -135,28 +135,30 @@ def examine(client: KubernetesClient, cluster: str, settings: Settings) -> Itera
         check = f"permissions: {feature}"
         if missing:
             fix = "bind the role of this feature to this account (deploy/README.md)"
-            fix += f", or {need.off}" if need.off else ""
+            fix += f", or {need.disable_hint}" if need.disable_hint else ""
             yield Finding(cluster, "kubernetes", check, "failed", f"may not {', '.join(missing)}{where}", fix)
         else:
-            count = sum(len(right.verbs) for right in need.rights)
+            count = sum(len(right.verbs) for right in need.permissions)
             yield Finding(cluster, "kubernetes", check, "ok", f"{count} of {count} rights{where}")
 
 
-def _allowed(client: KubernetesClient, right: Right, verb: str, namespace: str) -> bool:
+def _is_allowed(client: KubernetesClient, right: Permission, verb: str, namespace: str) -> bool:
     attributes = {"group": right.group, "resource": right.resource, "verb": verb}
     review = {
         "apiVersion": "authorization.k8s.io/v1",
         "kind": "SelfSubjectAccessReview",
         "spec": {"resourceAttributes": {**attributes, **({"namespace": namespace} if namespace else {})}},
     }
-    answer = client.send("POST", _REVIEWS, msgspec.json.encode(review))
+    answer = client.send("POST", _ACCESS_REVIEW_PATH, msgspec.json.encode(review))
     try:
-        return _ANSWERS.decode(answer).status.allowed
-    except NOT_JSON:
-        raise SourceError("kubernetes", "not_json", f"{client.host}{_REVIEWS}: the answer is no review") from None
+        return _REVIEW_DECODER.decode(answer).status.allowed
+    except JSON_ERRORS:
+        raise SourceError(
+            "kubernetes", "not_json", f"{client.host}{_ACCESS_REVIEW_PATH}: the answer is no review"
+        ) from None
 
 
-PATH = "/api/v1/namespaces"
+NAMESPACES_PATH = "/api/v1/namespaces"
 
 
 class _Metadata(msgspec.Struct):
@@ -169,22 +171,22 @@ class _Namespace(msgspec.Struct):
     metadata: _Metadata
 
 
-_NAMESPACES = msgspec.json.Decoder(_Namespace)
+_NAMESPACE_DECODER = msgspec.json.Decoder(_Namespace)
 
 
-def examine_misplaced(list_objects: ListObjects, cluster: str, settings: Settings) -> Iterator[Finding]:
+def check_namespace_modes(list_objects: ListObjects, cluster: str, settings: Settings) -> Iterator[Finding]:
     """Yield a warning for the namespaces of *cluster* that carry a mode; nothing where they cannot be listed, which
     only the service needs to."""
     key = f"{settings.advice.label_prefix}/mode"
     try:
-        items = list_objects(PATH).items
+        items = list_objects(NAMESPACES_PATH).items
     except SourceError:
         return
     found = []
     for raw in items:
         try:
-            metadata = _NAMESPACES.decode(raw).metadata
-        except NOT_JSON:
+            metadata = _NAMESPACE_DECODER.decode(raw).metadata
+        except JSON_ERRORS:
             continue
         if key in (metadata.labels or {}) or key in (metadata.annotations or {}):
             found.append(metadata.name)

@@ -18,45 +18,50 @@ from typing import Final, NamedTuple, TypeVar
 import httpx
 
 from jobs.config import Settings
-from jobs.doctor.finding import Finding, Verdict, remedy
+from jobs.doctor.finding import Finding, Verdict, suggest_fix
 from jobs.runtime import tracing
-from jobs.server.api.replication import PREFIX
-from jobs.supervisor.replica import connect
-from pipeline.clients.http import Unverified, unverified
+from jobs.server.api.replication import REPLICATION_PREFIX
+from jobs.supervisor.replica import connect_to_writer
+from pipeline.clients.http import CertificateProblem, find_certificate_problem
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import node_usage, pod_usage
-from pipeline.collectors.usage import Metric
+from pipeline.collectors.usage import MetricQuery
 from pipeline.errors import BadInput, SourceError
 from pipeline.records import Batch
 from pipeline.schemas import METRICS
-from rules.framework.messages import digits
+from rules.framework.messages import format_number
 
 #: Scrapes that a step should hold.
-_SCRAPES: Final = 4
+_MIN_SCRAPES_PER_STEP: Final = 4
 #: How each metric is asked for, by scope, and whether something has to come.
-_ASKED: Final[Mapping[str, Mapping[str, Metric]]] = {"node": node_usage.METRICS, "pod": pod_usage.METRICS}
-_OPTIONAL: Final = "optional: scrape it, or replace the query under prometheus.queries"
+_METRICS_BY_SCOPE: Final[Mapping[str, Mapping[str, MetricQuery]]] = {
+    "node": node_usage.NODE_QUERIES,
+    "pod": pod_usage.POD_QUERIES,
+}
+_OPTIONAL_METRIC_FIX: Final = "optional: scrape it, or replace the query under prometheus.queries"
 
 
-def scrapes(cluster: str, client: PrometheusClient, step: timedelta, now: datetime) -> Iterator[Finding]:
+def check_scrape_interval(
+    cluster: str, client: PrometheusClient, step: timedelta, now: datetime
+) -> Iterator[Finding]:
     """Check that a rate over a step has samples enough: it misses what happens between two of its windows."""
     asked = f"quantile(0.5, count_over_time(up[{int(step.total_seconds())}s]))"
     for series in client.instant(asked, now):
         scrapes = float(series.values[-1])
-        few = scrapes < _SCRAPES
-        fix = f"make schedule.step at least {_SCRAPES} scrape intervals" if few else ""
+        few = scrapes < _MIN_SCRAPES_PER_STEP
+        fix = f"make schedule.step at least {_MIN_SCRAPES_PER_STEP} scrape intervals" if few else ""
         said = (
             f"half of the targets are scraped {scrapes:.0f} times in a step of {step.total_seconds():.0f} s or more"
         )
         yield Finding(cluster, "prometheus", "scrapes", "warning" if few else "ok", said, fix)
 
 
-def metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Iterator[Finding]:
+def check_metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Iterator[Finding]:
     """Check each metric of *scope* that *collect* brings: one that has to be there fails, another is a hint."""
     try:
         batch = collect()
     except SourceError as error:
-        fix = remedy(error.reason)
+        fix = suggest_fix(error.reason)
         yield Finding(cluster, "prometheus", f"{scope} usage", "failed", str(error), fix)
         return
     counted = {}
@@ -65,14 +70,16 @@ def metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Iterator[
         counted = dict(zip(grouped["metric"].to_pylist(), grouped["name_count_distinct"].to_pylist(), strict=True))
     for failure in batch.failures:
         if failure.reason != "empty":  # which is told of the metric itself
-            yield Finding(cluster, "prometheus", f"{scope} usage", "failed", str(failure), remedy(failure.reason))
+            yield Finding(
+                cluster, "prometheus", f"{scope} usage", "failed", str(failure), suggest_fix(failure.reason)
+            )
     for metric in METRICS[scope]:
-        found, needed = counted.get(metric, 0), _ASKED[scope][metric].base
+        found, needed = counted.get(metric, 0), _METRICS_BY_SCOPE[scope][metric].required
         verdict: Verdict = "ok" if found else "failed" if needed else "warning"
-        fix = "" if found else remedy("empty") if needed else _OPTIONAL
+        fix = "" if found else suggest_fix("empty") if needed else _OPTIONAL_METRIC_FIX
         yield Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, f"of {found} {scope}s", fix)
-    if batch.refused:
-        first = batch.refused[0]
+    if batch.rejected:
+        first = batch.rejected[0]
         yield Finding(
             cluster,
             "prometheus",
@@ -89,7 +96,7 @@ T = TypeVar("T")
 _GRACE: Final = timedelta(seconds=1)
 
 
-def within(timeout: timedelta, ask: Callable[[], T]) -> T:
+def call_with_timeout(timeout: timedelta, ask: Callable[[], T]) -> T:
     """Return what *ask* returns, or raise what it raises; `TimeoutError` where it takes longer than connecting and an
     answer may, each limited by *timeout*.
 
@@ -117,7 +124,7 @@ def within(timeout: timedelta, ask: Callable[[], T]) -> T:
 Clock = Callable[[], datetime]
 
 
-class Reading(NamedTuple):
+class ClockReading(NamedTuple):
     """A *server*'s time between two readings of the own clock; it is cut off to *resolution*."""
 
     before: datetime
@@ -126,14 +133,16 @@ class Reading(NamedTuple):
     resolution: timedelta
 
 
-def read(ask: Callable[[], datetime | None], clock: Clock, resolution: timedelta = timedelta(0)) -> Reading | None:
+def read_server_clock(
+    ask: Callable[[], datetime | None], clock: Clock, resolution: timedelta = timedelta(0)
+) -> ClockReading | None:
     """Have a server's time *ask*ed, between two looks at the own *clock*; None where it gave none."""
     before = clock()
     server = ask()
-    return None if server is None else Reading(before, server, clock(), resolution)
+    return None if server is None else ClockReading(before, server, clock(), resolution)
 
 
-def ahead(reading: Reading) -> timedelta:
+def clock_offset(reading: ClockReading) -> timedelta:
     """Return how far the server's clock is surely ahead of ours (negative: behind), zero where it may agree.
 
     The server looked at its clock at a moment between *before* and *after*, and cut off less than *resolution*.
@@ -145,48 +154,55 @@ def ahead(reading: Reading) -> timedelta:
     return timedelta(0)
 
 
-def examine(cluster: str, source: str, reading: Reading | None, limit: timedelta) -> Iterator[Finding]:
+def check_clock(cluster: str, source: str, reading: ClockReading | None, limit: timedelta) -> Iterator[Finding]:
     """Yield what *reading* says of a source's clock; a difference beyond *limit* is a warning."""
     if reading is None:
         return
-    off = ahead(reading)
+    off = clock_offset(reading)
     if abs(off) <= limit:
-        yield Finding(cluster, source, "clock", "ok", f"agrees with this machine's within {_seconds(limit)}")
+        yield Finding(cluster, source, "clock", "ok", f"agrees with this machine's within {_format_seconds(limit)}")
         return
     way = "ahead of" if off > timedelta(0) else "behind"
-    said = f"at least {_seconds(abs(off))} {way} this machine's"
+    said = f"at least {_format_seconds(abs(off))} {way} this machine's"
     fix = "synchronise both clocks (NTP); where they cannot be, raise learn.skew"
     yield Finding(cluster, source, "clock", "warning", said, fix)
 
 
-def _seconds(span: timedelta) -> str:
-    return f"{digits(span.total_seconds())} s"
+def _format_seconds(span: timedelta) -> str:
+    return f"{format_number(span.total_seconds())} s"
 
 
 #: What a writer is asked for: a few rows at most, and only with the token of replicas.
-_ASKED_PEERS: Final = f"{PREFIX}control"
+_WRITER_PROBE_PATH: Final = f"{REPLICATION_PREFIX}control"
 
 
-def examine_peers(settings: Settings) -> Iterator[Finding]:
+def check_peers(settings: Settings) -> Iterator[Finding]:
     """Reach what is configured; what is not costs no line."""
     writer = settings.replica.writer
     if writer is not None:
-        url = writer.rstrip("/") + _ASKED_PEERS
-        yield _reached(
+        url = writer.rstrip("/") + _WRITER_PROBE_PATH
+        yield _probe_peer(
             "writer",
             url,
             settings.replica.timeout,
-            lambda: connect(settings.replica),
+            lambda: connect_to_writer(settings.replica),
             lambda client: client.stream("GET", url),
-            _signs,
+            _has_digest,
         )
     if settings.trace.endpoint is not None:
-        url = tracing.url(settings.trace.endpoint)
+        url = tracing.traces_url(settings.trace.endpoint)
         trace = settings.trace
-        yield _reached("traces", url, trace.timeout, lambda: tracing.connect(trace), tracing.probe(url), _is_no_page)
+        yield _probe_peer(
+            "traces",
+            url,
+            trace.timeout,
+            lambda: tracing.create_client(trace),
+            tracing.probe_request(url),
+            _is_not_html,
+        )
 
 
-def _reached(
+def _probe_peer(
     source: str,
     url: str,
     timeout: timedelta,
@@ -201,36 +217,36 @@ def _reached(
             return answer.status_code, speaks(answer)
 
     try:
-        status, is_it = within(timeout, first)
+        status, is_it = call_with_timeout(timeout, first)
     except BadInput as error:
         return Finding("", source, "settings", "failed", str(error), "correct the setting")
     except (httpx.HTTPError, httpx.InvalidURL, ssl.SSLError, TimeoutError) as error:
-        told = _told(error)
-        return Finding("", source, "reach", "failed", f"{url}: {told.said}", remedy(told.reason))
+        told = _classify_error(error)
+        return Finding("", source, "reach", "failed", f"{url}: {told.message}", suggest_fix(told.reason))
     if 200 <= status < 300:
         if is_it:
             return Finding("", source, "reach", "ok", url)
-        return Finding("", source, "reach", "failed", f"{url}: something else answers", remedy("not_json"))
-    return Finding("", source, "reach", "failed", f"{url}: status {status}", remedy(f"status_{status}"))
+        return Finding("", source, "reach", "failed", f"{url}: something else answers", suggest_fix("not_json"))
+    return Finding("", source, "reach", "failed", f"{url}: status {status}", suggest_fix(f"status_{status}"))
 
 
-def _signs(answer: httpx.Response) -> bool:
+def _has_digest(answer: httpx.Response) -> bool:
     """Whether an answer carries the digest that a writer's do."""
     return "Repr-Digest" in answer.headers
 
 
-def _is_no_page(answer: httpx.Response) -> bool:
+def _is_not_html(answer: httpx.Response) -> bool:
     """Receivers of traces answer in the form of the question or in none, a page is somebody else's."""
     return not answer.headers.get("Content-Type", "").startswith("text/html")
 
 
-def _told(error: Exception) -> Unverified:
+def _classify_error(error: Exception) -> CertificateProblem:
     """Return the stable word and the sentence of what a transport says."""
     if isinstance(error, (httpx.TimeoutException, TimeoutError)):
-        return Unverified("timeout", "no answer in time")
-    found = unverified(error)
+        return CertificateProblem("timeout", "no answer in time")
+    found = find_certificate_problem(error)
     if found is not None:
         return found
     if isinstance(error, ssl.SSLError):
-        return Unverified("tls", "no TLS connection")
-    return Unverified("connection", "no connection")
+        return CertificateProblem("tls", "no TLS connection")
+    return CertificateProblem("connection", "no connection")

@@ -10,7 +10,7 @@ from pipeline.errors import BadInput
 
 
 @contextmanager
-def alone(directory: Path) -> Iterator[None]:
+def lock_export_directory(directory: Path) -> Iterator[None]:
     """Make *directory* where it is not there, and keep other exports out of it; a killed one keeps nobody out.
 
     Raises `BadInput` where another export writes there or it is a file, `OSError` where it cannot be made.

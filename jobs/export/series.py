@@ -22,19 +22,22 @@ from duckdb import DuckDBPyConnection
 from featurestore.registry import snapshot_builder
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import decisions
-from featurestore.store.queries import arrow
-from jobs.export.writer import Page, Span
+from featurestore.store.queries import query_arrow
+from jobs.export.writer import ExportSpan, OpenMetricsWriter
 from jobs.metrics import cluster as metrics_cluster
 from jobs.metrics import model, pipeline, webhook
-from jobs.metrics.exposition import of_model
+from jobs.metrics.exposition import model_families
 from jobs.runtime.status import OutcomeStatus, SourceHealth
 
 _Rows = list[tuple[Any, ...]]
 
-_USED = {"cpu_cores": "colocation_node_cpu_used_cores", "memory_bytes": "colocation_node_memory_used_bytes"}
+_NODE_USAGE_METRICS = {
+    "cpu_cores": "colocation_node_cpu_used_cores",
+    "memory_bytes": "colocation_node_memory_used_bytes",
+}
 
 #: One row a series: its times and values as lists.
-_MEASURED = """
+_USAGE_SERIES = """
 SELECT cluster, namespace, name, metric, list(epoch("at") ORDER BY "at") AS times,
     list(value ORDER BY "at") AS values
 FROM usage
@@ -43,7 +46,7 @@ WHERE scope = $scope AND list_contains($metrics, metric)
 GROUP BY ALL ORDER BY ALL
 """
 
-_SPECS = """
+_NODE_SPECS = """
 WITH measured AS (
     SELECT cluster, name AS node, epoch(min("at")) AS first FROM usage WHERE scope = 'node' GROUP BY ALL
 ), valid AS (
@@ -57,63 +60,63 @@ FROM valid WHERE begin < $until AND until > $since ORDER BY begin, node
 """
 
 
-class Load:
+class NodeUsageExporter:
     """Adds the measured load of nodes, at the times of the samples."""
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> pa.Table:
-        return _measured(con, span, "node", list(_USED))
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> pa.Table:
+        return _read_usage_series(con, span, "node", list(_NODE_USAGE_METRICS))
 
-    def add(self, found: pa.Table, span: Span, page: Page) -> None:
-        families = {family.name: family for family in metrics_cluster.load(())}
-        for (cluster, _, node, metric), times, values in _series(found):
-            page.add_series(families[_USED[metric]], (cluster, node), times, values)
+    def add(self, found: pa.Table, span: ExportSpan, page: OpenMetricsWriter) -> None:
+        families = {family.name: family for family in metrics_cluster.node_usage_metrics(())}
+        for (cluster, _, node, metric), times, values in _iterate_series(found):
+            page.add_series(families[_NODE_USAGE_METRICS[metric]], (cluster, node), times, values)
 
 
-class Drives:
+class DriveUsageExporter:
     """Adds how busy drives were, at the times of the samples."""
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> pa.Table:
-        return _measured(con, span, "drive", ["busy_ratio"])
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> pa.Table:
+        return _read_usage_series(con, span, "drive", ["busy_ratio"])
 
-    def add(self, found: pa.Table, span: Span, page: Page) -> None:
-        family = metrics_cluster.busy(())
-        for (cluster, node, device, _), times, values in _series(found):
+    def add(self, found: pa.Table, span: ExportSpan, page: OpenMetricsWriter) -> None:
+        family = metrics_cluster.drive_utilization(())
+        for (cluster, node, device, _), times, values in _iterate_series(found):
             page.add_series(family, (cluster, node, device), times, values)
 
 
-class Sizes:
+class NodeCapacityExporter:
     """Adds what nodes have, and how many there were of each type and state, at the steps.
 
     A node that was measured before it was first listed is taken for what it was listed as.
     """
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> _Rows:
-        return con.execute(_SPECS, {"since": span.since, "until": span.until}).fetchall()
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> _Rows:
+        return con.execute(_NODE_SPECS, {"since": span.since, "until": span.until}).fetchall()
 
-    def add(self, found: _Rows, span: Span, page: Page) -> None:
+    def add(self, found: _Rows, span: ExportSpan, page: OpenMetricsWriter) -> None:
         came: list[Counter[tuple[str, ...]]] = [Counter() for _ in range(len(span.steps) + 1)]
         for cluster, node, kind, ready, schedulable, cpu, memory, begin, until in found:
-            steps = span.range(begin, until)
+            steps = span.step_indices(begin, until)
             size = {"cluster": cluster, "node": node, "cpu_cores": cpu, "memory_bytes": memory}
-            page.add(metrics_cluster.load([size | _UNUSED]), span.steps[steps.start : steps.stop])
-            key = (cluster, kind, metrics_cluster.state({"ready": ready, "schedulable": schedulable}))
+            page.add(metrics_cluster.node_usage_metrics([size | _NO_USAGE]), span.steps[steps.start : steps.stop])
+            key = (cluster, kind, metrics_cluster.node_state({"ready": ready, "schedulable": schedulable}))
             came[steps.start][key] += 1
             came[steps.stop][key] -= 1
         there: Counter[tuple[str, ...]] = Counter()
         for step, change in zip(span.steps, came, strict=False):
             there.update(change)
-            page.add([metrics_cluster.counted({key: count for key, count in there.items() if count})], [step])
+            page.add([metrics_cluster.node_counts({key: count for key, count in there.items() if count})], [step])
 
 
-_UNUSED = dict.fromkeys(("cpu_used_cores", "memory_used_bytes"))
+_NO_USAGE = dict.fromkeys(("cpu_used_cores", "memory_used_bytes"))
 
 
-def _measured(con: DuckDBPyConnection, span: Span, scope: str, metrics: list[str]) -> pa.Table:
+def _read_usage_series(con: DuckDBPyConnection, span: ExportSpan, scope: str, metrics: list[str]) -> pa.Table:
     values = {"scope": scope, "metrics": metrics, "since": span.since, "until": span.until}
-    return arrow(con, _MEASURED, values)
+    return query_arrow(con, _USAGE_SERIES, values)
 
 
-def _series(found: pa.Table) -> Iterator[tuple[tuple[str, ...], list[float], list[float]]]:
+def _iterate_series(found: pa.Table) -> Iterator[tuple[tuple[str, ...], list[float], list[float]]]:
     """Yield cluster, namespace, name and metric, the times and the values of each series of `_MEASURED`."""
     for batch in found.to_batches():
         times, values = (batch[column].flatten().to_numpy() for column in ("times", "values"))
@@ -128,34 +131,34 @@ def _series(found: pa.Table) -> Iterator[tuple[tuple[str, ...], list[float], lis
             yield tuple(labels), times[part].tolist(), values[part].tolist()
 
 
-_HOUR = 3600.0
+_HOUR_S = 3600.0
 
 
-class Models:
+class ModelExporter:
     """Adds the pairs, functions and figures of every model at the steps from its creation to that of the next."""
 
     def __init__(self, most: int) -> None:
-        self._most = most
+        self._max_series = most
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> list[tuple[Sequence[float], Snapshot]]:
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Sequence[float], Snapshot]]:
         return [
-            (steps, snapshot_builder.of_model(con, cluster, model))
-            for since, until, model, cluster in _reigns(con)
-            if (steps := span.between(since, until))
+            (steps, snapshot_builder.build_model_snapshot(con, cluster, model))
+            for since, until, model, cluster in _model_periods(con)
+            if (steps := span.steps_between(since, until))
         ]
 
-    def add(self, found: list[tuple[Sequence[float], Snapshot]], span: Span, page: Page) -> None:
+    def add(self, found: list[tuple[Sequence[float], Snapshot]], span: ExportSpan, page: OpenMetricsWriter) -> None:
         for steps, snapshot in found:
-            page.add(of_model(snapshot, self._most), steps)
+            page.add(model_families(snapshot, self._max_series), steps)
 
 
-class Latencies:
+class LatencyExporter:
     """Adds medians and 95th percentiles of runs, hour by hour, by node type, from before a cluster's first model."""
 
     def __init__(self, most: int) -> None:
-        self._most = most
+        self._max_series = most
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> list[tuple[Any, ...]]:
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
         return con.execute(
             """
             WITH first AS (SELECT cluster, min(created) AS created FROM models GROUP BY cluster),
@@ -174,17 +177,17 @@ class Latencies:
             FROM ran SEMI JOIN active USING (cluster, function) JOIN first USING (cluster)
             GROUP BY ALL ORDER BY hour, cluster, function, node_type
             """,
-            {"since": span.since, "until": span.until, "hour": _HOUR, "most": self._most},
+            {"since": span.since, "until": span.until, "hour": _HOUR_S, "most": self._max_series},
         ).fetchall()
 
-    def add(self, found: list[tuple[Any, ...]], span: Span, page: Page) -> None:
+    def add(self, found: list[tuple[Any, ...]], span: ExportSpan, page: OpenMetricsWriter) -> None:
         for cluster, function, kind, hour, created, (median, high) in found:
             row = {"cluster": cluster, "function": function, "node_type": kind, "p50_ms": median, "p95_ms": high}
-            steps = span.between(max(hour, span.since), min(hour + _HOUR, created))
-            page.add([model.latencies([row])], steps)
+            steps = span.steps_between(max(hour, span.since), min(hour + _HOUR_S, created))
+            page.add([model.latency_quantiles([row])], steps)
 
 
-def _reigns(con: DuckDBPyConnection) -> list[tuple[float, float, str, str]]:
+def _model_periods(con: DuckDBPyConnection) -> list[tuple[float, float, str, str]]:
     """Return from when until when (epoch seconds) each model was the newest that was not held back."""
     found: list[tuple[float, float, str, str]] = con.execute(
         """
@@ -198,16 +201,16 @@ def _reigns(con: DuckDBPyConnection) -> list[tuple[float, float, str, str]]:
 
 
 _HOUR_DECIDED = 3600
-_HOURS = 'SELECT DISTINCT floor(epoch("at") / 3600) FROM decision_outcomes WHERE epoch("at") < $until'
+_HOURS_WITH_OUTCOMES = 'SELECT DISTINCT floor(epoch("at") / 3600) FROM decision_outcomes WHERE epoch("at") < $until'
 
 
-class Decisions:
+class DecisionExporter:
     """Adds the number of decisions by mode, outcome and reason, counted from the oldest that is stored."""
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, str, str]] = Counter()
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> list[tuple[Any, ...]]:
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
         return con.execute(
             """
             SELECT epoch("at"), mode, outcome, coalesce(nullif(json_extract_string(document, '$.cause'), ''), 'none')
@@ -216,35 +219,37 @@ class Decisions:
             {"since": span.since, "until": span.until},
         ).fetchall()
 
-    def add(self, found: list[tuple[Any, ...]], span: Span, page: Page) -> None:
-        span.replay(found, self._made, lambda step: page.add([webhook.decisions(self._counts)], [step]))
+    def add(self, found: list[tuple[Any, ...]], span: ExportSpan, page: OpenMetricsWriter) -> None:
+        span.replay(found, self._count, lambda step: page.add([webhook.decision_counts(self._counts)], [step]))
 
-    def _made(self, at: float, mode: str, outcome: str, reason: str) -> None:
+    def _count(self, at: float, mode: str, outcome: str, reason: str) -> None:
         self._counts[mode, outcome, reason] += 1
 
 
-class Outcomes:
+class OutcomeExporter:
     """Adds, for each hour, what became of the decisions made before it."""
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> list[tuple[float, list[OutcomeStatus]]]:
-        made = {hour for (hour,) in con.execute(_HOURS, {"until": span.until}).fetchall()}
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[float, list[OutcomeStatus]]]:
+        made = {hour for (hour,) in con.execute(_HOURS_WITH_OUTCOMES, {"until": span.until}).fetchall()}
         found: list[tuple[float, list[OutcomeStatus]]] = []
         for hour in sorted({step // _HOUR_DECIDED for step in span.steps}):
             if not found or hour - 1 in made:
-                table = decisions.summary(con, datetime.fromtimestamp(hour * _HOUR_DECIDED, UTC))
+                table = decisions.summarize_outcomes(con, datetime.fromtimestamp(hour * _HOUR_DECIDED, UTC))
                 known = [OutcomeStatus(**row) for row in table.to_pylist()]
             else:
                 known = found[-1][1]
             found.append((hour, known))
         return found
 
-    def add(self, found: list[tuple[float, list[OutcomeStatus]]], span: Span, page: Page) -> None:
+    def add(self, found: list[tuple[float, list[OutcomeStatus]]], span: ExportSpan, page: OpenMetricsWriter) -> None:
         for hour, known in found:
-            page.add(webhook.outcomes(known), span.between(hour * _HOUR_DECIDED, (hour + 1) * _HOUR_DECIDED))
+            page.add(
+                webhook.outcome_metrics(known), span.steps_between(hour * _HOUR_DECIDED, (hour + 1) * _HOUR_DECIDED)
+            )
 
 
 @dataclass(slots=True)
-class _Source:
+class _SourceState:
     success: float | None = None
     attempt: float | None = None
     outcome: str = ""
@@ -254,13 +259,13 @@ class _Source:
     errors: int = 0
 
 
-class Sources:
+class SourceHealthExporter:
     """Adds the state of every source at the steps, from the runs until then."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[str, str], _Source] = {}
+        self._states: dict[tuple[str, str], _SourceState] = {}
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> list[tuple[Any, ...]]:
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
         return con.execute(
             """
             SELECT epoch(finished), cluster, source, "rows", refused, outcome, reason FROM runs
@@ -269,14 +274,16 @@ class Sources:
             {"since": span.since, "until": span.until},
         ).fetchall()
 
-    def add(self, found: list[tuple[Any, ...]], span: Span, page: Page) -> None:
+    def add(self, found: list[tuple[Any, ...]], span: ExportSpan, page: OpenMetricsWriter) -> None:
         def add(step: float) -> None:
-            page.add(pipeline.sources([self._health(*key) for key in sorted(self._known)], step), [step])
+            page.add(pipeline.source_metrics([self._health(*key) for key in sorted(self._states)], step), [step])
 
-        span.replay(found, self._ran, add)
+        span.replay(found, self._apply_run, add)
 
-    def _ran(self, at: float, cluster: str, source: str, count: int, refused: int, outcome: str, reason: str) -> None:
-        known = self._known.setdefault((cluster, source), _Source())
+    def _apply_run(
+        self, at: float, cluster: str, source: str, count: int, refused: int, outcome: str, reason: str
+    ) -> None:
+        known = self._states.setdefault((cluster, source), _SourceState())
         known.attempt, known.outcome, known.reason, known.refused = at, outcome, reason, refused
         known.rows += count
         if outcome != "failed":
@@ -285,7 +292,7 @@ class Sources:
             known.errors += 1
 
     def _health(self, cluster: str, source: str) -> SourceHealth:
-        one = self._known[cluster, source]
+        one = self._states[cluster, source]
         return SourceHealth(
             cluster,
             source,
@@ -301,26 +308,26 @@ class Sources:
 
 
 #: As the operator's own means: of the last ten.
-_MEAN_OF = 10
+_MEAN_WINDOW = 10
 
 
 @dataclass(slots=True)
-class _Kind:
+class _SpanHistory:
     last: float | None = None
     sequence: int | None = None
-    spans: deque[float] = field(default_factory=lambda: deque(maxlen=_MEAN_OF))
+    spans: deque[float] = field(default_factory=lambda: deque(maxlen=_MEAN_WINDOW))
 
     def mean(self) -> int | None:
         return round(sum(self.spans) / len(self.spans)) if self.spans else None
 
 
-class Regions:
+class RegionExporter:
     """Adds the mean times, the last moments and the sequence ids of drains and resets until each step."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[str, str, str, int], dict[str, _Kind]] = {}
+        self._histories: dict[tuple[str, str, str, int], dict[str, _SpanHistory]] = {}
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> list[tuple[Any, ...]]:
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
         return con.execute(
             """
             SELECT epoch(ended), cluster, namespace, stream_job, region, kind, seq_id,
@@ -330,21 +337,25 @@ class Regions:
             {"since": span.since, "until": span.until},
         ).fetchall()
 
-    def add(self, found: list[tuple[Any, ...]], span: Span, page: Page) -> None:
-        if found or self._known:
-            span.replay(found, self._ended, lambda step: page.add(metrics_cluster.regions(self._table()), [step]))
+    def add(self, found: list[tuple[Any, ...]], span: ExportSpan, page: OpenMetricsWriter) -> None:
+        if found or self._histories:
+            span.replay(
+                found, self._apply_span, lambda step: page.add(metrics_cluster.region_metrics(self._table()), [step])
+            )
 
-    def _ended(
+    def _apply_span(
         self, at: float, cluster: str, namespace: str, job: str, region: int, kind: str, sequence: int, took: float
     ) -> None:
-        known = self._known.setdefault((cluster, namespace, job, region), {"drain": _Kind(), "reset": _Kind()})
+        known = self._histories.setdefault(
+            (cluster, namespace, job, region), {"drain": _SpanHistory(), "reset": _SpanHistory()}
+        )
         one = known[kind]
         one.last, one.sequence = at, sequence
         one.spans.append(took)
 
     def _table(self) -> pa.Table:
         rows: list[dict[str, Any]] = []
-        for (cluster, namespace, job, region), of in sorted(self._known.items()):
+        for (cluster, namespace, job, region), of in sorted(self._histories.items()):
             row = {"cluster": cluster, "namespace": namespace, "stream_job": job, "region": region, "state": ""}
             drain, reset = of["drain"], of["reset"]
             row |= {

@@ -19,14 +19,14 @@ from typing import Any, Protocol, TypeVar
 from duckdb import DuckDBPyConnection
 from prometheus_client.metrics_core import Metric
 
-_KINDS = {"gauge", "counter", "info"}
+_METRIC_TYPES = {"gauge", "counter", "info"}
 
 #: Values of a series at as many times.
-_Run = tuple[Iterable[float], Sequence[float]]
-_Series = dict[str, list[_Run]]
+_Segment = tuple[Iterable[float], Sequence[float]]
+_Series = dict[str, list[_Segment]]
 
 
-class Page:
+class OpenMetricsWriter:
     """Gathers samples; times are epoch seconds and come in order for each series."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Page:
     def add(self, families: Iterable[Metric], times: Sequence[float]) -> None:
         """Add every sample of *families* at each of *times*."""
         for family in families:
-            series = self._series(family)
+            series = self._family_series(family)
             for sample in family.samples:
                 self._extend(series, sample.name, sample.labels, (repeat(sample.value), times))
 
@@ -46,7 +46,7 @@ class Page:
         """Add one series of the gauge *family*: the values of its labels, and its own at *times*."""
         names: Sequence[str] = getattr(family, "_labelnames", ())
         run = array("d", values), array("d", times)
-        self._extend(self._series(family), family.name, dict(zip(names, labels, strict=True)), run)
+        self._extend(self._family_series(family), family.name, dict(zip(names, labels, strict=True)), run)
 
     def write(self, path: Path) -> None:
         """Write the page aside and rename it to *path*."""
@@ -56,50 +56,50 @@ class Page:
                 for _, (head, series) in sorted(self._families.items()):
                     file.write(head)
                     for key, runs in series.items():
-                        file.writelines(_lines(key, runs))
+                        file.writelines(_format_lines(key, runs))
                 file.write("# EOF\n")
             aside.replace(path)
         finally:
             aside.unlink(missing_ok=True)
 
-    def _series(self, family: Metric) -> _Series:
-        assert family.type in _KINDS, family.type
+    def _family_series(self, family: Metric) -> _Series:
+        assert family.type in _METRIC_TYPES, family.type
         if family.name not in self._families:
-            head = f"# HELP {family.name} {_escaped(family.documentation)}\n# TYPE {family.name} {family.type}\n"
+            head = f"# HELP {family.name} {_escape(family.documentation)}\n# TYPE {family.name} {family.type}\n"
             self._families[family.name] = head, {}
         return self._families[family.name][1]
 
-    def _extend(self, series: _Series, name: str, labels: Mapping[str, str], run: _Run) -> None:
-        inner = ",".join(f'{label}="{_escaped(value)}"' for label, value in labels.items())
+    def _extend(self, series: _Series, name: str, labels: Mapping[str, str], run: _Segment) -> None:
+        inner = ",".join(f'{label}="{_escape(value)}"' for label, value in labels.items())
         series.setdefault(f"{name}{{{inner}}}" if inner else name, []).append(run)
         self.samples += len(run[1])
 
 
-def _lines(key: str, runs: Iterable[_Run]) -> Iterator[str]:
+def _format_lines(key: str, runs: Iterable[_Segment]) -> Iterator[str]:
     for values, times in runs:
         for value, time in zip(values, times, strict=False):  # a value that stays is repeated without end
             yield f"{key} {float(value)!r} {time:.3f}\n"
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     return text.replace("\\", "\\\\").replace("\n", "\\n").replace('"', '\\"')
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class ExportSpan:
     """[since, until) in epoch seconds, and the *steps* in it at which what lasts is written."""
 
     since: float
     until: float
     steps: Sequence[float]
 
-    def range(self, since: float, until: float) -> range:
+    def step_indices(self, since: float, until: float) -> range:
         """Return the numbers of the steps in [since, until)."""
         return range(bisect_left(self.steps, since), bisect_left(self.steps, until))
 
-    def between(self, since: float, until: float) -> Sequence[float]:
+    def steps_between(self, since: float, until: float) -> Sequence[float]:
         """Return the steps in [since, until)."""
-        found = self.range(since, until)
+        found = self.step_indices(since, until)
         return self.steps[found.start : found.stop]
 
     def replay(
@@ -121,12 +121,12 @@ class Span:
 F = TypeVar("F")
 
 
-class Part(Protocol[F]):
+class SeriesExporter(Protocol[F]):
     """One kind of series: `read` copies what it needs of a span while the store is open, `add` makes series of it.
 
     Asked for the spans of a history in order, so that it may count.
     """
 
-    def read(self, con: DuckDBPyConnection, span: Span) -> F: ...
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> F: ...
 
-    def add(self, found: F, span: Span, page: Page) -> None: ...
+    def add(self, found: F, span: ExportSpan, page: OpenMetricsWriter) -> None: ...

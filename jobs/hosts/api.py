@@ -15,21 +15,21 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from featurestore.snapshot import Snapshot
-from featurestore.store.control import Control
+from featurestore.store.control import ControlStore
 from jobs.config import HostsSettings
 from jobs.hosts import apply, inputs, store
-from jobs.hosts.apply import Change, Ledger
-from jobs.hosts.inputs import Seen
-from jobs.hosts.reconcile import release
-from jobs.hosts.submit import Answer, answer
-from jobs.metrics.counters import TurnedDown
+from jobs.hosts.apply import Change, Transaction
+from jobs.hosts.inputs import ClusterState
+from jobs.hosts.reconcile import release_job
+from jobs.hosts.submit import JobEvaluation, evaluate_job
+from jobs.metrics.counters import OnRefusal
 from jobs.runtime import http_limits
-from jobs.runtime.periodic import Signature, signature
-from jobs.runtime.problems import MEDIA_TYPE, Problem, problem
+from jobs.runtime.periodic import FileSignature, file_signature
+from jobs.runtime.problems import PROBLEM_MEDIA_TYPE, Problem, problem_response
 from jobs.server.api import recommendations
 from jobs.server.api.recommendations import Handler
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.errors import BadInput, SourceError, Temporary
+from pipeline.errors import BadInput, SourceError, TemporaryError
 from rules.hosts import parse
 from rules.hosts.model import Conflict, Job
 from rules.hosts.pod_rules import HostRules
@@ -64,7 +64,7 @@ class _Refusal(Problem, frozen=True):
     refused: tuple[Conflict, ...] = ()
 
 
-class _Prepare(Protocol):
+class _BuildView(Protocol):
     def __call__(self, snapshot: Snapshot, cluster: str, at: datetime, /) -> View: ...
 
 
@@ -73,7 +73,7 @@ class HostJobs:
 
     def __init__(
         self,
-        store: Control,
+        store: ControlStore,
         cluster: str,
         settings: HostsSettings,
         client: Callable[[], KubernetesClient],
@@ -86,21 +86,21 @@ class HostJobs:
         self._settings = settings
         self._client = client
         self._now = now
-        self._seen: Signature = ()
+        self._signature: FileSignature = ()
 
     def refresh(self) -> None:
         """Read the stored jobs again if the store changed; other processes write there too."""
         path = self._store.path
-        seen = signature([path, path.with_name(f"{path.name}-wal")])
-        if seen == self._seen:
+        seen = file_signature([path, path.with_name(f"{path.name}-wal")])
+        if seen == self._signature:
             return
-        found = store.rules(self._store, self._cluster)
-        self._seen = seen
+        found = store.load_host_rules(self._store, self._cluster)
+        self._signature = seen
         if found != self.rules:
             self.rules = MappingProxyType(found)
             self.changes += 1
 
-    def around(self, prepare: _Prepare, served: Callable[[Snapshot], str]) -> _Prepare:
+    def wrap_view_builder(self, prepare: _BuildView, served: Callable[[Snapshot], str]) -> _BuildView:
         """Return *prepare* with what pods of the jobs get in each view of the cluster that is *served*.
 
         Where the settings name no cluster the jobs are kept under another name than that of imported history.
@@ -112,52 +112,54 @@ class HostJobs:
 
         return with_jobs
 
-    def submit(self, given: dict[str, Any]) -> HostConstraints | Answer:
+    def submit(self, given: dict[str, Any]) -> HostConstraints | JobEvaluation:
         """Answer a posted job, and store it; returns the `Answer` where it is refused."""
-        request = _request(given)
-        job = parse.read(request.job, "body")
-        before = store.known(self._store, self._cluster, job)
+        request = _parse_request(given)
+        job = parse.parse_job(request.job, "body")
+        before = store.find_job(self._store, self._cluster, job)
         client = None if request.nodes is not None else self._client()
-        seen = _given(request.nodes) if client is None else inputs.live(client)
-        found = answer(job, seen, self._settings.deadline, None if before is None else before.pools)
+        seen = _parse_nodes(request.nodes) if client is None else inputs.fetch_cluster_state(client)
+        found = evaluate_job(job, seen, self._settings.deadline, None if before is None else before.pools)
         if found.plan is None:
             return found
         changed = 0
         if not request.dry_run:
-            changed = self._keep(client, job, request.job, found, seen)
+            changed = self._apply_and_store(client, job, request.job, found, seen)
             self.refresh()
         shown = found.document
         return HostConstraints(shown["pods"], shown["nodes"], not request.dry_run, changed)
 
-    def _keep(self, client: KubernetesClient | None, job: Job, document: object, found: Answer, seen: Seen) -> int:
+    def _apply_and_store(
+        self, client: KubernetesClient | None, job: Job, document: object, found: JobEvaluation, seen: ClusterState
+    ) -> int:
         assert found.plan is not None
-        plan, changes, actions = found.plan, list[Change](), found.changes(seen)
+        plan, changes, actions = found.plan, list[Change](), found.pending_actions(seen)
         if client is not None and self._settings.change_nodes:
-            changes = [*apply.nodes(client, actions, seen), *(apply.changes(client, plan) or ())]
-        ledger = Ledger()
-        ledger.carry_out(changes)
+            changes = [*apply.node_changes(client, actions, seen), *(apply.host_pool_changes(client, plan) or ())]
+        ledger = Transaction()
+        ledger.apply(changes)
         try:
-            store.keep(self._store, self._cluster, plan, document, self._now())
+            store.save_job(self._store, self._cluster, plan, document, self._now())
         except BaseException:
-            ledger.take_back()
+            ledger.roll_back()
             raise
         return len(actions) if changes else 0
 
     def release(self, job: str) -> ReleasedJob | None:
         """Forget *job* and give back its nodes, where the service may change them; None where nothing is known."""
         may = self._settings.change_nodes
-        if not may and store.get(self._store, self._cluster, job) is None:
+        if not may and store.get_job(self._store, self._cluster, job) is None:
             return None
         if may:
-            done = release(self._client(), self._store, self._cluster, job)
-            known, actions = done.known, done.actions
+            done = release_job(self._client(), self._store, self._cluster, job)
+            known, actions = done.was_stored, done.actions
         else:
-            known, actions = store.forget(self._store, self._cluster, job), ()
+            known, actions = store.delete_job(self._store, self._cluster, job), ()
         self.refresh()
         return ReleasedJob([each.json for each in actions], may) if known or actions else None
 
 
-def _request(given: dict[str, Any]) -> HostConstraintsRequest:
+def _parse_request(given: dict[str, Any]) -> HostConstraintsRequest:
     """Read a body: a job's document as it is, or in ``job`` beside other things."""
     if not isinstance(given.get("job"), dict):
         return HostConstraintsRequest(given)
@@ -167,25 +169,25 @@ def _request(given: dict[str, Any]) -> HostConstraintsRequest:
         raise BadInput(f"body: {str(error).replace('`$.', '`')}") from None
 
 
-def _given(nodes: object) -> Seen:
-    return inputs.seen(inputs.opened([nodes]), "body: nodes")
+def _parse_nodes(nodes: object) -> ClusterState:
+    return inputs.parse_cluster_state(inputs.iter_objects([nodes]), "body: nodes")
 
 
-def handlers(known: HostJobs, turned_down: TurnedDown) -> dict[str, Handler]:
+def handlers(known: HostJobs, turned_down: OnRefusal) -> dict[str, Handler]:
     """Return the handlers of the operations on stream jobs by name; *turned_down* is told of conflicts by kind."""
 
     def submitted(given: bytes) -> Response:
-        found = known.submit(recommendations.mapping(given))
-        if isinstance(found, Answer):
+        found = known.submit(recommendations.parse_object(given))
+        if isinstance(found, JobEvaluation):
             for kind in sorted({each.conflict for each in found.conflicts}):
                 turned_down("hosts", kind)
         return _submitted(found)
 
     async def submit(request: Request) -> Response:
         try:
-            given = await http_limits.read(request.scope, request.receive)
-        except http_limits.TooLarge as error:
-            return problem(413, str(error))
+            given = await http_limits.read_body(request.scope, request.receive)
+        except http_limits.BodyTooLarge as error:
+            return problem_response(413, str(error))
         return await run_in_threadpool(_answered, lambda: submitted(given))
 
     async def release(request: Request) -> Response:
@@ -193,27 +195,27 @@ def handlers(known: HostJobs, turned_down: TurnedDown) -> dict[str, Handler]:
 
         def work() -> Response:
             found = known.release(job)
-            return problem(404, f"job {job}: nothing is known of it") if found is None else _json(found)
+            return problem_response(404, f"job {job}: nothing is known of it") if found is None else _json(found)
 
         return await run_in_threadpool(_answered, work)
 
     return {"host_constraints": submit, "host_release": release}
 
 
-def _submitted(found: HostConstraints | Answer) -> Response:
+def _submitted(found: HostConstraints | JobEvaluation) -> Response:
     if isinstance(found, HostConstraints):
         return _json(found)
     refusal = _Refusal("Unprocessable Content", 422, "the job cannot be placed", refused=found.conflicts)
-    return Response(msgspec.json.encode(refusal), 422, media_type=MEDIA_TYPE)
+    return Response(msgspec.json.encode(refusal), 422, media_type=PROBLEM_MEDIA_TYPE)
 
 
 def _answered(work: Callable[[], Response]) -> Response:
     try:
         return work()
-    except Temporary as error:
-        return problem(503, str(error))
+    except TemporaryError as error:
+        return problem_response(503, str(error))
     except SourceError as error:
-        return problem(502, str(error))
+        return problem_response(502, str(error))
 
 
 def _json(found: object) -> Response:

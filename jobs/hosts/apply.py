@@ -10,18 +10,18 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from jobs.hosts.inputs import NODES, Seen
+from jobs.hosts.inputs import NODES_PATH, ClusterState
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.errors import ColocationError, SourceError, Temporary
+from pipeline.errors import ColocationError, SourceError, TemporaryError
 from pipeline.records import Node
 from rules.framework.advice import Json
 from rules.hosts import labels
 from rules.hosts.plan import NodeAction, Plan
 
-_MERGE: Final = "application/merge-patch+json"
+_MERGE_PATCH: Final = "application/merge-patch+json"
 #: Objects to what is sent, and what is answered to objects.
-encoded: Final = msgspec.json.encode
-decoded: Final = msgspec.json.decode
+encode_json: Final = msgspec.json.encode
+decode_json: Final = msgspec.json.decode
 _log = structlog.get_logger(__name__)
 
 
@@ -29,136 +29,136 @@ _log = structlog.get_logger(__name__)
 class Change:
     """One change: *do* makes it (or, dry, only asks whether it could be made), *undo* takes it back."""
 
-    what: str
-    do: Callable[[bool], object]
+    description: str
+    apply: Callable[[bool], object]
     undo: Callable[[], object]
 
 
 @dataclass(slots=True)
-class Ledger:
+class Transaction:
     """Changes that were made, to be taken back newest first."""
 
-    made: list[Change] = field(default_factory=list)
+    applied: list[Change] = field(default_factory=list)
 
-    def carry_out(self, changes: Sequence[Change]) -> None:
+    def apply(self, changes: Sequence[Change]) -> None:
         """Ask the server about all of *changes*, then make them; on any failure everything made is taken back."""
         for change in changes:
-            change.do(True)
+            change.apply(True)
         try:
             for change in changes:
-                change.do(False)
-                self.made.append(change)
+                change.apply(False)
+                self.applied.append(change)
         except BaseException:
-            self.take_back()
+            self.roll_back()
             raise
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """Undo what was made; what cannot be undone is logged."""
-        for change in reversed(self.made):
+        for change in reversed(self.applied):
             try:
                 change.undo()
             except ColocationError as error:
-                _log.error("not taken back", what=change.what, error=str(error))
-        self.made.clear()
+                _log.error("not taken back", what=change.description, error=str(error))
+        self.applied.clear()
 
 
-def asked(dry: bool) -> dict[str, str]:
+def _dry_run_params(dry: bool) -> dict[str, str]:
     """Return the parameters of a request that, *dry*, only asks whether it could be done."""
     return {"dryRun": "All"} if dry else {}
 
 
-def nodes(client: KubernetesClient, actions: Iterable[NodeAction], seen: Seen) -> list[Change]:
+def node_changes(client: KubernetesClient, actions: Iterable[NodeAction], seen: ClusterState) -> list[Change]:
     """Return the changes of nodes as they were *seen*."""
     records = {each.node.name: each.node for each in seen.nodes}
-    return [_node(client, each, records[each.name], seen.raw[each.name]) for each in actions]
+    return [_node_change(client, each, records[each.name], seen.raw[each.name]) for each in actions]
 
 
-def _node(client: KubernetesClient, action: NodeAction, seen: Node, raw: Mapping[str, Any]) -> Change:
+def _node_change(client: KubernetesClient, action: NodeAction, seen: Node, raw: Mapping[str, Any]) -> Change:
     """Return the change of the node that was *seen*, *raw* as the API server gave it.
 
     Raises (when made) `Temporary` with the reason ``changed`` where another has changed the node since.
     """
-    path = f"{NODES}/{action.name}"
+    path = f"{NODES_PATH}/{action.name}"
 
     def do(dry: bool) -> None:
-        _patch(client, path, _patch_of(action, raw, guarded=True), dry)
+        _send_patch(client, path, _node_patch(action, raw, guarded=True), dry)
 
     def undo() -> None:
-        now = decoded(client.get(path))
-        _patch(client, path, _patch_of(action.inverse(seen), now, guarded=False), False)
+        now = decode_json(client.get(path))
+        _send_patch(client, path, _node_patch(action.inverse(seen), now, guarded=False), False)
 
     return Change(f"node {action.name}", do, undo)
 
 
-def _patch_of(action: NodeAction, raw: Mapping[str, Any], *, guarded: bool) -> Json:
+def _node_patch(action: NodeAction, raw: Mapping[str, Any], *, guarded: bool) -> Json:
     """Return a merge patch; it replaces taints as a whole, so that those of others stand in it as they are."""
-    metadata: Json = {"labels": {**dict.fromkeys(action.stale), **action.labels}}
+    metadata: Json = {"labels": {**dict.fromkeys(action.stale_labels), **action.labels}}
     if guarded:
         metadata["resourceVersion"] = raw["metadata"]["resourceVersion"]
     patch: Json = {"metadata": metadata}
-    if action.taints or action.untaint:
+    if action.taints or action.remove_taint:
         standing = (raw.get("spec") or {}).get("taints") or []
-        others = [each for each in standing if each.get("key") != labels.EXCLUSIVE]
+        others = [each for each in standing if each.get("key") != labels.EXCLUSIVE_TAINT]
         patch["spec"] = {"taints": [*others, *action.taints] or None}
     return patch
 
 
-def _patch(client: KubernetesClient, path: str, patch: Json, dry: bool) -> None:
+def _send_patch(client: KubernetesClient, path: str, patch: Json, dry: bool) -> None:
     try:
-        client.send("PATCH", path, encoded(patch), _MERGE, **asked(dry))
+        client.send("PATCH", path, encode_json(patch), _MERGE_PATCH, **_dry_run_params(dry))
     except SourceError as error:
         if error.reason == "status_409":
-            raise Temporary("kubernetes", "changed", f"{path}: changed meanwhile, try again") from None
+            raise TemporaryError("kubernetes", "changed", f"{path}: changed meanwhile, try again") from None
         raise
 
 
-def pod(client: KubernetesClient, manifest: Json) -> Change:
+def create_pod_change(client: KubernetesClient, manifest: Json) -> Change:
     """Return the creation of a pod."""
     metadata = manifest["metadata"]
-    path = pods_of(metadata["namespace"])
+    path = pods_path(metadata["namespace"])
     return Change(
         f"pod {metadata['name']}",
-        lambda dry: client.send("POST", path, encoded(manifest), **asked(dry)),
-        lambda: client.send("DELETE", f"{path}/{metadata['name']}", encoded({"gracePeriodSeconds": 0})),
+        lambda dry: client.send("POST", path, encode_json(manifest), **_dry_run_params(dry)),
+        lambda: client.send("DELETE", f"{path}/{metadata['name']}", encode_json({"gracePeriodSeconds": 0})),
     )
 
 
-def pods_of(namespace: str) -> str:
+def pods_path(namespace: str) -> str:
     """Return the path of the pods of *namespace*."""
     return f"/api/v1/namespaces/{namespace}/pods"
 
 
-def thing(client: KubernetesClient, path: str, wanted: Json, standing: Mapping[str, Any] | None) -> Change:
+def _upsert_change(client: KubernetesClient, path: str, wanted: Json, standing: Mapping[str, Any] | None) -> Change:
     """Return the creation of *wanted* under *path*, or the change that makes it of what is *standing* there."""
     name = wanted["metadata"]["name"]
     what = f"{wanted['kind']} {name}"
     if standing is None:
         return Change(
             what,
-            lambda dry: client.send("POST", path, encoded(wanted), **asked(dry)),
+            lambda dry: client.send("POST", path, encode_json(wanted), **_dry_run_params(dry)),
             lambda: client.send("DELETE", f"{path}/{name}"),
         )
     before = {part: standing.get(part) for part in ("spec", "status")}
     after = {part: wanted.get(part) for part in ("spec", "status")}
     return Change(
         what,
-        lambda dry: client.send("PATCH", f"{path}/{name}", encoded(after), _MERGE, **asked(dry)),
-        lambda: client.send("PATCH", f"{path}/{name}", encoded(before), _MERGE),
+        lambda dry: client.send("PATCH", f"{path}/{name}", encode_json(after), _MERGE_PATCH, **_dry_run_params(dry)),
+        lambda: client.send("PATCH", f"{path}/{name}", encode_json(before), _MERGE_PATCH),
     )
 
 
-GROUP: Final = "streams.ibm.com/v1alpha1"
+API_VERSION: Final = "streams.ibm.com/v1alpha1"
 #: Marks those that are ours to change and remove.
-MANAGER: Final = "app.kubernetes.io/managed-by"
-OURS: Final = "colocation-advisor"
+MANAGED_BY_LABEL: Final = "app.kubernetes.io/managed-by"
+MANAGER_NAME: Final = "colocation-advisor"
 
 
-def path(namespace: str) -> str:
+def host_pools_path(namespace: str) -> str:
     """Return the path of the HostPools of *namespace*."""
-    return f"/apis/{GROUP}/namespaces/{namespace}/hostpools"
+    return f"/apis/{API_VERSION}/namespaces/{namespace}/hostpools"
 
 
-def wanted(plan: Plan) -> list[Json]:
+def desired_host_pools(plan: Plan) -> list[Json]:
     """Return the object of each pool of *plan*, named by the pool's place in the job."""
     job = plan.job
     found = []
@@ -175,11 +175,11 @@ def wanted(plan: Plan) -> list[Json]:
         metadata = {
             "name": labels.pod_name(job.name, index),
             "namespace": job.namespace,
-            "labels": {labels.JOB: job.name, MANAGER: OURS},
+            "labels": {labels.JOB_LABEL: job.name, MANAGED_BY_LABEL: MANAGER_NAME},
         }
         found.append(
             {
-                "apiVersion": GROUP,
+                "apiVersion": API_VERSION,
                 "kind": "HostPool",
                 "metadata": metadata,
                 "spec": {"job": job.name, "hostpool": described},
@@ -189,11 +189,13 @@ def wanted(plan: Plan) -> list[Json]:
     return found
 
 
-def standing(client: KubernetesClient, namespace: str, job: str | None = None) -> dict[str, Mapping[str, Any]] | None:
+def list_host_pools(
+    client: KubernetesClient, namespace: str, job: str | None = None
+) -> dict[str, Mapping[str, Any]] | None:
     """Return our HostPools of *namespace* (of one *job*) by name, None where the cluster does not know the kind."""
-    selector = f"{MANAGER}={OURS}" + (f",{labels.JOB}={job}" if job is not None else "")
+    selector = f"{MANAGED_BY_LABEL}={MANAGER_NAME}" + (f",{labels.JOB_LABEL}={job}" if job is not None else "")
     try:
-        items = client.list(path(namespace), label_selector=selector).items
+        items = client.list(host_pools_path(namespace), label_selector=selector).items
     except SourceError as error:
         if error.reason == "status_404":
             return None
@@ -202,33 +204,36 @@ def standing(client: KubernetesClient, namespace: str, job: str | None = None) -
     return {each["metadata"]["name"]: each for each in found}
 
 
-def changes(client: KubernetesClient, plan: Plan) -> list[Change] | None:
+def host_pool_changes(client: KubernetesClient, plan: Plan) -> list[Change] | None:
     """Return what makes the HostPools as *plan* wants them; None where the cluster does not know the kind."""
     namespace = plan.job.namespace
-    there = standing(client, namespace, plan.job.name)
+    there = list_host_pools(client, namespace, plan.job.name)
     if there is None:
         return None
-    objects = wanted(plan)
+    objects = desired_host_pools(plan)
     found = [
-        thing(client, path(namespace), each, there.get(each["metadata"]["name"]))
+        _upsert_change(client, host_pools_path(namespace), each, there.get(each["metadata"]["name"]))
         for each in objects
-        if not _same(each, there.get(each["metadata"]["name"]))
+        if not _is_up_to_date(each, there.get(each["metadata"]["name"]))
     ]
     names = {each["metadata"]["name"] for each in objects}
-    return [*found, *(removal(client, namespace, each) for name, each in there.items() if name not in names)]
+    return [
+        *found,
+        *(delete_host_pool_change(client, namespace, each) for name, each in there.items() if name not in names),
+    ]
 
 
-def removal(client: KubernetesClient, namespace: str, given: Mapping[str, Any]) -> Change:
+def delete_host_pool_change(client: KubernetesClient, namespace: str, given: Mapping[str, Any]) -> Change:
     """Return the removal of one HostPool."""
-    where = f"{path(namespace)}/{given['metadata']['name']}"
+    where = f"{host_pools_path(namespace)}/{given['metadata']['name']}"
     metadata = {key: given["metadata"][key] for key in ("name", "namespace", "labels")}
     again = {**given, "metadata": metadata}
     return Change(
         f"HostPool {metadata['name']}",
-        lambda dry: client.send("DELETE", where, None, **asked(dry)),
-        lambda: client.send("POST", path(namespace), encoded(again)),
+        lambda dry: client.send("DELETE", where, None, **_dry_run_params(dry)),
+        lambda: client.send("POST", host_pools_path(namespace), encode_json(again)),
     )
 
 
-def _same(wanted: Json, there: Mapping[str, Any] | None) -> bool:
+def _is_up_to_date(wanted: Json, there: Mapping[str, Any] | None) -> bool:
     return there is not None and all(there.get(part) == wanted[part] for part in ("spec", "status"))

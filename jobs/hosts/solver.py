@@ -8,31 +8,31 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 
-from rules.hosts.nodes import bits
-from rules.hosts.search import Answer, Problem, Solve
+from rules.hosts.nodes import iter_nodes
+from rules.hosts.search import Problem, Solution, Solver
 
 
-def within(limit: timedelta, clock: Callable[[], float] = time.monotonic) -> Solve:
+def make_solver(limit: timedelta, clock: Callable[[], float] = time.monotonic) -> Solver:
     """Return a solver of which all calls together take no longer than about *limit*."""
     end: list[float] = []
 
-    def solve(problem: Problem) -> Answer:
+    def solve(problem: Problem) -> Solution:
         if not end:
             end.append(clock() + limit.total_seconds())
         left = end[0] - clock()
-        return _solved(problem, left) if left > 0 else "undecided"
+        return _run_cp_sat(problem, left) if left > 0 else "undecided"
 
     return solve
 
 
-def _solved(problem: Problem, seconds: float) -> Answer:
+def _run_cp_sat(problem: Problem, seconds: float) -> Solution:
     from ortools.sat.python import cp_model  # half a second, which only hard jobs are to pay
 
     if not all(problem.domains):
         return "impossible"
     model = cp_model.CpModel()
     variables = [
-        model.new_int_var_from_domain(cp_model.Domain.from_values(list(bits(nodes))), f"v{number}")
+        model.new_int_var_from_domain(cp_model.Domain.from_values(list(iter_nodes(nodes))), f"v{number}")
         for number, nodes in enumerate(problem.domains)
     ]
     for different in problem.different:
@@ -47,7 +47,7 @@ def _solved(problem: Problem, seconds: float) -> Answer:
             choices.append(chosen)
         model.add_bool_or(choices)
     met = []
-    for number, node in problem.wanted:
+    for number, node in problem.preferred:
         if problem.domains[number] >> node & 1:
             model.add_hint(variables[number], node)
             as_wanted = model.new_bool_var("")

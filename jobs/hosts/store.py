@@ -10,9 +10,9 @@ import msgspec
 import structlog
 
 from featurestore.store import control
-from featurestore.store.control import Control
+from featurestore.store.control import ControlStore
 from jobs.hosts.apply import Change
-from pipeline.errors import BadInput, Temporary
+from pipeline.errors import BadInput, TemporaryError
 from rules.hosts.model import Job
 from rules.hosts.plan import Plan
 from rules.hosts.pod_rules import HostRules, PodRules
@@ -32,8 +32,8 @@ class StoredJob(msgspec.Struct, frozen=True):
     rules: Mapping[str, PodRules]
 
 
-def keep(
-    store: Control, cluster: str, plan: Plan, document: object, at: datetime, instead_of: StoredJob | None = None
+def save_job(
+    store: ControlStore, cluster: str, plan: Plan, document: object, at: datetime, expected: StoredJob | None = None
 ) -> None:
     """Store *plan*; a job that is stored as it is stays untouched. Raises `BadInput` as `known` does.
 
@@ -45,93 +45,95 @@ def keep(
     body = msgspec.json.decode(msgspec.json.encode(made))  # as it will be read, to be compared
 
     def write(con: sqlite3.Connection) -> None:
-        found = control.get(con, KIND, _name(cluster, job.name))
-        there = None if found is None else _read(found.body)
-        _same_namespace(there, job)
-        if instead_of is not None and there != instead_of:
-            raise Temporary("control store", "changed", f"job {job.name}: submitted or released meanwhile")
+        found = control.get_document(con, KIND, _store_key(cluster, job.name))
+        there = None if found is None else _decode_job(found.body)
+        _check_same_namespace(there, job)
+        if expected is not None and there != expected:
+            raise TemporaryError("control store", "changed", f"job {job.name}: submitted or released meanwhile")
         if found is None or found.body != body:
-            control.put(con, KIND, _name(cluster, job.name), body, at)
+            control.put_document(con, KIND, _store_key(cluster, job.name), body, at)
 
     store.write(write)
 
 
-def change(
-    store: Control,
+def save_job_change(
+    store: ControlStore,
     cluster: str,
     plan: Plan,
     document: object,
     at: datetime,
     before: StoredJob | None,
     *,
-    again: bool = False,
+    only_if_unchanged: bool = False,
 ) -> Change:
     """Return the change that stores *plan* as `keep` does, and back to what was stored *before*.
 
     With *again* it is not made unless that is stored still.
     """
-    name = _name(cluster, plan.job.name)
+    name = _store_key(cluster, plan.job.name)
 
     def do(dry: bool) -> None:
         if not dry:
-            keep(store, cluster, plan, document, at, before if again else None)
+            save_job(store, cluster, plan, document, at, before if only_if_unchanged else None)
 
     def undo() -> None:
         if before is None:
-            forget(store, cluster, plan.job.name)
+            delete_job(store, cluster, plan.job.name)
         else:
             body = msgspec.json.decode(msgspec.json.encode(before))
-            store.write(lambda con: control.put(con, KIND, name, body, at))
+            store.write(lambda con: control.put_document(con, KIND, name, body, at))
 
     return Change("stored job", do, undo)
 
 
-def known(store: Control, cluster: str, job: Job) -> StoredJob | None:
+def find_job(store: ControlStore, cluster: str, job: Job) -> StoredJob | None:
     """Return what is stored of *job*; raises `BadInput` where another namespace has a job of its name.
 
     Labels and taints of nodes know a job by its name alone.
     """
-    found = get(store, cluster, job.name)
-    _same_namespace(found, job)
+    found = get_job(store, cluster, job.name)
+    _check_same_namespace(found, job)
     return found
 
 
-def get(store: Control, cluster: str, name: str) -> StoredJob | None:
+def get_job(store: ControlStore, cluster: str, name: str) -> StoredJob | None:
     """Return the job *name*, None where there is none; a store that is not there yet holds none."""
     if not store.path.exists():
         return None
-    found = store.read(lambda con: control.get(con, KIND, _name(cluster, name)))
-    return None if found is None else _read(found.body)
+    found = store.read(lambda con: control.get_document(con, KIND, _store_key(cluster, name)))
+    return None if found is None else _decode_job(found.body)
 
 
-def every(store: Control, cluster: str) -> list[StoredJob]:
+def list_jobs(store: ControlStore, cluster: str) -> list[StoredJob]:
     """Return all jobs of *cluster*, in order of name; one that cannot be read costs only itself."""
     if not store.path.exists():
         return []
     found = []
-    for each in store.read(lambda con: control.listed(con, KIND)):
+    for each in store.read(lambda con: control.list_documents(con, KIND)):
         try:
-            found.append(_read(each.body))
+            found.append(_decode_job(each.body))
         except BadInput as error:
             _log.error("stored job left out", error=str(error))
     return [each for each in found if each.cluster == cluster]
 
 
-def rules(store: Control, cluster: str) -> HostRules:
+def load_host_rules(store: ControlStore, cluster: str) -> HostRules:
     """Return what the pods of all jobs of *cluster* get."""
-    return {(each.namespace, each.job): each.rules for each in every(store, cluster)}
+    return {(each.namespace, each.job): each.rules for each in list_jobs(store, cluster)}
 
 
-def forget(store: Control, cluster: str, name: str) -> bool:
+def delete_job(store: ControlStore, cluster: str, name: str) -> bool:
     """Remove the job *name*; returns whether there was one."""
-    return store.path.exists() and store.write(lambda con: control.delete(con, KIND, _name(cluster, name)))
+    return store.path.exists() and store.write(
+        lambda con: control.delete_document(con, KIND, _store_key(cluster, name))
+    )
 
 
-def _name(cluster: str, job: str) -> str:
+def _store_key(cluster: str, job: str) -> str:
     return f"{cluster}/{job}"
 
 
-def _read(body: object) -> StoredJob:
+def _decode_job(body: object) -> StoredJob:
     try:
         return msgspec.convert(body, StoredJob)
     except msgspec.ValidationError as error:
@@ -139,6 +141,6 @@ def _read(body: object) -> StoredJob:
         raise BadInput(f"stored job {name}: written by another version: {error}") from None
 
 
-def _same_namespace(found: StoredJob | None, job: Job) -> None:
+def _check_same_namespace(found: StoredJob | None, job: Job) -> None:
     if found is not None and found.namespace != job.namespace:
         raise BadInput(f"job {job.name}: is in namespace {found.namespace} already, and no two share a name")

@@ -11,25 +11,25 @@ from typing import Any, Final
 
 import msgspec
 
-from featurestore.store.control import Control
+from featurestore.store.control import ControlStore
 from jobs.hosts import apply, inputs
 from jobs.hosts import store as hosts_store
-from jobs.hosts.apply import Ledger
-from jobs.hosts.inputs import Seen
-from jobs.hosts.solver import within
+from jobs.hosts.apply import Transaction
+from jobs.hosts.inputs import ClusterState
+from jobs.hosts.solver import make_solver
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.errors import BadInput, SourceError, Temporary
+from pipeline.errors import BadInput, SourceError, TemporaryError
 from rules.framework.advice import Json
 from rules.hosts import labels as hosts_labels
 from rules.hosts.model import Conflict, Job
 from rules.hosts.nodes import Cluster
-from rules.hosts.plan import NodeAction, Plan, plan, wanted
-from rules.hosts.pods import manifest
-from rules.hosts.pools import Kept
+from rules.hosts.plan import NodeAction, Plan, node_actions, plan_job
+from rules.hosts.pods import build_manifest
+from rules.hosts.pools import PoolMembers
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class JobEvaluation:
     """Either a *plan*, with its *pods* in the order of the PEs and the *actions* on nodes, or *conflicts*."""
 
     job: Job
@@ -46,23 +46,25 @@ class Answer:
         pods = [{"pe": pe.id, "manifest": pod} for pe, pod in zip(self.job.pes, self.pods, strict=True)]
         return {"pods": pods, "nodes": [each.json for each in self.actions]}
 
-    def changes(self, seen: Seen) -> list[NodeAction]:
+    def pending_actions(self, seen: ClusterState) -> list[NodeAction]:
         """Return the actions on nodes that are not yet as they are to be."""
         nodes = {each.node.name: each.node for each in seen.nodes}
-        return [each for each in self.actions if each.changes(nodes[each.name])]
+        return [each for each in self.actions if each.would_change(nodes[each.name])]
 
 
-def answer(job: Job, seen: Seen, limit: timedelta, before: Kept | None = None) -> Answer:
+def evaluate_job(
+    job: Job, seen: ClusterState, limit: timedelta, previous: PoolMembers | None = None
+) -> JobEvaluation:
     """Answer *job* on the nodes that were *seen*; *limit* bounds what the search for a placement takes."""
-    found = plan(job, Cluster(seen.nodes, seen.pods, job.name, job.namespace), within(limit), before)
+    found = plan_job(job, Cluster(seen.nodes, seen.pods, job.name, job.namespace), make_solver(limit), previous)
     if not isinstance(found, Plan):
-        return Answer(job, None, conflicts=found.conflicts)
-    pods = tuple(manifest(job, pe, found.rules[pe.id]) for pe in job.pes)
-    return Answer(job, found, pods, tuple(wanted(found, (each.node for each in seen.nodes))))
+        return JobEvaluation(job, None, conflicts=found.conflicts)
+    pods = tuple(build_manifest(job, pe, found.rules[pe.id]) for pe in job.pes)
+    return JobEvaluation(job, found, pods, tuple(node_actions(found, (each.node for each in seen.nodes))))
 
 
-_TRIES: Final = 5
-_LONGEST: Final = 1024
+_MAX_ATTEMPTS: Final = 5
+_MAX_EVENT_MESSAGE_LENGTH: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,106 +77,110 @@ class Submission:
     job: Job
     document: Any
     cluster: str
-    at: datetime
-    limit: timedelta
+    now: datetime
+    time_limit: timedelta
     change_nodes: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class SubmissionResult:
     """What was done: how many pods were *created* and how many nodes *changed*; *warning* where something lacks."""
 
-    answer: Answer
-    created: int = 0
-    changed: int = 0
+    evaluation: JobEvaluation
+    created_pods: int = 0
+    changed_nodes: int = 0
     warning: str = ""
 
 
-def submit(
-    client: KubernetesClient, store: Control, given: Submission, pause: Callable[[float], None] = time.sleep
-) -> Done:
+def submit_job(
+    client: KubernetesClient, store: ControlStore, given: Submission, sleep: Callable[[float], None] = time.sleep
+) -> SubmissionResult:
     """Create what *given* asks for; a refusal leaves an event of the reason SubmissionFailed and nothing else.
 
     Raises `BadInput` where the job cannot be created as it is, and `Temporary` where nodes do not stop changing.
     """
-    _creatable(given.job)
-    for tries in range(1, _TRIES + 1):
-        seen = inputs.live(client)
-        before = hosts_store.known(store, given.cluster, given.job)
-        found = answer(given.job, seen, given.limit, None if before is None else before.pools)
+    _check_creatable(given.job)
+    for tries in range(1, _MAX_ATTEMPTS + 1):
+        seen = inputs.fetch_cluster_state(client)
+        before = hosts_store.find_job(store, given.cluster, given.job)
+        found = evaluate_job(given.job, seen, given.time_limit, None if before is None else before.pools)
         if found.plan is None:
-            _tell(client, given, found)
-            return Done(found)
+            _record_rejection_event(client, given, found)
+            return SubmissionResult(found)
         try:
-            return _created(client, store, given, found, seen)
-        except Temporary as error:
-            if error.reason != "changed" or tries == _TRIES:
+            return _create_job(client, store, given, found, seen)
+        except TemporaryError as error:
+            if error.reason != "changed" or tries == _MAX_ATTEMPTS:
                 raise
-            pause(0.1 * tries)
+            sleep(0.1 * tries)
     raise AssertionError("unreachable")
 
 
-def _creatable(job: Job) -> None:
+def _check_creatable(job: Job) -> None:
     for number, pe in enumerate(job.pes):
         if not (pe.template.get("spec") or {}).get("containers"):
             raise BadInput(f"job {job.name}: pes[{number}].template.spec.containers: missing, no pod can be created")
 
 
-def _created(client: KubernetesClient, store: Control, given: Submission, found: Answer, seen: inputs.Seen) -> Done:
+def _create_job(
+    client: KubernetesClient, store: ControlStore, given: Submission, found: JobEvaluation, seen: inputs.ClusterState
+) -> SubmissionResult:
     assert found.plan is not None
-    actions = found.changes(seen)
+    actions = found.pending_actions(seen)
     if actions and not given.change_nodes:
         names = ", ".join(each.name for each in actions[:5]) + (", ..." if len(actions) > 5 else "")
         raise BadInput(
             f"job {given.job.name}: its pools need labels or taints on {names}: allow it by --change-nodes"
         )
-    new = _new_pods(client, given.job, found)
-    pools = apply.changes(client, found.plan)
-    nodes = apply.nodes(client, actions, seen)
-    before = hosts_store.get(store, given.cluster, given.job.name)
-    storing = hosts_store.change(store, given.cluster, found.plan, given.document, given.at, before)
-    Ledger().carry_out([*nodes, *(pools or ()), storing, *(apply.pod(client, each) for each in new)])
+    new = _missing_pods(client, given.job, found)
+    pools = apply.host_pool_changes(client, found.plan)
+    nodes = apply.node_changes(client, actions, seen)
+    before = hosts_store.get_job(store, given.cluster, given.job.name)
+    storing = hosts_store.save_job_change(store, given.cluster, found.plan, given.document, given.now, before)
+    Transaction().apply([*nodes, *(pools or ()), storing, *(apply.create_pod_change(client, each) for each in new)])
     warning = f"the cluster has no kind HostPool: its pools are stored in {store.path} alone"
-    return Done(found, len(new), len(actions), warning if pools is None and given.job.pools else "")
+    return SubmissionResult(found, len(new), len(actions), warning if pools is None and given.job.pools else "")
 
 
-def _new_pods(client: KubernetesClient, job: Job, found: Answer) -> list[Json]:
+def _missing_pods(client: KubernetesClient, job: Job, found: JobEvaluation) -> list[Json]:
     """Return the pods that are not there yet, those with the fewest nodes to go to first.
 
     Raises `BadInput` where one is there with other constraints, or is of somebody else.
     """
     assert found.plan is not None
-    items = [msgspec.json.decode(raw) for raw in client.list(apply.pods_of(job.namespace)).items]
+    items = [msgspec.json.decode(raw) for raw in client.list(apply.pods_path(job.namespace)).items]
     there: dict[str, Mapping[str, Any]] = {each["metadata"]["name"]: each for each in items}
     by_pe = dict(zip((pe.id for pe in job.pes), found.pods, strict=True))
     new = []
-    for pe in found.plan.order:
+    for pe in found.plan.creation_order:
         pod = by_pe[pe]
         standing = there.get(pod["metadata"]["name"])
         if standing is None:
             new.append(pod)
-        elif (standing["metadata"].get("labels") or {}).get(hosts_labels.JOB) != job.name:
+        elif (standing["metadata"].get("labels") or {}).get(hosts_labels.JOB_LABEL) != job.name:
             raise BadInput(f"pod {pod['metadata']['name']} is there already, and is not of job {job.name}")
-        elif not _alike(standing, pod):
+        elif not _has_constraints(standing, pod):
             raise BadInput(f"pod {pod['metadata']['name']} is there with other constraints: delete it first")
     return new
 
 
-def _alike(standing: Mapping[str, Any], wanted: Json) -> bool:
+def _has_constraints(standing: Mapping[str, Any], wanted: Json) -> bool:
     """Whether the pod that is there obeys what is wanted; the server and others may have added to it."""
     labels, spec = standing["metadata"].get("labels") or {}, standing["spec"]
-    mine = {key: value for key, value in labels.items() if key.startswith(hosts_labels.PREFIX)}
-    asked = {key: value for key, value in wanted["metadata"]["labels"].items() if key.startswith(hosts_labels.PREFIX)}
+    mine = {key: value for key, value in labels.items() if key.startswith(hosts_labels.LABEL_PREFIX)}
+    asked = {
+        key: value for key, value in wanted["metadata"]["labels"].items() if key.startswith(hosts_labels.LABEL_PREFIX)
+    }
     node = wanted["spec"].get("nodeName")
     return (
         mine == asked
         and (node is None or node == spec.get("nodeName"))
         and all(each in (spec.get("tolerations") or []) for each in wanted["spec"].get("tolerations") or [])
-        and _holds(spec.get("affinity") or {}, wanted["spec"].get("affinity") or {})
+        and _contains_terms(spec.get("affinity") or {}, wanted["spec"].get("affinity") or {})
     )
 
 
-def _holds(standing: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
+def _contains_terms(standing: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
     """Whether every list of terms in *standing* has those that are *wanted*."""
     for kind, strengths in wanted.items():
         for strength, terms in strengths.items():
@@ -183,24 +189,24 @@ def _holds(standing: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
                 if any(each not in (there or []) for each in terms):
                     return False
             elif there is None or any(
-                not any(_includes(term, each) for each in terms["nodeSelectorTerms"])
+                not any(_term_includes(term, each) for each in terms["nodeSelectorTerms"])
                 for term in there["nodeSelectorTerms"]
             ):
                 return False
     return True
 
 
-def _includes(term: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
+def _term_includes(term: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
     return all(each in (term.get(part) or []) for part, asked in wanted.items() for each in asked)
 
 
-def _tell(client: KubernetesClient, given: Submission, found: Answer) -> None:
+def _record_rejection_event(client: KubernetesClient, given: Submission, found: JobEvaluation) -> None:
     """Leave an event on the job object, whether there is one or not."""
-    job, moment = given.job, given.at.strftime("%Y-%m-%dT%H:%M:%SZ")
-    about: Json = {"apiVersion": apply.GROUP, "kind": "Job", "name": job.name, "namespace": job.namespace}
+    job, moment = given.job, given.now.strftime("%Y-%m-%dT%H:%M:%SZ")
+    about: Json = {"apiVersion": apply.API_VERSION, "kind": "Job", "name": job.name, "namespace": job.namespace}
     try:
-        body = client.get(f"/apis/{apply.GROUP}/namespaces/{job.namespace}/jobs/{job.name}")
-        about["uid"] = apply.decoded(body)["metadata"]["uid"]
+        body = client.get(f"/apis/{apply.API_VERSION}/namespaces/{job.namespace}/jobs/{job.name}")
+        about["uid"] = apply.decode_json(body)["metadata"]["uid"]
     except SourceError:
         pass  # an event about an object that is not there is one all the same
     text = "; ".join(f"{each.conflict}: {each.message}" for each in found.conflicts)
@@ -211,10 +217,10 @@ def _tell(client: KubernetesClient, given: Submission, found: Answer) -> None:
         "involvedObject": about,
         "reason": "SubmissionFailed",
         "type": "Warning",
-        "message": text if len(text) <= _LONGEST else f"{text[: _LONGEST - 4]} ...",
+        "message": text if len(text) <= _MAX_EVENT_MESSAGE_LENGTH else f"{text[: _MAX_EVENT_MESSAGE_LENGTH - 4]} ...",
         "source": {"component": "colocation-advisor"},
         "firstTimestamp": moment,
         "lastTimestamp": moment,
         "count": 1,
     }
-    client.send("POST", f"/api/v1/namespaces/{job.namespace}/events", apply.encoded(event))
+    client.send("POST", f"/api/v1/namespaces/{job.namespace}/events", apply.encode_json(event))

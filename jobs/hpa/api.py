@@ -13,21 +13,21 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from featurestore.snapshot import Snapshot
-from featurestore.store.control import Missing, Taken
-from jobs.hpa.store import Intents
-from jobs.metrics.counters import TurnedDown
+from featurestore.store.control import ItemConflictError, ItemNotFoundError
+from jobs.hpa.store import IntentStore
+from jobs.metrics.counters import OnRefusal
 from jobs.runtime import http_limits
-from jobs.runtime.problems import problem
+from jobs.runtime.problems import problem_response
 from jobs.server.api import recommendations, tables
 from jobs.server.api.recommendations import Handler
 from jobs.server.operation import Operation
-from pipeline.errors import BadInput, Temporary
+from pipeline.errors import BadInput, TemporaryError
 from rules.hpa import schema
-from rules.hpa.amounts import Undecodable
-from rules.hpa.fleet import of_snapshot
-from rules.hpa.placement import place
+from rules.hpa.amounts import WrongType
+from rules.hpa.fleet import fleet_from_snapshot
+from rules.hpa.placement import place_applications
 from rules.hpa.reasons import Unsatisfied
-from rules.hpa.validation import LEVELS, Level, item_template, template
+from rules.hpa.validation import LEVELS, Level, collection_template, item_template
 
 _SINGLE: Final = "only this item, itself instead of a list"
 
@@ -47,23 +47,23 @@ class IntentShown(Struct):
 
 
 def _operations(name: str, level: Level) -> Iterator[Operation]:
-    shown: Any = IntentShown if name == "intent" else level.wire
-    many, one = f"/v2/{template(name)}", f"/v2/{item_template(name)}"
+    shown: Any = IntentShown if name == "intent" else level.schema
+    many, one = f"/v2/{collection_template(name)}", f"/v2/{item_template(name)}"
     title = level.title
     article = "an" if title[0] in "aeiouH" else "a"
-    body = (level.wire,)
+    body = (level.schema,)
     yield Operation(
-        "POST", many, f"create_{name}", f"Create {article} {title}; the body is JSON or YAML", body, level.wire,
+        "POST", many, f"create_{name}", f"Create {article} {title}; the body is JSON or YAML", body, level.schema,
         status=201, problems=(400, 404, 409, 422), yaml=True,
     )  # fmt: skip
-    filters = dict.fromkeys(level.filter, _SINGLE)
+    filters = dict.fromkeys(level.filter_params, _SINGLE)
     answer = list[shown] | shown if filters else list[shown]
     yield Operation("GET", many, f"list_{name}", f"Every {title} there", answer=answer, parameters=filters,
                     problems=(404,))  # fmt: skip
     yield Operation("GET", one, f"get_{name}", f"One {title}", answer=shown, problems=(404,))
     yield Operation(
-        "PUT", one, f"put_{name}", f"Replace {article} {title}; the body is JSON or YAML", body, level.wire,
-        problems=(400, 404, 409, 422) if level.settled else (400, 404, 422), yaml=True,
+        "PUT", one, f"put_{name}", f"Replace {article} {title}; the body is JSON or YAML", body, level.schema,
+        problems=(400, 404, 409, 422) if level.immutable_with_children else (400, 404, 422), yaml=True,
     )  # fmt: skip
     yield Operation("DELETE", one, f"delete_{name}", f"Delete {article} {title} without children", status=204,
                     problems=(404, 409))  # fmt: skip
@@ -93,7 +93,7 @@ _Work = Callable[[], Any]
 _CAUSES = {400: "invalid", 404: "no-parent", 409: "taken", 422: "unreadable"}
 
 
-def handlers(intents: Intents, snapshot: Callable[[], Snapshot], turned_down: TurnedDown) -> dict[str, Handler]:
+def handlers(intents: IntentStore, snapshot: Callable[[], Snapshot], turned_down: OnRefusal) -> dict[str, Handler]:
     """Return the handler of every operation of `operations.INTENTS` by its name; *turned_down* hears of refusals."""
     found: dict[str, Handler] = {"placement": _placement(intents, snapshot, turned_down)}
     for name, level in LEVELS.items():
@@ -106,16 +106,16 @@ def handlers(intents: Intents, snapshot: Callable[[], Snapshot], turned_down: Tu
 
 
 def _reading(
-    do: Callable[[str, dict[str, str], object], Any], name: str, status: int, turned_down: TurnedDown
+    do: Callable[[str, dict[str, str], object], Any], name: str, status: int, turned_down: OnRefusal
 ) -> Handler:
     async def handler(request: Request) -> Response:
         try:
-            given = await http_limits.read(request.scope, request.receive)
-        except http_limits.TooLarge as error:
-            return problem(413, str(error))
+            given = await http_limits.read_body(request.scope, request.receive)
+        except http_limits.BodyTooLarge as error:
+            return problem_response(413, str(error))
         if not given.strip():
-            return problem(400, "body: empty")
-        answer = await _answered(lambda: do(name, request.path_params, recommendations.mapping(given)), status)
+            return problem_response(400, "body: empty")
+        answer = await _answered(lambda: do(name, request.path_params, recommendations.parse_object(given)), status)
         if answer.status_code in _CAUSES:
             turned_down("hpa", _CAUSES[answer.status_code])
         return answer
@@ -130,21 +130,21 @@ def _plain(do: Callable[[str, dict[str, str]], Any], name: str, status: int) -> 
     return handler
 
 
-def _listing(intents: Intents, name: str, level: Level) -> Handler:
+def _listing(intents: IntentStore, name: str, level: Level) -> Handler:
     async def handler(request: Request) -> Response:
-        query = tables.single(request.query_params.multi_items())
-        wanted = next((query[each] for each in level.filter if each in query), None)
+        query = tables.unique_parameters(request.query_params.multi_items())
+        wanted = next((query[each] for each in level.filter_params if each in query), None)
         if wanted is None:
-            return await _answered(lambda: intents.listed(name, request.path_params), 200)
-        return await _answered(lambda: intents.get(name, {**request.path_params, level.parts[0]: wanted}), 200)
+            return await _answered(lambda: intents.list_items(name, request.path_params), 200)
+        return await _answered(lambda: intents.get(name, {**request.path_params, level.path_params[0]: wanted}), 200)
 
     return handler
 
 
-def _placement(intents: Intents, snapshot: Callable[[], Snapshot], turned_down: TurnedDown) -> Handler:
+def _placement(intents: IntentStore, snapshot: Callable[[], Snapshot], turned_down: OnRefusal) -> Handler:
     def work(fields: dict[str, str]) -> Placement:
-        wanted, clusters = intents.of_group(fields)
-        placed = place(wanted, of_snapshot(snapshot(), clusters))
+        wanted, clusters = intents.load_group(fields)
+        placed = place_applications(wanted, fleet_from_snapshot(snapshot(), clusters))
         refused = {each.app for each in placed.unsatisfied}
         for each in placed.unsatisfied:
             turned_down("hpa", "requirement" if each.requirement else "room" if each.consumer else "clusters")
@@ -165,16 +165,16 @@ def _answered(work: _Work, status: int) -> Awaitable[Response]:
 def _answer(work: _Work, status: int) -> Response:
     try:
         result = work()
-    except (Undecodable, recommendations.NoObject) as error:
-        return problem(422, str(error))
+    except (WrongType, recommendations.MalformedBody) as error:
+        return problem_response(422, str(error))
     except BadInput as error:
-        return problem(400, str(error))
-    except Missing as error:
-        return problem(404, str(error))
-    except Taken as error:
-        return problem(409, str(error))
-    except Temporary as error:
-        return problem(503, str(error), {"Retry-After": "1"})
+        return problem_response(400, str(error))
+    except ItemNotFoundError as error:
+        return problem_response(404, str(error))
+    except ItemConflictError as error:
+        return problem_response(409, str(error))
+    except TemporaryError as error:
+        return problem_response(503, str(error), {"Retry-After": "1"})
     if status == 204:
         return Response(status_code=204)
     return Response(msgspec.json.encode(result), status, media_type="application/json")

@@ -18,14 +18,14 @@ import pyarrow.compute as pc
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from featurestore.snapshot import Snapshot, rows
-from jobs.metrics.helpers import gauge, gauges
+from featurestore.snapshot import Snapshot, iter_rows
+from jobs.metrics.helpers import gauge_from_counts, gauges_from_rows
 from rules.regions.model import State
 
-_BY = ("cluster", "node")
+_NODE_LABELS = ("cluster", "node")
 #: Nodes of one part.
-_PART: Final = 250
-_FACTS = (
+_NODES_PER_CHUNK: Final = 250
+_NODE_GAUGES = (
     ("cpu_used_cores", "colocation_node_cpu_used_cores", "CPU cores in use on the node when last measured"),
     ("cpu_cores", "colocation_node_cpu_allocatable_cores", "CPU cores that pods can request on the node"),
     ("memory_used_bytes", "colocation_node_memory_used_bytes", "Memory working set on the node when last measured"),
@@ -33,48 +33,50 @@ _FACTS = (
 )
 
 
-def nodes(snapshot: Snapshot) -> Iterator[Metric]:
+def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     """Yield use and size of each node of *snapshot*, its running activations, and the nodes by type and state.
 
     Use and size come in parts of their families, so that nobody holds samples of all nodes at once.
     """
     known = snapshot["nodes"]
-    for fact in _FACTS:
-        for first in range(0, max(1, len(known)), _PART):
-            yield from gauges([fact], _BY, list(rows(known.slice(first, _PART), [*_BY, fact[0]])))
-    yield running(snapshot)
-    told = rows(known, ["cluster", "node_type", "ready", "schedulable"])
-    yield counted(Counter((row["cluster"], row["node_type"] or "", state(row)) for row in told))
+    for fact in _NODE_GAUGES:
+        for first in range(0, max(1, len(known)), _NODES_PER_CHUNK):
+            yield from gauges_from_rows(
+                [fact], _NODE_LABELS, list(iter_rows(known.slice(first, _NODES_PER_CHUNK), [*_NODE_LABELS, fact[0]]))
+            )
+    yield running_activations(snapshot)
+    told = iter_rows(known, ["cluster", "node_type", "ready", "schedulable"])
+    yield node_counts(Counter((row["cluster"], row["node_type"] or "", node_state(row)) for row in told))
 
 
-def running(snapshot: Snapshot) -> Metric:
+def running_activations(snapshot: Snapshot) -> Metric:
     """Return how many activations of any function run at once on each node."""
-    summed = rows(snapshot["busyness"].group_by([*_BY]).aggregate([("running", "sum")]))
+    summed = iter_rows(snapshot["busyness"].group_by([*_NODE_LABELS]).aggregate([("running", "sum")]))
     found: dict[tuple[str, ...], float] = {(row["cluster"], row["node"]): row["running_sum"] for row in summed}
-    return gauge(
+    return gauge_from_counts(
         "colocation_node_running_activations",
         "Activations running at once on the node, mean of the last hour that was learned from",
-        _BY,
+        _NODE_LABELS,
         found,
     )
 
 
-def counted(states: Mapping[tuple[str, ...], float]) -> Metric:
+def node_counts(states: Mapping[tuple[str, ...], float]) -> Metric:
     """Return the number of nodes by cluster, type and `state`."""
-    return gauge("colocation_nodes", "Nodes by type and state", ("cluster", "node_type", "state"), states)
+    return gauge_from_counts("colocation_nodes", "Nodes by type and state", ("cluster", "node_type", "state"), states)
 
 
-def load(known: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
+def node_usage_metrics(known: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
     """Yield use and size of the nodes of *known*; a node without a measurement has no sample."""
-    yield from gauges(_FACTS, _BY, list(known))
+    yield from gauges_from_rows(_NODE_GAUGES, _NODE_LABELS, list(known))
 
 
-def state(row: Mapping[str, Any]) -> str:
+def node_state(row: Mapping[str, Any]) -> str:
     """Name the state of a node by its columns *ready* and *schedulable*."""
     return "not_ready" if not row["ready"] else "ready" if row["schedulable"] else "unschedulable"
 
 
-class _Document(msgspec.Struct):
+class _DiskObject(msgspec.Struct):
     """What the metrics need of a record of `pipeline.disk_records`, whichever kind it is."""
 
     storage_class: str = ""
@@ -84,20 +86,20 @@ class _Document(msgspec.Struct):
     status: str = ""
 
 
-_KINDS = pa.array(["Drive", "Volume", "AvailableCapacity", "AvailableCapacityReservation"])
-_decoder = msgspec.json.Decoder(_Document)
+_DISK_KINDS = pa.array(["Drive", "Volume", "AvailableCapacity", "AvailableCapacityReservation"])
+_decoder = msgspec.json.Decoder(_DiskObject)
 
 
-def disks(snapshot: Snapshot, most: int) -> Iterator[Metric]:
+def disk_metrics(snapshot: Snapshot, most: int) -> Iterator[Metric]:
     """Yield sums by class, and the *most* busiest drives of *snapshot*."""
-    yield busy(rows(snapshot["drives"].sort_by([("busy_ratio", "descending")]).slice(0, most)))
+    yield drive_utilization(iter_rows(snapshot["drives"].sort_by([("busy_ratio", "descending")]).slice(0, most)))
     drives: Counter[tuple[str, ...]] = Counter()
     held: Counter[tuple[str, ...]] = Counter()
     sizes: Counter[tuple[str, ...]] = Counter()
     free: Counter[tuple[str, ...]] = Counter()
     waiting: Counter[tuple[str, ...]] = Counter()
     table = snapshot["disks"].select(["cluster", "kind", "document"])
-    for row in rows(table.filter(pc.is_in(table["kind"].cast("string"), value_set=_KINDS))):
+    for row in iter_rows(table.filter(pc.is_in(table["kind"].cast("string"), value_set=_DISK_KINDS))):
         cluster, kind = row["cluster"], row["kind"]
         found = _decoder.decode(row["document"])
         if kind == "Drive":
@@ -110,14 +112,16 @@ def disks(snapshot: Snapshot, most: int) -> Iterator[Metric]:
         else:
             waiting[cluster, found.status] += 1
     by = ("cluster", "storage_class")
-    yield gauge("colocation_drives", "Drives by type and health", ("cluster", "type", "health"), drives)
-    yield gauge("colocation_disk_volumes", "Volumes by storage class", by, held)
-    yield gauge("colocation_disk_volumes_bytes", "Size of all volumes by storage class", by, sizes)
-    yield gauge("colocation_disk_free_bytes", "Capacity that is available by storage class", by, free)
-    yield gauge("colocation_disk_reservations", "Reservations of capacity", ("cluster", "status"), waiting)
+    yield gauge_from_counts("colocation_drives", "Drives by type and health", ("cluster", "type", "health"), drives)
+    yield gauge_from_counts("colocation_disk_volumes", "Volumes by storage class", by, held)
+    yield gauge_from_counts("colocation_disk_volumes_bytes", "Size of all volumes by storage class", by, sizes)
+    yield gauge_from_counts("colocation_disk_free_bytes", "Capacity that is available by storage class", by, free)
+    yield gauge_from_counts(
+        "colocation_disk_reservations", "Reservations of capacity", ("cluster", "status"), waiting
+    )
 
 
-def busy(rows: Iterable[Mapping[str, Any]]) -> Metric:
+def drive_utilization(rows: Iterable[Mapping[str, Any]]) -> Metric:
     """Return how busy the drives of *rows* were when last measured."""
     family = GaugeMetricFamily(
         "colocation_drive_busy_ratio",
@@ -129,7 +133,7 @@ def busy(rows: Iterable[Mapping[str, Any]]) -> Metric:
     return family
 
 
-_BY_REGIONS = ("cluster", "namespace", "stream_job", "region")
+_REGION_LABELS = ("cluster", "namespace", "stream_job", "region")
 
 _Row = Mapping[str, Any]
 
@@ -138,7 +142,7 @@ def _milliseconds(moment: datetime | None) -> float:
     return 0.0 if moment is None else round(moment.timestamp() * 1000)
 
 
-def _ordinal(row: _Row) -> float | None:
+def _state_ordinal(row: _Row) -> float | None:
     try:
         return float(State(row["state"]).ordinal)
     except ValueError:
@@ -146,7 +150,7 @@ def _ordinal(row: _Row) -> float | None:
 
 
 #: Name, help and value of each, as on the page of the region's own operator; None gives no sample.
-_GAUGES: tuple[tuple[str, str, Callable[[_Row], float | None]], ...] = (
+_REGION_GAUGES: tuple[tuple[str, str, Callable[[_Row], float | None]], ...] = (
     ("average_drain_time_milliseconds", "Mean time of the last ten drains", lambda row: row["average_drain_ms"]),
     ("average_reset_time_milliseconds", "Mean time of the last ten resets", lambda row: row["average_reset_ms"]),
     (
@@ -172,7 +176,7 @@ _GAUGES: tuple[tuple[str, str, Callable[[_Row], float | None]], ...] = (
     (
         "state",
         "0 started, 1 processing, 2 unhealthy, 3 draining, 4 resetting, 5 attempts used up, 6 checkpoint pending",
-        _ordinal,
+        _state_ordinal,
     ),
     ("n_current_reset_attempts", "Resets since the last completed drain", lambda row: row["reset_attempts"]),
     (
@@ -183,11 +187,11 @@ _GAUGES: tuple[tuple[str, str, Callable[[_Row], float | None]], ...] = (
 )
 
 
-def regions(table: pa.Table) -> Iterator[Metric]:
+def region_metrics(table: pa.Table) -> Iterator[Metric]:
     """Yield the nine gauges of every region in *table*, as `featurestore.snapshot` has it."""
     rows = table.to_pylist()
-    for name, text, value in _GAUGES:
-        family = GaugeMetricFamily(f"colocation_region_{name}", text, labels=_BY_REGIONS)
+    for name, text, value in _REGION_GAUGES:
+        family = GaugeMetricFamily(f"colocation_region_{name}", text, labels=_REGION_LABELS)
         for row in rows:
             if (found := value(row)) is not None:
                 family.add_metric((row["cluster"], row["namespace"], row["stream_job"], str(row["region"])), found)

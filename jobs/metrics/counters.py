@@ -14,16 +14,16 @@ from pathlib import Path
 import msgspec
 
 #: Upper bounds of the latency buckets in seconds; the admission timeout is 2 s.
-BUCKETS = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0)
+LATENCY_BUCKETS = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0)
 
 
 #: Told of what was refused: the part (hpa, hosts, disks) and a short word for the cause.
-TurnedDown = Callable[[str, str], None]
+OnRefusal = Callable[[str, str], None]
 #: Refusals alone are counted by several threads, and none of them is of the admission path.
 _TURNS = threading.Lock()
 
 
-class Tally(msgspec.Struct):
+class ServerCounters(msgspec.Struct):
     """Counts since the service was started.
 
     *decisions* is keyed by (mode, outcome, reason), *errors* and *rejections* by cause, *buckets* has one
@@ -33,7 +33,7 @@ class Tally(msgspec.Struct):
 
     decisions: Counter[tuple[str, str, str]] = msgspec.field(default_factory=Counter)
     errors: Counter[str] = msgspec.field(default_factory=Counter)
-    buckets: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BUCKETS) + 1))
+    buckets: list[int] = msgspec.field(default_factory=lambda: [0] * (len(LATENCY_BUCKETS) + 1))
     seconds: float = 0.0
     dropped: int = 0
     unauthorized: int = 0
@@ -41,37 +41,37 @@ class Tally(msgspec.Struct):
     refusals: Counter[tuple[str, str]] = msgspec.field(default_factory=Counter)
     rejections: Counter[str] = msgspec.field(default_factory=Counter)
 
-    def decided(self, mode: str, outcome: str, reason: str) -> None:
+    def record_decision(self, mode: str, outcome: str, reason: str) -> None:
         """Count one admission decision."""
         self.decisions[mode, outcome, reason] += 1
 
-    def failed(self, cause: str) -> None:
+    def record_error(self, cause: str) -> None:
         """Count one answer that failed open."""
         self.errors[cause] += 1
 
-    def rejected(self, cause: str) -> None:
+    def record_rejection(self, cause: str) -> None:
         """Count one request to the webhook that held no review, and was answered with an error."""
         self.rejections[cause] += 1
 
-    def without(self, rule: str, cause: str) -> None:
+    def record_skipped_rule(self, rule: str, cause: str) -> None:
         """Count one answer that a rule was left out of."""
         self.left_out[rule, cause] += 1
 
-    def took(self, seconds: float) -> None:
+    def record_latency(self, seconds: float) -> None:
         """Count the time of one answer."""
-        self.buckets[bisect_left(BUCKETS, seconds)] += 1
+        self.buckets[bisect_left(LATENCY_BUCKETS, seconds)] += 1
         self.seconds += seconds
 
-    def refused(self) -> None:
+    def record_unauthorized(self) -> None:
         """Count one request without the right credentials."""
         self.unauthorized += 1
 
-    def turned_down(self, part: str, cause: str) -> None:
+    def record_refusal(self, part: str, cause: str) -> None:
         """Count one thing asked of *part* (hpa, hosts, disks) that could not be given, from any thread."""
         with _TURNS:
             self.refusals[part, cause] += 1
 
-    def lost(self, count: int) -> None:
+    def record_dropped(self, count: int) -> None:
         """Count decisions that could not be kept for the history."""
         self.dropped += count
 
@@ -91,7 +91,7 @@ class _Written(msgspec.Struct):
 _decoder = msgspec.json.Decoder(_Written)
 
 
-def write(tally: Tally, path: Path) -> None:
+def write(tally: ServerCounters, path: Path) -> None:
     """Write *tally* aside and rename it to *path*."""
     written = _Written(
         [(*key, count) for key, count in list(tally.decisions.items())],
@@ -109,15 +109,15 @@ def write(tally: Tally, path: Path) -> None:
     aside.replace(path)
 
 
-def read(path: Path) -> Tally:
+def read(path: Path) -> ServerCounters:
     """Read a tally; an empty one where there is none yet or it is of another version."""
     try:
         written = _decoder.decode(path.read_bytes())
     except (OSError, msgspec.MsgspecError):
-        return Tally()
-    if len(written.buckets) != len(BUCKETS) + 1:
-        return Tally()
-    return Tally(
+        return ServerCounters()
+    if len(written.buckets) != len(LATENCY_BUCKETS) + 1:
+        return ServerCounters()
+    return ServerCounters(
         Counter({(mode, outcome, reason): count for mode, outcome, reason, count in written.decisions}),
         Counter(written.errors),
         written.buckets,
@@ -130,9 +130,9 @@ def read(path: Path) -> Tally:
     )
 
 
-def total(tallies: Iterable[Tally]) -> Tally:
+def total(tallies: Iterable[ServerCounters]) -> ServerCounters:
     """Add tallies up."""
-    whole = Tally()
+    whole = ServerCounters()
     for tally in tallies:
         whole.decisions.update(dict(tally.decisions))
         whole.errors.update(dict(tally.errors))

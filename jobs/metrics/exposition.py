@@ -15,7 +15,7 @@ from featurestore.snapshot import Snapshot
 from jobs.metrics import cluster, counters, model, pipeline, webhook
 from jobs.regions import poller
 from jobs.runtime import status
-from jobs.runtime.status import from_table, newest
+from jobs.runtime.status import health_from_table, merge_health
 
 #: Lines of a family before its samples.
 _HEAD: Final = 2
@@ -32,7 +32,7 @@ class _Family(Collector):
         yield self._family
 
 
-def render(families: Iterable[Metric]) -> bytes:
+def render_families(families: Iterable[Metric]) -> bytes:
     """Write *families* in Prometheus' text format, one after another: all of a large cluster's take much memory.
 
     Several of one name behind each other are parts of one family.
@@ -54,32 +54,32 @@ def _rendered(family: Metric) -> bytes:
     return generate_latest(registry)
 
 
-def of_snapshot(snapshot: Snapshot, most: int) -> Iterator[Metric]:
+def snapshot_families(snapshot: Snapshot, most: int) -> Iterator[Metric]:
     """Yield what depends on *snapshot* alone; at most *most* pairs, functions and drives are shown."""
-    yield from model.version(snapshot)
-    yield from cluster.nodes(snapshot)
-    yield from model.pairs(snapshot, most)
-    yield from model.functions(snapshot, most)
-    yield from model.attribution(snapshot)
-    yield from model.learning(snapshot, most)
-    yield from cluster.disks(snapshot, most)
+    yield from model.version_metrics(snapshot)
+    yield from cluster.node_metrics(snapshot)
+    yield from model.pair_metrics(snapshot, most)
+    yield from model.function_metrics(snapshot, most)
+    yield from model.attribution_metrics(snapshot)
+    yield from model.training_metrics(snapshot, most)
+    yield from cluster.disk_metrics(snapshot, most)
 
 
-def of_model(snapshot: Snapshot, most: int) -> Iterator[Metric]:
+def model_families(snapshot: Snapshot, most: int) -> Iterator[Metric]:
     """Yield what depends on the models of *snapshot* alone."""
-    yield model.models(snapshot)
-    yield cluster.running(snapshot)
-    yield from model.pairs(snapshot, most)
-    yield from model.functions(snapshot, most)
-    yield from model.attribution(snapshot)
-    yield from model.learning(snapshot, most)
+    yield model.model_info(snapshot)
+    yield cluster.running_activations(snapshot)
+    yield from model.pair_metrics(snapshot, most)
+    yield from model.function_metrics(snapshot, most)
+    yield from model.attribution_metrics(snapshot)
+    yield from model.training_metrics(snapshot, most)
 
 
 def _health(snapshot: Snapshot, told: status.Status | None) -> list[status.SourceHealth]:
-    return newest(from_table(snapshot["health"]), told.health if told else ())
+    return merge_health(health_from_table(snapshot["health"]), told.health if told else ())
 
 
-class Metrics:
+class MetricsExporter:
     """Makes the page; *seen* is told of each new snapshot and renders what depends on it alone, once.
 
     *directory* is where the supervisor and every serving process leave their files, None for a process on its own.
@@ -87,7 +87,7 @@ class Metrics:
 
     def __init__(
         self,
-        tally: counters.Tally,
+        tally: counters.ServerCounters,
         directory: Path | None,
         slot: int,
         pairs: int,
@@ -100,17 +100,17 @@ class Metrics:
         self._pause = pause
         self._learned = compress(b"")
         self._snapshot: Snapshot | None = None
-        self.loads: Callable[[], pipeline.Loads] = pipeline.Loads
+        self.loads: Callable[[], pipeline.SnapshotLoadStatus] = pipeline.SnapshotLoadStatus
         self.watches: Callable[[], Sequence[status.WatchStatus]] = lambda: ()
 
-    def seen(self, snapshot: Snapshot) -> None:
+    def update_snapshot(self, snapshot: Snapshot) -> None:
         """Render what depends on *snapshot* alone, and keep it packed: a large cluster's takes megabytes.
 
         Where the former one's stands, with rests: pods are answered meanwhile, and nobody waits for this.
         """
-        families = of_snapshot(snapshot, self._pairs)
+        families = snapshot_families(snapshot, self._pairs)
         rested = families if self._snapshot is None else self._resting(families)
-        self._learned, self._snapshot = compress(render(rested), 1), snapshot
+        self._learned, self._snapshot = compress(render_families(rested), 1), snapshot
 
     def _resting(self, families: Iterable[Metric]) -> Iterator[Metric]:
         for family in families:
@@ -122,13 +122,13 @@ class Metrics:
         if self._directory is not None:
             counters.write(self._tally, self._directory / self._own)
 
-    def page(self) -> bytes:
+    def render(self) -> bytes:
         """Return the whole page."""
-        return render(self._current(time.time())) + decompress(self._learned)
+        return render_families(self._current(time.time())) + decompress(self._learned)
 
     def with_regions(self, snapshot: Snapshot) -> Snapshot:
         """Return *snapshot* with the regions as the supervisor saw them last."""
-        found = poller.latest(self._directory, snapshot["regions"])
+        found = poller.read_latest_regions(self._directory, snapshot["regions"])
         return replace(snapshot, tables={**snapshot.tables, "regions": found})
 
     def health(self, snapshot: Snapshot) -> list[status.SourceHealth]:
@@ -136,25 +136,25 @@ class Metrics:
         return _health(snapshot, self._told())
 
     def _told(self) -> status.Status | None:
-        return status.read(self._directory / status.FILE if self._directory else None)
+        return status.read_status(self._directory / status.STATUS_FILE if self._directory else None)
 
     def _current(self, now: float) -> Iterator[Metric]:
         told = self._told()
         tally = counters.total(self._tallies())
-        yield from webhook.admission(tally)
-        yield from webhook.refusals(tally.refusals)
+        yield from webhook.admission_metrics(tally)
+        yield from webhook.refusal_metrics(tally.refusals)
         if (snapshot := self._snapshot) is not None:
-            yield from pipeline.sources(_health(snapshot, told), now)
-            yield from cluster.regions(poller.latest(self._directory, snapshot["regions"]))
-        yield from pipeline.snapshot(self.loads(), now)
-        yield from pipeline.watches([*self.watches(), *(told.watches if told else ())], now)
+            yield from pipeline.source_metrics(_health(snapshot, told), now)
+            yield from cluster.region_metrics(poller.read_latest_regions(self._directory, snapshot["regions"]))
+        yield from pipeline.snapshot_load_metrics(self.loads(), now)
+        yield from pipeline.watch_metrics([*self.watches(), *(told.watches if told else ())], now)
         if told is not None:
-            yield from pipeline.schedule(told)
-            yield from webhook.outcomes(told.outcomes)
+            yield from pipeline.scheduler_metrics(told)
+            yield from webhook.outcome_metrics(told.outcomes)
             if told.writer is not None:
-                yield from pipeline.replica(told.writer, now)
+                yield from pipeline.replica_metrics(told.writer, now)
 
-    def _tallies(self) -> Iterator[counters.Tally]:
+    def _tallies(self) -> Iterator[counters.ServerCounters]:
         yield self._tally
         if self._directory is not None:
             for path in sorted(self._directory.glob("serving-*.json")):

@@ -8,7 +8,9 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
 
-def gauge(name: str, text: str, labels: Sequence[str], counted: Mapping[tuple[str, ...], float]) -> Metric:
+def gauge_from_counts(
+    name: str, text: str, labels: Sequence[str], counted: Mapping[tuple[str, ...], float]
+) -> Metric:
     """Return a gauge *name* with a sample for each key of *counted*, which holds the values of *labels*."""
     family = GaugeMetricFamily(name, text, labels=labels)
     for key, count in sorted(counted.items()):
@@ -16,7 +18,7 @@ def gauge(name: str, text: str, labels: Sequence[str], counted: Mapping[tuple[st
     return family
 
 
-def gauges(
+def gauges_from_rows(
     columns: Iterable[tuple[str, str, str]], labels: Sequence[str], rows: Sequence[Mapping[str, Any]]
 ) -> Iterator[Metric]:
     """Yield a gauge for each of *columns* (column, name, text) of *rows*; what is not known has no sample."""

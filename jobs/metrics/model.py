@@ -17,13 +17,12 @@ import pyarrow.compute as pc
 from prometheus_client.core import GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from featurestore.schemas import METHODS
-from featurestore.snapshot import Snapshot
-from featurestore.snapshot import rows as rows_of
-from jobs.metrics.helpers import gauges
+from featurestore.schemas import ATTRIBUTION_METHODS
+from featurestore.snapshot import Snapshot, iter_rows
+from jobs.metrics.helpers import gauges_from_rows
 
 
-def attribution(snapshot: Snapshot) -> Iterator[Metric]:
+def attribution_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     """Yield how many activations of the last learning run were placed how, and the clock skew that was seen."""
     family = GaugeMetricFamily(
         "colocation_attributed_activations",
@@ -39,13 +38,13 @@ def attribution(snapshot: Snapshot) -> Iterator[Metric]:
         for method, count in counts.items():
             if method == "skew_max_ms":
                 skew.add_metric((cluster,), count / 1000)
-            elif method in METHODS:
+            elif method in ATTRIBUTION_METHODS:
                 family.add_metric((cluster, method), count)
     yield family
     yield skew
 
 
-def learning(snapshot: Snapshot, most: int) -> Iterator[Metric]:
+def training_metrics(snapshot: Snapshot, most: int) -> Iterator[Metric]:
     """Yield the residual drift of the *most* drifting functions, and how far the folded states lie from full fits."""
     drift = GaugeMetricFamily(
         "colocation_function_drift",
@@ -65,10 +64,10 @@ def learning(snapshot: Snapshot, most: int) -> Iterator[Metric]:
             distance.add_metric((cluster, of), value)
     yield drift
     yield distance
-    yield from _calibration(snapshot)
+    yield from _calibration_metrics(snapshot)
 
 
-def _calibration(snapshot: Snapshot) -> Iterator[Metric]:
+def _calibration_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     """Yield how often pairs interfered that were said to do so with a probability; bins hold a tenth of it each."""
     by = ("cluster", "status", "bin")
     stated = GaugeMetricFamily(
@@ -93,17 +92,17 @@ def _calibration(snapshot: Snapshot) -> Iterator[Metric]:
     yield from (stated, found, error)
 
 
-def version(snapshot: Snapshot) -> Iterator[Metric]:
+def version_metrics(snapshot: Snapshot) -> Iterator[Metric]:
     """Yield which snapshot and models answer."""
     yield InfoMetricFamily(
         "colocation_snapshot",
         "The snapshot that answers, its version as a label",
         value={"version": snapshot.version},
     )
-    yield models(snapshot)
+    yield model_info(snapshot)
 
 
-def models(snapshot: Snapshot) -> Metric:
+def model_info(snapshot: Snapshot) -> Metric:
     """Return which model of each cluster answers."""
     family = InfoMetricFamily("colocation_model", "The promoted model, its name as a label", labels=("cluster",))
     for cluster, model in snapshot.models.items():
@@ -111,9 +110,9 @@ def models(snapshot: Snapshot) -> Metric:
     return family
 
 
-_TOLD = pa.array(["observed", "predicted"])
-_BY = ("cluster", "victim", "aggressor", "node_type", "status")
-_VALUES = (
+_ESTIMATED_STATUSES = pa.array(["observed", "predicted"])
+_PAIR_LABELS = ("cluster", "victim", "aggressor", "node_type", "status")
+_PAIR_GAUGES = (
     (
         "slowdown",
         "colocation_pair_slowdown_ratio",
@@ -126,22 +125,22 @@ _VALUES = (
 )
 
 
-def pairs(snapshot: Snapshot, most: int) -> Iterator[Metric]:
+def pair_metrics(snapshot: Snapshot, most: int) -> Iterator[Metric]:
     """Yield the *most* strongest observed or predicted pairs of *snapshot*, and how many pairs have which status."""
-    yield from strongest(snapshot["pairs"], most)
-    yield counts(snapshot["pairs"].group_by(["cluster", "status"]).aggregate([([], "count_all")]).to_pylist())
+    yield from strongest_pair_metrics(snapshot["pairs"], most)
+    yield pair_counts(snapshot["pairs"].group_by(["cluster", "status"]).aggregate([([], "count_all")]).to_pylist())
 
 
-def strongest(table: pa.Table, most: int) -> Iterator[Metric]:
+def strongest_pair_metrics(table: pa.Table, most: int) -> Iterator[Metric]:
     """Yield slowdown (.25 = 25 % longer) and evidence of the *most* strongest pairs of *table*."""
-    told = pc.is_in(table["status"].cast("string"), value_set=_TOLD)
-    columns = [*_BY, *(column for column, _, _ in _VALUES)]
+    told = pc.is_in(table["status"].cast("string"), value_set=_ESTIMATED_STATUSES)
+    columns = [*_PAIR_LABELS, *(column for column, _, _ in _PAIR_GAUGES)]
     table = table.filter(pc.and_(told, pc.fill_null(pc.is_finite(table["slowdown"]), False)))
-    rows = list(rows_of(table.sort_by([("slowdown", "descending")]).slice(0, most), columns))
-    yield from gauges(_VALUES, _BY, rows)
+    rows = list(iter_rows(table.sort_by([("slowdown", "descending")]).slice(0, most), columns))
+    yield from gauges_from_rows(_PAIR_GAUGES, _PAIR_LABELS, rows)
 
 
-def counts(rows: Iterable[Mapping[str, Any]]) -> Metric:
+def pair_counts(rows: Iterable[Mapping[str, Any]]) -> Metric:
     """Return the number of pairs by what is known of them."""
     family = GaugeMetricFamily(
         "colocation_pairs", "Pairs of functions by what is known of them", labels=("cluster", "status")
@@ -151,11 +150,11 @@ def counts(rows: Iterable[Mapping[str, Any]]) -> Metric:
     return family
 
 
-_BY_FUNCTIONS = ("cluster", "function")
+_FUNCTION_LABELS = ("cluster", "function")
 #: Rows of one part.
-_PART: Final = 250
+_ROWS_PER_CHUNK: Final = 250
 _CLASSES = ("dominant", "cpu", "memory", "network", "disk", "source")
-_USE = (
+_USAGE_GAUGES = (
     ("cpu_cores", "colocation_function_cpu_used_cores", "CPU cores that the function uses while it runs"),
     ("memory_bytes", "colocation_function_memory_used_bytes", "Memory that the function uses while it runs"),
     ("network_bytes_per_s", "colocation_function_network_bytes_per_second", "Network traffic while it runs"),
@@ -165,45 +164,47 @@ _USE = (
 _QUANTILES = (("p50_ms", "0.5"), ("p95_ms", "0.95"))
 
 
-def functions(snapshot: Snapshot, most: int) -> Iterator[Metric]:
+def function_metrics(snapshot: Snapshot, most: int) -> Iterator[Metric]:
     """Yield profiles, classes and latency by node type of the *most* active functions of *snapshot*.
 
     Latencies come in parts of their family: there are several for each function and node type.
     """
     rows = snapshot["functions"].filter(pc.equal(snapshot["functions"]["node_type"].cast("string"), ""))
     ranked = rows.sort_by([("activations", "descending"), ("function", "ascending")])
-    shown = list(rows_of(ranked.slice(0, most), [*_BY_FUNCTIONS, *_CLASSES, *(column for column, _, _ in _USE)]))
-    yield from profiles(shown)
+    shown = list(
+        iter_rows(ranked.slice(0, most), [*_FUNCTION_LABELS, *_CLASSES, *(column for column, _, _ in _USAGE_GAUGES)])
+    )
+    yield from profile_metrics(shown)
     names = {(row["cluster"], row["function"]) for row in shown}
     table = snapshot["latencies"]
     wanted = pc.is_in(table["function"].cast("string"), value_set=pa.array([name for _, name in names], pa.string()))
     table = table.filter(pc.and_(wanted, pc.equal(table["node"].cast("string"), "")))
-    found = rows_of(table, [*_BY_FUNCTIONS, "node_type", *(column for column, _ in _QUANTILES)])
+    found = iter_rows(table, [*_FUNCTION_LABELS, "node_type", *(column for column, _ in _QUANTILES)])
     known = (row for row in found if (row["cluster"], row["function"]) in names)
-    yield latencies(islice(known, _PART))
-    yield from map(latencies, iter(lambda: list(islice(known, _PART)), []))
+    yield latency_quantiles(islice(known, _ROWS_PER_CHUNK))
+    yield from map(latency_quantiles, iter(lambda: list(islice(known, _ROWS_PER_CHUNK)), []))
 
 
-def profiles(rows: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
+def profile_metrics(rows: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
     """Yield what the functions of *rows* use, and the classes that this puts them into."""
     rows = list(rows)
-    yield from gauges(_USE, _BY_FUNCTIONS, rows)
+    yield from gauges_from_rows(_USAGE_GAUGES, _FUNCTION_LABELS, rows)
     classes = InfoMetricFamily(
         "colocation_function_class",
         "Classes of what the function uses, as labels: dominant, cpu, memory, network, disk, and their source",
-        labels=_BY_FUNCTIONS,
+        labels=_FUNCTION_LABELS,
     )
     for row in rows:
         classes.add_metric((row["cluster"], row["function"]), {name: row[name] or "" for name in _CLASSES})
     yield classes
 
 
-def latencies(rows: Iterable[Mapping[str, Any]]) -> Metric:
+def latency_quantiles(rows: Iterable[Mapping[str, Any]]) -> Metric:
     """Return the run times of *rows*, one a function and node type."""
     family = GaugeMetricFamily(
         "colocation_function_latency_seconds",
         "Run time of the function on a type of node, initialisation excluded",
-        labels=(*_BY_FUNCTIONS, "node_type", "quantile"),
+        labels=(*_FUNCTION_LABELS, "node_type", "quantile"),
     )
     for row in rows:
         for column, quantile in _QUANTILES:

@@ -17,27 +17,33 @@ from prometheus_client.metrics_core import Metric
 from jobs.runtime.status import SourceHealth, Status, WriterStatus
 from jobs.runtime.status import WatchStatus as Watch
 
-_BY = ("cluster", "source")
+_SOURCE_LABELS = ("cluster", "source")
 #: Why the newest model may not answer: see `jobs.promotion`.
-_HELD_BACK = ("chosen", "worse")
+_NOT_PROMOTED_REASONS = ("chosen", "worse")
 
 
-def sources(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
+def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
     """Yield one sample a cluster and source; *now* in epoch seconds."""
     success = GaugeMetricFamily(
-        "colocation_source_last_success_timestamp_seconds", "When the source last gave what was asked", labels=_BY
+        "colocation_source_last_success_timestamp_seconds",
+        "When the source last gave what was asked",
+        labels=_SOURCE_LABELS,
     )
     attempt = GaugeMetricFamily(
-        "colocation_source_last_attempt_timestamp_seconds", "When the source was last asked", labels=_BY
+        "colocation_source_last_attempt_timestamp_seconds", "When the source was last asked", labels=_SOURCE_LABELS
     )
-    rows = CounterMetricFamily("colocation_source_rows", "Rows that the source brought", labels=_BY)
-    errors = CounterMetricFamily("colocation_source_errors", "Collections that failed or were partial", labels=_BY)
+    rows = CounterMetricFamily("colocation_source_rows", "Rows that the source brought", labels=_SOURCE_LABELS)
+    errors = CounterMetricFamily(
+        "colocation_source_errors", "Collections that failed or were partial", labels=_SOURCE_LABELS
+    )
     refused = GaugeMetricFamily(
-        "colocation_source_refused", "Objects of the last collection that could not be used", labels=_BY
+        "colocation_source_refused", "Objects of the last collection that could not be used", labels=_SOURCE_LABELS
     )
-    lag = GaugeMetricFamily("colocation_source_lag_seconds", "Age of what is known from the source", labels=_BY)
+    lag = GaugeMetricFamily(
+        "colocation_source_lag_seconds", "Age of what is known from the source", labels=_SOURCE_LABELS
+    )
     failing = GaugeMetricFamily(
-        "colocation_source_failing", "1 while the last collection was not whole", labels=(*_BY, "reason")
+        "colocation_source_failing", "1 while the last collection was not whole", labels=(*_SOURCE_LABELS, "reason")
     )
     held_back = GaugeMetricFamily(
         "colocation_model_held_back",
@@ -46,7 +52,7 @@ def sources(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
     )
     for one in health:
         if one.source == "learn":
-            for reason in _HELD_BACK:
+            for reason in _NOT_PROMOTED_REASONS:
                 held_back.add_metric((one.cluster, reason), float(one.reason == reason))
         by = (one.cluster, one.source)
         if one.last_success is not None:
@@ -65,24 +71,24 @@ def sources(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
 
 
 #: Not "job": Prometheus gives that name to what it scrapes.
-_BY_SCHEDULE = ("task",)
+_JOB_LABELS = ("task",)
 
 
-def schedule(status: Status) -> Iterator[Metric]:
+def scheduler_metrics(status: Status) -> Iterator[Metric]:
     """Yield one sample a job."""
     runs = CounterMetricFamily("colocation_job_runs", "Runs of a job by outcome", labels=("task", "outcome"))
     missed = CounterMetricFamily(
-        "colocation_job_missed", "Starts that came too late to be made up for", labels=_BY_SCHEDULE
+        "colocation_job_missed", "Starts that came too late to be made up for", labels=_JOB_LABELS
     )
     overrun = CounterMetricFamily(
-        "colocation_job_overrun", "Starts that fell into a run not yet ended", labels=_BY_SCHEDULE
+        "colocation_job_overrun", "Starts that fell into a run not yet ended", labels=_JOB_LABELS
     )
-    running = GaugeMetricFamily("colocation_job_running", "1 while the job runs", labels=_BY_SCHEDULE)
+    running = GaugeMetricFamily("colocation_job_running", "1 while the job runs", labels=_JOB_LABELS)
     success = GaugeMetricFamily(
-        "colocation_job_last_success_timestamp_seconds", "When the job last succeeded", labels=_BY_SCHEDULE
+        "colocation_job_last_success_timestamp_seconds", "When the job last succeeded", labels=_JOB_LABELS
     )
     seconds = GaugeMetricFamily(
-        "colocation_job_last_duration_seconds", "How long its last run took", labels=_BY_SCHEDULE
+        "colocation_job_last_duration_seconds", "How long its last run took", labels=_JOB_LABELS
     )
     for name, job in sorted(status.jobs.items()):
         for outcome, count in sorted(job.runs.items()):
@@ -104,7 +110,7 @@ def schedule(status: Status) -> Iterator[Metric]:
 
 
 @dataclass(frozen=True, slots=True)
-class Loads:
+class SnapshotLoadStatus:
     """When the snapshot that answers was made (None: the one there is cannot be read, and none was before), how often
     one was taken up and how often one could not be, and whether the one that is there now could not."""
 
@@ -114,7 +120,7 @@ class Loads:
     unreadable: bool = False
 
 
-def snapshot(told: Loads, now: float) -> Iterator[Metric]:
+def snapshot_load_metrics(told: SnapshotLoadStatus, now: float) -> Iterator[Metric]:
     """Yield the snapshot's time and age, where it can be read, and how its loads went; *now* in epoch seconds."""
     created = GaugeMetricFamily("colocation_snapshot_created_timestamp_seconds", "When the snapshot was made")
     age = GaugeMetricFamily(
@@ -134,7 +140,7 @@ def snapshot(told: Loads, now: float) -> Iterator[Metric]:
     yield from (created, age, loaded, failed, unreadable)
 
 
-def watches(watches: Iterable[Watch], now: float) -> Iterator[Metric]:
+def watch_metrics(watches: Iterable[Watch], now: float) -> Iterator[Metric]:
     """Yield the seconds from when each watch was last known to be current to *now*; none before its first list."""
     by = ("cluster", "resource", "use")
     age = GaugeMetricFamily(
@@ -156,7 +162,7 @@ def watches(watches: Iterable[Watch], now: float) -> Iterator[Metric]:
     yield from (age, again, waiting)
 
 
-def replica(writer: WriterStatus, now: float) -> Iterator[Metric]:
+def replica_metrics(writer: WriterStatus, now: float) -> Iterator[Metric]:
     """Yield how a replica fares at *now* (epoch seconds); no age before the writer first answered."""
     age = GaugeMetricFamily(
         "colocation_replica_staleness_seconds", "Time since the writer last confirmed what this replica answers from"

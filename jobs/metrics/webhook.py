@@ -12,11 +12,11 @@ from itertools import accumulate
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from jobs.metrics.counters import BUCKETS, Tally
+from jobs.metrics.counters import LATENCY_BUCKETS, ServerCounters
 from jobs.runtime.status import OutcomeStatus
 
 
-def admission(tally: Tally) -> Iterator[Metric]:
+def admission_metrics(tally: ServerCounters) -> Iterator[Metric]:
     """Yield the counts of all serving processes together."""
     errors = CounterMetricFamily(
         "colocation_webhook_errors", "Reviews admitted unchanged after an error", labels=("cause",)
@@ -32,7 +32,7 @@ def admission(tally: Tally) -> Iterator[Metric]:
     for cause, count in sorted(tally.rejections.items()):
         rejected.add_metric((cause,), count)
     latency = HistogramMetricFamily("colocation_webhook_duration_seconds", "Time to answer a review")
-    bounds = [*(str(bound) for bound in BUCKETS), "+Inf"]
+    bounds = [*(str(bound) for bound in LATENCY_BUCKETS), "+Inf"]
     latency.add_metric((), list(zip(bounds, accumulate(tally.buckets), strict=True)), tally.seconds)
     dropped = CounterMetricFamily("colocation_decisions_dropped", "Decisions that were not kept for the history")
     dropped.add_metric((), tally.dropped)
@@ -43,10 +43,10 @@ def admission(tally: Tally) -> Iterator[Metric]:
     )
     for (rule, cause), count in sorted(tally.left_out.items()):
         left_out.add_metric((rule, cause), count)
-    yield from (decisions(tally.decisions), errors, rejected, latency, dropped, refused, left_out)
+    yield from (decision_counts(tally.decisions), errors, rejected, latency, dropped, refused, left_out)
 
 
-def decisions(counts: Mapping[tuple[str, str, str], int]) -> Metric:
+def decision_counts(counts: Mapping[tuple[str, str, str], int]) -> Metric:
     """Return the decisions by mode, outcome and reason."""
     family = CounterMetricFamily(
         "colocation_decisions", "Pods decided about at admission", labels=("mode", "outcome", "reason")
@@ -56,7 +56,7 @@ def decisions(counts: Mapping[tuple[str, str, str], int]) -> Metric:
     return family
 
 
-def refusals(counted: Counter[tuple[str, str]]) -> Iterator[Metric]:
+def refusal_metrics(counted: Counter[tuple[str, str]]) -> Iterator[Metric]:
     """Yield the counts of all serving processes together, keyed by (part, cause)."""
     family = CounterMetricFamily(
         "colocation_refusals",
@@ -68,20 +68,20 @@ def refusals(counted: Counter[tuple[str, str]]) -> Iterator[Metric]:
     yield family
 
 
-_BY = ("cluster", "mode", "followed")
+_OUTCOME_LABELS = ("cluster", "mode", "followed")
 
 
-def outcomes(known: Iterable[OutcomeStatus]) -> Iterator[Metric]:
+def outcome_metrics(known: Iterable[OutcomeStatus]) -> Iterator[Metric]:
     """Yield the decided pods that ran, and their run time beside what is usual for their functions."""
     pods = GaugeMetricFamily(
         "colocation_decided_pods",
         "Pods of stored decisions that were seen on a node, by whether that was one ranked first",
-        labels=_BY,
+        labels=_OUTCOME_LABELS,
     )
     latency = GaugeMetricFamily(
         "colocation_decided_latency_ratio",
         "Median, over such pods, of the median run time over what is usual for the function",
-        labels=_BY,
+        labels=_OUTCOME_LABELS,
     )
     for each in known:
         labels = (each.cluster, each.mode, each.followed)

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from jobs.regions.metrics import CONTENT_TYPE
-from jobs.runtime.problems import MEDIA_TYPE, Problem
-from pipeline.errors import NOT_JSON
+from jobs.runtime.problems import PROBLEM_MEDIA_TYPE, Problem
+from pipeline.errors import JSON_ERRORS
 from rules.regions.events import (
     BlockingCheckpointDone,
     CheckpointDone,
@@ -23,7 +23,7 @@ from rules.regions.events import (
 )
 from rules.regions.model import Region
 
-BASE = "/api/consistentregion"
+BASE_PATH = "/api/consistentregion"
 
 #: Bytes of a body at most.
 _MOST = 4096
@@ -92,7 +92,7 @@ def _number(value: str | int, name: str) -> int:
 def _decoded(decoder: msgspec.json.Decoder[Any], body: bytes) -> Any:
     try:
         return decoder.decode(body)
-    except NOT_JSON as error:
+    except JSON_ERRORS as error:
         raise Refused(400, f"body: {str(error)[:200]}") from None
 
 
@@ -166,9 +166,9 @@ class Rest:
 
     def answer(self, method: str, path: str, body: bytes) -> Answer:
         """Answer without a connection; raises `Refused`."""
-        if not path.startswith(f"{BASE}/"):
+        if not path.startswith(f"{BASE_PATH}/"):
             raise Refused(404, "")
-        match path[len(BASE) + 1 :].split("/"):
+        match path[len(BASE_PATH) + 1 :].split("/"):
             case ["pe", pe]:
                 return self._told(method, self._board, pe)
             case ["pe", pe, "region", region]:
@@ -241,7 +241,7 @@ async def _body(receive: Receive) -> bytes:
 
 def _problem(error: Refused) -> Answer:
     body = msgspec.json.encode(Problem(HTTPStatus(error.status).phrase, error.status, str(error)))
-    return Answer(error.status, body, MEDIA_TYPE, error.allow)
+    return Answer(error.status, body, PROBLEM_MEDIA_TYPE, error.allow)
 
 
 async def _respond(send: Send, answer: Answer) -> None:

@@ -14,18 +14,18 @@ import msgspec
 from msgspec.structs import replace
 
 from jobs.regions import resources
-from jobs.regions.resources import Api
-from pipeline.errors import BadInput, Permanent, SourceError
+from jobs.regions.resources import KubernetesApi
+from pipeline.errors import BadInput, PermanentError, SourceError
 from pipeline.objects import yaml_io
 from pipeline.records import Listing
 from rules.regions.model import RegionSpec
-from rules.regions.resource import API_VERSION, OPERATOR, REGION, spec_of, wire
+from rules.regions.resource import API_VERSION, OPERATOR_KIND, REGION_KIND, parse_region_spec, to_wire_format
 
 #: Words for the trigger that files use, and that of the resource.
-_TRIGGERS = {"operatorDriven": "operator driven"}
+_TRIGGER_ALIASES = {"operatorDriven": "operator driven"}
 
 #: What a job may say of its operator: the first value where it says nothing, and all values; none: any text.
-_OPERATOR: Mapping[str, tuple[str, ...]] = {
+_OPERATOR_OPTIONS: Mapping[str, tuple[str, ...]] = {
     "imagePullPolicy": ("Always", "IfNotPresent", "Never"),
     "logLevel": ("info", "debug", "warn", "error"),
     "imagePullSecret": (),
@@ -33,7 +33,7 @@ _OPERATOR: Mapping[str, tuple[str, ...]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class StreamJob:
     """One job: *document* is the file's own, for the cluster; *regions* by index; *operator* for its resource."""
 
     name: str
@@ -43,9 +43,9 @@ class Job:
     operator: Mapping[str, str]
 
 
-def read(file: Path) -> Job:
+def read_job_file(file: Path) -> StreamJob:
     """Read the one Job of *file*; raises `BadInput` naming the file and the field."""
-    found = [each for each in yaml_io.read(file) if isinstance(each, Mapping) and each.get("kind") == "Job"]
+    found = [each for each in yaml_io.read_documents(file) if isinstance(each, Mapping) and each.get("kind") == "Job"]
     if len(found) != 1:
         raise BadInput(f"{file}: {len(found)} documents of kind Job; one is needed")
     [document] = found
@@ -54,10 +54,10 @@ def read(file: Path) -> Job:
     metadata = document.get("metadata")
     if not isinstance(metadata, Mapping) or metadata.get("name") is None:
         raise BadInput(f"{file}: metadata.name: missing")
-    name = resources.job(metadata["name"], f"{file}: metadata.name")
+    name = resources.validate_job_name(metadata["name"], f"{file}: metadata.name")
     namespace = metadata.get("namespace")
     if namespace is not None:
-        namespace = resources.namespace(namespace, f"{file}: metadata.namespace")
+        namespace = resources.validate_namespace(namespace, f"{file}: metadata.namespace")
     spec = document.get("spec")
     listed = spec.get("consistentRegions") if isinstance(spec, Mapping) else None
     if not isinstance(spec, Mapping) or not isinstance(listed, list) or not listed:
@@ -67,30 +67,30 @@ def read(file: Path) -> Job:
         where = f"{file}: spec.consistentRegions[{number}]"
         if not isinstance(each, Mapping):
             raise BadInput(f"{where}: not a mapping")
-        one = _region(each, where)
+        one = _parse_region(each, where)
         index = one.region_index
-        regions[index] = _merged(regions[index], one, where) if index in regions else one
-    operator = _operator(spec.get("consistentRegionOperator"), f"{file}: spec.consistentRegionOperator")
-    return Job(name, namespace, document, regions, operator)
+        regions[index] = _merge_regions(regions[index], one, where) if index in regions else one
+    operator = _parse_operator_options(spec.get("consistentRegionOperator"), f"{file}: spec.consistentRegionOperator")
+    return StreamJob(name, namespace, document, regions, operator)
 
 
-def _operator(given: object, where: str) -> Mapping[str, str]:
+def _parse_operator_options(given: object, where: str) -> Mapping[str, str]:
     """Read what the job says of its operator, with what holds where it says nothing."""
-    found = {key: values[0] for key, values in _OPERATOR.items() if values}
+    found = {key: values[0] for key, values in _OPERATOR_OPTIONS.items() if values}
     if given is None:
         return found
     if not isinstance(given, Mapping):
         raise BadInput(f"{where}: not a mapping")
     for key, value in given.items():
-        if key not in _OPERATOR:
-            raise BadInput(f"{where}.{key}: unknown; there are {', '.join(_OPERATOR)}")
-        if not isinstance(value, str) or (_OPERATOR[key] and value not in _OPERATOR[key]):
-            raise BadInput(f"{where}.{key}: {value!r}; {' or '.join(_OPERATOR[key]) or 'text'} is needed")
+        if key not in _OPERATOR_OPTIONS:
+            raise BadInput(f"{where}.{key}: unknown; there are {', '.join(_OPERATOR_OPTIONS)}")
+        if not isinstance(value, str) or (_OPERATOR_OPTIONS[key] and value not in _OPERATOR_OPTIONS[key]):
+            raise BadInput(f"{where}.{key}: {value!r}; {' or '.join(_OPERATOR_OPTIONS[key]) or 'text'} is needed")
         found[key] = value
     return found
 
 
-def _region(given: Mapping[str, Any], where: str) -> RegionSpec:
+def _parse_region(given: Mapping[str, Any], where: str) -> RegionSpec:
     """Read one region, with what the compiler assumes where nothing is said."""
     trigger = given.get("trigger")
     starts = given.get("operatorsToStartRegionMap")
@@ -104,8 +104,8 @@ def _region(given: Mapping[str, Any], where: str) -> RegionSpec:
         **given,
     }
     if isinstance(trigger, str):
-        known["trigger"] = _TRIGGERS.get(trigger, trigger)
-    spec = spec_of(known, where)
+        known["trigger"] = _TRIGGER_ALIASES.get(trigger, trigger)
+    spec = parse_region_spec(known, where)
     if not spec.periodic and spec.num_start_operators != 1:
         raise BadInput(f"{where}.numStartOperators: {spec.num_start_operators}; an operator-driven region has one")
     if not spec.periodic and not any(spec.operators_to_trigger_map.values()):
@@ -113,7 +113,7 @@ def _region(given: Mapping[str, Any], where: str) -> RegionSpec:
     return spec
 
 
-def _merged(one: RegionSpec, other: RegionSpec, where: str) -> RegionSpec:
+def _merge_regions(one: RegionSpec, other: RegionSpec, where: str) -> RegionSpec:
     """Two regions with one index are one: the larger of each number, the PEs and operators of both."""
     if not (one.periodic and other.periodic):
         raise BadInput(f"{where}.regionIndex: {one.region_index} twice; operator-driven regions cannot be merged")
@@ -134,16 +134,16 @@ def _merged(one: RegionSpec, other: RegionSpec, where: str) -> RegionSpec:
 _T = TypeVar("_T")
 
 #: Times that an object is tried which others change at the same time.
-_TRIES = 10
+_MAX_CONFLICT_ATTEMPTS = 10
 
 
-class Cluster(Api, Protocol):
+class ClusterApi(KubernetesApi, Protocol):
     """What is needed of `pipeline.clients.kubernetes.KubernetesClient`."""
 
     def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing: ...
 
 
-class Applied(NamedTuple):
+class ApplyResult(NamedTuple):
     """What became of one object: created, changed, unchanged or deleted."""
 
     kind: str
@@ -152,43 +152,45 @@ class Applied(NamedTuple):
     outcome: str
 
 
-def apply(cluster: Cluster, job: Job, namespace: str) -> Iterator[Applied]:
+def apply_job(cluster: ClusterApi, job: StreamJob, namespace: str) -> Iterator[ApplyResult]:
     """Bring the regions of *job* into *namespace*; raises `SourceError` where the API server refuses."""
-    owner = _retried(lambda: _owner(cluster, job, namespace))
+    owner = _retry_on_conflict(lambda: _get_or_create_job(cluster, job, namespace))
     if owner["created"]:
-        yield Applied("Job", job.name, namespace, "created")
+        yield ApplyResult("Job", job.name, namespace, "created")
     wanted = {}
     for index, region in sorted(job.regions.items()):
         name = resources.region_name(job.name, index)
-        wanted[name] = _object(REGION, name, owner, job, wire(region), {resources.REGION: name})
-    path = resources.regions(namespace)
+        wanted[name] = _build_object(
+            REGION_KIND, name, owner, job, to_wire_format(region), {resources.REGION_LABEL: name}
+        )
+    path = resources.regions_path(namespace)
     for name, body in wanted.items():
-        yield Applied(REGION, name, namespace, _put(cluster, path, body))
-    for raw in cluster.list(path, label_selector=f"{resources.JOB}={job.name}").items:
+        yield ApplyResult(REGION_KIND, name, namespace, _put(cluster, path, body))
+    for raw in cluster.list(path, label_selector=f"{resources.JOB_LABEL}={job.name}").items:
         name = msgspec.json.decode(raw)["metadata"]["name"]
         if name not in wanted:
             cluster.send("DELETE", f"{path}/{name}")
-            yield Applied(REGION, name, namespace, "deleted")
+            yield ApplyResult(REGION_KIND, name, namespace, "deleted")
     spec = {"jobName": job.name, "numRegions": len(wanted), "jobId": owner["uid"], **job.operator}
-    operator = _object(OPERATOR, resources.operator_name(job.name), owner, job, spec, {})
-    outcome = _put(cluster, resources.operators(namespace), operator)
-    yield Applied(OPERATOR, resources.operator_name(job.name), namespace, outcome)
+    operator = _build_object(OPERATOR_KIND, resources.operator_name(job.name), owner, job, spec, {})
+    outcome = _put(cluster, resources.operators_path(namespace), operator)
+    yield ApplyResult(OPERATOR_KIND, resources.operator_name(job.name), namespace, outcome)
 
 
-def _retried(work: Callable[[], _T]) -> _T:
+def _retry_on_conflict(work: Callable[[], _T]) -> _T:
     """Do *work*, and again where another changed the object between its reading and its writing."""
-    for _ in range(_TRIES - 1):
+    for _ in range(_MAX_CONFLICT_ATTEMPTS - 1):
         try:
             return work()
-        except Permanent as error:
+        except PermanentError as error:
             if error.reason != "status_409":
                 raise
     return work()
 
 
-def _owner(cluster: Cluster, job: Job, namespace: str) -> dict[str, Any]:
+def _get_or_create_job(cluster: ClusterApi, job: StreamJob, namespace: str) -> dict[str, Any]:
     """The job as the cluster has it; one that it does not have is created as the file says."""
-    path = resources.jobs(namespace)
+    path = resources.jobs_path(namespace)
     created = False
     try:
         raw = cluster.get(f"{path}/{job.name}")
@@ -198,21 +200,21 @@ def _owner(cluster: Cluster, job: Job, namespace: str) -> dict[str, Any]:
         meta = {**job.document["metadata"], "namespace": namespace}
         try:
             raw = cluster.send("POST", path, msgspec.json.encode({**job.document, "metadata": meta}))
-        except Permanent as refused:
+        except PermanentError as refused:
             if refused.reason == "status_404":
                 message = "the cluster does not know stream jobs: apply deploy/regions/crds.yaml first"
-                raise Permanent(refused.source, refused.reason, message) from None
+                raise PermanentError(refused.source, refused.reason, message) from None
             raise
         created = True
     meta = msgspec.json.decode(raw)["metadata"]
     return {"uid": meta["uid"], "generation": str(meta.get("generation", 1)), "created": created}
 
 
-def _object(
+def _build_object(
     kind: str,
     name: str,
     owner: Mapping[str, Any],
-    job: Job,
+    job: StreamJob,
     spec: Mapping[str, Any],
     labels: Mapping[str, str],
 ) -> dict[str, Any]:
@@ -229,19 +231,19 @@ def _object(
         "kind": kind,
         "metadata": {
             "name": name,
-            "labels": {resources.JOB: job.name, resources.GENERATION: owner["generation"], **labels},
+            "labels": {resources.JOB_LABEL: job.name, resources.GENERATION_LABEL: owner["generation"], **labels},
             "ownerReferences": [reference],
         },
         "spec": spec,
     }
 
 
-def _put(cluster: Cluster, path: str, body: dict[str, Any]) -> str:
+def _put(cluster: ClusterApi, path: str, body: dict[str, Any]) -> str:
     """Bring the object to the cluster; say what became of it."""
-    return _retried(lambda: _put_once(cluster, path, body))
+    return _retry_on_conflict(lambda: _put_once(cluster, path, body))
 
 
-def _put_once(cluster: Cluster, path: str, body: dict[str, Any]) -> str:
+def _put_once(cluster: ClusterApi, path: str, body: dict[str, Any]) -> str:
     """Create the object, or change what differs of its labels, owners and spec; say which."""
     name = body["metadata"]["name"]
     try:

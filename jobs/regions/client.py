@@ -8,10 +8,10 @@ import httpx
 import msgspec
 
 from jobs.regions import resources
-from jobs.regions.api import BASE
-from jobs.regions.apply import Cluster
-from jobs.regions.resources import read
-from pipeline.errors import BadInput, Permanent, SourceError, Temporary
+from jobs.regions.api import BASE_PATH
+from jobs.regions.apply import ClusterApi
+from jobs.regions.resources import parse_region_resource
+from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from rules.regions.model import Region
 
 #: Columns of a list, in its order.
@@ -21,22 +21,25 @@ COLUMNS = (
 )
 
 
-def rows(cluster: Cluster, namespace: str | None, job: str | None) -> Iterator[dict[str, Any]]:
+def list_regions(cluster: ClusterApi, namespace: str | None, job: str | None) -> Iterator[dict[str, Any]]:
     """Yield a row a region, of all namespaces and jobs by default; one that cannot be read has only its name."""
-    path = resources.regions(namespace) if namespace else resources.ALL_REGIONS
-    selector = f"{resources.JOB}={job}" if job else ""
+    path = resources.regions_path(namespace) if namespace else resources.ALL_REGIONS_PATH
+    selector = f"{resources.JOB_LABEL}={job}" if job else ""
     for raw in cluster.list(path, label_selector=selector).items:
         meta = msgspec.json.decode(raw)["metadata"]
-        where = {"job": (meta.get("labels") or {}).get(resources.JOB, ""), "namespace": meta.get("namespace", "")}
+        where = {
+            "job": (meta.get("labels") or {}).get(resources.JOB_LABEL, ""),
+            "namespace": meta.get("namespace", ""),
+        }
         try:
-            region = read(raw).region
+            region = parse_region_resource(raw).region
         except BadInput as error:
             yield {**dict.fromkeys(COLUMNS), **where, "region": meta["name"], "state": str(error)}
             continue
-        yield {**_row(region), **where}
+        yield {**_summarize(region), **where}
 
 
-def _row(region: Region) -> dict[str, Any]:
+def _summarize(region: Region) -> dict[str, Any]:
     spec, status = region
     return {
         "region": spec.region_index,
@@ -53,11 +56,11 @@ def _row(region: Region) -> dict[str, Any]:
     }
 
 
-def one(cluster: Cluster, namespace: str, job: str, index: int) -> dict[str, Any]:
+def get_region(cluster: ClusterApi, namespace: str, job: str, index: int) -> dict[str, Any]:
     """Return the resource of one region; raises `BadInput` where there is none."""
     try:
         found: dict[str, Any] = msgspec.json.decode(
-            cluster.get(f"{resources.regions(namespace)}/{resources.region_name(job, index)}")
+            cluster.get(f"{resources.regions_path(namespace)}/{resources.region_name(job, index)}")
         )
     except SourceError as error:
         if error.reason == "status_404":
@@ -67,7 +70,9 @@ def one(cluster: Cluster, namespace: str, job: str, index: int) -> dict[str, Any
     return found
 
 
-def ask(cluster: Cluster, url: str | None, namespace: str, job: str, request: str, body: Mapping[str, Any]) -> None:
+def send_operator_request(
+    cluster: ClusterApi, url: str | None, namespace: str, job: str, request: str, body: Mapping[str, Any]
+) -> None:
     """PUT *request* (``region/0/reset``) to the operator of *job*: at *url*, else through the API server.
 
     Raises `SourceError` where the operator cannot be reached or refuses.
@@ -76,22 +81,22 @@ def ask(cluster: Cluster, url: str | None, namespace: str, job: str, request: st
     if url is None:
         service = f"{quote(resources.service_name(job))}:sys-api"
         try:
-            cluster.send("PUT", f"{resources.services(namespace)}/{service}/proxy{BASE}/{request}", encoded)
+            cluster.send("PUT", f"{resources.services_path(namespace)}/{service}/proxy{BASE_PATH}/{request}", encoded)
         except SourceError as error:
             if error.reason not in ("status_404", "status_503"):
                 raise
             message = f"no operator of job {job} in namespace {namespace} answers ({error.reason}): does it run?"
-            raise Temporary("operator", error.reason, message) from None
+            raise TemporaryError("operator", error.reason, message) from None
         return
     try:
         answer = httpx.put(
-            f"{url.rstrip('/')}{BASE}/{request}",
+            f"{url.rstrip('/')}{BASE_PATH}/{request}",
             content=encoded,
             headers={"Content-Type": "application/json"},
             timeout=10.0,
             trust_env=False,
         )
     except (httpx.HTTPError, httpx.InvalidURL) as error:
-        raise Temporary("operator", "connection", f"{url}: {type(error).__name__}: no answer") from None
+        raise TemporaryError("operator", "connection", f"{url}: {type(error).__name__}: no answer") from None
     if answer.status_code != 204:
-        raise Permanent("operator", f"status_{answer.status_code}", f"{url}: status {answer.status_code}")
+        raise PermanentError("operator", f"status_{answer.status_code}", f"{url}: status {answer.status_code}")

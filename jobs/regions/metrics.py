@@ -63,7 +63,7 @@ GAUGES: tuple[tuple[str, str, Callable[[RegionStatus], int]], ...] = (
 LABEL = "ConsistentRegion"
 
 #: What the operator counts, by name, and its help.
-COUNTED = {
+COUNTERS = {
     "events": "Events that changed a region",
     "ignored_events": "Events that no state expected",
     "datagrams": "Notifications sent",
@@ -71,7 +71,7 @@ COUNTED = {
 }
 
 
-def families(shown: Mapping[int, RegionStatus]) -> Iterable[Metric]:
+def region_gauges(shown: Mapping[int, RegionStatus]) -> Iterable[Metric]:
     """Yield the gauges of the regions as their resources hold them."""
     for name, text, value in GAUGES:
         family = GaugeMetricFamily(name, text, labels=(LABEL,))
@@ -80,21 +80,21 @@ def families(shown: Mapping[int, RegionStatus]) -> Iterable[Metric]:
         yield family
 
 
-def counted(counts: Mapping[str, int]) -> Iterable[Metric]:
+def operator_counters(counts: Mapping[str, int]) -> Iterable[Metric]:
     """Yield the counters of what the operator did, by the names of `COUNTED`."""
     for name, count in counts.items():
-        family = CounterMetricFamily(f"colocation_region_operator_{name}", COUNTED[name])
+        family = CounterMetricFamily(f"colocation_region_operator_{name}", COUNTERS[name])
         family.add_metric((), count)
         yield family
 
 
-class Gauges(Collector):
+class OperatorMetrics(Collector):
     """Makes the page: the regions, what the operator did, and the process itself."""
 
     def __init__(
         self, shown: Callable[[], Mapping[int, RegionStatus]], counts: Callable[[], Mapping[str, int]]
     ) -> None:
-        self._shown, self._counts = shown, counts
+        self._statuses, self._counts = shown, counts
         self._registry = CollectorRegistry()
         self._registry.register(self)
         ProcessCollector(registry=self._registry)
@@ -102,9 +102,9 @@ class Gauges(Collector):
         GCCollector(registry=self._registry)
 
     def collect(self) -> Iterable[Metric]:
-        yield from families(self._shown())
-        yield from counted(self._counts())
+        yield from region_gauges(self._statuses())
+        yield from operator_counters(self._counts())
 
-    def page(self) -> bytes:
+    def render(self) -> bytes:
         """Return the page in Prometheus' text format."""
         return generate_latest(self._registry)

@@ -17,7 +17,7 @@ import structlog
 from rules.regions.events import Notification
 
 
-class Boards:
+class NotificationStore:
     """The latest notification by PE and region; read by many threads."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class Boards:
                 if not self._by_pe[pe]:
                     del self._by_pe[pe]
 
-    def of(self, pe: int) -> bytes | None:
+    def encode_all(self, pe: int) -> bytes | None:
         """Return all of a PE as JSON, by region; None where there is nothing."""
         with self._lock:
             encoded = self._encoded.get(pe)
@@ -50,7 +50,7 @@ class Boards:
                 encoded = self._encoded[pe] = msgspec.json.encode(entries)
             return encoded
 
-    def entry(self, pe: int, region: int) -> bytes | None:
+    def encode_one(self, pe: int, region: int) -> bytes | None:
         """Return one notification as JSON; None where there is none."""
         with self._lock:
             entry = self._by_pe.get(pe, {}).get(region)
@@ -60,14 +60,14 @@ class Boards:
 _log = structlog.get_logger(__name__)
 
 #: How long a resolved name is used, in seconds: a pod that is replaced has another address.
-_RESOLVED = 5.0
+_DNS_CACHE_TTL_S = 5.0
 
 
 #: The family of a socket and where it sends to.
 Address = tuple[socket.AddressFamily, tuple[Any, ...]]
 
 
-class Addresses:
+class AddressResolver:
     """Where the PEs listen: *template* holds ``{job}``, ``{pe}`` and ``{namespace}``.
 
     On loopback ``127.0.{high}.{low}`` gives each PE an address: high is pe // 250, low is pe % 250 + 1.
@@ -78,7 +78,7 @@ class Addresses:
         self._job, self._namespace = job, namespace
         self._resolved: dict[int, tuple[float, Address]] = {}
 
-    def of(self, pe: int, now: float) -> Address:
+    def resolve(self, pe: int, now: float) -> Address:
         """Resolve the family and address of *pe*; raises OSError where it has none."""
         known = self._resolved.get(pe)
         if known is not None and known[0] > now:
@@ -87,20 +87,25 @@ class Addresses:
             job=self._job, pe=pe, namespace=self._namespace, high=pe // 250, low=pe % 250 + 1
         )
         family, _, _, _, where = socket.getaddrinfo(host, self._port, type=socket.SOCK_DGRAM)[0]
-        self._resolved[pe] = now + _RESOLVED, (family, where)
+        self._resolved[pe] = now + _DNS_CACHE_TTL_S, (family, where)
         return family, where
 
-    def forget(self, pe: int) -> None:
+    def invalidate(self, pe: int) -> None:
         """Resolve *pe* anew next time."""
         self._resolved.pop(pe, None)
 
 
-class Messenger:
+class Notifier:
     """Tells PEs what is on their boards."""
 
-    def __init__(self, boards: Boards, addresses: Addresses, clock: Callable[[], float] = time.monotonic) -> None:
-        self._boards, self._addresses, self._clock = boards, addresses, clock
-        self._waiting: dict[int, None] = {}
+    def __init__(
+        self,
+        notifications: NotificationStore,
+        addresses: AddressResolver,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._notifications, self._addresses, self._clock = notifications, addresses, clock
+        self._pending: dict[int, None] = {}
         self._condition = threading.Condition()
         self._closing = threading.Event()
         self._sockets: dict[socket.AddressFamily, socket.socket] = {}
@@ -112,10 +117,10 @@ class Messenger:
         """Begin to send."""
         self._thread.start()
 
-    def tell(self, pes: Iterable[int]) -> None:
+    def notify(self, pes: Iterable[int]) -> None:
         """Have each of *pes* sent its board, as it is when it is sent."""
         with self._condition:
-            self._waiting.update(dict.fromkeys(pes))
+            self._pending.update(dict.fromkeys(pes))
             self._condition.notify()
 
     def close(self) -> None:
@@ -131,22 +136,22 @@ class Messenger:
     def _run(self) -> None:
         while True:
             with self._condition:
-                while not self._waiting and not self._closing.is_set():
+                while not self._pending and not self._closing.is_set():
                     self._condition.wait()
                 if self._closing.is_set():
                     return
-                pes, self._waiting = self._waiting, {}
+                pes, self._pending = self._pending, {}
             for pe in pes:
                 if self._closing.is_set():
                     return
                 self._send(pe)
 
     def _send(self, pe: int) -> None:
-        body = self._boards.of(pe)
+        body = self._notifications.encode_all(pe)
         if body is None:
             return
         try:
-            family, address = self._addresses.of(pe, self._clock())
+            family, address = self._addresses.resolve(pe, self._clock())
             if family not in self._sockets:
                 self._sockets[family] = socket.socket(family, socket.SOCK_DGRAM)
                 self._sockets[family].setblocking(False)
@@ -154,5 +159,5 @@ class Messenger:
             self.sent += 1
         except (OSError, UnicodeError) as error:
             self.failed += 1
-            self._addresses.forget(pe)
+            self._addresses.invalidate(pe)
             _log.info("notification not sent", pe=pe, error=str(error))

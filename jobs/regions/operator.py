@@ -13,24 +13,24 @@ import structlog
 
 from jobs.regions import resources as regions_resources
 from jobs.regions.api import Rest, metrics
-from jobs.regions.health_watch import Surroundings
-from jobs.regions.metrics import Gauges
-from jobs.regions.notifier import Addresses, Boards, Messenger
-from jobs.regions.queue import Gone, Inbox, Listed, Seen
-from jobs.regions.reconciler import Consumer
-from jobs.regions.resources import Conflict, Resource, Resources, Started, read
-from jobs.runtime.http_limits import Web
-from jobs.runtime.signals import Ending
+from jobs.regions.health_watch import HealthWatch
+from jobs.regions.metrics import OperatorMetrics
+from jobs.regions.notifier import AddressResolver, NotificationStore, Notifier
+from jobs.regions.queue import RegionChanged, RegionDeleted, RegionsListed, WorkQueue
+from jobs.regions.reconciler import Reconciler
+from jobs.regions.resources import Conflict, JobResources, OperatorResource, RegionResource, parse_region_resource
+from jobs.runtime.http_limits import ServerThread
+from jobs.runtime.signals import ShutdownEvent
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from pipeline.clients.watch import Watcher
-from pipeline.errors import BadInput, Temporary
-from pipeline.objects.wire import name_of
+from pipeline.errors import BadInput, TemporaryError
+from pipeline.objects.wire import object_name
 
 _log_told = structlog.get_logger(__name__)
 
 
-class Told(NamedTuple):
+class OperatorArgs(NamedTuple):
     """The number of regions, the uid of the job and the job's generation; None and "" where nothing was said.
 
     A Deployment that was made of the resource says so in variables; where they differ it is not of that resource.
@@ -40,7 +40,7 @@ class Told(NamedTuple):
     job_id: str = ""
     generation: int | None = None
 
-    def check(self, started: Started, name: str) -> None:
+    def check(self, started: OperatorResource, name: str) -> None:
         """Raise `BadInput` where the resource *name* is that of another job, or has other regions.
 
         Another generation alone is only logged: it may differ in nothing that an operator does.
@@ -58,18 +58,18 @@ class Told(NamedTuple):
 
 
 #: An operator that a person starts is told nothing.
-NOTHING = Told()
+NO_ARGS = OperatorArgs()
 
 
 _log = structlog.get_logger(__name__)
 
 #: Pauses between tries to read the job's resource at the start, in seconds: doubled from the first to the last.
-_PAUSES = (0.2, 10.0)
+_BACKOFF_RANGE_S = (0.2, 10.0)
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
-    """What an operator is told: *address* is the template of a PE's host (`jobs.regions.notifier.Addresses`)."""
+class OperatorOptions:
+    """What an operator is told: *address* is the template of a PE's host (`jobs.regions.notifier.AddressResolver`)."""
 
     job: str
     namespace: str
@@ -80,7 +80,7 @@ class Options:
     notify_port: int = 10001
     address: str = "{job}-{pe}.{namespace}"
     lease_seconds: float = 15.0
-    told: Told = NOTHING
+    args: OperatorArgs = NO_ARGS
 
 
 @dataclass(slots=True)
@@ -88,8 +88,8 @@ class Operator:
     """Runs until `stop`; `run` returns whether it ended because it was asked to."""
 
     client: KubernetesClient
-    options: Options
-    _stopped: Ending = field(default_factory=Ending)
+    options: OperatorOptions
+    _stopped: ShutdownEvent = field(default_factory=ShutdownEvent)
     #: The ports that are listened on, once they are: REST and metrics.
     ports: tuple[int, int] = (0, 0)
     listening: threading.Event = field(default_factory=threading.Event)
@@ -101,29 +101,31 @@ class Operator:
     def run(self) -> bool:
         """Wait for the lease, act until stopped or until the lease is lost; raises `BadInput`, `SourceError`."""
         options = self.options
-        resources = Resources(self.client, options.namespace, options.job)
+        resources = JobResources(self.client, options.namespace, options.job)
         name = regions_resources.operator_name(options.job)
         lease = Lease(
             self.client,
-            regions_resources.leases(options.namespace),
+            regions_resources.leases_path(options.namespace),
             name,
             options.identity,
             seconds=options.lease_seconds,
         )
-        if self._read(resources) is None:  # a job without one is said at once, and not when the lease is free
+        if (
+            self._read_operator_resource(resources) is None
+        ):  # a job without one is said at once, and not when the lease is free
             return True
         if not lease.acquire(self._stopped.is_set):
             lease.release()
             return True
         try:
-            started = self._mark(resources)
-            return True if started is None else self._act(resources, started, lease)
+            started = self._mark_started(resources)
+            return True if started is None else self._lead(resources, started, lease)
         finally:
             lease.release()
 
-    def _mark(self, resources: Resources) -> Started | None:
+    def _mark_started(self, resources: JobResources) -> OperatorResource | None:
         """Note that an operator runs, before anything else happens; return what was noted before."""
-        while (started := self._read(resources)) is not None:
+        while (started := self._read_operator_resource(resources)) is not None:
             if started.has_started:
                 return started
             try:
@@ -131,11 +133,11 @@ class Operator:
                 return started
             except Conflict:
                 continue
-            except Temporary as error:
-                self._pause(error, 0)
+            except TemporaryError as error:
+                self._back_off(error, 0)
         return None
 
-    def _read(self, resources: Resources) -> Started | None:
+    def _read_operator_resource(self, resources: JobResources) -> OperatorResource | None:
         """Read the job's own resource, for as long as it takes; None where `stop` came first.
 
         Raises `Permanent` where the API server refuses, and `BadInput` where the resource is not the one that this
@@ -144,26 +146,26 @@ class Operator:
         tries = 0
         while not self._stopped.is_set():
             try:
-                found = resources.operator()
-                self.options.told.check(found, regions_resources.operator_name(self.options.job))
+                found = resources.read_operator()
+                self.options.args.check(found, regions_resources.operator_name(self.options.job))
                 return found
-            except Temporary as error:
-                self._pause(error, tries)
+            except TemporaryError as error:
+                self._back_off(error, tries)
                 tries += 1
         return None
 
-    def _pause(self, error: Temporary, tries: int) -> None:
+    def _back_off(self, error: TemporaryError, tries: int) -> None:
         _log.warning("operator not started yet", error=str(error))
-        pause = min(_PAUSES[1], _PAUSES[0] * 2.0 ** min(tries, 20))
-        self._stopped.wait(max(pause, min(error.delay, _PAUSES[1])))
+        pause = min(_BACKOFF_RANGE_S[1], _BACKOFF_RANGE_S[0] * 2.0 ** min(tries, 20))
+        self._stopped.wait(max(pause, min(error.delay, _BACKOFF_RANGE_S[1])))
 
-    def _act(self, resources: Resources, started: Started, lease: Lease) -> bool:
+    def _lead(self, resources: JobResources, started: OperatorResource, lease: Lease) -> bool:
         options = self.options
-        inbox, boards = Inbox(), Boards()
-        surroundings = Surroundings(options.job, inbox.recheck)
-        addresses = Addresses(options.address, options.notify_port, options.job, options.namespace)
-        messenger = Messenger(boards, addresses)
-        consumer = Consumer(
+        inbox, boards = WorkQueue(), NotificationStore()
+        surroundings = HealthWatch(options.job, inbox.put_recheck)
+        addresses = AddressResolver(options.address, options.notify_port, options.job, options.namespace)
+        messenger = Notifier(boards, addresses)
+        consumer = Reconciler(
             inbox,
             resources,
             boards,
@@ -171,10 +173,10 @@ class Operator:
             surroundings.health,
             expected=started.regions,
             restarted=started.has_started,
-            leading=lease.held,
+            is_leader=lease.is_held,
         )
-        gauges = Gauges(
-            lambda: consumer.shown,
+        gauges = OperatorMetrics(
+            lambda: consumer.observed_statuses,
             lambda: {
                 "events": consumer.handled,
                 "ignored_events": consumer.ignored,
@@ -182,12 +184,14 @@ class Operator:
                 "datagrams_failed": messenger.failed,
             },
         )
-        rest = Rest(boards.of, boards.entry, consumer.region, inbox.report)
-        with Web((rest, options.rest_port), (metrics(gauges.page), options.metrics_port), host=options.host) as web:
+        rest = Rest(boards.encode_all, boards.encode_one, consumer.region, inbox.put_event)
+        with ServerThread(
+            (rest, options.rest_port), (metrics(gauges.render), options.metrics_port), host=options.host
+        ) as web:
             self.ports = web.ports
-            watchers = _watchers(self.client, options, inbox, surroundings)
+            watchers = _create_watchers(self.client, options, inbox, surroundings)
             consuming = threading.Thread(
-                target=consumer.run, args=(lambda: self._stopped.is_set() or not lease.held(),), name="consumer"
+                target=consumer.run, args=(lambda: self._stopped.is_set() or not lease.is_held(),), name="consumer"
             )
             _log.info(
                 "operator started",
@@ -204,7 +208,7 @@ class Operator:
                 self.listening.set()
                 while consuming.is_alive() and not self._stopped.wait(0.1):
                     pass
-                lost = not lease.held()
+                lost = not lease.is_held()
             finally:
                 self._stopped.set()
                 inbox.close()
@@ -217,35 +221,40 @@ class Operator:
         return not lost
 
 
-def _watchers(
-    client: KubernetesClient, options: Options, inbox: Inbox, surroundings: Surroundings
+def _create_watchers(
+    client: KubernetesClient, options: OperatorOptions, inbox: WorkQueue, surroundings: HealthWatch
 ) -> Sequence[Watcher]:
     def warn(error: Exception) -> None:
         _log.warning("watch failed", error=str(error))
 
     def listed(raws: Sequence[msgspec.Raw]) -> None:
-        names = frozenset(name_of(raw).rpartition("/")[2] for raw in raws)
-        inbox.watched(Listed([found for raw in raws if (found := _readable(raw)) is not None], names))
+        names = frozenset(object_name(raw).rpartition("/")[2] for raw in raws)
+        inbox.put_watch_event(RegionsListed([found for raw in raws if (found := _try_parse(raw)) is not None], names))
 
     def event(kind: str, raw: msgspec.Raw) -> None:
-        found = _readable(raw)
+        found = _try_parse(raw)
         if found is not None:
-            inbox.watched(Gone(found.name) if kind == "DELETED" else Seen(found))
+            inbox.put_watch_event(RegionDeleted(found.name) if kind == "DELETED" else RegionChanged(found))
 
     kinds: tuple[tuple[str, str, Callable[..., None], Callable[..., None]], ...] = (
         (
-            regions_resources.elements(options.namespace),
-            regions_resources.elements_of(options.job),
+            regions_resources.pes_path(options.namespace),
+            regions_resources.pe_selector(options.job),
             surroundings.replace_elements,
-            surroundings.element,
+            surroundings.on_element_event,
         ),
         (
-            regions_resources.pods(options.namespace),
-            regions_resources.pods_of(options.job),
+            regions_resources.pods_path(options.namespace),
+            regions_resources.pod_selector(options.job),
             surroundings.replace_pods,
-            surroundings.pod,
+            surroundings.on_pod_event,
         ),
-        (regions_resources.regions(options.namespace), f"{regions_resources.JOB}={options.job}", listed, event),
+        (
+            regions_resources.regions_path(options.namespace),
+            f"{regions_resources.JOB_LABEL}={options.job}",
+            listed,
+            event,
+        ),
     )
     return [
         Watcher(
@@ -255,15 +264,15 @@ def _watchers(
             on_event=take,
             on_error=warn,
             label_selector=selector,
-            pauses=(0.2, 10.0),
+            backoff=(0.2, 10.0),
         )
         for path, selector, replace, take in kinds
     ]
 
 
-def _readable(raw: msgspec.Raw) -> Resource | None:
+def _try_parse(raw: msgspec.Raw) -> RegionResource | None:
     try:
-        return read(raw)
+        return parse_region_resource(raw)
     except BadInput as error:
         _log.error("region left alone", error=str(error))
         return None

@@ -10,17 +10,17 @@ from typing import Protocol
 
 import structlog
 
-from jobs.regions.resources import Conflict, Resource
+from jobs.regions.resources import Conflict, RegionResource
 from pipeline.errors import BadInput, SourceError
 from rules.regions.events import Event, Outcome
-from rules.regions.model import Region, RegionSpec, RegionStatus, restarted
+from rules.regions.model import Region, RegionSpec, RegionStatus, restart_region
 
 #: Events that wait behind a write that does not succeed, for one region; the oldest go first.
-MOST_WAITING = 10_000
+MAX_DEFERRED_EVENTS = 10_000
 
 
 @dataclass(slots=True)
-class Held:
+class RegionEntry:
     """*written* is the status that the API server accepted last, at *version*; None before the first write.
 
     *shown* is the status that the resource has at *shown_at*, as an accepted write or an event said: what the gauges
@@ -33,36 +33,36 @@ class Held:
     version: str
     region: Region
     written: RegionStatus | None
-    asked: RegionSpec
+    desired_spec: RegionSpec
     restarted: bool
-    shown: RegionStatus
-    shown_at: str
-    unwritten: Outcome | None = None
+    observed: RegionStatus
+    observed_version: str
+    pending: Outcome | None = None
     failures: int = 0
     catching_up: bool = False
-    waiting: deque[Event | None] = field(default_factory=lambda: deque(maxlen=MOST_WAITING))
+    deferred: deque[Event | None] = field(default_factory=lambda: deque(maxlen=MAX_DEFERRED_EVENTS))
 
     @property
     def index(self) -> int:
         return self.region.spec.region_index
 
-    def show(self, version: str, status: RegionStatus) -> None:
+    def observe(self, version: str, status: RegionStatus) -> None:
         """Have the gauges show *status*, unless what they show is known to be newer."""
-        if not _older(version, self.shown_at):
-            self.shown, self.shown_at = status, version
+        if not _is_older(version, self.observed_version):
+            self.observed, self.observed_version = status, version
 
-    def wait(self, event: Event | None) -> None:
+    def defer(self, event: Event | None) -> None:
         """Keep *event* for later; looks at the health in a row are one."""
-        if event is not None or not self.waiting or self.waiting[-1] is not None:
-            self.waiting.append(event)
+        if event is not None or not self.deferred or self.deferred[-1] is not None:
+            self.deferred.append(event)
 
 
-def _older(one: str, other: str) -> bool:
+def _is_older(one: str, other: str) -> bool:
     """Whether version *one* of a resource came before *other*; versions that are no numbers have no order."""
     return one.isdecimal() and other.isdecimal() and int(one) < int(other)
 
 
-def only_marks(before: RegionStatus, outcome: Outcome) -> bool:
+def changes_only_marks(before: RegionStatus, outcome: Outcome) -> bool:
     """Whether a PE was marked and nothing else happened."""
     after = outcome.region.status
     return (
@@ -76,83 +76,83 @@ def only_marks(before: RegionStatus, outcome: Outcome) -> bool:
 _log = structlog.get_logger(__name__)
 
 #: Times that a write is tried at once where others change the resource meanwhile.
-_TRIES = 5
+_MAX_CONFLICT_ATTEMPTS = 5
 
 
-class Writing(Protocol):
-    """What is needed of `jobs.regions.resources.Resources`."""
+class RegionApi(Protocol):
+    """What is needed of `jobs.regions.resources.JobResources`."""
 
-    def region(self, name: str) -> Resource: ...
+    def read_region(self, name: str) -> RegionResource: ...
 
-    def write(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str: ...
+    def write_status(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str: ...
 
 
-class Wrote(Enum):
+class WriteResult(Enum):
     """What became of a write."""
 
     ACCEPTED = "accepted"
-    LATER = "later"
+    RETRY = "later"
     GONE = "gone"
 
 
-class Ledger:
+class RegionStatusWriter:
     """Writes what a region has *unwritten*."""
 
-    def __init__(self, resources: Writing) -> None:
+    def __init__(self, resources: RegionApi) -> None:
         self._resources = resources
 
-    def write(self, held: Held) -> Wrote:
+    def write(self, held: RegionEntry) -> WriteResult:
         """Write once, and again only where the refusal itself says how.
 
         LATER leaves everything as it is, with one failure more. Where others changed the dynamic part, *unwritten*
         is replaced by what a controller does that starts again: nobody here knows what was told meanwhile.
         """
-        for _ in range(_TRIES):
-            outcome = held.unwritten
+        for _ in range(_MAX_CONFLICT_ATTEMPTS):
+            outcome = held.pending
             assert outcome is not None
             try:
-                held.version = self._resources.write(
+                held.version = self._resources.write_status(
                     held.name, held.version, outcome.region.spec, outcome.region.status
                 )
             except Conflict as conflict:
-                wrote = self._compared(held, outcome, conflict)
+                wrote = self._resolve_conflict(held, outcome, conflict)
                 if wrote is None:
                     continue
                 return wrote
             except SourceError as error:
-                return self._refused(held, error)
+                return self._handle_error(held, error)
             held.failures = 0
-            held.show(held.version, outcome.region.status)
-            return Wrote.ACCEPTED
-        return self._later(held, "others change it all the time")
+            held.observe(held.version, outcome.region.status)
+            return WriteResult.ACCEPTED
+        return self._retry_later(held, "others change it all the time")
 
-    def _compared(self, held: Held, outcome: Outcome, conflict: SourceError) -> Wrote | None:
+    def _resolve_conflict(self, held: RegionEntry, outcome: Outcome, conflict: SourceError) -> WriteResult | None:
         """Look at what the resource is now; None where the write is to be tried again."""
         try:
-            current = self._resources.region(held.name)
+            current = self._resources.read_region(held.name)
         except SourceError as error:
-            return self._refused(held, error)
+            return self._handle_error(held, error)
         except BadInput as error:
-            return self._later(held, f"{conflict}; {error}")
+            return self._retry_later(held, f"{conflict}; {error}")
         held.version = current.version
         status = current.region.status
-        held.show(current.version, status)
+        held.observe(current.version, status)
         if status == outcome.region.status:  # our own write, whose answer was lost
-            return Wrote.ACCEPTED
-        if status != held.written and (held.written is not None or current.run_before):
+            return WriteResult.ACCEPTED
+        if status != held.written and (held.written is not None or current.has_status):
             _log.warning("region was changed by others: taken up as after a restart", region=held.index)
-            region = restarted(current.region)
+            region = restart_region(current.region)
             held.restarted, held.written = True, status
-            held.unwritten = Outcome(region, clear_board=True)
-            held.wait(None)
+            held.pending = Outcome(region, clear_notifications=True)
+            held.defer(None)
         return None
 
-    def _refused(self, held: Held, error: SourceError) -> Wrote:
+    def _handle_error(self, held: RegionEntry, error: SourceError) -> WriteResult:
         if error.reason == "status_404":
-            return Wrote.GONE
-        return self._later(held, str(error))
+            return WriteResult.GONE
+        return self._retry_later(held, str(error))
 
-    def _later(self, held: Held, why: str) -> Wrote:
+    def _retry_later(self, held: RegionEntry, why: str) -> WriteResult:
         held.failures += 1
         _log.warning("region not written yet", region=held.index, error=why)
-        return Wrote.LATER
+        return WriteResult.RETRY

@@ -18,70 +18,77 @@ import structlog
 from pipeline.errors import ColocationError
 from rules.framework.advice import Advice
 from rules.registry import RULES
-from rules.runner import Asked, Calls, Cause
+from rules.runner import RuleCalls, RuleResults, SkipCause
 
 #: Told of each rule that was left out, and why.
-Told = Callable[[str, Cause], None]
+OnRuleSkipped = Callable[[str, SkipCause], None]
 #: A pod under admission waits no longer for its rules, a person does (seconds).
-ADMISSION: Final = 0.25
-PATIENCE: Final = 10.0
+ADMISSION_DEADLINE_S: Final = 0.25
+INTERACTIVE_DEADLINE_S: Final = 10.0
 #: So many rules may be at work beside each other, those that missed their deadline and run on included.
-_BESIDE: Final = 64
-_FIRST: Final = frozenset(name for name, (ground, _) in RULES.items() if ground in ("fact", "stated"))
+_MAX_THREADS: Final = 64
+_MANDATORY_RULES: Final = frozenset(name for name, (ground, _) in RULES.items() if ground in ("fact", "stated"))
 _log = structlog.get_logger(__name__)
 
 
-class InTurn:
+class SequentialRunner:
     """Asks the rules one after the other; once *seconds* have passed, those that are not needed are left out."""
 
-    def __init__(self, told: Told, seconds: float = ADMISSION, clock: Callable[[], float] = time.monotonic) -> None:
-        self._told = told
+    def __init__(
+        self,
+        on_skipped: OnRuleSkipped,
+        seconds: float = ADMISSION_DEADLINE_S,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._on_skipped = on_skipped
         self._seconds = seconds
         self._clock = clock
 
-    def __call__(self, calls: Calls) -> Asked:
+    def __call__(self, calls: RuleCalls) -> RuleResults:
         """Ask *calls*; an error in a rule that is not needed costs only this rule."""
         until = self._clock() + self._seconds
         found: dict[str, Advice] = {}
-        left: dict[str, Cause] = {}
+        left: dict[str, SkipCause] = {}
         for name, call in calls.items():
-            if name in _FIRST:
+            if name in _MANDATORY_RULES:
                 found[name] = call()
             elif self._clock() >= until:
                 left[name] = "deadline"
-                self._told(name, "deadline")
+                self._on_skipped(name, "deadline")
             else:
                 try:
                     found[name] = call()
                 except Exception as error:
                     left[name] = "error"
-                    _failed(name, error, self._told)
-        return Asked(found, left)
+                    _report_error(name, error, self._on_skipped)
+        return RuleResults(found, left)
 
 
-class Beside:
+class ThreadedRunner:
     """Asks each rule in a thread of its own; one that takes longer than *seconds* is left out, and ends by itself."""
 
-    def __init__(self, told: Told = lambda name, cause: None, seconds: float = PATIENCE) -> None:
-        self._told = told
+    def __init__(
+        self, on_skipped: OnRuleSkipped = lambda name, cause: None, seconds: float = INTERACTIVE_DEADLINE_S
+    ) -> None:
+        self._on_skipped = on_skipped
         self._seconds = seconds
-        self._room = BoundedSemaphore(_BESIDE)
+        self._slots = BoundedSemaphore(_MAX_THREADS)
 
-    def __call__(self, calls: Calls) -> Asked:
+    def __call__(self, calls: RuleCalls) -> RuleResults:
         """Ask *calls*; raises what a rule says of a bad input, any other error costs only that rule."""
         until = time.monotonic() + self._seconds
         answers: SimpleQueue[tuple[str, Advice | Exception]] = SimpleQueue()
         for name, call in calls.items():
-            if self._room.acquire(timeout=max(until - time.monotonic(), 0.0)):
-                Thread(target=self._work, args=(name, call, answers), name=f"rule {name}", daemon=True).start()
+            if self._slots.acquire(timeout=max(until - time.monotonic(), 0.0)):
+                Thread(target=self._run_rule, args=(name, call, answers), name=f"rule {name}", daemon=True).start()
         got: dict[str, Advice | Exception] = {}
         with suppress(Empty):
             while len(got) < len(calls):
                 name, answer = answers.get(timeout=max(until - time.monotonic(), 0.0))
                 got[name] = answer
-        return self._sorted(calls, got)
+        return self._collect(calls, got)
 
-    def _work(
+    def _run_rule(
         self, name: str, call: Callable[[], Advice], answers: "SimpleQueue[tuple[str, Advice | Exception]]"
     ) -> None:
         try:
@@ -89,26 +96,26 @@ class Beside:
         except Exception as error:
             answers.put((name, error))
         finally:
-            self._room.release()
+            self._slots.release()
 
-    def _sorted(self, calls: Calls, got: dict[str, Advice | Exception]) -> Asked:
+    def _collect(self, calls: RuleCalls, got: dict[str, Advice | Exception]) -> RuleResults:
         found: dict[str, Advice] = {}
-        left: dict[str, Cause] = {}
+        left: dict[str, SkipCause] = {}
         for name in calls:
             answer = got.get(name)
             if answer is None:
                 left[name] = "deadline"
-                self._told(name, "deadline")
+                self._on_skipped(name, "deadline")
             elif isinstance(answer, ColocationError):
                 raise answer
             elif isinstance(answer, Exception):
                 left[name] = "error"
-                _failed(name, answer, self._told)
+                _report_error(name, answer, self._on_skipped)
             else:
                 found[name] = answer
-        return Asked(found, left)
+        return RuleResults(found, left)
 
 
-def _failed(name: str, error: Exception, told: Told) -> None:
+def _report_error(name: str, error: Exception, told: OnRuleSkipped) -> None:
     told(name, "error")
     _log.error("rule left out after an error", rule=name, error=f"{type(error).__name__}: {error}")

@@ -23,17 +23,17 @@ from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 from pipeline.errors import BadInput
 
 #: Bytes of a request's head, and headers of one: more than any API server sends.
-HEAD: Final = 64 * 1024
-_HEADERS: Final = 1000
-_LARGE: Final = f"the head of a request may have {HEAD} bytes"
-_MANY: Final = f"a request may have {_HEADERS} headers"
+MAX_HEADER_BYTES: Final = 64 * 1024
+_MAX_HEADER_COUNT: Final = 1000
+_LARGE: Final = f"the head of a request may have {MAX_HEADER_BYTES} bytes"
+_MANY: Final = f"a request may have {_MAX_HEADER_COUNT} headers"
 #: Bytes of a whole request; applications bound their bodies themselves, and read what they refused no longer.
-WHOLE: Final = 16 * 1024 * 1024
+MAX_REQUEST_BYTES: Final = 16 * 1024 * 1024
 #: Seconds for which a client that was refused may still send, so that it reads the refusal and no reset.
-_LINGER: Final = 2.0
+_LINGER_S: Final = 2.0
 
 
-class Bounded(HttpToolsProtocol):
+class BoundedProtocol(HttpToolsProtocol):
     """One connection, whose requests have bounds; what came with the first piece of one is not counted.
 
     Of a request that comes in one piece of less than a head may have, as reviews do, headers are counted alone. What
@@ -52,7 +52,7 @@ class Bounded(HttpToolsProtocol):
         """Read what came, and look at a request that is not there yet."""
         if self._refused:
             return
-        self._long = len(data) > HEAD or self.coming is not None
+        self._long = len(data) > MAX_HEADER_BYTES or self.coming is not None
         HttpToolsProtocol.data_received(self, data)
         if self.coming is not None:
             self.unfinished(len(data))
@@ -64,9 +64,9 @@ class Bounded(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         """Refuse a head that is beyond the bounds, and hand on any other."""
-        if len(self.headers) > _HEADERS:
+        if len(self.headers) > _MAX_HEADER_COUNT:
             self.refuse(431, _MANY)
-        elif self._long and self._headed() > HEAD:
+        elif self._long and self._headed() > MAX_HEADER_BYTES:
             self.refuse(431, _LARGE)
         else:
             HttpToolsProtocol.on_headers_complete(self)
@@ -90,11 +90,11 @@ class Bounded(HttpToolsProtocol):
         else:
             self._taken += size
         if self.headed:
-            if self._taken > WHOLE:
-                self.refuse(413, f"a request may have {WHOLE} bytes")
-        elif self._taken > HEAD:
+            if self._taken > MAX_REQUEST_BYTES:
+                self.refuse(413, f"a request may have {MAX_REQUEST_BYTES} bytes")
+        elif self._taken > MAX_HEADER_BYTES:
             self.refuse(431, _LARGE)
-        if self.headers is not None and len(self.headers) > _HEADERS:  # others may come behind a body
+        if self.headers is not None and len(self.headers) > _MAX_HEADER_COUNT:  # others may come behind a body
             self.refuse(431, _MANY)
 
     @property
@@ -117,7 +117,7 @@ class Bounded(HttpToolsProtocol):
         if self._refused or self.transport.is_closing():
             return
         self._refused = True
-        self._closing = self.loop.call_later(_LINGER, self.transport.close)
+        self._closing = self.loop.call_later(_LINGER_S, self.transport.close)
         cycle = self.cycle
         if cycle is not None and cycle.response_complete and cycle.scope is self.scope and self.coming is not None:
             self.flow.resume_reading()  # it has its answer, and its sender does not stop
@@ -138,29 +138,29 @@ class Bounded(HttpToolsProtocol):
 
 
 #: The API server limits its own requests to 3 MiB.
-LIMIT = 8 * 1024 * 1024
+MAX_BODY_BYTES = 8 * 1024 * 1024
 #: In ``scope["state"]`` where the headers announce more than `LIMIT`.
-DECLARED: Final = "declared"
+OVERSIZED_BODY_KEY: Final = "declared"
 
 
-class TooLarge(ValueError):
+class BodyTooLarge(ValueError):
     """The body is longer than `LIMIT`."""
 
 
-async def read(scope: Scope, receive: Receive, limit: int = LIMIT) -> bytes:
+async def read_body(scope: Scope, receive: Receive, limit: int = MAX_BODY_BYTES) -> bytes:
     """Read the whole body; raises `TooLarge`, before it comes where that was announced.
 
     A client that went away leaves an empty body.
     """
-    if DECLARED in scope.get("state", ()):
-        raise TooLarge(f"the body is longer than {limit} bytes")
+    if OVERSIZED_BODY_KEY in scope.get("state", ()):
+        raise BodyTooLarge(f"the body is longer than {limit} bytes")
     message = await receive()
     if message["type"] != "http.request":
         return b""
     body: bytes = message.get("body", b"")
     if not message.get("more_body"):
         if len(body) > limit:
-            raise TooLarge(f"the body is longer than {limit} bytes")
+            raise BodyTooLarge(f"the body is longer than {limit} bytes")
         return body
     parts = [body]
     size = len(body)
@@ -171,16 +171,16 @@ async def read(scope: Scope, receive: Receive, limit: int = LIMIT) -> bytes:
         parts.append(message.get("body", b""))
         size += len(parts[-1])
         if size > limit:
-            raise TooLarge(f"the body is longer than {limit} bytes")
+            raise BodyTooLarge(f"the body is longer than {limit} bytes")
     return b"".join(parts)
 
 
 #: Seconds from the first byte of a request, or from the connection, to the last of its body: an API server waits for
 #: an answer no longer than that (https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#timeouts).
-ARRIVAL: Final = 30.0
+REQUEST_TIMEOUT_S: Final = 30.0
 
 
-class Protocol(Bounded):
+class ServerProtocol(BoundedProtocol):
     """HTTP/1.1 that tells the application (``scope["state"]``) whether the client showed a verified certificate, when
     a request arrived (`time.perf_counter`), and that more was announced than any body may have.
 
@@ -197,7 +197,7 @@ class Protocol(Bounded):
         tls = transport.get_extra_info("ssl_object")
         self.app_state = {**self.app_state, "client_certificate": bool(tls is not None and tls.getpeercert())}
         self.coming = perf_counter()
-        self._looking = self.loop.call_later(ARRIVAL, self._look)
+        self._looking = self.loop.call_later(REQUEST_TIMEOUT_S, self._look)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Look no more."""
@@ -216,24 +216,24 @@ class Protocol(Bounded):
         if self._told is not self.headers and self.headed:
             self._told = self.headers
             for name, value in self.headers:
-                if name == b"content-length" and int(value) > LIMIT:
-                    self.scope["state"][DECLARED] = int(value)
+                if name == b"content-length" and int(value) > MAX_BODY_BYTES:
+                    self.scope["state"][OVERSIZED_BODY_KEY] = int(value)
 
     def _look(self) -> None:
         waited = 0.0
         if self.coming is not None and not self.flow.read_paused:
             waited = perf_counter() - self.coming
-            if waited >= ARRIVAL:
-                self.refuse(408, f"the request did not arrive within {ARRIVAL:.0f} s")
+            if waited >= REQUEST_TIMEOUT_S:
+                self.refuse(408, f"the request did not arrive within {REQUEST_TIMEOUT_S:.0f} s")
                 return
-        self._looking = self.loop.call_later(ARRIVAL - waited, self._look)
+        self._looking = self.loop.call_later(REQUEST_TIMEOUT_S - waited, self._look)
 
 
 #: Seconds from the first byte of a request, or from the connection, until all of its answer is taken.
-PATIENCE = 10.0
+OPERATOR_TIMEOUT_S = 10.0
 
 
-class Prompt(Bounded):
+class OperatorProtocol(BoundedProtocol):
     """One connection, which is broken off where a request takes longer than `PATIENCE`: head, body or answer.
 
     Between two requests a connection may rest for as long as the server keeps it alive.
@@ -271,7 +271,7 @@ class Prompt(Bounded):
 
     def _begin(self) -> None:
         self._end()
-        self._limit = self.loop.call_later(PATIENCE, self._over)
+        self._limit = self.loop.call_later(OPERATOR_TIMEOUT_S, self._over)
 
     def _end(self) -> None:
         if self._limit is not None:
@@ -283,7 +283,7 @@ class Prompt(Bounded):
             self.transport.abort()
 
 
-class Web:
+class ServerThread:
     """Serves several applications, each on its port, in one thread; port 0 lets the system choose."""
 
     def __init__(self, *served: tuple[object, int], host: str) -> None:
@@ -301,7 +301,7 @@ class Web:
                     ws="none",
                     lifespan="off",
                     interface="asgi3",
-                    http=Prompt,
+                    http=OperatorProtocol,
                     log_config=None,
                     access_log=False,
                     proxy_headers=False,
@@ -319,7 +319,7 @@ class Web:
         first, second = (each.getsockname()[1] for each in self._sockets)
         return first, second
 
-    def __enter__(self) -> "Web":
+    def __enter__(self) -> "ServerThread":
         self._thread.start()
         while self._thread.is_alive() and not all(server.started for server in self._servers):
             time.sleep(0.005)

@@ -7,7 +7,7 @@ from typing import Any
 
 from pipeline.errors import BadInput
 from pipeline.objects import yaml_io
-from pipeline.records import TEMPLATES
+from pipeline.records import POD_TEMPLATE_PATHS
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,44 +21,44 @@ class Manifest:
     pod: Mapping[str, Any]
 
 
-def pods(file: Path, text: str | None = None) -> Iterator[Manifest]:
+def read_manifests(file: Path, text: str | None = None) -> Iterator[Manifest]:
     """Yield every pod that *file* (or *text*, for its name alone) speaks of, lists and workloads opened.
 
     An AdmissionReview is opened too. A template without metadata gets its workload's name, a DaemonSet's an owner of
     that kind, so that it is treated as its pods will be. Raises `BadInput` naming the file and what is wrong with it.
     """
-    for document in yaml_io.read(file) if text is None else yaml_io.parse(file, text):
-        yield from _opened(file, document)
+    for document in yaml_io.read_documents(file) if text is None else yaml_io.parse_documents(file, text):
+        yield from _extract_pods(file, document)
 
 
-def _opened(file: Path, document: object) -> Iterator[Manifest]:
+def _extract_pods(file: Path, document: object) -> Iterator[Manifest]:
     if not isinstance(document, Mapping):
         raise BadInput(f"{file}: a {type(document).__name__} where a Kubernetes object should be")
     kind = document.get("kind")
     if isinstance(document.get("items"), list) and (kind is None or str(kind).endswith("List")):
         for item in document["items"]:
-            yield from _opened(file, item)
+            yield from _extract_pods(file, item)
         return
     spec, request = document.get("spec"), document.get("request")
     if kind is None and isinstance(spec, Mapping) and isinstance(spec.get("containers"), list):
         kind = "Pod"  # the items of a list, as the API server gives them, do not say their kind
     if kind == "AdmissionReview" and isinstance(request, Mapping):
-        yield from _opened(file, request.get("object"))
+        yield from _extract_pods(file, request.get("object"))
     elif kind == "Pod":
-        yield _manifest(file, document, "Pod", (), document)
-    elif kind in TEMPLATES:
+        yield _build_manifest(file, document, "Pod", (), document)
+    elif kind in POD_TEMPLATE_PATHS:
         template: object = document
-        for step in TEMPLATES[str(kind)]:
+        for step in POD_TEMPLATE_PATHS[str(kind)]:
             template = template.get(step) if isinstance(template, Mapping) else None
         if not isinstance(template, Mapping):
-            raise BadInput(f"{file}: {kind} without {'.'.join(TEMPLATES[str(kind)])}")
-        yield _manifest(file, document, str(kind), TEMPLATES[str(kind)], template)
+            raise BadInput(f"{file}: {kind} without {'.'.join(POD_TEMPLATE_PATHS[str(kind)])}")
+        yield _build_manifest(file, document, str(kind), POD_TEMPLATE_PATHS[str(kind)], template)
     else:
         said = "no kind" if kind is None else f"kind {str(kind)[:60]!r}"
         raise BadInput(f"{file}: {said}: neither a Pod nor a workload with a pod template")
 
 
-def _manifest(
+def _build_manifest(
     file: Path, document: Mapping[str, Any], kind: str, path: tuple[str, ...], pod: Mapping[str, Any]
 ) -> Manifest:
     outer, inner = document.get("metadata") or {}, pod.get("metadata") or {}

@@ -14,20 +14,20 @@ _log = structlog.get_logger(__name__)
 
 #: How much such a thread gives way to those that answer: on Linux each thread has a nice value of its own. One that
 #: wakes up on a core where another of equal weight runs may wait for the end of its slice, three milliseconds.
-_GIVES_WAY: Final = 5
+_NICE_INCREMENT: Final = 5
 
 
-class Periodic:
+class PeriodicTask:
     """Calls *work* every *seconds* in a thread of its own, and once more at `close` where *finally_* says so.
 
     The thread gives way to others of its process.
     """
 
-    def __init__(self, name: str, seconds: float, work: Callable[[], object], *, finally_: bool = False) -> None:
+    def __init__(self, name: str, seconds: float, work: Callable[[], object], *, run_on_close: bool = False) -> None:
         self._name = name
         self._seconds = seconds
         self._work = work
-        self._finally = finally_
+        self._run_on_close = run_on_close
         self._wake = threading.Event()
         self._closing = False
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -49,25 +49,25 @@ class Periodic:
 
     def _run(self) -> None:
         if sys.platform == "linux":
-            os.nice(_GIVES_WAY)
+            os.nice(_NICE_INCREMENT)
         while not self._closing:
-            self._once()
+            self._run_once()
             self._wake.wait(self._seconds)
             self._wake.clear()
-        if self._finally:
-            self._once()
+        if self._run_on_close:
+            self._run_once()
 
-    def _once(self) -> None:
+    def _run_once(self) -> None:
         try:
             self._work()
         except Exception as error:
             _log.error("background work failed", work=self._name, error=f"{type(error).__name__}: {error}")
 
 
-Signature = tuple[tuple[int, int, int] | None, ...]
+FileSignature = tuple[tuple[int, int, int] | None, ...]
 
 
-def signature(paths: Iterable[Path | None]) -> Signature:
+def file_signature(paths: Iterable[Path | None]) -> FileSignature:
     """Return what changes when a file is replaced or rewritten: inode, time and size; None for a missing one.
 
     Symbolic links are followed, since Kubernetes swaps a link when it renews a mounted secret.

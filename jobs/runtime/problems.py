@@ -22,14 +22,14 @@ from structlog.contextvars import bind_contextvars, get_contextvars
 
 from pipeline.errors import BadInput
 
-HEADER: Final = "X-Request-Id"
-_NAME: Final = HEADER.lower().encode()
+REQUEST_ID_HEADER: Final = "X-Request-Id"
+_NAME: Final = REQUEST_ID_HEADER.lower().encode()
 #: What may stand in a log and a header as it is; longer or other ids are not taken over.
 _WELL_FORMED: Final = re.compile(rb"[A-Za-z0-9][A-Za-z0-9._:/+=-]{0,127}")
 _WEBHOOK: Final = "/mutate"
 
 
-class RequestIds:
+class RequestIdMiddleware:
     """ASGI middleware that gives each request its id; each request is a task, whose context ends with it."""
 
     def __init__(self, app: ASGIApp) -> None:
@@ -52,18 +52,18 @@ class RequestIds:
         await self._app(scope, receive, told)
 
 
-def request_id() -> str | None:
+def current_request_id() -> str | None:
     """Return the id of the request that is being answered; None for the webhook's."""
     return get_contextvars().get("request_id")
 
 
-def current() -> dict[str, str]:
+def request_id_headers() -> dict[str, str]:
     """Return the header of the request that is being answered, for answers made outside of the middleware."""
-    found = request_id()
-    return {HEADER: found} if found else {}
+    found = current_request_id()
+    return {REQUEST_ID_HEADER: found} if found else {}
 
 
-MEDIA_TYPE = "application/problem+json"
+PROBLEM_MEDIA_TYPE = "application/problem+json"
 #: So much of a path is told.
 _LONGEST = 200
 _log = structlog.get_logger(__name__)
@@ -79,14 +79,14 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
     instance: str = ""
 
 
-def problem(status: int, detail: str = "", headers: Mapping[str, str] | None = None) -> Response:
+def problem_response(status: int, detail: str = "", headers: Mapping[str, str] | None = None) -> Response:
     """Return the response for *status*, with one line of *detail*."""
     try:
         title = HTTPStatus(status).phrase
     except ValueError:
         title = "Error"
     body = msgspec.json.encode(Problem(title, status, detail))
-    return Response(body, status, dict(headers or {}), MEDIA_TYPE)
+    return Response(body, status, dict(headers or {}), PROBLEM_MEDIA_TYPE)
 
 
 async def _http(request: Request, error: Exception) -> Response:
@@ -94,13 +94,13 @@ async def _http(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     path = request.url.path[:_LONGEST]
     if error.status_code == HTTPStatus.NOT_FOUND:
-        return problem(404, f"{path}: no such path; GET /openapi.json lists those there are")
+        return problem_response(404, f"{path}: no such path; GET /openapi.json lists those there are")
     if error.status_code == HTTPStatus.METHOD_NOT_ALLOWED:
         methods = ", ".join(_methods(request))
-        return problem(
+        return problem_response(
             405, f"{request.method} {path}: no such method of this path; there are {methods}", {"Allow": methods}
         )
-    return problem(error.status_code, error.detail, error.headers)
+    return problem_response(error.status_code, error.detail, error.headers)
 
 
 def _methods(request: Request) -> list[str]:
@@ -110,13 +110,13 @@ def _methods(request: Request) -> list[str]:
 
 
 async def _bad_input(_request: Request, error: Exception) -> Response:
-    return problem(400, str(error))
+    return problem_response(400, str(error))
 
 
 async def _internal(request: Request, error: Exception) -> Response:
     _log.error("request failed", path=request.url.path, error=f"{type(error).__name__}: {error}")
-    return problem(500, "an internal error was logged", current())
+    return problem_response(500, "an internal error was logged", request_id_headers())
 
 
 #: For `Starlette(exception_handlers=...)`.
-HANDLERS = {HTTPException: _http, BadInput: _bad_input, Exception: _internal}
+EXCEPTION_HANDLERS = {HTTPException: _http, BadInput: _bad_input, Exception: _internal}

@@ -10,10 +10,10 @@ import threading
 from collections.abc import Callable
 
 #: How long closing may take in seconds; Kubernetes kills a container 30 s after it asked.
-LIMIT = 25.0
+SHUTDOWN_TIMEOUT_S = 25.0
 
 
-def on_signals(stop: Callable[[], None], limit: float = LIMIT) -> None:
+def install_shutdown_handlers(stop: Callable[[], None], timeout: float = SHUTDOWN_TIMEOUT_S) -> None:
     """Call *stop* at SIGTERM, SIGINT and SIGHUP, in the main thread, from which this is called too.
 
     A process that has not ended *limit* seconds after the first of them prints where each of its threads is, on
@@ -28,13 +28,13 @@ def on_signals(stop: Callable[[], None], limit: float = LIMIT) -> None:
         if not limited:  # asked again, it has no longer
             limited = True
             with contextlib.suppress(RuntimeError, OSError, ValueError):
-                faulthandler.dump_traceback_later(limit, exit=True)
+                faulthandler.dump_traceback_later(timeout, exit=True)
 
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, asked)
 
 
-def orderly(work: Callable[[], int]) -> int:
+def run_and_exit_cleanly(work: Callable[[], int]) -> int:
     """Return the exit code that *work* returns; where it left threads behind, end the process with it.
 
     A thread that is inside of DuckDB or Arrow when the interpreter is taken down aborts the process: what was not
@@ -49,7 +49,7 @@ def orderly(work: Callable[[], int]) -> int:
     return code
 
 
-class Ending:
+class ShutdownEvent:
     """An event that a signal handler may set.
 
     `threading.Event` is not one: its `set` takes a lock that `wait` holds for moments, and a handler that interrupts

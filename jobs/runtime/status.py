@@ -12,7 +12,7 @@ import msgspec
 import pyarrow as pa
 
 #: The file's name in the directory that the supervisor shares with the serving processes.
-FILE = "supervisor.json"
+STATUS_FILE = "supervisor.json"
 
 
 class JobStatus(msgspec.Struct):
@@ -106,14 +106,14 @@ class Status(msgspec.Struct):
 _decoder = msgspec.json.Decoder(Status)
 
 
-def write(status: Status, path: Path) -> None:
+def write_status(status: Status, path: Path) -> None:
     """Write *status* aside and rename it to *path*."""
     aside = path.with_name(f".{path.name}.{os.getpid()}")
     aside.write_bytes(msgspec.json.encode(status))
     aside.replace(path)
 
 
-def read(path: Path | None) -> Status | None:
+def read_status(path: Path | None) -> Status | None:
     """Read the status; None where there is no supervisor or its file is of another version."""
     if path is None:
         return None
@@ -123,18 +123,18 @@ def read(path: Path | None) -> Status | None:
         return None
 
 
-def from_table(table: pa.Table) -> list[SourceHealth]:
+def health_from_table(table: pa.Table) -> list[SourceHealth]:
     """Read table ``health`` of a snapshot or of the store."""
     return [
         SourceHealth(
             row["cluster"],
             row["source"],
-            _epoch(row["last_success"]),
-            _epoch(row["last_attempt"]),
+            _epoch_seconds(row["last_success"]),
+            _epoch_seconds(row["last_attempt"]),
             row["outcome"] or "",
             row["reason"] or "",
             row["refused"] or 0,
-            _epoch(row["watermark"]),
+            _epoch_seconds(row["watermark"]),
             row["rows_total"] or 0,
             row["errors_total"] or 0,
         )
@@ -142,7 +142,7 @@ def from_table(table: pa.Table) -> list[SourceHealth]:
     ]
 
 
-def newest(*reports: Iterable[SourceHealth]) -> list[SourceHealth]:
+def merge_health(*reports: Iterable[SourceHealth]) -> list[SourceHealth]:
     """For each cluster and source the report with the latest attempt."""
     best: dict[tuple[str, str], SourceHealth] = {}
     for report in reports:
@@ -153,5 +153,5 @@ def newest(*reports: Iterable[SourceHealth]) -> list[SourceHealth]:
     return [best[key] for key in sorted(best)]
 
 
-def _epoch(value: datetime | None) -> float | None:
+def _epoch_seconds(value: datetime | None) -> float | None:
     return value.timestamp() if value is not None else None

@@ -7,13 +7,13 @@ from typing import Any
 import structlog
 
 from jobs.config import ServeSettings
-from jobs.runtime.periodic import Signature, signature
+from jobs.runtime.periodic import FileSignature, file_signature
 from pipeline.errors import BadInput
 
 _log = structlog.get_logger(__name__)
 
 
-def _context(cert: Path, key: Path, client_ca: Path | None) -> ssl.SSLContext:
+def _load_context(cert: Path, key: Path, client_ca: Path | None) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["http/1.1"])
@@ -34,34 +34,36 @@ class ReloadingContext(ssl.SSLContext):
 
     _files: tuple[Path, Path, Path | None]
     _current: ssl.SSLContext
-    _seen: Signature
+    _signature: FileSignature
 
     @classmethod
-    def of(cls, cert: Path, key: Path, client_ca: Path | None) -> "ReloadingContext":
+    def from_files(cls, cert: Path, key: Path, client_ca: Path | None) -> "ReloadingContext":
         """Load the files; raises `BadInput` naming them where they cannot be used."""
         self = cls(ssl.PROTOCOL_TLS_SERVER)
         self._files = (cert, key, client_ca)
-        self._seen = signature(self._files)
+        self._signature = file_signature(self._files)
         try:
-            self._current = _context(*self._files)
+            self._current = _load_context(*self._files)
         except (OSError, ssl.SSLError) as error:
-            raise BadInput(f"serve.tls_cert, serve.tls_key, serve.client_ca: {self._named()}: {error}") from None
+            raise BadInput(f"serve.tls_cert, serve.tls_key, serve.client_ca: {self._file_names()}: {error}") from None
         return self
 
-    def _named(self) -> str:
+    def _file_names(self) -> str:
         return ", ".join(str(file) for file in self._files if file is not None)
 
     def refresh(self) -> bool:
         """Load the files again if they changed; returns whether a new context is in use."""
-        seen = signature(self._files)
-        if seen == self._seen:
+        seen = file_signature(self._files)
+        if seen == self._signature:
             return False
         try:
-            self._current = _context(*self._files)
+            self._current = _load_context(*self._files)
         except (OSError, ssl.SSLError) as error:
-            _log.warning("TLS files cannot be used yet, the former ones stay", files=self._named(), error=str(error))
+            _log.warning(
+                "TLS files cannot be used yet, the former ones stay", files=self._file_names(), error=str(error)
+            )
             return False
-        self._seen = seen
+        self._signature = seen
         _log.info("TLS files loaded again")
         return True
 
@@ -70,8 +72,8 @@ class ReloadingContext(ssl.SSLContext):
         return self._current.wrap_bio(*args, **kwargs)
 
 
-def context_of(serve: ServeSettings) -> ReloadingContext | None:
+def create_tls_context(serve: ServeSettings) -> ReloadingContext | None:
     """Return the TLS context, None where the server speaks plain HTTP; raises as `ReloadingContext.of`."""
     if serve.tls_cert is None or serve.tls_key is None:
         return None
-    return ReloadingContext.of(serve.tls_cert, serve.tls_key, serve.client_ca)
+    return ReloadingContext.from_files(serve.tls_cert, serve.tls_key, serve.client_ca)

@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.trace import Span, Tracer
 
-Value = str | bool | int | float
+AttributeValue = str | bool | int | float
 #: Adds attributes to a span that has begun.
-Tell = Callable[[Mapping[str, Value]], None]
+SetAttributes = Callable[[Mapping[str, AttributeValue]], None]
 
-_PATH: Final = "/v1/traces"
+_TRACES_PATH: Final = "/v1/traces"
 _provider: "TracerProvider | None" = None
 
 
-def check(settings: TraceSettings) -> None:
+def check_settings(settings: TraceSettings) -> None:
     """Raise `BadInput` where traces are asked for that cannot be made."""
     if settings.endpoint is None:
         return
@@ -41,16 +41,16 @@ def check(settings: TraceSettings) -> None:
         raise BadInput(f"trace.ca_file: {settings.ca_file}: no such file")
 
 
-def url(endpoint: str) -> str:
+def traces_url(endpoint: str) -> str:
     """Return where the traces for *endpoint* are posted to."""
-    return endpoint.rstrip("/") + _PATH
+    return endpoint.rstrip("/") + _TRACES_PATH
 
 
-def connect(settings: TraceSettings) -> "httpx.Client":
+def create_client(settings: TraceSettings) -> "httpx.Client":
     """Connect as spans are sent, to look whether they are taken; raises `BadInput` as `check` does."""
     import httpx
 
-    check(settings)
+    check_settings(settings)
     try:
         verify = True if settings.ca_file is None else ssl.create_default_context(cafile=settings.ca_file)
     except OSError:
@@ -58,7 +58,7 @@ def connect(settings: TraceSettings) -> "httpx.Client":
     return httpx.Client(headers=_headers(settings), verify=verify, timeout=settings.timeout.total_seconds())
 
 
-def probe(at: str) -> "Callable[[httpx.Client], AbstractContextManager[httpx.Response]]":
+def probe_request(at: str) -> "Callable[[httpx.Client], AbstractContextManager[httpx.Response]]":
     """Return what posts a batch of no spans to *at*: as protocol buffers that is no bytes."""
     kind = {"Content-Type": "application/x-protobuf"}
     return lambda client: client.stream("POST", at, content=b"", headers=kind)
@@ -72,7 +72,7 @@ def start(settings: TraceSettings, part: str) -> None:
     """Trace this process as *part* of the product, where *settings* ask for it; raises `BadInput` where they cannot
     be met."""
     global _provider
-    check(settings)
+    check_settings(settings)
     if settings.endpoint is None or _provider is not None:
         return
     from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
@@ -82,7 +82,7 @@ def start(settings: TraceSettings, part: str) -> None:
     from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
 
     exporter = OTLPSpanExporter(
-        endpoint=url(settings.endpoint),
+        endpoint=traces_url(settings.endpoint),
         headers=_headers(settings),
         certificate_file=None if settings.ca_file is None else str(settings.ca_file),
         timeout=settings.timeout.total_seconds(),
@@ -103,7 +103,7 @@ def close() -> None:
 
 
 @contextmanager
-def during(settings: TraceSettings, part: str) -> Iterator[None]:
+def session(settings: TraceSettings, part: str) -> Iterator[None]:
     """Trace what runs inside as `start` does, and send it all before going on."""
     start(settings, part)
     try:
@@ -112,15 +112,15 @@ def during(settings: TraceSettings, part: str) -> Iterator[None]:
         close()
 
 
-def tracer() -> "Tracer | None":
+def get_tracer() -> "Tracer | None":
     """Return what makes spans, None where nothing is traced."""
     return None if _provider is None else _provider.get_tracer("colocation-advisor", _version())
 
 
 @contextmanager
-def span(name: str, attributes: Mapping[str, Value]) -> Iterator[Tell]:
+def span(name: str, attributes: Mapping[str, AttributeValue]) -> Iterator[SetAttributes]:
     """Trace what runs inside; what is raised there is told by its class alone."""
-    held = tracer()
+    held = get_tracer()
     if held is None:
         yield lambda more: None
         return
@@ -130,18 +130,18 @@ def span(name: str, attributes: Mapping[str, Value]) -> Iterator[Tell]:
         try:
             yield lambda more: running.set_attributes(dict(more))
         except BaseException as error:
-            failed(running, type(error).__name__)
+            mark_failed(running, type(error).__name__)
             raise
 
 
-def past(name: str, seconds: float, attributes: Mapping[str, Value]) -> None:
+def record_finished_span(name: str, seconds: float, attributes: Mapping[str, AttributeValue]) -> None:
     """Trace what took *seconds* and has just ended."""
-    if (held := tracer()) is not None:
+    if (held := get_tracer()) is not None:
         now = time.time_ns()
         held.start_span(name, start_time=now - int(seconds * 1e9), attributes=attributes).end(now)
 
 
-def failed(running: "Span", kind: str) -> None:
+def mark_failed(running: "Span", kind: str) -> None:
     """Mark a span as failed, by a short word."""
     from opentelemetry.trace import StatusCode
 

@@ -10,17 +10,17 @@ from pathlib import Path
 import structlog
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from jobs.runtime.periodic import signature
-from jobs.runtime.problems import problem
-from jobs.server.api.replication import PREFIX
+from jobs.runtime.periodic import file_signature
+from jobs.runtime.problems import problem_response
+from jobs.server.api.replication import REPLICATION_PREFIX
 from pipeline.errors import BadInput
 
 #: Paths that the kubelet probes without credentials, and the page, which asks a person for the token.
-OPEN = frozenset({"/healthz", "/readyz", "/"})
-_OPEN_BELOW = "/page/"
+PUBLIC_PATHS = frozenset({"/healthz", "/readyz", "/"})
+_STATIC_PREFIX = "/page/"
 
 #: Paths that the API server and the scheduler call; they send a client certificate and no token.
-BY_CERTIFICATE = ("/mutate", "/extender/")
+CERTIFICATE_PATHS = ("/mutate", "/extender/")
 
 _log = structlog.get_logger(__name__)
 
@@ -31,7 +31,7 @@ class Token:
     def __init__(self, value: str | None, file: Path | None, name: str = "serve.token") -> None:
         """Take the token of setting *name*; raises `BadInput` naming the file where it holds none."""
         self._file = file
-        self._seen = signature([file])
+        self._signature = file_signature([file])
         self._value = value.encode() if value else None
         if file is not None:
             try:
@@ -47,20 +47,20 @@ class Token:
         return value
 
     @property
-    def asked_for(self) -> bool:
+    def is_configured(self) -> bool:
         """Whether there is a token at all."""
         return self._value is not None
 
     def refresh(self) -> None:
         """Read the file again if it changed; an unreadable or empty one leaves the former token in force."""
-        if self._file is None or (seen := signature([self._file])) == self._seen:
+        if self._file is None or (seen := file_signature([self._file])) == self._signature:
             return
         try:
             self._value = self._read(self._file)
         except (OSError, ValueError) as error:
             _log.warning("token file cannot be used, the former token stays", file=str(self._file), error=str(error))
             return
-        self._seen = seen
+        self._signature = seen
 
     def matches(self, header: bytes) -> bool:
         """Compare an Authorization header in constant time."""
@@ -70,7 +70,7 @@ class Token:
         )
 
 
-class Auth:
+class AuthMiddleware:
     """ASGI middleware that turns away who may not ask with 401.
 
     With a token everything but health and the page's files asks for it; with a client CA the paths of
@@ -89,7 +89,7 @@ class Auth:
         open_admission: bool = False,
     ) -> None:
         self._app = app
-        self._open = OPEN | {"/mutate"} if open_admission else OPEN
+        self._open = PUBLIC_PATHS | {"/mutate"} if open_admission else PUBLIC_PATHS
         self._token = token
         self._replicas = replicas
         self._client_ca = client_ca
@@ -101,23 +101,27 @@ class Auth:
             await self._app(scope, receive, send)
             return
         self._refused()
-        challenge = {"WWW-Authenticate": "Bearer"} if self._token.asked_for else {}
-        await problem(401, "a bearer token or client certificate is needed", challenge)(scope, receive, send)
+        challenge = {"WWW-Authenticate": "Bearer"} if self._token.is_configured else {}
+        await problem_response(401, "a bearer token or client certificate is needed", challenge)(scope, receive, send)
 
     def _allowed(self, scope: Scope) -> bool:
         path = scope["path"]
-        if self._replicas.asked_for and path.startswith(PREFIX):
-            return _shown(scope, self._replicas) or _shown(scope, self._token)
-        if path in self._open or path.startswith(_OPEN_BELOW) or not (self._token.asked_for or self._client_ca):
+        if self._replicas.is_configured and path.startswith(REPLICATION_PREFIX):
+            return _has_token(scope, self._replicas) or _has_token(scope, self._token)
+        if (
+            path in self._open
+            or path.startswith(_STATIC_PREFIX)
+            or not (self._token.is_configured or self._client_ca)
+        ):
             return True
         if (
             self._client_ca
             and scope.get("state", {}).get("client_certificate")
-            and (not self._token.asked_for or path.startswith(BY_CERTIFICATE))
+            and (not self._token.is_configured or path.startswith(CERTIFICATE_PATHS))
         ):
             return True
-        return _shown(scope, self._token)
+        return _has_token(scope, self._token)
 
 
-def _shown(scope: Scope, token: Token) -> bool:
+def _has_token(scope: Scope, token: Token) -> bool:
     return any(name == b"authorization" and token.matches(value) for name, value in scope["headers"])

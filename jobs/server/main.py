@@ -18,36 +18,36 @@ import uvicorn
 from pydantic import SecretStr
 
 from featurestore.snapshot import Snapshot
-from featurestore.store.control import Control
-from jobs.config import ClusterSettings, KubernetesSettings, Settings, load, wiring
-from jobs.disks.cache import LiveDisks
-from jobs.disks.controller import Controller, Running
-from jobs.disks.extender import Reserving
-from jobs.disks.planner import DiskDesk
+from featurestore.store.control import ControlStore
+from jobs.config import ClusterSettings, KubernetesSettings, Settings, load_settings, wiring
+from jobs.disks.cache import DiskCache
+from jobs.disks.controller import ControllerRunner, ReservationController
+from jobs.disks.extender import ReservingPlanner
+from jobs.disks.planner import DiskPlanner
 from jobs.explain import explain
 from jobs.hosts.api import HostJobs
-from jobs.hpa.store import Intents, Watched
+from jobs.hpa.store import IntentStore, IntentWatcher
 from jobs.metrics import counters
-from jobs.metrics.exposition import Metrics
+from jobs.metrics.exposition import MetricsExporter
 from jobs.runtime import logs, tracing
-from jobs.runtime.http_limits import Protocol
-from jobs.runtime.periodic import Periodic
+from jobs.runtime.http_limits import ServerProtocol
+from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status import WatchStatus
-from jobs.runtime.tls import context_of
-from jobs.server.acceptor import Connections, Server
+from jobs.runtime.tls import create_tls_context
+from jobs.server.acceptor import BalancingServer, ConnectionCounts
 from jobs.server.api.replication import Replication
 from jobs.server.app import Parts, create_app
 from jobs.server.auth import Token
 from jobs.server.state import loader
-from jobs.server.state.assumed_pods import Others, Reservations
-from jobs.server.state.cluster_cache import Live
-from jobs.server.state.loader import State
-from jobs.server.state.views import Views
+from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
+from jobs.server.state.cluster_cache import ClusterCache
+from jobs.server.state.loader import StateLoader
+from jobs.server.state.views import ViewUpdater
 from jobs.server.webhook import decision_log, memory
-from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.ahead import Ahead
-from jobs.server.webhook.cache import Spent
-from jobs.server.webhook.decision_log import Spool
+from jobs.server.webhook.cache import CpuTimer
+from jobs.server.webhook.decision_log import DecisionQueue
 from jobs.server.webhook.renewing import Renewing
 from jobs.server.webhook.retiring import Retiring
 from jobs.server.webhook.unwritten import Unwritten
@@ -61,60 +61,62 @@ from rules.view.view import View
 _log_reached = structlog.get_logger(__name__)
 
 
-def live(settings: Settings, cluster: str, others: Others) -> Live | None:
+def watch_cluster(settings: Settings, cluster: str, others: PendingPodTracker) -> ClusterCache | None:
     """Watch the admitted cluster where there is a way to reach it."""
-    found = _reached(settings, cluster)
+    found = _connect(settings, cluster)
     if found is None:
         return None
     kubernetes, client = found
-    return Live(
+    return ClusterCache(
         client,
         annotations=others.annotations,
-        node=lambda raw: objects.node(
+        node=lambda raw: objects.parse_node(
             raw, bandwidth_label=kubernetes.bandwidth_label, disk_label=kubernetes.disk_label
         ),
         on_pod=others,
     )
 
 
-def live_disks(settings: Settings, cluster: str) -> LiveDisks | None:
+def watch_disks(settings: Settings, cluster: str) -> DiskCache | None:
     """Watch the disks of the admitted cluster where the settings ask for it."""
-    found = _reached(settings, cluster) if settings.disks.live else None
-    return None if found is None else LiveDisks(found[1], cluster)
+    found = _connect(settings, cluster) if settings.disks.live else None
+    return None if found is None else DiskCache(found[1], cluster)
 
 
-def controller(settings: Settings, disks: LiveDisks) -> Running:
+def create_disk_controller(settings: Settings, disks: DiskCache) -> ControllerRunner:
     """Settle reservations from the live *disks*, in one process at a time."""
     path = f"/apis/coordination.k8s.io/v1/namespaces/{settings.disks.namespace}/leases"
     lease = Lease(disks.client, path, "colocation-disks", f"{socket.gethostname()}-{os.getpid()}")
-    return Running(
-        Controller(
+    return ControllerRunner(
+        ReservationController(
             disks.client,
-            lambda: disks.layout,
+            lambda: disks.inventory,
             sequential=settings.disks.sequential,
             symmetric=settings.disks.symmetric,
-            acts=lease.held,
+            is_leader=lease.is_held,
         ),
         lease,
     )
 
 
-def _reached(settings: Settings, cluster: str) -> tuple[KubernetesSettings, KubernetesClient] | None:
+def _connect(settings: Settings, cluster: str) -> tuple[KubernetesSettings, KubernetesClient] | None:
     """Return the admitted cluster's client, None where there is no way to reach it."""
     of: ClusterSettings | None = next((each for each in settings.clusters if each.name == cluster), None)
     if of is None or of.kubernetes is None:
         return None
     try:
-        return of.kubernetes, wiring.kubernetes(of.kubernetes)
+        return of.kubernetes, wiring.connect_kubernetes(of.kubernetes)
     except ColocationError as error:
         _log_reached.error("the live cluster cannot be watched, the snapshot alone answers", error=str(error))
         return None
 
 
-def watches(cluster: str, watching: Mapping[str, Live | LiveDisks | None], now: float) -> list[WatchStatus]:
+def watch_statuses(
+    cluster: str, watching: Mapping[str, ClusterCache | DiskCache | None], now: float
+) -> list[WatchStatus]:
     """Return how the watches of *cluster* are at *now*, by what they are for."""
     return [
-        WatchStatus(cluster, resource, None if age is None else now - age, live.lists[resource], use=use)
+        WatchStatus(cluster, resource, None if age is None else now - age, live.list_counts[resource], use=use)
         for use, live in watching.items()
         if live is not None
         for resource, age in live.staleness().items()
@@ -137,7 +139,7 @@ _AHEAD = 0.25
 _FIRST_SNAPSHOT = 20.0
 
 
-class Process:
+class Worker:
     """Everything of one serving process; `start` and `close` its threads, `run` the server."""
 
     def __init__(
@@ -147,30 +149,32 @@ class Process:
         unwritten = unwritten or Unwritten()
         memory.modest()
         serve = settings.serve
-        served = wiring.Served.by(settings)
+        served = wiring.ServedCluster.from_settings(settings)
         cluster = served.name
-        policy = wiring.policy(settings, cluster)
-        self._tls = context_of(serve)
-        self._connections = Connections(directory, slot, serve.workers)
+        policy = wiring.build_policy(settings, cluster)
+        self._tls = create_tls_context(serve)
+        self._connections = ConnectionCounts(directory, slot, serve.workers)
         patience = time.monotonic() + _FIRST_SNAPSHOT if settings.replica.writer is not None else 0.0
-        token = Token(_revealed(serve.token), serve.token_file)
-        replicas = Token(_revealed(serve.replica_token), serve.replica_token_file, "serve.replica_token")
-        tally = counters.read(directory / f"serving-{slot}.json") if directory is not None else counters.Tally()
-        self.reservations = Reservations()
-        others = Others(
-            self.reservations, policy, lambda pod: self.state.current.view.learned.owners.function_of(pod)
+        token = Token(_secret_value(serve.token), serve.token_file)
+        replicas = Token(_secret_value(serve.replica_token), serve.replica_token_file, "serve.replica_token")
+        tally = (
+            counters.read(directory / f"serving-{slot}.json") if directory is not None else counters.ServerCounters()
         )
-        self.live = live(settings, cluster, others)
-        spent = Spent()
-        kubernetes = partial(wiring.kubernetes_of, settings, cluster)
-        self.hosts = HostJobs(Control(settings.store.control), cluster, settings.hosts, kubernetes)
+        self.reservations = AssumedPods()
+        others = PendingPodTracker(
+            self.reservations, policy, lambda pod: self.state.current.view.snapshot.owners.function_of(pod)
+        )
+        self.live = watch_cluster(settings, cluster, others)
+        spent = CpuTimer()
+        kubernetes = partial(wiring.connect_cluster, settings, cluster)
+        self.hosts = HostJobs(ControlStore(settings.store.control), cluster, settings.hosts, kubernetes)
         retiring = Retiring()
         self.ahead = Ahead(retiring.answers, workers=serve.workers)
-        views = Views(served, policy, self.reservations, lambda: self.live)
-        self.state: State[View] = State(
+        views = ViewUpdater(served, policy, self.reservations, lambda: self.live)
+        self.state: StateLoader[View] = StateLoader(
             settings.store.snapshot,
             cluster,
-            self.hosts.around(views, served),
+            self.hosts.wrap_view_builder(views, served),
             self._changes,
             lambda: self.reservations.changes,
             lambda: spent.seconds,
@@ -178,43 +182,45 @@ class Process:
             served=served,
             directory=directory,
         )
-        self.metrics = Metrics(tally, directory, slot, serve.metrics_pairs)
-        self.metrics.loads = partial(loader.loads, self.state)
-        self.state.on_swap(self.metrics.seen)
-        if not served.named:
-            self.state.on_swap(partial(_unnamed, served))
-        disks = self.disks = live_disks(settings, cluster)
+        self.metrics = MetricsExporter(tally, directory, slot, serve.metrics_pairs)
+        self.metrics.loads = partial(loader.get_load_stats, self.state)
+        self.state.on_reload(self.metrics.update_snapshot)
+        if not served.explicit:
+            self.state.on_reload(partial(_warn_if_no_cluster_selected, served))
+        disks = self.disks = watch_disks(settings, cluster)
         watching = {"answers": self.live, "disks": disks}
-        self.metrics.watches = lambda: watches(cluster, watching, time.time())
-        self._reservations: Running | None = None
-        reserving: Reserving | None = None
+        self.metrics.watches = lambda: watch_statuses(cluster, watching, time.time())
+        self._reservations: ControllerRunner | None = None
+        reserving: ReservingPlanner | None = None
         if disks is not None:
-            self.state.on_swap(disks.seen)
+            self.state.on_reload(disks.on_snapshot)
             if settings.disks.reserve:
-                reserving = Reserving(disks.client, disks.layout_for, symmetric=settings.disks.symmetric)
-                self._reservations = controller(settings, disks)
-        kept = decision_log.History(settings)
+                reserving = ReservingPlanner(disks.client, disks.inventory_for, symmetric=settings.disks.symmetric)
+                self._reservations = create_disk_controller(settings, disks)
+        kept = decision_log.DecisionLog(settings)
         self._history = kept
         if lost := unwritten.inherit():
-            tally.lost(lost)
+            tally.record_dropped(lost)
             _log.warning("decisions of a process that was killed are not recorded", at_most=lost)
-        self.spool = Spool(kept.keep, tally.lost, unwritten=unwritten)
-        self._housekeeping = Periodic("housekeeping", _HOUSEKEEPING, self._keep_house(token, replicas), finally_=True)
+        self.spool = DecisionQueue(kept.append, tally.record_dropped, unwritten=unwritten)
+        self._housekeeping = PeriodicTask(
+            "housekeeping", _HOUSEKEEPING, self._keep_house(token, replicas), run_on_close=True
+        )
         warming = Warming(lambda: self.state.current.view, policy)
-        self._jobs = Periodic("stream jobs", _HOUSEKEEPING, self.hosts.refresh)
-        self._warming = Periodic("warming", _HOUSEKEEPING, warming.work)
-        self._retiring = Periodic("retiring", _HOUSEKEEPING, retiring.work)
-        self.intents = Watched(settings.store.control, lambda: self.state.cluster)
+        self._jobs = PeriodicTask("stream jobs", _HOUSEKEEPING, self.hosts.refresh)
+        self._warming = PeriodicTask("warming", _HOUSEKEEPING, warming.work)
+        self._retiring = PeriodicTask("retiring", _HOUSEKEEPING, retiring.work)
+        self.intents = IntentWatcher(settings.store.control, lambda: self.state.cluster)
         deadline = settings.advice.deadline.total_seconds()
-        disk_desk = DiskDesk(settings.disks, served, lambda: self.state.current.snapshot, disks)
+        disk_desk = DiskPlanner(settings.disks, served, lambda: self.state.current.snapshot, disks)
         if disks is None:
-            self.state.on_swap(disk_desk.seen)
-        desk = Desk(
+            self.state.on_reload(disk_desk.on_snapshot)
+        desk = Advisor(
             self.state,
             policy,
             self.reservations,
             spent,
-            tally.without,
+            tally.record_skipped_rule,
             deadline,
             lambda: self.intents.current,
             volumes=disk_desk.volumes if disks is not None else None,
@@ -223,8 +229,8 @@ class Process:
             ahead=self.ahead,
             served=served,
         )
-        self._renewing = Periodic("renewing", _RENEWING, desk.renew)
-        self._ahead = Periodic("ahead", _AHEAD, desk.prepare_ahead)
+        self._renewing = PeriodicTask("renewing", _RENEWING, desk.renew)
+        self._ahead = PeriodicTask("ahead", _AHEAD, desk.prepare_ahead)
         self.app = create_app(
             Parts(
                 snapshot=lambda: self.state.current.snapshot,
@@ -233,16 +239,16 @@ class Process:
                 keep=self.spool,
                 recent=lambda: self.spool.recent,
                 history=kept.read,
-                stored=kept.one,
-                explain=partial(explain, settings, patience=decision_log.PATIENCE),
+                stored=kept.get,
+                explain=partial(explain, settings, patience=decision_log.STORE_TIMEOUT),
                 stale_after=settings.advice.stale_after,
-                configured=wiring.configured(settings),
-                ready=partial(loader.ready, self.state, self.live, patience),
+                configured=wiring.configured_clusters(settings),
+                ready=partial(loader.get_readiness, self.state, self.live, patience),
                 metrics=self.metrics,
                 tally=tally,
-                intents=Intents(Control(settings.store.control), self.intents.wake),
+                intents=IntentStore(ControlStore(settings.store.control), self.intents.wake),
                 reserving=reserving,
-                company=desk.company if settings.disks.interference else None,
+                company=desk.interference_scores if settings.disks.interference else None,
                 disks=disk_desk,
                 hosts=self.hosts,
                 replication=Replication(settings.store),
@@ -255,7 +261,19 @@ class Process:
         )
 
     @property
-    def _threads(self) -> tuple[State[View] | Periodic | Live | LiveDisks | Running | Watched | Spool | None, ...]:
+    def _threads(
+        self,
+    ) -> tuple[
+        StateLoader[View]
+        | PeriodicTask
+        | ClusterCache
+        | DiskCache
+        | ControllerRunner
+        | IntentWatcher
+        | DecisionQueue
+        | None,
+        ...,
+    ]:
         """What runs beside the server; what writes last is closed last."""
         watching = (self._reservations, self._jobs, self.intents, self.disks, self.live)
         working = (self._warming, self._renewing, self._ahead, self._retiring)
@@ -274,12 +292,12 @@ class Process:
                 part.close()
         self._history.close()
 
-    def server(self) -> uvicorn.Server:
+    def create_server(self) -> uvicorn.Server:
         """Make the server; its connections come from a socket that is handed to `run`."""
         tls = self._tls
         config = uvicorn.Config(
             self.app,
-            http=Protocol,
+            http=ServerProtocol,
             ws="none",
             lifespan="off",
             interface="asgi3",
@@ -291,7 +309,7 @@ class Process:
             timeout_keep_alive=75,
             ssl_context_factory=(lambda _config, _default: tls) if tls is not None else None,
         )
-        return Server(config, self._connections)
+        return BalancingServer(config, self._connections)
 
     def _retired(self, retiring: Retiring) -> Callable[[View, View], None]:
         def retire(former: View, view: View) -> None:
@@ -314,14 +332,14 @@ class Process:
         return work
 
 
-def _unnamed(served: wiring.Served, snapshot: Snapshot) -> None:
+def _warn_if_no_cluster_selected(served: wiring.ServedCluster, snapshot: Snapshot) -> None:
     """Say that pods are advised of a cluster of which nothing is known, where one of several was meant."""
-    if served.among(snapshot.clusters) is None:
+    if served.resolve(snapshot.clusters) is None:
         known = ", ".join(snapshot.clusters)
         _log.warning("pods are advised from nothing: set serve.cluster to a cluster that is known", known=known)
 
 
-def _revealed(secret: SecretStr | None) -> str | None:
+def _secret_value(secret: SecretStr | None) -> str | None:
     return None if secret is None else secret.get_secret_value()
 
 
@@ -330,7 +348,7 @@ def run(
 ) -> None:
     """Serve until told to end."""
     tracing.start(settings.trace, "serve")
-    process = Process(settings, directory, slot, unwritten)
+    process = Worker(settings, directory, slot, unwritten)
     # The server raises the signal that ended it once more when it is done: there is still something to close.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -338,7 +356,7 @@ def run(
     sys.setswitchinterval(_SWITCH)
     process.start()
     try:
-        process.server().run(sockets=[sock])
+        process.create_server().run(sockets=[sock])
     finally:
         process.close()
         tracing.close()
@@ -355,7 +373,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = parser.parse_args(arguments)
     logs.configure()
     try:
-        settings = load(given.config)
+        settings = load_settings(given.config)
         logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
         unwritten = Unwritten(given.unwritten, given.slot)
         run(settings, socket.socket(fileno=given.descriptor), given.directory, given.slot, unwritten)

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
-from jobs.runtime.problems import MEDIA_TYPE, Problem
-from jobs.server.api.tables import FORMATS, LEAST, WORDS
+from jobs.runtime.problems import PROBLEM_MEDIA_TYPE, Problem
+from jobs.server.api.tables import ENUM_PARAMETERS, FORMATS, MINIMUM_PARAMETERS
 from jobs.server.operation import Operation
 
 #: Parameters that `jobs.service.tables.count` reads.
@@ -21,21 +21,21 @@ def _schema(parameter: str) -> dict[str, Any]:
     """Return the schema of a query parameter, which is of one kind wherever it stands."""
     if parameter in _COUNTS:
         return {"type": "integer", "minimum": 0}
-    if parameter in LEAST:
-        lowest, highest = LEAST[parameter]
+    if parameter in MINIMUM_PARAMETERS:
+        lowest, highest = MINIMUM_PARAMETERS[parameter]
         return {"type": "number", "minimum": lowest} | ({} if math.isinf(highest) else {"maximum": highest})
-    words = FORMATS if parameter == "format" else WORDS.get(parameter)
+    words = FORMATS if parameter == "format" else ENUM_PARAMETERS.get(parameter)
     return {"type": "string"} if words is None else {"type": "string", "enum": words}
 
 
-def document(routes: Iterable[Operation], version: str) -> dict[str, Any]:
+def openapi_document(routes: Iterable[Operation], version: str) -> dict[str, Any]:
     """Return an OpenAPI 3.1 document of *routes*."""
     routes = tuple(routes)
     types: list[Any] = [Problem]
     types.extend(each for route in routes for each in (*route.bodies, route.answer) if each is not None)
     schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     found = dict(zip((repr(each) for each in types), schemas, strict=True))
-    problem = {"description": "A problem document", "content": {MEDIA_TYPE: {"schema": found[repr(Problem)]}}}
+    problem = {"description": "A problem document", "content": {PROBLEM_MEDIA_TYPE: {"schema": found[repr(Problem)]}}}
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         answer = found[repr(route.answer)] if route.answer is not None else {}

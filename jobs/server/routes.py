@@ -6,28 +6,30 @@ from jobs.disks.api import DISKS
 from jobs.hosts.api import HostConstraints, HostConstraintsRequest, ReleasedJob
 from jobs.hpa.api import INTENTS
 from jobs.server.api.replication import REPLICATION
-from jobs.server.api.tables import KNOWN, WORDS, Page
+from jobs.server.api.tables import ENUM_PARAMETERS, TABLE_SPECS, Page
 from jobs.server.api.ui_data import PAGE
 from jobs.server.bodies import Readiness, RecommendationRequest
 from jobs.server.operation import Operation
-from jobs.server.webhook.review import AdmissionAnswer, AdmissionReview
+from jobs.server.webhook.review import AdmissionReview, AdmissionReviewResponse
 
 _PAGING = {"format": "json (default) or csv", "limit": "rows at most", "offset": "rows to leave out"}
 
 
 def _words(parameter: str) -> str:
-    return f": one of {', '.join(WORDS[parameter])}" if parameter in WORDS else ""
+    return f": one of {', '.join(ENUM_PARAMETERS[parameter])}" if parameter in ENUM_PARAMETERS else ""
 
 
 def _known(name: str) -> Operation:
-    known = KNOWN[name]
+    known = TABLE_SPECS[name]
     parameters = {name: f"only rows whose {column} is this{_words(name)}" for name, column in known.filters.items()}
-    parameters |= {name: f"only rows whose {column} is at least this" for name, column in known.least.items()}
+    parameters |= {
+        name: f"only rows whose {column} is at least this" for name, column in known.minimum_filters.items()
+    }
     return Operation("GET", f"/v1/{name}", name, known.summary, answer=Page, parameters={**parameters, **_PAGING})
 
 
 ROUTES: tuple[Operation, ...] = (
-    Operation("POST", "/mutate", "mutate", "Admission webhook for pods", (AdmissionReview,), AdmissionAnswer),
+    Operation("POST", "/mutate", "mutate", "Admission webhook for pods", (AdmissionReview,), AdmissionReviewResponse),
     Operation(
         "POST",
         "/v1/recommendations",

@@ -22,8 +22,8 @@ the first measurement the plugin scores all nodes alike.
 import numpy as np
 
 from featurestore.evaluation.replay import Floats
-from jobs.simulation.replay import Cluster, Measured
-from jobs.simulation.scenario import Bools, by_victim
+from jobs.simulation.replay import Cluster, Measurement
+from jobs.simulation.scenario import Mask, to_csr_by_victim
 
 
 class LeastLoaded:
@@ -33,24 +33,24 @@ class LeastLoaded:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def choose(self, pod: int, fits: Bools, at: float, /) -> int:
-        return self._cluster.best(fits, *self._cluster.crowding(pod))
+    def choose(self, pod: int, fits: Mask, at: float, /) -> int:
+        return self._cluster.choose_cheapest(fits, *self._cluster.allocation_costs(pod))
 
-    def came(self, pod: int, node: int, /) -> None:
+    def on_pod_added(self, pod: int, node: int, /) -> None:
         """Nothing is remembered."""
 
-    def went(self, pod: int, node: int, /) -> None:
+    def on_pod_removed(self, pod: int, node: int, /) -> None:
         """Nothing is remembered."""
 
-    def measured(self, now: Measured, /) -> None:
+    def on_measurement(self, now: Measurement, /) -> None:
         """Nothing is remembered."""
 
 
-class AsHappened(LeastLoaded):
+class AsRecorded(LeastLoaded):
     """The node that the pod really had, whether it seems to fit or not."""
 
-    def choose(self, pod: int, fits: Bools, at: float, /) -> int:
-        return int(self._cluster.world.pods.node[pod])
+    def choose(self, pod: int, fits: Mask, at: float, /) -> int:
+        return int(self._cluster.scenario.pods.node[pod])
 
 
 class Oracle(LeastLoaded):
@@ -58,35 +58,35 @@ class Oracle(LeastLoaded):
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
-        world, load = cluster.world, cluster.world.load
+        world, load = cluster.scenario, cluster.scenario.load
         size = len(world.functions)
         own = world.pods.function >= 0
-        life = np.minimum(world.pods.went, world.length)[own] - world.pods.came[own]
+        life = np.minimum(world.pods.deleted, world.duration)[own] - world.pods.created[own]
         lived = np.maximum(np.bincount(world.pods.function[own], life, size), 1e-9)
         self._rate = np.bincount(load.function, minlength=size) / lived
         self._busy = np.bincount(load.function, load.work, size) / lived
-        victim = np.repeat(np.arange(size), np.diff(load.first))
-        self._first, self._victim, self._caused = by_victim(load.aggressor, victim, load.slowdown, size)
+        victim = np.repeat(np.arange(size), np.diff(load.indptr))
+        self._first, self._victim, self._caused = to_csr_by_victim(load.aggressor, victim, load.slowdown, size)
 
-    def choose(self, pod: int, fits: Bools, at: float, /) -> int:
-        world, load = self._cluster.world, self._cluster.world.load
+    def choose(self, pod: int, fits: Mask, at: float, /) -> int:
+        world, load = self._cluster.scenario, self._cluster.scenario.load
         f = int(world.pods.function[pod])
         suffered, caused = np.zeros(len(fits)), np.zeros(len(fits))
-        for row in range(load.first[f], load.first[f + 1]):
+        for row in range(load.indptr[f], load.indptr[f + 1]):
             other = int(load.aggressor[row])
-            for node, pods in self._cluster.company[other].items():
+            for node, pods in self._cluster.pods_by_function[other].items():
                 suffered[node] += load.slowdown[row] * self._busy[other] * pods
         for row in range(self._first[f], self._first[f + 1]):
             other = int(self._victim[row])
-            for node, pods in self._cluster.company[other].items():
+            for node, pods in self._cluster.pods_by_function[other].items():
                 caused[node] += self._caused[row] * self._rate[other] * pods
         speed = load.speed[f, load.node_type]
         cost = speed * (self._rate[f] * (1.0 + suffered) + self._busy[f] * caused)
-        return self._cluster.best(fits, cost, *self._cluster.crowding(pod))
+        return self._cluster.choose_cheapest(fits, cost, *self._cluster.allocation_costs(pod))
 
 
 #: How much longer the mean time together has to be than the mean apart.
-THRESHOLD = 0.1
+NAIVE_THRESHOLD = 0.1
 
 
 class Predecessor(LeastLoaded):
@@ -94,15 +94,17 @@ class Predecessor(LeastLoaded):
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
-        self._apart: list[set[int]] = [set() for _ in cluster.world.functions]
-        for victim, aggressor in cluster.world.naive.tolist():
-            self._apart[victim].add(aggressor)
-            self._apart[aggressor].add(victim)
+        self._conflicts: list[set[int]] = [set() for _ in cluster.scenario.functions]
+        for victim, aggressor in cluster.scenario.naive_pairs.tolist():
+            self._conflicts[victim].add(aggressor)
+            self._conflicts[aggressor].add(victim)
 
-    def choose(self, pod: int, fits: Bools, at: float, /) -> int:
-        company = self._cluster.company
+    def choose(self, pod: int, fits: Mask, at: float, /) -> int:
+        company = self._cluster.pods_by_function
         taken = [
-            node for other in self._apart[int(self._cluster.world.pods.function[pod])] for node in company[other]
+            node
+            for other in self._conflicts[int(self._cluster.scenario.pods.function[pod])]
+            for node in company[other]
         ]
         allowed = fits.copy()
         allowed[np.array(taken, np.int64)] = False
@@ -112,7 +114,7 @@ class Predecessor(LeastLoaded):
 MARGIN, SENSITIVITY = 1.0, 1.0
 
 
-def score(used: Floats, deviation: Floats, asked: Floats, capacity: Floats) -> Floats:
+def score_load_variation(used: Floats, deviation: Floats, asked: Floats, capacity: Floats) -> Floats:
     """Return the plugin's score (K,) of nodes by *used* and *deviation* (K, 2), for a pod that *asked* (2,)."""
     mean = np.clip((np.clip(used, 0.0, capacity) + asked) / capacity, 0.0, 1.0)
     spread = np.clip(MARGIN * (np.clip(deviation, 0.0, capacity) / capacity) ** (1.0 / SENSITIVITY), 0.0, 1.0)
@@ -125,16 +127,16 @@ class LoadVariation(LeastLoaded):
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
-        self._now: Measured | None = None
+        self._now: Measurement | None = None
 
-    def choose(self, pod: int, fits: Bools, at: float, /) -> int:
-        share, pods = self._cluster.crowding(pod)
+    def choose(self, pod: int, fits: Mask, at: float, /) -> int:
+        share, pods = self._cluster.allocation_costs(pod)
         least_allocated = np.floor(100.0 * (1.0 - share))
         risk = np.zeros(len(share))
         if self._now is not None:
-            nodes, asked = self._cluster.world.nodes, self._cluster.world.pods.requests[pod, :2]
-            risk = score(self._now.use, self._now.deviation, asked, nodes.allocatable[:, :2])
-        return self._cluster.best(fits, -(risk + least_allocated), pods)
+            nodes, asked = self._cluster.scenario.nodes, self._cluster.scenario.pods.requests[pod, :2]
+            risk = score_load_variation(self._now.usage, self._now.deviation, asked, nodes.allocatable[:, :2])
+        return self._cluster.choose_cheapest(fits, -(risk + least_allocated), pods)
 
-    def measured(self, now: Measured, /) -> None:
+    def on_measurement(self, now: Measurement, /) -> None:
         self._now = now

@@ -17,25 +17,26 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from scipy import sparse
 
-from featurestore.arrow import codes, distinct, floats, micros
-from featurestore.engines.base import Learned
+from featurestore.array_types import OPEN_END
+from featurestore.arrow import to_codes, to_floats, to_micros, unique_strings
+from featurestore.engines.base import TrainingResult
 from featurestore.engines.output_tables import HOUR
-from featurestore.evaluation.naive import naive_pairs
-from featurestore.evaluation.replay import Floats, Ints, Load, serving
-from featurestore.features.exposure import OPEN, Exposure, sweep
+from featurestore.evaluation.naive import find_naive_pairs
+from featurestore.evaluation.replay import Floats, Ints, ReplayInput, assign_round_robin
+from featurestore.features.exposure import Exposure, sweep_exposure
 from featurestore.snapshot import TABLES, Snapshot
-from jobs.simulation.baselines import THRESHOLD
-from jobs.simulation.scenario import Nodes, Pods, World, by_victim, hardware
+from jobs.simulation.baselines import NAIVE_THRESHOLD
+from jobs.simulation.scenario import Nodes, Pods, Scenario, estimate_hardware_factors, to_csr_by_victim
 from pipeline.errors import BadInput
 from pipeline.records import Window
-from pipeline.timestamps import minute
+from pipeline.timestamps import format_minute
 
 #: A pod that no list has seen is taken to be stopped when it served nothing for so long: OpenWhisk's idle timeout.
 IDLE_US = 600_000_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Runs:
+class RecordedActivations:
     """Runs (n,) on certain nodes, by start; *function* and *node* are codes, times in microseconds.
 
     *execution* in seconds, initialisation excluded; *name* is the code of the pod's name, -1 where it is not known.
@@ -50,8 +51,8 @@ class Runs:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Lives:
-    """Pods (P,): codes of *function* (-1: none) and *node*, times in microseconds (*ended* `OPEN`: not known), and
+class RecordedPods:
+    """Pods (P,): codes of *function* (-1: none) and *node*, times in microseconds (*ended* `OPEN_END`: not known), and
     *requests* (P, 2) of CPU and memory; *served* (n,) says which of them each run was of."""
 
     names: tuple[str, ...]
@@ -63,30 +64,38 @@ class Lives:
     served: Ints
 
 
-def runs(used: pa.Table, functions: pa.Array, nodes: pa.Array, names: pa.Array) -> Runs:
+def read_activations(used: pa.Table, functions: pa.Array, nodes: pa.Array, names: pa.Array) -> RecordedActivations:
     """Return the runs of *used* (`used.USE`) whose node and end are known and that took some time."""
     used = used.sort_by([("start", "ascending"), ("activation_id", "ascending")])
-    function, node = codes(used["function"], functions).astype(np.int64), codes(used["node"], nodes).astype(np.int64)
-    start, end, latency = micros(used["start"]), micros(used["end"]), floats(used["latency_ms"])
-    kept = (node >= 0) & (function >= 0) & (end != OPEN) & (end > start) & (latency > 0)
-    name = codes(used["pod"], names).astype(np.int64)
-    return Runs(function[kept], node[kept], name[kept], start[kept], end[kept], latency[kept] / 1000.0)
+    function, node = (
+        to_codes(used["function"], functions).astype(np.int64),
+        to_codes(used["node"], nodes).astype(np.int64),
+    )
+    start, end, latency = to_micros(used["start"]), to_micros(used["end"]), to_floats(used["latency_ms"])
+    kept = (node >= 0) & (function >= 0) & (end != OPEN_END) & (end > start) & (latency > 0)
+    name = to_codes(used["pod"], names).astype(np.int64)
+    return RecordedActivations(function[kept], node[kept], name[kept], start[kept], end[kept], latency[kept] / 1000.0)
 
 
 def pod_names(*tables: pa.Table) -> pa.Array:
     """Return all names of pods in the column ``pod`` of *tables*."""
-    return distinct(*(table["pod"] for table in tables))
+    return unique_strings(*(table["pod"] for table in tables))
 
 
-def lives(placements: pa.Table, run: Runs, functions: pa.Array, nodes: pa.Array, names: pa.Array) -> Lives:
+def read_pods(
+    placements: pa.Table, run: RecordedActivations, functions: pa.Array, nodes: pa.Array, names: pa.Array
+) -> RecordedPods:
     """Return the pods of *placements*, and others that *run* needs: of runs whose pod no list has seen.
 
     Of such runs one pod a name, or a function and node, is made, from the first to `IDLE_US` after the last; a longer
     pause between two ends it.
     """
-    function = codes(placements["function"], functions).astype(np.int64)
-    node, name = codes(placements["node"], nodes).astype(np.int64), codes(placements["pod"], names).astype(np.int64)
-    started, ended = micros(placements["started"]), micros(placements["ended"])
+    function = to_codes(placements["function"], functions).astype(np.int64)
+    node, name = (
+        to_codes(placements["node"], nodes).astype(np.int64),
+        to_codes(placements["pod"], names).astype(np.int64),
+    )
+    started, ended = to_micros(placements["started"]), to_micros(placements["ended"])
     width = max(len(names), len(nodes), 1)
     served = np.full(len(run.start), -1, np.int64)
     for key, own in ((run.name, name), (run.node, node)):
@@ -94,15 +103,15 @@ def lives(placements: pa.Table, run: Runs, functions: pa.Array, nodes: pa.Array,
         ours = np.where((function >= 0) & (own >= 0), function * width + own, -1)
         _, number = np.unique(np.concatenate((group, ours)), return_inverse=True)
         number = number.astype(np.int64) - int((group.min(initial=0) < 0) or (ours.min(initial=0) < 0))
-        found = serving(number[: len(group)], run.start, number[len(group) :], started, ended)
+        found = assign_round_robin(number[: len(group)], run.start, number[len(group) :], started, ended)
         served = np.where(served < 0, found, served)
-    made = _made(run, np.flatnonzero(served < 0), width)
+    made = _synthesize_pods(run, np.flatnonzero(served < 0), width)
     served[made.row] = len(function) + made.pod
     asked = np.stack(
-        [np.nan_to_num(floats(placements[column])) for column in ("cpu_request_cores", "memory_request_bytes")],
+        [np.nan_to_num(to_floats(placements[column])) for column in ("cpu_request_cores", "memory_request_bytes")],
         axis=1,
     )
-    return Lives(
+    return RecordedPods(
         names=(*placements["uid"].to_pylist(), *(f"unlisted-{number}" for number in range(len(made.function)))),
         function=np.concatenate((function, made.function)),
         node=np.concatenate((node, made.node)),
@@ -114,7 +123,7 @@ def lives(placements: pa.Table, run: Runs, functions: pa.Array, nodes: pa.Array,
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Made:
+class _SyntheticPods:
     row: Ints
     pod: Ints
     function: Ints
@@ -123,7 +132,7 @@ class _Made:
     ended: Ints
 
 
-def _made(run: Runs, rows: Ints, width: int) -> _Made:
+def _synthesize_pods(run: RecordedActivations, rows: Ints, width: int) -> _SyntheticPods:
     """Make the pods of the runs *rows*: one a name, else one a node, of each function."""
     place = np.where(run.name[rows] >= 0, run.name[rows], width + run.node[rows])
     order = np.lexsort((run.start[rows], place, run.function[rows]))
@@ -140,7 +149,7 @@ def _made(run: Runs, rows: Ints, width: int) -> _Made:
         new[1:] = (np.diff(group) != 0) | (run.start[rows][1:] > ended[:-1] + IDLE_US)
     first = np.flatnonzero(new)
     last = np.append(first[1:], len(rows))[: len(first)] - 1
-    return _Made(
+    return _SyntheticPods(
         rows,
         np.cumsum(new) - 1,
         run.function[rows][first],
@@ -155,53 +164,57 @@ _SECOND: Final = 1_000_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Part:
+class Period:
     """One window of a cluster's history: the copied *tables* of the store, and what was learned of them."""
 
     window: Window
     tables: Mapping[str, pa.Table]
-    learned: Learned
+    learned: TrainingResult
 
 
-def world(cluster: str, earlier: Part, later: Part, truth: pa.Table | None = None) -> World:
+def build_scenario(cluster: str, earlier: Period, later: Period, truth: pa.Table | None = None) -> Scenario:
     """Lay *later* out to be replayed, with what is known from *earlier*.
 
     *truth* has victim, aggressor and slowdown (fraction); None: what was learned of *later*. Raises `BadInput` where
     nothing can be replayed.
     """
-    nodes = _nodes(later)
+    nodes = _node_table(later)
     node_names = pa.array(nodes["node"].to_pylist(), pa.string())
-    functions = distinct(*(part.learned.used["function"] for part in (earlier, later)),
+    functions = unique_strings(*(part.learned.resource_usage["function"] for part in (earlier, later)),
                          *(part.tables["placements"]["function"] for part in (earlier, later)))  # fmt: skip
     names = pod_names(
-        *(table for part in (earlier, later) for table in (part.learned.used, part.tables["placements"]))
+        *(table for part in (earlier, later) for table in (part.learned.resource_usage, part.tables["placements"]))
     )
-    run, before = (runs(part.learned.used, functions, node_names, names) for part in (later, earlier))
+    run, before = (
+        read_activations(part.learned.resource_usage, functions, node_names, names) for part in (later, earlier)
+    )
     if not len(run.start):
-        since = f"{minute(later.window.since)} UTC"
+        since = f"{format_minute(later.window.since)} UTC"
         raise BadInput(f"cluster {cluster!r}: no run from {since} on has a certain node")
-    there = lives(later.tables["placements"], run, functions, node_names, names)
-    past = lives(earlier.tables["placements"], before, functions, node_names, names)
+    there = read_pods(later.tables["placements"], run, functions, node_names, names)
+    past = read_pods(earlier.tables["placements"], before, functions, node_names, names)
     size = len(functions)
-    slowdowns = by_victim(*_slowdowns(later.learned.tables["pairs"] if truth is None else truth, functions), size)
+    slowdowns = to_csr_by_victim(
+        *_expected_slowdowns(later.learned.tables["pairs"] if truth is None else truth, functions), size
+    )
     types = tuple(dict.fromkeys(nodes["node_type"].to_pylist())) or ("",)
     type_of = np.array([types.index(each) for each in nodes["node_type"].to_pylist()], np.int64)
     names_of = tuple(functions.to_pylist())
-    apart = _apart(run, slowdowns, size)
-    speed = hardware(run.function, type_of[run.node], apart, (size, len(types)))
+    apart = _baseline_durations(run, slowdowns, size)
+    speed = estimate_hardware_factors(run.function, type_of[run.node], apart, (size, len(types)))
     origin = _micros(later.window.since)
     length = (max(_micros(later.window.until), int(run.end.max())) - origin) / _SECOND
-    laid = _laid(nodes)
-    pods, kept = _pods(there, origin, length, laid)
-    cpu, memory = _appetites(later.learned.tables["functions"], functions)
-    return World(
+    laid = _build_nodes(nodes)
+    pods, kept = _build_pods(there, origin, length, laid)
+    cpu, memory = _resource_usage(later.learned.tables["functions"], functions)
+    return Scenario(
         cluster=cluster,
         since=later.window.since,
-        length=length,
+        duration=length,
         functions=names_of,
         nodes=laid,
         pods=pods,
-        load=Load(
+        load=ReplayInput(
             function=run.function,
             pod=kept[there.served],
             arrival=(run.start - origin) / _SECOND,
@@ -209,29 +222,33 @@ def world(cluster: str, earlier: Part, later: Part, truth: pa.Table | None = Non
             owner=pods.function,
             node_type=type_of,
             speed=speed,
-            first=slowdowns[0],
+            indptr=slowdowns[0],
             aggressor=slowdowns[1],
             slowdown=slowdowns[2],
             cpu=cpu,
             memory=memory,
         ),
-        known=_known(cluster, earlier, nodes, _busyness(past, before, earlier.window, functions, node_names)),
-        naive=naive_pairs(
+        snapshot=_build_snapshot(
+            cluster, earlier, nodes, _mean_concurrency(past, before, earlier.window, functions, node_names)
+        ),
+        naive_pairs=find_naive_pairs(
             _exposure(before, size),
             before.function,
             (before.end - before.start) / _SECOND,
             size,
-            THRESHOLD,
+            NAIVE_THRESHOLD,
         ),
-        told=truth is not None,
+        has_ground_truth=truth is not None,
     )
 
 
-def _nodes(part: Part) -> pa.Table:
+def _node_table(part: Period) -> pa.Table:
     """Return the nodes as they were last, and behind them those that only runs and pods speak of, without amounts."""
     specs = part.tables["nodes"]
     latest = {row["node"]: row for row in specs.sort_by("valid_from").to_pylist()}
-    named = distinct(specs["node"], part.tables["placements"]["node"], part.learned.used["node"]).to_pylist()
+    named = unique_strings(
+        specs["node"], part.tables["placements"]["node"], part.learned.resource_usage["node"]
+    ).to_pylist()
     kinds = {row["node"]: row["node_type"] for row in _imported_types(part.tables["activations"])}
     unknown = {"ready": not latest, "schedulable": True, "labels": "{}", "taints": "[]", "allocatable": "{}"}
     rows = [latest.get(name, {"node": name, "node_type": kinds.get(name, ""), **unknown}) for name in named]
@@ -246,20 +263,20 @@ def _imported_types(activations: pa.Table) -> list[dict[str, Any]]:
     return found
 
 
-def _laid(nodes: pa.Table) -> Nodes:
+def _build_nodes(nodes: pa.Table) -> Nodes:
     amounts = [_AMOUNTS.decode(text or "{}") for text in nodes["allocatable"].to_pylist()]
     allocatable = np.array([[each.get(name, np.inf) for name in ("cpu", "memory", "pods")] for each in amounts])
     usable = pc.and_(pc.fill_null(nodes["ready"], True), pc.fill_null(nodes["schedulable"], True))
     return Nodes(tuple(nodes["node"].to_pylist()), allocatable.reshape(-1, 3), np.array(usable.to_pylist(), np.bool_))
 
 
-def _pods(there: Lives, origin: int, length: float, nodes: Nodes) -> tuple[Pods, Ints]:
+def _build_pods(there: RecordedPods, origin: int, length: float, nodes: Nodes) -> tuple[Pods, Ints]:
     """Return the pods that stood somewhere in the replayed time, by their coming, and the number of each of *there*.
 
     What no node is known to have cannot be requested of it.
     """
     came = np.maximum(there.started - origin, 0) / _SECOND
-    went = np.where(there.ended < _FAR, (there.ended - origin) / _SECOND, np.inf)
+    went = np.where(there.ended < _MAX_TIME, (there.ended - origin) / _SECOND, np.inf)
     served = np.zeros(len(came), np.bool_)
     served[there.served] = True
     stood = (there.node >= 0) & ((went > came) | served) & (came <= length)
@@ -271,34 +288,36 @@ def _pods(there: Lives, origin: int, length: float, nodes: Nodes) -> tuple[Pods,
         names=tuple(there.names[row] for row in order.tolist()),
         function=there.function[order],
         node=there.node[order],
-        came=came[order],
-        went=np.maximum(went[order], came[order] + 1e-6),
+        created=came[order],
+        deleted=np.maximum(went[order], came[order] + 1e-6),
         requests=np.column_stack((asked, np.ones(len(order)))),
     ), number
 
 
-_FAR: Final = int(np.iinfo(np.int64).max) // 2
+_MAX_TIME: Final = int(np.iinfo(np.int64).max) // 2
 
 
-def _slowdowns(pairs: pa.Table, functions: pa.Array) -> tuple[Ints, Ints, Floats]:
+def _expected_slowdowns(pairs: pa.Table, functions: pa.Array) -> tuple[Ints, Ints, Floats]:
     """Return victims, aggressors and the slowdowns to be expected; learned ones by their chance."""
     if "probability" in pairs.column_names:
         pairs = pairs.filter(pc.equal(pairs["node_type"].cast(pa.string()), ""))
         status = pairs["status"].cast(pa.string())
         pairs = pairs.filter(pc.or_(pc.equal(status, "observed"), pc.equal(status, "predicted")))
-        expected = floats(pairs["slowdown"]) * floats(pairs["probability"])
+        expected = to_floats(pairs["slowdown"]) * to_floats(pairs["probability"])
     else:
-        expected = floats(pairs["slowdown"])
-    victim, aggressor = (codes(pairs[name], functions).astype(np.int64) for name in ("victim", "aggressor"))
+        expected = to_floats(pairs["slowdown"])
+    victim, aggressor = (to_codes(pairs[name], functions).astype(np.int64) for name in ("victim", "aggressor"))
     known = (victim >= 0) & (aggressor >= 0)
     return victim[known], aggressor[known], expected[known]
 
 
-def _exposure(run: Runs, functions: int) -> Exposure:
-    return sweep(run.node.astype(np.int32), run.start, run.end, run.function.astype(np.int32), functions=functions)
+def _exposure(run: RecordedActivations, functions: int) -> Exposure:
+    return sweep_exposure(
+        run.node.astype(np.int32), run.start, run.end, run.function.astype(np.int32), functions=functions
+    )
 
 
-def _apart(run: Runs, slowdowns: tuple[Ints, Ints, Floats], functions: int) -> Floats:
+def _baseline_durations(run: RecordedActivations, slowdowns: tuple[Ints, Ints, Floats], functions: int) -> Floats:
     """Return what each run would have taken there without company: its time less what its company explains."""
     matrix = sparse.csr_matrix((slowdowns[2], slowdowns[1], slowdowns[0]), shape=(functions, functions))
     met = _exposure(run, functions)
@@ -311,17 +330,17 @@ def _apart(run: Runs, slowdowns: tuple[Ints, Ints, Floats], functions: int) -> F
     return apart
 
 
-def _appetites(table: pa.Table, functions: pa.Array) -> tuple[Floats, Floats]:
+def _resource_usage(table: pa.Table, functions: pa.Array) -> tuple[Floats, Floats]:
     """Return the cores that a run and the bytes that a pod of each function uses, 0 where it is not known."""
     general = table.filter(pc.equal(table["node_type"].cast(pa.string()), ""))
-    row = codes(general["function"], functions)
+    row = to_codes(general["function"], functions)
     found = np.zeros((2, len(functions)))
     for at, name in enumerate(("cpu_cores", "memory_bytes")):
-        found[at, row[row >= 0]] = np.nan_to_num(floats(general[name]))[row >= 0]
+        found[at, row[row >= 0]] = np.nan_to_num(to_floats(general[name]))[row >= 0]
     return found[0], found[1]
 
 
-def _known(cluster: str, part: Part, nodes: pa.Table, busyness: pa.Table) -> Snapshot:
+def _build_snapshot(cluster: str, part: Period, nodes: pa.Table, busyness: pa.Table) -> Snapshot:
     """Return the snapshot that would have been published after *part*, with the nodes as they are."""
     given = {**part.learned.details, **part.learned.tables, "nodes": nodes, "workflows": part.tables["workflows"]}
     given["busyness"] = busyness
@@ -339,7 +358,9 @@ def _known(cluster: str, part: Part, nodes: pa.Table, busyness: pa.Table) -> Sna
     return Snapshot("replayed", part.window.until, (cluster,), {}, {}, tables)
 
 
-def _busyness(past: Lives, before: Runs, window: Window, functions: pa.Array, nodes: pa.Array) -> pa.Table:
+def _mean_concurrency(
+    past: RecordedPods, before: RecordedActivations, window: Window, functions: pa.Array, nodes: pa.Array
+) -> pa.Table:
     """Return what ran at once in the last hour of *window*, and in how many pods, unlisted ones among them."""
     until = _micros(window.until)
     since = max(_micros(window.since), until - HOUR)

@@ -6,15 +6,15 @@ from datetime import datetime
 import numpy as np
 from numpy.typing import NDArray
 
-from featurestore.evaluation.replay import Floats, Ints, Load
+from featurestore.evaluation.replay import Floats, Ints, ReplayInput
 from featurestore.snapshot import Snapshot
 
-Bools = NDArray[np.bool_]
+Mask = NDArray[np.bool_]
 
 #: Functions differ in how much longer they take on a type by a standard deviation of some .13 of the log, single
 #: runs of one function by some .45, and two types are compared: so many runs of each say as much of it as all other
 #: functions do.
-_USUAL = 30.0
+_PRIOR_ACTIVATIONS = 30.0
 
 #: What a pod requests, in the order of the columns.
 RESOURCES = ("cpu", "memory", "pods")
@@ -26,7 +26,7 @@ class Nodes:
 
     names: tuple[str, ...]
     allocatable: Floats
-    usable: Bools
+    usable: Mask
 
     def __len__(self) -> int:
         return len(self.names)
@@ -43,8 +43,8 @@ class Pods:
     names: tuple[str, ...]
     function: Ints
     node: Ints
-    came: Floats
-    went: Floats
+    created: Floats
+    deleted: Floats
     requests: Floats
 
     def __len__(self) -> int:
@@ -52,7 +52,7 @@ class Pods:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class World:
+class Scenario:
     """One history from *since* on, times in seconds from there, up to *length*.
 
     *load* are its runs and the truth that the replay goes by. What a policy may know is of the time before: *known*,
@@ -62,17 +62,17 @@ class World:
 
     cluster: str
     since: datetime
-    length: float
+    duration: float
     functions: tuple[str, ...]
     nodes: Nodes
     pods: Pods
-    load: Load
-    known: Snapshot
-    naive: Ints
-    told: bool
+    load: ReplayInput
+    snapshot: Snapshot
+    naive_pairs: Ints
+    has_ground_truth: bool
 
 
-def by_victim(victim: Ints, aggressor: Ints, slowdown: Floats, functions: int) -> tuple[Ints, Ints, Floats]:
+def to_csr_by_victim(victim: Ints, aggressor: Ints, slowdown: Floats, functions: int) -> tuple[Ints, Ints, Floats]:
     """Return pairs as the rows of `Load`: *first*, *aggressor*, *slowdown*; those that slow nothing left out."""
     kept = np.flatnonzero(np.nan_to_num(slowdown) > 0)
     order = kept[np.lexsort((aggressor[kept], victim[kept]))]
@@ -80,7 +80,7 @@ def by_victim(victim: Ints, aggressor: Ints, slowdown: Floats, functions: int) -
     return first, aggressor[order].astype(np.int64), slowdown[order].astype(np.float64)
 
 
-def hardware(function: Ints, kind: Ints, seconds: Floats, shape: tuple[int, int]) -> Floats:
+def estimate_hardware_factors(function: Ints, kind: Ints, seconds: Floats, shape: tuple[int, int]) -> Floats:
     """Return how much longer each function takes on each type than on its fastest, of *shape* (F, T).
 
     *seconds* is what runs (n,) took less what their company explains, *function* and *kind* say of whom and where;
@@ -101,6 +101,6 @@ def hardware(function: Ints, kind: Ints, seconds: Floats, shape: tuple[int, int]
     usual = np.array([np.median(apart[told[:, t], t]) if told[:, t].any() else 0.0 for t in range(shape[1])])
     own = np.where(seen, level - usual, 0.0)
     mean = np.divide((own * runs).sum(axis=1), runs.sum(axis=1), out=np.zeros(shape[0]), where=kinds > 0)
-    longer = usual + np.where(seen, own - mean[:, None], 0.0) * runs / (runs + _USUAL)
+    longer = usual + np.where(seen, own - mean[:, None], 0.0) * runs / (runs + _PRIOR_ACTIVATIONS)
     speed: Floats = np.exp(longer - longer.min(axis=1, initial=np.inf)[:, None]) if shape[1] else longer
     return speed

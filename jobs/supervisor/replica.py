@@ -20,20 +20,20 @@ import structlog
 
 from featurestore.registry import snapshot_file
 from featurestore.store import control, spool
-from featurestore.store.control import Control
-from featurestore.store.spool import Received
+from featurestore.store.control import ControlStore
+from featurestore.store.spool import ReceiveResult
 from jobs.config import ReplicaSettings, Settings
 from jobs.runtime.status import WriterStatus
 from jobs.server.api import replication
-from jobs.server.api.replication import PREFIX
-from pipeline.clients.http import plain
-from pipeline.errors import BadInput, ColocationError, Temporary
+from jobs.server.api.replication import REPLICATION_PREFIX
+from pipeline.clients.http import is_header_safe
+from pipeline.errors import BadInput, ColocationError, TemporaryError
 
 _log = structlog.get_logger(__name__)
 
 #: Bytes of decisions sent at once, and bytes that may wait on disk; beyond, the oldest are given up.
-_BATCH, _ROOM = 2 << 20, 256 << 20
-_RECEIVED: Final = msgspec.json.Decoder(Received)
+_MAX_BATCH_BYTES, _MAX_SPOOL_BYTES = 2 << 20, 256 << 20
+_RECEIPT_DECODER: Final = msgspec.json.Decoder(ReceiveResult)
 
 
 class Replica:
@@ -44,17 +44,17 @@ class Replica:
     ) -> None:
         assert settings.replica.writer is not None
         self._settings = settings.replica
-        self._url = settings.replica.writer.rstrip("/") + PREFIX
+        self._url = settings.replica.writer.rstrip("/") + REPLICATION_PREFIX
         self._snapshot = settings.store.snapshot
-        self._control = Control(settings.store.control)
+        self._control = ControlStore(settings.store.control)
         self._spool = settings.store.spool
         self._report = report
         self._now = now
         self._status = WriterStatus()
-        self._copy = (
+        self._control_digest = (
             ""  # after a start the control store is fetched once more: its rows may have been changed by hand
         )
-        self._refused: tuple[str, str] | None = None  # a snapshot that cannot be read: its digest, and why
+        self._rejected_snapshot: tuple[str, str] | None = None  # a snapshot that cannot be read: its digest, and why
         self._failing: set[str] = set()
         self._lock = Lock()  # of the counts: fetching and handing back run apart
         for left in self._snapshot.parent.glob(f".{self._snapshot.name}.*.fetched"):
@@ -63,43 +63,48 @@ class Replica:
     def fetch(self) -> None:
         """Take over the writer's snapshot and control store where they changed; what cannot be used is not taken."""
         whole = [
-            self._try("snapshot", lambda: self._fetch("snapshot", self._take_snapshot, self._mine())),
-            self._try("control", lambda: self._fetch("control", self._take_control, self._copy)),
+            self._attempt(
+                "snapshot", lambda: self._fetch("snapshot", self._install_snapshot, self._snapshot_digest())
+            ),
+            self._attempt("control", lambda: self._fetch("control", self._install_control, self._control_digest)),
         ]
         with self._lock:
             if all(whole):
                 self._status.confirmed = self._now()
             self._report(deepcopy(self._status))
 
-    def hand_back(self) -> None:
+    def forward_decisions(self) -> None:
         """Hand decisions that wait to the writer, the oldest first; each file is deleted when the writer has it."""
-        if lost := spool.shed(self._spool, _ROOM):
-            self._count(lost=lost)
+        if lost := spool.trim_spool(self._spool, _MAX_SPOOL_BYTES):
+            self._count_decisions(lost=lost)
             _log.error("decisions given up: too many wait for the writer", decisions=lost)
-        self._try("decisions", self._hand_back)
+        self._attempt("decisions", self._send_spool_files)
         with self._lock:
-            self._status.waiting = sum(_size(path) for path in spool.waiting(self._spool))
+            self._status.waiting = sum(_file_size(path) for path in spool.list_ready_files(self._spool))
             self._report(deepcopy(self._status))
 
-    def _mine(self) -> str:
+    def _snapshot_digest(self) -> str:
         """The digest of the snapshot on disk, which may be an earlier run's, or of the one refused since."""
-        return self._refused[0] if self._refused else replication.of_path(self._snapshot)
+        return self._rejected_snapshot[0] if self._rejected_snapshot else replication.sha256_path(self._snapshot)
 
     def _fetch(self, what: str, take: Callable[[httpx.Response, str], None], known: str) -> None:
         headers = {"If-None-Match": f'"{known}"'} if known else {}
-        with connect(self._settings) as client, client.stream("GET", self._url + what, headers=headers) as answer:
+        with (
+            connect_to_writer(self._settings) as client,
+            client.stream("GET", self._url + what, headers=headers) as answer,
+        ):
             if answer.status_code == 304:
-                if what == "snapshot" and self._refused:
-                    raise BadInput(self._refused[1])
-                self._counted(what, "unchanged")
+                if what == "snapshot" and self._rejected_snapshot:
+                    raise BadInput(self._rejected_snapshot[1])
+                self._count_exchange(what, "unchanged")
             elif what == "snapshot" and answer.status_code == 404:
-                self._counted(what, "none")  # a new installation: the writer has not learned yet
+                self._count_exchange(what, "none")  # a new installation: the writer has not learned yet
             else:
-                _refuse(answer)
-                take(answer, replication.stated(answer.headers))
-                self._counted(what, "changed")
+                _raise_for_status(answer)
+                take(answer, replication.parse_digest(answer.headers))
+                self._count_exchange(what, "changed")
 
-    def _take_snapshot(self, answer: httpx.Response, digest: str) -> None:
+    def _install_snapshot(self, answer: httpx.Response, digest: str) -> None:
         """Write what comes aside, look whether it is whole and a snapshot, and put it in place by renaming.
 
         One that cannot be read takes only the place of nothing: who answers is then told that there is one.
@@ -113,50 +118,50 @@ class Replica:
                     file.write(block)
                 file.flush()
                 os.fsync(file.fileno())
-            if replication.of_path(aside) != digest:
+            if replication.sha256_path(aside) != digest:
                 raise BadInput("the snapshot that came is not the one that was sent: its SHA-256 differs")
             try:
-                snapshot_file.load(aside)
+                snapshot_file.load_snapshot(aside)
             except BadInput as error:
-                self._refused = digest, str(error).replace(str(aside), f"{self._url}snapshot")
+                self._rejected_snapshot = digest, str(error).replace(str(aside), f"{self._url}snapshot")
                 if not path.exists():
                     aside.replace(path)
-                raise BadInput(self._refused[1]) from error
-            self._refused = None
+                raise BadInput(self._rejected_snapshot[1]) from error
+            self._rejected_snapshot = None
             aside.replace(path)
         except OSError as error:
             raise BadInput(f"{path}: cannot be written: {error.strerror}") from error
         finally:
             aside.unlink(missing_ok=True)
 
-    def _take_control(self, answer: httpx.Response, digest: str) -> None:
+    def _install_control(self, answer: httpx.Response, digest: str) -> None:
         content = answer.read()
-        if replication.of(content) != digest:
+        if replication.sha256_bytes(content) != digest:
             raise BadInput("the copy of the control store is not the one that was sent: its SHA-256 differs")
-        control.restore(self._control, content)
-        self._copy = digest
+        control.restore_control_store(self._control, content)
+        self._control_digest = digest
 
-    def _hand_back(self) -> None:
-        files = spool.waiting(self._spool)
+    def _send_spool_files(self) -> None:
+        files = spool.list_ready_files(self._spool)
         if not files:
             return
-        with connect(self._settings) as client:
+        with connect_to_writer(self._settings) as client:
             for path in files:
-                for batch in spool.batches(path, _BATCH):
+                for batch in spool.read_batches(path, _MAX_BATCH_BYTES):
                     with client.stream("POST", self._url + "decisions", content=batch) as answer:
-                        _refuse(answer)
-                        received = _RECEIVED.decode(answer.read())
-                    self._count(handed_back=received.accepted, lost=received.refused)
+                        _raise_for_status(answer)
+                        received = _RECEIPT_DECODER.decode(answer.read())
+                    self._count_decisions(handed_back=received.accepted, lost=received.refused)
                 path.unlink(missing_ok=True)
 
-    def _try(self, what: str, work: Callable[[], None]) -> bool:
+    def _attempt(self, what: str, work: Callable[[], None]) -> bool:
         """Do *work*; a failure is counted, said when it begins and when it is over, and tried again next time."""
         try:
             work()
         except (httpx.HTTPError, ssl.SSLError, ColocationError, msgspec.MsgspecError, OSError) as error:
-            self._counted(what, "failed")
+            self._count_exchange(what, "failed")
             if what not in self._failing:
-                _log.warning("the writer cannot be used, what was fetched stays", what=what, error=_said(error))
+                _log.warning("the writer cannot be used, what was fetched stays", what=what, error=_first_line(error))
             self._failing.add(what)
             return False
         if what in self._failing:
@@ -164,18 +169,18 @@ class Replica:
             _log.info("the writer can be used again", what=what)
         return True
 
-    def _counted(self, what: str, outcome: str) -> None:
+    def _count_exchange(self, what: str, outcome: str) -> None:
         with self._lock:
             counts = self._status.exchanges.setdefault(what, {})
             counts[outcome] = counts.get(outcome, 0) + 1
 
-    def _count(self, *, handed_back: int = 0, lost: int = 0) -> None:
+    def _count_decisions(self, *, handed_back: int = 0, lost: int = 0) -> None:
         with self._lock:
             self._status.handed_back += handed_back
             self._status.lost += lost
 
 
-def connect(settings: ReplicaSettings) -> httpx.Client:
+def connect_to_writer(settings: ReplicaSettings) -> httpx.Client:
     """Connect anew: token and CA may have been renewed meanwhile; raises `BadInput` where they cannot be used."""
     headers = _authorization(settings)
     try:
@@ -194,23 +199,23 @@ def _authorization(settings: ReplicaSettings) -> dict[str, str]:
             token = settings.token_file.read_text(encoding="utf-8").strip()
         except (OSError, UnicodeDecodeError) as error:
             raise BadInput(f"replica.token_file: {settings.token_file}: {error}") from None
-    if not plain(token):
+    if not is_header_safe(token):
         where = "token" if settings.token_file is None else f"token_file: {settings.token_file}"
         raise BadInput(f"replica.{where}: not one line of plain characters")
     return {"Authorization": f"Bearer {token}"} if token else {}
 
 
-def _refuse(answer: httpx.Response) -> None:
+def _raise_for_status(answer: httpx.Response) -> None:
     """Raise where the writer did not do what it was asked."""
     if answer.status_code != 200:
-        raise Temporary("writer", f"status_{answer.status_code}", f"{answer.url}: answered {answer.status_code}")
+        raise TemporaryError("writer", f"status_{answer.status_code}", f"{answer.url}: answered {answer.status_code}")
 
 
-def _said(error: Exception) -> str:
+def _first_line(error: Exception) -> str:
     return (str(error).splitlines() or [type(error).__name__])[0]
 
 
-def _size(path: Path) -> int:
+def _file_size(path: Path) -> int:
     try:
         return path.stat().st_size
     except OSError:

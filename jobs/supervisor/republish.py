@@ -14,23 +14,23 @@ import structlog
 
 from featurestore.registry import snapshot_builder, snapshot_file
 from featurestore.store.database import Store
-from featurestore.training.saving import put
-from jobs.config import Settings, load
+from featurestore.training.saving import write_snapshot_file
+from jobs.config import Settings, load_settings
 from jobs.runtime import logs
-from jobs.supervisor.processes import Runner
+from jobs.supervisor.processes import JobRunner
 from pipeline.errors import BadInput, ColocationError
 
 _log = structlog.get_logger(__name__)
 
 
-class Renewal:
+class Republisher:
     """Looks once whether there is a snapshot that cannot be read, and has it made anew by a child process."""
 
     def __init__(self, settings: Settings, config_path: Path | None, directory: Path) -> None:
         self._settings = settings
         self._arguments = ("--config", str(config_path)) if config_path is not None else ()
         self._directory = directory
-        self._runner = Runner()
+        self._runner = JobRunner()
         self._thread = Thread(target=self._run, name="renewal", daemon=True)
 
     def start(self) -> None:
@@ -45,7 +45,7 @@ class Renewal:
 
     def _run(self) -> None:
         store, path = self._settings.store.path, self._settings.store.snapshot
-        if not store.exists() or not path.exists() or _readable(path, self._directory):
+        if not store.exists() or not path.exists() or _is_readable(path, self._directory):
             return
         limit = self._settings.schedule.job_limit.total_seconds()
         ended = self._runner.run("jobs.supervisor.republish", self._arguments, limit)
@@ -53,21 +53,21 @@ class Renewal:
             _log.warning("snapshot not made anew: colocate learn publishes one", code=ended.code)
 
 
-def _readable(path: Path, directory: Path | None = None) -> bool:
+def _is_readable(path: Path, directory: Path | None = None) -> bool:
     try:
-        snapshot_file.load(path, directory)
+        snapshot_file.load_snapshot(path, directory)
     except BadInput:
         return False
     return True
 
 
-def renew(settings: Settings, now: datetime) -> bool:
+def republish_snapshot(settings: Settings, now: datetime) -> bool:
     """Publish all that is known at *now*; returns False where somebody else has published meanwhile."""
     store = Store(settings.store.path, settings.store.deadline)
-    snapshot = store.read(lambda con: snapshot_builder.snapshot(con, now))
-    if _readable(settings.store.snapshot):
+    snapshot = store.read(lambda con: snapshot_builder.build_snapshot(con, now))
+    if _is_readable(settings.store.snapshot):
         return False
-    put(settings, snapshot)
+    write_snapshot_file(settings, snapshot)
     _log.info("snapshot made anew: what was published could not be read", version=snapshot.version)
     return True
 
@@ -79,9 +79,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     given = parser.parse_args(arguments)
     logs.configure()
     try:
-        settings = load(given.config)
+        settings = load_settings(given.config)
         logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
-        renew(settings, datetime.now(UTC))
+        republish_snapshot(settings, datetime.now(UTC))
     except ColocationError as error:
         _log.error("snapshot not made anew", error=str(error))
         return 2

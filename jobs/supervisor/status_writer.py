@@ -6,18 +6,18 @@ from pathlib import Path
 from threading import Lock
 
 from jobs.runtime import status
-from jobs.supervisor.processes import Ended
+from jobs.supervisor.processes import ExitStatus
 
 #: Outcome of a job by the exit code of its command; any other is a failure.
 OUTCOMES = {0: "ok", 3: "partial"}
 
 
-def outcome(ended: Ended) -> str:
+def job_outcome(ended: ExitStatus) -> str:
     """Name how a job ended."""
     return "timeout" if ended.timed_out else OUTCOMES.get(ended.code, "failed")
 
 
-class Board:
+class StatusWriter:
     """Keeps the `jobs.runtime.status.Status` and writes it to *path* after every change."""
 
     def __init__(self, path: Path, names: Iterable[str], now: Callable[[], float] = time.time) -> None:
@@ -27,14 +27,14 @@ class Board:
         self._status = status.Status(jobs={name: status.JobStatus() for name in names})
         self._write()
 
-    def started(self, name: str) -> None:
+    def job_started(self, name: str) -> None:
         """A run of job *name* began."""
         with self._lock:
             job = self._status.jobs[name]
             job.running, job.last_start = True, self._now()
             self._write()
 
-    def ended(self, name: str, how: str, seconds: float) -> None:
+    def job_ended(self, name: str, how: str, seconds: float) -> None:
         """A run of job *name* ended with outcome *how*."""
         with self._lock:
             job = self._status.jobs[name]
@@ -44,50 +44,50 @@ class Board:
                 job.last_success = self._now()
             self._write()
 
-    def missed(self, name: str) -> None:
+    def job_missed(self, name: str) -> None:
         """A start of job *name* came too late."""
         with self._lock:
             self._status.jobs[name].missed += 1
             self._write()
 
-    def overrun(self, name: str) -> None:
+    def job_overran(self, name: str) -> None:
         """A start of job *name* fell into its former run."""
         with self._lock:
             self._status.jobs[name].overrun += 1
             self._write()
 
-    def restarted(self) -> None:
+    def worker_restarted(self) -> None:
         """A serving process ended and is started again."""
         with self._lock:
             self._status.restarts += 1
             self._write()
 
-    def health(self, health: list[status.SourceHealth]) -> None:
+    def set_source_health(self, health: list[status.SourceHealth]) -> None:
         """Take over what the store says of the sources."""
         with self._lock:
             self._status.health = health
             self._write()
 
-    def outcomes(self, outcomes: list[status.OutcomeStatus]) -> None:
+    def set_outcomes(self, outcomes: list[status.OutcomeStatus]) -> None:
         """Take over what became of decisions."""
         with self._lock:
             if outcomes != self._status.outcomes:
                 self._status.outcomes = outcomes
                 self._write()
 
-    def watches(self, watches: list[status.WatchStatus]) -> None:
+    def set_watches(self, watches: list[status.WatchStatus]) -> None:
         """Take over how the watches fare."""
         with self._lock:
             self._status.watches = watches
             self._write()
 
-    def writer(self, writer: status.WriterStatus) -> None:
+    def set_writer_status(self, writer: status.WriterStatus) -> None:
         """Take over how a replica fares with its writer."""
         with self._lock:
             self._status.writer = writer
             self._write()
 
-    def flushed(self, count: int) -> None:
+    def decisions_flushed(self, count: int) -> None:
         """Decisions were written to the history."""
         if count:
             with self._lock:
@@ -102,4 +102,4 @@ class Board:
 
     def _write(self) -> None:
         self._status.written = self._now()
-        status.write(self._status, self._path)
+        status.write_status(self._status, self._path)

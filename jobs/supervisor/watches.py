@@ -18,41 +18,41 @@ from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import KubernetesSettings, Settings, wiring
-from jobs.runtime.periodic import Periodic
+from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status import WatchStatus
-from jobs.supervisor.batches import Feed, Nodes, Part, Pods
-from jobs.supervisor.status_writer import Board
+from jobs.supervisor.batches import Batcher, NodeBatcher, PodBatcher, TimedBatch
+from jobs.supervisor.status_writer import StatusWriter
 from pipeline import objects
-from pipeline.clients.kubernetes import Watching
-from pipeline.clients.watch import Source, Watcher
-from pipeline.errors import BadInput, ColocationError, Permanent, SourceError
-from pipeline.function_names import Index
+from pipeline.clients.kubernetes import WatchStream
+from pipeline.clients.watch import Watcher, WatchSource
+from pipeline.errors import BadInput, ColocationError, PermanentError, SourceError
+from pipeline.function_names import FunctionIndex
 from pipeline.records import Listing
 
 _log = structlog.get_logger(__name__)
 
 #: Seconds between two writes; sooner where so many objects wait.
-EVERY, _MANY = 5.0, 1000
+WRITE_INTERVAL_S, _EARLY_WRITE_THRESHOLD = 5.0, 1000
 
 #: How long a write waits for the file before it is put off to the next turn.
-_PATIENCE = timedelta(seconds=3)
+_STORE_TIMEOUT = timedelta(seconds=3)
 
 #: How often a run is recorded, and the names of functions are read, for pods that have only a name.
-RECORD, _NAMES = timedelta(minutes=1), timedelta(minutes=5)
+RUN_RECORD_INTERVAL, _FUNCTION_REFRESH_INTERVAL = timedelta(minutes=1), timedelta(minutes=5)
 
 #: Failures in a row that make a run a failed one; a single broken connection is none.
-_FAILING = 3
+_FAILURE_THRESHOLD = 3
 
 
-class Reached:
+class LazySource:
     """A cluster's API server, logged in to when it is first asked, and again until that works."""
 
-    def __init__(self, login: Callable[[], Source]) -> None:
+    def __init__(self, login: Callable[[], WatchSource]) -> None:
         self._login = login
-        self._client: Source | None = None
+        self._client: WatchSource | None = None
 
     def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
-        return self._reached().list(path, label_selector=label_selector, field_selector=field_selector)
+        return self._connect().list(path, label_selector=label_selector, field_selector=field_selector)
 
     def watch(
         self,
@@ -62,143 +62,160 @@ class Reached:
         label_selector: str = "",
         field_selector: str = "",
         seconds: float = 120.0,
-    ) -> Watching:
-        return self._reached().watch(
+    ) -> WatchStream:
+        return self._connect().watch(
             path, resource_version, label_selector=label_selector, field_selector=field_selector, seconds=seconds
         )
 
-    def _reached(self) -> Source:
+    def _connect(self) -> WatchSource:
         if self._client is None:
             try:
                 self._client = self._login()
             except BadInput as error:
-                raise Permanent("kubernetes", "credentials", str(error)) from None
+                raise PermanentError("kubernetes", "credentials", str(error)) from None
         return self._client
 
 
-class Watch:
+class HistoryWatch:
     """One kind of object of one cluster: its watcher, its feed, and what is to be said of them."""
 
-    def __init__(self, cluster: str, source: Source, feed: Feed, many: Callable[[], None]) -> None:
+    def __init__(self, cluster: str, source: WatchSource, batcher: Batcher, wake_writer: Callable[[], None]) -> None:
         """*many* is called when so many objects wait that they should be written at once."""
-        self.cluster, self.feed = cluster, feed
+        self.cluster, self.batcher = cluster, batcher
         self.watcher = Watcher(
             source,
-            feed.path,
-            on_replace=self._replace,
-            on_event=self._event,
-            on_error=self._failed,
-            field_selector=feed.field_selector,
+            batcher.path,
+            on_replace=self._on_list,
+            on_event=self._on_event,
+            on_error=self._on_error,
+            field_selector=batcher.field_selector,
         )
-        self._many = many
-        self._unsent: deque[Part] = deque()
-        self._lists = self._rows = self._refused = 0
+        self._wake_writer = wake_writer
+        self._unwritten: deque[TimedBatch] = deque()
+        self._lists = self._rows = self._rejected = 0
         self._error: tuple[datetime, Exception] | None = None
-        self._known: datetime | None = None
-        self._recorded = _now()
-        self._due = self._recorded
+        self._watermark: datetime | None = None
+        self._last_recorded_at = _now()
+        self._next_record_at = self._last_recorded_at
 
     def write(self, store: Store) -> None:
         """Write what is new; raises `ColocationError` where the store cannot be written, and keeps it then."""
-        self._send(store)
-        known = self._alive()
-        self._unsent.extend(self.feed.take())
-        self._send(store)
-        self._known = known
+        self._ingest_unwritten(store)
+        known = self._last_contact()
+        self._unwritten.extend(self.batcher.take())
+        self._ingest_unwritten(store)
+        self._watermark = known
 
-    def run(self, now: datetime) -> queries.Run | None:
+    def due_run(self, now: datetime) -> queries.JobRun | None:
         """Return the run to be recorded at *now*, if one is due: all since the last one."""
-        failing = self._failing()
-        if now < self._due or not (self.watcher.synced.is_set() or failing is not None):
+        failing = self._persistent_error()
+        if now < self._next_record_at or not (self.watcher.synced.is_set() or failing is not None):
             return None
-        self._refused += self.feed.refused()
+        self._rejected += self.batcher.take_rejected_count()
         reason = message = ""
         if failing is not None:
             reason = failing.reason if isinstance(failing, SourceError) else "internal"
             message = self.watcher.last_error
         outcome = "ok" if failing is None else "failed"
-        return queries.Run(
-            self.cluster, self.feed.table, self._recorded, now, self._rows, self._refused, outcome, reason, message
+        return queries.JobRun(
+            self.cluster,
+            self.batcher.table,
+            self._last_recorded_at,
+            now,
+            self._rows,
+            self._rejected,
+            outcome,
+            reason,
+            message,
         )
 
-    def record(self, con: DuckDBPyConnection, run: queries.Run) -> None:
+    def record(self, con: DuckDBPyConnection, run: queries.JobRun) -> None:
         """Write *run*, and up to when the objects are known."""
         queries.record_run(con, run)
-        if self._known is not None:
-            queries.advance(con, self.cluster, self.feed.table, "", self._known)
+        if self._watermark is not None:
+            queries.advance_watermark(con, self.cluster, self.batcher.table, "", self._watermark)
 
-    def recorded(self, run: queries.Run) -> None:
+    def mark_recorded(self, run: queries.JobRun) -> None:
         """*run* was written."""
         self._rows -= run.rows
-        self._refused -= run.refused
-        self._recorded, self._due = run.finished, run.finished + RECORD
+        self._rejected -= run.refused
+        self._last_recorded_at, self._next_record_at = run.finished, run.finished + RUN_RECORD_INTERVAL
 
     def status(self) -> WatchStatus:
         """Return what the metrics show."""
-        alive = self._alive()
-        unsent = sum(part.batch.rows.num_rows for part in self._unsent if part.batch.rows is not None)
+        alive = self._last_contact()
+        unsent = sum(part.batch.rows.num_rows for part in self._unwritten if part.batch.rows is not None)
         return WatchStatus(
             cluster=self.cluster,
-            resource=self.feed.path.rpartition("/")[2],
+            resource=self.batcher.path.rpartition("/")[2],
             alive=alive.timestamp() if alive is not None else None,
             lists=self._lists,
-            waiting=self.feed.waiting() + unsent,
+            waiting=self.batcher.pending_count() + unsent,
         )
 
-    def _failing(self) -> Exception | None:
+    def _persistent_error(self) -> Exception | None:
         """Return the last error where there were several in a row and no proof of life since."""
-        if self._error is None or self.watcher.failures < _FAILING:
+        if self._error is None or self.watcher.failures < _FAILURE_THRESHOLD:
             return None
         at, error = self._error
-        alive = self._alive()
+        alive = self._last_contact()
         return error if alive is None or alive < at else None
 
-    def _alive(self) -> datetime | None:
+    def _last_contact(self) -> datetime | None:
         age = self.watcher.staleness()
         return _now() - timedelta(seconds=age) if isfinite(age) else None
 
-    def _send(self, store: Store) -> None:
-        while self._unsent:
-            part = self._unsent[0]
+    def _ingest_unwritten(self, store: Store) -> None:
+        while self._unwritten:
+            part = self._unwritten[0]
             try:
                 written = ingest(
-                    store, self.cluster, part.batch, collected=part.at, overlap=timedelta(0), source=self.feed.table
+                    store,
+                    self.cluster,
+                    part.batch,
+                    collected=part.at,
+                    overlap=timedelta(0),
+                    source=self.batcher.table,
                 )
                 self._rows += written.rows
             except ColocationError:
                 raise
             except Exception:  # a fault of ours must not stop all that follows; the next list mends what it cost
-                _log.exception("watched changes dropped", cluster=self.cluster, source=self.feed.table)
-            self._unsent.popleft()
+                _log.exception("watched changes dropped", cluster=self.cluster, source=self.batcher.table)
+            self._unwritten.popleft()
 
-    def _replace(self, raws: Sequence[msgspec.Raw]) -> None:
+    def _on_list(self, raws: Sequence[msgspec.Raw]) -> None:
         self._lists += 1
-        self.feed.replace(raws, _now())
-        self._many()
+        self.batcher.replace(raws, _now())
+        self._wake_writer()
 
-    def _event(self, kind: str, raw: msgspec.Raw) -> None:
-        self.feed.event(kind, raw, _now())
-        if self.feed.waiting() == _MANY:
-            self._many()
+    def _on_event(self, kind: str, raw: msgspec.Raw) -> None:
+        self.batcher.event(kind, raw, _now())
+        if self.batcher.pending_count() == _EARLY_WRITE_THRESHOLD:
+            self._wake_writer()
 
-    def _failed(self, error: Exception) -> None:
+    def _on_error(self, error: Exception) -> None:
         self._error = _now(), error
-        _log.warning("watch failed", cluster=self.cluster, source=self.feed.table, error=self.watcher.last_error)
+        _log.warning("watch failed", cluster=self.cluster, source=self.batcher.table, error=self.watcher.last_error)
 
 
-class Watches:
+class HistoryWatches:
     """All watches of one supervisor, and the thread that writes what they see."""
 
     def __init__(
-        self, settings: Settings, board: Board, recorded: Callable[[], None] = lambda: None, every: float = EVERY
+        self,
+        settings: Settings,
+        status_writer: StatusWriter,
+        after_record: Callable[[], None] = lambda: None,
+        interval: float = WRITE_INTERVAL_S,
     ) -> None:
         """*recorded* is called after runs were recorded."""
-        self._store = Store(settings.store.path, min(_PATIENCE, settings.store.deadline))
-        self._board, self._after = board, recorded
-        self._writer = Periodic("watches", every, self._turn, finally_=True)
-        self._pods: dict[str, Pods] = {}
-        self._watches: list[Watch] = []
-        self._named: datetime | None = None
+        self._store = Store(settings.store.path, min(_STORE_TIMEOUT, settings.store.deadline))
+        self._status_writer, self._after_record = status_writer, after_record
+        self._writer = PeriodicTask("watches", interval, self._write_changes, run_on_close=True)
+        self._pods: dict[str, PodBatcher] = {}
+        self._watches: list[HistoryWatch] = []
+        self._functions_read_at: datetime | None = None
         self._started = self._closing = False
         for cluster in settings.clusters:
             if cluster.kubernetes is not None:
@@ -217,14 +234,16 @@ class Watches:
         self._writer.close(timeout)
 
     def _add(self, cluster: str, settings: KubernetesSettings) -> None:
-        source = Reached(partial(wiring.kubernetes, settings))
-        reader = partial(objects.node, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label)
-        pods = self._pods[cluster] = Pods(settings.function_labels)
-        self._watches += [Watch(cluster, source, feed, self._writer.wake) for feed in (Nodes(reader), pods)]
+        source = LazySource(partial(wiring.connect_kubernetes, settings))
+        reader = partial(objects.parse_node, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label)
+        pods = self._pods[cluster] = PodBatcher(settings.function_labels)
+        self._watches += [
+            HistoryWatch(cluster, source, feed, self._writer.wake) for feed in (NodeBatcher(reader), pods)
+        ]
 
-    def _turn(self) -> None:
+    def _write_changes(self) -> None:
         try:
-            self._name()
+            self._refresh_functions()
         except ColocationError as error:
             _log.warning("names of functions not read", error=str(error))
         if not self._started and not self._closing:
@@ -234,23 +253,25 @@ class Watches:
         try:
             for watch in self._watches:
                 watch.write(self._store)
-            self._record()
+            self._record_runs()
         except ColocationError as error:
             _log.warning("watched changes wait for the store", error=str(error))
-        self._board.watches([watch.status() for watch in self._watches])
+        self._status_writer.set_watches([watch.status() for watch in self._watches])
 
-    def _name(self) -> None:
+    def _refresh_functions(self) -> None:
         """Tell the feeds the names of functions, now and then; without them a pod waits for its label."""
         now = _now()
-        if self._closing or (self._named is not None and now < self._named + _NAMES):
+        if self._closing or (
+            self._functions_read_at is not None and now < self._functions_read_at + _FUNCTION_REFRESH_INTERVAL
+        ):
             return
         for cluster, feed in self._pods.items():
-            feed.known = Index(self._store.read(partial(queries.functions, cluster=cluster)))
-        self._named = now
+            feed.functions = FunctionIndex(self._store.read(partial(queries.list_functions, cluster=cluster)))
+        self._functions_read_at = now
 
-    def _record(self) -> None:
+    def _record_runs(self) -> None:
         now = _now()
-        due = [(watch, run) for watch in self._watches if (run := watch.run(now)) is not None]
+        due = [(watch, run) for watch in self._watches if (run := watch.due_run(now)) is not None]
 
         def work(con: DuckDBPyConnection) -> None:
             for watch, run in due:
@@ -259,8 +280,8 @@ class Watches:
         if due:
             self._store.write(work)
             for watch, run in due:
-                watch.recorded(run)
-            self._after()
+                watch.mark_recorded(run)
+            self._after_record()
 
 
 def _now() -> datetime:

@@ -13,7 +13,7 @@ from urllib.parse import SplitResult, urlsplit, urlunsplit
 from pipeline.errors import BadInput
 
 
-def split(field: str, url: str) -> SplitResult:
+def parse_base_url(field: str, url: str) -> SplitResult:
     """Parse an http or https base URL; `BadInput` names *field*, not the URL, which may hold a secret."""
     try:
         parts = urlsplit(url.strip())
@@ -32,7 +32,7 @@ def without_credentials(parts: SplitResult) -> str:
     return urlunsplit((parts.scheme, host, parts.path.rstrip("/"), "", ""))
 
 
-def http_date(text: str | None) -> datetime | None:
+def parse_http_date(text: str | None) -> datetime | None:
     """Read a ``Date`` header; None where there is none or it is no date."""
     try:
         found = parsedate_to_datetime(text) if text else None
@@ -47,33 +47,33 @@ def one_line(text: str, limit: int = 200) -> str:
     return line if len(line) <= limit else line[: limit - 1] + "…"
 
 
-def plain(text: str) -> bool:
+def is_header_safe(text: str) -> bool:
     """Say whether *text* is one line of characters that a header can hold."""
     return text.isascii() and text.isprintable()
 
 
-_SAID: Final = re.compile(r"certificate verify failed: ([^()]{1,200}) \(_ssl")
+_VERIFY_FAILURE: Final = re.compile(r"certificate verify failed: ([^()]{1,200}) \(_ssl")
 _EXPIRED: Final = ("has expired", "not yet valid")
 
 
-class Unverified(NamedTuple):
+class CertificateProblem(NamedTuple):
     """A stable word for the reason, and what is wrong."""
 
     reason: str
-    said: str
+    message: str
 
     @property
     def hint(self) -> str:
         """What is wrong, and the setting that helps where the authority is not known."""
-        return f"{self.said} (ca_file names its authority)" if self.reason == "tls" else self.said
+        return f"{self.message} (ca_file names its authority)" if self.reason == "tls" else self.message
 
 
-def unverified(error: Exception) -> Unverified | None:
+def find_certificate_problem(error: Exception) -> CertificateProblem | None:
     """Return why *error*, of any HTTP library, says that a certificate was not accepted; None where it says no such
     thing. The reason is ``tls_expired``, ``tls_name`` or, where the authority is not known, ``tls``."""
-    found = _SAID.search(str(error))
+    found = _VERIFY_FAILURE.search(str(error))
     if found is None:
         return None
     why = found[1].strip()
     reason = "tls_expired" if any(each in why for each in _EXPIRED) else "tls_name" if "mismatch" in why else "tls"
-    return Unverified(reason, f"the certificate could not be verified: {why}")
+    return CertificateProblem(reason, f"the certificate could not be verified: {why}")

@@ -16,30 +16,36 @@ from urllib.parse import quote
 import httpx
 import msgspec
 
-from pipeline.clients.http import http_date, one_line, split, unverified, without_credentials
-from pipeline.errors import NOT_JSON, BadInput, Permanent, SourceError, Temporary
+from pipeline.clients.http import (
+    find_certificate_problem,
+    one_line,
+    parse_base_url,
+    parse_http_date,
+    without_credentials,
+)
+from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 
 SOURCE = "openwhisk"
 
 #: How often one request is sent at most, and the wait after the first time; it doubles.
-ATTEMPTS = 4
-WAIT = 1.0
+MAX_ATTEMPTS = 4
+INITIAL_BACKOFF_S = 1.0
 
 #: A server that asks for more patience than this gets its answer by the next collection.
-_LONGEST_WAIT = 30.0
+_MAX_RETRY_AFTER_S = 30.0
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
-class Key:
+class ApiKey:
     """A namespace's key, ``user:password``, and where it was read from, which may be shown."""
 
     value: str = field(repr=False)
     origin: str
 
 
-def read_key(*, key: str | None = None, file: Path | None = None, variable: str | None = None) -> Key:
+def read_key(*, key: str | None = None, file: Path | None = None, variable: str | None = None) -> ApiKey:
     """Take the key from the settings, a file or an environment variable; `BadInput` names where it is missing."""
     if file is not None:
         origin = str(file)
@@ -57,26 +63,26 @@ def read_key(*, key: str | None = None, file: Path | None = None, variable: str 
     value = (key or "").strip()
     if ":" not in value or any(character.isspace() for character in value):
         raise BadInput(f"openwhisk key from {origin}: not of the form user:password")
-    return Key(value, origin)
+    return ApiKey(value, origin)
 
 
-class _Head(msgspec.Struct):
+class _RecordHeader(msgspec.Struct):
     """All of a record that paging looks at; decoding checks the rest of it as JSON only."""
 
     start: float | None = None
     activationId: str = ""  # noqa: N815 - the record's own name
 
 
-class _Total(msgspec.Struct):
+class _CountResponse(msgspec.Struct):
     activations: int
 
 
-class _Failure(msgspec.Struct):
+class _ErrorResponse(msgspec.Struct):
     error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class _Answer:
+class _Response:
     status: int
     headers: Mapping[str, str]
     content: bytes
@@ -94,16 +100,16 @@ class OpenWhiskClient:
         self,
         url: str,
         namespace: str,
-        key: Key,
+        key: ApiKey,
         *,
         page: int = 200,
         ca_file: Path | None = None,
         insecure: bool = False,
         timeout: timedelta = timedelta(seconds=60),
-        attempts: int = ATTEMPTS,
+        attempts: int = MAX_ATTEMPTS,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        self.url = without_credentials(split("openwhisk.url", url))
+        self.url = without_credentials(parse_base_url("openwhisk.url", url))
         self.namespace = namespace
         self._key = key
         self._limit = page
@@ -113,7 +119,7 @@ class OpenWhiskClient:
         user, _, password = key.value.partition(":")
         self._http = httpx.Client(
             auth=httpx.BasicAuth(user, password),
-            verify=_verification(ca_file, insecure),
+            verify=_tls_verification(ca_file, insecure),
             timeout=self._timeout,
             headers={"Accept": "application/json"},
         )
@@ -140,11 +146,11 @@ class OpenWhiskClient:
         one millisecond are records of it skipped: what arrives meanwhile moves the others down, never past the
         reader. The end is an empty page, not a short one, since a server may give less than it was asked for.
         """
-        first, upto = _milliseconds(since), _milliseconds(until) - 1
+        first, upto = _ceil_epoch_ms(since), _ceil_epoch_ms(until) - 1
         skip = 0
         before: set[str] = set()
         while upto >= first:
-            body, heads = self._page(first, upto, skip)
+            body, heads = self._fetch_page(first, upto, skip)
             if not heads:
                 if not skip:
                     return
@@ -152,46 +158,48 @@ class OpenWhiskClient:
                 continue
             starts = [head.start for head in heads if head.start is not None]
             if not starts:
-                raise SourceError(SOURCE, "not_openwhisk", f"{self._where()}: answers records without a start")
+                raise SourceError(SOURCE, "not_openwhisk", f"{self._describe()}: answers records without a start")
             oldest = math.floor(min(starts))
             if max(starts) > upto + 1:
-                raise SourceError(SOURCE, "not_openwhisk", f"{self._where()}: answers records later than asked for")
+                raise SourceError(
+                    SOURCE, "not_openwhisk", f"{self._describe()}: answers records later than asked for"
+                )
             here = {head.activationId for head in heads}
             if not here <= before:  # the last page is often the end of the one before, read again
-                yield _write(spool, body)
+                yield _write_page(spool, body)
             before = here - {""}
             upto, skip = (oldest, 0) if oldest < upto else (upto, skip + len(heads))
 
     def count(self, since: datetime, until: datetime) -> int:
         """How many activations started in [*since*, *until*), by the server's own count."""
-        body = self._get({"count": "true", "since": _milliseconds(since), "upto": _milliseconds(until) - 1})
+        body = self._get({"count": "true", "since": _ceil_epoch_ms(since), "upto": _ceil_epoch_ms(until) - 1})
         try:
-            return msgspec.json.decode(body, type=_Total).activations
-        except NOT_JSON:
-            raise self._unreadable(body) from None
+            return msgspec.json.decode(body, type=_CountResponse).activations
+        except JSON_ERRORS:
+            raise self._decode_error(body) from None
 
-    def _page(self, since: int, upto: int, skip: int) -> tuple[bytes, list[_Head]]:
+    def _fetch_page(self, since: int, upto: int, skip: int) -> tuple[bytes, list[_RecordHeader]]:
         """One page as it came, and what paging needs of its records."""
         body = self._get({"docs": "true", "since": since, "upto": upto, "skip": skip}, limited=True)
         try:
-            return body, msgspec.json.decode(body, type=list[_Head])
+            return body, msgspec.json.decode(body, type=list[_RecordHeader])
         except msgspec.ValidationError:
-            return body, self._tolerant(body)
-        except NOT_JSON:
-            raise self._unreadable(body) from None
+            return body, self._decode_leniently(body)
+        except JSON_ERRORS:
+            raise self._decode_error(body) from None
 
-    def _tolerant(self, body: bytes) -> list[_Head]:
+    def _decode_leniently(self, body: bytes) -> list[_RecordHeader]:
         """Read a page in which some record has an odd start; such a one counts, but gives no time."""
         try:
             records = msgspec.json.decode(body, type=list[msgspec.Raw])
-        except NOT_JSON:
-            raise SourceError(SOURCE, "not_openwhisk", f"{self._where()}: answers no list of records") from None
+        except JSON_ERRORS:
+            raise SourceError(SOURCE, "not_openwhisk", f"{self._describe()}: answers no list of records") from None
         heads = []
         for record in records:
             try:
-                heads.append(msgspec.json.decode(record, type=_Head))
-            except NOT_JSON:
-                heads.append(_Head())
+                heads.append(msgspec.json.decode(record, type=_RecordHeader))
+            except JSON_ERRORS:
+                heads.append(_RecordHeader())
         return heads
 
     def _get(self, parameters: Mapping[str, str | int], *, limited: bool = False) -> bytes:
@@ -204,42 +212,45 @@ class OpenWhiskClient:
             asked = {**parameters, "limit": self._limit} if limited else dict(parameters)
             try:
                 answer = self._send(asked)
-            except Temporary as error:
-                if attempt >= self._attempts or error.delay > _LONGEST_WAIT or error.reason == "connection":
+            except TemporaryError as error:
+                if attempt >= self._attempts or error.delay > _MAX_RETRY_AFTER_S or error.reason == "connection":
                     raise
-                self._sleep(max(error.delay, WAIT * 2 ** (attempt - 1)) * (1 + random.random() / 4))
+                self._sleep(max(error.delay, INITIAL_BACKOFF_S * 2 ** (attempt - 1)) * (1 + random.random() / 4))
                 attempt += 1
                 continue
             if answer.status == 400 and limited and self._limit > 1:
                 self._limit //= 2
                 continue
-            self._refuse(answer)
+            self._raise_for_status(answer)
             return answer.content
 
-    def _send(self, parameters: Mapping[str, str | int]) -> _Answer:
+    def _send(self, parameters: Mapping[str, str | int]) -> _Response:
         """Send one request; `Temporary` where the same one may succeed."""
-        where = self._where()
+        where = self._describe()
         try:
             answer = self._read(parameters)
         except httpx.ConnectTimeout:
-            raise Temporary(SOURCE, "connection", f"{where}: no connection in time") from None
+            raise TemporaryError(SOURCE, "connection", f"{where}: no connection in time") from None
         except httpx.TimeoutException:
-            raise Temporary(SOURCE, "timeout", f"{where}: no answer in time") from None
+            raise TemporaryError(SOURCE, "timeout", f"{where}: no answer in time") from None
         except httpx.TransportError as error:
-            if (told := unverified(error)) is not None:
-                raise Permanent(SOURCE, told.reason, f"{where}: {told.hint}") from None
+            if (told := find_certificate_problem(error)) is not None:
+                raise PermanentError(SOURCE, told.reason, f"{where}: {told.hint}") from None
             if isinstance(error, (httpx.RemoteProtocolError, httpx.ReadError)):
-                raise Temporary(SOURCE, "half_page", f"{where}: the answer broke off") from None
-            raise Temporary(SOURCE, "connection", f"{where}: no connection") from None
+                raise TemporaryError(SOURCE, "half_page", f"{where}: the answer broke off") from None
+            raise TemporaryError(SOURCE, "connection", f"{where}: no connection") from None
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             raise SourceError(SOURCE, "request", f"{where}: {type(error).__name__}") from None
         if answer.status in (408, 429) or answer.status >= 500:
-            raise Temporary(
-                SOURCE, f"status_{answer.status}", f"{where}: status {answer.status}", _patience(answer.headers)
+            raise TemporaryError(
+                SOURCE,
+                f"status_{answer.status}",
+                f"{where}: status {answer.status}",
+                _parse_retry_after(answer.headers),
             )
         return answer
 
-    def _read(self, parameters: Mapping[str, str | int]) -> _Answer:
+    def _read(self, parameters: Mapping[str, str | int]) -> _Response:
         """The whole answer; a server that only trickles is given up on as one that is silent."""
         deadline = time.monotonic() + self._timeout
         pieces: list[bytes] = []
@@ -248,35 +259,35 @@ class OpenWhiskClient:
                 pieces.append(piece)
                 if time.monotonic() > deadline:
                     raise httpx.ReadTimeout("no whole answer in time")
-        self.date = http_date(response.headers.get("Date"))
-        return _Answer(response.status_code, response.headers, b"".join(pieces))
+        self.date = parse_http_date(response.headers.get("Date"))
+        return _Response(response.status_code, response.headers, b"".join(pieces))
 
-    def _refuse(self, answer: _Answer) -> None:
+    def _raise_for_status(self, answer: _Response) -> None:
         """Raise for an answer that will not get better by asking again."""
         status = answer.status
         if status == 200:
             return
-        where = f"{self._where()}: status {status}"
+        where = f"{self._describe()}: status {status}"
         if status in (401, 403):
-            raise Permanent(SOURCE, f"status_{status}", f"{where}: the key from {self._key.origin} is refused")
+            raise PermanentError(SOURCE, f"status_{status}", f"{where}: the key from {self._key.origin} is refused")
         if 300 <= status < 400:
-            raise Permanent(SOURCE, "redirect", f"{where}: redirected elsewhere, which is not followed")
+            raise PermanentError(SOURCE, "redirect", f"{where}: redirected elsewhere, which is not followed")
         try:
-            said = one_line(msgspec.json.decode(answer.content, type=_Failure).error)
-        except NOT_JSON:
+            said = one_line(msgspec.json.decode(answer.content, type=_ErrorResponse).error)
+        except JSON_ERRORS:
             said = ""
-        raise Permanent(SOURCE, f"status_{status}", f"{where}{': ' + said if said else ''}")
+        raise PermanentError(SOURCE, f"status_{status}", f"{where}{': ' + said if said else ''}")
 
-    def _unreadable(self, body: bytes) -> SourceError:
+    def _decode_error(self, body: bytes) -> SourceError:
         if body.lstrip()[:1] in (b"[", b"{"):
-            return Temporary(SOURCE, "half_page", f"{self._where()}: the answer is broken off or no JSON")
-        return SourceError(SOURCE, "not_json", f"{self._where()}: answers something other than JSON")
+            return TemporaryError(SOURCE, "half_page", f"{self._describe()}: the answer is broken off or no JSON")
+        return SourceError(SOURCE, "not_json", f"{self._describe()}: answers something other than JSON")
 
-    def _where(self) -> str:
+    def _describe(self) -> str:
         return f"{self.url} namespace {self.namespace}"
 
 
-def _verification(ca_file: Path | None, insecure: bool) -> ssl.SSLContext | bool:
+def _tls_verification(ca_file: Path | None, insecure: bool) -> ssl.SSLContext | bool:
     if insecure:
         return False
     if ca_file is None:
@@ -287,18 +298,18 @@ def _verification(ca_file: Path | None, insecure: bool) -> ssl.SSLContext | bool
         raise BadInput(f"openwhisk.ca_file: {ca_file}: no readable certificates") from None
 
 
-def _milliseconds(at: datetime) -> int:
+def _ceil_epoch_ms(at: datetime) -> int:
     """The first whole millisecond at or after *at*, since 1970."""
     return -((_EPOCH - at) // timedelta(milliseconds=1))
 
 
-def _patience(headers: Mapping[str, str]) -> float:
+def _parse_retry_after(headers: Mapping[str, str]) -> float:
     """The seconds of Retry-After; a date instead, or nonsense, counts as a short wait."""
     given = headers.get("Retry-After", "")
-    return float(given) if given.isdecimal() else WAIT
+    return float(given) if given.isdecimal() else INITIAL_BACKOFF_S
 
 
-def _write(spool: Path, body: bytes) -> Path:
+def _write_page(spool: Path, body: bytes) -> Path:
     """Write a page as valid UTF-8 into a new file of *spool*."""
     if not body.isascii():
         body = body.decode("utf-8", errors="replace").encode()

@@ -13,12 +13,12 @@ from typing import Protocol
 
 import msgspec
 
-from pipeline.clients.kubernetes import Event, Watching
-from pipeline.errors import ColocationError, SourceError, Temporary
+from pipeline.clients.kubernetes import WatchEvent, WatchStream
+from pipeline.errors import ColocationError, SourceError, TemporaryError
 from pipeline.records import Listing
 
 
-class Source(Protocol):
+class WatchSource(Protocol):
     """What is needed of `pipeline.clients.kubernetes.KubernetesClient`."""
 
     def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing: ...
@@ -31,7 +31,7 @@ class Source(Protocol):
         label_selector: str = "",
         field_selector: str = "",
         seconds: float = 120.0,
-    ) -> Watching: ...
+    ) -> WatchStream: ...
 
 
 class _Versioned(msgspec.Struct, rename="camel"):
@@ -42,7 +42,7 @@ class _Object(msgspec.Struct):
     metadata: _Versioned | None = None
 
 
-_OBJECTS = msgspec.json.Decoder(_Object)
+_OBJECT_DECODER = msgspec.json.Decoder(_Object)
 
 
 class Watcher:
@@ -55,7 +55,7 @@ class Watcher:
 
     def __init__(
         self,
-        source: Source,
+        source: WatchSource,
         path: str,
         *,
         on_replace: Callable[[Sequence[msgspec.Raw]], None],
@@ -64,7 +64,7 @@ class Watcher:
         label_selector: str = "",
         field_selector: str = "",
         seconds: float = 120.0,
-        pauses: tuple[float, float] = (0.5, 60.0),
+        backoff: tuple[float, float] = (0.5, 60.0),
         stop: threading.Event | None = None,
         clock: Callable[[], float] = time.monotonic,
         jitter: Callable[[], float] = random.random,
@@ -72,12 +72,12 @@ class Watcher:
         self._source, self._path = source, path
         self._on_replace, self._on_event, self._on_error = on_replace, on_event, on_error
         self._label_selector, self._field_selector = label_selector, field_selector
-        self._seconds, self._pauses = seconds, pauses
+        self._seconds, self._backoff = seconds, backoff
         self._stop = stop or threading.Event()
         self._clock, self._jitter = clock, jitter
         self._lock = threading.Lock()
-        self._current: Watching | None = None
-        self._alive: float | None = None
+        self._current: WatchStream | None = None
+        self._last_contact: float | None = None
         self._failures = 0
         self._version = ""
         #: Set when the first list was handed on.
@@ -91,7 +91,7 @@ class Watcher:
 
     def staleness(self) -> float:
         """Seconds since the last proof of life; infinite before the first."""
-        return float("inf") if self._alive is None else max(0.0, self._clock() - self._alive)
+        return float("inf") if self._last_contact is None else max(0.0, self._clock() - self._last_contact)
 
     def start(self) -> threading.Thread:
         """Run in a daemon thread of its own."""
@@ -113,25 +113,25 @@ class Watcher:
             try:
                 if not self._version:
                     self._relist()
-                self._follow()
+                self._watch()
             except SourceError as error:
-                if error.reason == "gone" or not isinstance(error, Temporary):
+                if error.reason == "gone" or not isinstance(error, TemporaryError):
                     self._version = ""
-                self._pause(error)
+                self._back_off(error)
             except Exception as error:  # a handler's: its view is in doubt, the loop has to live on
                 self._version = ""
-                self._pause(error)
+                self._back_off(error)
 
     def _relist(self) -> None:
         listing = self._source.list(
             self._path, label_selector=self._label_selector, field_selector=self._field_selector
         )
-        self._proof()
+        self._record_contact()
         self._on_replace(listing.items)
         self._version = listing.resource_version
         self.synced.set()
 
-    def _follow(self) -> None:
+    def _watch(self) -> None:
         """Watch until the server ends it; an end at once and without an event counts as a failure."""
         began, seen = self._clock(), False
         watching = self._source.watch(
@@ -148,9 +148,9 @@ class Watcher:
                 watching.close()
             for event in watching:
                 seen = True
-                self._proof()
+                self._record_contact()
                 self._failures = 0
-                self._take(event)
+                self._dispatch(event)
         finally:
             with self._lock:
                 self._current = None
@@ -158,28 +158,28 @@ class Watcher:
         if self._stop.is_set():
             return
         if not seen and self._clock() - began < min(1.0, self._seconds / 2):
-            raise Temporary("kubernetes", "watch_ended", f"watch of {self._path} ended at once")
-        self._proof()
+            raise TemporaryError("kubernetes", "watch_ended", f"watch of {self._path} ended at once")
+        self._record_contact()
         self._failures = 0
 
-    def _take(self, event: Event) -> None:
-        meta = _OBJECTS.decode(event.object).metadata
+    def _dispatch(self, event: WatchEvent) -> None:
+        meta = _OBJECT_DECODER.decode(event.object).metadata
         if event.type in ("ADDED", "MODIFIED", "DELETED"):
             self._on_event(event.type, event.object)
         if meta is not None and meta.resource_version:
             self._version = meta.resource_version
 
-    def _proof(self) -> None:
-        self._alive = self._clock()
+    def _record_contact(self) -> None:
+        self._last_contact = self._clock()
 
-    def _pause(self, error: Exception) -> None:
+    def _back_off(self, error: Exception) -> None:
         """Say what failed and wait: twice as long each time in a row, at most the limit, a half of it by chance."""
         if self._stop.is_set():
             return
         self._failures += 1
         self.last_error = str(error).split("\n")[0] if isinstance(error, ColocationError) else type(error).__name__
         self._on_error(error)
-        first, limit = self._pauses
+        first, limit = self._backoff
         pause = min(limit, first * 2.0 ** min(self._failures - 1, 30))
-        asked = error.delay if isinstance(error, Temporary) and error.reason != "gone" else 0.0
+        asked = error.delay if isinstance(error, TemporaryError) and error.reason != "gone" else 0.0
         self._stop.wait(max(pause * (0.5 + 0.5 * self._jitter()), min(asked, limit)))

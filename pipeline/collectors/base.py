@@ -7,31 +7,31 @@ import msgspec
 import pyarrow as pa
 
 from pipeline.errors import BadInput
-from pipeline.objects.wire import name_of
-from pipeline.records import Refusal
+from pipeline.objects.wire import object_name
+from pipeline.records import Rejection
 
 T = TypeVar("T")
-_SORTED = msgspec.json.Encoder(order="sorted")
+_SORTED_ENCODER = msgspec.json.Encoder(order="sorted")
 
 
-def read(
+def parse_items(
     plural: str, items: Iterable[msgspec.Raw], reader: Callable[[msgspec.Raw], T]
-) -> tuple[list[T], tuple[Refusal, ...]]:
+) -> tuple[list[T], tuple[Rejection, ...]]:
     """Read each item; return what was read and, as ``plural/namespace/name``, what was refused and why.
 
     A refused object is still there: whoever compares lists must not take it for deleted.
     """
     found: list[T] = []
-    refused: list[Refusal] = []
+    refused: list[Rejection] = []
     for item in items:
         try:
             found.append(reader(item))
         except BadInput as error:
-            refused.append(Refusal(f"{plural}/{name_of(item)}", str(error)))
+            refused.append(Rejection(f"{plural}/{object_name(item)}", str(error)))
     return found, tuple(refused)
 
 
-def table(schema: pa.Schema, rows: list[tuple[object, ...]]) -> pa.Table:
+def rows_to_table(schema: pa.Schema, rows: list[tuple[object, ...]]) -> pa.Table:
     """Rows, each in the schema's order, as columns."""
     columns = zip(*rows, strict=True) if rows else [()] * len(schema)
     return pa.Table.from_arrays(
@@ -39,6 +39,6 @@ def table(schema: pa.Schema, rows: list[tuple[object, ...]]) -> pa.Table:
     )
 
 
-def text(value: object) -> str:
+def canonical_json(value: object) -> str:
     """JSON text that is the same for equal values, whatever order they came in."""
-    return _SORTED.encode(value).decode()
+    return _SORTED_ENCODER.encode(value).decode()

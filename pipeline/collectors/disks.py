@@ -10,24 +10,24 @@ from typing import Final
 
 import msgspec
 
-from pipeline.collectors.base import read, table, text
+from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
 from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput, SourceError
 from pipeline.objects import disks as wire
-from pipeline.objects.wire import name_of
+from pipeline.objects.wire import object_name
 from pipeline.ports import ListObjects
-from pipeline.records import Batch, Refusal
+from pipeline.records import Batch, Rejection
 from pipeline.schemas import DISKS
 
-_DRIVER: Final = f"/apis/{wire.GROUP}/v1"
+_DRIVER_API: Final = f"/apis/{wire.GROUP}/v1"
 
 #: What is listed, by kind; the first tells whether the driver is there.
 PATHS: Final[Mapping[str, str]] = {
-    "AvailableCapacity": f"{_DRIVER}/availablecapacities",
-    "AvailableCapacityReservation": f"{_DRIVER}/availablecapacityreservations",
-    "Drive": f"{_DRIVER}/drives",
-    "Volume": f"{_DRIVER}/volumes",
-    "LogicalVolumeGroup": f"{_DRIVER}/logicalvolumegroups",
+    "AvailableCapacity": f"{_DRIVER_API}/availablecapacities",
+    "AvailableCapacityReservation": f"{_DRIVER_API}/availablecapacityreservations",
+    "Drive": f"{_DRIVER_API}/drives",
+    "Volume": f"{_DRIVER_API}/volumes",
+    "LogicalVolumeGroup": f"{_DRIVER_API}/logicalvolumegroups",
     "PersistentVolumeClaim": "/api/v1/persistentvolumeclaims",
     "StorageClass": "/apis/storage.k8s.io/v1/storageclasses",
     "CSINode": "/apis/storage.k8s.io/v1/csinodes",
@@ -42,7 +42,7 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
     Kinds that the cluster does not know have no objects. Raises `SourceError` where a list fails otherwise.
     """
     rows: list[tuple[object, ...]] = []
-    refused: list[Refusal] = []
+    refused: list[Rejection] = []
     for kind, path in PATHS.items():
         try:
             items = list_objects(path).items
@@ -52,20 +52,20 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
             if kind == "AvailableCapacity":
                 break
             continue
-        records, odd = read(kind, items, partial(decode, kind))
+        records, odd = parse_items(kind, items, partial(parse_list_item, kind))
         refused += odd
         rows += [
-            (kind, getattr(each, "namespace", ""), wire.name_of(each), text(each))
+            (kind, getattr(each, "namespace", ""), wire.record_name(each), canonical_json(each))
             for each in records
             if each is not None and not (isinstance(each, DiskPod) and not each.claims)
         ]
-    return Batch("disks", table(DISKS, rows), refused=tuple(refused), watermark=at)
+    return Batch("disks", rows_to_table(DISKS, rows), rejected=tuple(refused), watermark=at)
 
 
-def decode(kind: str, raw: msgspec.Raw | bytes) -> wire.Record | None:
+def parse_list_item(kind: str, raw: msgspec.Raw | bytes) -> wire.DiskRecord | None:
     """Read one item of a list of *kind*, which the item itself does not say; raises `BadInput` naming it."""
     try:
         given = msgspec.json.decode(raw)
     except msgspec.MsgspecError:
-        raise BadInput(f"{kind} {name_of(raw)}: not JSON") from None
-    return wire.read({**given, "kind": kind}) if isinstance(given, dict) else None
+        raise BadInput(f"{kind} {object_name(raw)}: not JSON") from None
+    return wire.parse_disk_object({**given, "kind": kind}) if isinstance(given, dict) else None

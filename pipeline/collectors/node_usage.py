@@ -13,49 +13,57 @@ import re
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 
-from pipeline.collectors.usage import STACKED, VIRTUAL, Metric, gather
+from pipeline.collectors.usage import VIRTUAL_BLOCK_DEVICES, VIRTUAL_INTERFACES, MetricQuery, collect_usage
 from pipeline.errors import BadInput
 from pipeline.ports import RangeQuery
-from pipeline.records import Batch, Labels, Refusal, Window
+from pipeline.records import Batch, Labels, Rejection, Window
 
 
-def _rate(counter: str, labels: str, matcher: str) -> Metric:
+def _node_rate(counter: str, labels: str, matcher: str) -> MetricQuery:
     """The growth of *counter* by node, each combination of *labels* once however many jobs scrape it."""
-    return Metric(f"sum by ($by) (max by ($by, {labels}) (rate({counter}{{$match{matcher}}}[$step])))")
+    return MetricQuery(f"sum by ($by) (max by ($by, {labels}) (rate({counter}{{$match{matcher}}}[$step])))")
 
 
 def _mean(gauge: str) -> str:
     return f"max by ($by) (avg_over_time({gauge}{{$match}}[$step]))"
 
 
-def _pressure(counter: str) -> Metric:
-    return Metric(f"max by ($by) (rate({counter}{{$match}}[$step]))")
+def _pressure(counter: str) -> MetricQuery:
+    return MetricQuery(f"max by ($by) (rate({counter}{{$match}}[$step]))")
 
 
 #: Kernels before 3.14 know no MemAvailable; then what is free or only cached stands for it.
-_AVAILABLE = (
+_AVAILABLE_MEMORY = (
     f"({_mean('node_memory_MemAvailable_bytes')} or ({_mean('node_memory_MemFree_bytes')}"
     f" + {_mean('node_memory_Buffers_bytes')} + {_mean('node_memory_Cached_bytes')}))"
 )
 
-METRICS: Mapping[str, Metric] = {
-    "cpu_cores": Metric(_rate("node_cpu_seconds_total", "cpu, mode", 'mode!~"idle|iowait|steal"').promql, base=True),
-    "memory_bytes": Metric(f"{_mean('node_memory_MemTotal_bytes')} - {_AVAILABLE}", base=True),
-    "network_receive_bytes_per_s": _rate("node_network_receive_bytes_total", "device", f'device!~"{VIRTUAL}"'),
-    "network_transmit_bytes_per_s": _rate("node_network_transmit_bytes_total", "device", f'device!~"{VIRTUAL}"'),
-    "disk_read_bytes_per_s": _rate("node_disk_read_bytes_total", "device", f'device!~"{STACKED}"'),
-    "disk_write_bytes_per_s": _rate("node_disk_written_bytes_total", "device", f'device!~"{STACKED}"'),
+NODE_QUERIES: Mapping[str, MetricQuery] = {
+    "cpu_cores": MetricQuery(
+        _node_rate("node_cpu_seconds_total", "cpu, mode", 'mode!~"idle|iowait|steal"').promql, required=True
+    ),
+    "memory_bytes": MetricQuery(f"{_mean('node_memory_MemTotal_bytes')} - {_AVAILABLE_MEMORY}", required=True),
+    "network_receive_bytes_per_s": _node_rate(
+        "node_network_receive_bytes_total", "device", f'device!~"{VIRTUAL_INTERFACES}"'
+    ),
+    "network_transmit_bytes_per_s": _node_rate(
+        "node_network_transmit_bytes_total", "device", f'device!~"{VIRTUAL_INTERFACES}"'
+    ),
+    "disk_read_bytes_per_s": _node_rate("node_disk_read_bytes_total", "device", f'device!~"{VIRTUAL_BLOCK_DEVICES}"'),
+    "disk_write_bytes_per_s": _node_rate(
+        "node_disk_written_bytes_total", "device", f'device!~"{VIRTUAL_BLOCK_DEVICES}"'
+    ),
     "cpu_pressure": _pressure("node_pressure_cpu_waiting_seconds_total"),
     "memory_pressure": _pressure("node_pressure_memory_waiting_seconds_total"),
     "io_pressure": _pressure("node_pressure_io_waiting_seconds_total"),
     # An interface that is down, or does not know its speed, says zero or less.
-    "network_speed_bytes_per_s": Metric(
-        f'sum by ($by) (max by ($by, device) (node_network_speed_bytes{{$matchdevice!~"{VIRTUAL}"}} > 0))'
+    "network_speed_bytes_per_s": MetricQuery(
+        f'sum by ($by) (max by ($by, device) (node_network_speed_bytes{{$matchdevice!~"{VIRTUAL_INTERFACES}"}} > 0))'
     ),
 }
 
 
-def collect(
+def collect_node_usage(
     query: RangeQuery,
     window: Window,
     *,
@@ -76,10 +84,12 @@ def collect(
     known = dict(addresses or {})
     names = frozenset(known.values())
 
-    def naming(labels: Labels) -> tuple[str, str] | Refusal:
-        return naming_node(labels, node_labels, known, names)
+    def naming(labels: Labels) -> tuple[str, str] | Rejection:
+        return identify_node(labels, node_labels, known, names)
 
-    return gather(query, window, step, "node", METRICS, naming, queries=queries or {}, match=match, by=node_labels)
+    return collect_usage(
+        query, window, step, "node", NODE_QUERIES, naming, queries=queries or {}, match=match, by=node_labels
+    )
 
 
 def check_labels(node_labels: Sequence[str]) -> None:
@@ -89,25 +99,25 @@ def check_labels(node_labels: Sequence[str]) -> None:
             raise BadInput(f"prometheus.node_label: {label!r} is no label name")
 
 
-def naming_node(
+def identify_node(
     labels: Labels, node_labels: Sequence[str], addresses: Mapping[str, str], names: frozenset[str]
-) -> tuple[str, str] | Refusal:
+) -> tuple[str, str] | Rejection:
     """Return "" and the name of the node that a series is about, or why that cannot be told."""
     given = next((labels[label] for label in node_labels if labels.get(label)), "")
     if not given:
-        return Refusal("node usage series", f"none of the labels {', '.join(node_labels)}")
-    host = _host(given)
+        return Rejection("node usage series", f"none of the labels {', '.join(node_labels)}")
+    host = _strip_port(given)
     for name in (given, host):
         if name in names:
             return "", name
         if name in addresses:
             return "", addresses[name]
     if addresses:
-        return Refusal(f"node usage series of {given}", "names no known node and no address of one")
+        return Rejection(f"node usage series of {given}", "names no known node and no address of one")
     return "", host
 
 
-def _host(instance: str) -> str:
+def _strip_port(instance: str) -> str:
     """Strip the port: ``n1:9100``, ``10.0.0.1:9100`` and ``[fd00::1]:9100``, but not the end of ``fd00::1``."""
     bracketed = re.fullmatch(r"\[([^\]]+)\](?::\d+)?", instance)
     if bracketed:
@@ -115,24 +125,28 @@ def _host(instance: str) -> str:
     return instance.rpartition(":")[0] if instance.count(":") == 1 else instance
 
 
-def _rate_usage_drives(counter: str) -> str:
-    return f'max by ($by) (rate({counter}{{$matchdevice!~"{STACKED}"}}[$step]))'
+def _drive_rate(counter: str) -> str:
+    return f'max by ($by) (rate({counter}{{$matchdevice!~"{VIRTUAL_BLOCK_DEVICES}"}}[$step]))'
 
 
-_OPERATIONS = f"({_rate_usage_drives('node_disk_reads_completed_total')} + {_rate_usage_drives('node_disk_writes_completed_total')})"
-_WAITED = f"({_rate_usage_drives('node_disk_read_time_seconds_total')} + {_rate_usage_drives('node_disk_write_time_seconds_total')})"
+_OPERATIONS = (
+    f"({_drive_rate('node_disk_reads_completed_total')} + {_drive_rate('node_disk_writes_completed_total')})"
+)
+_IO_TIME = (
+    f"({_drive_rate('node_disk_read_time_seconds_total')} + {_drive_rate('node_disk_write_time_seconds_total')})"
+)
 
-METRICS_USAGE_DRIVES: Mapping[str, Metric] = {
-    "busy_ratio": Metric(f"clamp_max({_rate_usage_drives('node_disk_io_time_seconds_total')}, 1)"),
-    "read_operations_per_s": Metric(_rate_usage_drives("node_disk_reads_completed_total")),
-    "write_operations_per_s": Metric(_rate_usage_drives("node_disk_writes_completed_total")),
-    "read_bytes_per_s": Metric(_rate_usage_drives("node_disk_read_bytes_total")),
-    "write_bytes_per_s": Metric(_rate_usage_drives("node_disk_written_bytes_total")),
-    "latency_s": Metric(f"{_WAITED} / ({_OPERATIONS} > 0)"),
+DRIVE_QUERIES: Mapping[str, MetricQuery] = {
+    "busy_ratio": MetricQuery(f"clamp_max({_drive_rate('node_disk_io_time_seconds_total')}, 1)"),
+    "read_operations_per_s": MetricQuery(_drive_rate("node_disk_reads_completed_total")),
+    "write_operations_per_s": MetricQuery(_drive_rate("node_disk_writes_completed_total")),
+    "read_bytes_per_s": MetricQuery(_drive_rate("node_disk_read_bytes_total")),
+    "write_bytes_per_s": MetricQuery(_drive_rate("node_disk_written_bytes_total")),
+    "latency_s": MetricQuery(f"{_IO_TIME} / ({_OPERATIONS} > 0)"),
 }
 
 
-def collect_usage_drives(
+def collect_drive_usage(
     query: RangeQuery,
     window: Window,
     *,
@@ -150,14 +164,14 @@ def collect_usage_drives(
     known = dict(addresses or {})
     names = frozenset(known.values())
 
-    def naming(labels: Labels) -> tuple[str, str] | Refusal:
-        found = naming_node(labels, node_labels, known, names)
-        if isinstance(found, Refusal):
+    def naming(labels: Labels) -> tuple[str, str] | Rejection:
+        found = identify_node(labels, node_labels, known, names)
+        if isinstance(found, Rejection):
             return found
         device = labels.get("device", "").removeprefix("/dev/")
-        return (found[1], device) if device else Refusal(f"drive usage series of {found[1]}", "no label device")
+        return (found[1], device) if device else Rejection(f"drive usage series of {found[1]}", "no label device")
 
     by = (*node_labels, "device")
-    return gather(
-        query, window, step, "drive", METRICS_USAGE_DRIVES, naming, queries=queries or {}, match=match, by=by
+    return collect_usage(
+        query, window, step, "drive", DRIVE_QUERIES, naming, queries=queries or {}, match=match, by=by
     )

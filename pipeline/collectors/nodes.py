@@ -3,8 +3,8 @@
 from datetime import datetime
 from functools import partial
 
-from pipeline.collectors.base import read, table, text
-from pipeline.objects import node
+from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
+from pipeline.objects import parse_node
 from pipeline.objects.nodes import BANDWIDTH_LABEL, DISK_LABEL
 from pipeline.ports import ListObjects
 from pipeline.records import Batch, Node
@@ -21,12 +21,14 @@ def collect(
     disk_label: str = DISK_LABEL,
 ) -> Batch:
     """List the nodes at *at*; raises `pipeline.errors.SourceError` where the list itself fails."""
-    reader = partial(node, bandwidth_label=bandwidth_label, disk_label=disk_label)
-    nodes, refused = read("nodes", list_objects(PATH).items, reader)
-    return Batch("nodes", table(NODES, [row(each, at) for each in nodes]), refused=refused, watermark=at)
+    reader = partial(parse_node, bandwidth_label=bandwidth_label, disk_label=disk_label)
+    nodes, refused = parse_items("nodes", list_objects(PATH).items, reader)
+    return Batch(
+        "nodes", rows_to_table(NODES, [node_row(each, at) for each in nodes]), rejected=refused, watermark=at
+    )
 
 
-def row(each: Node, at: datetime) -> tuple[object, ...]:
+def node_row(each: Node, at: datetime) -> tuple[object, ...]:
     """One node in the order of `pipeline.schemas.NODES`; cores, memory and pods are the allocatable ones."""
     return (
         each.name,
@@ -42,11 +44,11 @@ def row(each: Node, at: datetime) -> tuple[object, ...]:
         each.gpu_model,
         each.disk_type,
         each.network_bytes_per_s,
-        text(each.labels),
-        text(each.taints),
-        text(each.addresses),
-        text(each.conditions),
-        text(each.capacity),
-        text(each.allocatable),
+        canonical_json(each.labels),
+        canonical_json(each.taints),
+        canonical_json(each.addresses),
+        canonical_json(each.conditions),
+        canonical_json(each.capacity),
+        canonical_json(each.allocatable),
         each.kernel,
     )

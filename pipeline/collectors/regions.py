@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
-from pipeline.collectors.base import read, table, text
+from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
-from pipeline.objects.regions import Region, Span, region
+from pipeline.objects.regions import Region, Span, parse_region
 from pipeline.ports import ListObjects
 from pipeline.records import Batch
 from pipeline.schemas import REGIONS
@@ -25,8 +25,8 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
         if error.reason != "status_404":
             raise
         items = ()
-    regions, refused = read("streamscrs", items, region)
-    return Batch("regions", table(REGIONS, [_row(each) for each in regions]), refused=refused, watermark=at)
+    regions, refused = parse_items("streamscrs", items, parse_region)
+    return Batch("regions", rows_to_table(REGIONS, [_row(each) for each in regions]), rejected=refused, watermark=at)
 
 
 def _row(each: Region) -> tuple[object, ...]:
@@ -45,13 +45,13 @@ def _row(each: Region) -> tuple[object, ...]:
         state.current_max_reset_attempts,
         state.avg_drain_time_metric,
         state.avg_reset_time_metric,
-        _moment(state.last_consistent_state_time),
-        _moment(state.last_reset_time),
+        _from_epoch_ms(state.last_consistent_state_time),
+        _from_epoch_ms(state.last_reset_time),
         state.last_completed_drain,
         state.last_completed_reset,
         len(each.pes),
-        text(each.pes),
-        text([*_spans("drain", state.recent_drains), *_spans("reset", state.recent_resets)]),
+        canonical_json(each.pes),
+        canonical_json([*_spans("drain", state.recent_drains), *_spans("reset", state.recent_resets)]),
     )
 
 
@@ -60,7 +60,7 @@ def _spans(kind: str, spans: tuple[Span, ...]) -> Iterator[dict[str, object]]:
         yield {"kind": kind, "seq": span.seq_id, "started": span.started_at, "milliseconds": span.milliseconds}
 
 
-def _moment(milliseconds: int) -> datetime | None:
+def _from_epoch_ms(milliseconds: int) -> datetime | None:
     """A moment in epoch milliseconds; 0, and what no calendar holds, is never."""
     try:
         return _EPOCH + timedelta(milliseconds=milliseconds) if milliseconds > 0 else None

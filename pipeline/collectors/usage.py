@@ -11,49 +11,49 @@ from datetime import timedelta
 import numpy as np
 import pyarrow as pa
 
-from pipeline.errors import BadInput, Permanent, SourceError
+from pipeline.errors import BadInput, PermanentError, SourceError
 from pipeline.ports import RangeQuery
-from pipeline.records import Batch, Labels, Refusal, Series, Window
+from pipeline.records import Batch, Labels, Rejection, Series, Window
 from pipeline.schemas import METRICS, USAGE
 
 #: Interfaces that carry what another one carries too, or nothing that leaves the node.
-VIRTUAL = (
+VIRTUAL_INTERFACES = (
     "lo|veth.*|cni.*|cali.*|cilium.*|lxc.*|flannel.*|docker.*|br-.*|br[0-9]+|cbr.*|virbr.*|vnet.*|vxlan.*|geneve.*"
     "|genev_.*|ovs-.*|ovn.*|antrea.*|weave.*|kube-.*|nodelocaldns|dummy.*|ifb.*|wg.*|tun.*|tap.*|sit.*|gre.*|erspan.*"
     "|ip6.*|ip_vti.*|eni[0-9a-f]+|azv.*|gke[0-9a-f]+|bond.*|team.*|vlan.*|podman.*|nerdctl.*|.*[.].*"
 )
 
 #: Block devices that are made of others, are parts of others, or are no disks.
-STACKED = (
+VIRTUAL_BLOCK_DEVICES = (
     "(/dev/)?(dm-.*|mapper/.*|md.*|loop.*|z?ram.*|sr.*|fd.*|nbd.*|drbd.*|bcache.*|(s|h|v|xv)d[a-z]+[0-9]+"
     "|(nvme[0-9]+n[0-9]+|mmcblk[0-9]+)p[0-9]+|nvme[0-9]+c[0-9]+n[0-9]+)"
 )
 
-_FAR = ("connection", "timeout")
+_UNREACHABLE_REASONS = ("connection", "timeout")
 
 #: Asking again brings nothing more, whatever a person mends meanwhile: the past stays as it is.
-_LASTING = ("bad_query", "empty")
+_FINAL_REASONS = ("bad_query", "empty")
 
 
 @dataclass(frozen=True, slots=True)
-class Metric:
+class MetricQuery:
     """How one metric is asked for. Where a *base* metric is empty, something is wrong with the source."""
 
     promql: str
-    base: bool = False
+    required: bool = False
 
 
 #: The namespace and name of what a series is about, or why that cannot be told.
-Naming = Callable[[Labels], tuple[str, str] | Refusal]
+SeriesIdentifier = Callable[[Labels], tuple[str, str] | Rejection]
 
 
-def gather(
+def collect_usage(
     query: RangeQuery,
     window: Window,
     step: timedelta,
     scope: str,
-    metrics: Mapping[str, Metric],
-    naming: Naming,
+    metrics: Mapping[str, MetricQuery],
+    naming: SeriesIdentifier,
     *,
     queries: Mapping[str, str],
     match: str,
@@ -74,33 +74,33 @@ def gather(
     }
     failures: list[SourceError] = []
     answered = False
-    refused: dict[Refusal, None] = {}
+    refused: dict[Rejection, None] = {}
     tables: list[pa.Table] = []
-    for metric, promql, base in _asked(scope, metrics, queries):
+    for metric, promql, base in _effective_queries(scope, metrics, queries):
         for placeholder, value in filled.items():
             promql = promql.replace(placeholder, value)
         try:
             series = query(promql, window.since, until, step)
         except SourceError as error:
             failures.append(error)
-            if error.reason in _FAR:
+            if error.reason in _UNREACHABLE_REASONS:
                 break
             continue
         answered = True
-        table = _rows(scope, metric, series, naming, refused)
+        table = _series_to_rows(scope, metric, series, naming, refused)
         if table.num_rows:
             tables.append(table)
         elif base and _has_steps(window, step):
             why = "the query succeeded with no usable sample (is it scraped, with the labels the query needs?)"
-            failures.append(Permanent("prometheus", "empty", f"{scope}.{metric}: {why}"))
+            failures.append(PermanentError("prometheus", "empty", f"{scope}.{metric}: {why}"))
     if failures and not answered:
         raise failures[0]
     rows = pa.concat_tables(tables) if tables else USAGE.empty_table()
-    moves = all(failure.reason in _LASTING for failure in failures)
+    moves = all(failure.reason in _FINAL_REASONS for failure in failures)
     return Batch(
         "usage",
         rows=rows,
-        refused=tuple(refused),
+        rejected=tuple(refused),
         watermark=window.until if moves else None,
         scope=scope,
         failures=tuple(failures),
@@ -115,13 +115,15 @@ def check_queries(queries: Mapping[str, str]) -> None:
             raise BadInput(f"prometheus.queries.{name}: no such metric; known are {', '.join(sorted(known))}")
 
 
-def _asked(scope: str, metrics: Mapping[str, Metric], queries: Mapping[str, str]) -> Iterator[tuple[str, str, bool]]:
+def _effective_queries(
+    scope: str, metrics: Mapping[str, MetricQuery], queries: Mapping[str, str]
+) -> Iterator[tuple[str, str, bool]]:
     """Yield name, query and base; an empty query leaves its metric out."""
     check_queries(queries)
     for name, metric in metrics.items():
         promql = queries.get(f"{scope}.{name}", metric.promql)
         if promql.strip():
-            yield name, promql, metric.base
+            yield name, promql, metric.required
 
 
 def _has_steps(window: Window, step: timedelta) -> bool:
@@ -130,13 +132,15 @@ def _has_steps(window: Window, step: timedelta) -> bool:
     return first < window.until.timestamp()
 
 
-def _rows(scope: str, metric: str, series: list[Series], naming: Naming, refused: dict[Refusal, None]) -> pa.Table:
+def _series_to_rows(
+    scope: str, metric: str, series: list[Series], naming: SeriesIdentifier, refused: dict[Rejection, None]
+) -> pa.Table:
     namespaces: list[str] = []
     names: list[str] = []
     told: list[Series] = []
     for one in series:
         named = naming(one.labels)
-        if isinstance(named, Refusal):
+        if isinstance(named, Rejection):
             refused[named] = None
             continue
         namespaces.append(named[0])

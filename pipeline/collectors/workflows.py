@@ -2,9 +2,9 @@
 
 from datetime import datetime
 
-from pipeline.collectors.base import read, table, text
+from pipeline.collectors.base import canonical_json, parse_items, rows_to_table
 from pipeline.errors import SourceError
-from pipeline.objects import workflow
+from pipeline.objects import parse_workflow
 from pipeline.ports import ListObjects
 from pipeline.records import Batch
 from pipeline.schemas import WORKFLOWS
@@ -23,6 +23,6 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
         if error.reason != "status_404":
             raise
         items = ()
-    workflows, refused = read("workflows", items, workflow)
-    rows: list[tuple[object, ...]] = [(each.namespace, each.name, text(each)) for each in workflows]
-    return Batch("workflows", table(WORKFLOWS, rows), refused=refused, watermark=at)
+    workflows, refused = parse_items("workflows", items, parse_workflow)
+    rows: list[tuple[object, ...]] = [(each.namespace, each.name, canonical_json(each)) for each in workflows]
+    return Batch("workflows", rows_to_table(WORKFLOWS, rows), rejected=refused, watermark=at)

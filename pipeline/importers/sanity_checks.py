@@ -8,10 +8,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 #: Runs that all began earlier (microseconds since 1970) may be counted in another unit.
-_LONG_AGO = round(datetime(2000, 1, 1, tzinfo=UTC).timestamp()) * 1_000_000
+_EARLIEST_PLAUSIBLE_US = round(datetime(2000, 1, 1, tzinfo=UTC).timestamp()) * 1_000_000
 
 
-def of_table(rows: pa.Table) -> Iterator[str]:
+def check_activations(rows: pa.Table) -> Iterator[str]:
     """Yield what is odd about a table of activations (`pipeline.schemas.ACTIVATIONS`)."""
     if rows.num_rows == 0:
         return
@@ -30,7 +30,7 @@ def of_table(rows: pa.Table) -> Iterator[str]:
         )
 
 
-def of_tables(files: Sequence[Path], tables: Sequence[pa.Table]) -> Iterator[str]:
+def check_node_columns(files: Sequence[Path], tables: Sequence[pa.Table]) -> Iterator[str]:
     """Yield what is odd about all *tables* of *files* together: an export has some of runs on no known node."""
     runs = sum(rows.num_rows for rows in tables)
     if runs and all(rows["node"].null_count == rows["pod"].null_count == rows.num_rows for rows in tables):
@@ -41,8 +41,8 @@ def of_tables(files: Sequence[Path], tables: Sequence[pa.Table]) -> Iterator[str
         )
 
 
-def of_times(last: int | None) -> Iterator[str]:
+def check_time_unit(last: int | None) -> Iterator[str]:
     """Yield what is odd about a file whose last run began at *last* (microseconds since 1970; None: not known)."""
-    if last is not None and last < _LONG_AGO:
+    if last is not None and last < _EARLIEST_PLAUSIBLE_US:
         when = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=last)
         yield f"its last run began at {when.date()}T{when:%H:%M:%SZ}; numbers count milliseconds since 1970"

@@ -17,11 +17,11 @@ from pipeline.disk_records import (
     CsiNode,
     DiskPod,
     Drive,
-    Group,
     Reservation,
-    Reserved,
+    ReservedRequest,
     StorageClass,
     Volume,
+    VolumeGroup,
 )
 from pipeline.errors import BadInput
 from pipeline.objects import quantity
@@ -30,7 +30,7 @@ GROUP: Final = "csi-baremetal.dell.com"
 #: Where a node says how the driver knows it: a label or an annotation.
 NODE_KEY: Final = "nodes.csi-baremetal.dell.com/uuid"
 
-Record = Capacity | Reservation | Drive | Volume | Group | Claim | StorageClass | DiskPod | CsiNode
+DiskRecord = Capacity | Reservation | Drive | Volume | VolumeGroup | Claim | StorageClass | DiskPod | CsiNode
 
 
 class _Object(msgspec.Struct, frozen=True, rename="camel"):
@@ -44,7 +44,7 @@ class _Object(msgspec.Struct, frozen=True, rename="camel"):
     parameters: dict[str, str] | None = None
 
 
-def read(given: object) -> Record | None:
+def parse_disk_object(given: object) -> DiskRecord | None:
     """Read one decoded object; None for a kind that says nothing of disks.
 
     Raises `BadInput` naming the object and the field that cannot be read.
@@ -52,8 +52,8 @@ def read(given: object) -> Record | None:
     try:
         found = msgspec.convert(given, _Object)
     except msgspec.ValidationError as error:
-        raise BadInput(f"{_called(given)}: {error}") from None
-    reader = _READERS.get(found.kind)
+        raise BadInput(f"{_describe(given)}: {error}") from None
+    reader = _PARSERS.get(found.kind)
     if reader is None:
         return None
     meta = found.metadata or {}
@@ -66,7 +66,7 @@ def read(given: object) -> Record | None:
         raise BadInput(f"{what}: {error}") from None
 
 
-def name_of(record: Record) -> str:
+def record_name(record: DiskRecord) -> str:
     """Return the name by which records of one kind and namespace are told apart."""
     return record.uuid if isinstance(record, Drive) else record.name
 
@@ -75,15 +75,15 @@ class _Fields:
     """The fields of one part of an object; every one may be missing or null."""
 
     def __init__(self, what: str, values: Mapping[str, Any]) -> None:
-        self.what = what
+        self.path = what
         self.values = values
 
-    def text(self, name: str) -> str:
+    def string(self, name: str) -> str:
         value = self.values.get(name)
         if value is None:
             return ""
         if not isinstance(value, str):
-            raise BadInput(f"{self.what}: {name} is no text")
+            raise BadInput(f"{self.path}: {name} is no text")
         return value
 
     def bytes(self, name: str) -> int:
@@ -91,48 +91,48 @@ class _Fields:
         if value is None:
             return 0
         if isinstance(value, bool) or not isinstance(value, int):
-            raise BadInput(f"{self.what}: {name} is no whole number of bytes")
+            raise BadInput(f"{self.path}: {name} is no whole number of bytes")
         return value
 
     def flag(self, name: str) -> bool:
         return self.values.get(name) is True
 
-    def texts(self, name: str) -> tuple[str, ...]:
+    def strings(self, name: str) -> tuple[str, ...]:
         values = self.values.get(name) or ()
         if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
             if values:
-                raise BadInput(f"{self.what}: {name} is no list of texts")
+                raise BadInput(f"{self.path}: {name} is no list of texts")
             return ()
         return tuple(values)
 
     def labels(self, name: str) -> Mapping[str, str]:
         values = self.values.get(name) or {}
         if not isinstance(values, Mapping):
-            raise BadInput(f"{self.what}: {name} is no mapping")
+            raise BadInput(f"{self.path}: {name} is no mapping")
         for key, value in values.items():
             if not isinstance(value, str):
-                raise BadInput(f"{self.what}: {name}: {key} is no text; put it in quotes")
+                raise BadInput(f"{self.path}: {name}: {key} is no text; put it in quotes")
         return values
 
-    def part(self, name: str) -> "_Fields":
+    def child(self, name: str) -> "_Fields":
         values = self.values.get(name) or {}
         if not isinstance(values, Mapping):
-            raise BadInput(f"{self.what}: {name} is no object")
-        return _Fields(f"{self.what}: {name}", values)
+            raise BadInput(f"{self.path}: {name} is no object")
+        return _Fields(f"{self.path}: {name}", values)
 
-    def parts(self, name: str) -> "list[_Fields]":
+    def children(self, name: str) -> "list[_Fields]":
         values = self.values.get(name) or []
         if not isinstance(values, list) or not all(isinstance(value, Mapping) for value in values):
-            raise BadInput(f"{self.what}: {name} is no list of objects")
-        return [_Fields(f"{self.what}: {name}[{i}]", value) for i, value in enumerate(values)]
+            raise BadInput(f"{self.path}: {name} is no list of objects")
+        return [_Fields(f"{self.path}: {name}[{i}]", value) for i, value in enumerate(values)]
 
 
 def _capacity(meta: _Fields, spec: _Fields, whole: _Object) -> Capacity:
     return Capacity(
-        name=meta.text("name"),
-        csi_node=spec.text("NodeId"),
-        location=spec.text("Location"),
-        storage_class=(spec.text("storageClass") or spec.text("StorageClass")).upper(),
+        name=meta.string("name"),
+        csi_node=spec.string("NodeId"),
+        location=spec.string("Location"),
+        storage_class=(spec.string("storageClass") or spec.string("StorageClass")).upper(),
         size=spec.bytes("Size"),
         labels=meta.labels("labels"),
         annotations=meta.labels("annotations"),
@@ -140,91 +140,94 @@ def _capacity(meta: _Fields, spec: _Fields, whole: _Object) -> Capacity:
 
 
 def _reservation(meta: _Fields, spec: _Fields, whole: _Object) -> Reservation:
-    nodes = spec.part("NodeRequests")
+    nodes = spec.child("NodeRequests")
     requests = []
-    for each in spec.parts("ReservationRequests"):
-        asked = each.part("CapacityRequest")
+    for each in spec.children("ReservationRequests"):
+        asked = each.child("CapacityRequest")
         request = CapacityRequest(
-            asked.text("Name"), asked.text("StorageClass").upper(), asked.bytes("Size"), asked.text("StorageGroup")
+            asked.string("Name"),
+            asked.string("StorageClass").upper(),
+            asked.bytes("Size"),
+            asked.string("StorageGroup"),
         )
-        requests.append(Reserved(request, each.texts("Reservations")))
+        requests.append(ReservedRequest(request, each.strings("Reservations")))
     return Reservation(
-        meta.text("name"),
-        spec.text("Namespace"),
-        spec.text("Status"),
-        nodes.texts("Requested"),
-        nodes.texts("Reserved"),
+        meta.string("name"),
+        spec.string("Namespace"),
+        spec.string("Status"),
+        nodes.strings("Requested"),
+        nodes.strings("Reserved"),
         tuple(requests),
     )
 
 
 def _drive(meta: _Fields, spec: _Fields, whole: _Object) -> Drive:
     return Drive(
-        uuid=spec.text("UUID") or meta.text("name"),
-        csi_node=spec.text("NodeId"),
-        type=spec.text("Type"),
+        uuid=spec.string("UUID") or meta.string("name"),
+        csi_node=spec.string("NodeId"),
+        type=spec.string("Type"),
         size=spec.bytes("Size"),
-        path=spec.text("Path"),
-        health=spec.text("Health"),
-        status=spec.text("Status"),
-        usage=spec.text("Usage"),
+        path=spec.string("Path"),
+        health=spec.string("Health"),
+        status=spec.string("Status"),
+        usage=spec.string("Usage"),
         system=spec.flag("IsSystem"),
     )
 
 
 def _volume(meta: _Fields, spec: _Fields, whole: _Object) -> Volume:
     return Volume(
-        name=meta.text("name"),
-        namespace=meta.text("namespace") or "default",
-        csi_node=spec.text("NodeId"),
-        location=spec.text("Location"),
-        storage_class=spec.text("StorageClass").upper(),
+        name=meta.string("name"),
+        namespace=meta.string("namespace") or "default",
+        csi_node=spec.string("NodeId"),
+        location=spec.string("Location"),
+        storage_class=spec.string("StorageClass").upper(),
         size=spec.bytes("Size"),
-        owners=spec.texts("Owners"),
+        owners=spec.strings("Owners"),
     )
 
 
-def _group(meta: _Fields, spec: _Fields, whole: _Object) -> Group:
-    name = spec.text("Name") or meta.text("name")
-    return Group(name, spec.text("Node"), spec.texts("Locations"), spec.bytes("Size"))
+def _group(meta: _Fields, spec: _Fields, whole: _Object) -> VolumeGroup:
+    name = spec.string("Name") or meta.string("name")
+    return VolumeGroup(name, spec.string("Node"), spec.strings("Locations"), spec.bytes("Size"))
 
 
 def _claim(meta: _Fields, spec: _Fields, whole: _Object) -> Claim:
-    return _claimed(meta, spec, meta.text("name"), meta.text("namespace") or "default", whole.status or {})
+    return _build_claim(meta, spec, meta.string("name"), meta.string("namespace") or "default", whole.status or {})
 
 
-def _claimed(meta: _Fields, spec: _Fields, name: str, namespace: str, status: Mapping[str, Any]) -> Claim:
-    field = f"{spec.what}: resources.requests.storage"
-    storage = spec.part("resources").part("requests").values.get("storage")
+def _build_claim(meta: _Fields, spec: _Fields, name: str, namespace: str, status: Mapping[str, Any]) -> Claim:
+    field = f"{spec.path}: resources.requests.storage"
+    storage = spec.child("resources").child("requests").values.get("storage")
     stated = spec.values.get("storageClassName")
     return Claim(
         name=name,
         namespace=namespace,
-        storage_class=stated if stated is None else spec.text("storageClassName"),
-        size=0 if storage is None else round(quantity.parse(field, storage)),
+        storage_class=stated if stated is None else spec.string("storageClassName"),
+        size=0 if storage is None else round(quantity.parse_amount(field, storage)),
         phase=str(status.get("phase") or ""),
-        volume=spec.text("volumeName"),
+        volume=spec.string("volumeName"),
         labels=meta.labels("labels"),
     )
 
 
 def _storage_class(meta: _Fields, spec: _Fields, whole: _Object) -> StorageClass:
-    return StorageClass(meta.text("name"), whole.provisioner or "", (whole.parameters or {}).get("storageType", ""))
+    return StorageClass(meta.string("name"), whole.provisioner or "", (whole.parameters or {}).get("storageType", ""))
 
 
 def _pod(meta: _Fields, spec: _Fields, whole: _Object) -> DiskPod:
-    name, namespace = meta.text("name"), meta.text("namespace") or "default"
+    name, namespace = meta.string("name"), meta.string("namespace") or "default"
     claims: list[str] = []
     templates: list[Claim] = []
-    for volume in spec.parts("volumes"):
-        claim = volume.part("persistentVolumeClaim").text("claimName")
+    for volume in spec.children("volumes"):
+        claim = volume.child("persistentVolumeClaim").string("claimName")
         if claim:
             claims.append(claim)
-        template = volume.part("ephemeral").part("volumeClaimTemplate")
+        template = volume.child("ephemeral").child("volumeClaimTemplate")
         if template.values:
-            called = f"{name}-{volume.text('name')}"
+            called = f"{name}-{volume.string('name')}"
             claims.append(called)
-            templates.append(_claimed(template.part("metadata"), template.part("spec"), called, namespace, {}))
+            templates.append(_build_claim(template.child("metadata"), template.child("spec"), called, namespace, {}))
     return DiskPod(
         name=name,
         namespace=namespace,
@@ -232,24 +235,24 @@ def _pod(meta: _Fields, spec: _Fields, whole: _Object) -> DiskPod:
         annotations=meta.labels("annotations"),
         claims=tuple(dict.fromkeys(claims)),
         templates=tuple(templates),
-        node=spec.text("nodeName"),
-        uid=meta.text("uid"),
+        node=spec.string("nodeName"),
+        uid=meta.string("uid"),
         phase=str((whole.status or {}).get("phase") or ""),
     )
 
 
 def _node(meta: _Fields, spec: _Fields, whole: _Object) -> CsiNode:
-    name = meta.text("name")
+    name = meta.string("name")
     stated = meta.labels("labels").get(NODE_KEY) or meta.labels("annotations").get(NODE_KEY)
-    return CsiNode(name, stated or "", meta.text("uid"))
+    return CsiNode(name, stated or "", meta.string("uid"))
 
 
 def _csi_node(meta: _Fields, spec: _Fields, whole: _Object) -> CsiNode:
-    known = (each.text("nodeID") for each in spec.parts("drivers") if each.text("name") == DRIVER)
-    return CsiNode(meta.text("name"), next(known, ""))
+    known = (each.string("nodeID") for each in spec.children("drivers") if each.string("name") == DRIVER)
+    return CsiNode(meta.string("name"), next(known, ""))
 
 
-_READERS: Mapping[str, Callable[[_Fields, _Fields, _Object], Record]] = {
+_PARSERS: Mapping[str, Callable[[_Fields, _Fields, _Object], DiskRecord]] = {
     "AvailableCapacity": _capacity,
     "AvailableCapacityReservation": _reservation,
     "Drive": _drive,
@@ -263,7 +266,7 @@ _READERS: Mapping[str, Callable[[_Fields, _Fields, _Object], Record]] = {
 }
 
 
-def _called(given: object) -> str:
+def _describe(given: object) -> str:
     if not isinstance(given, Mapping):
         return f"a {type(given).__name__} where a Kubernetes object should be"
     meta = given.get("metadata")

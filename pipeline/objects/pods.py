@@ -11,24 +11,26 @@ import msgspec
 
 from pipeline.errors import BadInput
 from pipeline.objects import wire
-from pipeline.records import Labels, Pod, PodSelection, Requirement, Spread
+from pipeline.records import Labels, Pod, PodSelection, Requirement, SpreadConstraint
 
 
-def of_affinity(
+def parse_required_affinity(
     given: wire.Affinity | None, namespace: str, labels: Labels
 ) -> tuple[tuple[PodSelection, ...], tuple[PodSelection, ...]]:
     """Return the required affinity and anti-affinity terms of a pod with *labels* in *namespace*."""
     if given is None:
         return (), ()
-    beside, apart = (_terms(each, namespace, labels) for each in (given.pod_affinity, given.pod_anti_affinity))
+    beside, apart = (
+        _required_terms(each, namespace, labels) for each in (given.pod_affinity, given.pod_anti_affinity)
+    )
     return beside, apart
 
 
-def spread(given: Iterable[wire.SpreadConstraint], labels: Labels) -> Iterator[Spread]:
+def parse_spread_constraints(given: Iterable[wire.SpreadConstraint], labels: Labels) -> Iterator[SpreadConstraint]:
     """Yield the constraints that the scheduler must keep, not those that it only scores by."""
     for each in given:
         if each.when_unsatisfiable in (None, "DoNotSchedule"):
-            yield Spread(
+            yield SpreadConstraint(
                 requirements=_requirements(each.label_selector, labels, each.match_label_keys),
                 topology_key=each.topology_key or "",
                 max_skew=each.max_skew or 1,
@@ -38,7 +40,7 @@ def spread(given: Iterable[wire.SpreadConstraint], labels: Labels) -> Iterator[S
             )
 
 
-def _terms(given: wire.PodTerms | None, namespace: str, labels: Labels) -> tuple[PodSelection, ...]:
+def _required_terms(given: wire.PodTerms | None, namespace: str, labels: Labels) -> tuple[PodSelection, ...]:
     required = given.required_during_scheduling_ignored_during_execution if given is not None else None
     return tuple(_selection(term, namespace, labels) for term in required or ())
 
@@ -86,17 +88,17 @@ _DECODER = msgspec.json.Decoder(wire.WirePod)
 _NO_RESOURCES = wire.Resources()
 
 
-def pod(raw: bytes | msgspec.Raw) -> Pod:
+def parse_pod(raw: bytes | msgspec.Raw) -> Pod:
     """Read one pod of a list, a watch event or an admission request."""
-    return _record(wire.decode(_DECODER, "pod", raw))
+    return _to_record(wire.decode(_DECODER, "pod", raw))
 
 
-def pod_of(mapping: Mapping[str, Any]) -> Pod:
+def pod_from_mapping(mapping: Mapping[str, Any]) -> Pod:
     """Read one pod that is decoded already, as from YAML."""
-    return _record(wire.convert(wire.WirePod, "pod", mapping))
+    return _to_record(wire.convert(wire.WirePod, "pod", mapping))
 
 
-def _record(given: wire.WirePod) -> Pod:
+def _to_record(given: wire.WirePod) -> Pod:
     meta = given.metadata or wire.Meta()
     spec = given.spec or wire.PodSpec()
     status = given.status or wire.PodStatus()
@@ -109,7 +111,7 @@ def _record(given: wire.WirePod) -> Pod:
     phase = status.phase or "Pending"
     owner = _controller(meta.owner_references)
     labels = meta.labels or {}
-    beside, apart = of_affinity(spec.affinity, namespace, labels)
+    beside, apart = parse_required_affinity(spec.affinity, namespace, labels)
     return Pod(
         namespace=namespace,
         name=name,
@@ -120,16 +122,16 @@ def _record(given: wire.WirePod) -> Pod:
         annotations=meta.annotations or {},
         requests=requests,
         limits=limits,
-        created=wire.utc(meta.creation_timestamp) or EPOCH,
-        started=wire.utc(status.start_time),
-        ended=_ended(status) if phase in ("Succeeded", "Failed") else None,
+        created=wire.to_utc(meta.creation_timestamp) or EPOCH,
+        started=wire.to_utc(status.start_time),
+        ended=_end_time(status) if phase in ("Succeeded", "Failed") else None,
         owner_kind=owner.kind or "",
         owner_name=owner.name or "",
         tolerations=tuple(spec.tolerations or ()),
         priority=spec.priority or 0,
-        beside=beside,
-        apart=apart,
-        spread=tuple(spread(spec.topology_spread_constraints or (), labels)),
+        affinity=beside,
+        anti_affinity=apart,
+        spread=tuple(parse_spread_constraints(spec.topology_spread_constraints or (), labels)),
     )
 
 
@@ -141,7 +143,7 @@ def _controller(owners: list[wire.Owner] | None) -> wire.Owner:
     return owners[0] if owners else wire.Owner()
 
 
-def _ended(status: wire.PodStatus) -> datetime | None:
+def _end_time(status: wire.PodStatus) -> datetime | None:
     """When the last container finished; of a pod that never ran one (evicted), its last change of condition."""
     finished = [
         each.state.terminated.finished_at
@@ -149,25 +151,25 @@ def _ended(status: wire.PodStatus) -> datetime | None:
         if each.state and each.state.terminated and each.state.terminated.finished_at
     ]
     changes = [each.last_transition_time for each in status.conditions or () if each.last_transition_time]
-    return wire.utc(max(finished or changes, default=None))
+    return wire.to_utc(max(finished or changes, default=None))
 
 
 def _requests(spec: wire.PodSpec) -> dict[str, float]:
     """What the scheduler counts; a container's limit stands for a request that it does not make."""
     own = (spec.resources or _NO_RESOURCES).requests
-    total = _total(spec, _container_requests)
+    total = _effective_total(spec, _container_requests)
     if own:
-        total.update(wire.amounts("spec.resources.requests", own))
-    return _add(total, wire.amounts("spec.overhead", spec.overhead))
+        total.update(wire.parse_amounts("spec.resources.requests", own))
+    return _add(total, wire.parse_amounts("spec.overhead", spec.overhead))
 
 
 def _limits(spec: wire.PodSpec) -> dict[str, float]:
     """The pod's limits, a resource that some container may use without limit left out."""
     each = [_container_limits("spec.containers", one) for one in spec.containers or ()]
     bounded = set.intersection(*(set(one) for one in each)) if each else set()
-    total = {name: amount for name, amount in _total(spec, _container_limits).items() if name in bounded}
-    total.update(wire.amounts("spec.resources.limits", (spec.resources or _NO_RESOURCES).limits))
-    overhead = wire.amounts("spec.overhead", spec.overhead)
+    total = {name: amount for name, amount in _effective_total(spec, _container_limits).items() if name in bounded}
+    total.update(wire.parse_amounts("spec.resources.limits", (spec.resources or _NO_RESOURCES).limits))
+    overhead = wire.parse_amounts("spec.overhead", spec.overhead)
     return _add(total, {name: amount for name, amount in overhead.items() if name in total})
 
 
@@ -176,16 +178,21 @@ def _container_requests(where: str, container: wire.Container) -> dict[str, floa
     if given is None:
         return {}
     field = f"{where}[{container.name}].resources"
-    return {**wire.amounts(f"{field}.limits", given.limits), **wire.amounts(f"{field}.requests", given.requests)}
+    return {
+        **wire.parse_amounts(f"{field}.limits", given.limits),
+        **wire.parse_amounts(f"{field}.requests", given.requests),
+    }
 
 
 def _container_limits(where: str, container: wire.Container) -> dict[str, float]:
     if container.resources is None:
         return {}
-    return wire.amounts(f"{where}[{container.name}].resources.limits", container.resources.limits)
+    return wire.parse_amounts(f"{where}[{container.name}].resources.limits", container.resources.limits)
 
 
-def _total(spec: wire.PodSpec, needs: Callable[[str, wire.Container], dict[str, float]]) -> dict[str, float]:
+def _effective_total(
+    spec: wire.PodSpec, needs: Callable[[str, wire.Container], dict[str, float]]
+) -> dict[str, float]:
     """Containers and sidecars together, or the largest step of the initialisation, resource by resource.
 
     A sidecar is an init container with restartPolicy Always: it runs on from its turn, so a later init container

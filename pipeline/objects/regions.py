@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from pipeline.errors import NOT_JSON, BadInput
+from pipeline.errors import JSON_ERRORS, BadInput
 
 
 class _Meta(msgspec.Struct):
@@ -65,17 +65,17 @@ class Region(msgspec.Struct, frozen=True):
 
 
 _DECODER = msgspec.json.Decoder(_Object)
-_JOB = "streams.ibm.com/job"
+_JOB_LABEL = "streams.ibm.com/job"
 
 
-def region(raw: msgspec.Raw | bytes) -> Region:
+def parse_region(raw: msgspec.Raw | bytes) -> Region:
     """Read one object; raises `BadInput` in one line where it is none."""
     try:
         found: Any = _DECODER.decode(raw)
-    except NOT_JSON as error:
+    except JSON_ERRORS as error:
         raise BadInput(str(error).split("\n")[0]) from None
     meta, spec = found.metadata, found.spec
-    job = (meta.labels or {}).get(_JOB) or meta.name.rpartition("-cr")[0]
+    job = (meta.labels or {}).get(_JOB_LABEL) or meta.name.rpartition("-cr")[0]
     return Region(
         meta.namespace,
         meta.name,

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from pipeline.errors import NOT_JSON, BadInput
+from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.objects import quantity
 
 Amount = str | int | float | None
@@ -179,8 +179,8 @@ def decode(decoder: msgspec.json.Decoder[T], kind: str, raw: bytes | msgspec.Raw
     """Decode one object; `BadInput` names the object and the field that is not what the API says."""
     try:
         return decoder.decode(raw)
-    except NOT_JSON as error:
-        raise BadInput(f"{kind} {name_of(raw)}: {reason(error)}") from None
+    except JSON_ERRORS as error:
+        raise BadInput(f"{kind} {object_name(raw)}: {describe_error(error)}") from None
 
 
 def convert(wanted: type[T], kind: str, mapping: Mapping[str, Any]) -> T:
@@ -190,24 +190,24 @@ def convert(wanted: type[T], kind: str, mapping: Mapping[str, Any]) -> T:
     except (msgspec.MsgspecError, RecursionError) as error:
         meta = mapping.get("metadata") if isinstance(mapping, Mapping) else None
         name = meta.get("name") if isinstance(meta, Mapping) else None
-        raise BadInput(f"{kind} {name or 'without a name'}: {reason(error)}") from None
+        raise BadInput(f"{kind} {name or 'without a name'}: {describe_error(error)}") from None
 
 
-def name_of(raw: bytes | msgspec.Raw) -> str:
+def object_name(raw: bytes | msgspec.Raw) -> str:
     """Best effort at ``namespace/name`` of an object that could not be read."""
     try:
         meta = msgspec.json.decode(msgspec.json.decode(raw, type=_Named).metadata, type=_Name)
-    except NOT_JSON:
+    except JSON_ERRORS:
         return "without a name"
     return "/".join(part for part in (meta.namespace, meta.name) if part) or "without a name"
 
 
-def reason(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """The decoder's message in one line, with a field path as people write it."""
     return str(error).split("\n")[0].replace("`$.", "`")
 
 
-def utc(moment: datetime | None) -> datetime | None:
+def to_utc(moment: datetime | None) -> datetime | None:
     """The moment in UTC; YAML readers drop the zone of ``Z`` times, the API has no others.
 
     At the ends of the calendar, where there may be no such moment, the zone is not counted.
@@ -220,8 +220,10 @@ def utc(moment: datetime | None) -> datetime | None:
         return moment.replace(tzinfo=UTC)
 
 
-def amounts(field: str, given: Amounts) -> dict[str, float]:
+def parse_amounts(field: str, given: Amounts) -> dict[str, float]:
     """Quantities by resource in base units; a null amount is an absent one."""
     if not given:
         return {}
-    return {name: quantity.parse(f"{field}.{name}", amount) for name, amount in given.items() if amount is not None}
+    return {
+        name: quantity.parse_amount(f"{field}.{name}", amount) for name, amount in given.items() if amount is not None
+    }

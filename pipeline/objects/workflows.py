@@ -12,147 +12,151 @@ from typing import Any
 
 import msgspec
 
-from pipeline.errors import NOT_JSON, BadInput
-from pipeline.function_names import spelled
+from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.function_names import normalize_key
 from pipeline.objects import quantity, yaml_io
-from pipeline.objects.wire import name_of, reason
+from pipeline.objects.wire import describe_error, object_name
 from pipeline.records import Action, Workflow
 
 Scalar = bool | int | float | str
 
 _LEVELS = ("low", "medium", "high")
 #: The whole object once more, its code too, as kubectl notes it for itself.
-_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
+_LAST_APPLIED_ANNOTATION = "kubectl.kubernetes.io/last-applied-configuration"
 _MEGABYTE = 2**20  # OpenWhisk's MB, which it hands to Kubernetes as Mi
 _HEADINGS = ("annotations", "resources", "limits", "requests", "extraResources", "preferredResources",
              "performanceProfile")  # fmt: skip
 #: Annotations of an action that say where it runs relative to others; flat, they stand beside their heading.
 _RELATIONS = ("together", "apart", "affinity", "antiAffinity")
 #: Fields that hold words: one that reads like a level is no part of the profile.
-_WORDS = frozenset(
+_TEXT_FIELDS = frozenset(
     (*_HEADINGS, *_RELATIONS, "name", "description", "id", "version", "runtime", "code", "optimizationGoal",
      "importance", "usesService")
 )  # fmt: skip
-_FIELDS = _WORDS | {"cpu", "memory"}
+_ACTION_FIELDS = _TEXT_FIELDS | {"cpu", "memory"}
 #: What is found in any spelling.
-_STATED = ("optimizationGoal", "importance", "usesService")
-_PLACED = frozenset(map(spelled, _RELATIONS))
-_SPELLED = _PLACED.union(map(spelled, _STATED))
+_HINT_KEYS = ("optimizationGoal", "importance", "usesService")
+_NORMALIZED_RELATIONS = frozenset(map(normalize_key, _RELATIONS))
+_NORMALIZED_KEYS = _NORMALIZED_RELATIONS.union(map(normalize_key, _HINT_KEYS))
 
 
-def workflow(raw: bytes | msgspec.Raw) -> Workflow:
+def parse_workflow(raw: bytes | msgspec.Raw) -> Workflow:
     """Read one workflow object of a list or a watch event."""
     try:
         given = msgspec.json.decode(raw)
-    except NOT_JSON as error:
-        raise BadInput(f"workflow {name_of(raw)}: {reason(error)}") from None
-    return workflow_of(given)
+    except JSON_ERRORS as error:
+        raise BadInput(f"workflow {object_name(raw)}: {describe_error(error)}") from None
+    return workflow_from_mapping(given)
 
 
-def workflow_texts(text: str, where: str) -> Iterator[Workflow]:
+def parse_workflow_yaml(text: str, where: str) -> Iterator[Workflow]:
     """Read every workflow of a YAML text, flat or not; *where* names the file in errors.
 
     A key that stands twice in one mapping is refused: which of the two was meant is lost.
     """
-    for document in yaml_io.documents(text, where):
+    for document in yaml_io.parse_flattened_yaml(text, where):
         kind = document.get("kind")
-        for each in _list(document, "items") if kind in ("List", "WorkflowList") else [document]:
-            yield workflow_of(each)
+        for each in _get_list(document, "items") if kind in ("List", "WorkflowList") else [document]:
+            yield workflow_from_mapping(each)
 
 
-def workflow_of(given: Any) -> Workflow:
+def workflow_from_mapping(given: Any) -> Workflow:
     """Read one workflow that is decoded already, in either form."""
     if not isinstance(given, Mapping):
         raise BadInput("workflow without a name: is no object")
-    meta = _map(given, "metadata", "workflow")
-    name = _text({**given, **meta}, "name", "workflow without a name")
+    meta = _get_mapping(given, "metadata", "workflow")
+    name = _get_string({**given, **meta}, "name", "workflow without a name")
     if not name:
         raise BadInput("workflow without a name: metadata.name is missing")
     what = f"workflow {name}"
-    annotations = {**_map(given, "annotations", what), **_map(meta, "annotations", what)}
-    annotations.pop(_APPLIED, None)
-    whole = {**given, **_map(given, "spec", what)}
+    annotations = {**_get_mapping(given, "annotations", what), **_get_mapping(meta, "annotations", what)}
+    annotations.pop(_LAST_APPLIED_ANNOTATION, None)
+    whole = {**given, **_get_mapping(given, "spec", what)}
     return Workflow(
-        namespace=_text({**given, **meta}, "namespace", what),
+        namespace=_get_string({**given, **meta}, "namespace", what),
         name=name,
-        id=_text(annotations, "id", what),
-        cluster=_text(annotations, "cluster", what),
-        execution=_text(whole, "execution", what),
-        native=_flag(whole.get("native"), f"{what}: native"),
-        platform=_text(whole, "platform", what),
-        order=tuple(_listed(_list(whole, "listOfActions", what), what)),
-        actions=tuple(_action(each, f"{what}: actions[{i}]") for i, each in enumerate(_list(whole, "actions", what))),
+        id=_get_string(annotations, "id", what),
+        cluster=_get_string(annotations, "cluster", what),
+        execution=_get_string(whole, "execution", what),
+        native=_parse_bool(whole.get("native"), f"{what}: native"),
+        platform=_get_string(whole, "platform", what),
+        order=tuple(_action_ids(_get_list(whole, "listOfActions", what), what)),
+        actions=tuple(
+            _parse_action(each, f"{what}: actions[{i}]") for i, each in enumerate(_get_list(whole, "actions", what))
+        ),
         annotations=annotations,
     )
 
 
-def _listed(items: Iterable[Any], what: str) -> Iterator[str]:
+def _action_ids(items: Iterable[Any], what: str) -> Iterator[str]:
     for item in items:
-        yield _text(item, "id", what) if isinstance(item, Mapping) else str(item)
+        yield _get_string(item, "id", what) if isinstance(item, Mapping) else str(item)
 
 
-def _action(given: Any, what: str) -> Action:
+def _parse_action(given: Any, what: str) -> Action:
     if not isinstance(given, Mapping):
         raise BadInput(f"{what} is no object")
-    name = _text(given, "name", what)
+    name = _get_string(given, "name", what)
     if not name:
         raise BadInput(f"{what}.name is missing")
-    annotations = _map(given, "annotations", what)
-    goal, importance, service = (_said((annotations, given), key) for key in _STATED)
-    relations = {key: value for key, value in given.items() if spelled(key) in _PLACED}
-    profile = _map(given, "performanceProfile", what)
-    extra = _map(given, "extraResources", what)
-    preferred = _map(extra, "preferredResources", f"{what}.extraResources")
-    preferred |= _map(given, "preferredResources", what)
+    annotations = _get_mapping(given, "annotations", what)
+    goal, importance, service = (_find_value((annotations, given), key) for key in _HINT_KEYS)
+    relations = {key: value for key, value in given.items() if normalize_key(key) in _NORMALIZED_RELATIONS}
+    profile = _get_mapping(given, "performanceProfile", what)
+    extra = _get_mapping(given, "extraResources", what)
+    preferred = _get_mapping(extra, "preferredResources", f"{what}.extraResources")
+    preferred |= _get_mapping(given, "preferredResources", what)
     extra.pop("preferredResources", None)
-    if _lost(given, "performanceProfile"):
-        profile = {key: value for key, value in given.items() if not _is_of(key, _WORDS) and _level(value)}
-    if _lost(given, "extraResources"):
-        extra = {key: value for key, value in given.items() if _stray(key, value)}
-    resources = _map(given, "resources", what)
-    amounts = {side: _amounts(given, resources, side, what) for side in ("requests", "limits")}
+    if _is_empty_heading(given, "performanceProfile"):
+        profile = {
+            key: value for key, value in given.items() if not _is_field(key, _TEXT_FIELDS) and _is_level(value)
+        }
+    if _is_empty_heading(given, "extraResources"):
+        extra = {key: value for key, value in given.items() if _is_extra_resource(key, value)}
+    resources = _get_mapping(given, "resources", what)
+    amounts = {side: _parse_amounts(given, resources, side, what) for side in ("requests", "limits")}
     return Action(
         name=name,
-        id=_text(given, "id", what),
-        version=_text(given, "version", what),
-        runtime=_text(given, "runtime", what),
-        optimization_goal=_text({"optimizationGoal": goal}, "optimizationGoal", what).strip().lower(),
-        importance=_text({"importance": importance}, "importance", what).strip().lower(),
+        id=_get_string(given, "id", what),
+        version=_get_string(given, "version", what),
+        runtime=_get_string(given, "runtime", what),
+        optimization_goal=_get_string({"optimizationGoal": goal}, "optimizationGoal", what).strip().lower(),
+        importance=_get_string({"importance": importance}, "importance", what).strip().lower(),
         cpu_request=amounts["requests"].get("cpu"),
         cpu_limit=amounts["limits"].get("cpu"),
         memory_request=amounts["requests"].get("memory"),
         memory_limit=amounts["limits"].get("memory"),
-        extra_resources=_scalars(extra, f"{what}.extraResources"),
-        preferred_resources=_scalars(preferred, f"{what}.preferredResources"),
+        extra_resources=_check_scalars(extra, f"{what}.extraResources"),
+        preferred_resources=_check_scalars(preferred, f"{what}.preferredResources"),
         performance_profile={
-            key: _as_level(value, f"{what}.performanceProfile.{key}") for key, value in profile.items()
+            key: _parse_level(value, f"{what}.performanceProfile.{key}") for key, value in profile.items()
         },
-        uses_service=_names(service, f"{what}.usesService"),
+        uses_service=_parse_names(service, f"{what}.usesService"),
         annotations={**relations, **annotations},
     )
 
 
-def _said(places: Iterable[Mapping[str, Any]], key: str) -> Any:
+def _find_value(places: Iterable[Mapping[str, Any]], key: str) -> Any:
     """Return the first value that one of *places* has for *key*, None where all are null: under *key* itself, else in
     any case, with ``-`` or ``_`` in it, or with a prefix."""
-    word = spelled(key)
+    word = normalize_key(key)
     for given in places:
-        for value in (given.get(key), *(value for each, value in given.items() if spelled(each) == word)):
+        for value in (given.get(key), *(value for each, value in given.items() if normalize_key(each) == word)):
             if value is not None:
                 return value
     return None
 
 
-def _is_of(key: object, fields: frozenset[str]) -> bool:
+def _is_field(key: object, fields: frozenset[str]) -> bool:
     """Whether *key* is one of an action's *fields*, as it may be spelled."""
-    return key in fields or spelled(key) in _SPELLED
+    return key in fields or normalize_key(key) in _NORMALIZED_KEYS
 
 
-def _amounts(given: Mapping[str, Any], resources: Mapping[str, Any], side: str, what: str) -> dict[str, float]:
+def _parse_amounts(given: Mapping[str, Any], resources: Mapping[str, Any], side: str, what: str) -> dict[str, float]:
     """Cores and bytes of *side* (requests or limits); a bare memory number is in MB."""
     found = resources.get(side) or given.get(side)
-    if not found and _lost(given, side):
-        found = {key: given[key] for key in ("cpu", "memory") if not _level(given.get(key, "low"))}
+    if not found and _is_empty_heading(given, side):
+        found = {key: given[key] for key in ("cpu", "memory") if not _is_level(given.get(key, "low"))}
     if not found:
         return {}
     if not isinstance(found, Mapping):
@@ -162,31 +166,31 @@ def _amounts(given: Mapping[str, Any], resources: Mapping[str, Any], side: str, 
         if key in ("cpu", "memory") and value is not None:
             bare = isinstance(value, (int, float)) or (isinstance(value, str) and value.isdecimal())
             unit = _MEGABYTE if key == "memory" and bare else 1
-            amounts[key] = quantity.parse(f"{what}.{side}.{key}", value) * unit
+            amounts[key] = quantity.parse_amount(f"{what}.{side}.{key}", value) * unit
     return amounts
 
 
-def _stray(key: str, value: object) -> bool:
+def _is_extra_resource(key: str, value: object) -> bool:
     """Whether a field beside a lost heading is no other field of an action."""
-    return not _is_of(key, _FIELDS) and isinstance(value, (str, int, float)) and not _level(value)
+    return not _is_field(key, _ACTION_FIELDS) and isinstance(value, (str, int, float)) and not _is_level(value)
 
 
-def _lost(given: Mapping[str, Any], heading: str) -> bool:
+def _is_empty_heading(given: Mapping[str, Any], heading: str) -> bool:
     """Whether *heading* is there with nothing under it."""
     return heading in given and given[heading] is None
 
 
-def _level(value: object) -> bool:
+def _is_level(value: object) -> bool:
     return isinstance(value, str) and value.lower() in _LEVELS
 
 
-def _as_level(value: object, field: str) -> str:
-    if not isinstance(value, str) or not _level(value):
+def _parse_level(value: object, field: str) -> str:
+    if not isinstance(value, str) or not _is_level(value):
         raise BadInput(f"{field}: {value!r} is none of {', '.join(_LEVELS)}")
     return value.lower()
 
 
-def _map(given: Mapping[str, Any], key: str, what: str) -> dict[str, Any]:
+def _get_mapping(given: Mapping[str, Any], key: str, what: str) -> dict[str, Any]:
     value = given.get(key)
     if value is None:
         return {}
@@ -195,7 +199,7 @@ def _map(given: Mapping[str, Any], key: str, what: str) -> dict[str, Any]:
     return dict(value)
 
 
-def _list(given: Mapping[str, Any], key: str, what: str = "workflow list") -> list[Any]:
+def _get_list(given: Mapping[str, Any], key: str, what: str = "workflow list") -> list[Any]:
     value = given.get(key)
     if value is None:
         return []
@@ -204,7 +208,7 @@ def _list(given: Mapping[str, Any], key: str, what: str = "workflow list") -> li
     return value
 
 
-def _text(given: Mapping[str, Any], key: str, what: str) -> str:
+def _get_string(given: Mapping[str, Any], key: str, what: str) -> str:
     value = given.get(key)
     if value is None:
         return ""
@@ -213,7 +217,7 @@ def _text(given: Mapping[str, Any], key: str, what: str) -> str:
     raise BadInput(f"{what}: {key} is no text")
 
 
-def _flag(value: object, field: str) -> bool:
+def _parse_bool(value: object, field: str) -> bool:
     if value is None or isinstance(value, bool):
         return bool(value)
     if isinstance(value, str) and value.lower() in ("true", "false"):
@@ -221,14 +225,14 @@ def _flag(value: object, field: str) -> bool:
     raise BadInput(f"{field}: {value!r} is neither true nor false")
 
 
-def _scalars(given: Mapping[str, Any], field: str) -> dict[str, Scalar]:
+def _check_scalars(given: Mapping[str, Any], field: str) -> dict[str, Scalar]:
     for key, value in given.items():
         if value is not None and not isinstance(value, (str, int, float)):
             raise BadInput(f"{field}.{key} is no single value")
     return {key: value for key, value in given.items() if value is not None}
 
 
-def _names(value: object, field: str) -> tuple[str, ...]:
+def _parse_names(value: object, field: str) -> tuple[str, ...]:
     if value is None:
         return ()
     if isinstance(value, str):

@@ -22,46 +22,46 @@ from pipeline.errors import BadInput
 
 _TAG: Final = "tag:yaml.org,2002:"
 #: Plain numbers; what is of both kinds is an integer. Source: go-yaml v2.4, resolve.go
-_NUMBERS: Final = {
+_NUMBER_PATTERNS: Final = {
     f"{_TAG}int": re.compile(r"^[-+]?(?:0b[01_]+|0o?[0-7_]+|0x[0-9a-fA-F_]+|0|[1-9][0-9_]*)$"),
     f"{_TAG}float": re.compile(
         r"^(?:[-+]?(?:\.[0-9][0-9_]*|[0-9][0-9_]*(?:\.[0-9_]*)?)(?:[eE][-+]?[0-9]+)?"
         r"|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN))$"
     ),
 }
-_SINGLE: Final = ("bool", "int", "float", "binary", "timestamp")
-_ENDLESS: Final = (float("inf"), float("-inf"))
+_SCALAR_TYPES: Final = ("bool", "int", "float", "binary", "timestamp")
+_INFINITIES: Final = (float("inf"), float("-inf"))
 #: So much of a wrong value is told.
-_LONGEST: Final = 40
+_MAX_QUOTED_CHARS: Final = 40
 
-Loader = type[yaml.SafeLoader] | type[yaml.CSafeLoader]
+LoaderClass = type[yaml.SafeLoader] | type[yaml.CSafeLoader]
 
 
-def settle(loader: Loader) -> None:
+def use_kubernetes_scalars(loader: LoaderClass) -> None:
     """Let *loader* read single values so; one that its tag does not allow is a `ConstructorError` at its place."""
-    order = list(_NUMBERS)
+    order = list(_NUMBER_PATTERNS)
     loader.yaml_implicit_resolvers = {
         first: sorted(
-            ((tag, _NUMBERS.get(tag, pattern)) for tag, pattern in resolvers),
+            ((tag, _NUMBER_PATTERNS.get(tag, pattern)) for tag, pattern in resolvers),
             key=lambda each: order.index(each[0]) if each[0] in order else -1,
         )
         for first, resolvers in loader.yaml_implicit_resolvers.items()
     }
-    for kind in _SINGLE:
-        loader.add_constructor(f"{_TAG}{kind}", _guarded(kind, loader.yaml_constructors[f"{_TAG}{kind}"]))
+    for kind in _SCALAR_TYPES:
+        loader.add_constructor(f"{_TAG}{kind}", _checked_constructor(kind, loader.yaml_constructors[f"{_TAG}{kind}"]))
 
 
-def _guarded(kind: str, construct: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    numeric = f"{_TAG}{kind}" in _NUMBERS
+def _checked_constructor(kind: str, construct: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    numeric = f"{_TAG}{kind}" in _NUMBER_PATTERNS
 
     def value(loader: Any, node: yaml.ScalarNode) -> Any:
         try:
             if numeric and ":" in node.value:
                 raise ValueError(kind)
             found = construct(loader, node)
-            return node.value if found in _ENDLESS and "inf" not in node.value.lower() else found  # beyond 1e308
+            return node.value if found in _INFINITIES and "inf" not in node.value.lower() else found  # beyond 1e308
         except (ArithmeticError, AttributeError, LookupError, ValueError):
-            said = f"{node.value[:_LONGEST]!r} cannot be read as {kind}"
+            said = f"{node.value[:_MAX_QUOTED_CHARS]!r} cannot be read as {kind}"
             raise yaml.constructor.ConstructorError(None, None, said, node.start_mark) from None
 
     return value
@@ -72,11 +72,11 @@ _BLOCK = re.compile(r"(?P<indent> *)(?:- +)?[A-Za-z][\w.-]*:\s*[|>][+-]?\s*")
 _KEY = re.compile(r"(?P<indent> *)(?:- +)?[A-Za-z][\w.-]*:(?:\s|$)")
 
 
-class _Loader(yaml.SafeLoader):
+class _WorkflowLoader(yaml.SafeLoader):
     """YAML's safe loader that refuses a key given twice."""
 
 
-def _mapping(loader: _Loader, node: yaml.MappingNode) -> dict[Any, Any]:
+def _construct_unique_mapping(loader: _WorkflowLoader, node: yaml.MappingNode) -> dict[Any, Any]:
     loader.flatten_mapping(node)
     found: dict[Any, Any] = {}
     for key_node, value_node in node.value:
@@ -89,22 +89,22 @@ def _mapping(loader: _Loader, node: yaml.MappingNode) -> dict[Any, Any]:
     return found
 
 
-settle(_Loader)
-_Loader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _mapping)
+use_kubernetes_scalars(_WorkflowLoader)
+_WorkflowLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _construct_unique_mapping)
 
 
-def documents(text: str, where: str) -> Iterator[dict[str, Any]]:
+def parse_flattened_yaml(text: str, where: str) -> Iterator[dict[str, Any]]:
     """Yield the mappings of *text*; if it is no YAML, of the text with `mended` indentation.
 
     Raises `BadInput` in one line naming *where* and the line.
     """
     try:
-        found = list(yaml.load_all(text, _Loader))
+        found = list(yaml.load_all(text, _WorkflowLoader))
     except yaml.YAMLError as first:
         try:
-            found = list(yaml.load_all(mended(text), _Loader))
+            found = list(yaml.load_all(repair_indentation(text), _WorkflowLoader))
         except (yaml.YAMLError, RecursionError):
-            raise BadInput(f"{where}: {_line(first)}") from None
+            raise BadInput(f"{where}: {_describe_error(first)}") from None
     except RecursionError:
         raise BadInput(f"{where}: nested too deep") from None
     for document in found:
@@ -114,7 +114,7 @@ def documents(text: str, where: str) -> Iterator[dict[str, Any]]:
             raise BadInput(f"{where}: a document is no object")
 
 
-def mended(text: str) -> str:
+def repair_indentation(text: str) -> str:
     """Indent again what only indentation makes unreadable; other lines stay.
 
     ``- name: x`` above fields that stand deeper becomes the first of these fields. Lines below ``key: |`` that do not
@@ -123,7 +123,7 @@ def mended(text: str) -> str:
     lines = text.splitlines()
     result: list[str] = []
     block: int | None = None
-    below = _below(lines)
+    below = _next_nonblank_lines(lines)
     for line, following in zip(lines, below, strict=True):
         depth = len(line) - len(line.lstrip(" "))
         if block is not None:
@@ -144,7 +144,7 @@ def mended(text: str) -> str:
     return "\n".join(result)
 
 
-def _below(lines: list[str]) -> list[str]:
+def _next_nonblank_lines(lines: list[str]) -> list[str]:
     """Return for each of *lines* the next one below it that is not empty."""
     found: list[str] = []
     following = ""
@@ -154,19 +154,19 @@ def _below(lines: list[str]) -> list[str]:
     return found[::-1]
 
 
-def _line(error: yaml.YAMLError) -> str:
+def _describe_error(error: yaml.YAMLError) -> str:
     mark = getattr(error, "problem_mark", None)
     problem = str(getattr(error, "problem", None) or error).split("\n")[0]
     return f"line {mark.line + 1}: {problem}" if mark else problem
 
 
 #: What a file may hold once its aliases are written out: a few lines of them can stand for more than a memory.
-_MOST: Final = 20_000_000
+_MAX_EXPANDED_VALUES: Final = 20_000_000
 #: So many names of tags a file may have, which nobody needs.
-_DIRECTIVES: Final = 100
+_MAX_TAG_DIRECTIVES: Final = 100
 
 
-class LoaderDocuments(yaml.CSafeLoader):
+class StrictLoader(yaml.CSafeLoader):
     """YAML whose keys are texts, none of which stands twice in a mapping, since one of the two would be lost."""
 
     def __init__(self, stream: str) -> None:
@@ -177,10 +177,10 @@ class LoaderDocuments(yaml.CSafeLoader):
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
         if id(node) not in self._merged:
-            self._check(node)
+            self._check_keys(node)
         super().flatten_mapping(node)
 
-    def _check(self, node: yaml.MappingNode) -> None:
+    def _check_keys(self, node: yaml.MappingNode) -> None:
         seen: set[str] = set()
         for key, _ in node.value:
             if key.tag == "tag:yaml.org,2002:merge":
@@ -194,31 +194,31 @@ class LoaderDocuments(yaml.CSafeLoader):
                 seen.add(key.value)
 
 
-settle(LoaderDocuments)
+use_kubernetes_scalars(StrictLoader)
 
 
 def check_directives(text: str | bytes) -> None:
     """Raise `YAMLError` where *text* names so many tags that reading them takes long: each is compared with all."""
     found = text.count("%TAG") if isinstance(text, str) else text.replace(b"\0", b"").count(b"%TAG")
-    if found > _DIRECTIVES:
-        raise yaml.YAMLError(f"more than {_DIRECTIVES} %TAG")
+    if found > _MAX_TAG_DIRECTIVES:
+        raise yaml.YAMLError(f"more than {_MAX_TAG_DIRECTIVES} %TAG")
 
 
-def read(file: Path) -> list[Any]:
+def read_documents(file: Path) -> list[Any]:
     """Return the documents of *file*; raises `BadInput` naming the file, and the line where one is at fault."""
-    return parse(file, files.text(file))
+    return parse_documents(file, files.read_text(file))
 
 
-def parse(file: Path, text: str) -> list[Any]:
+def parse_documents(file: Path, text: str) -> list[Any]:
     """Return the documents of *text*, which *file* names in errors; JSON is tried first, which is much faster."""
     try:
         try:
             found = [msgspec.json.decode(text)]
         except (msgspec.MsgspecError, RecursionError):  # YAML, or neither
             check_directives(text)
-            found = list(yaml.load_all(text, LoaderDocuments))
+            found = list(yaml.load_all(text, StrictLoader))
             if "*" in text:  # aliases
-                _written_out(found, {})
+                _count_expanded_values(found, {})
     except yaml.MarkedYAMLError as error:
         line = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
         raise BadInput(f"{file}{line}: not YAML or JSON: {error.problem}") from None
@@ -230,7 +230,7 @@ def parse(file: Path, text: str) -> list[Any]:
     return found
 
 
-def _written_out(part: object, sizes: dict[int, int]) -> int:
+def _count_expanded_values(part: object, sizes: dict[int, int]) -> int:
     """Return how many values *part* holds with its aliases written out; *sizes* are those known, by identity.
 
     Raises `ValueError` where it is too many, or where an alias stands within what it names.
@@ -239,9 +239,11 @@ def _written_out(part: object, sizes: dict[int, int]) -> int:
         return 1
     size = sizes.get(id(part))
     if size is None:
-        sizes[id(part)] = _MOST  # until it is known: what holds itself is too large
-        size = 1 + sum(_written_out(each, sizes) for each in (part.values() if isinstance(part, dict) else part))
+        sizes[id(part)] = _MAX_EXPANDED_VALUES  # until it is known: what holds itself is too large
+        size = 1 + sum(
+            _count_expanded_values(each, sizes) for each in (part.values() if isinstance(part, dict) else part)
+        )
         sizes[id(part)] = size
-    if size >= _MOST:
+    if size >= _MAX_EXPANDED_VALUES:
         raise ValueError("aliases that stand within themselves, or for too much")
     return size

@@ -12,7 +12,7 @@ def json_patch(before: Any, after: Any, pointer: str = "") -> list[Operation]:
     A missing parent is added whole; items put behind a list are added one by one, other changes of a list replace it.
     *pointer* (RFC 6901) says where in a larger document both stand.
     """
-    return list(_changes(before, after, pointer))
+    return list(_diff(before, after, pointer))
 
 
 def pointer_to(pointer: str, key: str) -> str:
@@ -20,7 +20,7 @@ def pointer_to(pointer: str, key: str) -> str:
     return f"{pointer}/{key.replace('~', '~0').replace('/', '~1')}"
 
 
-def _changes(before: Any, after: Any, pointer: str) -> Iterator[Operation]:
+def _diff(before: Any, after: Any, pointer: str) -> Iterator[Operation]:
     if before is after:
         return
     if isinstance(before, dict) and isinstance(after, dict):
@@ -31,10 +31,15 @@ def _changes(before: Any, after: Any, pointer: str) -> Iterator[Operation]:
             if key not in before:
                 yield {"op": "add", "path": pointer_to(pointer, key), "value": value}
             elif before[key] is not value:
-                yield from _changes(before[key], value, pointer_to(pointer, key))
-    elif _same(before, after):
+                yield from _diff(before[key], value, pointer_to(pointer, key))
+    elif _json_equal(before, after):
         return
-    elif _is_list(before) and _is_list(after) and len(before) < len(after) and _same(before, after[: len(before)]):
+    elif (
+        _is_list(before)
+        and _is_list(after)
+        and len(before) < len(after)
+        and _json_equal(before, after[: len(before)])
+    ):
         for value in after[len(before) :]:
             yield {"op": "add", "path": f"{pointer}/-", "value": value}
     else:
@@ -45,12 +50,12 @@ def _is_list(value: Any) -> bool:
     return isinstance(value, (list, tuple))
 
 
-def _same(one: Any, other: Any) -> bool:
+def _json_equal(one: Any, other: Any) -> bool:
     """Equality of JSON values: true is not 1."""
     if one is other:
         return True
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_same(one[key], other[key]) for key in one)
+        return one.keys() == other.keys() and all(_json_equal(one[key], other[key]) for key in one)
     if _is_list(one) and _is_list(other):
-        return len(one) == len(other) and all(map(_same, one, other))
+        return len(one) == len(other) and all(map(_json_equal, one, other))
     return isinstance(one, bool) == isinstance(other, bool) and bool(one == other)

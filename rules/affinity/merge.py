@@ -14,7 +14,15 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import Any, Final
 
-from rules.framework.advice import Json, NodeNeed, PodFields, Rendered, Settled, fingerprint, node_term
+from rules.framework.advice import (
+    EncodedTerm,
+    Json,
+    PodFields,
+    RequiredNodeTerm,
+    ResolvedTerm,
+    fingerprint,
+    node_term,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,36 +30,36 @@ class Additions:
     """*alternatives* is an OR of required node terms; of the others most are lists of terms. *node* "" sets none."""
 
     alternatives: tuple[Json, ...] = ()
-    node_preferred: tuple[Rendered, ...] = ()
-    pod_required: tuple[Rendered, ...] = ()
-    pod_preferred: tuple[Rendered, ...] = ()
-    anti_required: tuple[Rendered, ...] = ()
-    anti_preferred: tuple[Rendered, ...] = ()
+    node_preferred: tuple[EncodedTerm, ...] = ()
+    pod_required: tuple[EncodedTerm, ...] = ()
+    pod_preferred: tuple[EncodedTerm, ...] = ()
+    anti_required: tuple[EncodedTerm, ...] = ()
+    anti_preferred: tuple[EncodedTerm, ...] = ()
     labels: dict[str, str | None] = field(default_factory=dict)
     tolerations: tuple[Json, ...] = ()
     node: str = ""
 
 
-def additions(terms: Iterable[Settled], labels: dict[str, str | None]) -> Additions:
+def collect_additions(terms: Iterable[ResolvedTerm], labels: dict[str, str | None]) -> Additions:
     """Sort *terms* into the lists of an affinity, each once; *labels* are the pod's own to set, None to remove."""
-    needs: list[NodeNeed] = []
+    needs: list[RequiredNodeTerm] = []
     fields: list[PodFields] = []
-    lists: dict[str, list[Rendered]] = {}
+    lists: dict[str, list[EncodedTerm]] = {}
     prints: set[str] = set()
     for term in terms:
-        if isinstance(term, NodeNeed):
+        if isinstance(term, RequiredNodeTerm):
             needs.append(term)
             continue
         if isinstance(term, PodFields):
             fields.append(term)
             continue
-        rendered = term if isinstance(term, Rendered) else term.rendered
-        found = lists.setdefault(rendered.place, [])
+        rendered = term if isinstance(term, EncodedTerm) else term.encoded
+        found = lists.setdefault(rendered.target, [])
         if rendered.fingerprint not in prints or rendered not in found:
             prints.add(rendered.fingerprint)
             found.append(rendered)
     return Additions(
-        alternatives=_alternatives(dict.fromkeys(needs)),
+        alternatives=_expand_alternatives(dict.fromkeys(needs)),
         labels={**labels, **{key: value for each in fields for key, value in each.labels.items()}},
         tolerations=tuple(toleration for each in fields for toleration in each.tolerations),
         node=next((each.node for each in fields if each.node), ""),
@@ -59,7 +67,7 @@ def additions(terms: Iterable[Settled], labels: dict[str, str | None]) -> Additi
     )
 
 
-def _alternatives(needs: Iterable[NodeNeed]) -> tuple[Json, ...]:
+def _expand_alternatives(needs: Iterable[RequiredNodeTerm]) -> tuple[Json, ...]:
     """Multiply out: every need has to hold, each by one of its alternatives."""
     combined = [
         tuple(dict.fromkeys(expression for alternative in chosen for expression in alternative))
@@ -81,7 +89,7 @@ _LISTS: Final = (
 )
 
 
-def merge(
+def merge_into_pod(
     pod: Mapping[str, Any],
     added: Additions,
     *,
@@ -98,10 +106,10 @@ def merge(
     which is quicker, and good for encoding alone. *prefix* None leaves no note: what is added is the pod's own from
     then on.
     """
-    metadata, spec = _object(pod, "metadata"), _object(pod, "spec")
-    annotations, labels = _object(metadata, "annotations"), _object(metadata, "labels")
+    metadata, spec = _copy_field(pod, "metadata"), _copy_field(pod, "spec")
+    annotations, labels = _copy_field(metadata, "annotations"), _copy_field(metadata, "labels")
     earlier = frozenset(str(annotations.get(f"{prefix}/applied", "")).split(",")) - {""}
-    affinity, ours = _affinity(_object(spec, "affinity"), added, earlier, raw)
+    affinity, ours = _merge_affinity(_copy_field(spec, "affinity"), added, earlier, raw)
     for key, value in added.labels.items():
         if value is None:
             labels.pop(key, None)
@@ -118,15 +126,15 @@ def merge(
         for note in ("applied", "decision", "expected"):
             annotations.pop(f"{prefix}/{note}", None)
     merged = dict(pod)
-    _put(metadata, "labels", labels)
-    _put(metadata, "annotations", annotations)
-    _put(spec, "affinity", affinity)
+    _set_field(metadata, "labels", labels)
+    _set_field(metadata, "annotations", annotations)
+    _set_field(spec, "affinity", affinity)
     if more := [each for each in added.tolerations if each not in (spec.get("tolerations") or [])]:
         spec["tolerations"] = [*(spec.get("tolerations") or []), *more]
     if added.node:
         spec["nodeName"] = added.node
-    _put(merged, "metadata", metadata)
-    _put(merged, "spec", spec)
+    _set_field(merged, "metadata", metadata)
+    _set_field(merged, "spec", spec)
     if merged == pod:
         return merged
     if prefix is not None and f"{prefix}/decision" in annotations:
@@ -138,16 +146,16 @@ def merge(
     return merged
 
 
-def _affinity(affinity: Json, added: Additions, earlier: frozenset[str], raw: bool) -> tuple[Json, list[str]]:
+def _merge_affinity(affinity: Json, added: Additions, earlier: frozenset[str], raw: bool) -> tuple[Json, list[str]]:
     """Return the merged affinity, and the fingerprints of our terms in it."""
     ours: list[str] = []
     if added.alternatives:
-        node = _object(affinity, "nodeAffinity")
-        node[_REQUIRED] = _required(node.get(_REQUIRED), added.alternatives)
+        node = _copy_field(affinity, "nodeAffinity")
+        node[_REQUIRED] = _merge_required(node.get(_REQUIRED), added.alternatives)
         affinity["nodeAffinity"] = node
     for kind, strength, name in _LISTS:
-        wanted: Sequence[Rendered] = getattr(added, name)
-        part = _object(affinity, kind)
+        wanted: Sequence[EncodedTerm] = getattr(added, name)
+        part = _copy_field(affinity, kind)
         standing: list[Json] = part.get(strength) or []
         if not wanted and not standing:
             continue
@@ -161,11 +169,11 @@ def _affinity(affinity: Json, added: Additions, earlier: frozenset[str], raw: bo
             part[strength] = [*kept, *(each.raw if raw else each.json for each in new)]
         else:
             del part[strength]
-        _put(affinity, kind, part)
+        _set_field(affinity, kind, part)
     return affinity, ours
 
 
-def _required(standing: Mapping[str, Any] | None, ours: Sequence[Json]) -> Json:
+def _merge_required(standing: Mapping[str, Any] | None, ours: Sequence[Json]) -> Json:
     """Return the user's required node terms, each with each of our alternatives."""
     if standing is None:
         return {"nodeSelectorTerms": [dict(each) for each in ours]}
@@ -177,20 +185,20 @@ def _required(standing: Mapping[str, Any] | None, ours: Sequence[Json]) -> Json:
         ):
             terms.append(term)
             continue
-        terms += [{**term, **_both(own, alternative)} for alternative in ours]
+        terms += [{**term, **_conjoin(own, alternative)} for alternative in ours]
     return {**standing, "nodeSelectorTerms": terms}
 
 
-def _both(own: Mapping[str, Sequence[Json]], ours: Mapping[str, Sequence[Json]]) -> Json:
+def _conjoin(own: Mapping[str, Sequence[Json]], ours: Mapping[str, Sequence[Json]]) -> Json:
     """Return the parts of a node term that asks for all that *own* and *ours* ask for."""
     return {part: [*own[part], *(each for each in wanted if each not in own[part])] for part, wanted in ours.items()}
 
 
-def _object(parent: Mapping[str, Any], key: str) -> Json:
+def _copy_field(parent: Mapping[str, Any], key: str) -> Json:
     return dict(parent.get(key) or {})
 
 
-def _put(parent: Json, key: str, value: Json) -> None:
+def _set_field(parent: Json, key: str, value: Json) -> None:
     """Set *key*, but leave out an empty object where there was none."""
     if value or parent.get(key):
         parent[key] = value
@@ -198,10 +206,10 @@ def _put(parent: Json, key: str, value: Json) -> None:
 
 _REQUIRED_REPEATED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED_REPEATED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
-_CHANGEABLE: Final = ("/spec/affinity", "/metadata/annotations")
+_VOLATILE_PATHS: Final = ("/spec/affinity", "/metadata/annotations")
 
 
-def unbroken(
+def still_has_applied_terms(
     pod: Mapping[str, Any], affinity: Mapping[str, Any], patch: Iterable[Mapping[str, Any]], prefix: str
 ) -> bool:
     """Whether *pod* holds every term that its annotations say it was given, and what is stated now anyway.
@@ -211,10 +219,10 @@ def unbroken(
     """
     metadata = pod.get("metadata") or {}
     given = str((metadata.get("annotations") or {}).get(f"{prefix}/applied", ""))
-    if not given or not all(each["path"].startswith(_CHANGEABLE) for each in patch):
+    if not given or not all(each["path"].startswith(_VOLATILE_PATHS) for each in patch):
         return False
     own = (pod.get("spec") or {}).get("affinity") or {}
-    if _needs(own) != _needs(affinity):
+    if _required_node_affinity(own) != _required_node_affinity(affinity):
         return False
     standing = {
         fingerprint(term)
@@ -226,5 +234,5 @@ def unbroken(
     return standing.issuperset(given.split(","))
 
 
-def _needs(affinity: Mapping[str, Any]) -> object:
+def _required_node_affinity(affinity: Mapping[str, Any]) -> object:
     return (affinity.get("nodeAffinity") or {}).get(_REQUIRED_REPEATED)

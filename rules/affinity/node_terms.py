@@ -10,30 +10,30 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from rules.affinity.selectors import all_of
-from rules.framework.advice import BestOf, Expression, NodeNeed, Operator
+from rules.affinity.selectors import expressions_mask
+from rules.framework.advice import Expression, Operator, RequiredNodeSet, RequiredNodeTerm
 from rules.framework.candidates import Candidates, Ids, Mask
 from rules.view.nodes import LabelColumn, Nodes
 
 HOSTNAME: Final = "kubernetes.io/hostname"
 #: A label with more values than this names nodes rather than kinds of nodes.
-_KINDS: Final = 64
+_MAX_CATEGORY_VALUES: Final = 64
 #: So many labels together tell what none tells alone.
-_COVERS: Final = 3
+_MAX_COVER_LABELS: Final = 3
 #: So many nodes of either side are compared before all are: most labels do not tell even these apart.
-_SAMPLE: Final = 8
+_SAMPLE_SIZE: Final = 8
 
 Numbers = npt.NDArray[np.intp]
 
 
-def describe(
+def describe_nodes(
     nodes: Nodes, wanted: Mask, care: Mask, limit: int | None, *, deny: bool = True
 ) -> tuple[Expression, ...] | None:
     """Return expressions that hold, among the nodes of *care*, for exactly those of *wanted*, as `part` does."""
-    return part(nodes, np.flatnonzero(wanted & care), np.flatnonzero(care & ~wanted), limit, deny=deny)
+    return describe_subset(nodes, np.flatnonzero(wanted & care), np.flatnonzero(care & ~wanted), limit, deny=deny)
 
 
-def part(
+def describe_subset(
     nodes: Nodes, wanted: Numbers, rest: Numbers, limit: int | None, *, deny: bool = True
 ) -> tuple[Expression, ...] | None:
     """Return expressions that hold for the nodes *wanted* and not for *rest*; of others they may say anything.
@@ -42,27 +42,27 @@ def part(
     fewer, of the rest. Without *deny* only forms that no node outside of *wanted* will ever meet by lacking a label.
     None if more than *limit* names were needed, or a node to be named has no such label.
     """
-    [(_, found)] = parts(nodes, np.concatenate((wanted, rest)), [len(wanted)], limit, deny=deny)
+    [(_, found)] = describe_prefixes(nodes, np.concatenate((wanted, rest)), [len(wanted)], limit, deny=deny)
     return found
 
 
-def parts(
+def describe_prefixes(
     nodes: Nodes, ordered: Numbers, sizes: Sequence[int], limit: int | None, *, deny: bool = True
 ) -> Iterator[tuple[int, tuple[Expression, ...] | None]]:
     """Yield for each of *sizes* what tells so many first nodes of *ordered* from its others, as `part` does."""
-    keys, codes = nodes.memo.once("kinds", lambda: _kinds(nodes))
-    for size, apart in zip(sizes, _apart(codes, ordered, sizes), strict=True):
+    keys, codes = nodes.memo.get_or_compute("kinds", lambda: _category_labels(nodes))
+    for size, apart in zip(sizes, _sample_separating_labels(codes, ordered, sizes), strict=True):
         wanted, rest = ordered[:size], ordered[size:]
         if not size:
             yield size, None
             continue
         best = None
         if telling := [key for key, told in zip(keys, apart, strict=True) if told]:
-            best = _by_label(nodes, telling, wanted, rest, deny)
-        yield size, best if best is not None else _by_name(nodes, wanted, rest, limit, deny)
+            best = _describe_by_label(nodes, telling, wanted, rest, deny)
+        yield size, best if best is not None else _describe_by_hostname(nodes, wanted, rest, limit, deny)
 
 
-def cover(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tuple[Expression, ...]], Mask]:
+def cover_with_labels(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tuple[Expression, ...]], Mask]:
     """Return alternatives, one label's values each, that hold for many of *wanted* and for none of *rest*.
 
     What none of them holds for is returned too. Labels are taken in turn, each time the one that tells most of what
@@ -70,15 +70,15 @@ def cover(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tuple[Expression
     """
     told: list[tuple[Expression, ...]] = []
     left, outside = wanted, np.flatnonzero(rest)
-    keys, _ = nodes.memo.once("kinds", lambda: _kinds(nodes))
-    while left.any() and len(told) < _COVERS:
+    keys, _ = nodes.memo.get_or_compute("kinds", lambda: _category_labels(nodes))
+    while left.any() and len(told) < _MAX_COVER_LABELS:
         best: tuple[int, Expression, Mask] | None = None
         ids = np.flatnonzero(left)
         for key in keys:
             column = nodes.labels[key]
-            pure = _occurring(column, ids)[1:] & ~_occurring(column, outside)[1:]
+            pure = _occurring_values(column, ids)[1:] & ~_occurring_values(column, outside)[1:]
             values = tuple(sorted(column.values[code] for code in np.flatnonzero(pure).tolist()))
-            held = column.holds(values) & left if values else None
+            held = column.isin(values) & left if values else None
             if held is not None and (count := int(np.count_nonzero(held))) > (best[0] if best else 0):
                 best = count, Expression(key, "In", values), held
         if best is None:
@@ -88,36 +88,40 @@ def cover(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tuple[Expression
     return told, left
 
 
-def _kinds(nodes: Nodes) -> tuple[tuple[str, ...], Ids]:
+def _category_labels(nodes: Nodes) -> tuple[tuple[str, ...], Ids]:
     """Return the keys, in order, of labels that name kinds of nodes, and a row of codes for each."""
-    keys = tuple(key for key in sorted(nodes.labels) if key != HOSTNAME and len(nodes.labels[key].values) <= _KINDS)
+    keys = tuple(
+        key
+        for key in sorted(nodes.labels)
+        if key != HOSTNAME and len(nodes.labels[key].values) <= _MAX_CATEGORY_VALUES
+    )
     codes = np.array([nodes.labels[key].codes for key in keys], dtype=np.int32).reshape(len(keys), len(nodes))
     return keys, codes
 
 
-def _apart(codes: Ids, ordered: Numbers, sizes: Sequence[int]) -> Iterator[list[bool]]:
+def _sample_separating_labels(codes: Ids, ordered: Numbers, sizes: Sequence[int]) -> Iterator[list[bool]]:
     """Yield for each of *sizes* which rows of *codes* may tell the first nodes from the others; by a sample."""
-    steps = range(_SAMPLE)
+    steps = range(_SAMPLE_SIZE)
     places = []
     for size in sizes:
         behind = len(ordered) - size
-        places += [step * size // _SAMPLE for step in steps]
-        places += [size + step * behind // _SAMPLE for step in steps] if behind else []
+        places += [step * size // _SAMPLE_SIZE for step in steps]
+        places += [size + step * behind // _SAMPLE_SIZE for step in steps] if behind else []
     seen = codes.take(ordered.take(places), axis=1).tolist()
     at = 0
     for size in sizes:
-        middle, end = at + _SAMPLE, at + _SAMPLE * (2 if size < len(ordered) else 1)
+        middle, end = at + _SAMPLE_SIZE, at + _SAMPLE_SIZE * (2 if size < len(ordered) else 1)
         yield [set(row[at:middle]).isdisjoint(row[middle:end]) for row in seen]
         at = end
 
 
-def _by_label(
+def _describe_by_label(
     nodes: Nodes, keys: Iterable[str], wanted: Numbers, rest: Numbers, deny: bool
 ) -> tuple[Expression, ...] | None:
     best: Expression | None = None
     for key in keys:
         column = nodes.labels[key]
-        inside, outside = (_occurring(column, ids) for ids in (wanted, rest))
+        inside, outside = (_occurring_values(column, ids) for ids in (wanted, rest))
         if (inside & outside).any():
             continue
         forms: tuple[tuple[Operator, Mask], ...] = (("In", inside), ("NotIn", outside))
@@ -130,12 +134,12 @@ def _by_label(
     return None if best is None else (best,)
 
 
-def _occurring(column: LabelColumn, where: Numbers) -> Mask:
+def _occurring_values(column: LabelColumn, where: Numbers) -> Mask:
     """Return whether some node of *where* lacks the label (first), and has each of its values."""
     return np.bincount(column.codes[where] + 1, minlength=len(column.values) + 1) > 0
 
 
-def _by_name(
+def _describe_by_hostname(
     nodes: Nodes, wanted: Numbers, rest: Numbers, limit: int | None, deny: bool
 ) -> tuple[Expression, ...] | None:
     column = nodes.labels.get(HOSTNAME)
@@ -143,7 +147,7 @@ def _by_name(
     named = wanted if allow else rest
     if column is None or (limit is not None and len(named) > limit):
         return None
-    by_name, ranks = nodes.memo.once("ranks", lambda: _ranks(column))
+    by_name, ranks = nodes.memo.get_or_compute("ranks", lambda: _value_ranks(column))
     found = np.sort(ranks[named])
     if found[0] < 0:
         return None
@@ -151,7 +155,7 @@ def _by_name(
     return (Expression(HOSTNAME, "In" if allow else "NotIn", values),)
 
 
-def _ranks(column: LabelColumn) -> tuple[list[str], Ids]:
+def _value_ranks(column: LabelColumn) -> tuple[list[str], Ids]:
     """Return the values in order, and for each node the place of its value among them, -1 without the label."""
     rank = np.empty(len(column.values) + 1, dtype=np.int32)
     order = sorted(range(len(column.values)), key=column.values.__getitem__)
@@ -161,12 +165,12 @@ def _ranks(column: LabelColumn) -> tuple[list[str], Ids]:
 
 
 #: So many required node terms of our own, multiplied out, at most.
-_TERMS: Final = 64
+_MAX_REQUIRED_TERMS: Final = 64
 
 NumbersNaming = npt.NDArray[np.intp]
 
 
-def implied(need: BestOf, nodes: Nodes, own: Candidates | None, affinity: Mapping[str, Any]) -> bool:
+def is_implied(need: RequiredNodeSet, nodes: Nodes, own: Candidates | None, affinity: Mapping[str, Any]) -> bool:
     """Whether the pod's own rules name nodes, such as an earlier run did, all of which meet *need*.
 
     *own* are the nodes that its rules admit, *affinity* is its node affinity. Labels that happen to admit only such
@@ -177,7 +181,7 @@ def implied(need: BestOf, nodes: Nodes, own: Candidates | None, affinity: Mappin
         return False
     lacking = ~need.nodes
     for expressions in need.alternatives:
-        lacking &= ~all_of(nodes, expressions)
+        lacking &= ~expressions_mask(nodes, expressions)
     return not (own.mask() & lacking).any()
 
 
@@ -186,7 +190,9 @@ def _names_nodes(term: Mapping[str, Any]) -> bool:
     return any(each.get("key") in (HOSTNAME, "metadata.name") and each.get("operator") == "In" for each in asked)
 
 
-def bounded(needs: Sequence[NodeNeed], nodes: Nodes, best: NumbersNaming, limit: int) -> Sequence[NodeNeed]:
+def limit_required_terms(
+    needs: Sequence[RequiredNodeTerm], nodes: Nodes, best: NumbersNaming, limit: int
+) -> Sequence[RequiredNodeTerm]:
     """Return *needs*, or fewer alternatives that are within them where multiplied out they would be too many terms.
 
     One need alone may have as many as it likes, such as the nodes of a stream job's pool. Beyond, the *best* nodes
@@ -194,17 +200,19 @@ def bounded(needs: Sequence[NodeNeed], nodes: Nodes, best: NumbersNaming, limit:
     waits for.
     """
     counts = [len(need.alternatives) for need in needs]
-    if prod(counts) <= max(_TERMS, *counts, 0):
+    if prod(counts) <= max(_MAX_REQUIRED_TERMS, *counts, 0):
         return needs
     meeting = np.ones(len(nodes), dtype=np.bool_)
     for need in needs:
-        meeting &= np.logical_or.reduce([all_of(nodes, expressions) for expressions in need.alternatives])
+        meeting &= np.logical_or.reduce([expressions_mask(nodes, expressions) for expressions in need.alternatives])
     if meeting.any():
-        return (named(BestOf(meeting), nodes, best, (), limit),)
-    return tuple(NodeNeed(need.alternatives[:1]) for need in needs)
+        return (name_best_nodes(RequiredNodeSet(meeting), nodes, best, (), limit),)
+    return tuple(RequiredNodeTerm(need.alternatives[:1]) for need in needs)
 
 
-def named(need: BestOf, nodes: Nodes, best: NumbersNaming, admitted: Iterable[Mask], limit: int) -> NodeNeed:
+def name_best_nodes(
+    need: RequiredNodeSet, nodes: Nodes, best: NumbersNaming, admitted: Iterable[Mask], limit: int
+) -> RequiredNodeTerm:
     """Return *need* with at most *limit* names: those of its nodes that come first in *best*.
 
     Where none is among the best, some of what all of *admitted* allow are named, and the pod waits for these, unless
@@ -216,10 +224,14 @@ def named(need: BestOf, nodes: Nodes, best: NumbersNaming, admitted: Iterable[Ma
         for each in admitted:
             mask &= each
         chosen = np.flatnonzero(mask if mask.any() else need.nodes)[:limit]
-    return NodeNeed((*need.alternatives, *_names(nodes, chosen))) if chosen.size else NodeNeed(need.alternatives)
+    return (
+        RequiredNodeTerm((*need.alternatives, *_name_expressions(nodes, chosen)))
+        if chosen.size
+        else RequiredNodeTerm(need.alternatives)
+    )
 
 
-def _names(nodes: Nodes, chosen: NumbersNaming) -> tuple[tuple[Expression, ...], ...]:
+def _name_expressions(nodes: Nodes, chosen: NumbersNaming) -> tuple[tuple[Expression, ...], ...]:
     """Name the nodes *chosen* by their label; where one lacks it, each in a field, which holds one name only."""
     labels = [nodes.label(HOSTNAME, number) for number in chosen.tolist()]
     if all(labels):

@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterable, Iterator
 
 from rules.framework.advice import Expression, PodTerm
 from rules.view.functions import action_of, namespace_of
-from rules.view.labels import label_value, legal_value
+from rules.view.labels import is_valid_label_value, label_value
 from rules.view.policy import Policy
 
 #: Namespaces, and actions that are meant in them.
-_Group = tuple[tuple[str, ...], set[str]]
+_NamespaceActions = tuple[tuple[str, ...], set[str]]
 
 
-def own_values(functions: Iterable[str]) -> tuple[str, ...]:
+def function_label_values(functions: Iterable[str]) -> tuple[str, ...]:
     """Return the values that one's own label may have on pods of *functions*.
 
     The bare action stands on a pod whose OpenWhisk namespace was not known at its creation.
@@ -27,21 +27,21 @@ def own_values(functions: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted({label_value(name) for each in functions for name in (each, action_of(each))}))
 
 
-def bare_values(functions: Iterable[str]) -> tuple[str, ...]:
+def bare_action_values(functions: Iterable[str]) -> tuple[str, ...]:
     """Return those of `own_values` that only pods of unknown namespaces have."""
     named = set(functions)
     return tuple(sorted({label_value(action_of(each)) for each in named} - {label_value(each) for each in named}))
 
 
-def against(
+def anti_affinity_terms(
     functions: Iterable[str],
     policy: Policy,
     *,
     weight: int | None,
-    across: bool,
-    where: tuple[Expression, ...] = (),
-    known: Callable[[str], bool],
-    apart: bool = False,
+    all_namespaces: bool,
+    extra_expressions: tuple[Expression, ...] = (),
+    function_exists: Callable[[str], bool],
+    split_bare: bool = False,
 ) -> tuple[PodTerm, ...]:
     """Return anti-affinity to pods of *functions*; *where* narrows it to pods that also carry other own labels.
 
@@ -51,46 +51,51 @@ def against(
     named = sorted(set(functions))
     if not named:
         return ()
-    key, bare = policy.own("function"), bare_values(named) if apart else ()
-    mine = tuple(each for each in own_values(named) if each not in bare)
-    selected = [(Expression(key, "In", values), *where) for values in (mine, bare) if values]
-    others = _initialised(named, policy, None if weight is None else known)
-    return tuple(PodTerm(True, each, policy.topology_key, weight, across) for each in (*selected, *others))
+    key, bare = policy.key("function"), bare_action_values(named) if split_bare else ()
+    mine = tuple(each for each in function_label_values(named) if each not in bare)
+    selected = [(Expression(key, "In", values), *extra_expressions) for values in (mine, bare) if values]
+    others = _openwhisk_selectors(named, policy, None if weight is None else function_exists)
+    return tuple(PodTerm(True, each, policy.topology_key, weight, all_namespaces) for each in (*selected, *others))
 
 
-def toward(
-    functions: Iterable[str], policy: Policy, *, weight: int, across: bool, known: Callable[[str], bool]
+def openwhisk_affinity_terms(
+    functions: Iterable[str],
+    policy: Policy,
+    *,
+    weight: int,
+    all_namespaces: bool,
+    function_exists: Callable[[str], bool],
 ) -> tuple[PodTerm, ...]:
     """Return preferred affinity to pods of *functions* that carry OpenWhisk's labels and lack one's own."""
-    others = _initialised(sorted(set(functions)), policy, known)
-    return tuple(PodTerm(False, each, policy.topology_key, weight, across) for each in others)
+    others = _openwhisk_selectors(sorted(set(functions)), policy, function_exists)
+    return tuple(PodTerm(False, each, policy.topology_key, weight, all_namespaces) for each in others)
 
 
-def _initialised(
+def _openwhisk_selectors(
     functions: Iterable[str], policy: Policy, known: Callable[[str], bool] | None
 ) -> Iterator[tuple[Expression, ...]]:
     """Yield what OpenWhisk's labels say of pods of *functions*; with *known* of those without one's own, in few."""
     by_namespace: dict[str, set[str]] = {}
     for each in functions:
-        if legal_value(action_of(each)) and legal_value(namespace_of(each)):
+        if is_valid_label_value(action_of(each)) and is_valid_label_value(namespace_of(each)):
             by_namespace.setdefault(namespace_of(each), set()).add(action_of(each))
     groups = [((namespace,), actions) for namespace, actions in sorted(by_namespace.items())]
     namespace_key, action_key = policy.function_labels
-    for namespaces, actions in groups if known is None else _merged(groups, known):
+    for namespaces, actions in groups if known is None else _merge_namespaces(groups, known):
         expressions = [Expression(action_key, "In", tuple(sorted(actions)))]
         if namespaces != ("",):
             expressions.append(Expression(namespace_key, "In", namespaces))
         if known is not None:
-            expressions.append(Expression(policy.own("function"), "DoesNotExist"))
+            expressions.append(Expression(policy.key("function"), "DoesNotExist"))
         yield tuple(expressions)
 
 
-def _merged(groups: Iterable[_Group], known: Callable[[str], bool]) -> list[_Group]:
+def _merge_namespaces(groups: Iterable[_NamespaceActions], known: Callable[[str], bool]) -> list[_NamespaceActions]:
     """Bring groups together whose namespaces have none of each other's actions, but those that are meant.
 
     A group without a namespace means those of all, and stays alone.
     """
-    merged: list[_Group] = []
+    merged: list[_NamespaceActions] = []
     wanted: dict[str, set[str]] = {}
     for (namespace,), actions in groups:
         wanted[namespace] = actions

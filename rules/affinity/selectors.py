@@ -17,39 +17,39 @@ def expression_mask(nodes: Nodes, key: str, operator: str, values: Sequence[str]
         return np.full(len(nodes), operator in ("NotIn", "DoesNotExist"))
     match operator:
         case "In":
-            return column.holds(values)
+            return column.isin(values)
         case "NotIn":
-            return ~column.holds(values)
+            return ~column.isin(values)
         case "Exists":
             return np.greater_equal(column.codes, 0)
         case "DoesNotExist":
             return np.less(column.codes, 0)
         case "Gt" | "Lt" if len(values) == 1:
-            return _compared(column, operator == "Gt", values[0])
+            return _comparison_mask(column, operator == "Gt", values[0])
         case _:
             return np.zeros(len(nodes), dtype=np.bool_)
 
 
-def _compared(column: LabelColumn, greater: bool, limit: str) -> Mask:
-    bound = _integer(limit)
+def _comparison_mask(column: LabelColumn, greater: bool, limit: str) -> Mask:
+    bound = _parse_int(limit)
     passing = [
         value
         for value in column.values
         if bound is not None
-        and (number := _integer(value)) is not None
+        and (number := _parse_int(value)) is not None
         and (number > bound if greater else number < bound)
     ]
-    return column.holds(passing)
+    return column.isin(passing)
 
 
-def _integer(text: str) -> int | None:
+def _parse_int(text: str) -> int | None:
     try:
         return int(text)
     except ValueError:
         return None
 
 
-def all_of(nodes: Nodes, expressions: Iterable[Expression]) -> Mask:
+def expressions_mask(nodes: Nodes, expressions: Iterable[Expression]) -> Mask:
     """Return which nodes satisfy every one of *expressions*."""
     mask = np.ones(len(nodes), dtype=np.bool_)
     for each in expressions:
@@ -97,4 +97,4 @@ def required_mask(nodes: Nodes, affinity: Mapping[str, Any]) -> Mask:
 
 def selector_mask(nodes: Nodes, selector: Mapping[str, str]) -> Mask:
     """Return which nodes carry every label of a nodeSelector."""
-    return all_of(nodes, (Expression(key, "In", (str(value),)) for key, value in selector.items()))
+    return expressions_mask(nodes, (Expression(key, "In", (str(value),)) for key, value in selector.items()))

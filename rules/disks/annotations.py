@@ -7,23 +7,23 @@ from itertools import combinations
 from typing import Final, Literal
 
 from pipeline.errors import BadInput
-from rules.view.labels import short
+from rules.view.labels import quote_truncated
 
-_AFFINITY: Final = "affinity.volumes.csi-baremetal.dell.com/"
-_ANTI: Final = "antiaffinity.volumes.csi-baremetal.dell.com/"
-TYPES: Final = _AFFINITY + "types"
-DEDICATED: Final = _AFFINITY + "dedicated"
-TOLERATIONS: Final = _AFFINITY + "tolerations"
-ANTI_TYPES: Final = _ANTI + "types"
-ANTI_LABELS: Final = _ANTI + "labels"
+_AFFINITY_PREFIX: Final = "affinity.volumes.csi-baremetal.dell.com/"
+_ANTI_AFFINITY_PREFIX: Final = "antiaffinity.volumes.csi-baremetal.dell.com/"
+TYPES: Final = _AFFINITY_PREFIX + "types"
+DEDICATED: Final = _AFFINITY_PREFIX + "dedicated"
+TOLERATIONS: Final = _AFFINITY_PREFIX + "tolerations"
+ANTI_TYPES: Final = _ANTI_AFFINITY_PREFIX + "types"
+ANTI_LABELS: Final = _ANTI_AFFINITY_PREFIX + "labels"
 
 #: One annotation says no more than so many things.
-_TOKENS: Final = 1000
+_MAX_ENTRIES: Final = 1000
 
 #: How strongly something is asked for; "" not at all.
 Strength = Literal["", "required", "preferred"]
 
-_SWITCH: Final[Mapping[str, Strength]] = {
+_DEDICATED_VALUES: Final[Mapping[str, Strength]] = {
     "true": "required",
     "false": "",
     "required": "required",
@@ -73,7 +73,7 @@ class Affinities:
         """Return what is left when the preferences named in *given_up* (`sacrifices`) are not asked for."""
         return replace(self, **{PREFERENCES[name]: "" for name in given_up})  # type: ignore[arg-type]
 
-    def sacrifices(self) -> tuple[tuple[str, ...], ...]:
+    def relaxations(self) -> tuple[tuple[str, ...], ...]:
         """Return the sets of preferences that may be given up: none, then as few as possible, in order on ties."""
         preferred = [name for name, field in PREFERENCES.items() if getattr(self, field) == "preferred"]
         return tuple(some for count in range(len(preferred) + 1) for some in combinations(preferred, count))
@@ -87,25 +87,25 @@ PREFERENCES: Final[Mapping[str, str]] = {
     "dedicated": "dedicated",
 }
 
-_KINDS: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = {
+_TYPES_BY_ANNOTATION: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = {
     TYPES: ("affinity", ("pod-bound", "dedicated")),
     ANTI_TYPES: ("anti-affinity", ("pod-label", "profile-disk-high")),
 }
 
 
-def parse(annotations: Mapping[str, str], namespace: str) -> Affinities:
+def parse_affinities(annotations: Mapping[str, str], namespace: str) -> Affinities:
     """Read the annotations of a pod in *namespace*; raises `BadInput` naming the annotation and the token.
 
     An unknown type is an error: a rule that nobody reads isolates nobody.
     """
-    asked = _types(annotations, TYPES) | _types(annotations, ANTI_TYPES)
-    switch = _switch(annotations)
-    tolerations = _tokens(annotations, TOLERATIONS)
+    asked = _parse_types(annotations, TYPES) | _parse_types(annotations, ANTI_TYPES)
+    switch = _parse_dedicated(annotations)
+    tolerations = _split_entries(annotations, TOLERATIONS)
     dedicated = _stronger(asked["dedicated"], switch)
     automatic = bool(switch) or (bool(asked["dedicated"]) and not tolerations)
     if tolerations and not dedicated:
         dedicated = "preferred"
-    labels = tuple(_label(token, namespace) for token in _tokens(annotations, ANTI_LABELS))
+    labels = tuple(_parse_label(token, namespace) for token in _split_entries(annotations, ANTI_LABELS))
     if asked["pod-label"] and not labels:
         raise BadInput(f"annotation {ANTI_TYPES}: pod-label-{asked['pod-label']} needs {ANTI_LABELS}")
     if labels and not asked["pod-label"]:
@@ -121,41 +121,45 @@ def parse(annotations: Mapping[str, str], namespace: str) -> Affinities:
     )
 
 
-def _types(annotations: Mapping[str, str], key: str) -> dict[str, Strength]:
+def _parse_types(annotations: Mapping[str, str], key: str) -> dict[str, Strength]:
     """Return how strongly each type of one annotation is asked for; of both suffixes required wins."""
-    said, known = _KINDS[key]
+    said, known = _TYPES_BY_ANNOTATION[key]
     found: dict[str, Strength] = dict.fromkeys(known, "")
-    for token in _tokens(annotations, key):
+    for token in _split_entries(annotations, key):
         name, _, suffix = token.rpartition("-")
         if token == "dedicated" and "dedicated" in known:
             name, suffix = "dedicated", "required"
         if name not in known or suffix not in ("required", "preferred"):
             accepted = ", ".join(f"{each}-required|preferred" for each in known)
-            raise BadInput(f"annotation {key}: unsupported {said} type {short(token)}; there are {accepted}")
+            raise BadInput(
+                f"annotation {key}: unsupported {said} type {quote_truncated(token)}; there are {accepted}"
+            )
         found[name] = _stronger(found[name], "required" if suffix == "required" else "preferred")
     return found
 
 
-def _switch(annotations: Mapping[str, str]) -> Strength:
+def _parse_dedicated(annotations: Mapping[str, str]) -> Strength:
     given = annotations.get(DEDICATED, "false").strip()
-    if given not in _SWITCH:
-        raise BadInput(f"annotation {DEDICATED}: {short(given)} is none of true, false, required, preferred")
-    return _SWITCH[given]
+    if given not in _DEDICATED_VALUES:
+        raise BadInput(
+            f"annotation {DEDICATED}: {quote_truncated(given)} is none of true, false, required, preferred"
+        )
+    return _DEDICATED_VALUES[given]
 
 
 def _stronger(one: Strength, other: Strength) -> Strength:
     return "required" if "required" in (one, other) else one or other
 
 
-def _tokens(annotations: Mapping[str, str], key: str) -> tuple[str, ...]:
+def _split_entries(annotations: Mapping[str, str], key: str) -> tuple[str, ...]:
     """Return the tokens between the commas of one annotation, each once."""
     found = tuple(dict.fromkeys(token for part in annotations.get(key, "").split(",") if (token := part.strip())))
-    if len(found) > _TOKENS:
-        raise BadInput(f"annotation {key}: {len(found)} entries; at most {_TOKENS} are read")
+    if len(found) > _MAX_ENTRIES:
+        raise BadInput(f"annotation {key}: {len(found)} entries; at most {_MAX_ENTRIES} are read")
     return found
 
 
-def _label(token: str, own: str) -> PodLabel:
+def _parse_label(token: str, own: str) -> PodLabel:
     """Read ``key[=value][:namespace]``: the last colon stands before the namespace, the first = before the value."""
     label, colon, namespace = token.rpartition(":")
     if not colon:
@@ -168,7 +172,11 @@ def _label(token: str, own: str) -> PodLabel:
         and (not value or _NAME.fullmatch(value))
     )
     if not legal:
-        raise BadInput(f"annotation {ANTI_LABELS}: bad label entry {short(token)}; wanted key[=value][:namespace]")
+        raise BadInput(
+            f"annotation {ANTI_LABELS}: bad label entry {quote_truncated(token)}; wanted key[=value][:namespace]"
+        )
     if not _NAMESPACE.fullmatch(namespace):
-        raise BadInput(f"annotation {ANTI_LABELS}: bad namespace {short(namespace)} in {short(token)}")
+        raise BadInput(
+            f"annotation {ANTI_LABELS}: bad namespace {quote_truncated(namespace)} in {quote_truncated(token)}"
+        )
     return PodLabel(key, value if equals else None, namespace)

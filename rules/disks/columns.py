@@ -9,22 +9,22 @@ import numpy.typing as npt
 
 from pipeline.disk_records import STORAGE_GROUP, Capacity
 from rules.disks import taints
-from rules.disks.sizes import CLASSES
+from rules.disks.sizes import CLASS_FALLBACKS
 
-Numbers = npt.NDArray[np.int64]
+Int64s = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Coded:
+class DictionaryColumn:
     """A column of few distinct *values*: *code* has the number of each row's."""
 
     values: tuple[object, ...]
-    code: Numbers
+    code: Int64s
 
     @classmethod
-    def of(cls, values: Iterable[object]) -> "Coded":
+    def encode(cls, values: Iterable[object]) -> "DictionaryColumn":
         index: dict[object, int] = {}
         code = np.array([index.setdefault(value, len(index)) for value in values], dtype=np.int64)
         return cls(tuple(index), code)
@@ -36,69 +36,69 @@ class Coded:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Kind:
+class CandidateList:
     """The numbers of capacities in which one kind of request is looked for, those of a node together and in order."""
 
-    capacity: Numbers
-    node: Numbers
+    capacity: Int64s
+    node: Int64s
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Columns:
+class CapacityColumns:
     """A row for each of *capacities*: the quietest first, then the smallest, then by name.
 
     *node* numbers *nodes*. *shared* and *whole* are the bytes that a volume of a group, and one that takes the drive,
     can have under all bookings. *taint* has the texts of taints ("": none), *holder* the applications on the drive as
-    in `rules.disks.inventory.Disks`.
+    in `rules.disks.inventory.Inventory`.
     """
 
     capacities: tuple[Capacity, ...]
     names: npt.NDArray[np.object_]
     index: Mapping[str, int]
     nodes: Mapping[str, int]
-    node: Numbers
-    shared: Numbers
-    whole: Numbers
+    node: Int64s
+    shared_bytes: Int64s
+    whole_bytes: Int64s
     suspended: Mask
-    taint: Coded
-    holder: Coded
-    media: Coded
-    group: Coded
-    kinds: dict[tuple[str, str], Kind] = field(default_factory=dict)
+    taint: DictionaryColumn
+    holder: DictionaryColumn
+    media: DictionaryColumn
+    group: DictionaryColumn
+    candidate_cache: dict[tuple[str, str], CandidateList] = field(default_factory=dict)
 
-    def kind(self, storage_class: str, group: str) -> Kind:
+    def candidates_for(self, storage_class: str, group: str) -> CandidateList:
         """Return where requests of *storage_class* and storage *group* look; put together when first asked for."""
-        found = self.kinds.get((storage_class, group))
+        found = self.candidate_cache.get((storage_class, group))
         if found is None:
-            ranks = {name: place for place, name in enumerate(CLASSES[storage_class])}
+            ranks = {name: place for place, name in enumerate(CLASS_FALLBACKS[storage_class])}
             rank = np.array([ranks.get(str(name), -1) for name in self.media.values], dtype=np.int64)[self.media.code]
             chosen = np.flatnonzero((rank >= 0) & self.group.where(lambda each: each == group))
             ordered = chosen[np.lexsort((rank[chosen], self.node[chosen]))]
-            found = self.kinds[storage_class, group] = Kind(ordered, self.node[ordered])
+            found = self.candidate_cache[storage_class, group] = CandidateList(ordered, self.node[ordered])
         return found
 
 
-def columns(
+def build_columns(
     ranked: Sequence[Capacity],
     node_of: Callable[[Capacity], str],
     rooms: Callable[[str], tuple[int, int]],
     holders: Mapping[str, frozenset[str]],
-) -> Columns:
+) -> CapacityColumns:
     """Lay *ranked* capacities out; *rooms* gives the shared and the whole room of a capacity by its name."""
     nodes: dict[str, int] = {}
     room = np.array([rooms(each.name) for each in ranked], dtype=np.int64).reshape(len(ranked), 2)
     nobody: frozenset[str] = frozenset()
-    return Columns(
+    return CapacityColumns(
         capacities=tuple(ranked),
         names=np.array([each.name for each in ranked], dtype=np.object_),
         index={each.name: i for i, each in enumerate(ranked)},
         node=np.array([nodes.setdefault(node_of(each), len(nodes)) for each in ranked], dtype=np.int64),
         nodes=nodes,
-        shared=room[:, 0],
-        whole=room[:, 1],
-        suspended=np.array([taints.suspended(each) for each in ranked], dtype=np.bool_),
-        taint=Coded.of(map(taints.taint_of, ranked)),
-        holder=Coded.of(holders.get(each.name, nobody) for each in ranked),
-        media=Coded.of(each.storage_class for each in ranked),
-        group=Coded.of(each.labels.get(STORAGE_GROUP, "") for each in ranked),
+        shared_bytes=room[:, 0],
+        whole_bytes=room[:, 1],
+        suspended=np.array([taints.is_suspended(each) for each in ranked], dtype=np.bool_),
+        taint=DictionaryColumn.encode(map(taints.taint_of, ranked)),
+        holder=DictionaryColumn.encode(holders.get(each.name, nobody) for each in ranked),
+        media=DictionaryColumn.encode(each.storage_class for each in ranked),
+        group=DictionaryColumn.encode(each.labels.get(STORAGE_GROUP, "") for each in ranked),
     )

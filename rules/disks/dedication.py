@@ -9,22 +9,22 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from pipeline.disk_records import Capacity
-from rules.disks.inventory import Disks
-from rules.disks.taints import TAINT, encoded
+from rules.disks.inventory import Inventory
+from rules.disks.taints import TAINT, encode_taint
 
 #: The annotation that names the reservation for which a capacity was dedicated.
 PROVISIONAL: Final = "affinity.csi-baremetal.dell.com/provisional"
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class TaintChange:
     """One change of a capacity: ``drop`` takes its taint off, ``keep`` makes a provisional one lasting."""
 
     capacity: str
-    what: Literal["drop", "keep"]
+    action: Literal["drop", "keep"]
 
 
-def changes(disks: Disks) -> Iterator[Change]:
+def taint_changes(disks: Inventory) -> Iterator[TaintChange]:
     """Yield what is to be done about the automatic taints there are.
 
     A provisional taint whose reservation is no longer RESERVED lasts where the drive holds a volume of its
@@ -34,32 +34,34 @@ def changes(disks: Disks) -> Iterator[Change]:
     reserved = {each.name for each in disks.objects.reservations if each.status == "RESERVED"}
     for capacity in disks.objects.capacities:
         text = capacity.annotations.get(TAINT, "")
-        if not automatic(capacity):
+        if not has_automatic_taint(capacity):
             continue
         used = not disks.holders.get(capacity.name, frozenset()).isdisjoint((text, ""))
         provisional = capacity.annotations.get(PROVISIONAL, "")
         if provisional in reserved:
             continue
         if not used:
-            yield Change(capacity.name, "drop")
+            yield TaintChange(capacity.name, "drop")
         elif provisional:
-            yield Change(capacity.name, "keep")
+            yield TaintChange(capacity.name, "keep")
 
 
-def automatic(capacity: Capacity) -> bool:
+def has_automatic_taint(capacity: Capacity) -> bool:
     """Say whether the taint of *capacity* was written by a reservation: its label stands for its annotation."""
     text = capacity.annotations.get(TAINT, "")
-    return bool(text) and capacity.labels.get(TAINT) == encoded(text)
+    return bool(text) and capacity.labels.get(TAINT) == encode_taint(text)
 
 
-def patch(text: str, reservation: str) -> dict[str, object]:
+def dedication_patch(text: str, reservation: str) -> dict[str, object]:
     """Return the merge patch that dedicates a capacity by *text*, provisionally for *reservation*."""
-    return {"metadata": {"labels": {TAINT: encoded(text)}, "annotations": {TAINT: text, PROVISIONAL: reservation}}}
+    return {
+        "metadata": {"labels": {TAINT: encode_taint(text)}, "annotations": {TAINT: text, PROVISIONAL: reservation}}
+    }
 
 
-def undoing(change: Change) -> dict[str, object]:
+def taint_change_patch(change: TaintChange) -> dict[str, object]:
     """Return the merge patch of *change*."""
     gone: dict[str, object] = {PROVISIONAL: None}
-    if change.what == "keep":
+    if change.action == "keep":
         return {"metadata": {"annotations": gone}}
     return {"metadata": {"labels": {TAINT: None}, "annotations": {TAINT: None, **gone}}}

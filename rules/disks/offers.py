@@ -11,16 +11,16 @@ import numpy as np
 
 from pipeline.disk_records import DiskPod
 from rules.disks.annotations import Affinities
-from rules.disks.columns import Columns, Kind, Mask, Numbers
-from rules.disks.inventory import Disks, room
-from rules.disks.requests import Asked
+from rules.disks.columns import CandidateList, CapacityColumns, Int64s, Mask
+from rules.disks.inventory import Inventory, free_bytes
+from rules.disks.requests import VolumeRequests
 
 #: Says of a number, of a capacity or of a node, why it is left out.
-Why = Callable[[int], str]
+Explain = Callable[[int], str]
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class PlanRequest:
     """What is asked of every node: *pod*'s volumes under *affinities*.
 
     *avoided*, *barred* and *loud* say of capacities what keeps the pod off (`rules.disks.filters`); *own* is the
@@ -29,28 +29,28 @@ class Question:
     """
 
     pod: DiskPod
-    asked: Asked
+    volumes: VolumeRequests
     affinities: Affinities
-    disks: Disks
-    own: str = ""
+    inventory: Inventory
+    app_taint: str = ""
     reservation: str = ""
     avoided: Mapping[str, str] = field(default_factory=dict)
-    barred: Mapping[str, str] = field(default_factory=dict)
-    loud: Mapping[str, str] = field(default_factory=dict)
-    sacrifices: tuple[tuple[str, ...], ...] = ((),)
+    barred_by_others: Mapping[str, str] = field(default_factory=dict)
+    heavily_used: Mapping[str, str] = field(default_factory=dict)
+    relaxations: tuple[tuple[str, ...], ...] = ((),)
 
-    def without(self, given_up: tuple[str, ...]) -> "Question":
+    def without(self, given_up: tuple[str, ...]) -> "PlanRequest":
         """Return the question with the preferences *given_up*."""
         return replace(self, affinities=self.affinities.without(frozenset(given_up))) if given_up else self
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Removed:
+class Removal:
     """The numbers of *capacities* that a rule removed, and *why*; *told* where the rule is required."""
 
-    capacities: Numbers
-    why: Why
-    told: bool
+    capacities: Int64s
+    explain: Explain
+    required: bool
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -64,49 +64,49 @@ class Offer:
     its number) are told of what is not.
     """
 
-    names: tuple[str, ...]
-    columns: Columns
-    place: Numbers
-    kinds: tuple[Kind, ...]
+    node_names: tuple[str, ...]
+    columns: CapacityColumns
+    node_of: Int64s
+    candidates: tuple[CandidateList, ...]
     allowed: Mask
-    alive: Mask
-    shared: Numbers
-    whole: Numbers
-    own: Mask | None = None
-    together: Numbers | None = None
-    removed: tuple[Removed, ...] = ()
+    feasible: Mask
+    shared_bytes: Int64s
+    whole_bytes: Int64s
+    dedicated: Mask | None = None
+    common_capacity: Int64s | None = None
+    removed: tuple[Removal, ...] = ()
     reasons: Mapping[int, str] = field(default_factory=dict)
 
-    def dead(self, reasons: Mapping[int, str]) -> "Offer":
+    def reject_nodes(self, reasons: Mapping[int, str]) -> "Offer":
         """Return the offer without the nodes of *reasons*."""
         if not reasons:
             return self
-        alive = self.alive.copy()
+        alive = self.feasible.copy()
         alive[list(reasons)] = False
-        return replace(self, alive=alive, reasons={**self.reasons, **reasons})
+        return replace(self, feasible=alive, reasons={**self.reasons, **reasons})
 
-    def listed(self, kind: Kind) -> Mask:
+    def remaining(self, kind: CandidateList) -> Mask:
         """Return which capacities of *kind* are left."""
-        return self.allowed[kind.capacity] & self.alive[kind.node]
+        return self.allowed[kind.capacity] & self.feasible[kind.node]
 
-    def counts(self, kind: Kind) -> Numbers:
+    def count_by_node(self, kind: CandidateList) -> Int64s:
         """Return how many capacities of *kind* are left on each node."""
         left = kind.node[self.allowed[kind.capacity]]
-        return np.bincount(left, minlength=len(self.names)).astype(np.int64, copy=False)
+        return np.bincount(left, minlength=len(self.node_names)).astype(np.int64, copy=False)
 
-    def first(self, kind: Kind, wanted: Mask) -> tuple[Numbers, Numbers]:
+    def first_by_node(self, kind: CandidateList, wanted: Mask) -> tuple[Int64s, Int64s]:
         """Return the nodes that have one, and the first capacity of each, of those of *kind* that are *wanted*."""
-        if self.own is not None:
-            mine = self.own[kind.capacity]
-            nodes, chosen = _first(kind, wanted & mine)
+        if self.dedicated is not None:
+            mine = self.dedicated[kind.capacity]
+            nodes, chosen = _first_by_node(kind, wanted & mine)
             others = wanted & ~mine
             others[np.isin(kind.node, nodes)] = False
-            more, behind = _first(kind, others)
+            more, behind = _first_by_node(kind, others)
             return np.concatenate((nodes, more)), np.concatenate((chosen, behind))
-        return _first(kind, wanted)
+        return _first_by_node(kind, wanted)
 
 
-def _first(kind: Kind, wanted: Mask) -> tuple[Numbers, Numbers]:
+def _first_by_node(kind: CandidateList, wanted: Mask) -> tuple[Int64s, Int64s]:
     at = np.flatnonzero(wanted)
     nodes = kind.node[at]
     new = np.ones(len(at), dtype=np.bool_)
@@ -114,9 +114,9 @@ def _first(kind: Kind, wanted: Mask) -> tuple[Numbers, Numbers]:
     return nodes[new], kind.capacity[at[new]]
 
 
-def offer(names: tuple[str, ...], question: Question) -> Offer:
+def initial_offer(names: tuple[str, ...], question: PlanRequest) -> Offer:
     """Return all capacities of the nodes *names* of the right class and storage group, in the order of preference."""
-    disks = question.disks
+    disks = question.inventory
     columns = disks.columns
     place = np.full(len(columns.nodes), -1, dtype=np.int64)
     for number, name in enumerate(names):
@@ -125,51 +125,51 @@ def offer(names: tuple[str, ...], question: Question) -> Offer:
             place[there] = number
     place_of = place[columns.node]
     allowed = np.zeros(len(columns.node), dtype=np.bool_)
-    made: dict[tuple[str, str], Kind] = {}
-    for each in question.asked.requests:
+    made: dict[tuple[str, str], CandidateList] = {}
+    for each in question.volumes.requests:
         key = (each.storage_class, each.storage_group)
         if key not in made:
-            kind = columns.kind(*key)
+            kind = columns.candidates_for(*key)
             here = place_of[kind.capacity]
             if len(here) and here.min() < 0:
-                kind = Kind(kind.capacity[here >= 0], here[here >= 0])
+                kind = CandidateList(kind.capacity[here >= 0], here[here >= 0])
             else:
-                kind = Kind(kind.capacity, here)
+                kind = CandidateList(kind.capacity, here)
             made[key] = kind
             allowed[kind.capacity] = True
-    shared, whole = _rooms(question, columns)
+    shared, whole = _free_bytes(question, columns)
     given = Offer(
-        names=names,
+        node_names=names,
         columns=columns,
-        place=place_of,
-        kinds=tuple(made[each.storage_class, each.storage_group] for each in question.asked.requests),
+        node_of=place_of,
+        candidates=tuple(made[each.storage_class, each.storage_group] for each in question.volumes.requests),
         allowed=allowed,
-        alive=np.ones(len(names), dtype=np.bool_),
-        shared=shared,
-        whole=whole,
+        feasible=np.ones(len(names), dtype=np.bool_),
+        shared_bytes=shared,
+        whole_bytes=whole,
     )
     reasons: dict[int, str] = {}
-    for request, kind in zip(question.asked.requests, given.kinds, strict=True):
-        for node in np.flatnonzero(given.counts(kind) == 0).tolist():
+    for request, kind in zip(question.volumes.requests, given.candidates, strict=True):
+        for node in np.flatnonzero(given.count_by_node(kind) == 0).tolist():
             reasons.setdefault(node, f"capacity: no drive of class {request.storage_class}")
-    for csi_node, volume in {each.csi_node: each.name for each in reversed(question.asked.bound)}.items():
+    for csi_node, volume in {each.csi_node: each.name for each in reversed(question.volumes.bound)}.items():
         lies_on = disks.node_names.get(csi_node, csi_node)
         for node, name in enumerate(names):
             if name != lies_on:
                 reasons.setdefault(node, f"volume {volume} is bound on node {lies_on}")
-    return given.dead(reasons)
+    return given.reject_nodes(reasons)
 
 
-def _rooms(question: Question, columns: Columns) -> tuple[Numbers, Numbers]:
+def _free_bytes(question: PlanRequest, columns: CapacityColumns) -> tuple[Int64s, Int64s]:
     """Return the rooms of all capacities, as if the pod's own reservation held nothing."""
-    held = question.disks.booked_by.get(question.reservation, ())
-    shared, whole = columns.shared, columns.whole
+    held = question.inventory.capacities_by_reservation.get(question.reservation, ())
+    shared, whole = columns.shared_bytes, columns.whole_bytes
     if held:
         shared, whole = shared.copy(), whole.copy()
         for name in held:
             number = columns.index.get(name)
             if number is not None:
-                capacity, booked = columns.capacities[number], question.disks.bookings[name]
-                shared[number] = room(capacity, booked, shares=True, by=question.reservation)
-                whole[number] = room(capacity, booked, shares=False, by=question.reservation)
+                capacity, booked = columns.capacities[number], question.inventory.bookings[name]
+                shared[number] = free_bytes(capacity, booked, shared=True, ignoring=question.reservation)
+                whole[number] = free_bytes(capacity, booked, shared=False, ignoring=question.reservation)
     return shared, whole

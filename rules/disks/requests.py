@@ -6,12 +6,12 @@ What a pod asks of disks.
 from dataclasses import dataclass
 
 from pipeline.disk_records import DRIVER, STORAGE_GROUP, CapacityRequest, DiskPod, Volume
-from rules.disks.inventory import Disks
-from rules.disks.sizes import class_of
+from rules.disks.inventory import Inventory
+from rules.disks.sizes import normalize_class
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class VolumeRequests:
     """*requests* in the order of the pod's volumes, the *bound* volumes of it, and claims that are *missing*."""
 
     requests: tuple[CapacityRequest, ...]
@@ -19,7 +19,7 @@ class Asked:
     missing: tuple[str, ...]
 
 
-def requests(pod: DiskPod, disks: Disks) -> Asked:
+def volume_requests(pod: DiskPod, disks: Inventory) -> VolumeRequests:
     """Return what *pod* asks of this driver: not claims of other drivers, lost ones and those without a class.
 
     A claim or class that does not exist (yet) is missing: nothing can be decided before it is there.
@@ -44,14 +44,14 @@ def requests(pod: DiskPod, disks: Disks) -> Asked:
             missing.append(f"storage class {claim.storage_class}")
         elif known.provisioner == DRIVER:
             group = claim.labels.get(STORAGE_GROUP, "")
-            found.append(CapacityRequest(name, class_of(known.media), claim.size, group))
-    return Asked(tuple(found), tuple(bound), tuple(dict.fromkeys(missing)))
+            found.append(CapacityRequest(name, normalize_class(known.media), claim.size, group))
+    return VolumeRequests(tuple(found), tuple(bound), tuple(dict.fromkeys(missing)))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Volumes:
+class PodVolumes:
     """The volumes that *pod* mounts, and the *disks* that they are looked for on; *symmetric* as in `plan`."""
 
     pod: DiskPod
-    disks: Disks
+    inventory: Inventory
     symmetric: bool = False

@@ -18,12 +18,12 @@ Json = dict[str, Any]
 Write = Literal["", "create", "resend"]
 
 #: The kinds of requests for affinity by the field of `Affinities` that each speaks of.
-_AFFINITY: Final[Mapping[str, str]] = {"POD_BOUND": "pod_bound", "DEDICATED": "dedicated"}
-_ANTI: Final[Mapping[str, str]] = {"POD_LABEL": "pod_label", "PROFILE_DISK_HIGH": "quiet"}
+_AFFINITY_FIELDS: Final[Mapping[str, str]] = {"POD_BOUND": "pod_bound", "DEDICATED": "dedicated"}
+_ANTI_AFFINITY_FIELDS: Final[Mapping[str, str]] = {"POD_LABEL": "pod_label", "PROFILE_DISK_HIGH": "quiet"}
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ExtenderStep:
     """What the extender answers and does: the nodes that *pass*, why others *failed*, an *error*, and a *write*.
 
     Nothing of all that lets the scheduler try again later.
@@ -35,58 +35,64 @@ class Step:
     error: str = ""
 
 
-def name_of(namespace: str, pod: str) -> str:
+def reservation_name(namespace: str, pod: str) -> str:
     """Return the name of the reservation of a pod."""
     return f"{namespace}-{pod}"
 
 
-def step(reservation: Reservation | None, names: Sequence[str], known_as: Mapping[str, str]) -> Step:
+def next_step(reservation: Reservation | None, names: Sequence[str], known_as: Mapping[str, str]) -> ExtenderStep:
     """Return what the extender does about *reservation* (None: there is none) for the nodes *names*.
 
     *known_as* gives the driver's identity of each node.
     """
     if reservation is None:
-        return Step("create")
+        return ExtenderStep("create")
     if reservation.status == "REQUESTED":
-        return Step()
+        return ExtenderStep()
     if reservation.status == "REJECTED":
-        return Step("resend")
+        return ExtenderStep("resend")
     if reservation.status != "RESERVED":
-        return Step(error=f"unsupported reservation status: {reservation.status}")
+        return ExtenderStep(error=f"unsupported reservation status: {reservation.status}")
     reserved = set(reservation.reserved)
     passed = tuple(name for name in names if known_as.get(name, name) in reserved)
     others = dict.fromkeys(names)
     for name in passed:
         others.pop(name, None)
     failed = {name: f"No available capacity found on the node {name}" for name in others}
-    return Step("" if passed else "resend", passed, failed if passed else {})
+    return ExtenderStep("" if passed else "resend", passed, failed if passed else {})
 
 
-def requested(namespace: str, requests: Sequence[CapacityRequest], nodes: Sequence[str], asked: Affinities) -> Json:
+def requested_spec(
+    namespace: str, requests: Sequence[CapacityRequest], nodes: Sequence[str], asked: Affinities
+) -> Json:
     """Return the spec of a reservation that asks for *requests* on *nodes* (identities) under the rules *asked*."""
     spec: Json = {
         "Namespace": namespace,
         "Status": "REQUESTED",
         "NodeRequests": {"Requested": list(nodes)},
-        "ReservationRequests": [{"CapacityRequest": _request(each)} for each in requests],
+        "ReservationRequests": [{"CapacityRequest": _encode_request(each)} for each in requests],
     }
-    rules = written(asked)
+    rules = encode_affinity_rules(asked)
     if rules:
         spec["AffinityRules"] = rules
     return spec
 
 
-def _request(request: CapacityRequest) -> Json:
+def _encode_request(request: CapacityRequest) -> Json:
     found: Json = {"Name": request.name, "StorageClass": request.storage_class, "Size": request.size}
     if request.storage_group:
         found["StorageGroup"] = request.storage_group
     return found
 
 
-def written(asked: Affinities) -> Json:
+def encode_affinity_rules(asked: Affinities) -> Json:
     """Return *asked* as AffinityRules; empty where nothing is asked for."""
     rules: Json = {}
-    affinity = [_typed(kind, getattr(asked, field)) for kind, field in _AFFINITY.items() if getattr(asked, field)]
+    affinity = [
+        _typed_request(kind, getattr(asked, field))
+        for kind, field in _AFFINITY_FIELDS.items()
+        if getattr(asked, field)
+    ]
     for each in affinity:
         if each["Type"].startswith("DEDICATED"):
             body: Json = {"Tolerations": list(asked.tolerations)} if asked.tolerations else {}
@@ -95,7 +101,11 @@ def written(asked: Affinities) -> Json:
             each["AffinityDedicatedRequest"] = body
     if affinity:
         rules["AffinityRequests"] = [{"AffinityRequest": affinity}]
-    anti = [_typed(kind, getattr(asked, field)) for kind, field in _ANTI.items() if getattr(asked, field)]
+    anti = [
+        _typed_request(kind, getattr(asked, field))
+        for kind, field in _ANTI_AFFINITY_FIELDS.items()
+        if getattr(asked, field)
+    ]
     for each in anti:
         if each["Type"].startswith("POD_LABEL"):
             each["PodLabelRequest"] = {"Labels": [str(label) for label in asked.labels]}
@@ -104,11 +114,11 @@ def written(asked: Affinities) -> Json:
     return rules
 
 
-def _typed(kind: str, strength: Strength) -> Json:
+def _typed_request(kind: str, strength: Strength) -> Json:
     return {"Type": f"{kind}_{strength.upper()}"}
 
 
-def settled(spec: Mapping[str, Any], plan: Plan, known_as: Mapping[str, str]) -> Json | None:
+def decided_spec(spec: Mapping[str, Any], plan: Plan, known_as: Mapping[str, str]) -> Json | None:
     """Return the spec of a reservation that *plan* settles, RESERVED or REJECTED; None where it has to wait.
 
     The nodes stand in the order in which they were asked for, each request's capacities in the same. A request that

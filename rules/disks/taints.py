@@ -17,10 +17,10 @@ TAINT: Final = "affinity.csi-baremetal.dell.com/taint"
 NO_SCHEDULE: Final = "drive.csi-baremetal.dell.com/taint"
 
 #: The labels that may name an application, the first that a pod has. Labels that controllers add name single pods.
-_NAMING: Final = ("app", "app.kubernetes.io/name")
+_APP_LABELS: Final = ("app", "app.kubernetes.io/name")
 
 
-def encoded(text: str) -> str:
+def encode_taint(text: str) -> str:
     """Return the label value that stands for the *text* of an automatic taint."""
     return "t-" + hashlib.sha256(text.encode()).hexdigest()[:40]
 
@@ -30,34 +30,34 @@ def taint_of(capacity: Capacity) -> str:
     return capacity.annotations.get(TAINT) or capacity.labels.get(TAINT, "")
 
 
-def suspended(capacity: Capacity) -> bool:
+def is_suspended(capacity: Capacity) -> bool:
     """Say whether the driver takes no new volumes on the drive."""
     return capacity.labels.get(NO_SCHEDULE) == "NoSchedule"
 
 
-def own(pod: DiskPod) -> str | None:
+def app_taint(pod: DiskPod) -> str | None:
     """Return the text of the taint that dedicates a disk to *pod*'s application; None where no label names it."""
-    for key in _NAMING:
+    for key in _APP_LABELS:
         if pod.labels.get(key):
             return f"{key}={pod.labels[key]}:{pod.namespace}"
     return None
 
 
-def named(pod: DiskPod) -> str:
+def require_app_taint(pod: DiskPod) -> str:
     """Return `own`; raises `BadInput` where no label names the application."""
-    text = own(pod)
+    text = app_taint(pod)
     if text is None:
         raise BadInput(
-            f"pod {pod.namespace}/{pod.name}: a dedicated disk needs one of the labels {', '.join(_NAMING)}"
+            f"pod {pod.namespace}/{pod.name}: a dedicated disk needs one of the labels {', '.join(_APP_LABELS)}"
         )
     return text
 
 
-def belongs(taint: str, pod: DiskPod) -> bool:
+def matches_pod(taint: str, pod: DiskPod) -> bool:
     """Say whether *pod* is of the application that *taint* names, annotated or not."""
     if taint.startswith("t-"):
-        text = own(pod)
-        return text is not None and taint == encoded(text)
+        text = app_taint(pod)
+        return text is not None and taint == encode_taint(text)
     label, colon, namespace = taint.rpartition(":")
     key, equals, value = label.partition("=")
     return bool(colon and equals) and PodLabel(key, value, namespace).matches(pod.labels, pod.namespace)

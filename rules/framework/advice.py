@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rules.framework.candidates import Candidates, Mask, Scores, Sparse
+from rules.framework.candidates import Candidates, Mask, Scores, SparseScores
 
 Operator = Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"]
 
@@ -46,14 +46,14 @@ def node_term(expressions: "Iterable[Expression]") -> "Json":
 
 
 @dataclass(frozen=True, slots=True)
-class NodeNeed:
+class RequiredNodeTerm:
     """A required property of the node: one of *alternatives* has to hold, all expressions of it."""
 
     alternatives: tuple[tuple[Expression, ...], ...]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class BestOf:
+class RequiredNodeSet:
     """A required property of more *nodes* (one bool each) than one pod names, which nothing but names tells.
 
     One of *alternatives* has to hold, or the node is one of the best of *nodes*, which the whole answer chooses.
@@ -64,16 +64,18 @@ class BestOf:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeWish:
+class PreferredNodeTerm:
     """A preferred property of the node; *weight* 1..100."""
 
     weight: int
     expressions: tuple[Expression, ...]
 
     @property
-    def rendered(self) -> "Rendered":
+    def encoded(self) -> "EncodedTerm":
         """The term as Kubernetes reads it."""
-        return Rendered.of("node_preferred", {"weight": self.weight, "preference": node_term(self.expressions)})
+        return EncodedTerm.encode(
+            "node_preferred", {"weight": self.weight, "preference": node_term(self.expressions)}
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,24 +85,26 @@ class PodTerm:
     They are pods of the pod's own namespace, with *across* of all, with *namespace* of that one.
     """
 
-    apart: bool
+    anti: bool
     expressions: tuple[Expression, ...]
     topology_key: str
     weight: int | None
-    across: bool = False
+    all_namespaces: bool = False
     namespace: str = ""
 
     @property
-    def rendered(self) -> "Rendered":
+    def encoded(self) -> "EncodedTerm":
         """The term as Kubernetes reads it."""
-        place = ("anti" if self.apart else "pod") + ("_required" if self.weight is None else "_preferred")
+        place = ("anti" if self.anti else "pod") + ("_required" if self.weight is None else "_preferred")
         term: Json = {"labelSelector": {"matchExpressions": [each.json for each in self.expressions]}}
         if self.namespace:
             term["namespaces"] = [self.namespace]
-        elif self.across:
+        elif self.all_namespaces:
             term["namespaceSelector"] = {}
         term["topologyKey"] = self.topology_key
-        return Rendered.of(place, term if self.weight is None else {"weight": self.weight, "podAffinityTerm": term})
+        return EncodedTerm.encode(
+            place, term if self.weight is None else {"weight": self.weight, "podAffinityTerm": term}
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,21 +116,21 @@ class PodFields:
     node: str = ""
 
 
-class Rendered(msgspec.Struct, frozen=True, gc=False):
+class EncodedTerm(msgspec.Struct, frozen=True, gc=False):
     """A term in JSON, its `fingerprint`, and the list of `emission.Additions` that it belongs to.
 
     Terms of learned pairs are kept in this form: bytes, which no garbage collection has to walk over.
     """
 
-    place: str
+    target: str
     raw: msgspec.Raw
     fingerprint: str
 
     @classmethod
-    def of(cls, place: str, json: Json) -> "Rendered":
+    def encode(cls, place: str, json: Json) -> "EncodedTerm":
         """Render *json*."""
-        encoded = _canonical(json)
-        return cls(place, msgspec.Raw(encoded), _print(encoded))
+        encoded = _canonical_json(json)
+        return cls(place, msgspec.Raw(encoded), _digest(encoded))
 
     @property
     def json(self) -> "Json":
@@ -137,25 +141,25 @@ class Rendered(msgspec.Struct, frozen=True, gc=False):
     @property
     def required(self) -> bool:
         """Whether the scheduler has to follow it."""
-        return self.place.endswith("_required")
+        return self.target.endswith("_required")
 
 
 def fingerprint(term: Json) -> str:
     """Return eight hex digits that stay the same for equal terms, whatever the order of their fields."""
-    return _print(_canonical(term))
+    return _digest(_canonical_json(term))
 
 
-def _canonical(term: Json) -> bytes:
+def _canonical_json(term: Json) -> bytes:
     return msgspec.json.encode(term, order="deterministic")
 
 
-def _print(encoded: bytes) -> str:
+def _digest(encoded: bytes) -> str:
     return hashlib.sha256(encoded).hexdigest()[:8]
 
 
 #: What is written into a pod, and what a rule may say: the answer settles the rest.
-Settled = NodeNeed | NodeWish | PodTerm | PodFields | Rendered
-Term = Settled | BestOf
+ResolvedTerm = RequiredNodeTerm | PreferredNodeTerm | PodTerm | PodFields | EncodedTerm
+Term = ResolvedTerm | RequiredNodeSet
 
 
 class Evidence(msgspec.Struct, frozen=True, gc=False):
@@ -183,11 +187,11 @@ class Reason(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Measure:
+class NodeMetric:
     """A number (NaN: none) for each of the nodes asked about, the sentence that shows it, and where there are *notes*
     what is added to it, one a node."""
 
-    sentence: Callable[[float], str]
+    describe: Callable[[float], str]
     values: npt.NDArray[np.float64]
     notes: Sequence[str] = ()
 
@@ -203,16 +207,16 @@ class Advice:
 
     rule: str
     candidates: Candidates | None = None
-    scores: Scores | Sparse | None = None
+    scores: Scores | SparseScores | None = None
     terms: tuple[Term, ...] = ()
     reasons: Callable[[], Iterable[Reason]] = tuple
-    measures: Callable[[npt.NDArray[np.intp]], Iterable[Measure]] = lambda nodes: ()
-    firm: bool = True
-    otherwise: tuple[Term, ...] = ()
-    shown: Callable[[], Mapping[str, Any] | None] = lambda: None
+    node_metrics: Callable[[npt.NDArray[np.intp]], Iterable[NodeMetric]] = lambda nodes: ()
+    hard: bool = True
+    fallback_terms: tuple[Term, ...] = ()
+    details: Callable[[], Mapping[str, Any] | None] = lambda: None
 
 
 @lru_cache(maxsize=64)
-def silent(rule: str) -> Advice:
+def empty_advice(rule: str) -> Advice:
     """Return the advice of a *rule* that has nothing to say, always the same object."""
     return Advice(rule)

@@ -32,7 +32,7 @@ class Candidates:
     bits: npt.NDArray[np.uint8] | None = None
 
     @classmethod
-    def of(cls, mask: Mask) -> "Candidates":
+    def from_mask(cls, mask: Mask) -> "Candidates":
         """Return the shorter form of the set that *mask* (bool, one a name) holds."""
         allowed = int(np.count_nonzero(mask))
         allow = allowed <= mask.size - allowed
@@ -40,7 +40,7 @@ class Candidates:
         return cls(allow, ids, mask.size, np.packbits(mask) if ids.nbytes * 8 > mask.size else None)
 
     @classmethod
-    def named(cls, allow: bool, ids: Iterable[int], size: int) -> "Candidates":
+    def from_ids(cls, allow: bool, ids: Iterable[int], size: int) -> "Candidates":
         """Return the set that allows or denies *ids*, in either order and however often each is given."""
         return cls(allow, np.unique(np.fromiter(ids, dtype=np.int32)), size)
 
@@ -65,13 +65,13 @@ class Candidates:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Sparse:
+class SparseScores:
     """Scores that are *usual* but for the names *ids* (each once), which have *values*.
 
     With *group_of*, a number for each name, *usual* has a score for each group of names.
     """
 
-    usual: float | Scores
+    default: float | Scores
     ids: npt.NDArray[np.intp]
     values: Scores
     group_of: Ids | None = None
@@ -79,11 +79,11 @@ class Sparse:
     def dense(self, size: int) -> Scores:
         """Return one score a name."""
         scores = np.zeros(size)
-        _add(scores, self)
+        _add_scores(scores, self)
         return scores
 
 
-class Opinion(Protocol):
+class RuleResult(Protocol):
     """What `combine` needs of a rule's advice.
 
     A *firm* set is always kept; one that is not gives way, whole, where too few would remain.
@@ -94,9 +94,9 @@ class Opinion(Protocol):
     @property
     def candidates(self) -> Candidates | None: ...
     @property
-    def scores(self) -> "Scores | Sparse | None": ...
+    def scores(self) -> "Scores | SparseScores | None": ...
     @property
-    def firm(self) -> bool: ...
+    def hard(self) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -112,122 +112,126 @@ class Combined:
     allowed: Mask
     scores: Scores
     emptied_by: tuple[str, ...]
-    gave_way: tuple[str, ...]
-    best: npt.NDArray[np.intp]
-    falling: Scores
+    relaxed: tuple[str, ...]
+    order: npt.NDArray[np.intp]
+    sorted_scores: Scores
 
     def ranked(self, limit: int | None = None) -> npt.NDArray[np.intp]:
         """Return allowed numbers, the highest score first, equal ones in order of their number."""
-        return self.best[:limit]
+        return self.order[:limit]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Shared:
+class SharedResults:
     """What opinions that many combinations have in common come to; *best* is as in `Combined`.
 
     *memo* keeps *best* by group, for each order of the groups that was asked for, and the groups themselves.
     """
 
-    opinions: tuple[Opinion, ...]
+    results: tuple[RuleResult, ...]
     allowed: Mask
     scores: Scores
-    best: npt.NDArray[np.intp]
+    order: npt.NDArray[np.intp]
     memo: Memo = field(default_factory=Memo)
 
 
-def share(opinions: Iterable[Opinion], size: int) -> Shared:
+def combine_shared(opinions: Iterable[RuleResult], size: int) -> SharedResults:
     """Combine *opinions* as far as they do not depend on any other; those that are not firm do."""
     kept = tuple(opinions)
     allowed, scores = np.ones(size, dtype=np.bool_), np.zeros(size)
     for one in kept:
-        if one.firm:
-            _narrow(allowed, one.candidates)
-        _add(scores, one.scores)
+        if one.hard:
+            _apply_filter(allowed, one.candidates)
+        _add_scores(scores, one.scores)
     allowed.setflags(write=False)
-    return Shared(kept, allowed, scores, _sorted(np.flatnonzero(allowed), scores)[0])
+    return SharedResults(kept, allowed, scores, _sort_by_score(np.flatnonzero(allowed), scores)[0])
 
 
 @lru_cache(maxsize=8)
-def _nothing(size: int) -> Shared:
-    nothing = share((), size)
-    nothing.best.setflags(write=False)
+def _empty_shared(size: int) -> SharedResults:
+    nothing = combine_shared((), size)
+    nothing.order.setflags(write=False)
     return nothing
 
 
-def combine(opinions: Sequence[Opinion], size: int, remaining: int = 1, shared: Shared | None = None) -> Combined:
+def combine(
+    opinions: Sequence[RuleResult], size: int, remaining: int = 1, shared: SharedResults | None = None
+) -> Combined:
     """Intersect the sets and add the scores of *opinions* over *size* names; their order does not matter.
 
     A set that is not firm is applied if at least *remaining* names are left; several are tried in order of their
     rules' names. *shared* holds further opinions, combined before.
     """
-    shared = shared or _nothing(size)
+    shared = shared or _empty_shared(size)
     allowed, changed = shared.allowed, False
     mine = [one for one in opinions if one.candidates is not None and len(one.candidates) < size]
-    if any(one.firm for one in mine):
+    if any(one.hard for one in mine):
         allowed, changed = allowed.copy(), True
         for one in mine:
-            if one.firm:
-                _narrow(allowed, one.candidates)
+            if one.hard:
+                _apply_filter(allowed, one.candidates)
     gave_way = []
-    loose = sorted((one for one in (*mine, *shared.opinions) if not one.firm), key=lambda one: one.rule)
+    loose = sorted((one for one in (*mine, *shared.results) if not one.hard), key=lambda one: one.rule)
     hopeless = not allowed.any()
     for one in loose:
         if one.candidates is None:
             continue
         narrowed = allowed.copy()
-        _narrow(narrowed, one.candidates)
+        _apply_filter(narrowed, one.candidates)
         if not hopeless and np.count_nonzero(narrowed) >= remaining:
             allowed, changed = narrowed, True
         elif len(one.candidates) < size:
             gave_way.append(one.rule)
-    groups = _by_group(opinions)
-    firm = [one for one in (*mine, *shared.opinions) if one.firm]
-    emptied = _conflict(firm, size) if hopeless and size else ()
-    best = shared.best[allowed[shared.best]] if changed else shared.best
+    groups = _group_scores(opinions)
+    firm = [one for one in (*mine, *shared.results) if one.hard]
+    emptied = _minimal_conflict(firm, size) if hopeless and size else ()
+    best = shared.order[allowed[shared.order]] if changed else shared.order
     for usual, of in groups:
-        often = best is shared.best and bool(shared.opinions) and len(usual) <= _FEW
-        best = _grouped(best, usual, of, shared if often else None)
-    scores = _summed(shared, opinions, groups)
-    return Combined(allowed, scores, emptied, tuple(gave_way), *_sorted(best, scores))
+        often = best is shared.order and bool(shared.results) and len(usual) <= _MAX_CACHED_GROUPS
+        best = _presort_by_group(best, usual, of, shared if often else None)
+    scores = _sum_scores(shared, opinions, groups)
+    return Combined(allowed, scores, emptied, tuple(gave_way), *_sort_by_score(best, scores))
 
 
 #: So many groups have few orders: twenty-four.
-_FEW: Final = 4
+_MAX_CACHED_GROUPS: Final = 4
 #: Scores of groups, and the group of each name.
-_Groups = list[tuple[Scores, Ids]]
+_GroupScores = list[tuple[Scores, Ids]]
 
 
-def _by_group(opinions: Iterable[Opinion]) -> _Groups:
+def _group_scores(opinions: Iterable[RuleResult]) -> _GroupScores:
     """Return what all *opinions* together usually give to each group, for each way of grouping."""
     groups: dict[int, tuple[Scores, Ids]] = {}
     for one in opinions:
-        if isinstance(one.scores, Sparse) and (of := one.scores.group_of) is not None:
-            usual = np.asarray(one.scores.usual)
+        if isinstance(one.scores, SparseScores) and (of := one.scores.group_of) is not None:
+            usual = np.asarray(one.scores.default)
             groups[id(of)] = (usual + groups[id(of)][0] if id(of) in groups else usual, of)
     return list(groups.values())
 
 
-def _summed(shared: Shared, opinions: Iterable[Opinion], groups: _Groups) -> Scores:
+def _sum_scores(shared: SharedResults, opinions: Iterable[RuleResult], groups: _GroupScores) -> Scores:
     """Return the sum of all scores: whole numbers, so that it is exact in any order."""
     scores = shared.scores.copy() if not groups else shared.scores
     for usual, of in groups:
-        scores = scores + usual.take(_words(of, shared))
+        scores = scores + usual.take(_as_intp(of, shared))
     for one in sorted(opinions, key=lambda one: one.rule):
         more = one.scores
-        if isinstance(more, Sparse) and more.group_of is not None:
-            scores[more.ids] += more.values - np.asarray(more.usual)[more.group_of[more.ids]]
+        if isinstance(more, SparseScores) and more.group_of is not None:
+            scores[more.ids] += more.values - np.asarray(more.default)[more.group_of[more.ids]]
         elif more is not None:
-            _add(scores, more)
+            _add_scores(scores, more)
     return scores
 
 
-def _words(group_of: Ids, shared: Shared) -> npt.NDArray[np.intp]:
+def _as_intp(group_of: Ids, shared: SharedResults) -> npt.NDArray[np.intp]:
     """Return *group_of* in whole machine words, by which numpy indexes several times as fast."""
     # The groups are kept beside the result, so that no other ones can have the same identity.
-    return shared.memo.once(id(group_of), lambda: (group_of.astype(np.intp), group_of))[0]
+    return shared.memo.get_or_compute(id(group_of), lambda: (group_of.astype(np.intp), group_of))[0]
 
 
-def _grouped(ids: npt.NDArray[np.intp], scores: Scores, group_of: Ids, shared: Shared | None) -> npt.NDArray[np.intp]:
+def _presort_by_group(
+    ids: npt.NDArray[np.intp], scores: Scores, group_of: Ids, shared: SharedResults | None
+) -> npt.NDArray[np.intp]:
     """Bring together the *ids* of each group, those of the highest score first: most are then where they belong.
 
     Where *ids* are the best of *shared*, that is kept.
@@ -240,10 +244,10 @@ def _grouped(ids: npt.NDArray[np.intp], scores: Scores, group_of: Ids, shared: S
         return ids[np.argsort(rank[group_of[ids]], kind="stable")], group_of
 
     # The groups are kept beside the result, so that no other ones can have the same identity.
-    return (shared.memo.once((id(group_of), *order), made) if shared is not None else made())[0]
+    return (shared.memo.get_or_compute((id(group_of), *order), made) if shared is not None else made())[0]
 
 
-def _sorted(ids: npt.NDArray[np.intp], scores: Scores) -> tuple[npt.NDArray[np.intp], Scores]:
+def _sort_by_score(ids: npt.NDArray[np.intp], scores: Scores) -> tuple[npt.NDArray[np.intp], Scores]:
     """Sort *ids* by score, the highest first; a stable sort of what is nearly in order is quick.
 
     Returns their scores too.
@@ -253,16 +257,16 @@ def _sorted(ids: npt.NDArray[np.intp], scores: Scores) -> tuple[npt.NDArray[np.i
     return ids.take(order), falling.take(order)
 
 
-def _add(scores: Scores, more: Scores | Sparse | None) -> None:
-    if isinstance(more, Sparse):
+def _add_scores(scores: Scores, more: Scores | SparseScores | None) -> None:
+    if isinstance(more, SparseScores):
         before = scores[more.ids]
-        scores += more.usual if more.group_of is None else np.asarray(more.usual)[more.group_of]
+        scores += more.default if more.group_of is None else np.asarray(more.default)[more.group_of]
         scores[more.ids] = before + more.values
     elif more is not None:
         scores += more
 
 
-def _narrow(allowed: Mask, candidates: Candidates | None) -> None:
+def _apply_filter(allowed: Mask, candidates: Candidates | None) -> None:
     if candidates is None:
         return
     if candidates.allow or candidates.bits is not None:
@@ -271,7 +275,7 @@ def _narrow(allowed: Mask, candidates: Candidates | None) -> None:
         allowed[candidates.ids] = False
 
 
-def _conflict(firm: Sequence[Opinion], size: int) -> tuple[str, ...]:
+def _minimal_conflict(firm: Sequence[RuleResult], size: int) -> tuple[str, ...]:
     """Drop, in order of names, each rule without which the rest still allows nothing."""
     ordered = sorted(firm, key=lambda one: one.rule)
     denials = {one.rule: one.candidates.denied() for one in ordered if one.candidates is not None}

@@ -10,15 +10,15 @@ from datetime import datetime
 from functools import lru_cache
 
 from featurestore.evaluation import explain
-from pipeline.timestamps import minute
+from pipeline.timestamps import format_minute
 from rules.framework.advice import Evidence, Reason
 from rules.framework.request import Request
 
 
-def because(evidence: Evidence) -> str:
+def describe_evidence(evidence: Evidence) -> str:
     """Return one sentence that names both functions and everything that the claim rests on."""
     where = f"on node type {evidence.node_type}" if evidence.node_type else "on all node types"
-    window = _window(evidence.window_start, evidence.window_end)
+    window = _describe_window(evidence.window_start, evidence.window_end)
     told = "predicted from similar functions" if evidence.status == "predicted" else "observed"
     return (
         f"{evidence.victim} runs {evidence.slowdown:.0%} longer beside one always running {evidence.aggressor} "
@@ -28,26 +28,26 @@ def because(evidence: Evidence) -> str:
 
 
 @lru_cache(maxsize=1024)
-def _window(start: datetime | None, end: datetime | None) -> str:
+def _describe_window(start: datetime | None, end: datetime | None) -> str:
     """Say the window; one fit has few of them."""
     if start is None or end is None:
         return ""
-    return f", from {minute(start)} to {minute(end)} UTC"
+    return f", from {format_minute(start)} to {format_minute(end)} UTC"
 
 
-def digits(value: float) -> str:
+def format_number(value: float) -> str:
     """Return *value* in three digits, all of its whole ones where these are more: 0.0123, 28.9, 1,536."""
     return f"{value:.3g}" if abs(value) < 999.5 else f"{value:,.0f}"
 
 
-def percent(share: float) -> str:
+def format_share(share: float) -> str:
     """Return *share* in whole percent, below one in tenths."""
     if share < 0.0005:
         return "less than 0.1%"
-    return explain.percent(round(100 * share, 1 if share < 0.01 else 0) / 100)  # 49.5 is a half, 0.495 less
+    return explain.format_percent(round(100 * share, 1 if share < 0.01 else 0) / 100)  # 49.5 is a half, 0.495 less
 
 
-def softer(rule: str, request: Request, some: bool, required: bool) -> Iterator[Reason]:
+def explain_preferred_only(rule: str, request: Request, some: bool, required: bool) -> Iterator[Reason]:
     """Say of a *rule* that keeps away from *some* why none of it is *required*, in mode ``require`` alone."""
     if request.mode != "require" or required or not some:
         return

@@ -4,19 +4,19 @@ import hashlib
 import re
 from typing import Final
 
-PREFIX: Final = "streams.ibm.com/"
-JOB: Final = f"{PREFIX}job"
-PE: Final = f"{PREFIX}pe"
+LABEL_PREFIX: Final = "streams.ibm.com/"
+JOB_LABEL: Final = f"{LABEL_PREFIX}job"
+PE_LABEL: Final = f"{LABEL_PREFIX}pe"
 #: Tags are the administrator's: this key with the tag as value, or, for pools of several tags, a key for each.
-TAG: Final = f"{PREFIX}hostpool"
-EXCLUSIVE: Final = f"{PREFIX}exclusive"
-MEMBER: Final = f"{PREFIX}hostpool-member."
-HOSTNAME: Final = "kubernetes.io/hostname"
+TAG_LABEL: Final = f"{LABEL_PREFIX}hostpool"
+EXCLUSIVE_TAINT: Final = f"{LABEL_PREFIX}exclusive"
+MEMBER_PREFIX: Final = f"{LABEL_PREFIX}hostpool-member."
+HOSTNAME_LABEL: Final = "kubernetes.io/hostname"
 
-_LONGEST: Final = 63
-_ILLEGAL: Final = re.compile(r"[^A-Za-z0-9_.-]")
-_NOT_IN_NAMES: Final = re.compile(r"[^a-z0-9.-]+")
-_ENDS: Final = {"_": "u", ".": "d", "-": "d"}
+_MAX_VALUE_LENGTH: Final = 63
+_INVALID_VALUE_CHARS: Final = re.compile(r"[^A-Za-z0-9_.-]")
+_INVALID_NAME_CHARS: Final = re.compile(r"[^a-z0-9.-]+")
+_END_PADDING: Final = {"_": "u", ".": "d", "-": "d"}
 
 
 def digest(value: str) -> str:
@@ -24,46 +24,46 @@ def digest(value: str) -> str:
     return hashlib.sha1(value.encode(), usedforsecurity=False).hexdigest().upper()
 
 
-def colocation(token: str) -> str:
+def colocation_key(token: str) -> str:
     """Return the key of pods that say ``hostColocation(token)``."""
-    return f"{PREFIX}hostcolocation.{digest(token)}"
+    return f"{LABEL_PREFIX}hostcolocation.{digest(token)}"
 
 
-def exlocation(token: str) -> str:
+def exlocation_key(token: str) -> str:
     """Return the key of pods that say ``hostExlocation(token)``."""
-    return f"{PREFIX}hostexlocation.{digest(token)}"
+    return f"{LABEL_PREFIX}hostexlocation.{digest(token)}"
 
 
-def isolation(operator: str) -> str:
+def isolation_key(operator: str) -> str:
     """Return the key of the pods that the isolated *operator* keeps away from."""
-    return f"{PREFIX}hostisolation.{digest(operator)}"
+    return f"{LABEL_PREFIX}hostisolation.{digest(operator)}"
 
 
-def group(tokens: tuple[str, ...]) -> str:
+def group_key(tokens: tuple[str, ...]) -> str:
     """Return the key of the members of a transitive colocation group, which its sorted *tokens* name."""
-    return f"{PREFIX}hostcolocation-group.{digest(chr(0).join(tokens))}"
+    return f"{LABEL_PREFIX}hostcolocation-group.{digest(chr(0).join(tokens))}"
 
 
-def member(job: str, pool: str, index: int | None = None) -> str:
+def member_key(job: str, pool: str, index: int | None = None) -> str:
     """Return the key of a pool's nodes, or of the one that is its host *index*."""
-    return f"{MEMBER}{digest(f'{job}/{pool}' if index is None else f'{job}/{pool}/{index}')}"
+    return f"{MEMBER_PREFIX}{digest(f'{job}/{pool}' if index is None else f'{job}/{pool}/{index}')}"
 
 
-def tag(name: str) -> str:
+def tag_key(name: str) -> str:
     """Return the key of a node's tag where a pool has several."""
-    return f"{TAG}.{name}"
+    return f"{TAG_LABEL}.{name}"
 
 
-def sanitised(operator: str) -> str:
+def isolation_value(operator: str) -> str:
     """Return the label value for an isolated operator: cut to 63, then its ends mended within them.
 
     Brackets become ``-`` and ``::`` a dot; at either end ``_`` is mended by ``u``, ``.`` and ``-`` by ``d``.
     """
-    value = _ILLEGAL.sub("-", operator.replace("::", "."))[:_LONGEST]
-    first, last = _ENDS.get(value[:1], ""), _ENDS.get(value[-1:], "")
-    return f"{first}{value[: _LONGEST - len(first) - len(last)]}{last}"
+    value = _INVALID_VALUE_CHARS.sub("-", operator.replace("::", "."))[:_MAX_VALUE_LENGTH]
+    first, last = _END_PADDING.get(value[:1], ""), _END_PADDING.get(value[-1:], "")
+    return f"{first}{value[: _MAX_VALUE_LENGTH - len(first) - len(last)]}{last}"
 
 
 def pod_name(job: str, pe: int | str) -> str:
     """Return the name of the pod of *pe*, the same each time, in the letters that names have."""
-    return _NOT_IN_NAMES.sub("-", f"{job}-{pe}".lower()).strip("-.")
+    return _INVALID_NAME_CHARS.sub("-", f"{job}-{pe}".lower()).strip("-.")

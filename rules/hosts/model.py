@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 PeId = int | str
 
-Kind = Literal[
+ConflictKind = Literal[
     "colocated-and-exlocated",
     "several-hosts",
     "exlocation-exceeds-nodes",
@@ -78,7 +78,7 @@ class Pool:
         return bool(self.hosts)
 
     @property
-    def chosen(self) -> bool:
+    def sized(self) -> bool:
         """Whether nodes are chosen for it: a sized pool has as many."""
         return self.size is not None and not self.hosts
 
@@ -96,16 +96,16 @@ class Pe:
 
     @property
     def colocations(self) -> tuple[str, ...]:
-        return _once(token for each in self.operators for token in each.placement.colocations)
+        return _unique(token for each in self.operators for token in each.placement.colocations)
 
     @property
     def exlocations(self) -> tuple[str, ...]:
-        return _once(token for each in self.operators for token in each.placement.exlocations)
+        return _unique(token for each in self.operators for token in each.placement.exlocations)
 
     @property
     def isolated(self) -> tuple[str, ...]:
         """The names of its isolated operators."""
-        return _once(each.name for each in self.operators if each.placement.isolated)
+        return _unique(each.name for each in self.operators if each.placement.isolated)
 
     @property
     def hosts(self) -> tuple[Host, ...]:
@@ -115,11 +115,11 @@ class Pe:
         return tuple(dict.fromkeys([*named, *([Host(name=str(node))] if node else [])]))
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def operator_names(self) -> tuple[str, ...]:
         return tuple(each.name for each in self.operators)
 
 
-def _once(values: Iterable[str]) -> tuple[str, ...]:
+def _unique(values: Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(values))
 
 
@@ -134,8 +134,8 @@ class Job:
     namespace: str
     pes: tuple[Pe, ...]
     pools: Mapping[str, Pool] = field(default_factory=dict)
-    by_token: bool = False
-    preferred: bool = False
+    token_scope: bool = False
+    prefer_colocation: bool = False
     fused: bool = False
 
 
@@ -143,29 +143,29 @@ class Job:
 class Conflict:
     """One reason why a job cannot be placed, with everything that is part of it."""
 
-    conflict: Kind
+    conflict: ConflictKind
     pes: tuple[PeId, ...]
     operators: tuple[str, ...]
     tokens: tuple[str, ...]
     message: str
 
 
-def conflict(
-    kind: Kind, pes: Iterable[Pe], tokens: Iterable[str], message: str, operators: Iterable[str] = ()
+def make_conflict(
+    kind: ConflictKind, pes: Iterable[Pe], tokens: Iterable[str], message: str, operators: Iterable[str] = ()
 ) -> Conflict:
     """Return the conflict of *pes*; *operators* default to all of theirs."""
     involved = tuple(pes)
-    named = tuple(dict.fromkeys(operators)) or tuple(name for pe in involved for name in pe.names)
+    named = tuple(dict.fromkeys(operators)) or tuple(name for pe in involved for name in pe.operator_names)
     return Conflict(kind, tuple(pe.id for pe in involved), named, tuple(dict.fromkeys(tokens)), message)
 
 
-def told(pes: Iterable[Pe]) -> str:
+def describe_pes(pes: Iterable[Pe]) -> str:
     """Name *pes* for a message: ``PE 0 (Source)``; of many only the first."""
-    parts = [f"PE {pe.id} ({', '.join(pe.names)})" if pe.names else f"PE {pe.id}" for pe in pes]
+    parts = [f"PE {pe.id} ({', '.join(pe.operator_names)})" if pe.operator_names else f"PE {pe.id}" for pe in pes]
     return ", ".join(parts) if len(parts) <= 6 else f"{', '.join(parts[:5])} and {len(parts) - 5} more"
 
 
-def joined(tokens: Iterable[Iterable[str]]) -> list[list[int]]:
+def group_by_shared_token(tokens: Iterable[Iterable[str]]) -> list[list[int]]:
     """Group the numbers of *tokens* (those of one thing each) by what they share; in order of the first of each."""
     parent: list[int] = []
     first: dict[str, int] = {}

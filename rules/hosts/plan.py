@@ -10,18 +10,18 @@ from pipeline.records import Node
 from rules.framework.advice import Json
 from rules.hosts import conflicts
 from rules.hosts import labels as hosts_labels
-from rules.hosts.model import Conflict, Job, Pe, PeId, conflict, told
+from rules.hosts.model import Conflict, Job, Pe, PeId, describe_pes, make_conflict
 from rules.hosts.nodes import Cluster
 from rules.hosts.pod_rules import PodRules
-from rules.hosts.pods import emitted, labels
-from rules.hosts.pools import Kept, candidates, kept, preferred, settled
-from rules.hosts.search import Places, Solve, by_turns, solved
-from rules.hosts.units import Unit, pools_of, units, users_of
+from rules.hosts.pods import build_pod_labels, build_pod_rules
+from rules.hosts.pools import PoolMembers, choose_members, members_from_labels, normalize_order, pool_candidates
+from rules.hosts.search import PoolSlots, Solver, place_greedily, solve_exactly
+from rules.hosts.units import Unit, build_units, pes_by_pool, sized_pools
 
 #: So many tokens are left out in turn to find which are to blame; with more all are told.
-_BLAMED = 40
+_MAX_CAUSES_TO_MINIMIZE = 40
 #: Kinds of conflicts that say nothing of where a PE could be.
-_OF_TOKENS = ("illegal-token", "colocated-and-exlocated", "isolation-and-colocation")
+_TOKEN_CONFLICTS = ("illegal-token", "colocated-and-exlocated", "isolation-and-colocation")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,81 +33,90 @@ class Plan:
     rules: Mapping[PeId, PodRules]
 
     @property
-    def order(self) -> list[PeId]:
+    def creation_order(self) -> list[PeId]:
         """The order in which to create the pods: those with the fewest nodes to go to first."""
         return [pe for pe, _ in sorted(self.rules.items(), key=lambda each: each[1].freedom)]
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class Rejection:
     """Why the job cannot be placed."""
 
     conflicts: tuple[Conflict, ...]
 
 
-def plan(job: Job, cluster: Cluster, solve: Solve, before: Kept | None = None) -> Plan | Refused:
+def plan_job(job: Job, cluster: Cluster, solve: Solver, previous: PoolMembers | None = None) -> Plan | Rejection:
     """Place *job* on *cluster*.
 
     *before* are the nodes that pools had when the job was submitted last; without it the nodes' labels tell. Exact:
     what is planned has a placement, what is refused has none, but for ``undecided``, where *solve* ran out of time.
     """
-    users = users_of(job)
-    open_to = {pool.name: candidates(cluster, pool, users.get(pool.name, ())) for pool in job.pools.values()}
-    spots, wrong = conflicts.spots(job, cluster, open_to)
-    found = [*conflicts.of_operators(job), *conflicts.of_pools(job, cluster, open_to, users), *wrong]
-    placed = units(job, cluster, spots)
-    marks = labels(job, placed)
-    found += conflicts.with_others(job, cluster, placed, marks)
-    homeless = {pe for each in found if each.conflict not in _OF_TOKENS for pe in each.pes}
+    users = pes_by_pool(job)
+    open_to = {pool.name: pool_candidates(cluster, pool, users.get(pool.name, ())) for pool in job.pools.values()}
+    spots, wrong = conflicts.resolve_hosts(job, cluster, open_to)
+    found = [*conflicts.operator_conflicts(job), *conflicts.pool_conflicts(job, cluster, open_to, users), *wrong]
+    placed = build_units(job, cluster, spots)
+    marks = build_pod_labels(job, placed)
+    found += conflicts.restrict_by_other_jobs(job, cluster, placed, marks)
+    homeless = {pe for each in found if each.conflict not in _TOKEN_CONFLICTS for pe in each.pes}
     for unit in placed:
-        found += conflicts.within(job, unit, homeless)
+        found += conflicts.unit_conflicts(job, unit, homeless)
     sound = [unit for unit in placed if unit.nodes]
-    found += conflicts.between(cluster, sound)
-    found += conflicts.crowded(job, sound, found)
+    found += conflicts.shared_host_conflicts(cluster, sound)
+    found += conflicts.node_count_conflicts(job, sound, found)
     if found:
-        return Refused(tuple(dict.fromkeys(found)))
-    chosen = _chosen(job, cluster, {pool.name: open_to[pool.name] for pool in pools_of(job)}, before, placed, solve)
-    if isinstance(chosen, Refused):
+        return Rejection(tuple(dict.fromkeys(found)))
+    chosen = _assign_pools(
+        job, cluster, {pool.name: open_to[pool.name] for pool in sized_pools(job)}, previous, placed, solve
+    )
+    if isinstance(chosen, Rejection):
         return chosen
-    places = settled(job, chosen).items()
+    places = normalize_order(job, chosen).items()
     names = {name: tuple(cluster.names[node] for node in nodes) for name, nodes in places}
-    return Plan(job, names, emitted(job, cluster, placed, marks))
+    return Plan(job, names, build_pod_rules(job, cluster, placed, marks))
 
 
-def _chosen(
-    job: Job, cluster: Cluster, open_to: Mapping[str, int], before: Kept | None, placed: Sequence[Unit], solve: Solve
-) -> Mapping[str, Sequence[int]] | Refused:
-    pools = pools_of(job)
-    wanted = preferred(job, cluster, open_to, before if before is not None else kept(job, cluster), placed)
+def _assign_pools(
+    job: Job,
+    cluster: Cluster,
+    open_to: Mapping[str, int],
+    before: PoolMembers | None,
+    placed: Sequence[Unit],
+    solve: Solver,
+) -> Mapping[str, Sequence[int]] | Rejection:
+    pools = sized_pools(job)
+    wanted = choose_members(
+        job, cluster, open_to, before if before is not None else members_from_labels(job, cluster), placed
+    )
     whole = all(len(wanted[pool.name]) == pool.size for pool in pools)
-    if whole and by_turns(placed, wanted, [pool.name for pool in pools if pool.exclusive]):
+    if whole and place_greedily(placed, wanted, [pool.name for pool in pools if pool.exclusive]):
         return wanted
-    places = Places(tuple(pools), open_to, wanted)
-    answer = solved(placed, places, solve)
+    places = PoolSlots(tuple(pools), open_to, wanted)
+    answer = solve_exactly(placed, places, solve)
     if answer == "undecided":
         message = "whether there is a placement could not be decided in time"
-        return Refused((conflict("undecided", job.pes, _tokens(placed), message),))
+        return Rejection((make_conflict("undecided", job.pes, _exlocation_tokens(placed), message),))
     if isinstance(answer, str):
-        return Refused((_blamed(job, placed, places, solve),))
+        return Rejection((_explain_infeasible(job, placed, places, solve),))
     return answer
 
 
-def _blamed(job: Job, placed: Sequence[Unit], places: Places, solve: Solve) -> Conflict:
+def _explain_infeasible(job: Job, placed: Sequence[Unit], places: PoolSlots, solve: Solver) -> Conflict:
     """Leave out each token and each isolation without which there is still no placement; the rest are to blame."""
-    tokens = _tokens(placed)
+    tokens = _exlocation_tokens(placed)
     isolated = tuple(dict.fromkeys(name for unit in placed for name in unit.isolated))
-    for each in (*tokens, *isolated) if len(tokens) + len(isolated) <= _BLAMED else ():
+    for each in (*tokens, *isolated) if len(tokens) + len(isolated) <= _MAX_CAUSES_TO_MINIMIZE else ():
         fewer = tuple(token for token in tokens if token != each), tuple(name for name in isolated if name != each)
-        if solved(_only(placed, *fewer), places, solve) == "impossible":
+        if solve_exactly(_restrict_constraints(placed, *fewer), places, solve) == "impossible":
             tokens, isolated = fewer
-    pes: Sequence[Pe] = conflicts.involved(placed, tokens, isolated) or job.pes
+    pes: Sequence[Pe] = conflicts.involved_pes(placed, tokens, isolated) or job.pes
     causes = [f'hostExlocation("{token}")' for token in tokens] + [f"hostIsolation of {name}" for name in isolated]
     causes += [f"pool {pool.name}" for pool in places.pools]
-    message = f"no placement meets all of {', '.join(causes) or 'the hosts'} for {told(pes)}"
-    return conflict("infeasible", pes, tokens, message)
+    message = f"no placement meets all of {', '.join(causes) or 'the hosts'} for {describe_pes(pes)}"
+    return make_conflict("infeasible", pes, tokens, message)
 
 
-def _only(placed: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]) -> list[Unit]:
+def _restrict_constraints(placed: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]) -> list[Unit]:
     return [
         replace(
             unit,
@@ -118,7 +127,7 @@ def _only(placed: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]
     ]
 
 
-def _tokens(placed: Sequence[Unit]) -> tuple[str, ...]:
+def _exlocation_tokens(placed: Sequence[Unit]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(token for unit in placed for token in unit.exlocations))
 
 
@@ -132,45 +141,50 @@ class NodeAction:
     name: str
     labels: Mapping[str, str] = field(default_factory=dict)
     taints: tuple[Json, ...] = ()
-    stale: tuple[str, ...] = ()
-    untaint: bool = False
+    stale_labels: tuple[str, ...] = ()
+    remove_taint: bool = False
 
     @property
     def json(self) -> Json:
         """The action as it is printed."""
         shown: Json = {"name": self.name, "labels": dict(self.labels), "taints": list(self.taints)}
-        if self.stale or self.untaint:
-            shown["remove"] = {"labels": list(self.stale), "taints": [hosts_labels.EXCLUSIVE] if self.untaint else []}
+        if self.stale_labels or self.remove_taint:
+            shown["remove"] = {
+                "labels": list(self.stale_labels),
+                "taints": [hosts_labels.EXCLUSIVE_TAINT] if self.remove_taint else [],
+            }
         return shown
 
     def inverse(self, node: Node) -> "NodeAction":
         """Return what makes *node* again of what the action made of it."""
-        touched = (*self.labels, *self.stale)
+        touched = (*self.labels, *self.stale_labels)
         taints = tuple(
             {"key": each.key, "value": each.value, "effect": each.effect}
             for each in node.taints
-            if each.key == hosts_labels.EXCLUSIVE
+            if each.key == hosts_labels.EXCLUSIVE_TAINT
         )
         return NodeAction(
             self.name,
             labels={key: node.labels[key] for key in touched if key in node.labels},
-            taints=taints if self.untaint or self.taints else (),
-            stale=tuple(key for key in touched if key not in node.labels),
-            untaint=bool(self.taints) and not taints,
+            taints=taints if self.remove_taint or self.taints else (),
+            stale_labels=tuple(key for key in touched if key not in node.labels),
+            remove_taint=bool(self.taints) and not taints,
         )
 
-    def changes(self, node: Node) -> bool:
+    def would_change(self, node: Node) -> bool:
         """Whether *node* is not yet as it is to be."""
         if any(node.labels.get(key) != value for key, value in self.labels.items()):
             return True
-        if any(key in node.labels for key in self.stale):
+        if any(key in node.labels for key in self.stale_labels):
             return True
-        mine = [taint for taint in node.taints if taint.key == hosts_labels.EXCLUSIVE]
+        mine = [taint for taint in node.taints if taint.key == hosts_labels.EXCLUSIVE_TAINT]
         wanted = [taint["value"] for taint in self.taints]
-        return (self.untaint and bool(mine)) or any(value not in [each.value for each in mine] for value in wanted)
+        return (self.remove_taint and bool(mine)) or any(
+            value not in [each.value for each in mine] for value in wanted
+        )
 
 
-def wanted(plan: Plan, nodes: Iterable[Node]) -> list[NodeAction]:
+def node_actions(plan: Plan, nodes: Iterable[Node]) -> list[NodeAction]:
     """Return what the pools of *plan* ask of *nodes*; labels of the job that nobody asks for any more are stale."""
     job = plan.job
     indices = {(host.pool, host.index) for pe in job.pes for host in pe.hosts if host.index is not None}
@@ -179,39 +193,39 @@ def wanted(plan: Plan, nodes: Iterable[Node]) -> list[NodeAction]:
     for name, members in plan.pools.items():
         for index, node in enumerate(members):
             mine = labels.setdefault(node, {})
-            mine[hosts_labels.member(job.name, name)] = job.name
+            mine[hosts_labels.member_key(job.name, name)] = job.name
             if (name, index) in indices:
-                mine[hosts_labels.member(job.name, name, index)] = job.name
+                mine[hosts_labels.member_key(job.name, name, index)] = job.name
             if job.pools[name].exclusive:
                 exclusive.add(node)
     found = []
     for each in sorted(nodes, key=lambda node: node.name):
         ours = labels.get(each.name, {})
         taints = (
-            ({"key": hosts_labels.EXCLUSIVE, "value": job.name, "effect": "NoSchedule"},)
+            ({"key": hosts_labels.EXCLUSIVE_TAINT, "value": job.name, "effect": "NoSchedule"},)
             if each.name in exclusive
             else ()
         )
-        stale = tuple(key for key in _labels_of(each, job.name) if key not in ours)
-        untaint = not taints and _tainted(each, job.name)
+        stale = tuple(key for key in _member_labels(each, job.name) if key not in ours)
+        untaint = not taints and _has_exclusive_taint(each, job.name)
         if ours or stale or untaint:
             found.append(NodeAction(each.name, ours, taints, stale, untaint))
     return found
 
 
-def released(job: str, nodes: Iterable[Node]) -> list[NodeAction]:
+def release_actions(job: str, nodes: Iterable[Node]) -> list[NodeAction]:
     """Return what is to go from *nodes* when *job* goes."""
     found = []
     for each in sorted(nodes, key=lambda node: node.name):
-        stale, tainted = tuple(_labels_of(each, job)), _tainted(each, job)
+        stale, tainted = tuple(_member_labels(each, job)), _has_exclusive_taint(each, job)
         if stale or tainted:
-            found.append(NodeAction(each.name, stale=stale, untaint=tainted))
+            found.append(NodeAction(each.name, stale_labels=stale, remove_taint=tainted))
     return found
 
 
-def _labels_of(node: Node, job: str) -> list[str]:
-    return [key for key, value in node.labels.items() if key.startswith(hosts_labels.MEMBER) and value == job]
+def _member_labels(node: Node, job: str) -> list[str]:
+    return [key for key, value in node.labels.items() if key.startswith(hosts_labels.MEMBER_PREFIX) and value == job]
 
 
-def _tainted(node: Node, job: str) -> bool:
-    return any(taint.key == hosts_labels.EXCLUSIVE and taint.value == job for taint in node.taints)
+def _has_exclusive_taint(node: Node, job: str) -> bool:
+    return any(taint.key == hosts_labels.EXCLUSIVE_TAINT and taint.value == job for taint in node.taints)

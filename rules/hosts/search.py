@@ -13,17 +13,17 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rules.hosts.model import Pool
-from rules.hosts.nodes import NodeSet, bits
+from rules.hosts.nodes import NodeSet, iter_nodes
 from rules.hosts.units import Unit
 
 
-def by_turns(units: Sequence[Unit], pools: Mapping[str, Sequence[int]], exclusive: Sequence[str]) -> bool:
+def place_greedily(units: Sequence[Unit], pools: Mapping[str, Sequence[int]], exclusive: Sequence[str]) -> bool:
     """Whether placing the units with the fewest nodes first finds a node for each; that it does not proves nothing.
 
     *pools* are the nodes chosen for each, of which those of *exclusive* are closed to who is not in them.
     """
     sets = {name: sum(1 << node for node in nodes) for name, nodes in pools.items()}
-    open_to = {unit.number: _open(unit, pools, sets, exclusive) for unit in units}
+    open_to = {unit.number: _allowed_nodes(unit, pools, sets, exclusive) for unit in units}
     asked = {unit.number: len(unit.exlocations) + len(units) * bool(unit.isolated) for unit in units}
     order = sorted(units, key=lambda unit: (open_to[unit.number].bit_count(), -asked[unit.number], unit.number))
     of_token: dict[str, NodeSet] = {}
@@ -44,7 +44,7 @@ def by_turns(units: Sequence[Unit], pools: Mapping[str, Sequence[int]], exclusiv
     return True
 
 
-def _open(
+def _allowed_nodes(
     unit: Unit, pools: Mapping[str, Sequence[int]], sets: Mapping[str, NodeSet], exclusive: Sequence[str]
 ) -> NodeSet:
     nodes = unit.nodes
@@ -58,7 +58,7 @@ def _open(
     return nodes
 
 
-def matched(domains: Sequence[NodeSet]) -> tuple[dict[int, int], frozenset[int]]:
+def match_distinct_nodes(domains: Sequence[NodeSet]) -> tuple[dict[int, int], frozenset[int]]:
     """Give different nodes to as many of *domains* as can be; returns node by number, and too many for their nodes.
 
     The second is empty where all got one; else, by Hall's theorem, numbers whose domains together hold fewer nodes.
@@ -75,10 +75,10 @@ def matched(domains: Sequence[NodeSet]) -> tuple[dict[int, int], frozenset[int]]
             number = queue.pop()
             free = domains[number] & ~seen & ~taken
             if free:
-                end = next(bits(free))
+                end = next(iter_nodes(free))
                 came[end] = number
                 break
-            for node in bits(domains[number] & ~seen):
+            for node in iter_nodes(domains[number] & ~seen):
                 came[node] = number
                 queue.append(owner[node])
                 reached.append(owner[node])
@@ -106,32 +106,32 @@ class Problem:
     different: tuple[tuple[int, ...], ...]
     equal: tuple[tuple[int, int], ...]
     one_of: tuple[tuple[int, tuple[int, ...]], ...]
-    wanted: tuple[tuple[int, int], ...]
+    preferred: tuple[tuple[int, int], ...]
 
 
 #: The values of a solution, ``impossible`` where it is proved that there is none, ``undecided`` where time was up.
-Answer = tuple[int, ...] | Literal["impossible", "undecided"]
-Solve = Callable[[Problem], Answer]
+Solution = tuple[int, ...] | Literal["impossible", "undecided"]
+Solver = Callable[[Problem], Solution]
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class PoolSlots:
     """The places of the pools for which nodes are chosen: for each its *candidates* and the nodes *wanted* in it."""
 
     pools: tuple[Pool, ...]
     candidates: Mapping[str, NodeSet]
-    wanted: Mapping[str, Sequence[int | None]]
+    preferred: Mapping[str, Sequence[int | None]]
 
 
-def solved(units: Sequence[Unit], places: Places, solve: Solve) -> Mapping[str, tuple[int, ...]] | str:
+def solve_exactly(units: Sequence[Unit], places: PoolSlots, solve: Solver) -> Mapping[str, tuple[int, ...]] | str:
     """Return the nodes of each pool, in order, with which all *units* can be placed, or why there are none."""
-    hard = _hard(units, places)
+    hard = _hard_units(units, places)
     first: dict[str, int] = {}
     domains: list[NodeSet] = []
     wanted = []
     for pool in places.pools:
         first[pool.name] = len(domains)
-        for place, node in enumerate(places.wanted[pool.name]):
+        for place, node in enumerate(places.preferred[pool.name]):
             if node is not None:
                 wanted.append((first[pool.name] + place, node))
         domains += [places.candidates[pool.name]] * (pool.size or 0)
@@ -143,10 +143,10 @@ def solved(units: Sequence[Unit], places: Places, solve: Solve) -> Mapping[str, 
     answer = solve(
         Problem(
             domains=tuple(domains),
-            different=tuple(_different(hard, variable, places.pools, of_pool)),
+            different=tuple(_all_different_groups(hard, variable, places.pools, of_pool)),
             equal=tuple((variable[unit.number], of_pool[name][index]) for unit in hard for name, index in unit.slots),
             one_of=tuple((variable[unit.number], of_pool[name]) for unit in hard for name in unit.pools),
-            wanted=tuple(wanted),
+            preferred=tuple(wanted),
         )
     )
     if isinstance(answer, str):
@@ -154,7 +154,7 @@ def solved(units: Sequence[Unit], places: Places, solve: Solve) -> Mapping[str, 
     return {name: tuple(answer[each] for each in variables) for name, variables in of_pool.items()}
 
 
-def _different(
+def _all_different_groups(
     hard: Sequence[Unit], variable: Mapping[int, int], pools: Sequence[Pool], of_pool: Mapping[str, tuple[int, ...]]
 ) -> Iterable[tuple[int, ...]]:
     alone = [place for pool in pools if pool.exclusive for place in of_pool[pool.name]]
@@ -181,10 +181,10 @@ def _different(
             yield from ((each, variable[unit.number]) for each in isolated)
 
 
-def _hard(units: Sequence[Unit], places: Places) -> list[Unit]:
+def _hard_units(units: Sequence[Unit], places: PoolSlots) -> list[Unit]:
     """Leave out, again and again, each unit that can be placed last."""
-    neighbours = _neighbours(units)
-    roomy = {unit.number: _open_nodes(unit, places) for unit in units}
+    neighbours = _separation_graph(units)
+    roomy = {unit.number: _min_available_nodes(unit, places) for unit in units}
     left = {unit.number: len(neighbours[unit.number]) for unit in units}
     going = [number for number, degree in left.items() if roomy[number] > degree]
     gone = set(going)
@@ -197,7 +197,7 @@ def _hard(units: Sequence[Unit], places: Places) -> list[Unit]:
     return [unit for unit in units if unit.number not in gone]
 
 
-def _open_nodes(unit: Unit, places: Places) -> int:
+def _min_available_nodes(unit: Unit, places: PoolSlots) -> int:
     """Return a number of nodes that are open to *unit* however the pools are chosen."""
     sizes = {pool.name: pool.size or 0 for pool in places.pools}
     if unit.slots or len(unit.pools) > 1:
@@ -208,7 +208,7 @@ def _open_nodes(unit: Unit, places: Places) -> int:
     return unit.nodes.bit_count() - sum(sizes[pool.name] for pool in places.pools if pool.exclusive)
 
 
-def _neighbours(units: Sequence[Unit]) -> dict[int, set[int]]:
+def _separation_graph(units: Sequence[Unit]) -> dict[int, set[int]]:
     """Return for each unit those that it has to be apart from."""
     members: dict[str, set[int]] = {}
     for unit in units:

@@ -13,7 +13,7 @@ from typing import Final
 from pipeline.errors import BadInput, ColocationError
 
 
-class Undecodable(BadInput):
+class WrongType(BadInput):
     """A value is of another type than the field's: the body says nothing that could be judged."""
 
 
@@ -21,7 +21,7 @@ class Contradiction(ColocationError):
     """Intents and manifest, or two intents, ask for what cannot hold at once."""
 
 
-Given = int | float | str
+RawAmount = int | float | str
 
 _QUANTITY: Final = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3}|[KMGTPE]i|[numkMGTPE])?")
 _DECIMAL: Final = {"n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}
@@ -40,15 +40,15 @@ _MEMORY_UNITS: Final[Mapping[str, Decimal]] = {
 }
 UNITS: Final[Mapping[str, Mapping[str, Decimal]]] = {"cpu": _CPU_UNITS, "memory": _MEMORY_UNITS}
 #: Beyond what any node has; whole numbers up to here are exact in every JSON reader.
-_MOST: Final = 2**53
+_MAX_AMOUNT: Final = 2**53
 
 
-def extended(resource: str) -> bool:
+def is_extended_resource(resource: str) -> bool:
     """Whether *resource* comes from a device plugin: such are whole, and requests and limits have to be equal."""
     return "/" in resource
 
 
-def huge_page(resource: str) -> int:
+def huge_page_size(resource: str) -> int:
     """Return the bytes of one page where *resource* is of huge pages, else 0; raises `BadInput` for a bad size."""
     if not resource.startswith("hugepages-"):
         return 0
@@ -59,12 +59,12 @@ def huge_page(resource: str) -> int:
     return page
 
 
-def mirrored(resource: str) -> bool:
+def requires_equal_limit(resource: str) -> bool:
     """Whether Kubernetes demands that requests and limits of *resource* are equal."""
-    return extended(resource) or resource.startswith("hugepages-")
+    return is_extended_resource(resource) or resource.startswith("hugepages-")
 
 
-def amount(resource: str, given: Given, units: str | None, field: str) -> int:
+def parse_amount(resource: str, given: RawAmount, units: str | None, field: str) -> int:
     """Return *given* in whole millicores for ``cpu``, else in whole bytes or items.
 
     A number, or text without a suffix, is in *units* (default: cores, MB of memory). Raises `Undecodable` for what is
@@ -73,14 +73,14 @@ def amount(resource: str, given: Given, units: str | None, field: str) -> int:
     text = repr(given) if isinstance(given, float) else str(given)
     found = _QUANTITY.fullmatch(text.removeprefix("-") if not isinstance(given, str) else text)
     if found is None:
-        raise Undecodable(f"{field}: {_short(given)} is no quantity such as 4, 0.5, 500m or 2Gi")
+        raise WrongType(f"{field}: {_abbreviate(given)} is no quantity such as 4, 0.5, 500m or 2Gi")
     suffix = found[2] or ""
     if isinstance(given, float):  # 1e-05 and 1e+16 are how Python writes them
         value, suffix = Decimal(text), ""
     else:
         value = Decimal(found[1]) * _scale(suffix)
         value = -value if text.startswith("-") else value
-    scale = unit(resource, units)
+    scale = unit_scale(resource, units)
     if suffix and units:
         raise BadInput(f"spec.units: {units} beside {field} {given}, which has its own suffix")
     if not suffix:
@@ -88,16 +88,16 @@ def amount(resource: str, given: Given, units: str | None, field: str) -> int:
     counted = value * 1000 if resource == "cpu" else value
     least = "1 millicore" if resource == "cpu" else "1"
     if counted < 1:
-        raise BadInput(f"{field}: {_short(given)} is less than {least}")
-    if counted > _MOST:
-        raise BadInput(f"{field}: {_short(given)} is more than any node has")
+        raise BadInput(f"{field}: {_abbreviate(given)} is less than {least}")
+    if counted > _MAX_AMOUNT:
+        raise BadInput(f"{field}: {_abbreviate(given)} is more than any node has")
     if counted != int(counted):
         whole = "millicores" if resource == "cpu" else "units"
-        raise BadInput(f"{field}: {_short(given)} is no whole number of {whole}")
+        raise BadInput(f"{field}: {_abbreviate(given)} is no whole number of {whole}")
     return int(counted)
 
 
-def unit(resource: str, units: str | None) -> Decimal:
+def unit_scale(resource: str, units: str | None) -> Decimal:
     """Return what one of *units* is of *resource*; raises `BadInput` where it has none of that name."""
     known = UNITS.get(resource)
     if known is None:
@@ -111,11 +111,11 @@ def unit(resource: str, units: str | None) -> Decimal:
     return known[units]
 
 
-def text(resource: str, counted: int) -> str:
+def format_amount(resource: str, counted: int) -> str:
     """Return the shortest Kubernetes quantity for *counted* millicores, bytes or items."""
     if resource == "cpu":
         return f"{counted // 1000}" if counted % 1000 == 0 else f"{counted}m"
-    if extended(resource):
+    if is_extended_resource(resource):
         return str(counted)
     ways = [str(counted)]
     for suffix in ("k", "M", "G", "T", "P", "Ki", "Mi", "Gi", "Ti", "Pi"):
@@ -125,14 +125,14 @@ def text(resource: str, counted: int) -> str:
     return min(ways, key=len)
 
 
-def stated(resource: str, given: object, field: str) -> int:
+def parse_manifest_quantity(resource: str, given: object, field: str) -> int:
     """Return a quantity of a manifest in the same measure, rounded up as the scheduler does.
 
     Raises `BadInput` naming *field*.
     """
     found = _QUANTITY.fullmatch(str(given)) if isinstance(given, (int, float, str)) else None
     if found is None or isinstance(given, bool):
-        raise BadInput(f"{field}: {_short(given)} is no quantity such as 500m, 2 or 1.5Gi")
+        raise BadInput(f"{field}: {_abbreviate(given)} is no quantity such as 500m, 2 or 1.5Gi")
     value = Decimal(found[1]) * _scale(found[2] or "")
     counted = value * 1000 if resource == "cpu" else value
     return int(counted.to_integral_value(rounding="ROUND_CEILING"))
@@ -142,6 +142,6 @@ def _scale(suffix: str) -> Decimal:
     return _SCALES[suffix] if suffix in _SCALES else Decimal(10) ** int(suffix[1:])
 
 
-def _short(given: object) -> str:
+def _abbreviate(given: object) -> str:
     shown = repr(given) if isinstance(given, str) else str(given)
     return shown if len(shown) <= 60 else shown[:57] + "..."

@@ -8,8 +8,8 @@ from rules.hpa import amounts
 from rules.hpa.validation import item_template
 
 #: Of an object that does not say: what Kubernetes assumes for the namespace, and the kind that is meant most often.
-NAMESPACE: Final = "default"
-KIND: Final = "Deployment"
+DEFAULT_NAMESPACE: Final = "default"
+DEFAULT_KIND: Final = "Deployment"
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,8 +17,8 @@ class Allocatable:
     """At least *least* of *resource* for a container, at most *most* (None: no bound), as `amounts.amount` counts."""
 
     resource: str
-    least: int
-    most: int | None
+    request: int
+    limit: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Requirement:
         need = self.need
         if isinstance(need, Label):
             return f"{need.key}={need.value}"
-        return f"{need.resource} {amounts.text(need.resource, need.least)}"
+        return f"{need.resource} {amounts.format_amount(need.resource, need.request)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class Consumer:
     namespace: str
     replicas: int
     requirements: tuple[Requirement, ...]
-    where: str = ""
+    intent_path: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class Group:
 
     path: str
     clusters: tuple[str, ...] | None = None
-    every: bool = False
+    all_of: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,22 +85,22 @@ class Intents:
 
     def group_of(self, consumer: Consumer) -> str:
         """Return the path of the group that *consumer* belongs to."""
-        return consumer.where.rsplit("/", 2)[0]
+        return consumer.intent_path.rsplit("/", 2)[0]
 
 
-def requirement(body: Mapping[str, Any]) -> Requirement:
+def build_requirement(body: Mapping[str, Any]) -> Requirement:
     """Make a requirement of its body, which `bodies.requirement` has read."""
     spec = body["spec"]
     name, units = spec["name"], spec.get("units")
     need: Allocatable | Label
     if spec["allocatable"]:
         least, most = (
-            amounts.amount(name, spec[field], units, f"spec.{field}") if spec.get(field) is not None else None
+            amounts.parse_amount(name, spec[field], units, f"spec.{field}") if spec.get(field) is not None else None
             for field in ("requests", "limits")
         )
         if least is None:
             least = most
-        if most is None and amounts.mirrored(name):
+        if most is None and amounts.requires_equal_limit(name):
             most = least
         assert least is not None
         need = Allocatable(name, least, most)
@@ -109,25 +109,25 @@ def requirement(body: Mapping[str, Any]) -> Requirement:
     return Requirement(body["metadata"]["name"], spec.get("mandatory", False), spec.get("weight", 1), need)
 
 
-def consumer(
-    body: Mapping[str, Any], app: str, requirements: Iterable[Requirement] = (), where: str = ""
+def build_consumer(
+    body: Mapping[str, Any], app: str, requirements: Iterable[Requirement] = (), intent_path: str = ""
 ) -> Consumer:
     """Make a consumer of its body, which `bodies.consumer` has read."""
     target = body["spec"]["consumer"]
     return Consumer(
         name=body["metadata"]["name"],
         app=app,
-        kind=target.get("kind", KIND),
+        kind=target.get("kind", DEFAULT_KIND),
         object=target["name"],
         container=target.get("container-name", ""),
         namespace=target.get("namespace", ""),
         replicas=target.get("replicas", 1),
         requirements=tuple(requirements),
-        where=where,
+        intent_path=intent_path,
     )
 
 
-def intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
+def build_intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
     """Make intents of (path, body), parents before their children, as the store lists them.
 
     A path is that of an item (`levels.item_template`), without leading slash.
@@ -137,34 +137,34 @@ def intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
     heads: dict[str, Mapping[str, Any]] = {}
     needs: dict[str, list[Requirement]] = {}
     for path, body in items:
-        match _DEPTHS.get(path.count("/")), path.split("/")[-2]:
+        match _LEVEL_BY_DEPTH.get(path.count("/")), path.split("/")[-2]:
             case "group", "deployment-intent-groups":
-                groups[path] = _group(path, body)
+                groups[path] = _build_group(path, body)
             case "intent", "hpa-intents":
                 apps[path] = body["spec"]["appName"]
             case "consumer", "hpa-resource-consumers":
                 heads[path] = body
                 needs[path] = []
             case "requirement", "resource-requirements":
-                needs[path.rsplit("/", 2)[0]].append(requirement(body))
+                needs[path.rsplit("/", 2)[0]].append(build_requirement(body))
     above = {path: path.rsplit("/", 2)[0] for path in apps}
     return Intents(
         groups={group: groups.get(group, Group(group)) for group in sorted({*groups, *above.values()})},
         apps=tuple(sorted({(above[path], app) for path, app in apps.items()})),
         consumers=tuple(
-            consumer(body, apps[where], needs[path], where)
+            build_consumer(body, apps[where], needs[path], where)
             for path, body in sorted(heads.items())
             for where in (path.rsplit("/", 2)[0],)
         ),
     )
 
 
-_DEPTHS: Final = {
+_LEVEL_BY_DEPTH: Final = {
     item_template(name).count("/"): name for name in ("group", "intent", "consumer", "requirement")
 }  # fmt: skip
 
 
-def _group(path: str, body: Mapping[str, Any]) -> Group:
+def _build_group(path: str, body: Mapping[str, Any]) -> Group:
     placement = (body.get("spec") or {}).get("placement") or {}
     for field, every in (("anyOf", False), ("allOf", True)):
         if placement.get(field):

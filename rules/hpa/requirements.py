@@ -7,20 +7,20 @@ of one pod add up; of labels each has to hold.
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from rules.hpa.amounts import Contradiction, mirrored
+from rules.hpa.amounts import Contradiction, requires_equal_limit
 from rules.hpa.model import Consumer, Intents, Label, Requirement
 
-Stated = tuple[Consumer, Requirement]
+ConsumerRequirement = tuple[Consumer, Requirement]
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
+class PodRequirements:
     """*amounts* per container (*least*, *most*) by resource, and *labels* of the node."""
 
     containers: Mapping[str, Mapping[str, tuple[int, int | None]]] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
 
-    def total(self) -> dict[str, int]:
+    def total_requests(self) -> dict[str, int]:
         """Return what the scheduler counts for one pod."""
         total: dict[str, int] = {}
         for resources in self.containers.values():
@@ -29,7 +29,7 @@ class Needs:
         return total
 
 
-def needs(stated: Iterable[Stated]) -> Needs:
+def merge_requirements(stated: Iterable[ConsumerRequirement]) -> PodRequirements:
     """Bring requirements of one object together; raises `Contradiction` where they cannot hold at once."""
     containers: dict[str, dict[str, tuple[int, int | None]]] = {}
     labels: dict[str, str] = {}
@@ -44,21 +44,21 @@ def needs(stated: Iterable[Stated]) -> Needs:
             continue
         resources = containers.setdefault(consumer.container, {})
         least, most = resources.get(need.resource, (0, None))
-        if mirrored(need.resource):  # its limit only repeats the request
-            amount = max(least, need.least)
+        if requires_equal_limit(need.resource):  # its limit only repeats the request
+            amount = max(least, need.request)
             resources[need.resource] = (amount, amount)
             continue
-        least, most = max(least, need.least), _smaller(most, need.most)
+        least, most = max(least, need.request), _min_limit(most, need.limit)
         if most is not None and least > most:
             raise Contradiction(
                 f"{consumer.kind} {consumer.object}: container {consumer.container}: {need.resource}: "
                 f"what one intent requests is more than another's limit ({requirement.name})"
             )
         resources[need.resource] = (least, most)
-    return Needs(containers, labels)
+    return PodRequirements(containers, labels)
 
 
-def _smaller(one: int | None, other: int | None) -> int | None:
+def _min_limit(one: int | None, other: int | None) -> int | None:
     return min((each for each in (one, other) if each is not None), default=None)
 
 
@@ -71,31 +71,31 @@ class Workload:
     namespace: str
     name: str
     replicas: int
-    mandatory: tuple[Stated, ...]
-    optional: tuple[Stated, ...]
+    mandatory: tuple[ConsumerRequirement, ...]
+    optional: tuple[ConsumerRequirement, ...]
 
     @property
-    def consumers(self) -> str:
+    def consumer_names(self) -> str:
         """The names of its consumers."""
         return ", ".join(sorted({consumer.name for consumer, _ in (*self.mandatory, *self.optional)}))
 
 
-def workloads(intents: Intents, group: str, app: str) -> Iterator[Workload]:
+def iter_workloads(intents: Intents, group: str, app: str) -> Iterator[Workload]:
     """Yield the workloads of an application, in order of their objects."""
     found: dict[tuple[str, str, str], list[Consumer]] = {}
     for consumer in intents.consumers:
         if consumer.app == app and intents.group_of(consumer) == group:
             found.setdefault((consumer.kind, consumer.namespace, consumer.object), []).append(consumer)
     for (kind, namespace, name), consumers in sorted(found.items()):
-        yield workload(app, kind, namespace, name, consumers)
+        yield build_workload(app, kind, namespace, name, consumers)
 
 
-def workload(app: str, kind: str, namespace: str, name: str, consumers: Iterable[Consumer]) -> Workload:
+def build_workload(app: str, kind: str, namespace: str, name: str, consumers: Iterable[Consumer]) -> Workload:
     """Bring the consumers of one object together."""
     listed = list(consumers)
     stated = sorted(
         ((each, requirement) for each in listed for requirement in each.requirements),
-        key=lambda pair: (pair[0].where, pair[0].name, pair[1].name),
+        key=lambda pair: (pair[0].intent_path, pair[0].name, pair[1].name),
     )
     return Workload(
         app=app,

@@ -6,10 +6,10 @@ import msgspec
 from msgspec import Meta, Struct
 
 NAME_PATTERN: Final = "^[A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?$"
-REPLICAS: Final = 2**31 - 1
+MAX_REPLICAS: Final = 2**31 - 1
 
 Name = Annotated[str, Meta(extra_json_schema={"pattern": NAME_PATTERN, "maxLength": 128})]
-_Text = Annotated[str, Meta(extra_json_schema={"maxLength": 512})]
+_UserData = Annotated[str, Meta(extra_json_schema={"maxLength": 512})]
 Quantity = Annotated[int | float | str, Meta(extra_json_schema={"examples": [4, 0.5, "500m", "2Gi"]})]
 
 
@@ -18,8 +18,8 @@ class Metadata(Struct, omit_defaults=True, forbid_unknown_fields=True, rename="c
 
     name: Name
     description: Annotated[str, Meta(extra_json_schema={"maxLength": 1024})] | None = None
-    user_data1: _Text | None = None
-    user_data2: _Text | None = None
+    user_data1: _UserData | None = None
+    user_data2: _UserData | None = None
 
 
 class Parent(Struct, omit_defaults=True):
@@ -85,7 +85,7 @@ class Object(Struct, omit_defaults=True, forbid_unknown_fields=True):
         name="container-name", default=None
     )
     namespace: Annotated[str, Meta(description="default: default")] | None = None
-    replicas: Annotated[int, Meta(extra_json_schema={"minimum": 1, "maximum": REPLICAS})] | None = None
+    replicas: Annotated[int, Meta(extra_json_schema={"minimum": 1, "maximum": MAX_REPLICAS})] | None = None
 
 
 class ConsumerSpec(Struct, forbid_unknown_fields=True):

@@ -14,69 +14,69 @@ import numpy as np
 from rules.framework.candidates import Mask, Scores
 from rules.hpa.amounts import Contradiction
 from rules.hpa.fleet import Fleet
-from rules.hpa.packing import NO, YES, Answers, Thing, pack
-from rules.hpa.requirements import Stated, Workload, needs
+from rules.hpa.packing import NO, YES, PackItem, Verdicts, pack
+from rules.hpa.requirements import ConsumerRequirement, Workload, merge_requirements
 
 #: Up to so many wishes of one application every combination is looked at.
-WISHES: Final = 10
+MAX_EXACT_OPTIONAL: Final = 10
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Scored:
+class ClusterScores:
     """*answers* says of each cluster whether the mandatory needs fit (`packing`), *scores* what the wishes come to.
 
     *granted* holds for each cluster the wishes that it is scored for, as bits of *wishes*.
     """
 
-    answers: Answers
+    verdicts: Verdicts
     scores: Scores
-    wishes: tuple[tuple[Workload, Stated], ...]
+    optional: tuple[tuple[Workload, ConsumerRequirement], ...]
     granted: np.ndarray[tuple[int], np.dtype[np.int64]]
 
-    def chosen(self, cluster: int) -> list[Stated]:
+    def granted_requirements(self, cluster: int) -> list[ConsumerRequirement]:
         """Return the wishes that *cluster* is scored for."""
         bits = int(self.granted[cluster])
-        return [stated for number, (_, stated) in enumerate(self.wishes) if bits >> number & 1]
+        return [stated for number, (_, stated) in enumerate(self.optional) if bits >> number & 1]
 
 
-def thing(fleet: Fleet, workload: Workload, wishes: Sequence[Stated] = ()) -> Thing:
+def build_pack_item(fleet: Fleet, workload: Workload, wishes: Sequence[ConsumerRequirement] = ()) -> PackItem:
     """Return what has to be packed for *workload* with some of its *wishes*; raises `Contradiction`."""
-    wanted = needs((*workload.mandatory, *wishes))
-    ok = np.ones(fleet.nodes, dtype=np.bool_)
+    wanted = merge_requirements((*workload.mandatory, *wishes))
+    ok = np.ones(fleet.node_count, dtype=np.bool_)
     for key, value in wanted.labels.items():
-        ok &= fleet.has(key, value)
-    return Thing(workload.replicas, {"pods": 1, **wanted.total()}, ok)
+        ok &= fleet.has_label(key, value)
+    return PackItem(workload.replicas, {"pods": 1, **wanted.total_requests()}, ok)
 
 
-def score(fleet: Fleet, workloads: Sequence[Workload]) -> Scored:
+def score_clusters(fleet: Fleet, workloads: Sequence[Workload]) -> ClusterScores:
     """Score every cluster for one application; a workload that needs and wishes nothing is no constraint."""
     loads = [each for each in workloads if each.mandatory or each.optional]
     wishes = tuple((load, stated) for load in loads for stated in load.optional)
     weights = [requirement.weight for _, (_, requirement) in wishes]
-    answers = _packed(fleet, [each for each in loads if each.mandatory], {})
-    scored = Scored(answers, np.zeros(len(fleet)), wishes, np.zeros(len(fleet), dtype=np.int64))
+    answers = _pack_workloads(fleet, [each for each in loads if each.mandatory], {})
+    scored = ClusterScores(answers, np.zeros(len(fleet)), wishes, np.zeros(len(fleet), dtype=np.int64))
     if wishes:
-        _grant(fleet, loads, scored, weights)
+        _grant_optional(fleet, loads, scored, weights)
     return scored
 
 
-def _grant(fleet: Fleet, loads: Sequence[Workload], scored: Scored, weights: Sequence[int]) -> None:
+def _grant_optional(fleet: Fleet, loads: Sequence[Workload], scored: ClusterScores, weights: Sequence[int]) -> None:
     """Fill in scores and granted wishes, all clusters with the same possible wishes at once."""
-    known: dict[int, Answers] = {}
+    known: dict[int, Verdicts] = {}
 
-    def packed(bits: int) -> Answers:
+    def packed(bits: int) -> Verdicts:
         if bits not in known:
-            known[bits] = _with(fleet, loads, scored, bits)
+            known[bits] = _pack_with_optional(fleet, loads, scored, bits)
         return known[bits]
 
     possible = np.zeros(len(fleet), dtype=np.int64)
-    there = scored.answers == YES
+    there = scored.verdicts == YES
     for number in range(len(weights)):
         alone = packed(1 << number)
         possible |= np.where(there & (alone == YES), 1 << number, 0)
     for pattern in np.unique(possible).tolist():
         open_: Mask = there & (possible == pattern)
-        for bits in subsets(pattern, weights):
+        for bits in subsets_by_weight(pattern, weights):
             if not bits or not open_.any():
                 break
             fits = open_ & (packed(bits) == YES)
@@ -85,10 +85,10 @@ def _grant(fleet: Fleet, loads: Sequence[Workload], scored: Scored, weights: Seq
             open_ &= ~fits
 
 
-def subsets(pattern: int, weights: Sequence[int]) -> Iterator[int]:
+def subsets_by_weight(pattern: int, weights: Sequence[int]) -> Iterator[int]:
     """Yield the combinations of the wishes in *pattern*, the largest sum of weights first."""
     members = [number for number in range(len(weights)) if pattern >> number & 1]
-    if len(members) > WISHES:
+    if len(members) > MAX_EXACT_OPTIONAL:
         # The whole, then what is left when the lightest are taken away, one after another.
         ordered = sorted(members, key=lambda number: -weights[number])
         for count in range(len(ordered), 0, -1):
@@ -100,16 +100,18 @@ def subsets(pattern: int, weights: Sequence[int]) -> Iterator[int]:
         yield sum(1 << number for number in chosen)
 
 
-def _with(fleet: Fleet, loads: Sequence[Workload], scored: Scored, bits: int) -> Answers:
-    wanted: dict[int, list[Stated]] = {}
-    for number, (load, stated) in enumerate(scored.wishes):
+def _pack_with_optional(fleet: Fleet, loads: Sequence[Workload], scored: ClusterScores, bits: int) -> Verdicts:
+    wanted: dict[int, list[ConsumerRequirement]] = {}
+    for number, (load, stated) in enumerate(scored.optional):
         if bits >> number & 1:
             wanted.setdefault(id(load), []).append(stated)
-    return _packed(fleet, [each for each in loads if each.mandatory or id(each) in wanted], wanted)
+    return _pack_workloads(fleet, [each for each in loads if each.mandatory or id(each) in wanted], wanted)
 
 
-def _packed(fleet: Fleet, loads: Sequence[Workload], wishes: dict[int, list[Stated]]) -> Answers:
+def _pack_workloads(
+    fleet: Fleet, loads: Sequence[Workload], wishes: dict[int, list[ConsumerRequirement]]
+) -> Verdicts:
     try:
-        return pack(fleet, [thing(fleet, load, wishes.get(id(load), ())) for load in loads])
+        return pack(fleet, [build_pack_item(fleet, load, wishes.get(id(load), ())) for load in loads])
     except Contradiction:
         return np.full(len(fleet), NO, dtype=np.int8)

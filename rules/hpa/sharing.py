@@ -20,145 +20,147 @@ from typing import Final
 import numpy as np
 
 from rules.framework.candidates import Mask
-from rules.hpa.fleet import Fleet
-from rules.hpa.fleet import part as part_fleet
-from rules.hpa.packing import YES, Room, Thing, pack
-from rules.hpa.partitions import Company, Partition
+from rules.hpa.fleet import Fleet, select_clusters
+from rules.hpa.packing import YES, BestFitPacker, PackItem, pack
+from rules.hpa.partitions import Partition, SharingRule
 
 #: A search that tries more sets of clusters than this is given up.
-_TRIES: Final = 20_000
+_MAX_ATTEMPTS: Final = 20_000
 #: Into so many groups contended clusters are dealt.
-_GROUPS: Final = 8
+_MAX_ROTATIONS: Final = 8
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Claim:
+class Demand:
     """An application with its *things*: it may use the clusters *allowed* (in order: *best*), and needs *count*."""
 
     name: str
-    things: tuple[Thing, ...]
+    items: tuple[PackItem, ...]
     allowed: Mask
     best: Sequence[int]
     count: int
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Shared:
+class SharingResult:
     """The clusters that each application keeps; *short* are those that contend for too few clusters."""
 
-    kept: Mapping[str, Mask]
-    short: tuple[str, ...]
+    allowed: Mapping[str, Mask]
+    unplaced: tuple[str, ...]
     undecided: bool = False
 
 
-class _Exhausted(Exception):
+class _SearchExhausted(Exception):
     pass
 
 
-def share(fleet: Fleet, claims: Sequence[Claim]) -> Shared:
+def share_clusters(fleet: Fleet, claims: Sequence[Demand]) -> SharingResult:
     """Take clusters from applications until on each cluster all that list it fit together."""
     claims = sorted(claims, key=lambda each: each.name)
     kept = {each.name: each.allowed for each in claims}
-    things = [(claim, thing) for claim in claims for thing in claim.things]
+    things = [(claim, thing) for claim in claims for thing in claim.items]
     if not things:
-        return Shared(kept, ())
+        return SharingResult(kept, ())
     wanted = np.array([claim.allowed for claim, _ in things])
     tight = pack(fleet, [thing for _, thing in things], wanted) != YES
     # Where less than two applications list it, a cluster was judged already.
-    tight &= np.sum([claim.allowed for claim in claims if claim.things], axis=0) > 1
+    tight &= np.sum([claim.allowed for claim in claims if claim.items], axis=0) > 1
     if not tight.any():
-        return Shared(kept, ())
-    search = _Search(fleet, [claim for claim in claims if claim.things], tight)
+        return SharingResult(kept, ())
+    search = _SharingSearch(fleet, [claim for claim in claims if claim.items], tight)
     try:
         found = search.run()
-    except _Exhausted:
-        return Shared(kept, search.needy, undecided=True)
+    except _SearchExhausted:
+        return SharingResult(kept, search.contending_apps, undecided=True)
     if found is None:
-        return Shared(kept, search.needy)
-    return Shared({**kept, **_filled(fleet, claims, tight, found)}, ())
+        return SharingResult(kept, search.contending_apps)
+    return SharingResult({**kept, **_distribute_contended(fleet, claims, tight, found)}, ())
 
 
-class _Search:
+class _SharingSearch:
     """Finds for each application that roomy clusters do not serve enough *tight* ones, the best first."""
 
-    def __init__(self, fleet: Fleet, claims: Sequence[Claim], tight: Mask) -> None:
+    def __init__(self, fleet: Fleet, claims: Sequence[Demand], tight: Mask) -> None:
         self._fleet = fleet
-        self._claims = claims
+        self._demands = claims
         self._missing = {each.name: each.count - int((each.allowed & ~tight).sum()) for each in claims}
-        self._offers = {each.name: [cluster for cluster in each.best if tight[cluster]] for each in claims}
+        self._candidates = {each.name: [cluster for cluster in each.best if tight[cluster]] for each in claims}
         needy = [each for each in claims if self._missing[each.name] > 0]
-        spare = {each.name: len(self._offers[each.name]) - self._missing[each.name] for each in needy}
+        spare = {each.name: len(self._candidates[each.name]) - self._missing[each.name] for each in needy}
         self._order = sorted(needy, key=lambda each: (spare[each.name], each.name))
-        self._on: dict[int, tuple[int, ...]] = {}
-        self._known: dict[tuple[int, tuple[int, ...]], bool] = {}
-        self._tries = 0
+        self._assignment: dict[int, tuple[int, ...]] = {}
+        self._fit_cache: dict[tuple[int, tuple[int, ...]], bool] = {}
+        self._attempts = 0
 
     @property
-    def needy(self) -> tuple[str, ...]:
+    def contending_apps(self) -> tuple[str, ...]:
         return tuple(sorted(each.name for each in self._order))
 
     def run(self) -> dict[int, tuple[int, ...]] | None:
         """Return the numbers of the claims on each cluster, None where there is no way; raises `_Exhausted`."""
-        return self._on if self._place(0) else None
+        return self._assignment if self._place(0) else None
 
     def _place(self, position: int) -> bool:
         if position == len(self._order):
             return True
         claim = self._order[position]
-        number = self._claims.index(claim)
-        open_ = [cluster for cluster in self._offers[claim.name] if self._holds(cluster, number)]
+        number = self._demands.index(claim)
+        open_ = [cluster for cluster in self._candidates[claim.name] if self._fits(cluster, number)]
         for clusters in combinations(open_, self._missing[claim.name]):
-            self._tries += 1
-            if self._tries > _TRIES:
-                raise _Exhausted
+            self._attempts += 1
+            if self._attempts > _MAX_ATTEMPTS:
+                raise _SearchExhausted
             for cluster in clusters:
-                self._on[cluster] = (*self._on.get(cluster, ()), number)
+                self._assignment[cluster] = (*self._assignment.get(cluster, ()), number)
             if self._place(position + 1):
                 return True
             for cluster in clusters:
-                self._on[cluster] = self._on[cluster][:-1]
+                self._assignment[cluster] = self._assignment[cluster][:-1]
         return False
 
-    def _holds(self, cluster: int, number: int) -> bool:
-        together = tuple(sorted((*self._on.get(cluster, ()), number)))
+    def _fits(self, cluster: int, number: int) -> bool:
+        together = tuple(sorted((*self._assignment.get(cluster, ()), number)))
         key = (cluster, together)
-        if key not in self._known:
-            things = [thing for each in together for thing in self._claims[each].things]
-            self._known[key] = len(together) == 1 or bool(_on_one(self._fleet, cluster, things))
-        return self._known[key]
+        if key not in self._fit_cache:
+            things = [thing for each in together for thing in self._demands[each].items]
+            self._fit_cache[key] = len(together) == 1 or bool(_fits_on_cluster(self._fleet, cluster, things))
+        return self._fit_cache[key]
 
 
-def _on_one(fleet: Fleet, cluster: int, things: Sequence[Thing]) -> bool:
+def _fits_on_cluster(fleet: Fleet, cluster: int, things: Sequence[PackItem]) -> bool:
     first, last = np.searchsorted(fleet.cluster_of, [cluster, cluster + 1])
     rows = slice(int(first), int(last))
     free = {name: amount[rows] for name, amount in fleet.free.items()}
-    only = Fleet((fleet.clusters[cluster],), np.zeros(int(last - first), dtype=np.intp), free, fleet.has)
-    return bool(pack(only, [Thing(each.replicas, each.need, each.ok[rows]) for each in things])[0] == YES)
+    only = Fleet((fleet.clusters[cluster],), np.zeros(int(last - first), dtype=np.intp), free, fleet.has_label)
+    return bool(pack(only, [PackItem(each.replicas, each.demand, each.eligible[rows]) for each in things])[0] == YES)
 
 
-def _filled(
-    fleet: Fleet, claims: Sequence[Claim], tight: Mask, found: Mapping[int, tuple[int, ...]]
+def _distribute_contended(
+    fleet: Fleet, claims: Sequence[Demand], tight: Mask, found: Mapping[int, tuple[int, ...]]
 ) -> dict[str, Mask]:
     """Give what is left of the *tight* clusters away, each as long as it fits beside those that have it.
 
     The clusters are dealt into groups, in each of which another application goes first.
     """
-    placed = [claim for claim in claims if claim.things]
+    placed = [claim for claim in claims if claim.items]
     kept = {claim.name: claim.allowed & ~tight for claim in placed}
     for cluster, numbers in found.items():
         for number in numbers:
             kept[placed[number].name][cluster] = True
     order = sorted(range(len(placed)), key=lambda number: (int(kept[placed[number].name].sum()), placed[number].name))
     contended = np.flatnonzero(tight)
-    groups = min(len(order), _GROUPS)
+    groups = min(len(order), _MAX_ROTATIONS)
     for group in range(groups):
         clusters = contended[group::groups]
         if not len(clusters):
             continue
         first = group * len(order) // groups
-        local, rows = part_fleet(fleet, clusters)
-        parts = [tuple(Thing(each.replicas, each.need, each.ok[rows]) for each in claim.things) for claim in placed]
-        room = Room(local, [thing for things in parts for thing in things])
+        local, rows = select_clusters(fleet, clusters)
+        parts = [
+            tuple(PackItem(each.replicas, each.demand, each.eligible[rows]) for each in claim.items)
+            for claim in placed
+        ]
+        room = BestFitPacker(local, [thing for things in parts for thing in things])
         open_ = np.ones(len(clusters), dtype=np.bool_)
         for number, things in enumerate(parts):
             has = kept[placed[number].name][clusters]
@@ -171,7 +173,7 @@ def _filled(
 
 
 #: A search that tries more sets of clusters than this is given up.
-_TRIES_CONTENTION: Final = 20_000
+_MAX_SEPARATION_ATTEMPTS: Final = 20_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,44 +189,46 @@ class Unplaced:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Parted:
+class SeparationResult:
     """The partitions, in order of app; those of *unplaced* apps are as they were given."""
 
     partitions: tuple[Partition, ...]
     unplaced: tuple[Unplaced, ...]
 
 
-class _ExhaustedContention(Exception):
+class _SeparationExhausted(Exception):
     pass
 
 
-def part(partitions: Iterable[Partition], company: Iterable[Company]) -> Parted:
+def separate_apps(partitions: Iterable[Partition], company: Iterable[SharingRule]) -> SeparationResult:
     """Take clusters from *partitions* until no two apps that contend by *company* have one in common.
 
     Two apps contend where either does not admit the other. Every app keeps as many clusters as it needs. The answer
     depends on no order.
     """
     given = {each.app: each for each in sorted(partitions, key=lambda each: each.app)}
-    short = {name: each for name, each in given.items() if len(each.combined.best) < each.count}
+    short = {name: each for name, each in given.items() if len(each.combined.order) < each.count}
     unplaced = [Unplaced((name,), each.combined.emptied_by) for name, each in short.items()]
     enough = {name: each for name, each in given.items() if name not in short}
-    contending = _contending(enough, tuple(company))
-    for apps in _components(contending):
+    contending = _conflict_graph(enough, tuple(company))
+    for apps in _connected_components(contending):
         try:
-            needed = _needed([enough[app] for app in apps], contending)
-        except _ExhaustedContention:
+            needed = _assign_required([enough[app] for app in apps], contending)
+        except _SeparationExhausted:
             unplaced.append(Unplaced(apps, undecided=True))
             continue
         if needed is None:
             unplaced.append(Unplaced(apps))
             continue
-        for app, mask in _shares({app: enough[app].combined.allowed for app in apps}, contending, needed).items():
-            given[app] = _narrowed(given[app], mask)
-    return Parted(tuple(given.values()), tuple(unplaced))
+        for app, mask in _distribute_remaining(
+            {app: enough[app].combined.allowed for app in apps}, contending, needed
+        ).items():
+            given[app] = narrow_partition(given[app], mask)
+    return SeparationResult(tuple(given.values()), tuple(unplaced))
 
 
-def _contending(apps: Iterable[str], company: Sequence[Company]) -> dict[str, frozenset[str]]:
-    stated: dict[str, list[Company]] = {app: [] for app in apps}
+def _conflict_graph(apps: Iterable[str], company: Sequence[SharingRule]) -> dict[str, frozenset[str]]:
+    stated: dict[str, list[SharingRule]] = {app: [] for app in apps}
     for each in company:
         if each.app in stated:
             stated[each.app].append(each)
@@ -236,7 +240,7 @@ def _contending(apps: Iterable[str], company: Sequence[Company]) -> dict[str, fr
     return {app: frozenset(others) for app, others in found.items()}
 
 
-def _components(contending: Mapping[str, frozenset[str]]) -> Iterator[tuple[str, ...]]:
+def _connected_components(contending: Mapping[str, frozenset[str]]) -> Iterator[tuple[str, ...]]:
     """Yield the apps that contend with each other, directly or through others; an app for itself is none."""
     seen: set[str] = set()
     for app, others in contending.items():
@@ -251,13 +255,13 @@ def _components(contending: Mapping[str, frozenset[str]]) -> Iterator[tuple[str,
         yield tuple(sorted(component))
 
 
-def _needed(
+def _assign_required(
     partitions: Sequence[Partition], contending: Mapping[str, frozenset[str]]
 ) -> dict[str, tuple[int, ...]] | None:
     """Return the clusters that each app gets first, as many as it needs; None where there are not enough."""
     needs = {each.app: each.count for each in partitions}
     rivals = {app: sum(needs[other] for other in contending[app]) for app in needs}
-    offers = {each.app: each.combined.best[: each.count + rivals[each.app]].tolist() for each in partitions}
+    offers = {each.app: each.combined.order[: each.count + rivals[each.app]].tolist() for each in partitions}
     order = sorted(needs, key=lambda app: (len(offers[app]) - needs[app] - rivals[app], -rivals[app], app))
     chosen: dict[str, tuple[int, ...]] = {}
     tries = 0
@@ -271,8 +275,8 @@ def _needed(
         free = [cluster for cluster in offers[app] if cluster not in taken]
         for clusters in combinations(free, needs[app]):
             tries += 1
-            if tries > _TRIES_CONTENTION:
-                raise _ExhaustedContention
+            if tries > _MAX_SEPARATION_ATTEMPTS:
+                raise _SeparationExhausted
             chosen[app] = clusters
             if place(position + 1):
                 return True
@@ -282,11 +286,11 @@ def _needed(
     return chosen if place(0) else None
 
 
-def _shares(
+def _distribute_remaining(
     allowed: Mapping[str, Mask], contending: Mapping[str, frozenset[str]], needed: Mapping[str, tuple[int, ...]]
 ) -> dict[str, Mask]:
     """Return which clusters each app keeps: those that it needs, and its share of those that nobody needs."""
-    colours = _colours(contending, allowed)
+    colours = _greedy_colouring(contending, allowed)
     size = len(next(iter(allowed.values())))
     open_ = np.ones(size, dtype=np.bool_)
     kept = {app: np.zeros(size, dtype=np.bool_) for app in allowed}
@@ -306,7 +310,7 @@ def _shares(
     return kept
 
 
-def _colours(contending: Mapping[str, frozenset[str]], apps: Iterable[str]) -> dict[str, int]:
+def _greedy_colouring(contending: Mapping[str, frozenset[str]], apps: Iterable[str]) -> dict[str, int]:
     """Give contending apps different numbers, few in all: who has most contenders first, each the lowest free."""
     colours: dict[str, int] = {}
     for app in sorted(apps, key=lambda app: (-len(contending[app]), app)):
@@ -315,7 +319,7 @@ def _colours(contending: Mapping[str, frozenset[str]], apps: Iterable[str]) -> d
     return colours
 
 
-def _narrowed(partition: Partition, mask: Mask) -> Partition:
+def narrow_partition(partition: Partition, mask: Mask) -> Partition:
     combined = partition.combined
-    best = combined.best[mask[combined.best]]
-    return replace(partition, combined=replace(combined, allowed=mask, best=best))
+    best = combined.order[mask[combined.order]]
+    return replace(partition, combined=replace(combined, allowed=mask, order=best))

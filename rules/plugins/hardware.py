@@ -20,13 +20,22 @@ from typing import Final
 import numpy as np
 
 from pipeline.errors import BadInput
-from rules.affinity.node_terms import HOSTNAME, cover, describe
-from rules.framework.advice import Advice, BestOf, Expression, NodeNeed, NodeWish, Reason, Term, silent
+from rules.affinity.node_terms import HOSTNAME, cover_with_labels, describe_nodes
+from rules.framework.advice import (
+    Advice,
+    Expression,
+    PreferredNodeTerm,
+    Reason,
+    RequiredNodeSet,
+    RequiredNodeTerm,
+    Term,
+    empty_advice,
+)
 from rules.framework.candidates import Candidates, Mask
 from rules.framework.request import Request
-from rules.framework.scoring import graded
+from rules.framework.scoring import grades_to_scores
 from rules.hpa import amounts
-from rules.view.labels import label_value, legal_key, legal_value
+from rules.view.labels import is_valid_label_key, is_valid_label_value, label_value
 from rules.view.nodes import Nodes
 from rules.view.policy import Policy
 from rules.view.view import View
@@ -36,43 +45,45 @@ Scalar = bool | int | float | str
 _YES = ("yes", "true", "1", "present")
 _NO = ("no", "false", "absent")
 #: A need that no label tells names at most so many nodes: a scheduler may read all of them for every node.
-_NAMED: Final = 200
+_MAX_NAMED_NODES: Final = 200
 _MEGABYTE: Final = 2**20
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Found:
+class ResourceMatch:
     """One extra resource on the nodes: *have* says where it is, *needs* how a pod demands it, all of them.
 
     *amounts* is what a pod may request instead, any one of it: the least by resource, where *needs* rest on names.
     """
 
-    shown: str
-    have: Mask
-    needs: tuple[NodeNeed | BestOf, ...]
+    description: str
+    mask: Mask
+    terms: tuple[RequiredNodeTerm | RequiredNodeSet, ...]
     amounts: Mapping[str, float]
 
-    def requested(self, requests: Mapping[str, float]) -> bool:
+    def is_requested(self, requests: Mapping[str, float]) -> bool:
         """Whether a pod with *requests* is held by the scheduler itself to nodes with the amount."""
         return any(requests.get(name, 0.0) >= least for name, least in self.amounts.items())
 
 
-def find(nodes: Nodes, extra: Mapping[str, Scalar], policy: Policy) -> Iterator[Found]:
+def match_resources(nodes: Nodes, extra: Mapping[str, Scalar], policy: Policy) -> Iterator[ResourceMatch]:
     """Yield each resource of *extra* in order of its key."""
     for key in sorted(extra):
-        label = _label(key, policy)
-        value = _normal(extra[key])
-        yield nodes.memo.once(("need", label, repr(value)), partial(_found, nodes, key, label, value))
+        label = _label_key(key, policy)
+        value = _normalize(extra[key])
+        yield nodes.memo.get_or_compute(
+            ("need", label, repr(value)), partial(_match_resource, nodes, key, label, value)
+        )
 
 
-def _label(key: str, policy: Policy) -> str:
+def _label_key(key: str, policy: Policy) -> str:
     """Return the label that *key* means where no node has one; prefixes of labels are in lower case."""
     prefix, slash, name = key.rpartition("/")
     spelled = f"{prefix.lower()}{slash}{name}"
-    return spelled if legal_key(spelled) else policy.own(label_value(key))
+    return spelled if is_valid_label_key(spelled) else policy.key(label_value(key))
 
 
-def _normal(value: Scalar) -> Scalar:
+def _normalize(value: Scalar) -> Scalar:
     word = value.strip().lower() if isinstance(value, str) else value
     if word in ("true", "yes", "present") or value is True:
         return True
@@ -81,54 +92,56 @@ def _normal(value: Scalar) -> Scalar:
     return value
 
 
-def _found(nodes: Nodes, key: str, label: str, value: Scalar) -> Found:
+def _match_resource(nodes: Nodes, key: str, label: str, value: Scalar) -> ResourceMatch:
     spelled = nodes.labels_lower.get(label.lower(), ())
     if value is False:
-        return _absent(nodes, key, label, spelled)
-    if _text(value) == "0" and not any("0" in nodes.labels[each].index for each in spelled):
-        return _absent(nodes, key, label, spelled)
-    return _present(nodes, key, label, spelled, value)
+        return _match_absent(nodes, key, label, spelled)
+    if _to_string(value) == "0" and not any("0" in nodes.labels[each].index for each in spelled):
+        return _match_absent(nodes, key, label, spelled)
+    return _match_present(nodes, key, label, spelled, value)
 
 
-def _present(nodes: Nodes, key: str, label: str, spelled: tuple[str, ...], value: Scalar) -> Found:
+def _match_present(nodes: Nodes, key: str, label: str, spelled: tuple[str, ...], value: Scalar) -> ResourceMatch:
     have = np.zeros(len(nodes), dtype=np.bool_)
     alternatives: list[tuple[Expression, ...]] = []
     for each in spelled:
         column = nodes.labels[each]
-        values = tuple(sorted(said for said in column.values if _says(said, value)))
+        values = tuple(sorted(said for said in column.values if _label_matches(said, value)))
         if values:
             alternatives.append((Expression(each, "In", values),))
-            have |= column.holds(values)
-    least = _least(nodes, key, value)
-    counted = _with(nodes, least) & ~have
+            have |= column.isin(values)
+    least = _minimum_amounts(nodes, key, value)
+    counted = _nodes_with_amount(nodes, least) & ~have
     have |= counted
-    named: list[BestOf] = []
+    named: list[RequiredNodeSet] = []
     if counted.any():
-        told, left = _told(nodes, counted, ~have)
+        told, left = _describe_nodes(nodes, counted, ~have)
         alternatives += told
         if left is not None:
-            named.append(BestOf(left, tuple(alternatives)))
+            named.append(RequiredNodeSet(left, tuple(alternatives)))
     if not have.any():
-        asked = "true" if value is True else _text(value)
-        asked = asked if legal_value(asked) else label_value(asked)
+        asked = "true" if value is True else _to_string(value)
+        asked = asked if is_valid_label_value(asked) else label_value(asked)
         alternatives.append((Expression(spelled[0] if spelled else label, "In", (asked,)),))
-    needs = tuple(named) or (NodeNeed(tuple(alternatives)),)
-    return Found(key if value is True else f"{key} {_text(value)}", have, needs, least if _by_name(needs) else {})
+    needs = tuple(named) or (RequiredNodeTerm(tuple(alternatives)),)
+    return ResourceMatch(
+        key if value is True else f"{key} {_to_string(value)}", have, needs, least if _uses_node_names(needs) else {}
+    )
 
 
-def _told(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tuple[Expression, ...]], Mask | None]:
+def _describe_nodes(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tuple[Expression, ...]], Mask | None]:
     """Return alternatives for *wanted*, none of which holds for *rest*, and what none of them tells."""
-    whole = describe(nodes, wanted, wanted | rest, 0, deny=False)
+    whole = describe_nodes(nodes, wanted, wanted | rest, 0, deny=False)
     if whole is not None:
         return [whole], None
-    told, left = cover(nodes, wanted, rest)
+    told, left = cover_with_labels(nodes, wanted, rest)
     if not left.any():
         return told, None
-    names = describe(nodes, left, left | rest, _NAMED, deny=False)
+    names = describe_nodes(nodes, left, left | rest, _MAX_NAMED_NODES, deny=False)
     return ([*told, names], None) if names is not None else (told, left)
 
 
-def _absent(nodes: Nodes, key: str, label: str, spelled: tuple[str, ...]) -> Found:
+def _match_absent(nodes: Nodes, key: str, label: str, spelled: tuple[str, ...]) -> ResourceMatch:
     """All of the expressions have to hold: none of the labels says yes, and no amount is there."""
     expressions: list[Expression] = []
     free = np.ones(len(nodes), dtype=np.bool_)
@@ -136,54 +149,54 @@ def _absent(nodes: Nodes, key: str, label: str, spelled: tuple[str, ...]) -> Fou
         values = tuple(sorted(said for said in nodes.labels[each].values if said.lower() in _YES))
         if values:
             expressions.append(Expression(each, "NotIn", values))
-            free &= ~nodes.labels[each].holds(values)
-    counted = _with(nodes, _least(nodes, key, True)) & free
-    named: list[BestOf] = []
+            free &= ~nodes.labels[each].isin(values)
+    counted = _nodes_with_amount(nodes, _minimum_amounts(nodes, key, True)) & free
+    named: list[RequiredNodeSet] = []
     if counted.any():
-        told = describe(nodes, free & ~counted, free, _NAMED)
+        told = describe_nodes(nodes, free & ~counted, free, _MAX_NAMED_NODES)
         expressions.extend(told or ())
         free = free & ~counted
         if told is None and free.any():
-            named.append(BestOf(free))
+            named.append(RequiredNodeSet(free))
     if not expressions:
         expressions.append(Expression(label, "NotIn", ("true",)))
-    return Found(f"no {key}", free, (NodeNeed((tuple(expressions),)), *named), {})
+    return ResourceMatch(f"no {key}", free, (RequiredNodeTerm((tuple(expressions),)), *named), {})
 
 
-def _says(label: str, value: Scalar) -> bool:
+def _label_matches(label: str, value: Scalar) -> bool:
     if value is True:
         return label.lower() in _YES
-    text = _text(value)
-    return label.lower() == text.lower() or (not legal_value(text) and label == label_value(text))
+    text = _to_string(value)
+    return label.lower() == text.lower() or (not is_valid_label_value(text) and label == label_value(text))
 
 
-def _text(value: Scalar) -> str:
+def _to_string(value: Scalar) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def _least(nodes: Nodes, key: str, value: Scalar) -> dict[str, float]:
+def _minimum_amounts(nodes: Nodes, key: str, value: Scalar) -> dict[str, float]:
     """Return by allocatable resource that *key* may mean the amount of it that *value* asks for."""
     found = {}
     for name in nodes.allocatable:
         if key.lower() in (name.lower(), name.rpartition("/")[2].lower()):
-            least = 1e-9 if value is True else _amount(name, value)
+            least = 1e-9 if value is True else _parse_amount(name, value)
             if least is not None:
                 found[name] = least
     return found
 
 
-def _amount(resource: str, value: Scalar) -> float | None:
+def _parse_amount(resource: str, value: Scalar) -> float | None:
     """Return *value* of *resource* in cores, bytes or items; None where it is no amount."""
-    text = _text(value).strip()
+    text = _to_string(value).strip()
     try:
-        amount = amounts.stated(resource, text, resource) / (1000.0 if resource == "cpu" else 1.0)
+        amount = amounts.parse_manifest_quantity(resource, text, resource) / (1000.0 if resource == "cpu" else 1.0)
     except BadInput:
         return None
     bare = resource == "memory" and text.replace(".", "", 1).isdecimal()
     return amount * _MEGABYTE if bare else amount
 
 
-def _with(nodes: Nodes, least: Mapping[str, float]) -> Mask:
+def _nodes_with_amount(nodes: Nodes, least: Mapping[str, float]) -> Mask:
     """Return which nodes have one of these amounts."""
     mask = np.zeros(len(nodes), dtype=np.bool_)
     for name, amount in least.items():
@@ -191,51 +204,51 @@ def _with(nodes: Nodes, least: Mapping[str, float]) -> Mask:
     return mask
 
 
-def _by_name(needs: tuple[NodeNeed | BestOf, ...]) -> bool:
+def _uses_node_names(needs: tuple[RequiredNodeTerm | RequiredNodeSet, ...]) -> bool:
     return any(
-        isinstance(need, BestOf) or any(each.key == HOSTNAME for one in need.alternatives for each in one)
+        isinstance(need, RequiredNodeSet) or any(each.key == HOSTNAME for one in need.alternatives for each in one)
         for need in needs
     )
 
 
-_WISH_WEIGHT = 50
+_PREFERRED_WEIGHT = 50
 
 
-def hardware(request: Request, view: View, policy: Policy) -> Advice:
+def require_hardware(request: Request, view: View, policy: Policy) -> Advice:
     """Require every one of the workflow's extraResources."""
-    if not request.needs:
-        return silent("hardware")
+    if not request.required_resources:
+        return empty_advice("hardware")
     mask = np.ones(len(view.nodes), dtype=np.bool_)
     terms: list[Term] = []
     reasons = []
-    for found in find(view.nodes, request.needs, policy):
-        mask &= found.have
-        have = int(np.count_nonzero(found.have))
-        said = f"{request.function_name or 'the pod'} needs {found.shown}: {have} of {len(view.nodes)} nodes have it"
-        if found.requested(request.requests):
+    for found in match_resources(view.nodes, request.required_resources, policy):
+        mask &= found.mask
+        have = int(np.count_nonzero(found.mask))
+        said = f"{request.function_name or 'the pod'} needs {found.description}: {have} of {len(view.nodes)} nodes have it"
+        if found.is_requested(request.requests):
             said += "; the pod requests it, which the scheduler holds it to"
         else:
-            terms += found.needs
-            if any(isinstance(need, BestOf) for need in found.needs):
+            terms += found.terms
+            if any(isinstance(need, RequiredNodeSet) for need in found.terms):
                 said += f"; no label tells which: the best {policy.named} are named at most"
         reasons.append(Reason("hardware", said))
-    return Advice("hardware", Candidates.of(mask), terms=tuple(terms), reasons=lambda: reasons)
+    return Advice("hardware", Candidates.from_mask(mask), terms=tuple(terms), reasons=lambda: reasons)
 
 
-def preferred_hardware(request: Request, view: View, policy: Policy) -> Advice:
+def prefer_hardware(request: Request, view: View, policy: Policy) -> Advice:
     """Prefer each of the workflow's preferredResources."""
-    if not request.wishes:
-        return silent("preferred_hardware")
+    if not request.preferred_resources:
+        return empty_advice("preferred_hardware")
     grades = np.zeros(len(view.nodes))
     terms: list[Term] = []
     reasons = []
-    for found in find(view.nodes, request.wishes, policy):
-        grades += found.have / len(request.wishes)
-        for need in found.needs:
-            terms += [NodeWish(_WISH_WEIGHT, expressions) for expressions in need.alternatives]
-        have = int(np.count_nonzero(found.have))
+    for found in match_resources(view.nodes, request.preferred_resources, policy):
+        grades += found.mask / len(request.preferred_resources)
+        for need in found.terms:
+            terms += [PreferredNodeTerm(_PREFERRED_WEIGHT, expressions) for expressions in need.alternatives]
+        have = int(np.count_nonzero(found.mask))
         reasons.append(
-            Reason("preferred_hardware", f"would like {found.shown}: {have} of {len(view.nodes)} nodes have it")
+            Reason("preferred_hardware", f"would like {found.description}: {have} of {len(view.nodes)} nodes have it")
         )
-    scores = graded("wishes", grades, share=0.4)
+    scores = grades_to_scores("wishes", grades, share=0.4)
     return Advice("preferred_hardware", scores=scores, terms=tuple(terms), reasons=lambda: reasons)

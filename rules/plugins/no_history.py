@@ -8,10 +8,10 @@ profile comes before a predicted one.
 import numpy as np
 import numpy.typing as npt
 
-from rules.framework.advice import Advice, Expression, Measure, PodTerm, Reason, Term
+from rules.framework.advice import Advice, Expression, NodeMetric, PodTerm, Reason, Term
 from rules.framework.candidates import Scores
 from rules.framework.request import Request
-from rules.framework.scoring import graded
+from rules.framework.scoring import grades_to_scores
 from rules.view.functions import RESOURCES, Functions
 from rules.view.policy import Policy
 from rules.view.view import View
@@ -20,23 +20,23 @@ NAME = "unknown"
 _WEIGHT = 50
 
 
-def has_record(function: int, view: View) -> bool:
+def has_history(function: int, view: View) -> bool:
     """Whether anything was learned of how *function* behaves."""
     if function < 0:
         return False
-    lived = view.latencies.of(function)
-    if view.functions.runs[function] > 0 or lived.stop > lived.start:
+    lived = view.latencies.rows_of(function)
+    if view.functions.activations[function] > 0 or lived.stop > lived.start:
         return True
-    rows = np.concatenate((view.pairs.suffered_by(function), view.pairs.caused_by(function)))
-    return bool(view.pairs.known[rows].any())
+    rows = np.concatenate((view.pairs.rows_as_victim(function), view.pairs.rows_as_aggressor(function)))
+    return bool(view.pairs.usable[rows].any())
 
 
-def unknown(request: Request, view: View, policy: Policy) -> Advice:
+def score_no_history(request: Request, view: View, policy: Policy) -> Advice:
     """Prefer empty nodes, then those whose functions want other resources than this one."""
-    if has_record(request.function, view):
+    if has_history(request.function, view):
         return Advice(NAME)
     demand, declared = _demand(request, view)
-    pods, scores = view.memo.once((NAME, *demand.tolist()), lambda: _scored(view, demand))
+    pods, scores = view.memo.get_or_compute((NAME, *demand.tolist()), lambda: _score_nodes(view, demand))
     who = request.function_name or "the pod's function"
     said = f"nothing is known yet of {who}: best alone, nodes without functions come first"
     if declared:
@@ -45,25 +45,27 @@ def unknown(request: Request, view: View, policy: Policy) -> Advice:
     return Advice(
         NAME,
         scores=scores,
-        terms=_alone(request, policy),
+        terms=_isolation_terms(request, policy),
         reasons=lambda: (Reason(NAME, said),),
-        measures=lambda nodes: (_beside(pods[nodes]),),
+        node_metrics=lambda nodes: (_pod_count_metric(pods[nodes]),),
     )
 
 
-def _beside(pods: Scores) -> Measure:
-    return Measure(
+def _pod_count_metric(pods: Scores) -> NodeMetric:
+    return NodeMetric(
         lambda count: f"{count:.0f} {'pod' if count == 1 else 'pods'} of functions there",
         np.where(pods > 0, pods, np.nan),
     )
 
 
-def _scored(view: View, demand: Scores) -> tuple[Scores, Scores]:
+def _score_nodes(view: View, demand: Scores) -> tuple[Scores, Scores]:
     """Return the number of functions' pods on each node, and its score."""
-    function, entries = view.running.all()
+    function, entries = view.running.flatten()
     pods = np.bincount(entries.node, entries.pods, len(view.nodes)).astype(np.float64)
-    clash = np.bincount(entries.node, entries.busy * (_appetites(view.functions)[function] @ demand), len(view.nodes))
-    return pods, graded("company", np.where(pods == 0, 1.0, 0.99 / (1.0 + clash)))
+    clash = np.bincount(
+        entries.node, entries.busy * (_demands_of(view.functions)[function] @ demand), len(view.nodes)
+    )
+    return pods, grades_to_scores("company", np.where(pods == 0, 1.0, 0.99 / (1.0 + clash)))
 
 
 def _demand(request: Request, view: View) -> tuple[npt.NDArray[np.float64], dict[str, str]]:
@@ -76,7 +78,7 @@ def _demand(request: Request, view: View) -> tuple[npt.NDArray[np.float64], dict
     return np.array([levels.get(name, 0.5) for name in RESOURCES]), declared
 
 
-def _appetites(functions: Functions) -> npt.NDArray[np.float64]:
+def _demands_of(functions: Functions) -> npt.NDArray[np.float64]:
     """Return float64[m, 4] in 0..1; where only the dominant resource is known, it is high and the others low."""
     levels = functions.levels
     known = levels >= 0
@@ -86,8 +88,8 @@ def _appetites(functions: Functions) -> npt.NDArray[np.float64]:
     return appetites
 
 
-def _alone(request: Request, policy: Policy) -> tuple[Term, ...]:
-    key, across = policy.own("function"), request.namespace in policy.across
+def _isolation_terms(request: Request, policy: Policy) -> tuple[Term, ...]:
+    key, across = policy.key("function"), request.namespace in policy.across
     action = policy.function_labels[1]
     return (
         PodTerm(True, (Expression(key, "Exists"),), policy.topology_key, _WEIGHT, across),

@@ -14,24 +14,24 @@ from rules.view.nodes import Nodes
 from rules.view.policy import Policy
 from rules.view.view import View
 
-_ANYWHERE: Final = Advice("own")
+_NO_RESTRICTION: Final = Advice("own")
 
 
-def own(request: Request, view: View, policy: Policy) -> Advice:
+def filter_node_affinity(request: Request, view: View, policy: Policy) -> Advice:
     """Allow what the pod's own rules allow; they stay in the pod as they are."""
     nodes = view.nodes
     selector, affinity = request.spec.get("nodeSelector") or {}, request.affinity.get("nodeAffinity") or {}
     if not selector and not affinity:
-        return _ANYWHERE
-    return nodes.memo.once(
-        ("own", msgspec.json.encode((selector, affinity))), lambda: _own(nodes, selector, affinity)
+        return _NO_RESTRICTION
+    return nodes.memo.get_or_compute(
+        ("own", msgspec.json.encode((selector, affinity))), lambda: _evaluate(nodes, selector, affinity)
     )
 
 
-def _own(nodes: Nodes, selector: Mapping[str, str], affinity: Mapping[str, Any]) -> Advice:
+def _evaluate(nodes: Nodes, selector: Mapping[str, str], affinity: Mapping[str, Any]) -> Advice:
     mask = selector_mask(nodes, selector) & required_mask(nodes, affinity)
     admitted = int(np.count_nonzero(mask))
     if admitted == len(nodes):
-        return _ANYWHERE
+        return _NO_RESTRICTION
     said = Reason("own", f"the pod's own node rules admit {admitted} of {len(nodes)} nodes")
-    return Advice("own", Candidates.of(mask), reasons=lambda: (said,))
+    return Advice("own", Candidates.from_mask(mask), reasons=lambda: (said,))

@@ -19,16 +19,16 @@ Tolerations = tuple[Mapping[str, object], ...]
 CORDONED = Taint("node.kubernetes.io/unschedulable", "NoSchedule")
 
 
-def usable(request: Request, view: View, policy: Policy) -> Advice:
+def filter_schedulable(request: Request, view: View, policy: Policy) -> Advice:
     """Allow the nodes that the scheduler would not pass over for their state."""
     nodes, tolerations = view.nodes, request.tolerations
     key = ("usable", msgspec.json.encode(tolerations))
-    return nodes.memo.once(key, lambda: _usable(nodes, tolerations))
+    return nodes.memo.get_or_compute(key, lambda: _evaluate(nodes, tolerations))
 
 
-def _usable(nodes: Nodes, tolerations: Tolerations) -> Advice:
-    tainted = ~tolerated(nodes, tolerations)
-    cordoned = ~nodes.schedulable & bool(untolerated((CORDONED,), tolerations))
+def _evaluate(nodes: Nodes, tolerations: Tolerations) -> Advice:
+    tainted = ~tolerated_nodes(nodes, tolerations)
+    cordoned = ~nodes.schedulable & bool(untolerated_taints((CORDONED,), tolerations))
     reasons = tuple(
         Reason("usable", f"{count} of {len(nodes)} nodes {why}")
         for count, why in (
@@ -38,16 +38,16 @@ def _usable(nodes: Nodes, tolerations: Tolerations) -> Advice:
         )
         if count
     )
-    return Advice("usable", Candidates.of(nodes.ready & ~cordoned & ~tainted), reasons=lambda: reasons)
+    return Advice("usable", Candidates.from_mask(nodes.ready & ~cordoned & ~tainted), reasons=lambda: reasons)
 
 
-def tolerated(nodes: Nodes, tolerations: Tolerations) -> Mask:
+def tolerated_nodes(nodes: Nodes, tolerations: Tolerations) -> Mask:
     """Return the nodes without a taint that *tolerations* do not tolerate."""
-    clean = np.array([not untolerated(taints, tolerations) for taints in nodes.taints], dtype=np.bool_)
+    clean = np.array([not untolerated_taints(taints, tolerations) for taints in nodes.taints], dtype=np.bool_)
     return clean[nodes.taint_of] if len(clean) else np.ones(len(nodes), dtype=np.bool_)
 
 
-def untolerated(taints: Iterable[Taint], tolerations: Tolerations) -> list[Taint]:
+def untolerated_taints(taints: Iterable[Taint], tolerations: Tolerations) -> list[Taint]:
     """Return those of *taints* that keep a pod with *tolerations* off a node."""
     return [
         taint

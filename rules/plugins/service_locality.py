@@ -5,10 +5,10 @@ from collections.abc import Mapping
 import numpy as np
 
 from pipeline.records import PodSelection, Requirement
-from rules.framework.advice import Advice, Expression, PodTerm, Reason, Term, silent
+from rules.framework.advice import Advice, Expression, PodTerm, Reason, Term, empty_advice
 from rules.framework.candidates import Mask
 from rules.framework.request import Request
-from rules.framework.scoring import graded
+from rules.framework.scoring import grades_to_scores
 from rules.view.policy import Policy
 from rules.view.view import View
 
@@ -16,13 +16,13 @@ NAME = "service"
 _WEIGHT = 50
 
 
-def service(request: Request, view: View, policy: Policy) -> Advice:
+def prefer_service_locality(request: Request, view: View, policy: Policy) -> Advice:
     """Prefer the nodes of each used Service's pods; one that is not known, or selects nothing, gives no rule.
 
     Nor does one of another namespace, unless the pod's own opted in to rules that reach others.
     """
     if not request.services:
-        return silent(NAME)
+        return empty_advice(NAME)
     grades = np.zeros(len(view.nodes))
     terms: list[Term] = []
     reasons = []
@@ -39,16 +39,18 @@ def service(request: Request, view: View, policy: Policy) -> Advice:
             reasons.append(Reason(NAME, f"uses service {name}, of which no selector is known: no rule"))
             continue
         expressions = tuple(Expression(key, "In", (value,)) for key, value in sorted(selector.items()))
-        near = _near(there, selector, view, policy)
+        near = _nodes_near_service(there, selector, view, policy)
         grades += near / len(request.services)
         terms.append(PodTerm(False, expressions, policy.topology_key, _WEIGHT, namespace=elsewhere))
         reasons.append(Reason(NAME, f"uses service {name}: near its pods, on {np.count_nonzero(near)} nodes now"))
-    scores = graded("wishes", grades, share=0.2) if grades.any() else None
+    scores = grades_to_scores("wishes", grades, share=0.2) if grades.any() else None
     return Advice(NAME, scores=scores, terms=tuple(terms), reasons=lambda: reasons)
 
 
-def _near(namespace: str, selector: Mapping[str, str], view: View, policy: Policy) -> Mask:
+def _nodes_near_service(namespace: str, selector: Mapping[str, str], view: View, policy: Policy) -> Mask:
     """Return the nodes in whose topology domain pods of the service run."""
     requirements = tuple(Requirement(key, "In", (value,)) for key, value in sorted(selector.items()))
-    kinds = view.standing.kinds.selected(PodSelection(requirements, "", (namespace,)))
-    return view.nodes.within(policy.topology_key, view.standing.on_nodes(kinds, len(view.nodes)) > 0)
+    kinds = view.pod_groups.groups.select(PodSelection(requirements, "", (namespace,)))
+    return view.nodes.expand_to_domains(
+        policy.topology_key, view.pod_groups.count_by_node(kinds, len(view.nodes)) > 0
+    )

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from rules.regions import events
 from rules.regions.events import Outcome, Timer, TimerKind
-from rules.regions.model import SAMPLES, Average, Mark, Region, RegionStatus, Span, State, unmarked
+from rules.regions.model import MAX_SAMPLES, Average, Mark, Region, RegionStatus, Span, State, empty_marks
 
 #: The event's type is that of the row, which a table cannot tell the type checker; *now* in epoch milliseconds.
 Effect = Callable[[Region, Any, int], Outcome]
@@ -16,66 +16,68 @@ Effect = Callable[[Region, Any, int], Outcome]
 class Action(NamedTuple):
     """An effect, how the table words it, and the notifications (type, message) and timers that it may give."""
 
-    words: str
+    description: str
     apply: Effect
-    tells: tuple[tuple[str, str], ...] = ()
-    starts: tuple[TimerKind, ...] = ()
+    notifications: tuple[tuple[str, str], ...] = ()
+    timers: tuple[TimerKind, ...] = ()
 
 
-def _with(region: Region, **changes: Any) -> Region:
+def _with_status(region: Region, **changes: Any) -> Region:
     return Region(region.spec, replace(region.status, **changes))
 
 
-def next_drain(region: Region) -> Timer | None:
+def next_drain_timer(region: Region) -> Timer | None:
     """The timer of the next drain, where drains are periodic."""
     if not region.spec.periodic or region.spec.period is None:
         return None
     return Timer(TimerKind.DRAIN_PERIOD, region.spec.period, region.status.current_timer_seq_id)
 
 
-def _drain_limit(region: Region) -> Timer:
+def _drain_timeout_timer(region: Region) -> Timer:
     return Timer(TimerKind.DRAIN_TIMEOUT, region.spec.drain_timeout, region.status.current_timer_seq_id)
 
 
-def _averaged(average: Average, milliseconds: int) -> Average:
-    samples = (*average.samples, milliseconds)[-SAMPLES:]
-    return Average(samples, SAMPLES, sum(samples))
+def _add_sample(average: Average, milliseconds: int) -> Average:
+    samples = (*average.samples, milliseconds)[-MAX_SAMPLES:]
+    return Average(samples, MAX_SAMPLES, sum(samples))
 
 
-def _kept(spans: tuple[Span, ...], span: Span) -> tuple[Span, ...]:
-    return (*spans, span)[-SAMPLES:]
+def _append_span(spans: tuple[Span, ...], span: Span) -> tuple[Span, ...]:
+    return (*spans, span)[-MAX_SAMPLES:]
 
 
 def _start(region: Region, event: Any, now: int) -> Outcome:
-    started = _with(
+    started = _with_status(
         region,
         state=State.PROCESSING,
         region_healthy=True,
         clean_start=event.clean,
         healthy_first_time=True,
     )
-    return Outcome(started, timer=next_drain(started))
+    return Outcome(started, timer=next_drain_timer(started))
 
 
 def _start_by_reset(region: Region, event: Any, now: int) -> Outcome:
-    known = _with(region, region_healthy=True, clean_start=event.clean, healthy_first_time=True, must_reset=False)
+    known = _with_status(
+        region, region_healthy=True, clean_start=event.clean, healthy_first_time=True, must_reset=False
+    )
     return _reset(known, event, now)
 
 
 def _reset(region: Region, event: Any, now: int) -> Outcome:
     """The reset procedure: back to the last completed checkpoint, unless the attempts are used up."""
     status = region.status
-    marks = unmarked(region.spec.pes_in_region)
+    marks = empty_marks(region.spec.pes_in_region)
     timer = status.current_timer_seq_id + 1
     if status.current_reset_attempt >= status.current_max_reset_attempts:
-        given_up = _with(
+        given_up = _with_status(
             region,
             state=State.MAXIMUM_RESET_ATTEMPTS_REACHED,
             pe_to_completion=marks,
             current_timer_seq_id=timer,
         )
-        return Outcome(given_up, events.reset_failed(given_up.status))
-    resetting = _with(
+        return Outcome(given_up, events.reset_failed_notification(given_up.status))
+    resetting = _with_status(
         region,
         state=State.RESETTING,
         pe_to_completion=marks,
@@ -84,98 +86,98 @@ def _reset(region: Region, event: Any, now: int) -> Outcome:
         current_timer_seq_id=timer,
     )
     limit = Timer(TimerKind.RESET_TIMEOUT, region.spec.reset_timeout, timer)
-    return Outcome(resetting, events.trigger_reset(resetting.status), limit)
+    return Outcome(resetting, events.reset_notification(resetting.status), limit)
 
 
 def _reset_healthy(region: Region, event: Any, now: int) -> Outcome:
-    return _reset(_with(region, region_healthy=True, clean_start=event.clean), event, now)
+    return _reset(_with_status(region, region_healthy=True, clean_start=event.clean), event, now)
 
 
-def _more_attempts(region: Region) -> Region:
+def _raise_attempt_limit(region: Region) -> Region:
     limit = region.status.current_reset_attempt + region.spec.max_consecutive_reset_attempts
-    return _with(region, current_max_reset_attempts=limit)
+    return _with_status(region, current_max_reset_attempts=limit)
 
 
 def _forced_reset(region: Region, event: Any, now: int) -> Outcome:
-    return _reset(_more_attempts(region), event, now)
+    return _reset(_raise_attempt_limit(region), event, now)
 
 
 def _forced_reset_of_exhausted(region: Region, event: Any, now: int) -> Outcome:
-    return _reset(_with(_more_attempts(region), region_healthy=True), event, now)
+    return _reset(_with_status(_raise_attempt_limit(region), region_healthy=True), event, now)
 
 
 def _wait_for_health(region: Region, event: Any, now: int) -> Outcome:
     """The stored health is unhealthy now, whatever it was: the next healthy moment has to be a change."""
-    return Outcome(_with(_more_attempts(region), state=State.UNHEALTHY, region_healthy=False))
+    return Outcome(_with_status(_raise_attempt_limit(region), state=State.UNHEALTHY, region_healthy=False))
 
 
-def _allow_more(region: Region, event: Any, now: int) -> Outcome:
-    return Outcome(_more_attempts(region))
+def _allow_more_attempts(region: Region, event: Any, now: int) -> Outcome:
+    return Outcome(_raise_attempt_limit(region))
 
 
-def _must_reset(region: Region, event: Any, now: int) -> Outcome:
-    return Outcome(_with(region, must_reset=True))
+def _request_reset(region: Region, event: Any, now: int) -> Outcome:
+    return Outcome(_with_status(region, must_reset=True))
 
 
-def _must_reset_forced(region: Region, event: Any, now: int) -> Outcome:
-    return Outcome(_with(_more_attempts(region), must_reset=True))
+def _request_forced_reset(region: Region, event: Any, now: int) -> Outcome:
+    return Outcome(_with_status(_raise_attempt_limit(region), must_reset=True))
 
 
-def _still_unhealthy(region: Region, event: Any, now: int) -> Outcome:
-    return Outcome(_with(region, region_healthy=False, clean_start=event.clean), clear_board=True)
+def _stay_unhealthy(region: Region, event: Any, now: int) -> Outcome:
+    return Outcome(_with_status(region, region_healthy=False, clean_start=event.clean), clear_notifications=True)
 
 
 def _store_healthy(region: Region, event: Any, now: int) -> Outcome:
-    return Outcome(_with(region, region_healthy=True, clean_start=event.clean))
+    return Outcome(_with_status(region, region_healthy=True, clean_start=event.clean))
 
 
 def _store_unhealthy(region: Region, event: Any, now: int) -> Outcome:
-    return Outcome(_with(region, region_healthy=False, clean_start=event.clean))
+    return Outcome(_with_status(region, region_healthy=False, clean_start=event.clean))
 
 
-def _lose(region: Region, event: Any, now: int) -> Outcome:
-    lost = _with(
+def _become_unhealthy(region: Region, event: Any, now: int) -> Outcome:
+    lost = _with_status(
         region,
         state=State.UNHEALTHY,
         region_healthy=False,
         clean_start=event.clean,
         current_timer_seq_id=region.status.current_timer_seq_id + 1,
     )
-    return Outcome(lost, clear_board=True)
+    return Outcome(lost, clear_notifications=True)
 
 
 def _drain(region: Region, event: Any, now: int) -> Outcome:
-    draining = _with(region, state=State.DRAINING, drain_start_timestamp=now)
-    return Outcome(draining, events.trigger_drain(draining.status), _drain_limit(draining))
+    draining = _with_status(region, state=State.DRAINING, drain_start_timestamp=now)
+    return Outcome(draining, events.drain_notification(draining.status), _drain_timeout_timer(draining))
 
 
-def _drain_asked(region: Region, event: Any, now: int) -> Outcome:
-    draining = _with(region, state=State.DRAINING, drain_start_timestamp=now)
-    return Outcome(draining, timer=_drain_limit(draining))
+def _drain_on_request(region: Region, event: Any, now: int) -> Outcome:
+    draining = _with_status(region, state=State.DRAINING, drain_start_timestamp=now)
+    return Outcome(draining, timer=_drain_timeout_timer(draining))
 
 
-def _marked(region: Region, pe: int, mark: Mark) -> Region:
-    return _with(region, pe_to_completion={**region.status.pe_to_completion, pe: mark})
+def _with_mark(region: Region, pe: int, mark: Mark) -> Region:
+    return _with_status(region, pe_to_completion={**region.status.pe_to_completion, pe: mark})
 
 
 def _mark_checkpoint(region: Region, event: Any, now: int) -> Outcome:
-    return Outcome(_marked(region, event.pe, Mark.CHECKPOINT_DONE))
+    return Outcome(_with_mark(region, event.pe, Mark.CHECKPOINT_DONE))
 
 
 def _mark_blocking(region: Region, event: Any, now: int) -> Outcome:
-    return Outcome(_marked(region, event.pe, Mark.BLOCKING_CHECKPOINT_DONE))
+    return Outcome(_with_mark(region, event.pe, Mark.BLOCKING_CHECKPOINT_DONE))
 
 
 def _mark_reset(region: Region, event: Any, now: int) -> Outcome:
-    return Outcome(_marked(region, event.pe, Mark.RESET_DONE))
+    return Outcome(_with_mark(region, event.pe, Mark.RESET_DONE))
 
 
-def _completed(region: Region, completed: int, current: int, now: int) -> Region:
+def _with_completed_checkpoint(region: Region, completed: int, current: int, now: int) -> Region:
     """The region after the checkpoint *completed*, with *current* as the next id and no attempt used."""
     status: RegionStatus = region.status
     took = max(0, now - status.drain_start_timestamp)
-    average = _averaged(status.avg_drain_time, took)
-    return _with(
+    average = _add_sample(status.avg_drain_time, took)
+    return _with_status(
         region,
         state=State.PROCESSING,
         to_retire_seq_id=status.last_completed_seq_id,
@@ -185,95 +187,97 @@ def _completed(region: Region, completed: int, current: int, now: int) -> Region
         current_reset_attempt=0,
         current_max_reset_attempts=region.spec.max_consecutive_reset_attempts,
         current_timer_seq_id=status.current_timer_seq_id + 1,
-        pe_to_completion=unmarked(region.spec.pes_in_region),
+        pe_to_completion=empty_marks(region.spec.pes_in_region),
         avg_drain_time=average,
         avg_drain_time_metric=average.mean,
         last_consistent_state_time=now,
         last_completed_drain=completed,
-        recent_drains=_kept(status.recent_drains, Span(completed, status.drain_start_timestamp, took)),
+        recent_drains=_append_span(status.recent_drains, Span(completed, status.drain_start_timestamp, took)),
     )
 
 
 def _complete(region: Region, event: Any, now: int) -> Outcome:
     current = region.status.current_seq_id
-    done = _completed(region, current, current + 1, now)
-    return Outcome(done, events.resume(done.status, pending=False), next_drain(done))
+    done = _with_completed_checkpoint(region, current, current + 1, now)
+    return Outcome(done, events.resume_notification(done.status, pending=False), next_drain_timer(done))
 
 
 def _complete_pending(region: Region, event: Any, now: int) -> Outcome:
-    done = _completed(region, region.status.pending_seq_id, region.status.current_seq_id, now)
-    return Outcome(done, events.drained(done.status), next_drain(done))
+    done = _with_completed_checkpoint(region, region.status.pending_seq_id, region.status.current_seq_id, now)
+    return Outcome(done, events.drained_notification(done.status), next_drain_timer(done))
 
 
-def _go_on(region: Region, mark: Mark, event: Any) -> Outcome:
+def _resume_pending(region: Region, mark: Mark, event: Any) -> Outcome:
     """The PEs may go on while some still write their checkpoint; the limit of the drain goes on too."""
     current = region.status.current_seq_id
-    waiting = _with(
-        _marked(region, event.pe, mark),
+    waiting = _with_status(
+        _with_mark(region, event.pe, mark),
         state=State.CHECKPOINT_PENDING,
         pending_seq_id=current,
         current_seq_id=current + 1,
     )
-    return Outcome(waiting, events.resume(waiting.status, pending=True))
+    return Outcome(waiting, events.resume_notification(waiting.status, pending=True))
 
 
-def _go_on_after_checkpoint(region: Region, event: Any, now: int) -> Outcome:
-    return _go_on(region, Mark.CHECKPOINT_DONE, event)
+def _resume_after_checkpoint(region: Region, event: Any, now: int) -> Outcome:
+    return _resume_pending(region, Mark.CHECKPOINT_DONE, event)
 
 
-def _go_on_after_blocking(region: Region, event: Any, now: int) -> Outcome:
-    return _go_on(region, Mark.BLOCKING_CHECKPOINT_DONE, event)
+def _resume_after_blocking(region: Region, event: Any, now: int) -> Outcome:
+    return _resume_pending(region, Mark.BLOCKING_CHECKPOINT_DONE, event)
 
 
-def _reset_completed(region: Region, event: Any, now: int) -> Outcome:
+def _complete_reset(region: Region, event: Any, now: int) -> Outcome:
     """Attempts stay counted: only a completed drain shows that the region is well again."""
     status = region.status
     took = max(0, now - status.reset_start_timestamp)
-    average = _averaged(status.avg_reset_time, took)
-    done = _with(
+    average = _add_sample(status.avg_reset_time, took)
+    done = _with_status(
         region,
         state=State.PROCESSING,
-        pe_to_completion=unmarked(region.spec.pes_in_region),
+        pe_to_completion=empty_marks(region.spec.pes_in_region),
         current_seq_id=status.current_seq_id + 1,
         current_timer_seq_id=status.current_timer_seq_id + 1,
         avg_reset_time=average,
         avg_reset_time_metric=average.mean,
         last_reset_time=now,
         last_completed_reset=status.last_completed_seq_id,
-        recent_resets=_kept(
+        recent_resets=_append_span(
             status.recent_resets, Span(status.last_completed_seq_id, status.reset_start_timestamp, took)
         ),
     )
-    return Outcome(done, events.resume(done.status, pending=False), next_drain(done))
+    return Outcome(done, events.resume_notification(done.status, pending=False), next_drain_timer(done))
 
 
-_R_TELLS = (
+_RESET_NOTIFICATIONS = (
     ("triggerReset", "seqId=<last>;resetAttempt=<attempt before +1>"),
     ("resetFailed", "seqId=<last>"),
 )
-_R_STARTS = (TimerKind.RESET_TIMEOUT,)
+_RESET_TIMERS = (TimerKind.RESET_TIMEOUT,)
 _RESUME = ("resumeSubmission", "seqId=<cur>;retId=<retire>;pendCkpt=0")
 _RESUME_PENDING = ("resumeSubmission", "seqId=<cur>;retId=<retire>;pendCkpt=1")
 _NEXT_DRAIN = (TimerKind.DRAIN_PERIOD,)
 
-START = Action("first healthy", _start, starts=_NEXT_DRAIN)
-START_BY_RESET = Action("first healthy, no reset asked for any more, R", _start_by_reset, _R_TELLS, _R_STARTS)
-RESET = Action("R", _reset, _R_TELLS, _R_STARTS)
-RESET_HEALTHY = Action("store health, R", _reset_healthy, _R_TELLS, _R_STARTS)
-FORCED_RESET = Action("limit = attempt + max, R", _forced_reset, _R_TELLS[:1], _R_STARTS)
+START = Action("first healthy", _start, timers=_NEXT_DRAIN)
+START_BY_RESET = Action(
+    "first healthy, no reset asked for any more, R", _start_by_reset, _RESET_NOTIFICATIONS, _RESET_TIMERS
+)
+RESET = Action("R", _reset, _RESET_NOTIFICATIONS, _RESET_TIMERS)
+RESET_HEALTHY = Action("store health, R", _reset_healthy, _RESET_NOTIFICATIONS, _RESET_TIMERS)
+FORCED_RESET = Action("limit = attempt + max, R", _forced_reset, _RESET_NOTIFICATIONS[:1], _RESET_TIMERS)
 FORCED_RESET_OF_EXHAUSTED = Action(
-    "limit = attempt + max, store healthy, R", _forced_reset_of_exhausted, _R_TELLS[:1], _R_STARTS
+    "limit = attempt + max, store healthy, R", _forced_reset_of_exhausted, _RESET_NOTIFICATIONS[:1], _RESET_TIMERS
 )
 WAIT_FOR_HEALTH = Action("limit = attempt + max, store unhealthy", _wait_for_health)
-ALLOW_MORE = Action("limit = attempt + max", _allow_more)
-MUST_RESET = Action("a reset is asked for", _must_reset)
-MUST_RESET_FORCED = Action("a reset is asked for, limit = attempt + max", _must_reset_forced)
-STILL_UNHEALTHY = Action("store health, clear the region's board", _still_unhealthy)
+ALLOW_MORE_ATTEMPTS = Action("limit = attempt + max", _allow_more_attempts)
+REQUEST_RESET = Action("a reset is asked for", _request_reset)
+REQUEST_FORCED_RESET = Action("a reset is asked for, limit = attempt + max", _request_forced_reset)
+STAY_UNHEALTHY = Action("store health, clear the region's board", _stay_unhealthy)
 STORE_HEALTHY = Action("store health", _store_healthy)
 STORE_UNHEALTHY = Action("store health", _store_unhealthy)
-LOSE = Action("store health, clear the region's board, cancel timers", _lose)
+BECOME_UNHEALTHY = Action("store health, clear the region's board, cancel timers", _become_unhealthy)
 DRAIN = Action("stamp the drain's start", _drain, (("triggerDrain", "seqId=<cur>"),), (TimerKind.DRAIN_TIMEOUT,))
-DRAIN_ASKED = Action("stamp the drain's start", _drain_asked, starts=(TimerKind.DRAIN_TIMEOUT,))
+DRAIN_ON_REQUEST = Action("stamp the drain's start", _drain_on_request, timers=(TimerKind.DRAIN_TIMEOUT,))
 MARK_CHECKPOINT = Action("mark the PE", _mark_checkpoint)
 MARK_BLOCKING = Action("mark the PE", _mark_blocking)
 MARK_RESET = Action("mark the PE", _mark_reset)
@@ -289,9 +293,9 @@ COMPLETE_PENDING = Action(
     (("drained", "seqId=<pending>"),),
     _NEXT_DRAIN,
 )
-_GOES_ON = "mark the PE, pending = cur, cur + 1, timers and marks stay"
-GO_ON_AFTER_CHECKPOINT = Action(_GOES_ON, _go_on_after_checkpoint, (_RESUME_PENDING,))
-GO_ON_AFTER_BLOCKING = Action(_GOES_ON, _go_on_after_blocking, (_RESUME_PENDING,))
+_RESUME_PENDING_DESCRIPTION = "mark the PE, pending = cur, cur + 1, timers and marks stay"
+RESUME_AFTER_CHECKPOINT = Action(_RESUME_PENDING_DESCRIPTION, _resume_after_checkpoint, (_RESUME_PENDING,))
+RESUME_AFTER_BLOCKING = Action(_RESUME_PENDING_DESCRIPTION, _resume_after_blocking, (_RESUME_PENDING,))
 COMPLETE_RESET = Action(
-    "cur + 1, cancel timers, marks off, attempts stay counted, metrics", _reset_completed, (_RESUME,), _NEXT_DRAIN
+    "cur + 1, cancel timers, marks off, attempts stay counted, metrics", _complete_reset, (_RESUME,), _NEXT_DRAIN
 )

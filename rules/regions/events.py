@@ -89,16 +89,16 @@ class Timer(NamedTuple):
     seq: int
 
 
-_TIMEOUTS: dict[TimerKind, type[DrainPeriod] | type[DrainTimeout] | type[ResetTimeout]] = {
+_TIMEOUT_EVENTS: dict[TimerKind, type[DrainPeriod] | type[DrainTimeout] | type[ResetTimeout]] = {
     TimerKind.DRAIN_PERIOD: DrainPeriod,
     TimerKind.DRAIN_TIMEOUT: DrainTimeout,
     TimerKind.RESET_TIMEOUT: ResetTimeout,
 }
 
 
-def over(timer: Timer) -> Timeout:
+def timeout_event(timer: Timer) -> Timeout:
     """The event of a timer that is over."""
-    return _TIMEOUTS[timer.kind](timer.seq)
+    return _TIMEOUT_EVENTS[timer.kind](timer.seq)
 
 
 class Notification(NamedTuple):
@@ -117,38 +117,38 @@ class Outcome(NamedTuple):
     region: Region
     notification: Notification | None = None
     timer: Timer | None = None
-    clear_board: bool = False
+    clear_notifications: bool = False
     ignored: bool = False
 
 
-def trigger_drain(status: RegionStatus) -> Notification:
+def drain_notification(status: RegionStatus) -> Notification:
     """Checkpoint as the current id."""
     return Notification("triggerDrain", f"seqId={status.current_seq_id}")
 
 
-def trigger_reset(status: RegionStatus) -> Notification:
+def reset_notification(status: RegionStatus) -> Notification:
     """Go back to the last completed checkpoint; the attempt is the one that the answer has to name."""
     attempt = status.current_reset_attempt - 1
     return Notification("triggerReset", f"seqId={status.last_completed_seq_id};resetAttempt={attempt}")
 
 
-def resume(status: RegionStatus, *, pending: bool) -> Notification:
+def resume_notification(status: RegionStatus, *, pending: bool) -> Notification:
     """Go on with the current id; checkpoints up to the retired one may be deleted."""
     ids = f"seqId={status.current_seq_id};retId={status.to_retire_seq_id}"
     return Notification("resumeSubmission", f"{ids};pendCkpt={int(pending)}")
 
 
-def drained(status: RegionStatus) -> Notification:
+def drained_notification(status: RegionStatus) -> Notification:
     """The checkpoint that was pending is completed, and is the last completed one now."""
     return Notification("drained", f"seqId={status.last_completed_seq_id}")
 
 
-def reset_failed(status: RegionStatus) -> Notification:
+def reset_failed_notification(status: RegionStatus) -> Notification:
     """The attempts are used up."""
     return Notification("resetFailed", f"seqId={status.last_completed_seq_id}")
 
 
-def read(notification: Notification) -> dict[str, int]:
+def parse_notification(notification: Notification) -> dict[str, int]:
     """The numbers of a message; raises ValueError for another form."""
     if not re.fullmatch(r"\w+=-?\d+(;\w+=-?\d+)*", notification.message):
         raise ValueError(f"{notification.type}: message {notification.message!r}")

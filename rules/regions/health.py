@@ -11,7 +11,7 @@ class Connectivity(Enum):
     NONE = "None"
 
 
-class Element(NamedTuple):
+class ProcessingElement(NamedTuple):
     """One processing element: *regions* are the indices of those that it belongs to."""
 
     pe: int
@@ -21,11 +21,11 @@ class Element(NamedTuple):
     regions: tuple[int, ...]
 
 
-class Runner(NamedTuple):
+class PePod(NamedTuple):
     """One pod of a processing element; *owner* is the uid of the element that it was made for."""
 
     pe: int
-    owner: str
+    owner_uid: str
     launch: int
     phase: str
 
@@ -37,8 +37,8 @@ class Health(NamedTuple):
     clean: bool
 
 
-def health(
-    pes: Iterable[int], elements: Mapping[int, Element], runners: Mapping[int, Iterable[Runner]]
+def region_health(
+    pes: Iterable[int], elements: Mapping[int, ProcessingElement], runners: Mapping[int, Iterable[PePod]]
 ) -> Health | None:
     """Return the health of the region of *pes*; None where a PE or the pod of its launch is not there.
 
@@ -49,7 +49,7 @@ def health(
         element = elements.get(pe)
         if element is None:
             return None
-        runner = next((each for each in runners.get(pe, ()) if _belongs(each, element)), None)
+        runner = next((each for each in runners.get(pe, ()) if _is_current_pod(each, element)), None)
         if runner is None:
             return None
         healthy = healthy and element.connectivity is Connectivity.FULL and runner.phase == "Running"
@@ -57,5 +57,5 @@ def health(
     return Health(healthy, clean)
 
 
-def _belongs(runner: Runner, element: Element) -> bool:
-    return runner.launch == element.launch and runner.owner == element.uid
+def _is_current_pod(runner: PePod, element: ProcessingElement) -> bool:
+    return runner.launch == element.launch and runner.owner_uid == element.uid

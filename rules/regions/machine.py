@@ -34,11 +34,11 @@ STARTED, PROCESSING, UNHEALTHY = State.STARTED, State.PROCESSING, State.UNHEALTH
 DRAINING, RESETTING = State.DRAINING, State.RESETTING
 MAX, PENDING = State.MAXIMUM_RESET_ATTEMPTS_REACHED, State.CHECKPOINT_PENDING
 
-_BUSY = (PROCESSING, DRAINING, PENDING, RESETTING)
-_RESET = (RESETTING, MAX)
+_ACTIVE_STATES = (PROCESSING, DRAINING, PENDING, RESETTING)
+_RESET_STATES = (RESETTING, MAX)
 
 
-class Row(NamedTuple):
+class Transition(NamedTuple):
     """One line of the table: in any of *states* an *event* for which *guard* holds leads to one of *next*.
 
     The first row that holds counts; no *next* means that the state stays.
@@ -51,83 +51,83 @@ class Row(NamedTuple):
     next: tuple[State, ...] = ()
 
 
-TABLE: tuple[Row, ...] = (
-    Row((STARTED,), BecameHealthy, guards.CLEAN, actions.START, (PROCESSING,)),
-    Row((STARTED,), BecameHealthy, guards.ALWAYS, actions.START_BY_RESET, _RESET),
-    Row((STARTED,), BecameUnhealthy, guards.ALWAYS, actions.STILL_UNHEALTHY),
-    Row((STARTED,), OperatorDrain, guards.ASKED, actions.MUST_RESET),
-    Row((STARTED,), OperatorReset, guards.FORCED, actions.MUST_RESET_FORCED),
-    Row((STARTED,), OperatorReset, guards.ALWAYS, actions.MUST_RESET),
-    Row((PROCESSING,), DrainPeriod, guards.FRESH, actions.DRAIN, (DRAINING,)),
-    Row((PROCESSING,), OperatorDrain, guards.ASKED_NOW, actions.DRAIN_ASKED, (DRAINING,)),
-    Row((DRAINING,), CheckpointDone, guards.ALL_CHECKPOINTED, actions.COMPLETE, (PROCESSING,)),
-    Row(
+TRANSITIONS: tuple[Transition, ...] = (
+    Transition((STARTED,), BecameHealthy, guards.CLEAN, actions.START, (PROCESSING,)),
+    Transition((STARTED,), BecameHealthy, guards.ALWAYS, actions.START_BY_RESET, _RESET_STATES),
+    Transition((STARTED,), BecameUnhealthy, guards.ALWAYS, actions.STAY_UNHEALTHY),
+    Transition((STARTED,), OperatorDrain, guards.TRIGGER_OPERATOR, actions.REQUEST_RESET),
+    Transition((STARTED,), OperatorReset, guards.FORCED, actions.REQUEST_FORCED_RESET),
+    Transition((STARTED,), OperatorReset, guards.ALWAYS, actions.REQUEST_RESET),
+    Transition((PROCESSING,), DrainPeriod, guards.CURRENT_TIMER, actions.DRAIN, (DRAINING,)),
+    Transition((PROCESSING,), OperatorDrain, guards.CURRENT_DRAIN_REQUEST, actions.DRAIN_ON_REQUEST, (DRAINING,)),
+    Transition((DRAINING,), CheckpointDone, guards.ALL_CHECKPOINTED, actions.COMPLETE, (PROCESSING,)),
+    Transition(
         (DRAINING,),
         CheckpointDone,
         guards.CHECKPOINT_LEAVES_BLOCKING,
-        actions.GO_ON_AFTER_CHECKPOINT,
+        actions.RESUME_AFTER_CHECKPOINT,
         (PENDING,),
     ),
-    Row((DRAINING,), CheckpointDone, guards.CHECKPOINT, actions.MARK_CHECKPOINT),
-    Row((DRAINING,), BlockingCheckpointDone, guards.ALL_DRAINED, actions.GO_ON_AFTER_BLOCKING, (PENDING,)),
-    Row((DRAINING,), BlockingCheckpointDone, guards.BLOCKING, actions.MARK_BLOCKING),
-    Row((PENDING,), CheckpointDone, guards.ALL_PENDING, actions.COMPLETE_PENDING, (PROCESSING,)),
-    Row((PENDING,), CheckpointDone, guards.PENDING, actions.MARK_CHECKPOINT),
-    Row((DRAINING, PENDING), DrainTimeout, guards.FRESH, actions.RESET, _RESET),
-    Row((RESETTING,), ResetDone, guards.ALL_RESET, actions.COMPLETE_RESET, (PROCESSING,)),
-    Row((RESETTING,), ResetDone, guards.RESET, actions.MARK_RESET),
-    Row((RESETTING,), ResetTimeout, guards.FRESH, actions.RESET, _RESET),
-    Row(_BUSY, OperatorReset, guards.FORCED, actions.FORCED_RESET, (RESETTING,)),
-    Row(_BUSY, OperatorReset, guards.ALWAYS, actions.RESET, _RESET),
-    Row(_BUSY, BecameUnhealthy, guards.ALWAYS, actions.LOSE, (UNHEALTHY,)),
-    Row((UNHEALTHY,), BecameHealthy, guards.ALWAYS, actions.RESET_HEALTHY, _RESET),
-    Row((UNHEALTHY,), OperatorReset, guards.FORCED, actions.ALLOW_MORE),
-    Row((MAX,), BecameHealthy, guards.ALWAYS, actions.STORE_HEALTHY),
-    Row((MAX,), BecameUnhealthy, guards.ALWAYS, actions.STORE_UNHEALTHY),
-    Row((MAX,), OperatorReset, guards.FORCED_HEALTHY, actions.FORCED_RESET_OF_EXHAUSTED, (RESETTING,)),
-    Row((MAX,), OperatorReset, guards.FORCED, actions.WAIT_FOR_HEALTH, (UNHEALTHY,)),
+    Transition((DRAINING,), CheckpointDone, guards.CHECKPOINT, actions.MARK_CHECKPOINT),
+    Transition((DRAINING,), BlockingCheckpointDone, guards.ALL_DRAINED, actions.RESUME_AFTER_BLOCKING, (PENDING,)),
+    Transition((DRAINING,), BlockingCheckpointDone, guards.BLOCKING, actions.MARK_BLOCKING),
+    Transition((PENDING,), CheckpointDone, guards.ALL_PENDING, actions.COMPLETE_PENDING, (PROCESSING,)),
+    Transition((PENDING,), CheckpointDone, guards.PENDING, actions.MARK_CHECKPOINT),
+    Transition((DRAINING, PENDING), DrainTimeout, guards.CURRENT_TIMER, actions.RESET, _RESET_STATES),
+    Transition((RESETTING,), ResetDone, guards.ALL_RESET, actions.COMPLETE_RESET, (PROCESSING,)),
+    Transition((RESETTING,), ResetDone, guards.RESET, actions.MARK_RESET),
+    Transition((RESETTING,), ResetTimeout, guards.CURRENT_TIMER, actions.RESET, _RESET_STATES),
+    Transition(_ACTIVE_STATES, OperatorReset, guards.FORCED, actions.FORCED_RESET, (RESETTING,)),
+    Transition(_ACTIVE_STATES, OperatorReset, guards.ALWAYS, actions.RESET, _RESET_STATES),
+    Transition(_ACTIVE_STATES, BecameUnhealthy, guards.ALWAYS, actions.BECOME_UNHEALTHY, (UNHEALTHY,)),
+    Transition((UNHEALTHY,), BecameHealthy, guards.ALWAYS, actions.RESET_HEALTHY, _RESET_STATES),
+    Transition((UNHEALTHY,), OperatorReset, guards.FORCED, actions.ALLOW_MORE_ATTEMPTS),
+    Transition((MAX,), BecameHealthy, guards.ALWAYS, actions.STORE_HEALTHY),
+    Transition((MAX,), BecameUnhealthy, guards.ALWAYS, actions.STORE_UNHEALTHY),
+    Transition((MAX,), OperatorReset, guards.FORCED_HEALTHY, actions.FORCED_RESET_OF_EXHAUSTED, (RESETTING,)),
+    Transition((MAX,), OperatorReset, guards.FORCED, actions.WAIT_FOR_HEALTH, (UNHEALTHY,)),
 )
 
 
-def _indexed() -> dict[tuple[State, type[Any]], tuple[Row, ...]]:
-    found: dict[tuple[State, type[Any]], list[Row]] = defaultdict(list)
-    for row in TABLE:
+def _index_transitions() -> dict[tuple[State, type[Any]], tuple[Transition, ...]]:
+    found: dict[tuple[State, type[Any]], list[Transition]] = defaultdict(list)
+    for row in TRANSITIONS:
         for state in row.states:
             found[state, row.event].append(row)
     return {key: tuple(rows) for key, rows in found.items()}
 
 
-_ROWS = _indexed()
+_TRANSITION_INDEX = _index_transitions()
 
 
-def row_of(region: Region, event: Event) -> Row | None:
+def find_transition(region: Region, event: Event) -> Transition | None:
     """The row that *event* falls under, None where the table expects nothing of it."""
-    if type(event) in _BECAME and _BECAME[type(event)] is region.status.region_healthy:
+    if type(event) in _HEALTH_BY_EVENT and _HEALTH_BY_EVENT[type(event)] is region.status.region_healthy:
         return None  # the health that is known already
-    for row in _ROWS.get((region.status.state, type(event)), ()):
+    for row in _TRANSITION_INDEX.get((region.status.state, type(event)), ()):
         if row.guard.holds(region, event):
             return row
     return None
 
 
-_BECAME: dict[type[Any], bool] = {BecameHealthy: True, BecameUnhealthy: False}
+_HEALTH_BY_EVENT: dict[type[Any], bool] = {BecameHealthy: True, BecameUnhealthy: False}
 
 
 def step(region: Region, event: Event, now: int) -> Outcome:
     """Return what follows from *event* at *now* (epoch milliseconds)."""
-    row = row_of(region, event)
+    row = find_transition(region, event)
     return Outcome(region, ignored=True) if row is None else row.action.apply(region, event, now)
 
 
 #: What has to be known of every PE before the state is left.
-_AWAITED: dict[State, tuple[Mark, ...]] = {
+_REQUIRED_MARKS: dict[State, tuple[Mark, ...]] = {
     State.DRAINING: (Mark.CHECKPOINT_DONE, Mark.BLOCKING_CHECKPOINT_DONE),
     State.CHECKPOINT_PENDING: (Mark.CHECKPOINT_DONE,),
     State.RESETTING: (Mark.RESET_DONE,),
 }
 
 
-def respecified(region: Region, spec: RegionSpec) -> tuple[Region, Report | None]:
+def update_spec(region: Region, spec: RegionSpec) -> tuple[Region, Report | None]:
     """Return the region with another *spec*, and a report to play, None for none.
 
     Marks of PEs that left go, those of PEs that came are empty. Where all who are left have reported already, nobody
@@ -136,13 +136,13 @@ def respecified(region: Region, spec: RegionSpec) -> tuple[Region, Report | None
     status = region.status
     marks = {pe: status.pe_to_completion.get(pe, Mark.NONE) for pe in spec.pes_in_region}
     again = None
-    if marks and all(mark in _AWAITED.get(status.state, ()) for mark in marks.values()):
+    if marks and all(mark in _REQUIRED_MARKS.get(status.state, ()) for mark in marks.values()):
         pe = next(iter(marks))
-        again, marks[pe] = _report(status, pe, marks[pe]), Mark.NONE
+        again, marks[pe] = _report_for_mark(status, pe, marks[pe]), Mark.NONE
     return Region(spec, msgspec.structs.replace(status, pe_to_completion=marks)), again
 
 
-def _report(status: RegionStatus, pe: int, mark: Mark) -> Report:
+def _report_for_mark(status: RegionStatus, pe: int, mark: Mark) -> Report:
     """The report by which *pe* got its *mark*."""
     if mark is Mark.RESET_DONE:
         return ResetDone(pe, status.last_completed_seq_id, status.current_reset_attempt - 1)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 #: How many drains and resets a mean looks back on.
-SAMPLES = 10
+MAX_SAMPLES = 10
 
 
 class State(Enum):
@@ -51,7 +51,7 @@ class Trigger(Enum):
     OPERATOR = "operator driven"
 
 
-_ODD = {
+_IRREGULAR_WIRE_NAMES = {
     "current_seq_id": "currentSeqID",
     "last_completed_seq_id": "lastCompletedSeqID",
     "pending_seq_id": "pendingSeqID",
@@ -62,7 +62,7 @@ _ODD = {
 
 def _wire_name(name: str) -> str:
     first, *rest = name.split("_")
-    return _ODD.get(name) or first + "".join(word.capitalize() for word in rest)
+    return _IRREGULAR_WIRE_NAMES.get(name) or first + "".join(word.capitalize() for word in rest)
 
 
 class RegionSpec(msgspec.Struct, frozen=True, kw_only=True, rename=_wire_name):
@@ -97,7 +97,7 @@ class Average(msgspec.Struct, frozen=True, rename=_wire_name):
     """The last durations in milliseconds and their sum."""
 
     samples: tuple[int, ...] = ()
-    max_size: int = SAMPLES
+    max_size: int = MAX_SAMPLES
     total: int = 0
 
     @property
@@ -143,23 +143,23 @@ class Region(NamedTuple):
     status: RegionStatus
 
 
-def unmarked(pes: Iterable[int]) -> dict[int, Mark]:
+def empty_marks(pes: Iterable[int]) -> dict[int, Mark]:
     """No PE has reported anything."""
     return dict.fromkeys(pes, Mark.NONE)
 
 
-def initial(spec: RegionSpec) -> Region:
+def create_region(spec: RegionSpec) -> Region:
     """The region before anything happened."""
     return Region(
         spec,
         RegionStatus(
-            pe_to_completion=unmarked(spec.pes_in_region),
+            pe_to_completion=empty_marks(spec.pes_in_region),
             current_max_reset_attempts=spec.max_consecutive_reset_attempts,
         ),
     )
 
 
-def restarted(region: Region) -> Region:
+def restart_region(region: Region) -> Region:
     """The region as a controller that starts again takes it up: nothing but state and health is forgotten."""
     status = msgspec.structs.replace(region.status, state=State.STARTED, region_healthy=False)
     return region if status == region.status else Region(region.spec, status)

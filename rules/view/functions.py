@@ -19,8 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from featurestore import co_runners
-from pipeline.function_names import Index, spelled
-from pipeline.function_names import mangled as spoken
+from pipeline.function_names import FunctionIndex, mangle, normalize_key
 from pipeline.lookup import Lookup, Numbered, Share, alone
 from pipeline.records import Action, Workflow
 from pipeline.texts import behind
@@ -29,24 +28,26 @@ from rules.framework.candidates import Ids
 from rules.view.memo import Memo
 
 
-def for_all(workflow: Workflow, key: str) -> list[object]:
+def workflow_annotation_values(workflow: Workflow, key: str) -> list[object]:
     """Return what annotations of *workflow* say under *key*: in any case, with ``-`` or ``_`` in it, or a prefix."""
-    word = spelled(key)
-    return [value for each, value in workflow.annotations.items() if spelled(each) == word]
+    word = normalize_key(key)
+    return [value for each, value in workflow.annotations.items() if normalize_key(each) == word]
 
 
-def goal(workflow: Workflow, action: Action) -> str:
+def declared_goal(workflow: Workflow, action: Action) -> str:
     """Return the optimization goal of *action* in lower case, "" where nothing says it."""
-    return action.optimization_goal or _word(workflow, "optimizationGoal")
+    return action.optimization_goal or _first_annotation_value(workflow, "optimizationGoal")
 
 
-def importance_stated(workflow: Workflow, action: Action) -> str:
+def declared_importance(workflow: Workflow, action: Action) -> str:
     """Return how important *action* is said to be in lower case, "" where nothing says it."""
-    return action.importance or _word(workflow, "importance")
+    return action.importance or _first_annotation_value(workflow, "importance")
 
 
-def _word(workflow: Workflow, key: str) -> str:
-    return next((word for each in for_all(workflow, key) if (word := str(each or "").strip().lower())), "")
+def _first_annotation_value(workflow: Workflow, key: str) -> str:
+    return next(
+        (word for each in workflow_annotation_values(workflow, key) if (word := str(each or "").strip().lower())), ""
+    )
 
 
 Floats = npt.NDArray[np.float64]
@@ -84,32 +85,32 @@ class Functions:
 
     names: Sequence[str]
     index: Numbered
-    mangled: Index
-    actions: Lookup
-    bare: Lookup
+    name_index: FunctionIndex
+    by_action: Lookup
+    by_pod_suffix: Lookup
     levels: npt.NDArray[np.int8]
     dominant: npt.NDArray[np.int8]
-    runs: Rows
+    activations: Rows
     p50: Floats
     importance: npt.NDArray[np.int8]
     strict: npt.NDArray[np.bool_]
-    number: co_runners.Numbers
+    hashes: co_runners.Hashes
 
     def __len__(self) -> int:
         return len(self.names)
 
-    def named(self, action: str, namespace: str = "") -> tuple[int, ...]:
+    def find_by_action(self, action: str, namespace: str = "") -> tuple[int, ...]:
         """Return the functions with this action name, of *namespace* alone where it is given."""
-        found = self.actions.of(action)
+        found = self.by_action.of(action)
         if not namespace:
             return found
         return tuple(number for number in found if namespace_of(self.names[number]) in (namespace, ""))
 
 
 #: From this probability on a pair's slowdown is that of a pair that interferes.
-_LIKELY: Final = 0.5
+_INTERFERENCE_PROBABILITY: Final = 0.5
 #: What a pair that interferes is taken to come to before any is known.
-USUAL: Final = 0.25
+DEFAULT_SLOWDOWN: Final = 0.25
 
 _NO_ROWS: Final[Rows] = np.zeros(0, dtype=np.int64)
 
@@ -125,11 +126,11 @@ class Latencies:
     start: Rows
     node: Ids
     type_of: Ids
-    runs: Rows
+    activations: Rows
     p50: Floats
     memo: Memo = field(default_factory=Memo)
 
-    def of(self, function: int) -> slice:
+    def rows_of(self, function: int) -> slice:
         """Return the rows of *function*, none of one that was not learned from."""
         if function + 1 >= len(self.start):
             return slice(0, 0)
@@ -137,16 +138,16 @@ class Latencies:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class CompanyMedians:
+class CoRunnerLatencies:
     """Medians by the company that a function had, sorted by function as `Latencies` are; *company* is its number."""
 
     start: Rows
     node: Ids
     type_of: Ids
-    company: Rows
+    co_runner_set: Rows
     p50: Floats
 
-    def of(self, function: int) -> slice:
+    def rows_of(self, function: int) -> slice:
         """Return the rows of *function*, none of one that was not learned from."""
         if function + 1 >= len(self.start):
             return slice(0, 0)
@@ -177,7 +178,7 @@ class Pairs:
     overlaps: Floats
     window_start: Rows
     window_end: Rows
-    known: npt.NDArray[np.bool_]
+    usable: npt.NDArray[np.bool_]
     observed: npt.NDArray[np.bool_]
     victim_start: Rows
     aggressor_start: Rows
@@ -187,20 +188,20 @@ class Pairs:
     def __len__(self) -> int:
         return len(self.victim)
 
-    def suffered_by(self, function: int) -> Rows:
+    def rows_as_victim(self, function: int) -> Rows:
         """Return the rows in which *function* is the victim."""
         if function + 1 >= len(self.victim_start):
             return _NO_ROWS
         return np.arange(self.victim_start[function], self.victim_start[function + 1])
 
-    def caused_by(self, function: int) -> Rows:
+    def rows_as_aggressor(self, function: int) -> Rows:
         """Return the rows in which *function* is the aggressor."""
         if function + 1 >= len(self.aggressor_start):
             return _NO_ROWS
         found = self.by_aggressor[self.aggressor_start[function] : self.aggressor_start[function + 1]]
         return found.astype(np.int64)
 
-    def expected(self, rows: Rows) -> Floats:
+    def expected_slowdown(self, rows: Rows) -> Floats:
         """Return the slowdown to count with, 0 or more: the mean of both that may be true, by their probabilities.
 
         A pair that probably interferes slows by what was learned of it, or not at all. What was learned of another is
@@ -208,18 +209,18 @@ class Pairs:
         what pairs that do interfere usually come to.
         """
         slowdown, probability = np.maximum(self.slowdown[rows], 0.0), self.probability[rows]
-        probably = probability >= _LIKELY
-        feared = np.where(probably, slowdown, np.maximum(slowdown, self.usual))
+        probably = probability >= _INTERFERENCE_PROBABILITY
+        feared = np.where(probably, slowdown, np.maximum(slowdown, self.typical_slowdown))
         return feared * probability + np.where(probably, 0.0, slowdown) * (1.0 - probability)
 
     @property
-    def usual(self) -> float:
+    def typical_slowdown(self) -> float:
         """Return the mean slowdown of the pairs that probably interfere, `USUAL` where there are none."""
-        return self.memo.once("usual", self._usual)
+        return self.memo.get_or_compute("usual", self._compute_typical_slowdown)
 
-    def _usual(self) -> float:
-        likely = self.known & (self.probability >= _LIKELY)
-        return float(np.maximum(self.slowdown[likely], 0.0).mean()) if likely.any() else USUAL
+    def _compute_typical_slowdown(self) -> float:
+        likely = self.usable & (self.probability >= _INTERFERENCE_PROBABILITY)
+        return float(np.maximum(self.slowdown[likely], 0.0).mean()) if likely.any() else DEFAULT_SLOWDOWN
 
     def evidence(self, row: int) -> Evidence:
         """Return row number *row* as it is shown to people."""
@@ -233,14 +234,14 @@ class Pairs:
             probability=float(self.probability[row]),
             effective_overlaps=float(self.overlaps[row]),
             node_type=self.type_names[self.type_name[row]],
-            window_start=_moment(int(self.window_start[row])),
-            window_end=_moment(int(self.window_end[row])),
+            window_start=_to_datetime(int(self.window_start[row])),
+            window_end=_to_datetime(int(self.window_end[row])),
         )
 
 
-def lay(
+def index_functions(
     index: Numbered,
-    mangled: Index,
+    mangled: FunctionIndex,
     levels: npt.NDArray[np.int8],
     dominant: npt.NDArray[np.int8],
     runs: Rows,
@@ -255,33 +256,33 @@ def lay(
         lambda number, action: action_of(names[number]) == action,
     ).shared(share, "actions")
     bare = Lookup(
-        ((spoken(name), number) for number, name in enumerate(names) if "/" not in name),
-        lambda number, said: spoken(names[number]) == said,
+        ((mangle(name), number) for number, name in enumerate(names) if "/" not in name),
+        lambda number, said: mangle(names[number]) == said,
     ).shared(share, "bare")
-    weight, strict = _weights(len(names), actions, workflows)
+    weight, strict = _importance_columns(len(names), actions, workflows)
     return Functions(
         names=names,
         index=index,
-        mangled=mangled,
-        actions=actions,
-        bare=bare,
+        name_index=mangled,
+        by_action=actions,
+        by_pod_suffix=bare,
         levels=levels,
         dominant=dominant,
-        runs=runs,
+        activations=runs,
         p50=p50,
         importance=weight,
         strict=strict,
-        number=co_runners.numbers(names),
+        hashes=co_runners.hash_functions(names),
     )
 
 
-def weighed(functions: Functions, workflows: Iterable[Workflow]) -> Functions:
+def with_importance(functions: Functions, workflows: Iterable[Workflow]) -> Functions:
     """Return *functions* with what *workflows* say of their importance."""
-    weight, strict = _weights(len(functions), functions.actions, workflows)
+    weight, strict = _importance_columns(len(functions), functions.by_action, workflows)
     return replace(functions, importance=weight, strict=strict)
 
 
-def _weights(
+def _importance_columns(
     size: int, actions: Lookup, workflows: Iterable[Workflow]
 ) -> tuple[npt.NDArray[np.int8], npt.NDArray[np.bool_]]:
     """Return the columns *importance* and *strict* of `Functions`."""
@@ -290,9 +291,9 @@ def _weights(
         for action in workflow.actions:
             numbers = actions.of(action_of(action.name))
             if len(numbers) == 1:  # two functions of one action name: which is meant is not guessed
-                level = importance(importance_stated(workflow, action))
+                level = parse_importance(declared_importance(workflow, action))
                 weight[numbers[0]] = level
-                strict[numbers[0]] = level == HIGH and goal(workflow, action) == PERFORMANCE
+                strict[numbers[0]] = level == HIGH and declared_goal(workflow, action) == PERFORMANCE
     return weight, strict
 
 
@@ -302,12 +303,12 @@ def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterab
     if not fresh:
         return functions
     more = len(fresh)
-    return lay(
+    return index_functions(
         Numbered(behind(functions.names, fresh)),
-        functions.mangled.extended(fresh),
+        functions.name_index.extended(fresh),
         np.concatenate((functions.levels, np.full((more, len(RESOURCES)), -1, dtype=np.int8))),
         np.concatenate((functions.dominant, np.full(more, -1, dtype=np.int8))),
-        np.concatenate((functions.runs, np.zeros(more, dtype=np.int64))),
+        np.concatenate((functions.activations, np.zeros(more, dtype=np.int64))),
         np.concatenate((functions.p50, np.full(more, np.nan))),
         workflows,
     )
@@ -317,59 +318,61 @@ def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterab
 IMPORTANCE: Final = {"high": HIGH, "medium": MEDIUM, "low": LOW}
 
 
-def importance(level: str) -> int:
+def parse_importance(level: str) -> int:
     """Return 3, 2 or 1 for high, medium or low in any case; absent or unknown is medium."""
     return IMPORTANCE.get(level.lower(), MEDIUM)
 
 
-NEVER: Final = int(np.iinfo(np.int64).min)
+MISSING_TIME: Final = int(np.iinfo(np.int64).min)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @lru_cache(maxsize=1024)  # one fit has few windows
-def _moment(microseconds: int) -> datetime | None:
-    if microseconds == NEVER:
+def _to_datetime(microseconds: int) -> datetime | None:
+    if microseconds == MISSING_TIME:
         return None
     return _EPOCH + timedelta(microseconds=microseconds)
 
 
 #: Functions differ in their factor by a standard deviation of some .13 of the log, single runs of one by some .45,
 #: and a difference has the errors of two types: 2 * (.45 / .13)^2, and somewhat more where weights are unequal.
-RUNS: Final = 30.0
+PRIOR_ACTIVATIONS: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Bases:
+class Baselines:
     """Rows *start*[f]..*start*[f+1] are function f's: the log of how much longer it takes on type *type_of* than the
     types' *usual* (T,), itself the log of what they differ by."""
 
     start: Rows
     type_of: Ids
-    longer: Floats
-    usual: Floats
+    log_offset: Floats
+    type_log_factor: Floats
 
-    def of(self, function: int) -> slice:
+    def rows_of(self, function: int) -> slice:
         """Return the rows of *function*, none of one that was not learned from."""
         if function + 1 >= len(self.start):
             return slice(0, 0)
         return slice(int(self.start[function]), int(self.start[function + 1]))
 
 
-def drawn(function: Ids, type_of: Ids, alone: Floats, runs: Floats, functions: int, types: int) -> Bases:
+def shrink_baselines(
+    function: Ids, type_of: Ids, alone: Floats, runs: Floats, functions: int, types: int
+) -> Baselines:
     """Return what rows sorted by *function* say: *alone* (ms) is its time on that type, of so many *runs* there."""
     level = np.log(alone)
     several = np.bincount(function, minlength=functions)
     mean = np.bincount(function, level, functions) / np.maximum(several, 1)
-    usual = _medians(type_of, level - mean[function], several[function] > 1, types)
+    usual = _median_by_type(type_of, level - mean[function], several[function] > 1, types)
     apart, weight = level - usual[type_of], np.maximum(runs, 1.0)
     middle = np.bincount(function, apart * weight, functions) / np.maximum(
         np.bincount(function, weight, functions), 1.0
     )
-    longer = (apart - middle[function]) * weight / (weight + RUNS)
-    return Bases(np.searchsorted(function, np.arange(functions + 1)), type_of, longer, usual)
+    longer = (apart - middle[function]) * weight / (weight + PRIOR_ACTIVATIONS)
+    return Baselines(np.searchsorted(function, np.arange(functions + 1)), type_of, longer, usual)
 
 
-def _medians(type_of: Ids, values: Floats, kept: npt.NDArray[np.bool_], types: int) -> Floats:
+def _median_by_type(type_of: Ids, values: Floats, kept: npt.NDArray[np.bool_], types: int) -> Floats:
     """Return the median of the *kept* values of each type, 0 where it has none."""
     order = np.lexsort((values, type_of))
     order = order[kept[order]]

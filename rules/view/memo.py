@@ -7,7 +7,7 @@ T = TypeVar("T")
 
 #: Beyond so many results the newest gives way to the next: what is asked again is worked out again. Results that were
 #: worked out ahead are the oldest, two for each of 10,000 functions, and are never lost to what single pods ask.
-_ROOM: Final = 24_000
+_MAX_SIZE: Final = 24_000
 
 
 class Memo:
@@ -18,16 +18,16 @@ class Memo:
     def __init__(self) -> None:
         self._kept: dict[Hashable, Any] = {}
 
-    def once(self, key: Hashable, make: Callable[[], T]) -> T:
+    def get_or_compute(self, key: Hashable, make: Callable[[], T]) -> T:
         """Return what *make* returns for *key*, from the first call on the same object."""
         found = self._kept.get(key)
         if found is None:
-            if len(self._kept) >= _ROOM:
+            if len(self._kept) >= _MAX_SIZE:
                 self._kept.popitem()
             found = self._kept[key] = make()
         return cast(T, found)
 
-    def found(self, key: Hashable) -> Any:
+    def get(self, key: Hashable) -> Any:
         """Return what is kept of *key*, None where nothing is: for where not even a function is to be made."""
         return self._kept.get(key)
 

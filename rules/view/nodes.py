@@ -13,7 +13,7 @@ from pipeline.lookup import Numbered, Share, alone
 from pipeline.records import Node, Taint
 from rules.framework.candidates import Ids, Mask
 from rules.view.memo import Memo
-from rules.view.running_pods import Held, amounts, counted
+from rules.view.running_pods import Requested, scale_from_units, scale_to_units
 
 Floats = npt.NDArray[np.float64]
 
@@ -26,7 +26,7 @@ class LabelColumn:
     index: Mapping[str, int]
     codes: Ids
 
-    def holds(self, values: Iterable[str]) -> Mask:
+    def isin(self, values: Iterable[str]) -> Mask:
         """Return which nodes carry one of *values*."""
         wanted = [self.index[value] for value in set(values) if value in self.index]
         if len(wanted) == 1:
@@ -74,7 +74,7 @@ class Nodes:
             codes = np.where(lacking, len(self) + np.arange(len(self), dtype=np.int32), codes)
         return codes
 
-    def within(self, topology_key: str, there: Mask) -> Mask:
+    def expand_to_domains(self, topology_key: str, there: Mask) -> Mask:
         """Return the nodes of the topology domains that hold one of the nodes *there*, which have a domain."""
         domains = self.domains(topology_key)
         known = domains >= 0
@@ -90,11 +90,11 @@ class Nodes:
         return None if column is None or code < 0 else column.values[code]
 
 
-def with_held(nodes: Nodes, held: Held) -> Nodes:
+def with_requested(nodes: Nodes, held: Requested) -> Nodes:
     """Return *nodes* with what is free on them when pods have requested *held*."""
     free = dict(nodes.allocatable)
     for name in free.keys() & held.requests.keys():
-        free[name] = amounts(name, counted(name, nodes.allocatable[name]) - held.requests[name])
+        free[name] = scale_from_units(name, scale_to_units(name, nodes.allocatable[name]) - held.requests[name])
     if "pods" in free:
         free["pods"] = nodes.allocatable["pods"] - held.pods
     for amount in free.values():
@@ -102,7 +102,7 @@ def with_held(nodes: Nodes, held: Held) -> Nodes:
     return replace(nodes, free=MappingProxyType(free))
 
 
-def columns(
+def index_nodes(
     nodes: Iterable[Node],
     used: Mapping[str, tuple[float, float]],
     names: Sequence[str] | None = None,
@@ -168,7 +168,7 @@ class _Laid:
         self.ready.append(node.ready)
         self.schedulable.append(node.schedulable)
         self.taint_of.append(self.taints.setdefault(node.taints, len(self.taints)))
-        self.load.append(_load(node, used))
+        self.load.append(_node_load(node, used))
         for name in node.allocatable.keys() - self.amounts.keys():
             self.amounts[name] = array("d", bytes(8 * number))
         for name, column in self.amounts.items():
@@ -207,7 +207,7 @@ class _Labels:
         return LabelColumn(tuple(index), MappingProxyType(index), share(column))
 
 
-def _load(node: Node, used: tuple[float, float] | None) -> float:
+def _node_load(node: Node, used: tuple[float, float] | None) -> float:
     load = float("nan")
     for amount, name in zip(used or (), ("cpu", "memory"), strict=False):
         whole = node.allocatable.get(name, 0.0)

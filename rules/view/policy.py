@@ -37,7 +37,7 @@ class Policy:
     named: int = 50
 
     @property
-    def terms(self) -> tuple[object, ...]:
+    def pair_terms_key(self) -> tuple[object, ...]:
         """Return what terms about learned pairs depend on."""
         limits = (self.probability, self.min_overlaps, self.min_slowdown, self.pairs)
         return (*limits, self.topology_key, self.label_prefix, *self.function_labels)
@@ -49,10 +49,10 @@ class Policy:
                 return mode
         return self.namespaces.get(namespace, self.mode)
 
-    def overwrites(self, namespace: str, annotation: str | None) -> bool:
+    def overwrites_labels(self, namespace: str, annotation: str | None) -> bool:
         """Whether own labels of new pods are overwritten there: not where pods are only observed, or left alone."""
         return namespace not in self.excluded_namespaces and self.mode_of(namespace, annotation) != "observe"
 
-    def own(self, name: str) -> str:
+    def key(self, name: str) -> str:
         """Return the product's own label or annotation key for *name*."""
         return f"{self.label_prefix}/{name}"

@@ -2,7 +2,7 @@
 
 from featurestore.snapshot import Column, Snapshot
 from rules.view.laid import Kept
-from rules.view.view import prepare
+from rules.view.view import load_view
 
 
 def columns(snapshot: Snapshot) -> dict[str, dict[str, Column]]:
@@ -10,6 +10,6 @@ def columns(snapshot: Snapshot) -> dict[str, dict[str, Column]]:
     found = {}
     for cluster in snapshot.clusters:
         kept = Kept(snapshot)
-        prepare(snapshot, cluster, snapshot.created, share=kept)
+        load_view(snapshot, cluster, snapshot.created, share=kept)
         found[cluster] = kept.columns
     return found

@@ -17,12 +17,12 @@ Floats = npt.NDArray[np.float64]
 Rows = npt.NDArray[np.int64]
 
 #: A pod whose function was not called in the last hour, though calls are measured, may still be called any moment.
-IDLE: Final = 0.1
+IDLE_CONCURRENCY: Final = 0.1
 #: So much of a pod's hour is as good as what is known otherwise of how busy it is: a minute.
-_BRIEF: Final = 1.0 / 60.0
+_PRIOR_POD_HOURS: Final = 1.0 / 60.0
 
 
-class Reservation(msgspec.Struct, frozen=True, gc=False):
+class AssumedPod(msgspec.Struct, frozen=True, gc=False):
     """A pod that was decided upon and is not seen on a node yet, counted where it is expected to go.
 
     *decision* is the decision's name, which the pod carries as an annotation; *function* "" where none is known.
@@ -34,7 +34,7 @@ class Reservation(msgspec.Struct, frozen=True, gc=False):
     requests: Mapping[str, float]
 
 
-def expected_by(decision: str, nodes: str) -> str:
+def pick_expected_node(decision: str, nodes: str) -> str:
     """Return on which of *nodes* (names with commas between) the pod of *decision* is counted; "" where none is said.
 
     Each decision has its own: pods that are alike spread evenly, as those of one's own decisions do in turn.
@@ -43,7 +43,7 @@ def expected_by(decision: str, nodes: str) -> str:
     return listed[crc32(decision.encode()) % len(listed)] if listed else ""
 
 
-def units(resource: str, amount: float) -> float:
+def to_scheduler_units(resource: str, amount: float) -> float:
     """Return *amount* as the scheduler counts it: whole thousandths of a core, whole units of all else.
 
     Whole numbers add up exactly, in whatever order pods come and go.
@@ -51,18 +51,18 @@ def units(resource: str, amount: float) -> float:
     return float(ceil((amount * 1000.0 if resource == "cpu" else amount) - 1e-6))
 
 
-def counted(resource: str, amount: Floats) -> Floats:
+def scale_to_units(resource: str, amount: Floats) -> Floats:
     """Return *amount* in the measure of `units`, not rounded."""
     return amount * 1000.0 if resource == "cpu" else amount
 
 
-def amounts(resource: str, counted: Floats) -> Floats:
+def scale_from_units(resource: str, counted: Floats) -> Floats:
     """Return what `units` counted, in cores or units."""
     return counted / 1000.0 if resource == "cpu" else counted
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Held:
+class Requested:
     """What all pods on each node have requested, in `units` by resource name, and the number of pods."""
 
     requests: Mapping[str, Floats]
@@ -70,7 +70,7 @@ class Held:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Entries:
+class FunctionPods:
     """The nodes on which one function has pods, ascending.
 
     *pods* counts pods, of which *fresh* have come since it was measured how busy they are, or are only expected;
@@ -83,14 +83,14 @@ class Entries:
     busy: Floats
 
 
-_NOWHERE: Final = Entries(np.zeros(0, np.int32), np.zeros(0, np.int32), np.zeros(0, np.int32), np.zeros(0))
+_NO_PODS: Final = FunctionPods(np.zeros(0, np.int32), np.zeros(0, np.int32), np.zeros(0, np.int32), np.zeros(0))
 
 
 _NO_ROWS: Final[Rows] = np.zeros(0, np.int64)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Busyness:
+class Concurrency:
     """Measured mean numbers of running activations, sorted by function and node, and of the *pods* that they ran in,
     over the last hour; NaN where no pod is known.
 
@@ -102,17 +102,17 @@ class Busyness:
     running: Floats
     pods: Floats
 
-    def of(self, function: int) -> "Busyness":
+    def for_function(self, function: int) -> "Concurrency":
         """Return the rows of *function* alone, as those of number 0."""
         first = last = 0
         if function + 1 < len(self.start):
             first, last = int(self.start[function]), int(self.start[function + 1])
         bounds = np.array([0, last - first])
-        return Busyness(bounds, self.node[first:last], self.running[first:last], self.pods[first:last])
+        return Concurrency(bounds, self.node[first:last], self.running[first:last], self.pods[first:last])
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Running:
+class RunningPods:
     """Which functions have pods on which nodes.
 
     Rows *start*[f]..*start*[f+1] of *entries* are function f's, but for the functions of *changed*, whose entries
@@ -120,29 +120,29 @@ class Running:
     """
 
     start: Rows
-    entries: Entries
-    changed: Mapping[int, Entries] = field(default_factory=dict)
+    entries: FunctionPods
+    changed: Mapping[int, FunctionPods] = field(default_factory=dict)
     memo: Memo = field(default_factory=Memo)
 
-    def of(self, function: int) -> Entries:
+    def for_function(self, function: int) -> FunctionPods:
         """Return the entries of *function*, by node."""
         changed = self.changed.get(function)
         if changed is not None:
             return changed
         if function + 1 >= len(self.start):
-            return _NOWHERE
+            return _NO_PODS
         first, last = int(self.start[function]), int(self.start[function + 1])
         if first == last:
-            return _NOWHERE
+            return _NO_PODS
         every = self.entries
-        return Entries(
+        return FunctionPods(
             every.node[first:last], every.pods[first:last], every.fresh[first:last], every.busy[first:last]
         )
 
-    def of_all(self, functions: Rows) -> tuple[list[int], Rows, Floats]:
+    def for_functions(self, functions: Rows) -> tuple[list[int], Rows, Floats]:
         """Return for each of *functions* the number of its entries, and of all these the nodes and busyness."""
         if not len(functions):
-            return [], _NO_ROWS, _NOWHERE.busy
+            return [], _NO_ROWS, _NO_PODS.busy
         last, every, changed = len(self.start) - 1, self.entries, self.changed
         first = self.start.take(np.minimum(functions, last)).tolist()  # one that came later has no entry
         behind = self.start.take(np.minimum(functions + 1, last)).tolist()
@@ -156,11 +156,11 @@ class Running:
         # Whole machine words: who indexes by them need not make them so first.
         return counts, np.concatenate(node).astype(np.int64), np.concatenate(busy)
 
-    def all(self) -> tuple[Ids, Entries]:
+    def flatten(self) -> tuple[Ids, FunctionPods]:
         """Return all entries, by function and node, and the function of each."""
-        return self.memo.once("all", self._all)
+        return self.memo.get_or_compute("all", self._flatten)
 
-    def _all(self) -> tuple[Ids, Entries]:
+    def _flatten(self) -> tuple[Ids, FunctionPods]:
         counts = np.diff(self.start)
         function = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
         if not self.changed:
@@ -175,11 +175,11 @@ class Running:
             np.concatenate((getattr(self.entries, name)[kept], *(getattr(each, name) for _, each in fresh)))[order]
             for name in ("node", "pods", "fresh", "busy")
         )
-        return functions[order], Entries(*columns)
+        return functions[order], FunctionPods(*columns)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Seen:
+class PodColumns:
     """Pods that hold a node's resources: the number of each one's node (-1 unknown) and function (-1 none).
 
     *requests* holds by resource name what pod number *rows* asks for, in `units`. *fresh* says which pods came since
@@ -191,16 +191,16 @@ class Seen:
     requests: Mapping[str, tuple[Sequence[int] | Rows, Sequence[float] | Floats]]
     fresh: npt.NDArray[np.bool_]
 
-    def held(self, nodes: int) -> Held:
+    def sum_requests(self, nodes: int) -> Requested:
         """Return the sums over each of so many *nodes*."""
         number = np.where(self.node < 0, nodes, self.node)
         requests = {}
         for name, (rows, asked) in self.requests.items():
             at, counted = number[np.asarray(rows, np.int64)], np.asarray(asked, np.float64)
             requests[name] = np.bincount(at, counted, nodes + 1)[:nodes].astype(np.float64)
-        return Held(requests, np.bincount(number, minlength=nodes + 1)[:nodes].astype(np.float64))
+        return Requested(requests, np.bincount(number, minlength=nodes + 1)[:nodes].astype(np.float64))
 
-    def running(self, nodes: int, functions: int, busyness: Busyness | None) -> Running:
+    def count_running(self, nodes: int, functions: int, busyness: Concurrency | None) -> RunningPods:
         """Count the pods of each of so many *functions* on each node, and say how busy they are.
 
         A pod is as busy as the function's pods on its node were while they were there, else, or where it came since,
@@ -218,20 +218,24 @@ class Seen:
             fresh = np.broadcast_to(np.int32(0), came.shape)
         busy = pods.astype(np.float64)
         if busyness is not None:
-            busy = _busy(function, node, pods, fresh, nodes, busyness)
-        return Running(start, Entries(node.astype(np.int32), pods, fresh, busy))
+            busy = _estimate_concurrency(function, node, pods, fresh, nodes, busyness)
+        return RunningPods(start, FunctionPods(node.astype(np.int32), pods, fresh, busy))
 
 
-def entries(node: Ids, pods: Ids, fresh: Ids, measured: Busyness | None) -> Entries:
+def build_function_pods(node: Ids, pods: Ids, fresh: Ids, measured: Concurrency | None) -> FunctionPods:
     """Return one function's entries, and how busy they are by what was *measured* of it, as `Seen.running` has it."""
     if measured is None:
-        return Entries(node, pods, fresh, pods.astype(np.float64))
+        return FunctionPods(node, pods, fresh, pods.astype(np.float64))
     alone = np.zeros(len(node), dtype=np.int64)
     nodes = int(max(node.max(initial=0), measured.node.max(initial=0))) + 1
-    return Entries(node, pods, fresh, _busy(alone, node.astype(np.int64), pods, fresh, nodes, measured))
+    return FunctionPods(
+        node, pods, fresh, _estimate_concurrency(alone, node.astype(np.int64), pods, fresh, nodes, measured)
+    )
 
 
-def _busy(function: Rows, node: Rows, pods: Ids, fresh: Ids, nodes: int, busyness: Busyness) -> Floats:
+def _estimate_concurrency(
+    function: Rows, node: Rows, pods: Ids, fresh: Ids, nodes: int, busyness: Concurrency
+) -> Floats:
     old, size = pods - fresh, int(function.max(initial=-1)) + 1
     of = np.repeat(np.arange(len(busyness.start) - 1), np.diff(busyness.start))
     known = of * max(nodes, 1) + busyness.node
@@ -243,25 +247,27 @@ def _busy(function: Rows, node: Rows, pods: Ids, fresh: Ids, nodes: int, busynes
     at = found[there]
     counted[at] = np.where(timed[at], counted[at], old[there])
     # What a moment says is drawn to what is usual elsewhere, that of all of a function's pods to idleness.
-    brief, kept = np.where(timed, _BRIEF, 0.0), np.isfinite(counted)
+    brief, kept = np.where(timed, _PRIOR_POD_HOURS, 0.0), np.isfinite(counted)
     apart = np.bincount(of[timed], minlength=size)[:size] > 0
-    lasted = np.bincount(of[kept], counted[kept], size)[:size] + apart * _BRIEF
-    ran = np.bincount(of[kept], busyness.running[kept], size)[:size] + apart * _BRIEF * IDLE
+    lasted = np.bincount(of[kept], counted[kept], size)[:size] + apart * _PRIOR_POD_HOURS
+    ran = np.bincount(of[kept], busyness.running[kept], size)[:size] + apart * _PRIOR_POD_HOURS * IDLE_CONCURRENCY
     left = np.bincount(of, busyness.running, size)[:size], np.bincount(of, minlength=size)[:size]
-    usual = np.divide(*left, out=np.full(size, IDLE), where=left[1] > 0)
+    usual = np.divide(*left, out=np.full(size, IDLE_CONCURRENCY), where=left[1] > 0)
     each = np.divide(ran, lasted, out=usual, where=lasted > 0)[function]
     own = np.full(len(wanted), np.nan)
     own[there] = (busyness.running[at] + brief[at] * each[there]) / (counted[at] + brief[at])
-    stayed = np.where(there, own, np.where(np.bincount(function, there, size)[function] > 0, each, IDLE))
+    stayed = np.where(there, own, np.where(np.bincount(function, there, size)[function] > 0, each, IDLE_CONCURRENCY))
     busy: Floats = stayed * old + each * fresh
     return busy
 
 
-def ask(requests: dict[str, tuple[list[int], list[float]]], row: int, asked: Iterable[tuple[str, float]]) -> None:
+def append_requests(
+    requests: dict[str, tuple[list[int], list[float]]], row: int, asked: Iterable[tuple[str, float]]
+) -> None:
     """Note that pod number *row* asks for these amounts by resource name."""
     for name, amount in asked:
         column = requests.get(name)
         if column is None:
             column = requests[name] = ([], [])
         column[0].append(row)
-        column[1].append(units(name, amount))
+        column[1].append(to_scheduler_units(name, amount))

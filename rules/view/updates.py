@@ -10,13 +10,21 @@ import numpy as np
 from pipeline.records import Pod
 from rules.view.functions import with_unlearned
 from rules.view.memo import Memo
-from rules.view.nodes import with_held
-from rules.view.pod_groups import Scopes, changed, scoped
-from rules.view.running_pods import Entries, Floats, Held, Reservation, Running, entries, units
-from rules.view.view import Services, View, company_now, counts
+from rules.view.nodes import with_requested
+from rules.view.pod_groups import NamespaceLabels, apply_pod_changes, with_namespace_labels
+from rules.view.running_pods import (
+    AssumedPod,
+    Floats,
+    FunctionPods,
+    Requested,
+    RunningPods,
+    build_function_pods,
+    to_scheduler_units,
+)
+from rules.view.view import Services, View, current_co_runner_sets, occupies_node
 
 #: Beyond so many functions with entries of their own all entries are laid out anew.
-_CHANGED: Final = 2000
+_MAX_CHANGED_FUNCTIONS: Final = 2000
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,17 +36,17 @@ class Changes:
     A pod that changed is gone as it was and came as it is.
     """
 
-    came: tuple[Pod, ...] = ()
-    gone: tuple[Pod, ...] = ()
-    reserved: tuple[Reservation, ...] = ()
-    released: tuple[Reservation, ...] = ()
+    added: tuple[Pod, ...] = ()
+    removed: tuple[Pod, ...] = ()
+    assumed: tuple[AssumedPod, ...] = ()
+    forgotten: tuple[AssumedPod, ...] = ()
     services: Services | None = None
-    scopes: Scopes | None = None
+    namespace_labels: NamespaceLabels | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class _Step:
-    """One pod more (*sign* 1) or less (-1) of *function* on *node*; *fresh* as in `rules.view.running_pods.Entries`."""
+class _PodDelta:
+    """One pod more (*sign* 1) or less (-1) of *function* on *node*; *fresh* as in `rules.view.running_pods.FunctionPods`."""
 
     sign: int
     node: str
@@ -47,49 +55,55 @@ class _Step:
     fresh: bool
 
 
-def updated(view: View, at: datetime, changes: Changes) -> View:
+def apply_changes(view: View, at: datetime, changes: Changes) -> View:
     """Return *view* as it is after *changes*; it equals one that is made anew from all that is there now."""
-    steps = [step for step in _steps(view, changes) if step.node in view.nodes.index]
+    steps = [step for step in _pod_deltas(view, changes) if step.node in view.nodes.index]
     services = view.services if changes.services is None else changes.services
-    names = dict.fromkeys(step.function for step in _steps(view, changes))
+    names = dict.fromkeys(step.function for step in _pod_deltas(view, changes))
     functions = with_unlearned(view.functions, names, view.workflows.values())
     pairs = view.pairs
     if not np.array_equal(functions.importance[: len(view.functions)], view.functions.importance):
         pairs = replace(pairs, memo=Memo())  # it rests on them
-    held = _held(view, steps)
-    running = _running(replace(view, functions=functions), steps)
+    held = _update_requested(view, steps)
+    running = _update_running(replace(view, functions=functions), steps)
     return replace(
         view,
         at=at,
-        nodes=with_held(view.nodes, held),
+        nodes=with_requested(view.nodes, held),
         functions=functions,
-        held=held,
+        requested=held,
         running=running,
-        company=company_now(running, functions, view.medians, len(view.nodes)),
+        co_runner_sets=current_co_runner_sets(running, functions, view.co_runner_latencies, len(view.nodes)),
         pairs=pairs,
         services=services,
-        standing=changed(
-            view.standing if changes.scopes is None else scoped(view.standing, changes.scopes),
-            ((sign, pod) for sign, pods in ((-1, changes.gone), (1, changes.came)) for pod in filter(counts, pods)),
+        pod_groups=apply_pod_changes(
+            view.pod_groups
+            if changes.namespace_labels is None
+            else with_namespace_labels(view.pod_groups, changes.namespace_labels),
+            (
+                (sign, pod)
+                for sign, pods in ((-1, changes.removed), (1, changes.added))
+                for pod in filter(occupies_node, pods)
+            ),
             view.nodes.index,
         ),
         memo=Memo(),
     )
 
 
-def _steps(view: View, changes: Changes) -> Iterator[_Step]:
-    owner = view.learned.owners.function_of
-    for sign, pods in ((-1, changes.gone), (1, changes.came)):
-        for pod in filter(counts, pods):
-            yield _Step(sign, pod.node, owner(pod), pod.requests, fresh=pod.created > view.created)
-    for sign, reservations in ((-1, changes.released), (1, changes.reserved)):
+def _pod_deltas(view: View, changes: Changes) -> Iterator[_PodDelta]:
+    owner = view.snapshot.owners.function_of
+    for sign, pods in ((-1, changes.removed), (1, changes.added)):
+        for pod in filter(occupies_node, pods):
+            yield _PodDelta(sign, pod.node, owner(pod), pod.requests, fresh=pod.created > view.created)
+    for sign, reservations in ((-1, changes.forgotten), (1, changes.assumed)):
         for each in reservations:
-            yield _Step(sign, each.node, each.function, each.requests, fresh=True)
+            yield _PodDelta(sign, each.node, each.function, each.requests, fresh=True)
 
 
-def _held(view: View, steps: Iterable[_Step]) -> Held:
+def _update_requested(view: View, steps: Iterable[_PodDelta]) -> Requested:
     size = len(view.nodes)
-    pods, requests = view.held.pods.copy(), dict(view.held.requests)
+    pods, requests = view.requested.pods.copy(), dict(view.requested.requests)
     copied: dict[str, Floats] = {}
     for step in steps:
         node = view.nodes.index[step.node]
@@ -98,11 +112,11 @@ def _held(view: View, steps: Iterable[_Step]) -> Held:
             column = copied.get(name)
             if column is None:
                 column = copied[name] = requests[name].copy() if name in requests else np.zeros(size)
-            column[node] += step.sign * units(name, amount)
-    return Held({**requests, **copied}, pods)
+            column[node] += step.sign * to_scheduler_units(name, amount)
+    return Requested({**requests, **copied}, pods)
 
 
-def _running(view: View, steps: Iterable[_Step]) -> Running:
+def _update_running(view: View, steps: Iterable[_PodDelta]) -> RunningPods:
     moves: dict[int, list[tuple[int, int, bool]]] = {}
     for step in steps:
         if step.function:
@@ -112,23 +126,23 @@ def _running(view: View, steps: Iterable[_Step]) -> Running:
         return view.running
     changed = dict(view.running.changed)
     for function, moved in moves.items():
-        changed[function] = _entries(view, function, moved)
-    running = Running(view.running.start, view.running.entries, changed)
-    return running if len(changed) <= _CHANGED else _anew(running, len(view.functions))
+        changed[function] = _update_entries(view, function, moved)
+    running = RunningPods(view.running.start, view.running.entries, changed)
+    return running if len(changed) <= _MAX_CHANGED_FUNCTIONS else _compact(running, len(view.functions))
 
 
-def _entries(view: View, function: int, moved: Iterable[tuple[int, int, bool]]) -> Entries:
-    now = view.running.of(function)
+def _update_entries(view: View, function: int, moved: Iterable[tuple[int, int, bool]]) -> FunctionPods:
+    now = view.running.for_function(function)
     pods = dict(zip(now.node.tolist(), zip(now.pods.tolist(), now.fresh.tolist(), strict=True), strict=True))
     for node, sign, new in moved:
         there, fresh = pods.get(node, (0, 0))
         pods[node] = (there + sign, fresh + sign * new)
     kept = sorted((node, *counted) for node, counted in pods.items() if counted[0] > 0)
     columns = [np.array([row[column] for row in kept], dtype=np.int32) for column in range(3)]
-    measured = None if view.busyness is None else view.busyness.of(function)
-    return entries(columns[0], columns[1], columns[2], measured)
+    measured = None if view.concurrency is None else view.concurrency.for_function(function)
+    return build_function_pods(columns[0], columns[1], columns[2], measured)
 
 
-def _anew(running: Running, functions: int) -> Running:
-    function, every = running.all()
-    return Running(np.searchsorted(function, np.arange(functions + 1)), every)
+def _compact(running: RunningPods, functions: int) -> RunningPods:
+    function, every = running.flatten()
+    return RunningPods(np.searchsorted(function, np.arange(functions + 1)), every)

@@ -12,8 +12,8 @@ from rules.view.view import View
 
 def busiest(view: View, limit: int) -> list[int]:
     """Return the numbers of at most *limit* functions that something was learned of, most running pods first."""
-    function, entries = view.running.all()
-    pods = np.bincount(function, entries.pods, len(view.functions))[: len(view.learned.functions)]
+    function, entries = view.running.flatten()
+    pods = np.bincount(function, entries.pods, len(view.functions))[: len(view.snapshot.functions)]
     first: list[int] = np.argsort(-pods, kind="stable")[:limit].tolist()
     return first
 
@@ -32,6 +32,6 @@ def warm(view: View, policy: Policy, limit: int) -> Iterator[int]:
             function_name=view.functions.names[function],
             importance=int(view.functions.importance[function]),
         )
-        interference.learned(request, view, policy)
-        node_speed.hardware(function, view)
+        interference.get_profile(request, view, policy)
+        node_speed.get_node_type_factors(function, view)
         yield function

@@ -31,7 +31,7 @@ def test_growth_that_only_the_last_size_shows_is_no_growth_that_is_known():
 
 
 def test_a_history_comes_in_parts_that_follow_each_other_with_ids_of_their_own():
-    first, second = histories.history(4_000, END, days=2, functions=10, nodes=3)
+    first, second = histories.generate_history(4_000, END, days=2, functions=10, nodes=3)
 
     assert pc.min(first["start"]).as_py() == END - timedelta(days=2)
     assert pc.min(second["start"]).as_py() == END - timedelta(days=1)

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from benchmarks.simulation import cluster
-from benchmarks.simulation.cluster import Setting
+from benchmarks.simulation.cluster import ScenarioConfig
 
-PLAIN = Setting(
+PLAIN = ScenarioConfig(
     functions=6, nodes=4, activations=4000, noisy=0, throttled=0, renewed=0, skew=0, ambiguous=0, capacity=50, hosts=0
 )
 
@@ -22,7 +22,7 @@ def quiet(world, slowdown):
 
 
 def test_alone_a_run_takes_its_work():
-    found = cluster.run(quiet(cluster.world(1, PLAIN), np.zeros((6, 6))))
+    found = cluster.run(quiet(cluster.draw_scenario(1, PLAIN), np.zeros((6, 6))))
     taken = (found.end - found.start) / found.work / np.where(found.cold, 1.08, 1.0)
     assert np.std(np.log(taken)) == pytest.approx(0.05, rel=0.1)  # the jitter of a run
     assert np.mean(np.log(taken)) == pytest.approx(0.0, abs=0.005)
@@ -31,7 +31,7 @@ def test_alone_a_run_takes_its_work():
 @pytest.mark.parametrize("multiplicative", [False, True])
 def test_progress_integrates_to_the_work(multiplicative):
     """Each run's progress, summed over the moments between events by its own neighbours, is its work."""
-    world = cluster.world(2, replace(PLAIN, activations=600, capacity=4, multiplicative=multiplicative))
+    world = cluster.draw_scenario(2, replace(PLAIN, activations=600, capacity=4, multiplicative=multiplicative))
     slowdown = np.random.default_rng(2).uniform(0, 0.6, (6, 6))
     found = cluster.run(quiet(world, slowdown))
     moments = np.unique(np.concatenate([found.start, found.end]))
@@ -51,11 +51,11 @@ def test_progress_integrates_to_the_work(multiplicative):
 
 
 def test_no_node_runs_more_than_its_capacity():
-    found = cluster.run(cluster.world(3, Setting(activations=5000, capacity=4, busy=3.0)))
+    found = cluster.run(cluster.draw_scenario(3, ScenarioConfig(activations=5000, capacity=4, busy=3.0)))
     assert (found.wait > 0).mean() > 0.1
     shift = np.round(found.start - found.wait, 9)
     assert np.isfinite(shift).all()
-    exact = cluster.run(cluster.world(3, Setting(activations=5000, capacity=4, busy=3.0, skew=0.0)))
+    exact = cluster.run(cluster.draw_scenario(3, ScenarioConfig(activations=5000, capacity=4, busy=3.0, skew=0.0)))
     for node in range(8):
         own = exact.true_node == node
         times = np.concatenate([exact.end[own], exact.start[own]])
@@ -66,7 +66,7 @@ def test_no_node_runs_more_than_its_capacity():
 
 def test_least_loaded_counts_the_runs_that_wait():
     """Each run went to a node with the fewest runs at its arrival, running or waiting, counted one by one."""
-    found = cluster.run(cluster.world(6, replace(PLAIN, activations=800, nodes=3, capacity=2)))
+    found = cluster.run(cluster.draw_scenario(6, replace(PLAIN, activations=800, nodes=3, capacity=2)))
     assert (found.wait > 0).mean() > 0.1
     arrival = found.start - found.wait
     order = np.argsort(arrival, kind="stable")
@@ -78,14 +78,14 @@ def test_least_loaded_counts_the_runs_that_wait():
 
 
 def test_advice_that_is_true_keeps_clashing_functions_apart():
-    world = cluster.world(4, Setting(activations=6000, hosts=0))
+    world = cluster.draw_scenario(4, ScenarioConfig(activations=6000, hosts=0))
 
     def suffered(records):
         return np.mean(np.log((records.end - records.start - records.initialisation) / records.work))
 
-    assert suffered(cluster.run(cluster.advised(world))) < 0.8 * suffered(cluster.run(world))
+    assert suffered(cluster.run(cluster.with_advised_placement(world))) < 0.8 * suffered(cluster.run(world))
 
 
 def test_the_same_seed_gives_the_same_cluster():
-    one, two = (cluster.run(cluster.world(5, Setting(activations=2000))) for _ in range(2))
+    one, two = (cluster.run(cluster.draw_scenario(5, ScenarioConfig(activations=2000))) for _ in range(2))
     np.testing.assert_array_equal(one.end, two.end)

@@ -14,8 +14,8 @@ import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
 from jobs.demo.run import pod
-from tests.support.browser import ZONE, Seen, needs_chromium, visiting
-from tests.support.served_demo import PATIENCE, Demo
+from tests.support.browser import TIME_ZONE, BrowserTab, needs_chromium, open_tab
+from tests.support.served_demo import DEMO_TIMEOUT_S, Demo
 from tests.support.service import wait_until
 
 pytestmark = needs_chromium
@@ -26,19 +26,19 @@ WIDE = {"viewport": {"width": 1280, "height": 900}}
 
 
 @pytest.fixture(scope="module")
-def seen(demo: Demo, chromium: Browser) -> Iterator[Seen]:
+def seen(demo: Demo, chromium: Browser) -> Iterator[BrowserTab]:
     """The page, once it shows everything."""
     # What was published last has to be taken up, and decisions are written a little later.
-    wait_until(lambda: httpx.get(f"{demo.url}/v1/regions").json()["total"] == 2, PATIENCE)
-    with visiting(chromium, demo.url, **WIDE) as seen:
+    wait_until(lambda: httpx.get(f"{demo.url}/v1/regions").json()["total"] == 2, DEMO_TIMEOUT_S)
+    with open_tab(chromium, demo.url, **WIDE) as seen:
         filled(seen.page)
         yield seen
         refused = "the server responded with a status of 400"  # bad pods are posted below
-        assert [each for each in seen.wrong if refused not in each] == []
+        assert [each for each in seen.errors if refused not in each] == []
 
 
 @pytest.fixture
-def page(seen: Seen) -> Page:
+def page(seen: BrowserTab) -> Page:
     return seen.page
 
 
@@ -53,14 +53,14 @@ def rows(demo: Demo, query: str, *given: Any) -> list[tuple[Any, ...]]:
 
 
 def local(at: datetime) -> str:
-    return at.astimezone(ZoneInfo(ZONE)).strftime("%Y-%m-%d %H:%M:%S")
+    return at.astimezone(ZoneInfo(TIME_ZONE)).strftime("%Y-%m-%d %H:%M:%S")
 
 
 def test_the_demo_says_where_the_page_is(demo: Demo) -> None:
-    assert "The page: / on the port that is logged" in demo.said
+    assert "The page: / on the port that is logged" in demo.output
 
 
-def test_health_tells_each_source_as_its_last_run_went(demo: Demo, seen: Seen) -> None:
+def test_health_tells_each_source_as_its_last_run_went(demo: Demo, seen: BrowserTab) -> None:
     shown = {row[0]: row for row in seen.texts("#sources tr")}
     last = rows(
         demo, 'SELECT source, arg_max(outcome, started), max(finished), sum("rows") FROM runs GROUP BY source'
@@ -81,10 +81,10 @@ def test_times_tell_utc_when_they_are_pointed_at(demo: Demo, page: Page) -> None
     [[at]] = rows(demo, "SELECT max(finished) FROM runs WHERE source = 'nodes'")
     time = page.locator("#sources tr", has_text="nodes").locator("time").nth(2)
     assert time.get_attribute("title") == f"{at.astimezone(ZoneInfo('UTC')):%Y-%m-%d %H:%M:%S} UTC"
-    assert ZONE in page.inner_text("#zone")
+    assert TIME_ZONE in page.inner_text("#zone")
 
 
-def test_nodes_tell_their_load_and_the_functions_that_have_pods_there(demo: Demo, seen: Seen) -> None:
+def test_nodes_tell_their_load_and_the_functions_that_have_pods_there(demo: Demo, seen: BrowserTab) -> None:
     shown = {row[0]: row for row in seen.texts("#node-rows tr")}
     nodes = rows(demo, "SELECT node, cpu_cores, memory_bytes FROM node_specs WHERE valid_to IS NULL")
     assert set(shown) == {node for node, *_ in nodes}
@@ -139,7 +139,7 @@ def figure(percents: float) -> str:
     return str(Decimal(percents).quantize(exact, ROUND_HALF_UP)).removesuffix(".0")
 
 
-def test_every_cell_of_the_heat_map_is_a_pair_of_the_model(demo: Demo, seen: Seen) -> None:
+def test_every_cell_of_the_heat_map_is_a_pair_of_the_model(demo: Demo, seen: BrowserTab) -> None:
     pairs = rows(demo, "SELECT victim, aggressor, status, slowdown FROM pairs JOIN models USING (cluster, model)"
                        " WHERE promoted")  # fmt: skip
     best: dict[str, float] = {}
@@ -193,7 +193,7 @@ def test_a_click_on_a_pair_shows_its_evidence(demo: Demo, page: Page) -> None:
     expect(page.get_by_role("button", name=f"{victim} beside {aggressor}:")).to_be_focused()
 
 
-def test_decisions_are_those_of_the_history_the_newest_first(demo: Demo, page: Page, seen: Seen) -> None:
+def test_decisions_are_those_of_the_history_the_newest_first(demo: Demo, page: Page, seen: BrowserTab) -> None:
     while page.locator("#decisions-more").is_visible():
         page.click("#decisions-more")
     shown = seen.texts("#decision-rows tr:not(.details)")
@@ -223,7 +223,7 @@ def test_decisions_are_those_of_the_history_the_newest_first(demo: Demo, page: P
     expect(page.locator("#decision-rows tr:not(.details)")).to_have_count(len(shown))
 
 
-def test_regions_tell_their_state_with_drains_and_resets(seen: Seen) -> None:
+def test_regions_tell_their_state_with_drains_and_resets(seen: BrowserTab) -> None:
     """Of what `served_demo` puts in; its moments are 8:00 of 5 January 2026, UTC."""
     expect(seen.page.locator("#regions-count")).to_have_text("2 regions.")
     at = local(datetime(2026, 1, 5, 8, tzinfo=UTC))
@@ -237,7 +237,7 @@ def test_regions_tell_their_state_with_drains_and_resets(seen: Seen) -> None:
     expect(seen.page.get_by_role("heading", name="Consistent regions")).to_be_in_viewport()
 
 
-def test_every_column_of_the_regions_is_seen_at_an_ordinary_width(seen: Seen) -> None:
+def test_every_column_of_the_regions_is_seen_at_an_ordinary_width(seen: BrowserTab) -> None:
     page = seen.page
     page.set_viewport_size({"width": 1200, "height": 700})
     expect(page.locator("#region-rows tr")).to_have_count(2)
@@ -319,8 +319,8 @@ def test_a_bad_pod_is_one_sentence_beside_the_box(page: Page, text: str, said: s
     expect(page.locator("#answer")).to_be_empty()
 
 
-def test_everything_can_be_reached_and_done_by_the_keyboard(demo: Demo, seen: Seen, chromium: Browser) -> None:
-    with visiting(chromium, demo.url, **WIDE) as fresh:
+def test_everything_can_be_reached_and_done_by_the_keyboard(demo: Demo, seen: BrowserTab, chromium: Browser) -> None:
+    with open_tab(chromium, demo.url, **WIDE) as fresh:
         page = fresh.page
         filled(page)
         page.keyboard.press("Tab")
@@ -352,7 +352,7 @@ def test_everything_can_be_reached_and_done_by_the_keyboard(demo: Demo, seen: Se
 
 
 def test_it_is_accessible_asks_nobody_else_and_fits_a_narrow_screen(demo: Demo, chromium: Browser) -> None:
-    with visiting(chromium, demo.url, color_scheme="light", reduced_motion="reduce", **WIDE) as fresh:
+    with open_tab(chromium, demo.url, color_scheme="light", reduced_motion="reduce", **WIDE) as fresh:
         page = fresh.page
         filled(page)
         page.locator("#map tbody button").first.click()
@@ -371,9 +371,9 @@ def test_it_is_accessible_asks_nobody_else_and_fits_a_narrow_screen(demo: Demo, 
         page.set_viewport_size({"width": 360, "height": 740})
         assert page.evaluate("document.documentElement.scrollWidth") == 360
         assert page.evaluate("getComputedStyle(document.documentElement).scrollBehavior") == "auto"
-        assert fresh.asked
-        assert fresh.elsewhere == []
-        assert fresh.wrong == []
+        assert fresh.requests
+        assert fresh.external_requests == []
+        assert fresh.errors == []
 
 
 def brightness(page: Page) -> int:

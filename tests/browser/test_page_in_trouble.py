@@ -11,9 +11,9 @@ import pytest
 from playwright.sync_api import Browser, Page, Route, expect
 
 from jobs.server.auth import Token
-from pipeline.errors import BadInput, Temporary
-from tests.support.browser import PATIENCE, Seen, needs_chromium, visiting
-from tests.support.service import AT, Fakes, running
+from pipeline.errors import BadInput, TemporaryError
+from tests.support.browser import TIMEOUT_MS, BrowserTab, needs_chromium, open_tab
+from tests.support.service import AT, FakeBackend, serve_parts
 from tests.support.snapshots import snapshot
 
 pytestmark = needs_chromium
@@ -55,7 +55,7 @@ def told(*, explained: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def test_names_that_are_markup_are_shown_as_they_are_and_never_run(chromium: Browser) -> None:
-    fakes = Fakes(snapshot(AT, {
+    fakes = FakeBackend(snapshot(AT, {
         "nodes": [node(HOSTILE)], "placements": [placed(HOSTILE, HOSTILE)], "pairs": [pair(HOSTILE, HOSTILE)],
         "health": [health(HOSTILE, HOSTILE)],
     }))  # fmt: skip
@@ -79,7 +79,7 @@ def test_names_that_are_markup_are_shown_as_they_are_and_never_run(chromium: Bro
         recommend=lambda request: answer,
         explain=lambda *_: [explained],
     )
-    with running(parts) as url, visiting(chromium, url) as seen:
+    with serve_parts(parts) as url, open_tab(chromium, url) as seen:
         page = seen.page
         page.locator("#map button").first.click()
         expect(page.locator("#evidence .meaning")).to_have_text(f"{HOSTILE}.")
@@ -92,17 +92,17 @@ def test_names_that_are_markup_are_shown_as_they_are_and_never_run(chromium: Bro
         assert page.locator("#sources th").inner_text() == HOSTILE
         assert page.evaluate("window.taken") is None
         assert page.locator("body img, body script").count() == 0
-        assert (seen.wrong, seen.elsewhere) == ([], [])
+        assert (seen.errors, seen.external_requests) == ([], [])
 
 
 @pytest.fixture
-def guarded(chromium: Browser) -> Iterator[Seen]:
-    fakes = Fakes(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
-    with running(fakes.parts(Token(TOKEN, None))) as url, visiting(chromium, url) as seen:
+def guarded(chromium: Browser) -> Iterator[BrowserTab]:
+    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
+    with serve_parts(fakes.parts(Token(TOKEN, None))) as url, open_tab(chromium, url) as seen:
         yield seen
 
 
-def test_the_page_asks_for_the_token_and_keeps_it_in_the_tab_alone(guarded: Seen) -> None:
+def test_the_page_asks_for_the_token_and_keeps_it_in_the_tab_alone(guarded: BrowserTab) -> None:
     page = guarded.page
     expect(page.locator("#sign-in")).to_be_visible()
     expect(page.locator("#token")).to_be_focused()
@@ -116,7 +116,7 @@ def test_the_page_asks_for_the_token_and_keeps_it_in_the_tab_alone(guarded: Seen
     expect(page.locator("#sign-in")).to_be_hidden()
     expect(page.locator("#problem")).to_be_hidden()
     assert page.input_value("#token") == ""
-    assert not any(TOKEN in url for url in [page.url, *guarded.asked])
+    assert not any(TOKEN in url for url in [page.url, *guarded.requests])
     assert page.evaluate("[localStorage.length, document.cookie, sessionStorage.length]") == [0, "", 1]
     page.reload()
     expect(page.locator("#node-rows th")).to_have_text("n1")
@@ -127,9 +127,9 @@ def test_the_page_asks_for_the_token_and_keeps_it_in_the_tab_alone(guarded: Seen
 
 
 def test_a_service_that_is_gone_is_said_and_what_was_known_stays(chromium: Browser) -> None:
-    fakes = Fakes(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
-    with running(fakes.parts()) as url:
-        visit = visiting(chromium, url)
+    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
+    with serve_parts(fakes.parts()) as url:
+        visit = open_tab(chromium, url)
         seen = visit.__enter__()
         expect(seen.page.locator("#map td button")).to_have_count(1)
     try:
@@ -144,19 +144,19 @@ def test_a_service_that_is_gone_is_said_and_what_was_known_stays(chromium: Brows
 
 
 def test_failures_of_single_parts_are_sentences(chromium: Browser) -> None:
-    fakes = Fakes(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("b", "a")]}))
+    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("b", "a")]}))
 
     def explain(known: object, victim: str, *_: object) -> list[Any]:
         if victim == "a":
-            raise Temporary("store", "busy", "colocation.duckdb: in use by another process")
+            raise TemporaryError("store", "busy", "colocation.duckdb: in use by another process")
         raise BadInput("function 'b': no such function")
 
     def broken(filters: object, limit: int) -> list[dict[str, object]]:
         raise RuntimeError("secret")
 
     with (
-        running(replace(fakes.parts(), explain=explain, history=broken)) as url,
-        visiting(chromium, url) as seen,
+        serve_parts(replace(fakes.parts(), explain=explain, history=broken)) as url,
+        open_tab(chromium, url) as seen,
     ):
         page = seen.page
         expect(page.locator("#problem")).to_have_text("an internal error was logged.")
@@ -176,7 +176,7 @@ def test_a_large_cluster_is_shown_in_part_and_searched(chromium: Browser) -> Non
         "pairs": [pair(victim, aggressor, (row + column) / 100) for row, victim in enumerate(names)
                   for column, aggressor in enumerate(names)],
     })  # fmt: skip
-    with running(Fakes(known).parts()) as url, visiting(chromium, url) as seen:
+    with serve_parts(FakeBackend(known).parts()) as url, open_tab(chromium, url) as seen:
         page = seen.page
         expect(page.locator("#nodes-count")).to_have_text("The 50 busiest of 300 nodes.")
         assert page.locator("#node-rows th").first.inner_text() == "node-299"
@@ -197,15 +197,15 @@ def test_a_large_cluster_is_shown_in_part_and_searched(chromium: Browser) -> Non
         expect(page.locator("#node-rows tr")).to_have_count(1)
         page.fill("#nodes-search", "nowhere")
         expect(page.locator("#nodes-count")).to_have_text("0 nodes that match “nowhere”, the busiest first.")
-        assert seen.wrong == []
+        assert seen.errors == []
 
 
 def test_of_several_clusters_one_is_looked_at(chromium: Browser) -> None:
     rows = {"nodes": [node("east-1", "east"), node("west-1", "west")],
             "pairs": [pair("a", "b", cluster="east"), pair("x", "y", cluster="west")]}  # fmt: skip
     with (
-        running(Fakes(snapshot(AT, rows, clusters=("east", "west"))).parts()) as url,
-        visiting(chromium, url) as seen,
+        serve_parts(FakeBackend(snapshot(AT, rows, clusters=("east", "west"))).parts()) as url,
+        open_tab(chromium, url) as seen,
     ):
         page = seen.page
         expect(page.locator("#node-rows th")).to_have_text("east-1")
@@ -224,15 +224,15 @@ def test_of_several_clusters_one_is_looked_at(chromium: Browser) -> None:
 
 def waited(page: Page, waiting: list[Route]) -> None:
     """Wait until a request waits."""
-    until = time.monotonic() + PATIENCE / 1000
+    until = time.monotonic() + TIMEOUT_MS / 1000
     while not waiting:
         assert time.monotonic() < until
         page.wait_for_timeout(20)
 
 
 def test_an_answer_that_comes_late_does_not_undo_a_newer_one(chromium: Browser) -> None:
-    fakes = Fakes(snapshot(AT, {"nodes": [node("n1"), node("n2")]}))
-    with running(fakes.parts()) as url, visiting(chromium, url) as seen:
+    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1"), node("n2")]}))
+    with serve_parts(fakes.parts()) as url, open_tab(chromium, url) as seen:
         page, waiting = seen.page, list[Route]()
         page.uncheck("#repeat")
         expect(page.locator("#node-rows th")).to_have_count(2)
@@ -248,8 +248,8 @@ def test_an_answer_that_comes_late_does_not_undo_a_newer_one(chromium: Browser) 
 
 
 def test_what_is_refreshed_keeps_the_focus_on_the_same_pair(chromium: Browser) -> None:
-    fakes = Fakes(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("c", "d", 0.2)]}))
-    with running(fakes.parts()) as url, visiting(chromium, url) as seen:
+    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("c", "d", 0.2)]}))
+    with serve_parts(fakes.parts()) as url, open_tab(chromium, url) as seen:
         page = seen.page
         page.locator("#map button").first.focus()
         page.keyboard.press("Control+End")
@@ -263,8 +263,8 @@ def test_what_is_refreshed_keeps_the_focus_on_the_same_pair(chromium: Browser) -
 
 
 def test_it_refreshes_itself_as_long_as_it_is_let(chromium: Browser) -> None:
-    fakes = Fakes(snapshot(AT, {"nodes": [node("n1")]}))
-    with running(fakes.parts()) as url, visiting(chromium, url, clock=True) as seen:
+    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")]}))
+    with serve_parts(fakes.parts()) as url, open_tab(chromium, url, clock=True) as seen:
         page = seen.page
         name = page.locator("#node-rows th")
         expect(name).to_have_text("n1")
@@ -273,21 +273,21 @@ def test_it_refreshes_itself_as_long_as_it_is_let(chromium: Browser) -> None:
         expect(name).to_have_text("n2")
         page.uncheck("#repeat")
         fakes.snapshot = snapshot(AT, {"nodes": [node("n3")]}, version="v3")
-        before = sum("/v1/sources" in url for url in seen.asked)
+        before = sum("/v1/sources" in url for url in seen.requests)
         page.clock.fast_forward(60_000)
         page.click("#refresh")
         expect(name).to_have_text("n3")
-        assert sum("/v1/sources" in url for url in seen.asked) == before + 1
+        assert sum("/v1/sources" in url for url in seen.requests) == before + 1
 
 
 def test_a_service_that_does_not_answer_in_time_is_said(chromium: Browser) -> None:
-    fakes, answered = Fakes(snapshot(AT, {"nodes": [node("n1")]})), threading.Event()
+    fakes, answered = FakeBackend(snapshot(AT, {"nodes": [node("n1")]})), threading.Event()
 
     def stuck(filters: object, limit: int) -> list[dict[str, object]]:
-        answered.wait(PATIENCE / 1000)
+        answered.wait(TIMEOUT_MS / 1000)
         return []
 
-    with running(replace(fakes.parts(), history=stuck)) as url, visiting(chromium, url, clock=True) as seen:
+    with serve_parts(replace(fakes.parts(), history=stuck)) as url, open_tab(chromium, url, clock=True) as seen:
         try:
             expect(seen.page.locator("#node-rows th")).to_have_text("n1")
             seen.page.clock.fast_forward(30_000)
@@ -299,11 +299,11 @@ def test_a_service_that_does_not_answer_in_time_is_said(chromium: Browser) -> No
 
 
 def test_with_nothing_learned_the_page_says_so(chromium: Browser) -> None:
-    with running(Fakes().parts()) as url, visiting(chromium, url) as seen:
+    with serve_parts(FakeBackend().parts()) as url, open_tab(chromium, url) as seen:
         page = seen.page
         expect(page.locator("#pairs-count")).to_have_text("Nothing has been learned of any pair yet.")
         expect(page.locator("#nodes-count")).to_have_text("0 nodes, the busiest first.")
         expect(page.locator("#decisions-count")).to_have_text("0 decisions.")
         expect(page.locator("#snapshot")).to_contain_text("stale: only stated needs are advised")
         assert seen.violations() == []
-        assert seen.wrong == []
+        assert seen.errors == []

@@ -21,7 +21,7 @@ from tests.support import ports
 from tests.support.cluster import Cluster, wait_scheduler
 from tests.support.installed import NAME, SYSTEM, Installed
 from tests.support.renderers import kustomized
-from tests.support.webhook_cluster import Advised, serving
+from tests.support.webhook_cluster import WebhookCluster, serving
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 OVERLAY = str(Path(__file__).parent / "kubernetes-1.20")
@@ -150,7 +150,7 @@ def installation(
 
 
 @pytest.fixture
-def advised(cluster: Cluster, tmp_path: Path) -> Iterator[Advised]:
+def advised(cluster: Cluster, tmp_path: Path) -> Iterator[WebhookCluster]:
     """A service that is asked about the pods of this test."""
     with serving(cluster, tmp_path) as made:
         yield made

@@ -8,13 +8,13 @@ from typing import Any
 import httpx
 import pytest
 
-from jobs.certificates.secrets import Keeper, Objects
+from jobs.certificates.secrets import CertificateConfig, CertificateController
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.cluster.conftest import Running
 from tests.support import installed
 from tests.support.cluster import Cluster, wait_for
 from tests.support.installed import KEEPER, NAME, PATHS, WEBHOOK, Installed
-from tests.support.serving import PATIENCE, Serving
+from tests.support.serving import TIMEOUT_S, SupervisorProcess
 
 pytestmark = pytest.mark.cluster
 PODS = "/api/v1/namespaces/default/pods"
@@ -47,7 +47,7 @@ def _write(made: Installed, account: str, method: str, path: str, body: object =
     return status
 
 
-def _decided(client: httpx.Client, served: Serving) -> list[str]:
+def _decided(client: httpx.Client, served: SupervisorProcess) -> list[str]:
     answer = client.get(f"{served.url}/v1/decisions")
     assert answer.status_code == 200, answer.text
     return [row["pod"] for row in answer.json()["items"]]
@@ -71,15 +71,15 @@ def test_writer_and_replica_do_all_they_do_with_their_own_rights_and_nothing_is_
         with made.client() as client, made.served("Deployment", WEBHOOK, COLOCATE_REPLICA__WRITER=url) as replica:
             made.reached(replica)
             for served in (writer, replica):
-                wait_for(lambda served=served: _ready(client, served).get("live", False), PATIENCE)
+                wait_for(lambda served=served: _ready(client, served).get("live", False), TIMEOUT_S)
             for task in ("nodes", "workflows", "placements", "learn"):
                 wait_for(
                     lambda task=task: writer.metric(
                         "colocation_job_runs_total", client=client, task=task, outcome="ok"
-                    ) is not None, PATIENCE,
+                    ) is not None, TIMEOUT_S,
                 )  # fmt: skip
             wait_for(
-                lambda: _ready(client, replica)["snapshot"] == _ready(client, writer)["snapshot"] != "", PATIENCE
+                lambda: _ready(client, replica)["snapshot"] == _ready(client, writer)["snapshot"] != "", TIMEOUT_S
             )
             assert node in {row["node"] for row in client.get(f"{replica.url}/v1/nodes").json()["items"]}
 
@@ -91,9 +91,9 @@ def test_writer_and_replica_do_all_they_do_with_their_own_rights_and_nothing_is_
             pods = [
                 made.cluster.pod(f"asked-{number}", labels={"deployed": made.cluster.prefix}) for number in range(3)
             ]
-            wait_for(lambda: set(pods) & set(_decided(client, replica)) != set(), PATIENCE)
+            wait_for(lambda: set(pods) & set(_decided(client, replica)) != set(), TIMEOUT_S)
             seen = set(_decided(client, replica))
-            wait_for(lambda: seen <= set(_decided(client, writer)), PATIENCE)
+            wait_for(lambda: seen <= set(_decided(client, writer)), TIMEOUT_S)
             for served in (writer, replica):
                 watched = served.metric("colocation_watch_staleness_seconds", client=client, resource="services")
                 assert watched is not None
@@ -115,7 +115,9 @@ def test_certificates_are_renewed_in_time_and_what_is_trusted_is_told_first(inst
 
     def look(days: float) -> dict[str, bytes]:
         at = datetime.now(UTC) + timedelta(days=days)
-        Keeper(client, Objects("colocation-system", [*hosts, "localhost"], NAME), lambda: at).turn()
+        CertificateController(
+            client, CertificateConfig("colocation-system", [*hosts, "localhost"], NAME), lambda: at
+        ).reconcile()
         tls = made.secret("colocation-advisor-tls")
         _, webhook = made.cluster.call("GET", f"{PATHS['MutatingWebhookConfiguration']}/{NAME}")
         if webhook.get("webhooks"):
@@ -133,7 +135,7 @@ def test_certificates_are_renewed_in_time_and_what_is_trusted_is_told_first(inst
     assert {"ca.crt", "tls.crt", "tls.key"} == set(promoted)
 
 
-def _ready(client: httpx.Client, served: Serving) -> dict[str, Any]:
+def _ready(client: httpx.Client, served: SupervisorProcess) -> dict[str, Any]:
     try:
         answer = client.get(f"{served.url}/readyz")
     except httpx.TransportError:
@@ -141,7 +143,7 @@ def _ready(client: httpx.Client, served: Serving) -> dict[str, Any]:
     return answer.json() if answer.status_code == 200 else {}
 
 
-def _version(client: httpx.Client, served: Serving) -> str:
+def _version(client: httpx.Client, served: SupervisorProcess) -> str:
     return str(_ready(client, served).get("snapshot", ""))
 
 

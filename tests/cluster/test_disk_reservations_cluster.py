@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from rules.disks.dedication import PROVISIONAL
-from rules.disks.taints import TAINT, encoded
+from rules.disks.taints import TAINT, encode_taint
 from tests.cluster.test_disks_cluster import Disks, disks
 from tests.support.cluster import MERGE, NODES, PODS, wait_for
 from tests.support.disk_cluster import CAPACITIES, CLAIMS, GROUP, RESERVATIONS
@@ -76,7 +76,7 @@ def test_a_disk_is_dedicated_reserved_used_and_released(disks: Disks) -> None:
                "metadata": {"name": f"{disks.cluster.prefix}-manual", "labels": {TAINT: "db-pool"}},
                "spec": {"NodeId": "elsewhere", "Location": "m", "storageClass": "HDDLVG", "Size": 1}}  # fmt: skip
     disks.cluster.create(CAPACITIES, by_hand)
-    disks.provisioner.held = True
+    disks.provisioner.paused = True
     pod = disks.pod("shop", app="shop", DED="true", ATYPES="pod-label-preferred", ALABELS="app=rival:default")
     found = settled(disks, pod, "RESERVED")
     uids = {node: disks.cluster.call("GET", f"{NODES}/{node}")[1]["metadata"]["uid"] for node in disks.nodes}
@@ -87,13 +87,13 @@ def test_a_disk_is_dedicated_reserved_used_and_released(disks: Disks) -> None:
         "AffinityRequests": [{"AffinityRequest": [dedicated]}],
         "AntiaffinityRequests": [{"AntiaffinityRequest": [apart]}],
     }, "the patched schema keeps the rules"
-    provisional = (encoded(text), text, f"default-{pod}")
+    provisional = (encode_taint(text), text, f"default-{pod}")
     until_marked(disks, dict.fromkeys(disks.nodes, provisional))
 
-    disks.provisioner.held = False
+    disks.provisioner.paused = False
     where = bound(disks, pod)
     [other] = set(disks.nodes) - {where}
-    until_marked(disks, {where: (encoded(text), text, ""), other: FREE})
+    until_marked(disks, {where: (encode_taint(text), text, ""), other: FREE})
     stranger = disks.pod("stranger", app="stranger", gib=1)
     assert bound(disks, stranger) == other, "nobody else uses the dedicated disk"
 
@@ -126,7 +126,7 @@ def test_what_no_disk_holds_is_rejected_and_held_once_one_does(disks: Disks) -> 
 
 @SEQUENTIAL
 def test_groups_are_reserved_one_pod_after_the_other(disks: Disks) -> None:
-    disks.provisioner.held = True
+    disks.provisioner.paused = True
     first, second = disks.pod("first"), disks.pod("second")
     statuses: dict[str, str] = {}
 
@@ -138,25 +138,25 @@ def test_groups_are_reserved_one_pod_after_the_other(disks: Disks) -> None:
     wait_for(one_holds, 120)
     for _ in range(20):
         assert one_holds(), "the other waits as long as the first holds its class"
-    disks.provisioner.held = False
+    disks.provisioner.paused = False
     assert {bound(disks, first), bound(disks, second)} <= set(disks.nodes)
 
 
 @RESERVING
 def test_a_service_that_is_killed_in_the_midst_of_reservations_goes_on_where_it_was(disks: Disks) -> None:
     text = "app=shop:default"
-    disks.provisioner.held = True
+    disks.provisioner.paused = True
     pod = disks.pod("shop", app="shop", DED="true")
     wait_for(lambda: nudged(disks) and bool(spec(disks, pod)), 120)
     disks.kill(signal.SIGKILL)
     assert spec(disks, pod)["Status"] in ("REQUESTED", "RESERVED")
     disks.process = disks.start()
     settled(disks, pod, "RESERVED")
-    provisional = (encoded(text), text, f"default-{pod}")
+    provisional = (encode_taint(text), text, f"default-{pod}")
     until_marked(disks, dict.fromkeys(disks.nodes, provisional))
     disks.kill(signal.SIGKILL)
-    disks.provisioner.held = False
+    disks.provisioner.paused = False
     disks.process = disks.start()
     where = bound(disks, pod)
     [other] = set(disks.nodes) - {where}
-    until_marked(disks, {where: (encoded(text), text, ""), other: FREE})
+    until_marked(disks, {where: (encode_taint(text), text, ""), other: FREE})

@@ -20,12 +20,12 @@ from tests.support.disk_cluster import (
     PLURALS,
     RESERVATIONS,
     Provisioner,
-    allow_rules,
-    install,
+    enable_affinity_rules,
+    install_crds,
     scheduler,
 )
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
-from tests.support.processes import ended
+from tests.support.processes import terminating
 
 pytestmark = pytest.mark.cluster
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
@@ -90,9 +90,9 @@ def disks(running: Running, cluster: Cluster, tmp_path: Path, request: pytest.Fi
         pytest.skip("only the local cluster tool brings a scheduler that can be started again")
     options = getattr(request, "param", {})
     ignorable = bool(options.get("ignorable"))
-    install(cluster)
+    install_crds(cluster)
     if "settings" in options:
-        allow_rules(cluster)
+        enable_affinity_rules(cluster)
     for each in storage_classes():
         if each["metadata"]["name"] == "hddlvg":
             name = f"{cluster.prefix}-hddlvg"
@@ -122,7 +122,7 @@ def disks(running: Running, cluster: Cluster, tmp_path: Path, request: pytest.Fi
     name = f"disks-{cluster.prefix}"
     chosen = {node: f"d-{node}" for node in (small, large)}
     with (
-        ended(process),
+        terminating(process),
         scheduler(running.home, cluster.kubeconfig, name, f"{url}/extender", ports.free(), ignorable=ignorable),
         Provisioner(cluster, chosen) as provisioner,
     ):

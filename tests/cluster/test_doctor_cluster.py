@@ -8,7 +8,7 @@ import yaml
 
 from jobs.config import ClusterSettings, DiskSettings, HostsSettings, KubernetesSettings, RegionsSettings, Settings
 from jobs.doctor import kubernetes
-from jobs.doctor.checks import examine
+from jobs.doctor.checks import run_checks
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
@@ -24,9 +24,9 @@ def test_an_administrator_has_every_right_and_the_clocks_agree(
         hosts=HostsSettings(change_nodes=True),
         regions=RegionsSettings(manage=True, image="example"),
     )
-    found = {each.check: each for each in examine(settings, datetime.now(UTC)) if each.source == "kubernetes"}
+    found = {each.check: each for each in run_checks(settings, datetime.now(UTC)) if each.source == "kubernetes"}
     told = {check: each.verdict for check, each in found.items() if check.startswith("permissions")}
-    assert told == {f"permissions: {name}": "ok" for name in kubernetes.NEEDS}
+    assert told == {f"permissions: {name}": "ok" for name in kubernetes.FEATURE_PERMISSIONS}
     assert found["clock"].verdict == "ok"
 
 
@@ -45,7 +45,7 @@ def test_an_account_without_roles_is_told_each_right_that_it_lacks(
     file = tmp_path / "kubeconfig"
     file.write_text(yaml.safe_dump(given))
     settings = Settings(clusters=[ClusterSettings(name="c", kubernetes=KubernetesSettings(kubeconfig=file))])
-    found = {each.check: each for each in examine(settings, datetime.now(UTC))}
+    found = {each.check: each for each in run_checks(settings, datetime.now(UTC))}
     answering = found["permissions: answering"]
     kinds = ("namespaces", "nodes", "pods", "services", "workflows.wp5.physics-faas.eu")
     rights = [f"{verb} {kind}" for kind in kinds for verb in ("get", "list", "watch")]

@@ -23,13 +23,13 @@ from pipeline.errors import SourceError
 from tests.cluster.conftest import Running
 from tests.support import installed
 from tests.support.cluster import MERGE, NODES, PODS, wait_for
-from tests.support.disk_cluster import CAPACITIES, CLAIMS, CRDS, RESERVATIONS, allow_rules, install
+from tests.support.disk_cluster import CAPACITIES, CLAIMS, CRDS, RESERVATIONS, enable_affinity_rules, install_crds
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
 from tests.support.installed import NAME, WEBHOOK, Installed
 from tests.support.intents import label, meta
-from tests.support.region_operators import Served, simulated
-from tests.support.region_world import Job, free_ports, free_udp_port
-from tests.support.serving import PATIENCE, Serving
+from tests.support.region_jobs import JobFixture, free_ports, free_udp_port
+from tests.support.region_operators import ProcessOperator, simulated_pes
+from tests.support.serving import TIMEOUT_S, SupervisorProcess
 
 pytestmark = pytest.mark.cluster
 FEATURES = ("hosts", "disks", "disk-reservations", "regions", "region-operators")
@@ -37,16 +37,16 @@ POOLS = "/apis/streams.ibm.com/v1alpha1/namespaces/default/hostpools"
 CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
 REGIONS = Path(__file__).parents[2] / "deploy" / "regions"
 #: Where a served kind shows that it is there.
-KINDS = {"hostpools": POOLS, "streamscrs": resources.regions("default"), "streamscros": resources.operators("default"),
-         "streamspes": resources.elements("default"), "streamsjobs": resources.jobs("default")}  # fmt: skip
+KINDS = {"hostpools": POOLS, "streamscrs": resources.regions_path("default"), "streamscros": resources.operators_path("default"),
+         "streamspes": resources.pes_path("default"), "streamsjobs": resources.jobs_path("default")}  # fmt: skip
 
 
 @pytest.fixture(scope="module")
 def featured(installation: Installed) -> Installed:
     """All features, and the kinds that they are about; the kinds stay."""
     made = installation
-    install(made.cluster)
-    allow_rules(made.cluster)
+    install_crds(made.cluster)
+    enable_affinity_rules(made.cluster)
     for (kind, name), each in made.objects.items():
         if kind == "CustomResourceDefinition":
             status, answer = made.cluster.call("POST", CRDS, each)
@@ -87,7 +87,7 @@ def since(running: Running) -> int:
     return installed.length(running.audit)
 
 
-def alive(client: httpx.Client, served: Serving) -> bool:
+def alive(client: httpx.Client, served: SupervisorProcess) -> bool:
     try:
         answer = client.get(f"{served.url}/readyz")
     except httpx.TransportError:
@@ -96,11 +96,11 @@ def alive(client: httpx.Client, served: Serving) -> bool:
 
 
 @contextlib.contextmanager
-def writing(made: Installed, **more: str) -> Iterator[tuple[httpx.Client, Serving]]:
+def writing(made: Installed, **more: str) -> Iterator[tuple[httpx.Client, SupervisorProcess]]:
     """The writer, with its own rights, and a client that has the installation's token."""
     with made.served("StatefulSet", NAME, **more) as writer, made.client() as client:
         made.reached(writer)
-        wait_for(lambda: alive(client, writer), PATIENCE)
+        wait_for(lambda: alive(client, writer), TIMEOUT_S)
         yield client, writer
 
 
@@ -177,26 +177,32 @@ def operator(made: Installed, directory: Path) -> None:
     """A job's operator is made, changed (its Service as by another version of ours), and removed."""
     admin = KubernetesClient(kubeconfig=made.cluster.kubeconfig)
     regions = [{"regionIndex": 0, "pesInRegion": [0], "trigger": "periodic", "period": 5}]
-    job = Job(admin, f"job{uuid.uuid4().hex[:6]}", regions, directory)
-    deployment = f"{resources.deployments('default')}/{resources.operator_name(job.name)}"
-    service = f"{resources.services('default')}/{resources.service_name(job.name)}"
-    asked = f"{resources.operators('default')}/{resources.operator_name(job.name)}"
+    job = JobFixture(admin, f"job{uuid.uuid4().hex[:6]}", regions, directory)
+    deployment = f"{resources.deployments_path('default')}/{resources.operator_name(job.name)}"
+    service = f"{resources.services_path('default')}/{resources.service_name(job.name)}"
+    asked = f"{resources.operators_path('default')}/{resources.operator_name(job.name)}"
 
     def found(path: str) -> dict[str, Any]:
         status, answer = made.cluster.call("GET", path)
         return dict(answer) if status == 200 else {}
 
     job.apply()
-    wait_for(lambda: bool(found(deployment)) and bool(found(service)), PATIENCE)
+    wait_for(lambda: bool(found(deployment)) and bool(found(service)), TIMEOUT_S)
     for path in (deployment, service):
-        old = {"metadata": {"annotations": {manager.HASH: "of another version"}}}
+        old = {"metadata": {"annotations": {manager.HASH_ANNOTATION: "of another version"}}}
         assert made.cluster.call("PATCH", path, old, MERGE)[0] == 200
     assert made.cluster.call("PATCH", asked, {"spec": {"logLevel": "debug"}}, MERGE)[0] == 200
     for path in (deployment, service):
-        wait_for(lambda path=path: "another" not in found(path)["metadata"]["annotations"][manager.HASH], PATIENCE)
+        wait_for(
+            lambda path=path: "another" not in found(path)["metadata"]["annotations"][manager.HASH_ANNOTATION],
+            TIMEOUT_S,
+        )
     job.send("DELETE", asked)
-    wait_for(lambda: not found(deployment) and not found(service), PATIENCE)
-    for path in (f"{resources.regions('default')}/{job.name}-cr0", f"{resources.jobs('default')}/{job.name}"):
+    wait_for(lambda: not found(deployment) and not found(service), TIMEOUT_S)
+    for path in (
+        f"{resources.regions_path('default')}/{job.name}-cr0",
+        f"{resources.jobs_path('default')}/{job.name}",
+    ):
         job.send("DELETE", path)
 
 
@@ -232,7 +238,7 @@ def test_hardware_intents_reach_pods_without_a_right_to_write(
                 )
                 return bool(made.cluster.call("GET", f"{PODS}/{name}")[1]["spec"].get("nodeSelector"))
 
-            wait_for(wanted, PATIENCE)
+            wait_for(wanted, TIMEOUT_S)
     assert [each for each in did(running, since) if each[0] == WEBHOOK] == []
 
 
@@ -250,16 +256,18 @@ def test_an_operator_of_regions_needs_no_more_than_its_role_in_the_namespace_of_
         cluster.create(collections[each["kind"]], each)
     admin = KubernetesClient(kubeconfig=cluster.kubeconfig)
     regions = [{"regionIndex": 0, "pesInRegion": [0, 1], "trigger": "periodic", "period": 0.4, "drainTimeout": 60}]
-    job, port = Job(admin, f"job{uuid.uuid4().hex[:6]}", regions, tmp_path), free_udp_port()
+    job, port = JobFixture(admin, f"job{uuid.uuid4().hex[:6]}", regions, tmp_path), free_udp_port()
     account = "colocation-regions"
-    served = Served(featured.kubeconfig(account, "default"), job, port, free_ports(), tmp_path / "operator.log")
+    served = ProcessOperator(
+        featured.kubeconfig(account, "default"), job, port, free_ports(), tmp_path / "operator.log"
+    )
     try:
         job.apply()
-        with simulated(job, served, port, Manner(poll=0.5)):
-            job.wait(0, seconds=PATIENCE, state="STARTED")
-            wait_for(served.listens, PATIENCE)
+        with simulated_pes(job, served, port, Manner(poll=0.5)):
+            job.wait(0, seconds=TIMEOUT_S, state="STARTED")
+            wait_for(served.is_listening, TIMEOUT_S)
             job.run_pes()
-            wait_for(lambda: job.status(0).get("lastCompletedSeqID", 0) >= 2, PATIENCE)
+            wait_for(lambda: job.status(0).get("lastCompletedSeqID", 0) >= 2, TIMEOUT_S)
             assert job.has_started()
         assert served.stop() == 0
     finally:
@@ -270,9 +278,9 @@ def test_an_operator_of_regions_needs_no_more_than_its_role_in_the_namespace_of_
                 with contextlib.suppress(SourceError):
                     admin.send("DELETE", path)
         for path in (
-            f"{resources.regions('default')}/{job.name}-cr0",
-            f"{resources.operators('default')}/{resources.operator_name(job.name)}",
-            f"{resources.jobs('default')}/{job.name}",
+            f"{resources.regions_path('default')}/{job.name}-cr0",
+            f"{resources.operators_path('default')}/{resources.operator_name(job.name)}",
+            f"{resources.jobs_path('default')}/{job.name}",
         ):
             admin.send("DELETE", path)
     [role] = [each for each in given if each["kind"] == "Role"]
@@ -342,7 +350,7 @@ def test_who_submits_stream_jobs_needs_no_more_than_the_roles_that_are_named_for
         [pod] = pods(name)
         assert bool(cluster.call("GET", f"{NODES}/{node}")[1]["spec"].get("taints")) == bool(pooled)
         cluster.call("DELETE", f"{PODS}/{pod}?gracePeriodSeconds=0", {"gracePeriodSeconds": 0})
-        wait_for(lambda name=name: pods(name) == [], PATIENCE)
+        wait_for(lambda name=name: pods(name) == [], TIMEOUT_S)
         assert run("release", name) == 0
         assert not cluster.call("GET", f"{NODES}/{node}")[1]["spec"].get("taints")
         made = did(running, since)

@@ -5,12 +5,14 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import PODS, wait_for
-from tests.support.webhook_cluster import Advised
+from tests.support.webhook_cluster import WebhookCluster
 
 pytestmark = pytest.mark.cluster
 
 
-def test_pods_of_a_stored_job_get_their_constraints_at_admission_and_the_scheduler_obeys(advised: Advised) -> None:
+def test_pods_of_a_stored_job_get_their_constraints_at_admission_and_the_scheduler_obeys(
+    advised: WebhookCluster,
+) -> None:
     job = advised.cluster.prefix
     names = [advised.node(name) for name in "ac"]
     tagged = advised.node("b", **{"streams.ibm.com/hostpool": job})
@@ -23,7 +25,7 @@ def test_pods_of_a_stored_job_get_their_constraints_at_admission_and_the_schedul
     document = {
         "job": job,
         "hostPools": {"Tagged": f'createPool({{tags=["{job}"]}}, Sys.Shared)'},
-        "template": {"spec": advised.only()},
+        "template": {"spec": advised.node_selector()},
         "pes": [
             {"id": at, "operators": [{"name": f"Op{at}", "placement": each}]} for at, each in enumerate(placements)
         ],
@@ -38,14 +40,14 @@ def test_pods_of_a_stored_job_get_their_constraints_at_admission_and_the_schedul
 
     def taken_up() -> bool:
         probe: Any = {"metadata": {"name": f"{job}-probe", "labels": labels(0)}}
-        probe["spec"] = {**advised.only(), "containers": [{"name": "c", "image": "x"}]}
+        probe["spec"] = {**advised.node_selector(), "containers": [{"name": "c", "image": "x"}]}
         status, pod = advised.cluster.call("POST", f"{PODS}?dryRun=All", probe)
         assert status == 201, pod
         return any("hostexlocation" in key for key in pod["metadata"]["labels"])
 
     wait_for(taken_up)
     bound = [
-        advised.cluster.wait_bound(advised.cluster.pod(str(pe), advised.only(), labels=labels(pe)))
+        advised.cluster.wait_bound(advised.cluster.pod(str(pe), advised.node_selector(), labels=labels(pe)))
         for pe in range(len(placements))
     ]
     assert bound[0] == tagged

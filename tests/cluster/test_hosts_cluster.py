@@ -11,11 +11,11 @@ import pytest
 import yaml
 
 from featurestore.store import control
-from featurestore.store.control import Control
+from featurestore.store.control import ControlStore
 from jobs.cli import main
 from jobs.config import HostsSettings
 from jobs.hosts.api import HostConstraints, HostJobs
-from jobs.hosts.reconcile import reconcile
+from jobs.hosts.reconcile import reconcile_jobs
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.cluster import NODES, PODS, STRATEGIC, Cluster, wait_for
 
@@ -91,7 +91,7 @@ class Streams:
     def stored(self) -> list[control.Document]:
         if not self.store.exists():
             return []
-        return Control(self.store).read(lambda con: control.listed(con, "host-job"))
+        return ControlStore(self.store).read(lambda con: control.list_documents(con, "host-job"))
 
     def remove_pods(self) -> None:
         for pod in self.pods():
@@ -227,7 +227,8 @@ def test_what_the_server_refuses_leaves_nothing_behind(streams: Streams) -> None
     assert streams.pods() == []
     assert "taints" not in streams.get(f"{NODES}/{node}")["spec"]
     assert (
-        not streams.store.exists() or Control(streams.store).read(lambda con: control.listed(con, "host-job")) == []
+        not streams.store.exists()
+        or ControlStore(streams.store).read(lambda con: control.list_documents(con, "host-job")) == []
     )
 
 
@@ -239,7 +240,7 @@ def test_the_service_submits_and_releases_where_it_may_change_nodes(streams: Str
     document = yaml.safe_load(file.read_text())
     client = KubernetesClient(kubeconfig=streams.cluster.kubeconfig)
     for may in (False, True):
-        jobs = HostJobs(Control(streams.store), "c1", HostsSettings(change_nodes=may), lambda: client)
+        jobs = HostJobs(ControlStore(streams.store), "c1", HostsSettings(change_nodes=may), lambda: client)
         found = jobs.submit(document)
         assert isinstance(found, HostConstraints)
         assert [each["name"] for each in found.nodes] == nodes[:1]
@@ -291,10 +292,10 @@ def test_a_job_that_is_released_while_nodes_are_brought_back_stays_released(stre
     streams.create("host(Own)", hostPools=pools)
     streams.remove_pods()
     # one that sorts before it and is reconciled first
-    client, store = KubernetesClient(kubeconfig=streams.cluster.kubeconfig), Control(streams.store)
+    client, store = KubernetesClient(kubeconfig=streams.cluster.kubeconfig), ControlStore(streams.store)
     first = {"job": "a-first", "pes": []}
     assert isinstance(HostJobs(store, "c1", HostsSettings(), lambda: client).submit(first), HostConstraints)
-    steps = reconcile(client, store, "c1", datetime.now(UTC), timedelta(seconds=5))
+    steps = reconcile_jobs(client, store, "c1", datetime.now(UTC), timedelta(seconds=5))
     assert next(steps).job == "a-first"
     assert streams.run("release", streams.job)[0] == 0
     assert [(each.outcome, "meanwhile" in each.why) for each in steps] == [("failed", True)]

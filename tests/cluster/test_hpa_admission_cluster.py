@@ -7,12 +7,12 @@ import pytest
 
 from tests.support.cluster import PODS, wait_for
 from tests.support.intents import label, meta
-from tests.support.webhook_cluster import Advised
+from tests.support.webhook_cluster import WebhookCluster
 
 pytestmark = pytest.mark.cluster
 
 
-def test_a_stored_intent_reaches_the_pods_of_its_object_and_the_scheduler_obeys(advised: Advised) -> None:
+def test_a_stored_intent_reaches_the_pods_of_its_object_and_the_scheduler_obeys(advised: WebhookCluster) -> None:
     advised.node("plain")
     fast = advised.node("fast", speed="high")
     group = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups"
@@ -34,13 +34,13 @@ def test_a_stored_intent_reaches_the_pods_of_its_object_and_the_scheduler_obeys(
     def wanted() -> bool:
         """Whether the service has taken up the intents by now."""
         name = advised.cluster.pod(
-            f"web-{uuid.uuid4().hex[:6]}", advised.only(), labels=advised.labels, ownerReferences=references
+            f"web-{uuid.uuid4().hex[:6]}", advised.node_selector(), labels=advised.labels, ownerReferences=references
         )
         status, pod = advised.cluster.call("GET", f"{PODS}/{name}")
         assert status == 200
         if "speed" not in pod["spec"]["nodeSelector"]:
             return False
-        assert pod["spec"]["nodeSelector"] == {**advised.only()["nodeSelector"], "speed": "high"}
+        assert pod["spec"]["nodeSelector"] == {**advised.node_selector()["nodeSelector"], "speed": "high"}
         assert advised.cluster.wait_bound(name) == fast
         return True
 

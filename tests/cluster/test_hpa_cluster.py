@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from jobs.cli import main
-from jobs.hpa.files import nodes
-from rules.hpa.fleet import of_records
+from jobs.hpa.files import read_nodes
+from rules.hpa.fleet import fleet_from_records
 from rules.hpa.packing import YES
-from rules.hpa.placement import place
+from rules.hpa.placement import place_applications
 from tests.support.cluster import NODES, PODS, Cluster
 from tests.support.fleets import intents
 from tests.support.intents import allocatable, consumer, label, meta
@@ -102,11 +102,13 @@ class World:
 
     def able(self, specs: Specs) -> set[str]:
         """The nodes that alone would hold one replica, by placement over each node as a cluster of its own."""
-        listed, pods = nodes(self.seen())
+        listed, pods = read_nodes(self.seen())
         each_its_own = {node.name: ([node], [pod for pod in pods if pod.node == node.name]) for node in listed}
-        found = place(intents(consumer(*map(dict, specs), kind="StatefulSet")), of_records(each_its_own))
+        found = place_applications(
+            intents(consumer(*map(dict, specs), kind="StatefulSet")), fleet_from_records(each_its_own)
+        )
         [application] = found.applications
-        answers = application.scored.answers
+        answers = application.scored.verdicts
         return {name for name, answer in zip(found.fleet.clusters, answers, strict=True) if answer == YES}
 
 

@@ -13,8 +13,8 @@ import yaml
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.watch import Watcher
 from pipeline.collectors import nodes, placements, workflows
-from pipeline.errors import Permanent, Temporary
-from tests.support.cluster import Cluster, many, wait_for
+from pipeline.errors import PermanentError, TemporaryError
+from tests.support.cluster import Cluster, create_many, wait_for
 
 pytestmark = pytest.mark.cluster
 AT = datetime(2026, 3, 1, tzinfo=UTC)
@@ -25,12 +25,12 @@ def name(raw: msgspec.Raw) -> str:
 
 
 def test_all_pages_of_real_nodes(client: KubernetesClient, cluster: Cluster) -> None:
-    made = many(lambda i: cluster.node_with(f"n{i}", {"disktype": "ssd"}), 23)
+    made = create_many(lambda i: cluster.node_with(f"n{i}", {"disktype": "ssd"}), 23)
     listing = client.list("/api/v1/nodes", label_selector="disktype=ssd")
     assert sorted(name(item) for item in listing.items) == sorted(made)
     batch = nodes.collect(client.list, AT)
     assert batch.rows is not None
-    assert batch.refused == ()
+    assert batch.rejected == ()
     rows = {row["node"]: row for row in batch.rows.to_pylist() if row["node"] in made}
     assert set(rows) == set(made)
     assert all(row["ready"] and row["schedulable"] and row["cpu_cores"] == 8.0 for row in rows.values())
@@ -53,7 +53,7 @@ def test_a_bound_pod_is_a_placement(client: KubernetesClient, cluster: Cluster) 
 def test_a_cluster_without_the_workflow_kind_has_no_workflows(client: KubernetesClient) -> None:
     batch = workflows.collect(client.list, AT)
     assert batch.rows is not None
-    assert batch.refused == ()
+    assert batch.rejected == ()
 
 
 def test_a_watch_sees_changes_and_closing_ends_it(client: KubernetesClient, cluster: Cluster) -> None:
@@ -88,7 +88,7 @@ def test_a_version_that_is_too_old_is_gone(
 ) -> None:
     happening(cluster, "any")
     forget()
-    with pytest.raises(Temporary) as caught:
+    with pytest.raises(TemporaryError) as caught:
         list(client.watch(EVENTS, "1", seconds=5))
     assert caught.value.reason == "gone"
 
@@ -110,7 +110,7 @@ def test_the_loop_survives_a_forgotten_version(
         (held.discard if kind == "DELETED" else held.add)(name(item))
 
     watcher = Watcher(
-        client, EVENTS, on_replace=replace, on_event=event, on_error=errors.append, seconds=2, pauses=(0.05, 0.5)
+        client, EVENTS, on_replace=replace, on_event=event, on_error=errors.append, seconds=2, backoff=(0.05, 0.5)
     )
     thread = watcher.start()
     try:
@@ -135,7 +135,7 @@ def test_wrong_credentials_are_one_line(kubeconfig: Path, tmp_path: Path) -> Non
     config["users"][0]["user"] = {"token": "s3cret-wrong"}
     path = tmp_path / "config"
     path.write_text(json.dumps(config))
-    with pytest.raises(Permanent) as caught:
+    with pytest.raises(PermanentError) as caught:
         KubernetesClient(kubeconfig=path).list("/api/v1/nodes")
     assert caught.value.reason == "status_401"
     assert "s3cret" not in str(caught.value)

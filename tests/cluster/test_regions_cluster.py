@@ -17,16 +17,16 @@ import yaml
 from jobs.config import KubernetesSettings, RegionsSettings
 from jobs.demo.fake_pes import Manner
 from jobs.regions import resources
-from jobs.regions.client import rows
-from jobs.regions.manager import Managing
+from jobs.regions.client import list_regions
+from jobs.regions.manager import OperatorManager
 from jobs.regions.metrics import GAUGES
-from jobs.regions.resources import read
+from jobs.regions.resources import parse_region_resource
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import SourceError
 from rules.regions.events import Notification
 from rules.regions.model import RegionStatus, State
-from tests.support.region_operators import Served, simulated
-from tests.support.region_world import MERGE, Job, free_ports, free_udp_port, wait_for
+from tests.support.region_jobs import MERGE, JobFixture, free_ports, free_udp_port, wait_for
+from tests.support.region_operators import ProcessOperator, simulated_pes
 
 pytestmark = pytest.mark.cluster
 
@@ -107,16 +107,16 @@ def told(status: RegionStatus) -> Notification | None:
     return None
 
 
-def differences(job: Job, served: Served, index: int) -> list[str] | None:
+def differences(job: JobFixture, served: ProcessOperator, index: int) -> list[str] | None:
     """Where REST answers, boards, list and metrics differ from a region's resource; None if it changed meanwhile."""
     before = job.resource(index)
     metrics = served.metrics()
-    answers = {what: served.ask("GET", f"region/{index}/{what}") for what in READ}
-    boards = {pe: served.ask("GET", f"pe/{pe}/region/{index}") for pe in before["spec"]["pesInRegion"]}
-    [listed] = [row for row in rows(job.client, job.namespace, job.name) if row["region"] == index]
+    answers = {what: served.request("GET", f"region/{index}/{what}") for what in READ}
+    boards = {pe: served.request("GET", f"pe/{pe}/region/{index}") for pe in before["spec"]["pesInRegion"]}
+    [listed] = [row for row in list_regions(job.client, job.namespace, job.name) if row["region"] == index]
     if job.resource(index) != before:
         return None
-    status = read(json.dumps(before).encode()).region.status
+    status = parse_region_resource(json.dumps(before).encode()).region.status
     notification = told(status)
     found = [
         *((what, answers[what], (200, before[part].get(name))) for what, (part, name) in READ.items()),
@@ -129,7 +129,7 @@ def differences(job: Job, served: Served, index: int) -> list[str] | None:
     return [f"{what}: {one}, not {other}" for what, one, other in found if one != other]
 
 
-def agree(job: Job, served: Served, *states: str) -> None:
+def agree(job: JobFixture, served: ProcessOperator, *states: str) -> None:
     """Each region's resource, REST answers, boards, list and metrics say the same, in one of its moments.
 
     The operator acts right after the resource is written: what differs then agrees a moment later. *states* are
@@ -144,33 +144,33 @@ def agree(job: Job, served: Served, *states: str) -> None:
             assert job.status(index)["state"] == states[number]
 
 
-def drained_beyond(job: Job, index: int, seq: int) -> None:
+def drained_beyond(job: JobFixture, index: int, seq: int) -> None:
     """Wait until a later drain than *seq* is completed."""
     wait_for(lambda: job.status(index).get("lastCompletedSeqID", 0) > seq, 120, f"a drain after {seq}")
 
 
 @pytest.fixture
-def job(defined: None, client: KubernetesClient, tmp_path: Path) -> Iterator[Job]:
+def job(defined: None, client: KubernetesClient, tmp_path: Path) -> Iterator[JobFixture]:
     common = {"trigger": "periodic", "drainTimeout": 120, "period": 0.4}
     regions: list[dict[str, Any]] = [
         {"regionIndex": 0, "pesInRegion": [0, 1, 2], "resetTimeout": 120, **common},
         {"regionIndex": 1, "pesInRegion": [2, 3], "resetTimeout": 2, "maxConsecutiveResetAttempts": 2, **common},
     ]
-    made = Job(client, f"job{uuid.uuid4().hex[:6]}", regions, tmp_path)
+    made = JobFixture(client, f"job{uuid.uuid4().hex[:6]}", regions, tmp_path)
     yield made
     for pe in made.pes:
         for path in (f"{made.pod_path(pe)}?gracePeriodSeconds=0", made.element_path(pe)):
             with contextlib.suppress(SourceError):
                 client.send("DELETE", path)
     for path in (
-        *(f"{resources.regions('default')}/{made.name}-cr{index}" for index in (0, 1)),
-        f"{resources.operators('default')}/{resources.operator_name(made.name)}",
-        f"{resources.jobs('default')}/{made.name}",
+        *(f"{resources.regions_path('default')}/{made.name}-cr{index}" for index in (0, 1)),
+        f"{resources.operators_path('default')}/{resources.operator_name(made.name)}",
+        f"{resources.jobs_path('default')}/{made.name}",
     ):
         client.send("DELETE", path)
 
 
-def test_a_whole_life(kubeconfig: Path, job: Job, tmp_path: Path) -> None:
+def test_a_whole_life(kubeconfig: Path, job: JobFixture, tmp_path: Path) -> None:
     applied = colocate(kubeconfig, "regions", "apply", "-f", str(job.file), "-o", "json")
     assert applied.returncode == 0, applied.stderr
     assert [each["outcome"] for each in json.loads(applied.stdout)] == ["created"] * 4
@@ -183,13 +183,13 @@ def test_a_whole_life(kubeconfig: Path, job: Job, tmp_path: Path) -> None:
         refuses=lambda pe, told: refusing and pe == 3 and told.type == "triggerReset",
         holds=lambda region, seq: seq > allowed[region],
     )
-    served = Served(kubeconfig, job, port, free_ports(), tmp_path / "operator.log")
+    served = ProcessOperator(kubeconfig, job, port, free_ports(), tmp_path / "operator.log")
     try:
-        with simulated(job, served, port, manner) as (simulator, loop):
+        with simulated_pes(job, served, port, manner) as (simulator, loop):
             # the operator is there before the PEs
             for index in (0, 1):
                 job.wait(index, seconds=60, state="STARTED")
-            wait_for(served.listens, 60, "the operator's interfaces")
+            wait_for(served.is_listening, 60, "the operator's interfaces")
             agree(job, served, "STARTED", "STARTED")
             # start and ten drains: each is held until all is compared, and compared again when it is completed
             job.run_pes()
@@ -206,15 +206,15 @@ def test_a_whole_life(kubeconfig: Path, job: Job, tmp_path: Path) -> None:
                 assert job.status(index)["currentResetAttempt"] == 0
                 assert len(job.status(index)["recentDrains"]) == 10
             # a PE crashes, is launched again, and its regions are reset
-            loop.do(simulator.crash(2))
+            loop.run(simulator.crash(2))
             job.connect(2, "None")
             for index in (0, 1):
                 job.wait(index, state="UNHEALTHY", regionHealthy=False)
             agree(job, served, "UNHEALTHY", "UNHEALTHY")
-            assert served.ask("GET", "pe/0")[0] == 404
+            assert served.request("GET", "pe/0")[0] == 404
             allowed[0], allowed[1] = -1, EVER
             job.relaunch(2)
-            loop.do(simulator.start([2]))
+            loop.run(simulator.start([2]))
             job.connect(2, "Full")
             job.phase(2, "Running")
             job.wait(0, seconds=60, state="RESETTING", currentResetAttempt=1, cleanStart=False)
@@ -238,7 +238,7 @@ def test_a_whole_life(kubeconfig: Path, job: Job, tmp_path: Path) -> None:
             assert exhausted["currentMaxResetAttempts"] == 2
             failed = Notification("resetFailed", f"seqId={exhausted['lastCompletedSeqID']}")
             wait_for(lambda: simulator.pes[3].seen.get(1) == failed, what="resetFailed at the PE")
-            assert served.ask("GET", "pe/3/region/1") == (200, failed._asdict())
+            assert served.request("GET", "pe/3/region/1") == (200, failed._asdict())
             agree(job, served)
             # a forced reset
             refusing = False
@@ -284,12 +284,12 @@ def test_operators_come_and_go_with_their_resources(
     defined: None, kubeconfig: Path, client: KubernetesClient, tmp_path: Path
 ) -> None:
     regions = [{"regionIndex": 0, "pesInRegion": [0], "trigger": "periodic", "period": 5}]
-    job = Job(client, f"job{uuid.uuid4().hex[:6]}", regions, tmp_path)
+    job = JobFixture(client, f"job{uuid.uuid4().hex[:6]}", regions, tmp_path)
     settings = RegionsSettings(manage=True, image="registry.example/colocation-advisor:0.1")
-    managing = Managing("c1", KubernetesSettings(kubeconfig=kubeconfig), settings)
+    managing = OperatorManager("c1", KubernetesSettings(kubeconfig=kubeconfig), settings)
     made = (
-        f"{resources.deployments('default')}/{resources.operator_name(job.name)}",
-        f"{resources.services('default')}/{resources.service_name(job.name)}",
+        f"{resources.deployments_path('default')}/{resources.operator_name(job.name)}",
+        f"{resources.services_path('default')}/{resources.service_name(job.name)}",
     )
 
     def there() -> list[bool]:
@@ -309,7 +309,7 @@ def test_operators_come_and_go_with_their_resources(
         wait_for(lambda: there() == [True, True], what="the Deployment and the Service")
         deployment, service = (json.loads(client.get(path)) for path in made)
         assert service["spec"]["clusterIP"] == "None"
-        path = f"{resources.operators('default')}/{resources.operator_name(job.name)}"
+        path = f"{resources.operators_path('default')}/{resources.operator_name(job.name)}"
         job.send("PATCH", path, {"spec": {"logLevel": "debug"}}, MERGE)
 
         def generation() -> int:
@@ -322,7 +322,10 @@ def test_operators_come_and_go_with_their_resources(
         wait_for(lambda: there() == [False, False], what="their removal")
     finally:
         managing.close()
-        for path in (f"{resources.regions('default')}/{job.name}-cr0", f"{resources.jobs('default')}/{job.name}"):
+        for path in (
+            f"{resources.regions_path('default')}/{job.name}-cr0",
+            f"{resources.jobs_path('default')}/{job.name}",
+        ):
             client.send("DELETE", path)
 
 
@@ -341,4 +344,4 @@ def test_what_the_schemas_forbid_is_refused(defined: None, client: KubernetesCli
             "spec": {**spec, **change},
         }
         with pytest.raises(SourceError, match="status 422"):
-            client.send("POST", resources.regions("default"), json.dumps(body).encode())
+            client.send("POST", resources.regions_path("default"), json.dumps(body).encode())

@@ -9,8 +9,8 @@ import pytest
 from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
-from jobs.supervisor.status_writer import Board
-from jobs.supervisor.watches import Watches
+from jobs.supervisor.status_writer import StatusWriter
+from jobs.supervisor.watches import HistoryWatches
 from tests.support.cluster import PODS, Cluster, wait_for
 
 pytestmark = pytest.mark.cluster
@@ -27,14 +27,14 @@ def test_a_short_life_and_a_changed_node_are_in_the_history_of_a_supervisor(
     ever = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
 
     def life(pod: str) -> dict[str, Any]:
-        rows = store.read(lambda con: queries.placements(con, "c1", *ever)).to_pylist()
+        rows = store.read(lambda con: queries.read_placements(con, "c1", *ever)).to_pylist()
         return next((row for row in rows if row["pod"] == pod), {})
 
     def specs(node: str) -> list[tuple[bool, bool]]:
         query = "SELECT ready, valid_to IS NULL FROM node_specs WHERE node = ? ORDER BY valid_from"
         return store.read(lambda con: con.execute(query, [node]).fetchall())
 
-    watches = Watches(settings, Board(tmp_path / "status.json", ()), every=0.1)
+    watches = HistoryWatches(settings, StatusWriter(tmp_path / "status.json", ()), interval=0.1)
     watches.start()
     try:
         node = cluster.node("watched")

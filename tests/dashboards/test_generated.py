@@ -68,7 +68,9 @@ def test_it_asks_for_metrics_of_the_reference_alone(name: str) -> None:
 
 def test_a_metric_that_is_renamed_in_the_code_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
     [heat_map] = [panel for panel in panels(BUILT["interference.json"]) if panel["title"] == "Victim by aggressor"]
-    monkeypatch.setattr(model, "_VALUES", tuple((column, f"{name}s", text) for column, name, text in model._VALUES))
+    monkeypatch.setattr(
+        model, "_PAIR_GAUGES", tuple((column, f"{name}s", text) for column, name, text in model._PAIR_GAUGES)
+    )
     assert unknown("interference")[heat_map["targets"][0]["expr"]] == {"colocation_pair_slowdown_ratio"}
 
 

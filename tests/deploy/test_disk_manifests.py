@@ -6,8 +6,8 @@ import jsonpatch
 import pytest
 import yaml
 
-from rules.disks.annotations import parse
-from rules.disks.reservations import written
+from rules.disks.annotations import parse_affinities
+from rules.disks.reservations import encode_affinity_rules
 from tests.support.disks import ANNOTATIONS
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "disks"
@@ -40,7 +40,7 @@ def checked(schema, value, at="AffinityRules"):
 def test_the_schema_holds_every_rule_that_is_written(left_out):
     gone = {*left_out, *(("ALABELS",) if left_out == ("ATYPES",) else ())}
     given = {ANNOTATIONS[name]: value for name, value in EVERYTHING.items() if name not in gone}
-    checked(PATCH[0]["value"], written(parse(given, "default")))
+    checked(PATCH[0]["value"], encode_affinity_rules(parse_affinities(given, "default")))
 
 
 def test_the_patch_adds_to_the_schema_of_the_driver():

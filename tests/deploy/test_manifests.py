@@ -20,13 +20,13 @@ from deploy.traffic import OF_REPLICAS, monitors, webhook
 from jobs.config import Settings
 from jobs.metrics import pipeline
 from jobs.metrics import webhook as metrics_webhook
-from jobs.metrics.counters import Tally
+from jobs.metrics.counters import ServerCounters
 from jobs.runtime.status import WriterStatus
-from pipeline.objects import workflow_texts
+from pipeline.objects import parse_workflow_yaml
 from rules.recommend import recommend
 from rules.view.policy import Policy
-from rules.view.view import prepare
-from tests.support.worlds import NOW, World, node
+from rules.view.view import load_view
+from tests.support.scenarios import NOW, Scenario, node
 from tools.docgen import metrics
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
@@ -66,7 +66,7 @@ def test_every_sample_of_a_workflow_is_one_by_its_definition_and_is_read(name: s
         definition["spec"]["names"]["kind"],
     )
     jsonschema.validate(sample, version["schema"]["openAPIV3Schema"])
-    [read] = workflow_texts(SAMPLES[name], name)
+    [read] = parse_workflow_yaml(SAMPLES[name], name)
     assert [each.name for each in read.actions] == [each["name"] for each in sample["spec"]["actions"]]
     stated = {field for each in sample["spec"]["actions"] for field in each}
     described = version["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]["actions"]["items"][
@@ -88,9 +88,9 @@ def test_the_sample_of_a_pod_is_advised_as_its_workflow_says() -> None:
     workflows = [yaml.safe_load(SAMPLES[name]) for name in SAMPLES if name.startswith("workflow")]
     pod = yaml.safe_load(SAMPLES["pod"])
     kubernetes_validate.validate(pod, "1.37", strict=True)
-    world = World(nodes, workflows=workflows)
+    world = Scenario(nodes, workflows=workflows)
     policy = Policy(mode="prefer")
-    view = prepare(world.snapshot(), "c1", NOW)
+    view = load_view(world.snapshot(), "c1", NOW)
     # The sample names a cluster of its own: elsewhere its needs stay, and nothing is learned.
     answer = recommend(world.request(pod, policy, view), view, policy, decision="d")
     assert (answer.function, answer.cause) == ("hello", "other_cluster")
@@ -308,8 +308,8 @@ def test_of_replicas_prometheus_keeps_what_they_count_themselves_and_nothing_twi
     own = {
         metrics.name(family)
         for families in (
-            metrics_webhook.admission(Tally()), metrics_webhook.refusals(Counter()), pipeline.snapshot(pipeline.Loads(), 0.0),
-            pipeline.watches((), 0.0), pipeline.replica(WriterStatus(), 0.0),
+            metrics_webhook.admission_metrics(ServerCounters()), metrics_webhook.refusal_metrics(Counter()), pipeline.snapshot_load_metrics(pipeline.SnapshotLoadStatus(), 0.0),
+            pipeline.watch_metrics((), 0.0), pipeline.replica_metrics(WriterStatus(), 0.0),
         )
         for family in families
     } | {"colocation_serving_restarts_total"}  # fmt: skip

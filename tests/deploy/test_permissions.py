@@ -23,7 +23,7 @@ def asked(*features: str) -> set[tuple[str, str, str]]:
     return {
         (right.group, right.resource, verb)
         for feature in features
-        for right in kubernetes.NEEDS[feature].rights
+        for right in kubernetes.FEATURE_PERMISSIONS[feature].permissions
         for verb in right.verbs
     }
 
@@ -45,4 +45,4 @@ def test_the_doctor_asks_for_each_right_of_the_role(features: tuple[str, ...]) -
 
 
 def test_every_feature_has_a_role() -> None:
-    assert {each for features in ROLES for each in features} == set(kubernetes.NEEDS)
+    assert {each for features in ROLES for each in features} == set(kubernetes.FEATURE_PERMISSIONS)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.features.attribution import attribute, counts
+from featurestore.features.attribution import attribute_activations, summarize_attribution
 
 SECOND = 1_000_000
 TIME = pa.timestamp("us", tz="UTC")
@@ -59,7 +59,7 @@ def cpu(*rows):
 
 
 def one(activations, placements, usage=None, skew=SECOND):
-    table = attribute(activations, placements, usage, skew_us=skew, step_us=10 * SECOND)
+    table = attribute_activations(activations, placements, usage, skew_us=skew, step_us=10 * SECOND)
     [row] = table.to_pylist()
     return row
 
@@ -74,7 +74,7 @@ def test_a_cold_run_needs_its_pod_from_the_end_of_the_initialisation():
     started = pa.array([when(0), when(13)], TIME)  # q was made in the middle of the run
     placements = placements.set_column(placements.column_names.index("started"), "started", started)
     cold = runs(("f", 10, 20), ("f", 11, 20)).append_column("init_ms", pa.array([4000.0, None]))
-    found = attribute(cold, placements, skew_us=SECOND).to_pylist()
+    found = attribute_activations(cold, placements, skew_us=SECOND).to_pylist()
     assert [(row["method"], row["pod"], row["skew_us"]) for row in found] == [("exact", "p", 0), ("none", None, None)]
 
 
@@ -83,7 +83,7 @@ def test_a_cold_run_that_was_long_initialised_is_placed_beside_warm_ones():
     started = pa.array([when(0), when(0)], TIME)
     placements = placements.set_column(placements.column_names.index("started"), "started", started)
     mixed = runs(("f", 20, 28), ("f", 10, 60)).append_column("init_ms", pa.array([0.0, 45000.0]))
-    found = attribute(mixed, placements, skew_us=SECOND).to_pylist()
+    found = attribute_activations(mixed, placements, skew_us=SECOND).to_pylist()
     assert [(row["method"], row["pod"]) for row in found] == [("exact", "p"), ("exact", "q")]
 
 
@@ -101,9 +101,11 @@ def test_cpu_tells_two_nodes_apart():  # A3
 
 
 def test_equal_cpu_is_ambiguous_and_counted():  # A3
-    table = attribute(runs(("f", 10, 20)), TWO_NODES, cpu(("p1", 20, 0.4), ("p2", 20, 0.4)), skew_us=SECOND)
+    table = attribute_activations(
+        runs(("f", 10, 20)), TWO_NODES, cpu(("p1", 20, 0.4), ("p2", 20, 0.4)), skew_us=SECOND
+    )
     assert table.to_pylist()[0] == {"node": None, "pod": None, "method": "ambiguous", "skew_us": None}
-    assert counts(table)["ambiguous"] == 1
+    assert summarize_attribution(table)["ambiguous"] == 1
 
 
 @pytest.mark.parametrize(
@@ -134,10 +136,10 @@ def test_cpu_leaves_a_node_but_two_of_its_pods():
 
 
 def test_skew_within_the_tolerance_is_granted_and_measured():  # A5
-    table = attribute(runs(("f", 9.7, 12)), pods(("p", "n1", "f", 10.0, 100)), skew_us=SECOND)
+    table = attribute_activations(runs(("f", 9.7, 12)), pods(("p", "n1", "f", 10.0, 100)), skew_us=SECOND)
     assert table.to_pylist()[0] == {"node": "n1", "pod": "p", "method": "exact", "skew_us": 300_000}
-    assert counts(table)["skew_max_ms"] == 300
-    assert counts(table)["skew_median_ms"] == 300
+    assert summarize_attribution(table)["skew_max_ms"] == 300
+    assert summarize_attribution(table)["skew_median_ms"] == 300
 
 
 def test_skew_beyond_the_tolerance_is_not():
@@ -155,9 +157,9 @@ def test_a_pod_must_be_alive_over_the_whole_run_and_of_the_function():
 
 
 def test_composites_are_not_placed_and_not_counted():  # E6
-    table = attribute(runs(("f", 10, 20), composite=True), pods(("p", "n1", "f", 0, 100)), skew_us=SECOND)
+    table = attribute_activations(runs(("f", 10, 20), composite=True), pods(("p", "n1", "f", 0, 100)), skew_us=SECOND)
     assert table.to_pylist()[0] == {"node": None, "pod": None, "method": None, "skew_us": None}
-    assert sum(counts(table).values()) == 0
+    assert sum(summarize_attribution(table).values()) == 0
 
 
 def test_a_run_without_an_end_is_placed_by_its_start():
@@ -207,7 +209,7 @@ def test_the_same_answers_as_trying_every_pod(lives, given_runs, skew):
         for i, (node, of, since, life) in enumerate(lives)
     ]
     wanted = [(function, start, start + length) for function, start, length in given_runs]
-    table = attribute(runs(*wanted), pods(*placements), skew_us=skew * SECOND)
+    table = attribute_activations(runs(*wanted), pods(*placements), skew_us=skew * SECOND)
     found = [(row["method"], row["node"], row["pod"]) for row in table.to_pylist()]
     assert found == [by_hand(run, placements, skew) for run in wanted]
 
@@ -222,11 +224,17 @@ def test_in_parts_the_same(monkeypatch):
         runs(("f", 6, 9), composite=True),
     )
     activations = pa.concat_tables([runs(*wanted), *named])
-    whole = attribute(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND)
+    whole = attribute_activations(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND)
     monkeypatch.setattr("featurestore.features.attribution.PART", 4)
     for threads in (1, 3):
-        parts = attribute(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND, threads=threads)
+        parts = attribute_activations(
+            activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND, threads=threads
+        )
         assert parts.to_pylist() == whole.to_pylist()
     methods = whole["method"].to_pylist()
-    assert [methods.count(method) for method in ("exact", "given", None)] == [counts(whole)["exact"], 3, 1]
+    assert [methods.count(method) for method in ("exact", "given", None)] == [
+        summarize_attribution(whole)["exact"],
+        3,
+        1,
+    ]
     assert whole["node"].to_pylist()[-4:] == ["n1", "n1", "n2", None]

@@ -4,21 +4,21 @@ import numpy as np
 import pytest
 from scipy import special
 
-from featurestore.model.pairs.calibration import LEAST_PAIRS, calibrate, share
-from tests.support.silence import silent
+from featurestore.model.pairs.calibration import MIN_PAIRS, calibrate, estimate_share
+from tests.support.strict_warnings import warnings_as_errors
 
 
 def test_evidence_that_decides_leaves_the_counted_share():
-    assert share(np.array([50.0] * 3 + [-50.0] * 7)) == pytest.approx(0.3, abs=1e-4)
+    assert estimate_share(np.array([50.0] * 3 + [-50.0] * 7)) == pytest.approx(0.3, abs=1e-4)
 
 
 def test_two_pairs_have_the_share_of_the_closed_form():
     # (4 s + 1 - s)(s / 2 + 1 - s) is largest where 3 / (1 + 3 s) = .5 / (1 - .5 s): s = 5/6
-    assert share(np.log([4.0, 0.5])) == pytest.approx(5 / 6, abs=1e-6)
+    assert estimate_share(np.log([4.0, 0.5])) == pytest.approx(5 / 6, abs=1e-6)
 
 
 def test_evidence_against_all_leaves_none():
-    assert share(np.log([0.5, 0.2])) == pytest.approx(0.0, abs=1e-9)
+    assert estimate_share(np.log([0.5, 0.2])) == pytest.approx(0.0, abs=1e-9)
 
 
 def test_bins_hold_the_stated_and_the_found_share_and_their_weighed_distance():
@@ -26,10 +26,10 @@ def test_bins_hold_the_stated_and_the_found_share_and_their_weighed_distance():
     ratio = np.array([-40.0, -40, -40, 40, 40, 40, 40, 40])
     found = calibrate(probability, ratio)
     assert found.pairs.tolist() == [4, 0, 0, 0, 0, 0, 0, 0, 0, 4]
-    assert found.found[0] == pytest.approx(0.25, abs=1e-4)
-    assert found.found[9] == pytest.approx(1.0, abs=1e-4)
+    assert found.observed[0] == pytest.approx(0.25, abs=1e-4)
+    assert found.observed[9] == pytest.approx(1.0, abs=1e-4)
     assert found.error == pytest.approx((0.2 + 0.05) / 2, abs=1e-3)
-    assert [row["pairs"] for row in found.document()["bins"]] == [4, 4]
+    assert [row["pairs"] for row in found.to_document()["bins"]] == [4, 4]
 
 
 def evidence(draw, truth):
@@ -44,7 +44,7 @@ def test_stated_odds_that_are_off_are_moved_back():
     odds = draw.normal(-1.5, 1.5, 8000)
     truth = draw.random(8000) < special.expit(odds)
     found = calibrate(special.expit(1.4 * odds - 0.5), evidence(draw, truth))
-    kept = found.applied(special.expit(1.4 * odds - 0.5))
+    kept = found.apply(special.expit(1.4 * odds - 0.5))
     assert (
         np.abs(kept - special.expit(odds)).mean()
         < 0.25 * np.abs(special.expit(1.4 * odds - 0.5) - special.expit(odds)).mean()
@@ -61,13 +61,13 @@ def test_probabilities_that_are_kept_stay():
 
 
 def test_few_pairs_move_nothing():
-    few = LEAST_PAIRS - 1
+    few = MIN_PAIRS - 1
     found = calibrate(np.full(few, 0.2), np.full(few, 9.0))
     assert (found.intercept, found.slope) == (0.0, 1.0)
-    assert found.applied(np.array([0.2, np.nan]))[0] == pytest.approx(0.2)
+    assert found.apply(np.array([0.2, np.nan]))[0] == pytest.approx(0.2)
 
 
 def test_nothing_known_is_no_curve_and_no_warning():
-    with silent():
+    with warnings_as_errors():
         found = calibrate(np.full(3, np.nan), np.zeros(3))
-        assert found.document() == {"intercept": 0.0, "slope": 1.0, "error": None, "bins": []}
+        assert found.to_document() == {"intercept": 0.0, "slope": 1.0, "error": None, "bins": []}

@@ -23,12 +23,12 @@ def test_rows_are_sorted_by_start_then_id(moments, chunks):
     draw = np.random.default_rng(moments)
     start = draw.integers(0, moments, 400)
     ids = [f"{value:08x}" for value in draw.integers(0, 300, 400)]  # some twice: these stay as they were
-    found = activations.by_start(table(start, ids, chunks))
+    found = activations.sort_by_start(table(start, ids, chunks))
     assert found["row"].to_pylist() == sorted(range(400), key=lambda row: (start[row], ids[row], row))
 
 
 @pytest.mark.parametrize(("start", "ids"), [([], []), ([5], ["a"]), ([1, 2, 2, 9], ["z", "a", "b", "a"])])
 def test_rows_in_order_are_not_copied(start, ids):
     given = table(start, ids)
-    assert activations.order(given) is None
-    assert activations.by_start(given) is given
+    assert activations.chronological_order(given) is None
+    assert activations.sort_by_start(given) is given

@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 
 from featurestore import arrow
-from featurestore.arrow import combinations, ranked
-from featurestore.numeric.quantiles import quantiles
+from featurestore.arrow import dense_rank, factorize_rows
+from featurestore.numeric.quantiles import grouped_quantiles
 
 
 @pytest.mark.parametrize("rows", [0, 1, 500])
 def test_combinations_are_the_distinct_rows_in_order(rows, monkeypatch):
-    monkeypatch.setattr(arrow, "PART", 64)
+    monkeypatch.setattr(arrow, "CHUNK_ROWS", 64)
     draw = np.random.default_rng(rows)
     columns = [
         draw.integers(-2, 5, rows),
@@ -18,7 +18,7 @@ def test_combinations_are_the_distinct_rows_in_order(rows, monkeypatch):
         draw.integers(-(2**62), 2**62, rows),
     ]
     columns[2] = columns[2][draw.integers(0, max(1, rows // 100), rows)] if rows else columns[2]
-    present, code = combinations(*columns)
+    present, code = factorize_rows(*columns)
     wanted, inverse = np.unique(np.stack(columns, axis=1), axis=0, return_inverse=True)
     np.testing.assert_array_equal(present, wanted)
     np.testing.assert_array_equal(code, inverse.reshape(-1))
@@ -28,7 +28,7 @@ def test_combinations_are_the_distinct_rows_in_order(rows, monkeypatch):
 def test_ranked_integers_are_those_that_sorting_finds(width):
     value = np.random.default_rng(0).integers(-width, width, 500)
 
-    count, code = ranked(value)
+    count, code = dense_rank(value)
 
     present, expected = np.unique(value, return_inverse=True)
     assert count == len(present)
@@ -38,7 +38,7 @@ def test_ranked_integers_are_those_that_sorting_finds(width):
 def test_quantiles_leave_a_negative_group_out():
     group, value = np.array([1, -1, 0, 1, 1]), np.array([3.0, 99.0, 5.0, 1.0, 2.0])
 
-    np.testing.assert_array_equal(quantiles(group, value, 3, (0.5,)), [[5.0], [2.0], [np.nan]])
+    np.testing.assert_array_equal(grouped_quantiles(group, value, 3, (0.5,)), [[5.0], [2.0], [np.nan]])
 
 
 @pytest.mark.parametrize("values", ["different", "few", "the same", "in order", "backwards"])
@@ -53,7 +53,7 @@ def test_selected_quantiles_are_those_of_sorted_values(values):
     elif values != "different":
         value = np.sort(value)[:: 1 if values == "in order" else -1]
     group = draw.integers(0, 3, 5_000)
-    found = quantiles(group, value, 3, (0.95, 0.0, 0.5, 1.0))
+    found = grouped_quantiles(group, value, 3, (0.95, 0.0, 0.5, 1.0))
     for code in range(3):
         np.testing.assert_allclose(found[code], np.quantile(value[group == code], (0.95, 0.0, 0.5, 1.0)), rtol=1e-15)
 
@@ -62,4 +62,4 @@ def test_a_selection_ends_among_values_that_are_not_finite():
     group = np.repeat([0, 1, 2], 5)
     value = np.array([np.inf, 1.0, np.inf, 2.0, np.inf, *[np.nan] * 5, -np.inf, 4.0, np.inf, -np.inf, 3.0])
 
-    np.testing.assert_array_equal(quantiles(group, value, 3, (0.5,)), [[np.inf], [np.nan], [3.0]])
+    np.testing.assert_array_equal(grouped_quantiles(group, value, 3, (0.5,)), [[np.inf], [np.nan], [3.0]])

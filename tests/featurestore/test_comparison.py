@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from featurestore.evaluation.naive import compare
+from featurestore.evaluation.naive import decompose_naive_estimate
 from featurestore.model.types import VictimDesign
 
 
@@ -31,7 +31,7 @@ def compared(seconds, exposure, slowdown, *, base=((1.0, np.nan),), node_type=No
             victim=code, functions=functions, execution=execution, start=np.zeros(len(kind)), end=execution,
             cold=cold[own], node=kind, node_type=kind, indptr=indptr, indices=indices, values=values,
         )  # fmt: skip
-        found = compare(design, np.arange(functions), np.asarray(learned), dict(enumerate(levels)))
+        found = decompose_naive_estimate(design, np.arange(functions), np.asarray(learned), dict(enumerate(levels)))
         square["alone"][code] = found.alone
         for name in names:
             square[name][code, found.aggressor] = getattr(found, name)

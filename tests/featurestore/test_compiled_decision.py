@@ -5,8 +5,8 @@ import pytest
 
 from featurestore.evaluation import explain
 from featurestore.model.pairs import mixture, posterior
-from featurestore.model.types import Options
-from featurestore.numeric.linalg import inverse
+from featurestore.model.types import EstimatorOptions
+from featurestore.numeric.linalg import invert_positive_definite
 
 LEAST = 0.05
 
@@ -32,7 +32,7 @@ def plain_integrated(estimate, precision, prior, grid, common_sd, settled):
     left = middle = None
     for _ in range(posterior._ROUNDS):
         former = middle, left
-        covariance = inverse(shared + np.diag(site))
+        covariance = invert_positive_definite(shared + np.diag(site))
         variance = np.diag(covariance)
         left = np.maximum(1 / variance - site, 1e-6)
         middle = (covariance @ (shared @ estimate + lean) / variance - lean) / left
@@ -53,9 +53,9 @@ def test_integrating_the_others_out():
     estimate, error, chance = pairs()
     mixed = np.random.default_rng(6).normal(size=(len(error), len(error)))
     precision = np.diag(error**-2.0) + 20 * mixed @ mixed.T
-    prior = mixture.believed(LEAST).mixed(chance)
-    given = (estimate, precision, prior, mixture.LOG_GRID, Options().common_sd)
-    found = posterior.integrated(*given)
+    prior = mixture.default_mixture(LEAST).prior_masses(chance)
+    given = (estimate, precision, prior, mixture.LOG_GRID, EstimatorOptions().common_sd)
+    found = posterior.marginalize(*given)
     for compiled, plain in zip(found, plain_integrated(*given, settled=posterior._SETTLED), strict=True):
         np.testing.assert_allclose(compiled, plain, rtol=1e-9, atol=1e-11)
     middle, spread = plain_integrated(*given, settled=0.0)  # all rounds
@@ -65,9 +65,9 @@ def test_integrating_the_others_out():
 
 def test_the_mixture_by_em():
     estimate, error, chance = pairs(60)
-    nulls, slabs = mixture.parts(LEAST)
-    table = mixture.likelihood(estimate, error)
-    odds = np.log(chance / (1 - chance)) - np.log(mixture.TYPICAL / (1 - mixture.TYPICAL))
+    nulls, slabs = mixture.basis_masses(LEAST)
+    table = mixture.grid_likelihood(estimate, error)
+    odds = np.log(chance / (1 - chance)) - np.log(mixture.TYPICAL_SHARE / (1 - mixture.TYPICAL_SHARE))
     found = []
     for step in (mixture._mixed, mixture._mixed.py_func):
         weights = [np.full(len(parts), 1 / len(parts)) for parts in (nulls, slabs)]
@@ -81,8 +81,8 @@ def test_the_mixture_by_em():
 def test_how_likely_estimates_are(factor):
     """The sum over all cells, in logs, with nothing left out."""
     estimate, error, chance = pairs()
-    variance = (error * factor) ** 2 + explain.FLOOR**2
-    both = mixture.believed(LEAST)
+    variance = (error * factor) ** 2 + explain.SYSTEMATIC_ERROR**2
+    both = mixture.default_mixture(LEAST)
     mass = chance[:, None] * both.interfering + (1 - chance[:, None]) * both.null
     density = np.exp(-0.5 * (estimate[:, None] - mixture.LOG_GRID) ** 2 / variance[:, None])
     plain = np.sum(np.log((mass * density).sum(axis=1) / np.sqrt(variance)))

@@ -7,11 +7,11 @@ import pytest
 
 from featurestore.model.pairs import classify
 from featurestore.model.pairs.classify import OBSERVED, PREDICTED, SHARED_CAUSE, UNKNOWN
-from featurestore.model.pairs.posterior import weigh
+from featurestore.model.pairs.posterior import fit_posterior
 from featurestore.model.regression.victim import fit_victim
-from featurestore.model.types import Options, Predictions, VictimFit, told
-from tests.support.silence import silent
-from tests.support.victims import beside, design, stretched
+from featurestore.model.types import EstimatorOptions, PairPredictions, VictimFit, to_sparse_fit
+from tests.support.strict_warnings import warnings_as_errors
+from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
 
 NAN = float("nan")
 
@@ -41,11 +41,11 @@ def fit_of(victim, slowdown, se, overlaps, placebo=None, placebo_se=None):
 
 def decide(fits, *given, **named):
     """The decision on all pairs, those of which nothing is stored included."""
-    return classify.decide(fits, *given, **named).whole(len(fits[0].slowdown))
+    return classify.classify_pairs(fits, *given, **named).to_dense(len(fits[0].slowdown))
 
 
 def learn(fits, *given):
-    return classify.learn(fits, *given).whole(len(fits[0].slowdown) if fits else 0)
+    return classify.estimate_pairs(fits, *given).to_dense(len(fits[0].slowdown) if fits else 0)
 
 
 def row(table, victim, aggressor):
@@ -61,7 +61,7 @@ def test_what_was_seen_often_and_not_told_apart_is_unknown_whatever_is_predicted
         fit_of(1, [0.0, 0.02, NAN], [0.03, 0.03, NAN], [150, 150, 0]),
         replace(fit_of(2, nothing, nothing, [200, 0, 0]), reason="constant duration"),
     ]
-    table = decide(fits, prior=Predictions.of(np.full((3, 3), 0.95)))
+    table = decide(fits, prior=PairPredictions.from_matrix(np.full((3, 3), 0.95)))
     apart = row(table, 0, 1)
     assert table.status[apart] == UNKNOWN
     assert np.isnan([table.probability[apart], table.slowdown[apart], table.low[apart], table.high[apart]]).all()
@@ -102,7 +102,7 @@ def test_a_slowdown_above_zero_but_below_what_counts_is_no_interference():
 
 def test_a_prediction_speaks_where_the_evidence_is_little_and_yields_where_it_is_much():
     fits = [fit_of(0, [0.0, NAN], [0.02, NAN], [300, 0]), fit_of(1, [NAN, NAN], [NAN, NAN], [0, 0])]
-    prior = Predictions.of(np.array([[0.9, 0.9], [0.05, NAN]]))
+    prior = PairPredictions.from_matrix(np.array([[0.9, 0.9], [0.05, NAN]]))
     table = decide(fits, prior=prior)
     assert table.status[row(table, 0, 1)] == PREDICTED
     assert table.probability[row(table, 0, 1)] > 0.5
@@ -117,10 +117,10 @@ def test_pairs_never_seen_are_somewhat_likelier_than_the_share_of_those_seen_tel
     """The odds of a predicted pair are those of its prior, moved to the share found, and e^0.2 times that."""
     seen = [fit_of(0, [NAN, 0.8, 0.0, 0.0], [NAN, 0.05, 0.02, 0.02], [0, 300, 300, 300])]
     fits = seen + [fit_of(victim, [NAN] * 4, [NAN] * 4, [0] * 4) for victim in (1, 2, 3)]
-    prior = Predictions.of(np.full((4, 4), 0.3))
-    known = weigh(fits, Options(), prior)
-    table = decide(fits, Options(), prior, weighed=known)
-    moved = known.groups.prior(np.array([0.3]))[0]
+    prior = PairPredictions.from_matrix(np.full((4, 4), 0.3))
+    known = fit_posterior(fits, EstimatorOptions(), prior)
+    table = decide(fits, EstimatorOptions(), prior, weighed=known)
+    moved = known.mixture.rescale_prior(np.array([0.3]))[0]
     stated = table.probability[row(table, 2, 1)]
     assert stated / (1 - stated) == pytest.approx(np.exp(0.2) * moved / (1 - moved), rel=1e-6)
 
@@ -153,7 +153,7 @@ def test_what_slows_all_company_alike_is_nobodys_interference():
 
 
 def test_no_function_at_all_is_an_empty_table():
-    with silent():
+    with warnings_as_errors():
         table = learn([])
     assert table.status == []
     assert len(table.victim) == len(table.probability) == 0
@@ -167,13 +167,13 @@ def test_most_functions_ran_once_and_profiles_are_unknown(profiles):
     for victim in range(40):
         n = 400 if victim < 4 else 1
         exposure = np.zeros((n, 40))
-        exposure[:, :4] = beside(draw, n, 4)
+        exposure[:, :4] = random_exposures(draw, n, 4)
         exposure[:, victim] = 0
         truth = np.where(np.arange(40) == 1, 0.7, 0.0) * (victim == 0)
-        times = stretched(exposure, truth) * np.exp(draw.normal(0, 0.2, n))
+        times = slowdown_factor(exposure, truth) * np.exp(draw.normal(0, 0.2, n))
         fits.append((times, exposure, victim))
-    with silent():
-        found = [fit_victim(design(t, e, victim=v)) for t, e, v in fits]
+    with warnings_as_errors():
+        found = [fit_victim(make_design(t, e, victim=v)) for t, e, v in fits]
         table = learn(found, profiles)
     assert table.status[row(table, 0, 1)] == OBSERVED
     assert table.probability[row(table, 0, 1)] > 0.95
@@ -186,8 +186,8 @@ def test_two_neighbours_that_are_never_apart_are_not_confidently_blamed_one_by_o
     draw = np.random.default_rng(2)
     pair = (draw.random((800, 1)) < 0.3).astype(float)
     exposure = np.hstack([np.zeros((800, 1)), pair, pair])
-    times = stretched(pair, [0.5]) * np.exp(draw.normal(0, 0.2, 800))
-    fits = [fit_victim(design(times, exposure)), *(fit_of(v, [NAN] * 3, [NAN] * 3, [0] * 3) for v in (1, 2))]
+    times = slowdown_factor(pair, [0.5]) * np.exp(draw.normal(0, 0.2, 800))
+    fits = [fit_victim(make_design(times, exposure)), *(fit_of(v, [NAN] * 3, [NAN] * 3, [0] * 3) for v in (1, 2))]
     table = learn(fits)
     for aggressor in (1, 2):
         at = row(table, 0, aggressor)
@@ -196,14 +196,14 @@ def test_two_neighbours_that_are_never_apart_are_not_confidently_blamed_one_by_o
 
 def test_fewer_overlaps_than_asked_for_decide_nothing():
     fits = [fit_of(0, [0.8], [0.05], [200])]
-    assert decide(fits, replace(Options(), min_overlaps=500)).status == [UNKNOWN]
+    assert decide(fits, replace(EstimatorOptions(), min_overlaps=500)).status == [UNKNOWN]
 
 
 def test_what_was_weighed_serves_fits_that_say_the_same_and_no_others():
     fits = [fit_of(victim, [NAN, 0.4, 0.02], [NAN, 0.05, 0.03], [0, 200, 200]) for victim in range(3)]
-    weighed = weigh(fits, Options())
+    weighed = fit_posterior(fits, EstimatorOptions())
     drifted = [replace(fit, drift=1.5) for fit in fits]
-    assert weigh(drifted, Options(), None, weighed) is weighed
+    assert fit_posterior(drifted, EstimatorOptions(), None, weighed) is weighed
     others = [replace(fits[0], raw=fits[0].raw + 0.2), *fits[1:]]
     found, alone = decide(others, weighed=weighed), decide(others)
     assert found.probability.tolist() == pytest.approx(alone.probability.tolist(), rel=1e-12, nan_ok=True)
@@ -227,7 +227,7 @@ def test_pairs_that_never_met_and_are_not_predicted_have_no_row_and_change_no_ot
     """The same pairs among 30 functions and among 300 of which the others did nothing: rows are those that met, and
     say the same."""
     fits = _sparse_town(30, 8)
-    few = classify.decide(fits)
+    few = classify.classify_pairs(fits)
     assert set(zip(few.victim.tolist(), few.aggressor.tolist(), strict=True)) == {
         (fit.victim, int(aggressor)) for fit in fits for aggressor in np.flatnonzero(fit.effective_overlaps)
     }
@@ -239,7 +239,7 @@ def test_pairs_that_never_met_and_are_not_predicted_have_no_row_and_change_no_ot
         for fit in fits
     ]  # fmt: skip
     wide += [fit_of(victim, *np.full((2, 300), NAN), np.zeros(300)) for victim in range(30, 300)]
-    many = classify.decide(wide)
+    many = classify.classify_pairs(wide)
     for name in ("victim", "aggressor", "probability", "slowdown", "low", "high", "effective_overlaps"):
         np.testing.assert_array_equal(getattr(few, name), getattr(many, name))
     assert many.status == few.status
@@ -250,11 +250,11 @@ def test_predicted_pairs_have_rows_of_their_own_between_those_that_met():
     probability = np.full((4, 4), 0.3)
     probability[1, 2] = NAN
     known = np.array([2, 5, 7, 11])
-    prior = Predictions(known, probability)
-    table = classify.decide(fits, prior=prior)
+    prior = PairPredictions(known, probability)
+    table = classify.classify_pairs(fits, prior=prior)
     dense = np.full((12, 12), NAN)
     dense[np.ix_(known, known)] = probability
-    whole = classify.decide(fits, prior=Predictions.of(dense))
+    whole = classify.classify_pairs(fits, prior=PairPredictions.from_matrix(dense))
     met = {(fit.victim, int(b)) for fit in fits for b in np.flatnonzero(fit.effective_overlaps)}
     predicted = {(int(a), int(b)) for a in known for b in known if (a, b) != (5, 7)}
     assert list(zip(table.victim.tolist(), table.aggressor.tolist(), strict=True)) == sorted(met | predicted)
@@ -265,10 +265,10 @@ def test_predicted_pairs_have_rows_of_their_own_between_those_that_met():
 
 
 def test_predictions_among_some_functions_are_theirs_alone():
-    given = Predictions(np.array([1, 4, 6]), np.arange(9.0).reshape(3, 3) / 10)
-    kept = given.among(np.array([True, True, True, True, False, True, True]))
+    given = PairPredictions(np.array([1, 4, 6]), np.arange(9.0).reshape(3, 3) / 10)
+    kept = given.restrict_to(np.array([True, True, True, True, False, True, True]))
     pairs = (np.array([1, 6, 1, 4, 6]), np.array([6, 1, 4, 6, 2]))
-    np.testing.assert_array_equal(kept.at(*pairs), [0.2, 0.6, NAN, NAN, NAN])
+    np.testing.assert_array_equal(kept.lookup(*pairs), [0.2, 0.6, NAN, NAN, NAN])
     assert set(zip(*(codes.tolist() for codes in kept.pairs()), strict=True)) == {(1, 1), (1, 6), (6, 1), (6, 6)}
 
 
@@ -277,8 +277,8 @@ def test_a_fit_without_the_aggressors_that_it_never_met_is_the_same_fit():
     wide = replace(fit_of(3, [NAN, 0.2, NAN, 0.1], [NAN, 0.05, NAN, 0.05], [0, 40, 3, 50], [NAN, 0.1, NAN, NAN],
                           [NAN, 0.1, NAN, NAN]), drift=0.7, base={0: 1.5})  # fmt: skip
     for given in (fit, wide):
-        kept = told(given)
-        again = kept.whole()
+        kept = to_sparse_fit(given)
+        again = kept.to_dense()
         for name in (each.name for each in fields(VictimFit)):
             np.testing.assert_array_equal(getattr(again, name), getattr(given, name))
-    assert told(wide).met.tolist() == [1, 2, 3]
+    assert to_sparse_fit(wide).met.tolist() == [1, 2, 3]

@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pyarrow as pa
 
-from featurestore.features.profiles import Profiles, disagreements, otherwise
+from featurestore.features.profiles import Profiles, describe_declared_mismatches, find_declared_mismatches
 
 
 def test_a_declared_class_that_is_not_the_measured_one_is_told():
@@ -14,7 +14,7 @@ def test_a_declared_class_that_is_not_the_measured_one_is_told():
     measured = Profiles(np.array([1, 0]), np.array([-1, -1]), nothing, nothing, nothing, share)
     limits = np.tile([0.1, 1 / 3], (4, 1))
     declared = {"f1": {"cpu": "low", "memory": "low", "network": "high", "disk": "high"}, "f0": {"cpu": "low"}}
-    assert disagreements(pa.array(["f0", "f1"]), measured, limits, declared) == [
+    assert find_declared_mismatches(pa.array(["f0", "f1"]), measured, limits, declared) == [
         {"function": "f1", "resource": "cpu", "declared": "low", "measured": "high"},
         {"function": "f1", "resource": "disk", "declared": "high", "measured": "medium"},
     ]
@@ -33,4 +33,4 @@ def test_what_a_workflow_declares_otherwise_stands_beside_the_measured_class():
     actions = [{"name": name, "performanceProfile": profile} for name in ("a", "b")]
     document = json.dumps({"namespace": "default", "name": "flow", "actions": actions})
     workflows = pa.table({"cluster": ["c1"], "document": [document]})
-    assert otherwise(functions, workflows).to_pylist() == ["cpu low, disk high", "", ""]
+    assert describe_declared_mismatches(functions, workflows).to_pylist() == ["cpu low, disk high", "", ""]

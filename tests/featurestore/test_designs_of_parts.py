@@ -6,8 +6,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.features.activations import Runs
-from featurestore.features.design_matrix import designs, expose
+from featurestore.features.activations import Activations
+from featurestore.features.design_matrix import compute_exposure, iter_designs
 
 N, FUNCTIONS, MS = 120, 7, 1_000
 NAMES = pa.array([f"f{code}" for code in range(FUNCTIONS)])
@@ -18,7 +18,7 @@ def runs():
     draw = np.random.default_rng(5)
     start = np.sort(draw.integers(0, 1000, N)) * MS
     node = draw.integers(-1, 3, N).astype(np.int32)
-    return Runs(
+    return Activations(
         functions=NAMES,
         nodes=pa.array(["a", "b", "c"]),
         node_types=pa.array(["t"]),
@@ -39,7 +39,7 @@ def runs():
 
 def test_evidence_has_what_pairs_say_in_order_of_runs_and_functions(runs):
     told = []
-    for design, rows in designs(runs, expose(runs), 0.0, every=False):
+    for design, rows in iter_designs(runs, compute_exposure(runs), 0.0, include_empty=False):
         told += rows.tolist()
         assert rows.tolist() == np.flatnonzero(runs.evidence & (runs.function == design.victim)).tolist()
         for place, row in enumerate(rows):
@@ -62,8 +62,8 @@ def test_it_is_the_same_to_the_bit_when_only_those_beside_were_swept(runs):
     some.evidence[:] = own[near]
     whole = runs.take(np.arange(N))
     whole.evidence[:] = own
-    found = list(designs(some, expose(some), 0.0, every=False))
-    wanted = list(designs(whole, expose(whole), 0.0, every=False))
+    found = list(iter_designs(some, compute_exposure(some), 0.0, include_empty=False))
+    wanted = list(iter_designs(whole, compute_exposure(whole), 0.0, include_empty=False))
     assert len(found) == len(wanted) > 3
     for (one, rows), (other, places) in zip(found, wanted, strict=True):
         assert near[rows].tolist() == places.tolist()

@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 
-from featurestore.evaluation.explain import Facts, explanation, missing, percent
+from featurestore.evaluation.explain import PairFacts, describe_missing_data, explain_pair, format_percent
 
 BEGIN = dt.datetime(2024, 5, 1, tzinfo=dt.UTC)
 PAIR = {
@@ -34,7 +34,7 @@ SEEN = (place("n1", "t1"), place("n2", "t2"))
 
 def said(pair=PAIR, **facts):
     given = {"seen": SEEN, "nodes": 2, "node_types": ("t1", "t2"), "base_ms": {"t1": 9.0, "t2": 9.5}} | facts
-    return list(missing(Facts(pair, {}, 30.0, 0.05, **given)))
+    return list(describe_missing_data(PairFacts(pair, {}, 30.0, 0.05, **given)))
 
 
 def test_halving_an_interval_takes_four_times_the_evidence_where_nothing_but_chance_is_in_it():
@@ -110,14 +110,14 @@ def test_an_estimate_that_no_neighbour_brings_about_is_not_told_as_one_that_othe
 )
 def test_chance_is_judged_of_slowdowns_that_their_own_evidence_decides(pair, estimate, judged):
     known = {"estimate": estimate, "error": 0.1, "discovered": True}
-    assert explanation(Facts(pair, {}, 30.0, 0.05, evidence=known))["estimate"]["beyond_chance"] is judged
+    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05, evidence=known))["estimate"]["beyond_chance"] is judged
 
 
 @pytest.mark.parametrize(("runs", "alone", "told"), [(90, 0, 90), (120, 30, 120), (89, None, None), (119, 30, None)])
 def test_a_number_of_runs_that_the_others_contradict_is_none_and_concludes_nothing(runs, alone, told):
     # 90 met it; of a function with several versions the older runs count less than they are
     facts = {"fit": {"reason": "", "runs": runs}, "comparison": {"alone": alone}}
-    assert explanation(Facts(PAIR, {}, 30.0, 0.05, **facts))["evidence"]["runs"] == told
+    assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, **facts))["evidence"]["runs"] == told
     assert any("never ran without" in each for each in said(**facts)) is (told == 90)
 
 
@@ -142,21 +142,21 @@ def test_the_verdict_says_what_a_status_does_not(status, probability, told):
     pair = PAIR | {"status": status, "probability": probability}
     if status == "unknown":
         pair = UNKNOWN
-    assert explanation(Facts(pair, {}, 30.0, 0.05))["verdict"] == told
+    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05))["verdict"] == told
 
 
 def test_a_placebo_that_shows_something_and_one_that_does_not():
     def placebo(effect):
         evidence = {"placebo": effect, "placebo_error": 0.01}
-        return explanation(Facts(PAIR, {}, 30.0, 0.05, evidence=evidence))["placebo"]["meaning"]
+        return explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, evidence=evidence))["placebo"]["meaning"]
 
     assert placebo(0.03) == (
         "one more run of b on other nodes goes with +3% ± 1.6% for a: something besides the node drives both"
     )
     assert placebo(0.005).endswith("no sign of a cause that both share")
-    assert explanation(Facts(PAIR, {}, 30.0, 0.05))["placebo"] is None
+    assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05))["placebo"] is None
 
 
 @pytest.mark.parametrize(("share", "text"), [(0.05, "5%"), (0.1234, "12.3%"), (-0.0001, "0%"), (12.5, "1250%")])
 def test_shares_are_written_as_people_read_them(share, text):
-    assert percent(share) == text
+    assert format_percent(share) == text

@@ -5,7 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.features.exposure import OPEN, Exposure, effective_overlaps, sweep
+from featurestore.array_types import OPEN_END
+from featurestore.features.exposure import Exposure, effective_overlaps, sweep_exposure
 
 SECOND = 1_000_000
 A, B = 0, 1
@@ -14,8 +15,8 @@ A, B = 0, 1
 def swept(runs, *, functions=2, horizon=None):
     """Sweep (node, start, end, function) with times in seconds; an end of None is open."""
     node, start, end, function = zip(*runs, strict=True) if runs else ((), (), (), ())
-    ends = [OPEN if at is None else round(at * SECOND) for at in end]
-    return sweep(
+    ends = [OPEN_END if at is None else round(at * SECOND) for at in end]
+    return sweep_exposure(
         np.array(node, np.int32),
         np.array([round(at * SECOND) for at in start], np.int64),
         np.array(ends, np.int64),
@@ -102,7 +103,7 @@ def test_one_long_run_beside_many_short_ones():
     """The long run meets 20,000 runs that fill half of its time; each of them meets it wholly."""
     short = 20_000
     start = np.arange(short, dtype=np.int64) * 10
-    exposure = sweep(
+    exposure = sweep_exposure(
         np.zeros(short + 1, np.int32),
         np.concatenate([[0], start]),
         np.concatenate([[short * 10], start + 5]),
@@ -123,7 +124,7 @@ def test_runs_beside_thousands_of_starts_and_ends_have_the_sum_of_their_overlaps
     together = np.maximum(np.minimum.outer(end, end) - np.maximum.outer(start, start), 0)
     np.fill_diagonal(together, 0)
 
-    found = dense(sweep(np.zeros(n, np.int32), start, end, function, functions=2))
+    found = dense(sweep_exposure(np.zeros(n, np.int32), start, end, function, functions=2))
 
     np.testing.assert_array_equal(found, together @ np.eye(2)[function] / (end - start)[:, None])
 
@@ -131,9 +132,9 @@ def test_runs_beside_thousands_of_starts_and_ends_have_the_sum_of_their_overlaps
 def test_arrays_that_do_not_fit_are_refused():
     one = np.zeros(1, np.int32)
     with pytest.raises(ValueError, match="length"):
-        sweep(one, np.zeros(2, np.int64), np.zeros(1, np.int64), one, functions=1)
+        sweep_exposure(one, np.zeros(2, np.int64), np.zeros(1, np.int64), one, functions=1)
     with pytest.raises(ValueError, match="code"):
-        sweep(one, np.zeros(1, np.int64), np.zeros(1, np.int64), one, functions=0)
+        sweep_exposure(one, np.zeros(1, np.int64), np.zeros(1, np.int64), one, functions=0)
 
 
 TIMES = st.integers(0, 30)
@@ -165,7 +166,7 @@ def test_output_that_outgrows_its_room_goes_on_where_it_stopped():
     start = rng.integers(0, 50, n)
     end = start + rng.integers(100, 200, n)
     function = np.arange(n, dtype=np.int32) % functions
-    exposure = sweep(np.zeros(n, np.int32), start, end, function, functions=functions)
+    exposure = sweep_exposure(np.zeros(n, np.int32), start, end, function, functions=functions)
     overlap = np.maximum(0, np.minimum(end[:, None], end) - np.maximum(start[:, None], start)).astype(float)
     np.fill_diagonal(overlap, 0)
     expected = (overlap / (end - start)[:, None]) @ np.eye(functions)[function]
@@ -181,8 +182,8 @@ def test_nodes_in_several_threads_give_the_same_rows(threads, monkeypatch):
     start = draw.integers(0, 1000, n) * SECOND
     end = start + draw.integers(0, 20, n) * SECOND
     function = draw.integers(0, 12, n).astype(np.int32)
-    alone = sweep(node, start, end, function, functions=12)
-    found = sweep(node, start, end, function, functions=12, threads=threads)
+    alone = sweep_exposure(node, start, end, function, functions=12)
+    found = sweep_exposure(node, start, end, function, functions=12, threads=threads)
     for name in ("rows", "indptr", "indices", "values", "ending"):
         np.testing.assert_array_equal(getattr(found, name), getattr(alone, name))
     some = draw.integers(0, n, 50)

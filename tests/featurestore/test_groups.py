@@ -7,12 +7,12 @@ from scipy import integrate, stats
 from featurestore.model.pairs.mixture import (
     FLOOR,
     GRID,
-    TwoGroups,
+    Mixture,
     benjamini_hochberg,
-    densities,
-    likelihood,
-    posterior,
-    two_groups,
+    component_masses,
+    fit_mixture,
+    grid_likelihood,
+    summarize_posterior,
 )
 
 #: The fifteen p values of Benjamini and Hochberg (1995), section 3.2: at .05 the first four are discoveries.
@@ -38,7 +38,7 @@ def test_nan_is_no_discovery_and_does_not_count():
 
 
 def groups(share=0.12):
-    return TwoGroups(*densities(0.012, np.log(0.25), 0.45, 0.05), share, 1.0)
+    return Mixture(*component_masses(0.012, np.log(0.25), 0.45, 0.05), share, 1.0)
 
 
 @pytest.mark.parametrize(
@@ -56,12 +56,16 @@ def test_the_posterior_is_that_of_quadrature(estimate, error, prior):
     below = integrate.quad(lambda s: likely(s) * null.pdf(s), 0, 0.05)[0] / null.cdf(0.05)
     above = integrate.quad(lambda s: likely(s) * slab.pdf(s), 0.05, 8, limit=400)[0] / slab.sf(0.05)
     expected = prior * above / (prior * above + (1 - prior) * below)
-    probability, _, _, _ = posterior(groups(), np.array([estimate]), np.array([error]), np.array([prior]), 0.9)
+    probability, _, _, _ = summarize_posterior(
+        groups(), np.array([estimate]), np.array([error]), np.array([prior]), 0.9
+    )
     assert probability[0] == pytest.approx(expected, abs=0.01)
 
 
 def test_without_an_estimate_the_prior_stays():
-    probability, middle, low, high = posterior(groups(), np.array([np.nan]), np.array([np.nan]), np.array([0.3]), 0.9)
+    probability, middle, low, high = summarize_posterior(
+        groups(), np.array([np.nan]), np.array([np.nan]), np.array([0.3]), 0.9
+    )
     assert probability[0] == pytest.approx(0.3, abs=1e-6)
     assert low[0] <= middle[0] <= high[0]
 
@@ -77,7 +81,7 @@ def drawn(count, share, seed):
 
 def test_the_groups_that_made_the_estimates_are_found_again():
     _, _, estimate, error = drawn(6000, 0.15, 1)
-    found = two_groups(estimate, error, 0.05, np.full(6000, 0.12))
+    found = fit_mixture(estimate, error, 0.05, np.full(6000, 0.12))
     assert found.share == pytest.approx(0.15, abs=0.02)
     middle = np.exp(np.sum(found.interfering * np.log(np.maximum(GRID, 1e-9))))
     assert middle == pytest.approx(0.25, rel=0.1)
@@ -85,8 +89,8 @@ def test_the_groups_that_made_the_estimates_are_found_again():
 
 def test_probabilities_and_intervals_keep_their_promise():
     slowdown, interferes, estimate, error = drawn(6000, 0.15, 2)
-    found = two_groups(estimate, error, 0.05, np.full(6000, 0.12))
-    probability, _, low, high = posterior(found, estimate, error, np.full(6000, found.share), 0.9)
+    found = fit_mixture(estimate, error, 0.05, np.full(6000, 0.12))
+    probability, _, low, high = summarize_posterior(found, estimate, error, np.full(6000, found.share), 0.9)
     for first, last in ((0.0, 0.1), (0.1, 0.5), (0.5, 0.9), (0.9, 1.01)):
         chosen = (probability >= first) & (probability < last)
         assert interferes[chosen].mean() == pytest.approx(probability[chosen].mean(), abs=0.06)
@@ -96,11 +100,11 @@ def test_probabilities_and_intervals_keep_their_promise():
 
 def test_understated_errors_are_widened():
     draw = np.random.default_rng(3)
-    found = two_groups(draw.normal(0, 0.08, 2000), np.full(2000, 0.05), 0.05, np.full(2000, 0.12))
-    assert found.widening == pytest.approx(np.sqrt(0.08**2 - FLOOR**2) / 0.05, abs=0.15)
+    found = fit_mixture(draw.normal(0, 0.08, 2000), np.full(2000, 0.05), 0.05, np.full(2000, 0.12))
+    assert found.error_scale == pytest.approx(np.sqrt(0.08**2 - FLOOR**2) / 0.05, abs=0.15)
 
 
 def test_an_estimate_far_below_zero_has_a_likelihood_too():
-    likely = likelihood(np.array([-5.0]), np.array([0.01]))
+    likely = grid_likelihood(np.array([-5.0]), np.array([0.01]))
     assert likely[0, 0] == 1.0
     assert np.isfinite(likely).all()

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from featurestore.model.pairs.mixture import LOG_GRID, TwoGroups, densities
-from featurestore.model.pairs.posterior import _moments, integrated
+from featurestore.model.pairs.mixture import LOG_GRID, Mixture, component_masses
+from featurestore.model.pairs.posterior import _moments, marginalize
 
-GROUPS = TwoGroups(*densities(0.012, np.log(0.25), 0.45, 0.05), 0.12, 1.0)
+GROUPS = Mixture(*component_masses(0.012, np.log(0.25), 0.45, 0.05), 0.12, 1.0)
 
 
 @pytest.mark.parametrize("correlation", [0.0, 0.6, -0.6])
@@ -15,11 +15,11 @@ def test_two_aggressors_as_by_enumeration(estimate, correlation):
     error = np.array([0.08, 0.1])
     covariance = np.outer(error, error) * np.array([[1, correlation], [correlation, 1]])
     precision, x = np.linalg.inv(covariance), np.array(estimate)
-    prior = GROUPS.mixed(np.array([0.2, 0.4]))
+    prior = GROUPS.prior_masses(np.array([0.2, 0.4]))
     first, second = np.meshgrid(LOG_GRID, LOG_GRID, indexing="ij")
     left = np.stack([first - x[0], second - x[1]])
     joint = np.exp(-0.5 * np.einsum("iab,ij,jab->ab", left, precision, left)) * np.outer(prior[0], prior[1])
-    middle, spread = integrated(x, precision, prior, LOG_GRID, common_sd=1e-4)
+    middle, spread = marginalize(x, precision, prior, LOG_GRID, common_sd=1e-4)
     for b, exact in enumerate((joint.sum(axis=1), joint.sum(axis=0))):
         mass = prior[b] * np.exp(-0.5 * ((middle[b] - LOG_GRID) / spread[b]) ** 2)
         above = np.log(1.05) < LOG_GRID
@@ -27,14 +27,14 @@ def test_two_aggressors_as_by_enumeration(estimate, correlation):
 
 
 def test_independent_aggressors_keep_their_own_likelihood():
-    prior = GROUPS.mixed(np.array([0.1, 0.1]))
-    middle, spread = integrated(np.array([0.3, 0.0]), np.diag([100.0, 400.0]), prior, LOG_GRID, 1e-4)
+    prior = GROUPS.prior_masses(np.array([0.1, 0.1]))
+    middle, spread = marginalize(np.array([0.3, 0.0]), np.diag([100.0, 400.0]), prior, LOG_GRID, 1e-4)
     np.testing.assert_allclose(middle, [0.3, 0.0], atol=1e-3)
     np.testing.assert_allclose(spread, [0.1, 0.05], rtol=1e-2)
 
 
 def test_no_aggressor_is_no_error():
-    middle, spread = integrated(np.zeros(0), np.zeros((0, 0)), np.zeros((0, len(LOG_GRID))), LOG_GRID, 0.015)
+    middle, spread = marginalize(np.zeros(0), np.zeros((0, 0)), np.zeros((0, len(LOG_GRID))), LOG_GRID, 0.015)
     assert len(middle) == len(spread) == 0
 
 

@@ -6,10 +6,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from featurestore.model.pairs.classify import learn
+from featurestore.model.pairs.classify import estimate_pairs
 from featurestore.model.regression.covariates_jit import LOAD, PACE, SERIES, Runs, laid_out
 from featurestore.model.regression.victim import fit_victim
-from tests.support.worked_out import NODES, SPAN, evidence, one_by_one, slowed
+from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
 
 
 def test_who_takes_longer_by_itself_is_not_slowed_by_all_that_it_meets():
@@ -17,13 +17,16 @@ def test_who_takes_longer_by_itself_is_not_slowed_by_all_that_it_meets():
     mean is what it meets."""
     draw, runs = np.random.default_rng(7), []
     for node in range(NODES):
-        runs.append((0, node, *one_by_one(draw, lambda n: draw.uniform(4, 12, n), (20, 120))))
-        runs += [(f, node, *one_by_one(draw, lambda n: draw.normal(0.4, 0.03, n), (5, 40))) for f in range(1, 9)]
-    made = evidence(runs)
+        runs.append((0, node, *sequential_activations(draw, lambda n: draw.uniform(4, 12, n), (20, 120))))
+        runs += [
+            (f, node, *sequential_activations(draw, lambda n: draw.normal(0.4, 0.03, n), (5, 40)))
+            for f in range(1, 9)
+        ]
+    made = build_designs(runs)
     fits = [fit_victim(each) for each in made]
     assert fits[0].rows > 8_000
 
-    table = learn(fits)
+    table = estimate_pairs(fits)
 
     mine = (table.victim == 0) & np.isfinite(table.probability)
     assert mine.sum() >= 8
@@ -35,14 +38,14 @@ def test_one_neighbour_that_is_all_of_the_load_is_told():
     """Runs of .4 s make progress at 1 / 1.6 while one of 8 s runs, a tenth of the time; hardly anybody else does."""
     draw, runs = np.random.default_rng(8), []
     for node in range(NODES):
-        begun, ended = one_by_one(draw, lambda n: draw.normal(8, 0.4, n), (20, 120))
-        start, _ = one_by_one(draw, lambda n: np.full(n, 0.4), (5, 30))
+        begun, ended = sequential_activations(draw, lambda n: draw.normal(8, 0.4, n), (20, 120))
+        start, _ = sequential_activations(draw, lambda n: np.full(n, 0.4), (5, 30))
         work = draw.normal(0.4, 0.03, len(start))
-        took = slowed(start, work, begun, ended, 1.6)
+        took = slowed_durations(start, work, begun, ended, 1.6)
         runs += [(0, node, start, start + took), (1, node, begun, ended)]
-        runs.append((2, node, *one_by_one(draw, lambda n: draw.normal(0.2, 0.02, n), (30, 90))))
+        runs.append((2, node, *sequential_activations(draw, lambda n: draw.normal(0.2, 0.02, n), (30, 90))))
 
-    found = fit_victim(evidence(runs)[0])
+    found = fit_victim(build_designs(runs)[0])
 
     assert found.slowdown[1] == pytest.approx(0.6, abs=0.02)
     assert found.se[1] < 0.01
@@ -107,12 +110,16 @@ def test_two_that_always_start_together_do_not_make_others_guilty(known):
     alone, one below none, which no neighbour has. No other is to make up for it."""
     draw, runs = np.random.default_rng(9), []
     for node in range(NODES):
-        begun, ended = one_by_one(draw, lambda n: 3 * np.exp(draw.normal(0, 0.25, n)), (10, 60))
+        begun, ended = sequential_activations(draw, lambda n: 3 * np.exp(draw.normal(0, 0.25, n)), (10, 60))
         runs.append((0, node, begun, ended))
         runs.append((1, node, begun, begun + 2 * np.exp(draw.normal(0, 0.25, len(begun)))))
-        runs += [(f, node, *one_by_one(draw, lambda n: draw.normal(2, 0.2, n), (5, 40))) for f in (2, 3, 4)]
+        runs += [
+            (f, node, *sequential_activations(draw, lambda n: draw.normal(2, 0.2, n), (5, 40))) for f in (2, 3, 4)
+        ]
 
-    table = learn([fit_victim(each if known else replace(each, ending=None)) for each in evidence(runs)])
+    table = estimate_pairs(
+        [fit_victim(each if known else replace(each, ending=None)) for each in build_designs(runs)]
+    )
 
     of = {
         (victim, aggressor): k
@@ -129,12 +136,12 @@ def test_a_function_of_two_sizes_that_slows_itself_is_told_to():
     """A third of its runs take twelve times as long: the load of those beside one follows how long it takes."""
     draw, runs = np.random.default_rng(10), []
     for node in range(NODES):
-        start = np.sort(draw.uniform(0, SPAN, 6_000))
+        start = np.sort(draw.uniform(0, SPAN_S, 6_000))
         work = np.where(draw.random(6_000) < 0.3, 36.0, 3.0) * np.exp(draw.normal(0, 0.2, 6_000))
         runs.append((0, node, start, start + slowing_each_other(start, work, 0.15)))
-        runs.append((1, node, *one_by_one(draw, lambda n: draw.normal(0.4, 0.03, n), (5, 40))))
+        runs.append((1, node, *sequential_activations(draw, lambda n: draw.normal(0.4, 0.03, n), (5, 40))))
 
-    table = learn([fit_victim(each) for each in evidence(runs)])
+    table = estimate_pairs([fit_victim(each) for each in build_designs(runs)])
 
     [own] = np.flatnonzero((table.victim == 0) & (table.aggressor == 0))
     assert table.status[own] == "observed"
@@ -164,17 +171,17 @@ def test_one_that_starts_with_nearly_every_run_is_told_and_so_are_the_others(sha
     """Beside it the victim has its own kind and one that slows it by .3; of nothing the times alone tell a half."""
     draw, runs = np.random.default_rng(11), []
     for node in range(NODES):
-        start = np.sort(draw.uniform(0, SPAN, 4_000))
+        start = np.sort(draw.uniform(0, SPAN_S, 4_000))
         with_it = draw.random(4_000) < share
         begun = start + draw.uniform(0, 0.03, 4_000)
         ended = np.where(with_it, begun + 2.5 * np.exp(draw.normal(0, 0.1, 4_000)), begun)
-        other, until = one_by_one(draw, lambda n: 4 * np.exp(draw.normal(0, 0.15, n)), (5, 60))
+        other, until = sequential_activations(draw, lambda n: 4 * np.exp(draw.normal(0, 0.15, n)), (5, 60))
         work = 2.5 * np.exp(draw.normal(0, 0.15, 4_000))
         end = start + beside(start, work, [(begun[with_it], ended[with_it], slows), (other, until, 0.3)])
         runs += [(0, node, start, end), (1, node, begun[with_it], ended[with_it]), (2, node, other, until)]
 
-    fits = [fit_victim(each) for each in evidence(runs)]
-    table = learn(fits)
+    fits = [fit_victim(each) for each in build_designs(runs)]
+    table = estimate_pairs(fits)
 
     assert fits[0].base[0] == pytest.approx(2.5, rel=0.03 + 0.05 * slows)  # a weak belief that none slows
     of = {aggressor: k for k, aggressor in enumerate(table.aggressor) if table.victim[k] == 0}

@@ -21,13 +21,13 @@ def test_moments_are_those_of_quadrature(mean):
         return likely @ [inside(-30.0, 0.0), inside(0.0, 0.8), inside(0.8, 40.0)]
 
     total, first, second = (weighed(power) for power in range(3))
-    centre, width = ordered_probit.moments(np.array([mean]), np.array([1.69]), limits, likely[None])
+    centre, width = ordered_probit.latent_moments(np.array([mean]), np.array([1.69]), limits, likely[None])
     assert centre[0] == pytest.approx(first / total, abs=1e-6)
     assert width[0] == pytest.approx(second / total - (first / total) ** 2, abs=1e-6)
 
 
 def test_the_classes_above_zero_are_equally_likely():
-    limits = ordered_probit.edges(-1.0, 1.5, 4)
+    limits = ordered_probit.class_edges(-1.0, 1.5, 4)
     mass = np.diff(stats.norm.cdf(limits, -1.0, 1.5))
     np.testing.assert_allclose(mass[1:], (1 - stats.norm.cdf(0, -1.0, 1.5)) / 4, rtol=1e-9)
 
@@ -47,32 +47,32 @@ GROUP, SD = np.zeros(6, np.int64), np.array([0.7])
 
 def test_the_coefficients_that_made_the_data_are_found_again():
     columns, theta, _, likely = drawn(1, 4000)
-    found = ordered_probit.fit(columns, GROUP, SD, likely, 0.15)
+    found = ordered_probit.fit_ordered_probit(columns, GROUP, SD, likely, 0.15)
     np.testing.assert_allclose(found.theta, theta, atol=0.15)
 
 
 def test_a_pair_alone_is_what_a_fit_without_it_predicts():
     columns, _, _, likely = drawn(2)
-    whole = ordered_probit.fit(columns, GROUP, SD, likely, 0.15)
+    whole = ordered_probit.fit_ordered_probit(columns, GROUP, SD, likely, 0.15)
     for row in (0, 17, 201):
         others = np.delete(np.arange(400), row)
-        without = ordered_probit.fit(columns[others], GROUP, SD, likely[others], 0.15)
+        without = ordered_probit.fit_ordered_probit(columns[others], GROUP, SD, likely[others], 0.15)
         mean, variance = without.predict(columns[[row]])
-        assert whole.alone[row] == pytest.approx(mean[0], abs=0.03)
-        assert whole.doubt[row] == pytest.approx(variance[0], rel=0.1)
+        assert whole.loo_mean[row] == pytest.approx(mean[0], abs=0.03)
+        assert whole.loo_variance[row] == pytest.approx(variance[0], rel=0.1)
 
 
 def test_probabilities_of_new_pairs_are_kept():
     columns, theta, _, likely = drawn(3, 4000)
-    found = ordered_probit.fit(columns, GROUP, SD, likely, 0.15)
+    found = ordered_probit.fit_ordered_probit(columns, GROUP, SD, likely, 0.15)
     new = sparse.csr_matrix(
         np.concatenate([np.ones((4000, 1)), np.random.default_rng(4).normal(size=(4000, 6))], axis=1)
     )
-    p, truth = ordered_probit.chance(*found.predict(new)), special.ndtr(new @ theta)
+    p, truth = ordered_probit.harm_probability(*found.predict(new)), special.ndtr(new @ theta)
     assert np.abs(p - truth).mean() < 0.06
 
 
 def test_evidence_that_says_nothing_leaves_the_share():
     columns, _, _, likely = drawn(5)
-    found = ordered_probit.fit(columns, GROUP, np.array([0.05]), np.ones_like(likely), 0.12)
-    assert ordered_probit.chance(found.alone, found.doubt).mean() == pytest.approx(0.12, abs=0.04)
+    found = ordered_probit.fit_ordered_probit(columns, GROUP, np.array([0.05]), np.ones_like(likely), 0.12)
+    assert ordered_probit.harm_probability(found.loo_mean, found.loo_variance).mean() == pytest.approx(0.12, abs=0.04)

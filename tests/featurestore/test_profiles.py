@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from featurestore.features.profiles import dominant, levels, thresholds
-from featurestore.numeric.quantiles import quantiles
+from featurestore.features.profiles import classify_levels, find_dominant_resource, fit_level_thresholds
+from featurestore.numeric.quantiles import grouped_quantiles
 
 NONE = float("nan")
 
@@ -24,7 +24,7 @@ NONE = float("nan")
     ],
 )
 def test_dominant_is_one_and_a_half_times_the_second(share, name):
-    assert dominant(share) == name
+    assert find_dominant_resource(share) == name
 
 
 def test_limits_lie_in_the_gaps_between_the_groups():
@@ -32,14 +32,19 @@ def test_limits_lie_in_the_gaps_between_the_groups():
     cpu = np.array([0.01, 0.011, 0.012, 0.1, 0.11, 0.8, 0.9])
     share = np.full((len(cpu), 4), np.nan)
     share[:, 0] = cpu
-    limits = thresholds(share)
+    limits = fit_level_thresholds(share)
     assert limits[0] == pytest.approx([np.sqrt(0.012 * 0.1), np.sqrt(0.11 * 0.8)])
     assert limits[1] == pytest.approx([0.1, 1 / 3])  # nothing is known of memory
-    assert [levels(row, limits)[0] for row in share] == ["low"] * 3 + ["medium"] * 2 + ["high"] * 2
+    assert [classify_levels(row, limits)[0] for row in share] == ["low"] * 3 + ["medium"] * 2 + ["high"] * 2
 
 
 def test_what_is_not_known_has_no_class():
-    assert levels(np.array([0.2, NONE, 0.01, 0.5]), thresholds(np.empty((0, 4)))) == ["medium", "", "low", "high"]
+    assert classify_levels(np.array([0.2, NONE, 0.01, 0.5]), fit_level_thresholds(np.empty((0, 4)))) == [
+        "medium",
+        "",
+        "low",
+        "high",
+    ]
 
 
 def cost(groups):
@@ -51,7 +56,7 @@ def test_no_other_cut_into_three_is_better(exponents):
     values = np.sort(np.exp(np.array(exponents) / 8))
     share = np.full((len(values), 4), np.nan)
     share[:, 0] = values
-    low, high = thresholds(share)[0]
+    low, high = fit_level_thresholds(share)[0]
     logs = np.log(values)
     found = [logs[values <= low], logs[(values > low) & (values <= high)], logs[values > high]]
     assert all(len(group) for group in found)
@@ -64,7 +69,7 @@ def test_no_other_cut_into_three_is_better(exponents):
 def test_quantiles_by_group_are_those_of_each_group(rows):
     group = np.array([row[0] for row in rows], np.int64)
     value = np.array([row[1] for row in rows], float)
-    found = quantiles(group, value, 4, (0.5, 0.95))
+    found = grouped_quantiles(group, value, 4, (0.5, 0.95))
     for code in range(4):
         mine = value[group == code]
         expected = np.percentile(mine, [50, 95]) if len(mine) else np.full(2, np.nan)

@@ -9,7 +9,7 @@ import pytest
 
 from featurestore.evaluation import holdout
 from featurestore.features import activations as features_activations
-from featurestore.splits import aside, keys
+from featurestore.splits import hash_nodes, is_holdout
 
 TIME = pa.timestamp("us", tz="UTC")
 SECOND = 1_000_000
@@ -74,7 +74,7 @@ def read(limits=()):
             "cpu_limit_cores": pa.array([cores for _, _, cores in limits], pa.float64()),
         }
     )
-    return features_activations.read(activations(*ROWS), attributed, SPECS, placements, HORIZON)
+    return features_activations.build_activations(activations(*ROWS), attributed, SPECS, placements, HORIZON)
 
 
 def test_each_column_is_what_the_record_says():
@@ -110,11 +110,11 @@ def test_whole_blocks_of_nodes_are_set_aside_in_parts_too(monkeypatch):
     few = read()
     many = few.take(draw.integers(0, len(few), 2000))
     many = replace(many, end=draw.integers(micros(0), micros(10**7), 2000))
-    node = dict(zip(many.nodes.to_pylist(), keys(many.nodes.to_pylist()), strict=True))
+    node = dict(zip(many.nodes.to_pylist(), hash_nodes(many.nodes.to_pylist()), strict=True))
     names = [*many.nodes.to_pylist(), None]
     expected = [
-        names[code] is not None and bool(aside(np.array([node[names[code]]]), np.array([end]))[0])
+        names[code] is not None and bool(is_holdout(np.array([node[names[code]]]), np.array([end]))[0])
         for code, end in zip(many.node, many.end, strict=True)
     ]
-    assert holdout.set_aside(many).tolist() == expected
+    assert holdout.holdout_mask(many).tolist() == expected
     assert any(expected)

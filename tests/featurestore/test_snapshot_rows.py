@@ -2,7 +2,7 @@
 
 import pyarrow as pa
 
-from featurestore.snapshot import rows
+from featurestore.snapshot import iter_rows
 
 NAMES = [None if number % 7 == 0 else f"name-{number % 3}" for number in range(600)]
 TABLE = pa.table(
@@ -17,12 +17,14 @@ TABLE = pa.table(
 
 
 def test_all_rows_come_in_order_with_texts_for_codes() -> None:
-    assert list(rows(TABLE)) == [{"name": name, "count": number, "unused": None} for number, name in enumerate(NAMES)]
+    assert list(iter_rows(TABLE)) == [
+        {"name": name, "count": number, "unused": None} for number, name in enumerate(NAMES)
+    ]
 
 
 def test_only_the_columns_that_are_asked_for() -> None:
-    assert list(rows(TABLE, ["count"])) == [{"count": number} for number in range(600)]
+    assert list(iter_rows(TABLE, ["count"])) == [{"count": number} for number in range(600)]
 
 
 def test_no_rows() -> None:
-    assert list(rows(TABLE.slice(0, 0))) == []
+    assert list(iter_rows(TABLE.slice(0, 0))) == []

@@ -6,7 +6,7 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from featurestore.evaluation.explain import TOGETHER, together
+from featurestore.evaluation.explain import OVERLAP_SCHEMA, count_overlaps_by_node
 
 TIME = pa.timestamp("us", tz="UTC")
 
@@ -27,8 +27,8 @@ def runs(*rows):
 
 
 def found(victim, aggressor, same=False):
-    table = together(runs(*victim), runs(*aggressor), same=same)
-    assert table.schema.equals(TOGETHER)
+    table = count_overlaps_by_node(runs(*victim), runs(*aggressor), same=same)
+    assert table.schema.equals(OVERLAP_SCHEMA)
     return [tuple(row.values()) for row in table.to_pylist()]
 
 

@@ -5,8 +5,8 @@ import pytest
 from sklearn.ensemble import ExtraTreesRegressor
 
 from featurestore.model.pairs import prediction
-from featurestore.model.pairs.prediction import scaled
-from featurestore.model.types import Evidence
+from featurestore.model.pairs.prediction import standardize_profiles
+from featurestore.model.types import PairEvidence
 
 
 def town(seed, functions=30, seen=0.5):
@@ -23,11 +23,11 @@ def town(seed, functions=30, seen=0.5):
 
 def predict(odds, weight, profile, share):
     """The predictions of all pairs as a square, NaN where nothing is predicted; None where there are none at all."""
-    found = prediction.predict(Evidence.of(odds, weight), profile, share)
+    found = prediction.predict_pairs(PairEvidence.from_matrices(odds, weight), profile, share)
     if found is None:
         return None
     victim, aggressor = np.indices(odds.shape).reshape(2, -1)
-    return found.at(victim, aggressor).reshape(odds.shape)
+    return found.lookup(victim, aggressor).reshape(odds.shape)
 
 
 def ranking(probability, truth):
@@ -96,10 +96,10 @@ def test_a_function_of_which_nothing_is_known_has_no_prediction():
 
 
 def test_profiles_are_scaled_by_resource_and_the_unknown_is_the_mean():
-    made = scaled(np.array([[1e9, 0.1], [2e9, 0.2], [4e9, np.nan], [3e9, 0.3]]))
+    made = standardize_profiles(np.array([[1e9, 0.1], [2e9, 0.2], [4e9, np.nan], [3e9, 0.3]]))
     np.testing.assert_allclose(made.mean(axis=0), 0, atol=1e-12)
     assert made[2, 1] == 0
-    assert scaled(np.full((3, 2), np.nan)).shape == (3, 0)
+    assert standardize_profiles(np.full((3, 2), np.nan)).shape == (3, 0)
 
 
 @pytest.mark.filterwarnings("error")

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from featurestore.features.attribution import attribute
-from featurestore.features.resource_usage import measure
-from featurestore.schemas import USE
+from featurestore.features.attribution import attribute_activations
+from featurestore.features.resource_usage import measure_usage
+from featurestore.schemas import RESOURCE_USAGE
 
 SECOND = 1_000_000
 STEP = 10
@@ -76,12 +76,12 @@ def series(*rows):
 
 def used(activations, placements, usage, since=None, skew=SECOND):
     cpu = usage.filter(pa.compute.equal(usage["metric"], "cpu_cores"))
-    attributed = attribute(activations, placements, cpu, skew_us=skew, step_us=STEP * SECOND)
-    found = measure(
+    attributed = attribute_activations(activations, placements, cpu, skew_us=skew, step_us=STEP * SECOND)
+    found = measure_usage(
         activations, attributed, placements, usage, step_us=STEP * SECOND,
         since_us=None if since is None else int(when(since).timestamp()) * SECOND,
     )  # fmt: skip
-    assert found.schema.equals(USE)
+    assert found.schema.equals(RESOURCE_USAGE)
     return found.to_pylist()
 
 
@@ -265,7 +265,7 @@ def test_the_same_as_sharing_out_step_by_step(lives, given_runs, data):
             assert row["cpu_seconds"] == pytest.approx(expected[row["i"]], abs=1e-9)
     # From any moment on, what ended later has the same use.
     since = data.draw(st.integers(0, 100))
-    later = [{name: row[name] for name in USE.names} for row in found if row["e"] >= since]
+    later = [{name: row[name] for name in RESOURCE_USAGE.names} for row in found if row["e"] >= since]
     again = used(activations, placements, series(*usage), since=since, skew=0)
     assert [row["activation_id"] for row in again] == [row["activation_id"] for row in later]
     for row, before in zip(again, later, strict=True):

@@ -4,18 +4,23 @@ import numpy as np
 import pytest
 
 from featurestore.model.regression.victim import fit_victim
-from tests.support.worked_out import NODES, SPAN, evidence, one_by_one, slowed
+from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
 
 
 def told(seed, spread, usual, lasts, slowdown, runs=1_500):
     """Return the fit of a function of *usual* seconds whose log spreads so, beside one that *lasts* about so long."""
     draw, made = np.random.default_rng(seed), []
     for node in range(NODES):
-        begun, ended = one_by_one(draw, lambda n: draw.uniform(0.8, 1.2, n) * lasts, (0.5 * lasts, 3.5 * lasts))
-        start = np.sort(draw.uniform(0, 0.98 * SPAN, runs))
+        begun, ended = sequential_activations(
+            draw, lambda n: draw.uniform(0.8, 1.2, n) * lasts, (0.5 * lasts, 3.5 * lasts)
+        )
+        start = np.sort(draw.uniform(0, 0.98 * SPAN_S, runs))
         work = usual * np.exp(draw.normal(0, spread, runs))
-        made += [(0, node, start, start + slowed(start, work, begun, ended, 1 + slowdown)), (1, node, begun, ended)]
-    return fit_victim(evidence(made)[0])
+        made += [
+            (0, node, start, start + slowed_durations(start, work, begun, ended, 1 + slowdown)),
+            (1, node, begun, ended),
+        ]
+    return fit_victim(build_designs(made)[0])
 
 
 @pytest.mark.parametrize("slowdown", [0.0, 0.5, 1.5])
@@ -47,15 +52,15 @@ def test_a_last_part_that_nobody_slows_does_not_hide_what_slows_the_rest(wait):
     """Runs of 3 s that an aggressor stretches to 6 and then wait: their ends tell of no slowdown, their times do."""
     draw, runs = np.random.default_rng(21), []
     for node in range(NODES):
-        begun, ended = one_by_one(draw, lambda n: draw.uniform(0.8, 1.2, n), (0.5, 3.5))
-        start = np.sort(draw.uniform(0, 0.98 * SPAN, 6_000))
+        begun, ended = sequential_activations(draw, lambda n: draw.uniform(0.8, 1.2, n), (0.5, 3.5))
+        start = np.sort(draw.uniform(0, 0.98 * SPAN_S, 6_000))
         work = 3 * np.exp(draw.normal(0, 0.25, 6_000))
-        took = slowed(start, work, begun, ended, 2.0) + wait * np.exp(draw.normal(0, 0.25, 6_000))
+        took = slowed_durations(start, work, begun, ended, 2.0) + wait * np.exp(draw.normal(0, 0.25, 6_000))
         runs += [(0, node, start, start + took), (1, node, begun, ended)]
 
-    found = fit_victim(evidence(runs)[0])
+    found = fit_victim(build_designs(runs)[0])
 
-    assert not found.ends
+    assert not found.end_corrected
     truth = 3 / (3 + wait)
     assert 0.7 * truth < found.slowdown[1] < 1.1 * truth  # ends alone make next to nothing of it
 
@@ -64,14 +69,14 @@ def test_who_starts_right_before_each_end_leads_nothing_astray():
     """A run starts its successor 10 ms before it ends: it has no effect, and another's keeps its size."""
     draw, runs = np.random.default_rng(22), []
     for node in range(NODES):
-        begun, ended = one_by_one(draw, lambda n: draw.uniform(8, 12, n), (5, 35))
-        start = np.sort(draw.uniform(0, 0.98 * SPAN, 1_500))
-        end = start + slowed(start, 3 * np.exp(draw.normal(0, 0.3, 1_500)), begun, ended, 1.5)
+        begun, ended = sequential_activations(draw, lambda n: draw.uniform(8, 12, n), (5, 35))
+        start = np.sort(draw.uniform(0, 0.98 * SPAN_S, 1_500))
+        end = start + slowed_durations(start, 3 * np.exp(draw.normal(0, 0.3, 1_500)), begun, ended, 1.5)
         after = end - 0.01
         runs += [(0, node, start, end), (1, node, begun, ended)]
         runs.append((2, node, after, after + np.exp(draw.normal(0, 0.3, 1_500))))
 
-    found = fit_victim(evidence(runs)[0])
+    found = fit_victim(build_designs(runs)[0])
 
     assert found.reason == ""
     assert found.slowdown[1] == pytest.approx(0.5, rel=0.15)

@@ -10,7 +10,7 @@ import pytest
 
 from featurestore.store import database
 from jobs.cli import main
-from tests.support.silence import silent
+from tests.support.strict_warnings import warnings_as_errors
 
 BEGIN_MS = 1_714_521_600_000
 COLUMNS = (
@@ -94,12 +94,14 @@ HISTORIES = {
 
 @pytest.fixture
 def colocate(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(database, "HOLD", timedelta(hours=1))  # how long a busy machine takes is no matter here
+    monkeypatch.setattr(
+        database, "MAX_LOCK_TIME", timedelta(hours=1)
+    )  # how long a busy machine takes is no matter here
     config = tmp_path / "colocate.toml"
     config.write_text(f'[store]\npath = "{tmp_path}/h.duckdb"\nsnapshot = "{tmp_path}/s"\n', encoding="utf-8")
 
     def said(*arguments):
-        with silent():
+        with warnings_as_errors():
             code = main(["--config", str(config), *arguments])
         told = capsys.readouterr()
         assert "Traceback" not in told.err

@@ -120,7 +120,7 @@ def test_a_broken_api_server_costs_only_its_objects(place: Town, fault: object, 
 def test_a_broken_openwhisk_costs_only_its_activations(
     tmp_path: Path, fault: Fault, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(openwhisk, "WAIT", 0.05)
+    monkeypatch.setattr(openwhisk, "INITIAL_BACKOFF_S", 0.05)
     with town(tmp_path, faults=[fault] * 200, patience="0.5s" if fault == "hang" else "3s") as place:
         done = place.colocate("collect", "-o", "json")
         assert done.returncode == 3

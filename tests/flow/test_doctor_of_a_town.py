@@ -25,11 +25,11 @@ def place(tmp_path: Path) -> Iterator[Town]:
 
 def examined(place: Town, off: timedelta = timedelta(0), **groups: object) -> dict[tuple[str, str], Finding]:
     """Examine with *groups* of settings replaced, by a clock that is *off* so much."""
-    settings = config.load(place.home / "colocate.toml").model_copy(update=groups)
+    settings = config.load_settings(place.home / "colocate.toml").model_copy(update=groups)
     store = settings.store.model_copy(
         update={"path": place.database, "snapshot": place.home / "s.snapshot", "spool": place.home / "spool"}
     )
-    found = checks.examine(
+    found = checks.run_checks(
         settings.model_copy(update={"store": store}), datetime.now(UTC), lambda: datetime.now(UTC) + off
     )
     return {(each.source, each.check): each for each in found}
@@ -83,7 +83,7 @@ def test_rights_are_asked_for_what_is_switched_on_alone(place: Town) -> None:
     )
     off = examined(place, disks=DiskSettings(collect=False), regions=RegionsSettings(follow=False))
     asked = [{check for _, check in found if check.startswith("permissions: ")} for found in (on, off)]
-    assert asked[0] == {f"permissions: {name}" for name in kubernetes.NEEDS}
+    assert asked[0] == {f"permissions: {name}" for name in kubernetes.FEATURE_PERMISSIONS}
     assert asked[1] == {"permissions: answering"}
     assert on["kubernetes", "permissions: lease of disk reservations"].said == "3 of 3 rights in namespace storage"
 
@@ -184,6 +184,9 @@ def test_steps_too_short_for_the_scrapes_are_told(tmp_path: Path, every: int, ve
     with start_prometheus(history) as url:
         file = tmp_path / "colocate.toml"
         file.write_text(f'[[clusters]]\nname = "edge"\n[clusters.prometheus]\nurl = "{url}"\n', encoding="utf-8")
-        found = {each.check: each for each in checks.examine(config.load(file), datetime.fromtimestamp(now, UTC))}
+        found = {
+            each.check: each
+            for each in checks.run_checks(config.load_settings(file), datetime.fromtimestamp(now, UTC))
+        }
     assert found["scrapes"].verdict == verdict, found["scrapes"].said
     assert ("schedule.step" in found["scrapes"].fix) == (verdict == "warning")

@@ -12,8 +12,8 @@ from jobs.regions import resources
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.documented import DOCUMENTED, ROOT, command
 from tests.support.kube_api import KubeApi, serving
-from tests.support.region_operators import Running
-from tests.support.region_world import Job, free_udp_port
+from tests.support.region_jobs import JobFixture, free_udp_port
+from tests.support.region_operators import ThreadOperator
 from tests.support.town import node
 
 NODES, PODS = "/api/v1/nodes", "/api/v1/namespaces/default/pods"
@@ -87,15 +87,15 @@ def test_regions_of_the_documentation_are_applied_shown_reset_and_drained(api: K
         "operatorsToTriggerMap": {"Src": True},
         "pesInRegion": [0],
     }
-    job = Job(KubernetesClient(kubeconfig=Path("kubeconfig")), "j", [*regions, driven], Path())
+    job = JobFixture(KubernetesClient(kubeconfig=Path("kubeconfig")), "j", [*regions, driven], Path())
     job.file.rename("job.yaml")
     [applied], [listed], [shown] = documented("regions apply"), documented("regions list"), documented("regions show")
     run(applied)
-    assert set(api.all(resources.regions("default"))) == {"j-cr0", "j-cr1"}
+    assert set(api.all(resources.regions_path("default"))) == {"j-cr0", "j-cr1"}
     run(listed)
     own = {"JOB": "j", "REGION": "0"}
     run([own.get(each, each) for each in shown])
-    running = Running(job.client, job, free_udp_port()).listening()
+    running = ThreadOperator(job.client, job, free_udp_port()).wait_until_listening()
     try:
         for name, region in (("reset", 0), ("drain", 1)):
             [words] = documented(f"regions {name}")

@@ -10,11 +10,11 @@ import numpy as np
 from benchmarks.simulated import name, write
 from benchmarks.simulation import cluster
 
-SETTING = cluster.Setting(functions=10, nodes=3, activations=6_000, hosts=2, renewed=0.0, throttled=0.0)
+SETTING = cluster.ScenarioConfig(functions=10, nodes=3, activations=6_000, hosts=2, renewed=0.0, throttled=0.0)
 
 
 def test_import_learn_and_interference_in_one_line(tmp_path):
-    world = cluster.world(5, SETTING)
+    world = cluster.draw_scenario(5, SETTING)
     with (tmp_path / "history.csv").open("w", encoding="utf-8") as out:
         count = write(world, out)
     colocate = f"{sys.executable} -m jobs.cli"

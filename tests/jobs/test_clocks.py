@@ -27,24 +27,24 @@ def at(seconds: float) -> datetime:
 def test_how_far_a_server_is_surely_ahead(
     before: float, server: float, after: float, resolution: float, ahead: float
 ) -> None:
-    reading = sources.Reading(at(before), at(server), at(after), timedelta(seconds=resolution))
-    assert sources.ahead(reading).total_seconds() == pytest.approx(ahead)
+    reading = sources.ClockReading(at(before), at(server), at(after), timedelta(seconds=resolution))
+    assert sources.clock_offset(reading).total_seconds() == pytest.approx(ahead)
 
 
 @pytest.mark.parametrize(("off", "verdict"), [(1.0, "ok"), (-1.0, "ok"), (1.001, "warning"), (-1.001, "warning")])
 def test_the_limit_is_that_of_learning(off: float, verdict: str) -> None:
-    reading = sources.Reading(NOON, at(off), NOON, timedelta(0))
-    [finding] = sources.examine("c", "kubernetes", reading, timedelta(seconds=1))
+    reading = sources.ClockReading(NOON, at(off), NOON, timedelta(0))
+    [finding] = sources.check_clock("c", "kubernetes", reading, timedelta(seconds=1))
     assert finding.verdict == verdict
     assert bool(finding.fix) == (verdict == "warning")
 
 
 def test_a_clock_of_another_time_zone_is_told_in_seconds_and_no_exponent() -> None:
-    reading = sources.Reading(NOON, at(36_000), NOON, timedelta(0))
-    [finding] = sources.examine("c", "kubernetes", reading, timedelta(seconds=1))
+    reading = sources.ClockReading(NOON, at(36_000), NOON, timedelta(0))
+    [finding] = sources.check_clock("c", "kubernetes", reading, timedelta(seconds=1))
     assert finding.said == "at least 36,000 s ahead of this machine's"
 
 
 def test_a_server_that_tells_no_time_is_no_finding() -> None:
-    assert sources.read(lambda: None, lambda: NOON) is None
-    assert list(sources.examine("c", "kubernetes", None, timedelta(seconds=1))) == []
+    assert sources.read_server_clock(lambda: None, lambda: NOON) is None
+    assert list(sources.check_clock("c", "kubernetes", None, timedelta(seconds=1))) == []

@@ -15,7 +15,7 @@ from pipeline.errors import BadInput
 def loaded(tmp_path: Path, text: str) -> config.Settings:
     file = tmp_path / "colocate.toml"
     file.write_text(text, encoding="utf-8")
-    return config.load(file)
+    return config.load_settings(file)
 
 
 def refused(tmp_path: Path, text: str) -> str:
@@ -28,8 +28,8 @@ def refused(tmp_path: Path, text: str) -> str:
 
 def test_without_a_file_a_fresh_installation_observes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert config.load(None).advice.mode == "observe"
-    assert config.load(None).store.path == tmp_path / "colocation.duckdb"
+    assert config.load_settings(None).advice.mode == "observe"
+    assert config.load_settings(None).store.path == tmp_path / "colocation.duckdb"
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_broken_toml_names_the_file_and_the_line(tmp_path: Path) -> None:
 
 def test_a_missing_file_that_was_asked_for_is_refused(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match=r"nowhere\.toml"):
-        config.load(tmp_path / "nowhere.toml")
+        config.load_settings(tmp_path / "nowhere.toml")
 
 
 def test_the_environment_wins_over_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -273,7 +273,7 @@ def test_without_a_working_directory_that_is_told(tmp_path: Path, monkeypatch: p
     monkeypatch.chdir(gone)
     gone.rmdir()
     with pytest.raises(BadInput, match="working directory"):
-        config.load(None)
+        config.load_settings(None)
 
 
 def test_a_command_that_starts_without_a_working_directory_tells_so(tmp_path: Path) -> None:

@@ -11,12 +11,12 @@ import yaml
 from featurestore.snapshot import TABLES as SNAPSHOT_TABLES
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training.saving import publish
+from featurestore.training.saving import publish_snapshot
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
-from jobs.disks.inputs import beside, of_snapshot, wanted
+from jobs.disks.inputs import inventory_from_snapshot, read_pods, with_objects
 from jobs.recommend import answer
-from jobs.runtime.manifests import pods
+from jobs.runtime.manifests import read_manifests
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import disks
 from pipeline.collectors.disks import PATHS
@@ -24,11 +24,11 @@ from pipeline.objects import disks as wire
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 from rules.view.policy import Policy
-from tests.support.disks import capacity, claim, pod, storage_classes, using
+from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
 from tests.support.kube_server import KubeServer
+from tests.support.scenarios import NOW as WORLDS_NOW
+from tests.support.scenarios import Scenario, node
 from tests.support.stores import NOON, OVERLAP, select
-from tests.support.worlds import NOW as WORLDS_NOW
-from tests.support.worlds import World, node
 
 NODE = {
     "kind": "Node",
@@ -98,7 +98,7 @@ def test_the_first_example_of_the_proposal_lies_on_one_disk(state, tmp_path, cap
     }
     file = tmp_path / "web.yaml"
     file.write_text(example(annotations, "hddlvg", "www-1", "www-2"))
-    users = using(pod("ss-0", labels={"app": "ecs-cluster-ss"}), "d1")
+    users = pod_with_volume(pod("ss-0", labels={"app": "ecs-cluster-ss"}), "d1")
     (state / "users.json").write_text(json.dumps({"items": [*users, {"kind": "List", "items": []}]}))
     code, out, _ = run(capsys, "disks", "plan", "-f", file, "--state", state, "-o", "json")
     found = json.loads(out)
@@ -195,7 +195,13 @@ def served(objects):
 
 @pytest.fixture
 def cluster():
-    objects = [*BASE, NODE, *storage_classes(), *using(pod("ss-0", labels={"app": "ss"}), "d1"), pod("plain")]
+    objects = [
+        *BASE,
+        NODE,
+        *storage_classes(),
+        *pod_with_volume(pod("ss-0", labels={"app": "ss"}), "d1"),
+        pod("plain"),
+    ]
     drive = {"kind": "Drive", "metadata": {"name": "d3"}, "spec": {"NodeId": "n1", "Path": "/dev/sdc", "Type": "HDD"}}
     server = served([*objects, drive])
     yield server
@@ -237,7 +243,7 @@ def test_what_was_collected_is_planned_from(cluster, tmp_path, capsys):
     busy = dict(zip(columns.names, ("drive", "worker-1", "sdc", "busy_ratio", NOON, 0.9), strict=True))
     usage = Batch("usage", rows=columns.empty_table().from_pylist([busy], schema=columns), scope="drive")
     ingest(store, "c1", usage, collected=NOON, overlap=OVERLAP)
-    publish(settings, store, NOON)
+    publish_snapshot(settings, store, NOON)
     config = tmp_path / "colocate.toml"
     config.write_text(f"[store]\npath = '{settings.store.path}'\nsnapshot = '{settings.store.snapshot}'\n")
     file = tmp_path / "pod.yaml"
@@ -247,7 +253,7 @@ def test_what_was_collected_is_planned_from(cluster, tmp_path, capsys):
     # A drive as large as the busy one, and quiet, is taken before it.
     cluster.put(PATHS["AvailableCapacity"], [capacity("ac-d3", "HDD", 200), capacity("ac-d4", "HDD", 200)])
     collected(cluster, tmp_path, settings)
-    publish(settings, store, NOON)
+    publish_snapshot(settings, store, NOON)
     code, out, _ = run(capsys, "--config", config, "disks", "plan", "-f", file, "-o", "json")
     assert code == 0 and json.loads(out)["plan"] == {"worker-1": {"a": "ac-d4"}}
 
@@ -258,7 +264,7 @@ def test_a_cluster_without_the_driver_has_nothing_to_collect(tmp_path):
         batch = disks.collect(client_of(server, tmp_path).list, NOON)
     finally:
         server.close()
-    assert batch.rows.num_rows == 0 and batch.refused == ()
+    assert batch.rows.num_rows == 0 and batch.rejected == ()
     assert [path for path, _ in server.requests] == [PATHS["AvailableCapacity"]]
 
 
@@ -275,12 +281,12 @@ def test_an_object_that_cannot_be_read_is_told_and_not_taken_for_deleted(cluster
 
 def knowing(*objects):
     """A snapshot of two nodes and *objects* about their disks: 5 GiB on the first, 50 on the second."""
-    snapshot = World([node("worker-1"), node("worker-2")]).snapshot()
+    snapshot = Scenario([node("worker-1"), node("worker-2")]).snapshot()
     held = [capacity("ac-a", "HDD", 5, node="n1"), capacity("ac-b", "HDD", 50, node="n2"), *storage_classes()]
     known = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2)]
-    records = [(each["kind"], wire.read(each)) for each in (*held, *known, *objects)]
+    records = [(each["kind"], wire.parse_disk_object(each)) for each in (*held, *known, *objects)]
     rows = [
-        {"cluster": "c1", "kind": kind, "namespace": getattr(record, "namespace", ""), "name": wire.name_of(record),
+        {"cluster": "c1", "kind": kind, "namespace": getattr(record, "namespace", ""), "name": wire.record_name(record),
          "document": msgspec.json.encode(record).decode()}
         for kind, record in records
         if record is not None
@@ -295,7 +301,7 @@ def recommended(given, snapshot, **more):
 
 
 def test_a_recommendation_counts_the_disks_that_were_collected(tmp_path):
-    [manifest] = pods(tmp_path / "p.json", json.dumps(pod(claims=["data"], namespace="ow")))
+    [manifest] = read_manifests(tmp_path / "p.json", json.dumps(pod(claims=["data"], namespace="ow")))
     found = recommended(manifest, knowing(claim("data", "hdd", 10, namespace="ow")))
     assert [each.name for each in found.nodes] == ["worker-2"]
     assert found.disks is not None and found.disks["plan"] == {"worker-2": {"data": "ac-b"}}
@@ -304,44 +310,44 @@ def test_a_recommendation_counts_the_disks_that_were_collected(tmp_path):
 def test_a_recommendation_counts_the_claims_of_the_pods_own_file(tmp_path):
     file = tmp_path / "p.yaml"
     file.write_text(yaml.safe_dump_all([pod(claims=["data"]), claim("data", "hdd", 10)]))
-    [given] = wanted(file)
+    [given] = read_pods(file)
     assert recommended(given, knowing()).disks["plan"] == {"worker-2": {"data": "ac-b"}}
     # Of the cluster's claim of that name, which is for a smaller disk, another namespace knows nothing.
-    [elsewhere] = wanted(file, namespace="ow")
+    [elsewhere] = read_pods(file, namespace="ow")
     found = recommended(elsewhere, knowing(claim("data", "hdd", 1)), namespace="ow")
     assert found.disks["plan"] == {"worker-2": {"data": "ac-b"}}
 
 
 def test_a_claim_that_exists_stands_whatever_the_file_says_of_it(state, tmp_path, capsys):
     """The set is planned again: www-1 of its first replica is bound on d3, and its disk binds the pod."""
-    held = using(pod("web-0", labels={"app": "nginx"}), "d3", name="www-1-web-0", gib=1)
+    held = pod_with_volume(pod("web-0", labels={"app": "nginx"}), "d3", name="www-1-web-0", gib=1)
     (state / "held.json").write_text(json.dumps({"kind": "List", "items": held}))
     file = tmp_path / "web.yaml"
     file.write_text(example({f"{AFFINITY}types": "pod-bound-required"}, "hddlvg", "www-1", "www-2"))
     code, out, _ = run(capsys, "disks", "plan", "-f", file, "--state", state, "-o", "json")
     assert (code, json.loads(out)["plan"]) == (0, {"worker-1": {"www-2-web-0": "ac-d3"}})
     new = claim("www-1-web-0", "hddlvg", 1)
-    known = of_snapshot(knowing(*held), "c1", [new])
-    for held_by in (known, beside(known, [new]), beside(known, [new, *storage_classes()])):
+    known = inventory_from_snapshot(knowing(*held), "c1", [new])
+    for held_by in (known, with_objects(known, [new]), with_objects(known, [new, *storage_classes()])):
         assert held_by.claims["default", "www-1-web-0"].volume == "pvc-default-www-1-web-0"
 
 
 def test_a_recommendation_counts_the_claims_of_a_stateful_sets_templates(tmp_path):
     file = tmp_path / "web.yaml"
     file.write_text(example({}, "hdd", "www-1").replace('"1Gi"', '"10Gi"'))
-    [given] = wanted(file)
+    [given] = read_pods(file)
     assert recommended(given, knowing()).disks["plan"] == {"worker-2": {"www-1-web-0": "ac-b"}}
 
 
 def test_where_asked_for_a_recommendation_keeps_off_drives_whose_users_want_to_be_apart(tmp_path):
     """Case 5c: ss-1 says nothing itself; who lies on the only drive that holds its volume wants to be apart."""
     apart = pod("web-0", ATYPES="pod-label-required", ALABELS="app=ecs-cluster-ss:default")
-    held = [capacity("ac-d9", "HDDLVG", 50, node="n2"), *using(apart, "d9", node="n2")]
+    held = [capacity("ac-d9", "HDDLVG", 50, node="n2"), *pod_with_volume(apart, "d9", node="n2")]
     file = tmp_path / "p.yaml"
     file.write_text(
         yaml.safe_dump_all([pod("ss-1", ["www-1"], labels={"app": "ecs-cluster-ss"}), claim("www-1", "hddlvg", 45)])
     )
-    [given] = wanted(file)
+    [given] = read_pods(file)
     known = knowing(*held)
     assert recommended(given, known).disks["plan"] == {"worker-2": {"www-1": "ac-d9"}}
     assert recommended(given, known, symmetric=True).disks["plan"] == {"worker-2": {"www-1": "ac-b"}}

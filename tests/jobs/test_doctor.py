@@ -16,8 +16,8 @@ from featurestore.store.database import Store
 from jobs import import_history
 from jobs.config import ClusterSettings, ReplicaSettings, Settings
 from jobs.doctor import checks
-from pipeline.errors import Damaged
-from tests.support.history import fill, history
+from pipeline.errors import CorruptFileError
+from tests.support.history import ingest_history, simulate_history
 from tests.support.snapshots import snapshot
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -29,14 +29,14 @@ def test_a_fault_of_ours_in_one_check_costs_only_that_check(tmp_path: Path, monk
     def broken(*_: object) -> None:
         raise RecursionError("a fault of ours")
 
-    monkeypatch.setitem(checks._SOURCES, "kubernetes", broken)
-    found = list(checks.examine(Settings(clusters=[ClusterSettings(name="c")]), NOW))
+    monkeypatch.setitem(checks._SOURCE_CHECKS, "kubernetes", broken)
+    found = list(checks.run_checks(Settings(clusters=[ClusterSettings(name="c")]), NOW))
     assert [each.verdict for each in found if each.source == "kubernetes"] == ["failed"]
     assert {each.source for each in found} >= {"store", "kubernetes", "prometheus", "openwhisk"}
 
 
 def _verdicts(settings: Settings) -> dict[tuple[str, str, str], tuple[str, str, str]]:
-    found = checks.examine(settings, NOW)
+    found = checks.run_checks(settings, NOW)
     return {(each.cluster, each.source, each.check): (each.verdict, each.said, each.fix) for each in found}
 
 
@@ -57,7 +57,7 @@ def test_where_history_came_from_files_only_what_is_known_is_judged(
     settings = Settings()
     file = tmp_path / "h.csv"
     file.write_text("activation_id,function,start,end\n1,guest/a,2026-02-01T00:00:00Z,2026-02-01T00:00:01Z\n")
-    import_history.run(settings, "activations", [file], cluster="sim", now=lambda: NOW)
+    import_history.import_files(settings, "activations", [file], cluster="sim", now=lambda: NOW)
     found = _verdicts(settings)
     assert found[CLUSTERS] == ("ok", "none is configured; sim known from files", "")
     assert not [each for each in found.values() if each[0] == "failed"]
@@ -71,8 +71,8 @@ def test_after_the_only_cluster_was_forgotten_nothing_is_stored(
     settings = Settings()
     file = tmp_path / "h.csv"
     file.write_text("activation_id,function,start,end\n1,guest/a,2026-02-01T00:00:00Z,2026-02-01T00:00:01Z\n")
-    import_history.run(settings, "activations", [file], cluster="sim", now=lambda: NOW)
-    import_history.run_forgetting(settings, "sim", now=lambda: NOW)
+    import_history.import_files(settings, "activations", [file], cluster="sim", now=lambda: NOW)
+    import_history.forget_cluster(settings, "sim", now=lambda: NOW)
     found = _verdicts(settings)
     path = settings.store.path
     assert found["", "store", "history"][:2] == ("warning", f"{path}: nothing is stored")
@@ -100,7 +100,7 @@ def test_a_database_of_somebody_else_is_told_once_and_left_alone(
     with duckdb.connect(str(path)) as con:
         con.execute("CREATE TABLE activations (a INTEGER)")
     before = path.read_bytes()
-    [broken] = [each for each in checks.examine(Settings(), NOW) if each.verdict == "failed"]
+    [broken] = [each for each in checks.run_checks(Settings(), NOW) if each.verdict == "failed"]
     assert broken.said == f"{path}: a DuckDB file, but no store of this product"
     assert broken.fix == "correct store.path, or see the message"
     assert path.read_bytes() == before
@@ -111,11 +111,11 @@ def test_damage_of_what_was_collected_alone_is_told_with_what_mends_it(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     path = Settings().store.path
-    fill(Store(path), history(an_hour=200), "edge")
+    ingest_history(Store(path), simulate_history(an_hour=200), "edge")
     with path.open("r+b") as file:
         file.seek(path.stat().st_size // 4)
         file.write(b"\xff" * (path.stat().st_size // 2))
-    [broken] = [each for each in checks.examine(Settings(), NOW) if each.verdict == "failed"]
+    [broken] = [each for each in checks.run_checks(Settings(), NOW) if each.verdict == "failed"]
     assert "a damaged DuckDB database (Corrupt database file: " in broken.said
     assert broken.fix == "put a copy back in its place, or move it away: a new history begins then"
 
@@ -129,10 +129,10 @@ def test_damage_that_each_reading_finds_elsewhere_is_told_once(
     block = itertools.count()
 
     def read(*_: object) -> object:
-        raise Damaged(f"a damaged DuckDB database (block {next(block)})")
+        raise CorruptFileError(f"a damaged DuckDB database (block {next(block)})")
 
     monkeypatch.setattr(Store, "read", read)
-    broken = [each.said for each in checks.examine(Settings(), NOW) if each.verdict == "failed"]
+    broken = [each.said for each in checks.run_checks(Settings(), NOW) if each.verdict == "failed"]
     assert broken == ["a damaged DuckDB database (block 0)"]
 
 
@@ -142,7 +142,7 @@ def test_each_damaged_file_is_told_with_what_mends_it(tmp_path: Path, monkeypatc
     Store(settings.store.path).write(lambda con: con.execute("CREATE TABLE big AS SELECT range FROM range(99999)"))
     os.truncate(settings.store.path, 20_000)
     settings.store.snapshot.write_bytes(b"no snapshot")
-    broken = [each for each in checks.examine(settings, NOW) if each.verdict == "failed"]
+    broken = [each for each in checks.run_checks(settings, NOW) if each.verdict == "failed"]
     assert [(each.check, each.fix) for each in broken if each.source == "store"] == [
         ("file", "put a copy back in its place, or move it away: a new history begins then"),
         ("snapshot", "run colocate learn"),
@@ -164,7 +164,7 @@ def test_the_age_of_the_snapshot_is_told_as_people_say_it(
     age: timedelta, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    snapshot_file.write(snapshot(NOW - age, {}), Settings().store.snapshot)
+    snapshot_file.write_snapshot(snapshot(NOW - age, {}), Settings().store.snapshot)
     assert _verdicts(Settings())["", "store", "snapshot"][1].endswith(said)
 
 
@@ -186,7 +186,7 @@ def test_history_that_is_old_is_brought_up_to_date_by_what_collects_it(
 
     def write(con: DuckDBPyConnection) -> None:
         con.execute("INSERT INTO watermarks VALUES (?, 'nodes', '', ?)", [cluster, old])
-        queries.record_run(con, queries.Run(cluster, "nodes", old, old, 5, 0, outcome, "", ""))
+        queries.record_run(con, queries.JobRun(cluster, "nodes", old, old, 5, 0, outcome, "", ""))
 
     store.write(write)
     verdict, _, fix = _verdicts(settings)[cluster, "nodes", "history"]
@@ -204,7 +204,7 @@ def test_learning_looks_at_some_activations_anew_and_adds_none(
         for hour in (1, 2):
             at = datetime(2026, 2, 1, hour, tzinfo=UTC)
             for source in ("learn", "placements"):
-                queries.record_run(con, queries.Run("edge", source, at, at, 1500))
+                queries.record_run(con, queries.JobRun("edge", source, at, at, 1500))
 
     store.write(write)
     found = _verdicts(settings)

@@ -164,7 +164,7 @@ headers = {{Authorization = "s3cret"}}
     )
     started = time.monotonic()
     found: dict[str, list[Finding]] = {}
-    for each in checks.examine(config.load(file), datetime.now(UTC)):
+    for each in checks.run_checks(config.load_settings(file), datetime.now(UTC)):
         assert "s3cret" not in f"{each.said}{each.fix}"
         if each.verdict != "ok" and each.source != "store":
             found.setdefault(each.source, []).append(each)

@@ -10,11 +10,11 @@ from types import FrameType
 
 import pytest
 
-from jobs.runtime.signals import Ending, orderly
+from jobs.runtime.signals import ShutdownEvent, run_and_exit_cleanly
 
 
 def test_a_wait_ends_soon_after_it_was_set_and_says_so() -> None:
-    ending = Ending()
+    ending = ShutdownEvent()
     assert not ending.wait(0.0)
     threading.Timer(0.05, ending.set).start()
     began = time.monotonic()
@@ -26,7 +26,7 @@ def test_a_wait_ends_soon_after_it_was_set_and_says_so() -> None:
 
 
 def test_a_signal_in_the_midst_of_a_wait_ends_it() -> None:
-    ending = Ending()
+    ending = ShutdownEvent()
     before = signal.signal(signal.SIGUSR1, lambda *_: ending.set())
     main = threading.get_ident()
     try:
@@ -36,8 +36,8 @@ def test_a_signal_in_the_midst_of_a_wait_ends_it() -> None:
         signal.signal(signal.SIGUSR1, before)
 
 
-@pytest.mark.parametrize(("kind", "blocks"), [(Ending, False), (threading.Event, True)])
-def test_a_handler_may_set_it_at_any_point_of_a_wait(kind: Callable[[], Ending], blocks: bool) -> None:
+@pytest.mark.parametrize(("kind", "blocks"), [(ShutdownEvent, False), (threading.Event, True)])
+def test_a_handler_may_set_it_at_any_point_of_a_wait(kind: Callable[[], ShutdownEvent], blocks: bool) -> None:
     """A handler runs between any two steps of the thread that waits: here one runs at each of them.
 
     Python's own event is the counter-example that shows that the check can fail.
@@ -47,9 +47,9 @@ def test_a_handler_may_set_it_at_any_point_of_a_wait(kind: Callable[[], Ending],
 
 HANGING = """
 import signal, sys, threading
-from jobs.runtime.signals import Ending, on_signals
-ending = Ending()
-on_signals(ending.set, limit=0.5)
+from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
+ending = ShutdownEvent()
+install_shutdown_handlers(ending.set, limit=0.5)
 def closing_for_ever():
     for _ in range(100):
         signal.raise_signal(signal.SIGTERM)
@@ -81,7 +81,7 @@ def test_threads_that_are_left_within_duckdb_do_not_abort_an_end_in_order() -> N
     script = """
 import threading, time
 import duckdb
-from jobs.runtime.signals import orderly
+from jobs.runtime.signals import run_and_exit_cleanly
 
 def work():
     con = duckdb.connect()
@@ -95,17 +95,17 @@ def left():
     print("done")
     return 3
 
-raise SystemExit(orderly(left))
+raise SystemExit(run_and_exit_cleanly(left))
 """
     found = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert (found.returncode, found.stdout, found.stderr) == (3, "done\n", "")
 
 
 def test_who_leaves_no_threads_returns() -> None:
-    assert orderly(lambda: 3) == 3
+    assert run_and_exit_cleanly(lambda: 3) == 3
 
 
-def _blocks(kind: Callable[[], Ending]) -> bool:
+def _blocks(kind: Callable[[], ShutdownEvent]) -> bool:
     event = kind()
     over = threading.Event()
     within = False

@@ -27,7 +27,7 @@ def store(tmp_path):
 @pytest.fixture
 def bring(store, tmp_path):
     def call(kind, *files, cluster="c1"):
-        return import_history.run(Settings(), kind, files, cluster=cluster, now=lambda: NOW, store=store)
+        return import_history.import_files(Settings(), kind, files, cluster=cluster, now=lambda: NOW, store=store)
 
     return call
 
@@ -249,8 +249,8 @@ def test_what_contradicts_a_known_run_is_told_and_changes_nothing(bring, file, s
 
 def test_a_long_history_is_looked_through_in_slices_and_each_run_found_once(bring, file, store, monkeypatch):
     bring("activations", file("a.csv", HEAD + rows("a,1,n1", "b,2,", "c,3,n1", "d,3,", "e,5,n1")))
-    monkeypatch.setattr(ingest, "SLICE", 2)
-    assert [cut.hour for cut in store.read(lambda con: ingest._cuts(con, "c1"))] == [3, 5]
+    monkeypatch.setattr(ingest, "RECONCILE_SLICE_ROWS", 2)
+    assert [cut.hour for cut in store.read(lambda con: ingest._slice_boundaries(con, "c1"))] == [3, 5]
     told = bring(
         "activations", file("b.csv", HEAD + rows("a,7,n1", "b,2,n2", "c,3,n2", "d,3,n3", "e,0,n1", "f,4,n4"))
     )
@@ -318,7 +318,7 @@ def test_profiles_replace_what_was_declared_before(bring, file, store):
     head = "function,node_type,cpu_cores,memory_bytes,network_bytes_per_s,disk_bytes_per_s\n"
     bring("profiles", file("p.csv", head + "f,,0.5,1e8,,\ng,t1,1,2,3,4\n"))
     bring("profiles", file("q.csv", head + "f,,0.75,1e8,,\n"))
-    found = store.read(lambda con: queries.declared_profiles(con, "c1")).to_pylist()
+    found = store.read(lambda con: queries.read_declared_profiles(con, "c1")).to_pylist()
     assert [(row["function"], row["node_type"], row["cpu_cores"], row["disk_bytes_per_s"]) for row in found] == [
         ("f", "", 0.75, None),
         ("g", "t1", 1, 4),
@@ -354,7 +354,7 @@ def node(name):
 )
 def test_nodes_in_every_written_form(bring, file, store, text):
     assert bring("nodes", file("nodes.yaml", text)).rows == 2
-    found = store.read(lambda con: queries.nodes(con, "c1", SINCE)).to_pylist()
+    found = store.read(lambda con: queries.read_nodes(con, "c1", SINCE)).to_pylist()
     assert [(row["node"], row["cpu_cores"], row["memory_bytes"]) for row in found] == [
         ("n1", 3.5, 7 * 2**30),
         ("n2", 3.5, 7 * 2**30),
@@ -365,21 +365,21 @@ def test_the_kernel_of_a_node_is_imported_where_it_is_said(bring, file, store):
     told, silent = json.loads(json.dumps(node("n1"))), node("n2")
     told["status"]["nodeInfo"] = {"kernelVersion": "6.8.0-41-generic"}
     bring("nodes", file("nodes.json", json.dumps({"kind": "List", "items": [told, silent]})))
-    found = store.read(lambda con: queries.nodes(con, "c1", SINCE)).to_pylist()
+    found = store.read(lambda con: queries.read_nodes(con, "c1", SINCE)).to_pylist()
     assert {row["node"]: row["kernel"] for row in found} == {"n1": "6.8.0-41-generic", "n2": None}
 
 
 def test_importing_one_node_does_not_take_the_others_away(bring, file, store):
     bring("nodes", file("a.json", json.dumps(node("n1"))))
     bring("nodes", file("b.json", json.dumps(node("n2"))))
-    found = store.read(lambda con: queries.nodes(con, "c1", SINCE)).to_pylist()
+    found = store.read(lambda con: queries.read_nodes(con, "c1", SINCE)).to_pylist()
     assert [(row["node"], row["valid_to"]) for row in found] == [("n1", None), ("n2", None)]
 
 
 def test_a_node_in_several_files_is_as_the_last_says(bring, file, store):
     grown = node("n1") | {"status": {"capacity": {"cpu": "8"}, "allocatable": {"cpu": "8"}}}
     assert bring("nodes", file("a.json", json.dumps(node("n1"))), file("b.json", json.dumps(grown))).rows == 1
-    [found] = store.read(lambda con: queries.nodes(con, "c1", SINCE)).to_pylist()
+    [found] = store.read(lambda con: queries.read_nodes(con, "c1", SINCE)).to_pylist()
     assert found["cpu_cores"] == 8
 
 

@@ -34,7 +34,7 @@ def refused(store, tmp_path):
         path = tmp_path / name
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
         with pytest.raises(BadInput) as caught:
-            import_history.run(Settings(), kind, [path], cluster="c1", now=lambda: NOW, store=store)
+            import_history.import_files(Settings(), kind, [path], cluster="c1", now=lambda: NOW, store=store)
         said = str(caught.value)
         assert "\n" not in said
         assert said.startswith(str(path))
@@ -54,7 +54,9 @@ def test_records_that_are_refused_are_named(store, tmp_path):
     }
     path = tmp_path / "a.json"
     path.write_text(json.dumps([record, *(record | more | {"activationId": name} for name, more in odd.items())]))
-    outcome = import_history.run(Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store)
+    outcome = import_history.import_files(
+        Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store
+    )
     assert (outcome.rows, outcome.refused) == (1, 3)
     assert [(each.what, each.why) for each in outcome.refusals] == [
         (f"{path}, activation early", "end is no time after start"),
@@ -72,7 +74,9 @@ def test_records_whose_names_a_terminal_would_obey_are_refused(store, tmp_path, 
     bad = record | {"activationId": "b", field: f"x{odd}y"}
     path = tmp_path / "a.json"
     path.write_text(json.dumps([record, bad]))
-    outcome = import_history.run(Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store)
+    outcome = import_history.import_files(
+        Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store
+    )
     assert (outcome.rows, outcome.refused) == (1, 1)
     assert [each.why for each in outcome.refusals] == ["a name with control characters"]
 
@@ -114,7 +118,9 @@ def test_a_table_of_runs_of_long_ago_is_taken_and_noted(store, tmp_path):
     head = "activation_id,function,start,end,node\n"
     old.write_text(f"{head}a,ns/f,1714521600,1714521605,n1\n")
     new.write_text(f"{head}b,ns/f,0,5,n1\n{GOOD}")
-    outcome = import_history.run(Settings(), "activations", [old, new], cluster="c1", now=lambda: NOW, store=store)
+    outcome = import_history.import_files(
+        Settings(), "activations", [old, new], cluster="c1", now=lambda: NOW, store=store
+    )
     assert outcome.rows == 3
     assert outcome.notes == (
         f"{old}: its last run began at 1970-01-20T20:15:21Z; numbers count milliseconds since 1970",

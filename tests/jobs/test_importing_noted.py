@@ -23,7 +23,7 @@ def bring(tmp_path):
         file.write_text(text)
         store = Store(tmp_path / "history.duckdb")
         now = dt.datetime(2026, 2, 1, tzinfo=dt.UTC)
-        return import_history.run(
+        return import_history.import_files(
             Settings(), "activations", [file, *others], cluster="c1", now=lambda: now, store=store
         )
 

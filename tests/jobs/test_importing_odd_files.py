@@ -33,7 +33,7 @@ def store(tmp_path):
 
 
 def brought(store, path):
-    return import_history.run(Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store)
+    return import_history.import_files(Settings(), "activations", [path], cluster="c1", now=lambda: NOW, store=store)
 
 
 def written(path, text):

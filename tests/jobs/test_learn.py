@@ -11,7 +11,7 @@ import pyarrow.csv
 import pytest
 
 from featurestore.registry import models, snapshot_file
-from featurestore.snapshot import empty
+from featurestore.snapshot import empty_snapshot
 from featurestore.store import queries, regions, windows
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
@@ -26,10 +26,10 @@ from pipeline.collectors import regions as collected
 from pipeline.errors import BadInput
 from pipeline.records import Batch, Window
 from pipeline.schemas import TABLES
-from rules.plugins.no_history import has_record
-from rules.view.view import prepare
+from rules.plugins.no_history import has_history
+from rules.view.view import load_view
 from tests.pipeline.test_regions_collector import STATUS, listing, resource
-from tests.support.history import BEGIN, TIME, fill, history
+from tests.support.history import BEGIN, TIME, ingest_history, simulate_history
 
 NOW = BEGIN + dt.timedelta(hours=36)
 
@@ -54,12 +54,12 @@ def pair(snapshot, victim="guest/f0", aggressor="guest/f1"):
 
 
 def test_from_the_store_to_the_published_snapshot(settings, store):
-    given = history(slowdown=0.6)
-    fill(store, given)
-    outcome = trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    given = simulate_history(slowdown=0.6)
+    ingest_history(store, given)
+    outcome = trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
     assert outcome.message == ""
     assert outcome.attribution["exact"] == given.activations.num_rows == outcome.activations
-    snapshot = snapshot_file.load(settings.store.snapshot)
+    snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
     assert snapshot.models == {"c1": outcome.model}
     assert snapshot.version == outcome.snapshot
     assert snapshot.attribution["c1"]["exact"] == given.activations.num_rows
@@ -73,23 +73,23 @@ def test_from_the_store_to_the_published_snapshot(settings, store):
 
 def test_from_its_first_runs_on_a_new_function_is_monitored(settings, store):
     """A sentence of the published description: the function that nothing was known of has records now."""
-    before = prepare(empty(NOW), "c1", NOW)
+    before = load_view(empty_snapshot(NOW), "c1", NOW)
     assert "guest/f0" not in before.functions.index
-    fill(store, history(slowdown=0.6))
-    trainer.run(settings, "c1", now=lambda: NOW, store=store)
-    after = prepare(snapshot_file.load(settings.store.snapshot), "c1", NOW)
+    ingest_history(store, simulate_history(slowdown=0.6))
+    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    after = load_view(snapshot_file.load_snapshot(settings.store.snapshot), "c1", NOW)
     function = after.functions.index["guest/f0"]
-    assert has_record(function, after)
-    assert after.functions.runs[function] > 0
-    assert after.latencies.of(function).stop > after.latencies.of(function).start
+    assert has_history(function, after)
+    assert after.functions.activations[function] > 0
+    assert after.latencies.rows_of(function).stop > after.latencies.rows_of(function).start
 
 
 def test_the_model_records_what_it_was_made_of(settings, store):
-    fill(store, history(slowdown=0.6))
-    first = trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    ingest_history(store, simulate_history(slowdown=0.6))
+    first = trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
     later = NOW + dt.timedelta(minutes=15)
-    second = trainer.run(settings, "c1", now=lambda: later, full=True, store=store)
-    newest, older = store.read(lambda con: models.saved(con, "c1"))
+    second = trainer.run_training(settings, "c1", now=lambda: later, full=True, store=store)
+    newest, older = store.read(lambda con: models.list_models(con, "c1"))
     assert (newest.model, older.model) == (second.model, first.model)
     assert (newest.promoted, older.promoted) == (True, False)
     assert (newest.reason, older.reason) == ("asked for in full", "first model")
@@ -101,28 +101,28 @@ def test_the_model_records_what_it_was_made_of(settings, store):
 
 
 def test_a_run_without_news_says_so_and_tells_of_the_model_that_stays(settings, store):
-    fill(store, history(slowdown=0.6))
+    ingest_history(store, simulate_history(slowdown=0.6))
     at = NOW + dt.timedelta(days=2)  # all that ran is settled by then
-    first = trainer.run(settings, "c1", now=lambda: at, store=store)
-    again = trainer.run(settings, "c1", now=lambda: at + dt.timedelta(minutes=1), store=store)
+    first = trainer.run_training(settings, "c1", now=lambda: at, store=store)
+    again = trainer.run_training(settings, "c1", now=lambda: at + dt.timedelta(minutes=1), store=store)
     news = "nothing new since model 1 was learned, 2024-05-04 12:00 UTC"
     assert (first.changed, again.changed) == (True, False)
     assert news not in first.message
     assert again.message.startswith(news)
-    [kept] = jobs_models.listed(store, ["c1"])
+    [kept] = jobs_models.list_model_rows(store, ["c1"])
     for each in (first, again):
         assert (each.model, each.window_start, each.window_end) == (kept["model"], kept["window_start"], at)
     assert kept["window_end"] == at
 
 
 def test_a_large_model_is_judged_while_the_file_is_free_and_is_the_same(settings, store, tmp_path, monkeypatch):
-    fill(store, history(slowdown=0.6))
+    ingest_history(store, simulate_history(slowdown=0.6))
     large = Settings(store=StoreSettings(path=tmp_path / "large", snapshot=tmp_path / "shown"))
     shutil.copy(settings.store.path, large.store.path)
-    trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
     monkeypatch.setattr(saving, "_AT_ONCE", 0)
-    trainer.run(large, "c1", now=lambda: NOW)
-    one, other = (snapshot_file.load(each.store.snapshot) for each in (settings, large))
+    trainer.run_training(large, "c1", now=lambda: NOW)
+    one, other = (snapshot_file.load_snapshot(each.store.snapshot) for each in (settings, large))
     assert one.models == other.models
     assert one["pairs"].equals(other["pairs"])
     assert used(Store(large.store.path)).equals(used(store))
@@ -130,7 +130,7 @@ def test_a_large_model_is_judged_while_the_file_is_free_and_is_the_same(settings
 
 def test_import_and_learn_are_a_complete_offline_use(settings, store, tmp_path):
     """Files alone, whose history ended long before now and which name the node."""
-    given = history(slowdown=0.6)
+    given = simulate_history(slowdown=0.6)
     where = dict(given.placements.select(["uid", "node"]).to_pandas().itertuples(index=False))
     hour = ((given.activations["start"].to_pandas() - BEGIN).dt.total_seconds() // 3600).astype(int)
     function = given.activations["function"].to_pandas().str.removeprefix("guest/f")
@@ -142,27 +142,29 @@ def test_import_and_learn_are_a_complete_offline_use(settings, store, tmp_path):
     file = tmp_path / "history.csv"
     pa.csv.write_csv(table.append_column("node", pa.array(node)), file)
     now = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
-    import_history.run(settings, "activations", [file], cluster="c1", now=lambda: now, store=store)
-    assert trainer.clusters(settings, store) == ["c1"]
-    outcome = trainer.run(settings, "c1", now=lambda: now, store=store)
+    import_history.import_files(settings, "activations", [file], cluster="c1", now=lambda: now, store=store)
+    assert trainer.list_clusters(settings, store) == ["c1"]
+    outcome = trainer.run_training(settings, "c1", now=lambda: now, store=store)
     assert outcome.attribution["given"] == given.activations.num_rows
-    found = pair(snapshot_file.load(settings.store.snapshot))
+    found = pair(snapshot_file.load_snapshot(settings.store.snapshot))
     assert found["status"] == "observed"
     assert found["low"] <= 0.6 <= found["high"]
 
 
 def used(store):
-    return store.read(lambda con: queries.arrow(con, 'SELECT * FROM activation_use ORDER BY "start", activation_id'))
+    return store.read(
+        lambda con: queries.query_arrow(con, 'SELECT * FROM activation_use ORDER BY "start", activation_id')
+    )
 
 
 def watermark(store, at):
-    store.write(lambda con: queries.advance(con, "c1", "usage", "pod", at))
+    store.write(lambda con: queries.advance_watermark(con, "c1", "usage", "pod", at))
 
 
 def test_what_activations_used_is_kept_and_learning_again_adds_nothing(settings, store):
-    given = history(hours=4)
-    fill(store, given)
-    trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    given = simulate_history(hours=4)
+    ingest_history(store, given)
+    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
     kept = used(store)
     assert kept.num_rows == given.activations.num_rows
     own = kept.to_pandas()
@@ -178,40 +180,40 @@ def test_what_activations_used_is_kept_and_learning_again_adds_nothing(settings,
     assert own.memory_bytes.to_numpy() == pytest.approx(1e8)
     assert set(own.method) == {"exact"}
     assert own.disk_bytes.isna().all()
-    trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
+    trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
     assert used(store).equals(kept)
-    trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), store=store, full=True)
+    trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), store=store, full=True)
     assert used(store).equals(kept)
 
 
 def test_usage_that_comes_late_is_filled_in_and_only_then_final(settings, store):
-    given = history(hours=4)
+    given = simulate_history(hours=4)
     late = BEGIN + dt.timedelta(hours=3)
     early = pa.compute.less_equal(given.usage["at"], pa.scalar(late, TIME))
-    fill(store, replace(given, usage=given.usage.filter(early)))
+    ingest_history(store, replace(given, usage=given.usage.filter(early)))
     watermark(store, late)
-    trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
     before = used(store).to_pandas()
     missing = before.cpu_seconds.isna()
     assert (missing == (before.end > late)).all()
     assert missing.any()
-    fill(store, given)
+    ingest_history(store, given)
     watermark(store, NOW)
-    trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
+    trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
     after = used(store).to_pandas()
     assert not after.cpu_seconds.isna().any()
     assert after[~missing].equals(before[~missing])
 
 
 def test_activations_that_come_late_share_with_those_that_are_known(settings, store):
-    given = history(hours=4)
+    given = simulate_history(hours=4)
     whole = learn_alone(settings, given)
     even = pa.array([i % 2 == 0 for i in range(given.activations.num_rows)])
-    fill(store, replace(given, activations=given.activations.filter(even)))
+    ingest_history(store, replace(given, activations=given.activations.filter(even)))
     watermark(store, NOW)
-    trainer.run(settings, "c1", now=lambda: NOW, store=store)
-    fill(store, given)
-    trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=5), store=store)
+    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    ingest_history(store, given)
+    trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=5), store=store)
     found = used(store)
     assert found["activation_id"].equals(whole["activation_id"])
     assert found["cpu_seconds"].to_numpy() == pytest.approx(whole["cpu_seconds"].to_numpy())
@@ -221,16 +223,16 @@ def learn_alone(settings, given):
     """What activations used, of a store that had the whole history at once."""
     path = settings.store.path.with_name("other.duckdb")
     other = Store(path)
-    fill(other, given)
-    trainer.run(settings, "c1", now=lambda: NOW, store=other)
+    ingest_history(other, given)
+    trainer.run_training(settings, "c1", now=lambda: NOW, store=other)
     return used(other)
 
 
 def test_a_window_that_is_copied_in_slices_is_the_same(settings, store):
-    fill(store, history(hours=8))
+    ingest_history(store, simulate_history(hours=8))
     span = Window(BEGIN, NOW)
-    whole = windows.copy(store, "c1", span)
-    sliced = windows.copy(store, "c1", span, part=700)
+    whole = windows.read_window(store, "c1", span)
+    sliced = windows.read_window(store, "c1", span, part=700)
     for name in ("activations", "usage"):
         assert whole[name].num_rows > 1000
         assert len(sliced[name]["function" if name == "activations" else "name"].chunks) > 2
@@ -239,25 +241,25 @@ def test_a_window_that_is_copied_in_slices_is_the_same(settings, store):
 
 
 def test_nothing_to_learn_from_is_said_and_no_error(settings, store):
-    outcome = trainer.run(settings, "nowhere", now=lambda: NOW, store=store)
+    outcome = trainer.run_training(settings, "nowhere", now=lambda: NOW, store=store)
     assert "no activations" in outcome.message
-    assert snapshot_file.load(settings.store.snapshot)["pairs"].num_rows == 0
+    assert snapshot_file.load_snapshot(settings.store.snapshot)["pairs"].num_rows == 0
 
 
 def test_activations_without_placements_are_said_to_be_no_evidence(settings, store):
-    given = history(hours=2)
+    given = simulate_history(hours=2)
     batch = Batch("activations", rows=given.activations.cast(TABLES["activations"]))
     ingest(store, "c1", batch, collected=NOW, overlap=dt.timedelta(minutes=10))
-    outcome = trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    outcome = trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
     assert "have no certain node: placements of their pods" in outcome.message
     assert outcome.attribution["none"] == outcome.activations
     later = NOW + dt.timedelta(minutes=15)
-    again = trainer.run(settings, "c1", now=lambda: later, store=store)
+    again = trainer.run_training(settings, "c1", now=lambda: later, store=store)
     assert (again.changed, again.model) == (False, outcome.model)
-    [told] = [each for each in checks.examine(settings, later) if each.check == "attribution"]
+    [told] = [each for each in checks.run_checks(settings, later) if each.check == "attribution"]
     assert (told.verdict, told.cluster) == ("warning", "c1")
     assert told.said == f"{outcome.activations:,} of {outcome.activations:,} activations have no certain node"
-    known = snapshot_file.load(settings.store.snapshot)
+    known = snapshot_file.load_snapshot(settings.store.snapshot)
     [one] = explain(settings, known, "guest/f0", "guest/f1", "c1", None)
     assert f"{told.said}: {told.fix}" in one["missing"]
 
@@ -266,30 +268,32 @@ def test_a_snapshot_that_cannot_be_written_is_named(settings, store, tmp_path):
     nowhere = tmp_path / "missing" / "snapshot"
     held = settings.model_copy(update={"store": settings.store.model_copy(update={"snapshot": nowhere})})
     with pytest.raises(BadInput, match="missing"):
-        trainer.run(held, "c1", now=lambda: NOW, store=store)
+        trainer.run_training(held, "c1", now=lambda: NOW, store=store)
 
 
 def test_a_model_that_a_person_chose_answers_whatever_is_learned_later(settings, store):
-    given = history(hours=4)
-    fill(store, given)
-    first = trainer.run(settings, "c1", now=lambda: NOW, store=store)
-    second = trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), full=True, store=store)
-    jobs_models.choose(settings, store, "c1", "1", lambda: NOW)
-    third = trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), full=True, store=store)
+    given = simulate_history(hours=4)
+    ingest_history(store, given)
+    first = trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    second = trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), full=True, store=store)
+    jobs_models.select_model(settings, store, "c1", "1", lambda: NOW)
+    third = trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), full=True, store=store)
     assert "model 1 was chosen by hand and goes on answering" in third.message
-    assert snapshot_file.load(settings.store.snapshot).models == {"c1": first.model}
+    assert snapshot_file.load_snapshot(settings.store.snapshot).models == {"c1": first.model}
     [health] = [
-        r for r in snapshot_file.load(settings.store.snapshot)["health"].to_pylist() if r["source"] == "learn"
+        r
+        for r in snapshot_file.load_snapshot(settings.store.snapshot)["health"].to_pylist()
+        if r["source"] == "learn"
     ]
     assert (health["outcome"], health["reason"]) == ("ok", "chosen")
-    saved = store.read(lambda con: models.saved(con, "c1"))
+    saved = store.read(lambda con: models.list_models(con, "c1"))
     assert [(model.model, model.promoted) for model in saved] == [
         (third.model, False), (second.model, False), (first.model, True),
     ]  # fmt: skip
-    jobs_models.choose(settings, store, "c1", jobs_models.NEWEST, lambda: NOW)
-    fourth = trainer.run(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=45), full=True, store=store)
+    jobs_models.select_model(settings, store, "c1", jobs_models.NEWEST, lambda: NOW)
+    fourth = trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=45), full=True, store=store)
     assert fourth.message == ""
-    assert snapshot_file.load(settings.store.snapshot).models == {"c1": fourth.model}
+    assert snapshot_file.load_snapshot(settings.store.snapshot).models == {"c1": fourth.model}
 
 
 #: Drains of one list of regions here; an operator's resource holds the last ten, which takes longer to bring.
@@ -317,7 +321,7 @@ def drained(store, given, nodes_of_pe="guest/f0", few=3):
         if is_pe:
             row.update(function=None, namespace="streams", labels=labels)
     others = pa.compute.invert(pa.compute.equal(given.activations["function"], nodes_of_pe))
-    fill(
+    ingest_history(
         store,
         replace(
             given,
@@ -334,9 +338,9 @@ def drained(store, given, nodes_of_pe="guest/f0", few=3):
 
 
 def test_a_region_that_drains_slower_beside_a_function_is_its_victim(settings, store, tmp_path, capsys):
-    count = drained(store, history(slowdown=0.6, hours=24))
-    trainer.run(settings, "c1", now=lambda: NOW, store=store)
-    snapshot = snapshot_file.load(settings.store.snapshot)
+    count = drained(store, simulate_history(slowdown=0.6, hours=24))
+    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
     found = pair(snapshot, victim="regions:streams/j/0")
     assert found["status"] == "observed"
     assert found["low"] <= 0.6 <= found["high"]
@@ -374,12 +378,12 @@ def test_a_region_that_drains_slower_beside_a_function_is_its_victim(settings, s
 
 
 def test_a_drain_runs_where_most_of_its_pes_are(store):
-    drained(store, history(hours=1, an_hour=3), few=0)
+    drained(store, simulate_history(hours=1, an_hour=3), few=0)
     [[node]] = store.read(
         lambda con: con.execute("SELECT node FROM placements WHERE namespace = 'streams'").fetchall()
     )
-    found = store.read(lambda con: regions.drains(con, "c1", BEGIN, NOW))
+    found = store.read(lambda con: regions.read_drains(con, "c1", BEGIN, NOW))
     assert found["node"].to_pylist() == [node] * 3
     assert set(found["function"].to_pylist()) == {"regions:streams/j/0"}
-    runs = store.read(lambda con: windows.activations(con, "c1", Window(BEGIN, NOW)))
+    runs = store.read(lambda con: windows.read_activations(con, "c1", Window(BEGIN, NOW)))
     assert runs.slice(len(runs) - 3).to_pylist() == found.to_pylist()

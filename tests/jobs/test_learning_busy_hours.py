@@ -31,10 +31,11 @@ def small_blocks(monkeypatch):
 @pytest.fixture(scope="module")
 def given():
     """Five functions on two nodes, each of which meets others in every hour."""
-    world = cluster.world(1, cluster.Setting(functions=5, nodes=2, activations=AN_HOUR, days=1.0))
+    world = cluster.draw_scenario(1, cluster.ScenarioConfig(functions=5, nodes=2, activations=AN_HOUR, days=1.0))
     load, starts = cluster.run(world), [BEGIN + hour * HOUR for hour in range(HOURS)]
     return pa.concat_tables(
-        histories.columns(load, world, start, start + 0.99 * HOUR, hour << 40) for hour, start in enumerate(starts)
+        histories.to_activation_table(load, world, start, start + 0.99 * HOUR, hour << 40)
+        for hour, start in enumerate(starts)
     )
 
 
@@ -47,10 +48,10 @@ def learned(place, given, most, after, **learning):
         come = (pc.field("end") >= BEGIN + since * HOUR) & (pc.field("end") < at)
         batch = Batch("activations", rows=given.filter(come), watermark=at)
         ingest(store, "c1", batch, collected=at, overlap=settings.schedule.overlap)
-        trainer.run(settings, "c1", now=lambda at=at: at, store=store)
-    pairs = snapshot_file.load(paths.snapshot)["pairs"].to_pylist()
+        trainer.run_training(settings, "c1", now=lambda at=at: at, store=store)
+    pairs = snapshot_file.load_snapshot(paths.snapshot)["pairs"].to_pylist()
     met = {(row["victim"], row["aggressor"]): row["activations"] for row in pairs if row["activations"]}
-    closed = plan.time(store.read(lambda con: checkpoints.head(con, "c1")).closed)
+    closed = plan.from_micros(store.read(lambda con: checkpoints.read_header(con, "c1")).closed)
     [(read,)] = store.read(lambda con: con.execute("SELECT max(rows) FROM runs WHERE source = 'learn'").fetchall())
     return met, (closed - BEGIN) / HOUR, read
 
@@ -93,8 +94,8 @@ def test_a_pause_of_more_than_the_window_is_learned_in_parts(tmp_path, given, at
 
 def test_an_hour_that_has_just_begun_does_not_end_setting_aside(tmp_path, given, monkeypatch):
     """It has some twenty runs, of the 200 that would be needed."""
-    monkeypatch.setattr(windows, "LEAST_BLOCKS", 2)
-    monkeypatch.setattr(windows, "LEAST_ACTIVATIONS", 400)
+    monkeypatch.setattr(windows, "MIN_BLOCKS_FOR_HOLDOUT", 2)
+    monkeypatch.setattr(windows, "MIN_ACTIVATIONS_FOR_HOLDOUT", 400)
     learned(tmp_path, given, AN_HOUR // 2, [2, 2.01])
-    newest = Store(tmp_path / "history.duckdb").read(lambda con: models.saved(con, "c1"))[0]
+    newest = Store(tmp_path / "history.duckdb").read(lambda con: models.list_models(con, "c1"))[0]
     assert newest.reason.startswith("newer history")

@@ -11,12 +11,12 @@ import pytest
 from featurestore.registry import checkpoints, models, snapshot_file
 from featurestore.store import queries
 from featurestore.store.database import Store
-from featurestore.store.ingest import FILES, ingest
+from featurestore.store.ingest import IMPORT_SOURCE, ingest
 from featurestore.training import trainer
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
-from tests.support.history import BEGIN, history
+from tests.support.history import BEGIN, simulate_history
 
 HOURS = 78
 NOW = BEGIN + dt.timedelta(days=40)
@@ -26,7 +26,7 @@ MINUTE = dt.timedelta(minutes=1)
 @pytest.fixture(scope="module")
 def given():
     """Three days and a quarter whose records name the node: days are closed with the first model."""
-    made = history(slowdown=0.6, hours=HOURS, an_hour=20)
+    made = simulate_history(slowdown=0.6, hours=HOURS, an_hour=20)
     where = dict(zip(made.placements["uid"].to_pylist(), made.placements["node"].to_pylist(), strict=True))
     hours = [(start - BEGIN) // dt.timedelta(hours=1) for start in made.activations["start"].to_pylist()]
     functions = [name.removeprefix("guest/f") for name in made.activations["function"].to_pylist()]
@@ -47,22 +47,22 @@ class Offline:
     store: Store
     at: dt.datetime = NOW
 
-    def put(self, rows, name="activations", source=FILES):
+    def put(self, rows, name="activations", source=IMPORT_SOURCE):
         self.at += MINUTE
         schema = TABLES[name]
-        batch = Batch(name, rows=rows.select(schema.names).cast(schema), whole=False)
+        batch = Batch(name, rows=rows.select(schema.names).cast(schema), complete=False)
         overlap = dt.timedelta(minutes=10)
         ingest(self.store, "c1", batch, collected=self.at, overlap=overlap, source=source)
 
     def learn(self):
         self.at += MINUTE
-        return trainer.run(self.settings, "c1", now=lambda: self.at, store=self.store)
+        return trainer.run_training(self.settings, "c1", now=lambda: self.at, store=self.store)
 
     def reason(self):
-        return self.store.read(lambda con: models.saved(con, "c1"))[0].reason
+        return self.store.read(lambda con: models.list_models(con, "c1"))[0].reason
 
     def types(self):
-        rows = snapshot_file.load(self.settings.store.snapshot)["latencies"]
+        rows = snapshot_file.load_snapshot(self.settings.store.snapshot)["latencies"]
         return {kind for kind in rows["node_type"].to_pylist() if kind}
 
 
@@ -170,7 +170,7 @@ def test_runs_that_straddle_two_files_are_folded(given, offline, tmp_path):
     whole = Offline(Settings(store=place, learn=offline.settings.learn), Store(place.path))
     whole.put(rows)
     whole.learn()
-    folded, fitted = (snapshot_file.load(each.settings.store.snapshot)["pairs"] for each in (offline, whole))
+    folded, fitted = (snapshot_file.load_snapshot(each.settings.store.snapshot)["pairs"] for each in (offline, whole))
     assert folded["activations"].to_pylist() == fitted["activations"].to_pylist()
     assert folded["slowdown"].to_pylist() == pytest.approx(fitted["slowdown"].to_pylist(), abs=0.02, nan_ok=True)
 
@@ -184,7 +184,7 @@ def test_of_files_the_last_window_that_is_there_is_learned(given, offline, colle
         store=offline.settings.store, learn=LearnSettings(min_overlaps=10, window=dt.timedelta(days=2))
     )
     if collected:
-        offline.store.write(lambda con: queries.advance(con, "c1", "activations", "guest", ended))
+        offline.store.write(lambda con: queries.advance_watermark(con, "c1", "activations", "guest", ended))
     offline.at = ended + dt.timedelta(hours=36)
     offline.put(rows)
     outcome = offline.learn()
@@ -207,7 +207,7 @@ def in_parts(offline):
 
 def folded(offline):
     """How many activations what is known now was learned from."""
-    head = offline.store.read(lambda con: checkpoints.head(con, "c1"))
+    head = offline.store.read(lambda con: checkpoints.read_header(con, "c1"))
     return head.rows + head.past
 
 
@@ -225,10 +225,10 @@ def test_what_parts_knew_of_nodes_without_type_is_taken_up_by_a_full_fit(given, 
     rows, _ = given
     in_parts.put(rows)
     in_parts.learn()
-    known = snapshot_file.load(in_parts.settings.store.snapshot)["pairs"]
-    trainer.run(in_parts.settings, "c1", now=lambda: in_parts.at + MINUTE, store=in_parts.store, full=True)
+    known = snapshot_file.load_snapshot(in_parts.settings.store.snapshot)["pairs"]
+    trainer.run_training(in_parts.settings, "c1", now=lambda: in_parts.at + MINUTE, store=in_parts.store, full=True)
     assert folded(in_parts) == days(rows)
-    again = snapshot_file.load(in_parts.settings.store.snapshot)["pairs"]
+    again = snapshot_file.load_snapshot(in_parts.settings.store.snapshot)["pairs"]
     assert again["slowdown"].to_pylist() == pytest.approx(known["slowdown"].to_pylist(), abs=0.1, nan_ok=True)
 
 
@@ -241,7 +241,7 @@ def test_where_activations_are_collected_the_first_nodes_that_are_imported_are_l
     """No day is closed, and the last full fit, of a history without any node, is minutes old."""
     rows, _ = given
     day = rows.filter(pc.less(rows["end"], pa.scalar(BEGIN + dt.timedelta(hours=20), rows.schema.field("end").type)))
-    offline.store.write(lambda con: queries.advance(con, "c1", "activations", "guest", BEGIN))
+    offline.store.write(lambda con: queries.advance_watermark(con, "c1", "activations", "guest", BEGIN))
     offline.put(without(day, "node", range(len(day))), source="activations")
     assert offline.learn().evidence == 0
     offline.put(day)
@@ -255,7 +255,7 @@ def test_where_activations_are_collected_the_first_nodes_that_are_imported_are_l
 def test_where_activations_are_collected_few_late_ones_wait_for_the_full_fit_of_the_day(given, offline):
     rows, _ = given
     until = BEGIN + dt.timedelta(hours=HOURS)
-    offline.store.write(lambda con: queries.advance(con, "c1", "activations", "guest", until))
+    offline.store.write(lambda con: queries.advance_watermark(con, "c1", "activations", "guest", until))
     offline.put(rows.slice(3), source="activations")
     offline.learn()
     offline.put(rows.slice(0, 3), source="activations")

@@ -10,7 +10,7 @@ from featurestore.store.database import Store
 from featurestore.training import plan, trainer, verify
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Window
-from tests.support.history import BEGIN, fill, history
+from tests.support.history import BEGIN, ingest_history, simulate_history
 
 HOUR = dt.timedelta(hours=1)
 DAYS = 5
@@ -27,13 +27,13 @@ def made(tmp_path, **learning):
 
 @pytest.fixture(scope="module")
 def given():
-    return history(slowdown=0.6, hours=DAYS * 24, an_hour=10)
+    return simulate_history(slowdown=0.6, hours=DAYS * 24, an_hour=10)
 
 
 def learned(settings, given):
     store = Store(settings.store.path)
-    fill(store, given)
-    return store, trainer.run(settings, "c1", now=lambda: UNTIL, store=store)
+    ingest_history(store, given)
+    return store, trainer.run_training(settings, "c1", now=lambda: UNTIL, store=store)
 
 
 @pytest.fixture(scope="module")
@@ -49,16 +49,16 @@ def at_once(tmp_path_factory, given):
 
 
 def pairs(settings):
-    table = snapshot_file.load(settings.store.snapshot)["pairs"]
+    table = snapshot_file.load_snapshot(settings.store.snapshot)["pairs"]
     return {(row["victim"], row["aggressor"]): row for row in table.to_pylist()}
 
 
 def head(store):
-    return store.read(lambda con: checkpoints.head(con, "c1"))
+    return store.read(lambda con: checkpoints.read_header(con, "c1"))
 
 
 def reasons(store):
-    return [model.reason for model in reversed(store.read(lambda con: models.saved(con, "c1")))]
+    return [model.reason for model in reversed(store.read(lambda con: models.list_models(con, "c1")))]
 
 
 def test_a_long_history_is_read_a_part_at_a_time(in_parts, given):
@@ -87,13 +87,13 @@ def test_parts_say_what_the_fit_of_all_says(in_parts, at_once):
 
 def test_no_more_is_kept_to_be_fitted_again_than_is_fitted_together(in_parts, at_once):
     settings, store, _ = in_parts
-    state = store.read(lambda con: checkpoints.whole(con, "c1"))
+    state = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
     assert DAY <= sum(step.rows for step in state.steps) <= MOST + DAY
     first = next(step for step in state.steps if step.rows)
     assert state.head.aged == first.since == int((UNTIL - 48 * HOUR).timestamp()) * 1_000_000
     assert state.aged
-    assert verify.again(settings, store, "c1") <= 1e-9
-    everything = at_once[1].read(lambda con: checkpoints.whole(con, "c1"))
+    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
+    everything = at_once[1].read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
     assert everything.head.aged == 0
     assert not everything.aged
 
@@ -102,7 +102,7 @@ def test_a_full_fit_afterwards_counts_nothing_twice(in_parts, given, tmp_path):
     """It fits the newest hours; what is older stays known as it was folded."""
     settings, store, _ = in_parts
     known = pairs(settings)
-    outcome = trainer.run(settings, "c1", now=lambda: UNTIL + HOUR, store=store, full=True)
+    outcome = trainer.run_training(settings, "c1", now=lambda: UNTIL + HOUR, store=store, full=True)
     assert outcome.activations <= MOST + DAY
     assert outcome.evidence + head(store).past == given.activations.num_rows
     for pair, row in pairs(settings).items():
@@ -115,7 +115,7 @@ def test_a_window_holds_as_many_as_are_learned_from_together(at_once, given):
     days = dt.timedelta(days=14)
 
     def window(most):
-        return store.read(lambda con: windows.window(con, "c1", UNTIL, days, most))
+        return store.read(lambda con: windows.choose_window(con, "c1", UNTIL, days, most))
 
     assert window(500) == Window(UNTIL - 6 * HOUR, UNTIL)
     assert window(3) == Window(UNTIL - HOUR, UNTIL)
@@ -125,4 +125,4 @@ def test_a_window_holds_as_many_as_are_learned_from_together(at_once, given):
 
 def test_a_history_that_is_learned_together_has_no_parts(at_once):
     settings, store, _ = at_once
-    assert store.read(lambda con: plan.part(con, "c1", UNTIL, settings)) is None
+    assert store.read(lambda con: plan.next_chunk(con, "c1", UNTIL, settings)) is None

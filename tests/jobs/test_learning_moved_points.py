@@ -8,13 +8,13 @@ import pyarrow.compute as pc
 import pytest
 
 from featurestore.engines import incremental
-from featurestore.model.incremental.update import MEMORY
+from featurestore.model.incremental.update import DEFAULT_MEMORY
 from featurestore.registry import checkpoints
 from featurestore.store import windows
 from featurestore.training import plan, verify
 from jobs.config import LearnSettings
-from tests.jobs.test_learning_over_time import made, pairs, placed, reasons, step
-from tests.support.history import BEGIN, TIME, history
+from tests.jobs.test_learning_over_time import ingest_placements, made, pairs, reasons, step
+from tests.support.history import BEGIN, TIME, simulate_history
 
 #: In hours: the first full fit, of a day, and increments that close a day each.
 STEPS = ((0, 23), (23, 26), (26, 50), (50, 74), (74, 98))
@@ -23,7 +23,7 @@ STEPS = ((0, 23), (23, 26), (26, 50), (50, 74), (74, 98))
 @pytest.fixture(scope="module")
 def changed():
     """f1 slows f0 from the second day on only; f0 is an eighth of the evidence."""
-    calm, slowed = (history(slowdown=slowdown, hours=99, an_hour=90, nodes=2) for slowdown in (0.0, 0.9))
+    calm, slowed = (simulate_history(slowdown=slowdown, hours=99, an_hour=90, nodes=2) for slowdown in (0.0, 0.9))
     midnight = pa.scalar(BEGIN + dt.timedelta(days=1), TIME)
     rows = pa.concat_tables(
         [
@@ -37,11 +37,11 @@ def changed():
 
 def learned(tmp_path, given, monkeypatch, share):
     """Learn step by step where so large a *share* of the evidence asks for a full fit, and nothing else does."""
-    monkeypatch.setattr(incremental, "_MOST_LEFT", share)
-    monkeypatch.setattr(incremental, "_MOST_GROWN", 9.0)
-    monkeypatch.setattr(windows, "enough", lambda con, cluster, span, *, aside: False)
+    monkeypatch.setattr(incremental, "_MAX_SHIFTED_SHARE", share)
+    monkeypatch.setattr(incremental, "_MAX_GROWTH", 9.0)
+    monkeypatch.setattr(windows, "can_hold_out", lambda con, cluster, span, *, aside: False)
     settings, store = made(tmp_path, full_every=dt.timedelta(days=9))
-    placed(store, given)
+    ingest_placements(store, given)
     for since, until in STEPS:
         step(settings, store, given, since, until)
     return settings, store
@@ -50,7 +50,7 @@ def learned(tmp_path, given, monkeypatch, share):
 def test_few_have_a_new_point_and_days_are_reduced_there(tmp_path, changed, monkeypatch):
     settings, store = learned(tmp_path, changed, monkeypatch, 0.2)
     assert [reason.split(":")[0] for reason in reasons(store)] == ["first model", *["newer history"] * 4]
-    state = store.read(lambda con: checkpoints.whole(con, "c1"))
+    state = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
     f0, f1 = (state.head.names.index(f"guest/{name}") for name in ("f0", "f1"))
     [(until, former)] = state.former.items()
     assert list(former) == [f0]
@@ -62,20 +62,20 @@ def test_few_have_a_new_point_and_days_are_reduced_there(tmp_path, changed, monk
     )
     assert old.get(f1, 0.0) < 0.1
     assert new[f1] > 0.25
-    assert state.points_of(until)[f0] is state.points[f0]
-    assert state.points_of(until - 1)[f0] is former[f0]
-    assert verify.again(settings, store, "c1") <= 1e-9
+    assert state.points_at(until)[f0] is state.points[f0]
+    assert state.points_at(until - 1)[f0] is former[f0]
+    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
     assert pairs(settings)["guest/f0", "guest/f1"]["slowdown"] > 0.25
     few = settings.model_copy(update={"learn": LearnSettings(activations=1000)})
-    plan.age(store, "c1", few, MEMORY)
-    aged = store.read(lambda con: checkpoints.whole(con, "c1"))
+    plan.compact_checkpoint(store, "c1", few, DEFAULT_MEMORY)
+    aged = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
     assert [each.until for each in aged.steps] == [days[-1]]
     assert aged.former == {}, "no step is left that was reduced there"
     assert aged.points[f0].slowdown.tolist() == state.points[f0].slowdown.tolist()
-    assert verify.again(few, store, "c1") <= 1e-9
+    assert verify.verify_checkpoint(few, store, "c1") <= 1e-9
 
 
 def test_where_much_of_the_evidence_moved_the_window_is_fitted_anew(tmp_path, changed, monkeypatch):
     _, store = learned(tmp_path, changed, monkeypatch, 0.05)
     assert any(reason.startswith("guest/f0: a slowdown moved by ") for reason in reasons(store))
-    assert store.read(lambda con: checkpoints.whole(con, "c1")).former == {}
+    assert store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1")).former == {}

@@ -6,8 +6,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.model.incremental.checkpoint import Step, folded
-from featurestore.model.incremental.update import MEMORY, RENEWED
+from featurestore.model.incremental.checkpoint import PartitionStats, apply_partitions
+from featurestore.model.incremental.update import DEFAULT_MEMORY, STALE_WEIGHT
 from featurestore.registry import checkpoints
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
@@ -15,14 +15,14 @@ from featurestore.training import trainer, verify
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
-from tests.support.history import BEGIN, history
+from tests.support.history import BEGIN, simulate_history
 
 HOUR = dt.timedelta(hours=1)
 
 
 def put(store, name, rows, at):
     schema = TABLES[name]
-    batch = Batch(name, rows=rows.select(schema.names).cast(schema), whole=False)
+    batch = Batch(name, rows=rows.select(schema.names).cast(schema), complete=False)
     ingest(store, "c1", batch, collected=at, overlap=dt.timedelta(minutes=10))
 
 
@@ -35,7 +35,7 @@ def listed(store, nodes, kernel, at):
 
 
 def whole(store):
-    return store.read(lambda con: checkpoints.whole(con, "c1"))
+    return store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +45,7 @@ def upgraded(tmp_path_factory):
     directory = tmp_path_factory.mktemp("upgraded")
     place = StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot")
     settings = Settings(store=place, learn=LearnSettings(full_every=dt.timedelta(days=9)))
-    store, given = Store(place.path), history(slowdown=0.6, hours=30, an_hour=40)
+    store, given = Store(place.path), simulate_history(slowdown=0.6, hours=30, an_hour=40)
     placements = given.placements.drop_columns(["last_seen"]).append_column("at", given.placements["ended"])
     put(store, "placements", placements.append_column("named", pa.array([True] * len(placements))), BEGIN)
     listed(store, given.nodes, "6.1.0", BEGIN)
@@ -55,7 +55,7 @@ def upgraded(tmp_path_factory):
         now = BEGIN + hour * HOUR
         ended = np.array([each < BEGIN + end * HOUR for each in given.activations["end"].to_pylist()])
         put(store, "activations", given.activations.filter(pa.array(ended)), now - dt.timedelta(seconds=1))
-        trainer.run(settings, "c1", now=lambda now=now: now, store=store)
+        trainer.run_training(settings, "c1", now=lambda now=now: now, store=store)
         found.append(whole(store))
     return settings, store, found
 
@@ -65,7 +65,9 @@ def test_what_came_under_the_old_kernel_fades_with_the_first_day_that_did_not_se
     # The second step is the correction of the full fit.
     assert [step.running for step in before.steps] == [("6.1.0", "6.8.0"), ()]
     assert [step.running for step in after.steps] == [("6.1.0", "6.8.0"), (), ("6.8.0",)]
-    unfaded = folded({}, [Step(step.since, step.until, step.rows, step.blocks) for step in after.steps], MEMORY)
+    unfaded = apply_partitions(
+        {}, [PartitionStats(step.since, step.until, step.rows, step.blocks) for step in after.steps], DEFAULT_MEMORY
+    )
     assert all(block.kernels == ("6.1.0", "6.8.0") for block in before.current.values())
     assert any(0.3 < block.under[0] / block.information < 0.7 for block in before.current.values())
     for victim, block in after.current.items():
@@ -78,20 +80,20 @@ def test_what_came_under_the_old_kernel_fades_with_the_first_day_that_did_not_se
             for each in (block, was)
         )
         assert block.kernels == ("6.8.0",)
-        assert np.trace(now) / np.trace(then) == pytest.approx(1 - old + old * RENEWED, rel=1e-6)
+        assert np.trace(now) / np.trace(then) == pytest.approx(1 - old + old * STALE_WEIGHT, rel=1e-6)
 
 
 def test_the_stored_days_folded_again_are_the_state_with_kernels(upgraded):
     settings, store, _ = upgraded
-    assert verify.again(settings, store, "c1") <= 1e-9
+    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
 
 
 def test_a_full_fit_over_the_change_leaves_it_to_the_fold(upgraded):
     """No fit that pools both kernels corrects the fold; the state is that of the days alone."""
     settings, store, (_, after) = upgraded
-    trainer.run(settings, "c1", now=lambda: BEGIN + 51 * HOUR, store=store, full=True)
+    trainer.run_training(settings, "c1", now=lambda: BEGIN + 51 * HOUR, store=store, full=True)
     state = whole(store)
     assert state.head.model != after.head.model
     assert [step.running for step in state.steps] == [("6.1.0", "6.8.0"), ("6.8.0",)]
     assert all(block.kernels == ("6.8.0",) for block in state.current.values())
-    assert verify.again(settings, store, "c1") <= 1e-9
+    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9

@@ -17,7 +17,14 @@ from featurestore.store.database import Store
 from featurestore.training import trainer, verify
 from jobs.cli import main
 from jobs.config import LearnSettings, Settings, StoreSettings
-from tests.support.history import BEGIN, TIME, ended, history, placed, put
+from tests.support.history import (
+    BEGIN,
+    TIME,
+    activations_ended_between,
+    ingest_placements,
+    ingest_rows,
+    simulate_history,
+)
 
 HOUR = dt.timedelta(hours=1)
 
@@ -29,37 +36,37 @@ def made(tmp_path, **learning):
 
 @pytest.fixture(scope="module")
 def given():
-    return history(slowdown=0.6, hours=36, an_hour=40)
+    return simulate_history(slowdown=0.6, hours=36, an_hour=40)
 
 
 def step(settings, store, given, since, until, *, full=False):
     """Collect what ended from hour *since* to hour *until*, and learn then."""
     at = BEGIN + until * HOUR
-    put(store, "activations", ended(given, since, until), at - dt.timedelta(seconds=1))
-    return trainer.run(settings, "c1", now=lambda: at, store=store, full=full)
+    ingest_rows(store, "activations", activations_ended_between(given, since, until), at - dt.timedelta(seconds=1))
+    return trainer.run_training(settings, "c1", now=lambda: at, store=store, full=full)
 
 
 def pairs(settings):
-    table = snapshot_file.load(settings.store.snapshot)["pairs"]
+    table = snapshot_file.load_snapshot(settings.store.snapshot)["pairs"]
     return {(row["victim"], row["aggressor"]): row for row in table.to_pylist()}
 
 
 def reasons(store):
-    return [model.reason for model in reversed(store.read(lambda con: models.saved(con, "c1")))]
+    return [model.reason for model in reversed(store.read(lambda con: models.list_models(con, "c1")))]
 
 
 def stored(store, table="folded"):
-    return store.read(lambda con: queries.arrow(con, f"SELECT * FROM {table} ORDER BY ALL"))
+    return store.read(lambda con: queries.query_arrow(con, f"SELECT * FROM {table} ORDER BY ALL"))
 
 
 def test_nodes_that_were_collected_after_a_history_ended_have_their_types(given, tmp_path):
     """Their facts are first known two hours after the last run, and learned from long afterwards."""
     settings, store = made(tmp_path)
-    placed(store, given)
+    ingest_placements(store, given)
     store.write(lambda con: con.execute("UPDATE node_specs SET valid_from = ?", [BEGIN + 38 * HOUR]))
-    put(store, "activations", given.activations, BEGIN + 38 * HOUR)
-    trainer.run(settings, "c1", now=lambda: BEGIN + 300 * 24 * HOUR, store=store)
-    table = snapshot_file.load(settings.store.snapshot)["latencies"]
+    ingest_rows(store, "activations", given.activations, BEGIN + 38 * HOUR)
+    trainer.run_training(settings, "c1", now=lambda: BEGIN + 300 * 24 * HOUR, store=store)
+    table = snapshot_file.load_snapshot(settings.store.snapshot)["latencies"]
     assert {kind for kind in table["node_type"].to_pylist() if kind} == {"t1"}
 
 
@@ -70,7 +77,7 @@ STEPS = ((0, 23), (23, 24.5), (24.5, 26), (26, 29), (29, 34))
 def stepped(tmp_path_factory, given):
     """A history learned in steps: in full up to hour 23, then by increments, within which a day is closed."""
     settings, store = made(tmp_path_factory.mktemp("stepped"), full_every=dt.timedelta(days=9))
-    placed(store, given)
+    ingest_placements(store, given)
     found = [step(settings, store, given, since, until) for since, until in STEPS]
     return settings, store, found
 
@@ -80,7 +87,9 @@ def test_increments_follow_the_first_full_fit(stepped):
     first, *others = reasons(store)
     assert first == "first model"
     assert all(reason.startswith("newer history: ") for reason in others)
-    assert outcomes[-1].evidence == len(ended(history(slowdown=0.6, hours=36, an_hour=40), 0, 34))
+    assert outcomes[-1].evidence == len(
+        activations_ended_between(simulate_history(slowdown=0.6, hours=36, an_hour=40), 0, 34)
+    )
     found = pairs(settings)["guest/f0", "guest/f1"]
     assert found["status"] == "observed"
     assert found["low"] <= 0.6 <= found["high"]
@@ -99,7 +108,7 @@ def test_the_stored_days_folded_again_are_the_state(stepped):
     settings, store, _ = stepped
     steps = stored(store).filter(pc.equal(stored(store)["kind"], "step"))
     assert len(steps) == 1  # the day that was closed by an increment: at the full fit none was, to be corrected
-    assert verify.again(settings, store, "c1") <= 1e-9
+    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
 
 
 @pytest.mark.parametrize("lost", [False, True])
@@ -127,7 +136,7 @@ def test_increments_stay_near_the_one_shot_fit(stepped, given, tmp_path):
     interval much narrower than its error.
     """
     settings, store = made(tmp_path)
-    placed(store, given)
+    ingest_placements(store, given)
     step(settings, store, given, 0, 34)
     whole, folded = pairs(settings), pairs(stepped[0])
     assert whole.keys() == folded.keys()
@@ -151,39 +160,41 @@ def estimates(store):
 
 def test_the_distance_to_the_one_shot_fit_is_recorded(given, tmp_path):
     settings, store = made(tmp_path)
-    placed(store, given)
+    ingest_placements(store, given)
     step(settings, store, given, 0, 36)
-    [model] = store.read(lambda con: models.saved(con, "c1"))
+    [model] = store.read(lambda con: models.list_models(con, "c1"))
     assert 0 < model.metrics["distance"]["typical"] < 1
     assert model.metrics["distance"]["largest"] < 3
     steps = stored(store).filter(pc.equal(stored(store)["kind"], "step"))
     assert len(steps) == 2  # the day that is closed, and its correction
-    assert verify.again(settings, store, "c1") <= 1e-9
+    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
 
 
 @pytest.mark.filterwarnings("error")
 def test_a_history_of_which_no_day_is_closed_is_fitted_again_as_at_first(given, tmp_path):
     """Nothing is folded for good yet: the second full fit of the same says the same, in the fit's words again."""
     settings, store = made(tmp_path)
-    placed(store, given)
+    ingest_placements(store, given)
     step(settings, store, given, 0, 23)
     first = pairs(settings)
     assert stored(store).filter(pc.equal(stored(store)["kind"], "step")).num_rows == 0
-    trainer.run(settings, "c1", now=lambda: BEGIN + 23.1 * HOUR, store=store, full=True)
+    trainer.run_training(settings, "c1", now=lambda: BEGIN + 23.1 * HOUR, store=store, full=True)
     assert pairs(settings) == first
-    assert verify.again(settings, store, "c1") == 0
+    assert verify.verify_checkpoint(settings, store, "c1") == 0
 
 
 def test_learning_without_news_changes_nothing(stepped):
     settings, store, _ = stepped
-    last = trainer.run(settings, "c1", now=lambda: BEGIN + 35.5 * HOUR, store=store)  # nobody runs in its last hour
+    last = trainer.run_training(
+        settings, "c1", now=lambda: BEGIN + 35.5 * HOUR, store=store
+    )  # nobody runs in its last hour
     before = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
-    snapshot = snapshot_file.load(settings.store.snapshot)
-    again = trainer.run(settings, "c1", now=lambda: BEGIN + 35.6 * HOUR, store=store)
+    snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
+    again = trainer.run_training(settings, "c1", now=lambda: BEGIN + 35.6 * HOUR, store=store)
     assert again.model == last.model
     after = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
     assert all(one.equals(other) for one, other in zip(before, after, strict=True))
-    assert snapshot_file.load(settings.store.snapshot)["pairs"].equals(snapshot["pairs"])
+    assert snapshot_file.load_snapshot(settings.store.snapshot)["pairs"].equals(snapshot["pairs"])
 
 
 class Dying(Store):
@@ -199,34 +210,34 @@ class Dying(Store):
 
 def test_a_run_that_dies_leaves_what_was(given, tmp_path):
     settings, store = made(tmp_path, full_every=dt.timedelta(days=9))
-    placed(store, given)
+    ingest_placements(store, given)
     step(settings, store, given, 0, 23)
     before = stored(store), stored(store, "models")
     at = BEGIN + 26 * HOUR
-    put(store, "activations", ended(given, 23, 26), at)
+    ingest_rows(store, "activations", activations_ended_between(given, 23, 26), at)
     with pytest.raises(KeyboardInterrupt):
-        trainer.run(settings, "c1", now=lambda: at, store=Dying(store.path))
+        trainer.run_training(settings, "c1", now=lambda: at, store=Dying(store.path))
     assert all(one.equals(other) for one, other in zip(before, (stored(store), stored(store, "models")), strict=True))
-    trainer.run(settings, "c1", now=lambda: at, store=store)
-    assert verify.again(settings, store, "c1") <= 1e-9
+    trainer.run_training(settings, "c1", now=lambda: at, store=store)
+    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
     assert reasons(store)[-1].startswith("newer history")
 
 
 def test_a_pair_that_is_kept_apart_stays_known_beyond_window_and_retention(given, tmp_path):
     """After a day together f1 never runs beside f0 again; window and retention are a day."""
     settings, store = made(tmp_path, window=dt.timedelta(days=1))
-    placed(store, given)
+    ingest_placements(store, given)
     step(settings, store, given, 0, 24)
     before = pairs(settings)["guest/f0", "guest/f1"]
-    later = shifted(history(slowdown=0.6, hours=36, an_hour=40, seed=2), 36)
+    later = shifted(simulate_history(slowdown=0.6, hours=36, an_hour=40, seed=2), 36)
     later = replace(
         later, activations=later.activations.filter(pc.not_equal(later.activations["function"], "guest/f1"))
     )
-    placed(store, later, BEGIN + 36 * HOUR)
+    ingest_placements(store, later, BEGIN + 36 * HOUR)
     step(settings, store, later, 36, 60)
     store.write(lambda con: con.execute('DELETE FROM activations WHERE "start" < ?', [BEGIN + 36 * HOUR]))
     step(settings, store, later, 60, 72)
-    trainer.run(settings, "c1", now=lambda: BEGIN + 73 * HOUR, store=store, full=True)
+    trainer.run_training(settings, "c1", now=lambda: BEGIN + 73 * HOUR, store=store, full=True)
     assert reasons(store)[-1] == "asked for in full"
     after = pairs(settings)["guest/f0", "guest/f1"]
     assert after["status"] == "observed"
@@ -265,10 +276,10 @@ def renewed(given, version):
 def test_a_new_version_starts_its_own_evidence(given, tmp_path, version, most):
     """f0 was mended after 36 hours. With a new version ten hours show it; as the same version they are outweighed."""
     settings, store = made(tmp_path, full_every=dt.timedelta(days=9))
-    placed(store, given)
+    ingest_placements(store, given)
     step(settings, store, given, 0, 36)
-    mended = renewed(shifted(history(slowdown=0.0, hours=12, an_hour=40, seed=3), 36), version)
-    placed(store, mended, BEGIN + 36 * HOUR)
+    mended = renewed(shifted(simulate_history(slowdown=0.0, hours=12, an_hour=40, seed=3), 36), version)
+    ingest_placements(store, mended, BEGIN + 36 * HOUR)
     step(settings, store, mended, 36, 48)
     found = pairs(settings)["guest/f0", "guest/f1"]["slowdown"]
     assert (found < most) if version == "0.0.2" else (0.25 < found < most)
@@ -279,7 +290,7 @@ def test_the_state_is_compact_and_keyed_by_names(stepped):
     from featurestore.registry import checkpoints
 
     _, store, _ = stepped
-    state = store.read(lambda con: checkpoints.whole(con, "c1"))
+    state = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
     assert state.head.names == tuple(f"guest/f{f}" for f in range(5))
     for block in state.current.values():
         assert len(block.columns) <= 5
@@ -289,8 +300,8 @@ def test_the_state_is_compact_and_keyed_by_names(stepped):
 
 def test_a_model_without_more_activations_says_what_is_new(given, tmp_path):
     settings, store = made(tmp_path, full_every=dt.timedelta(days=9))
-    placed(store, given)
+    ingest_placements(store, given)
     step(settings, store, given, 0, 23)
     for hours, news in ((23.5, "how busy functions were in the last hour"), (50, "days were closed")):
-        trainer.run(settings, "c1", now=lambda at=BEGIN + hours * HOUR: at, store=store)
+        trainer.run_training(settings, "c1", now=lambda at=BEGIN + hours * HOUR: at, store=store)
         assert reasons(store)[-1] == f"newer history: {news}"

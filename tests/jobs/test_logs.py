@@ -27,7 +27,7 @@ def test_lines_go_to_the_standard_error_of_their_moment(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_an_error_is_told_without_what_its_frames_held(form: logs.Form, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_is_told_without_what_its_frames_held(form: logs.LogFormat, monkeypatch: pytest.MonkeyPatch) -> None:
     said = io.StringIO()
     monkeypatch.setattr(sys, "stderr", said)
 
@@ -35,7 +35,7 @@ def test_an_error_is_told_without_what_its_frames_held(form: logs.Form, monkeypa
         raise RuntimeError(f"no answer within {len(token)} s")
 
     try:
-        logs.configure(form=form)
+        logs.configure(log_format=form)
         for each in (structlog.get_logger("ours"), logging.getLogger("theirs")):
             try:
                 failing("".join(["se", "cret"]))
@@ -50,12 +50,12 @@ def test_an_error_is_told_without_what_its_frames_held(form: logs.Form, monkeypa
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_names_that_a_terminal_would_obey_are_shown(form: logs.Form, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_names_that_a_terminal_would_obey_are_shown(form: logs.LogFormat, monkeypatch: pytest.MonkeyPatch) -> None:
     said = io.StringIO()
     monkeypatch.setattr(sys, "stderr", said)
     odd = "a\x1b[31m\x9b1m\x7f"
     try:
-        logs.configure(form=form)
+        logs.configure(log_format=form)
         for each in (structlog.get_logger("ours"), logging.getLogger("theirs")):
             each.warning(f"of {odd}")
             try:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from jobs.runtime.manifests import pods
+from jobs.runtime.manifests import read_manifests
 from pipeline.errors import BadInput
 
 DEPLOYMENT = """
@@ -19,7 +19,7 @@ spec:
 
 
 def read(text: str) -> list[tuple[str, str, str]]:
-    return [(each.kind, each.namespace, each.name) for each in pods(Path("given.yaml"), text)]
+    return [(each.kind, each.namespace, each.name) for each in read_manifests(Path("given.yaml"), text)]
 
 
 def test_a_template_without_metadata_has_its_workloads_name_and_namespace() -> None:
@@ -33,7 +33,7 @@ def test_every_document_and_every_item_of_a_list_is_read() -> None:
 
 
 def test_the_pods_of_a_daemonset_are_owned_by_it() -> None:
-    [found] = pods(Path("given.yaml"), DEPLOYMENT.replace("Deployment", "DaemonSet"))
+    [found] = read_manifests(Path("given.yaml"), DEPLOYMENT.replace("Deployment", "DaemonSet"))
     assert found.pod["metadata"]["ownerReferences"][0]["kind"] == "DaemonSet"
 
 
@@ -52,14 +52,14 @@ def test_the_pods_of_a_daemonset_are_owned_by_it() -> None:
 )
 def test_what_is_no_pod_is_one_line_that_names_the_file(text: str, said: str) -> None:
     with pytest.raises(BadInput) as caught:
-        list(pods(Path("given.yaml"), text))
+        list(read_manifests(Path("given.yaml"), text))
     assert "given.yaml" in str(caught.value)
     assert said in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
 def test_the_real_cronjob_without_template_metadata_is_a_pod(real: Path) -> None:
-    [found] = pods(real / "cronjob_no_template_metadata.yaml")
+    [found] = read_manifests(real / "cronjob_no_template_metadata.yaml")
     assert found.kind == "CronJob"
     assert found.path == ("spec", "jobTemplate", "spec", "template")
     assert found.name
@@ -69,7 +69,7 @@ def test_every_real_file_is_read_or_refused_in_one_line(real: Path) -> None:
     kinds = {}
     for file in sorted(real.iterdir()):
         try:
-            kinds[file.name] = [found.kind for found in pods(file)]
+            kinds[file.name] = [found.kind for found in read_manifests(file)]
         except BadInput as error:
             assert "\n" not in str(error)
             assert file.name in str(error)

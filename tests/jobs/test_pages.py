@@ -12,7 +12,7 @@ from pipeline.errors import BadInput
 
 _KILLED = """
 import os, pathlib, signal, sys
-from jobs import pages
+from jobs import collect as pages
 with pages.directory(pathlib.Path(sys.argv[1]), "usage") as place:
     (place / "page.json").write_text("[]")
     os.kill(os.getpid(), signal.SIGKILL)
@@ -20,7 +20,7 @@ with pages.directory(pathlib.Path(sys.argv[1]), "usage") as place:
 
 
 def test_a_directory_goes_with_its_block_also_after_an_error(tmp_path: Path) -> None:
-    with pytest.raises(RuntimeError), collect.directory(tmp_path, "usage") as place:
+    with pytest.raises(RuntimeError), collect.page_directory(tmp_path, "usage") as place:
         (place / "page.json").write_text("[]")
         raise RuntimeError
     assert list(tmp_path.iterdir()) == []
@@ -33,8 +33,8 @@ def test_what_a_killed_collection_left_is_cleared_by_the_next_and_what_is_in_use
     assert killed.returncode == -signal.SIGKILL
     [left] = tmp_path.glob("pages-*")
     assert (left / "page.json").exists()
-    with collect.directory(tmp_path, "usage") as first, collect.directory(tmp_path, "usage") as second:
-        collect.prepare(tmp_path)
+    with collect.page_directory(tmp_path, "usage") as first, collect.page_directory(tmp_path, "usage") as second:
+        collect.prepare_spool(tmp_path)
         assert {path for path in tmp_path.iterdir() if path.is_dir()} == {first, second}
         (first / "page.json").write_text("[]")
     assert list(tmp_path.iterdir()) == [decisions]
@@ -44,4 +44,4 @@ def test_a_spool_that_is_a_file_is_named(tmp_path: Path) -> None:
     file = tmp_path / "spool"
     file.write_text("")
     with pytest.raises(BadInput, match=f"store.spool: {file}"):
-        collect.prepare(file)
+        collect.prepare_spool(file)

@@ -45,4 +45,6 @@ def test_the_example_of_the_readme_is_a_valid_configuration(repository: Path, tm
     [example] = re.findall(r"```toml\n(.*?)```", (repository / "README.md").read_text(encoding="utf-8"), re.DOTALL)
     file = tmp_path / "colocate.toml"
     file.write_text(example, encoding="utf-8")
-    assert [cluster.name for cluster in config.load(file).clusters] == [tomllib.loads(example)["clusters"][0]["name"]]
+    assert [cluster.name for cluster in config.load_settings(file).clusters] == [
+        tomllib.loads(example)["clusters"][0]["name"]
+    ]

@@ -18,8 +18,8 @@ NODES = [{"cluster": "c1", "node": f"node-{number:04d}", "allocatable": '{"cpu":
 
 def put(path: Path) -> Snapshot:
     """Publish 600 nodes at *path*, and load them."""
-    saving.put(Settings(store=StoreSettings(snapshot=path)), snapshot(AT, {"nodes": NODES}))
-    return snapshot_file.load(path)
+    saving.write_snapshot_file(Settings(store=StoreSettings(snapshot=path)), snapshot(AT, {"nodes": NODES}))
+    return snapshot_file.load_snapshot(path)
 
 
 def test_what_processes_would_lay_out_is_published(tmp_path: Path) -> None:

@@ -14,15 +14,15 @@ import numpy as np
 import pytest
 
 from featurestore.engines import base
-from featurestore.model.incremental.checkpoint import pack_blocks
+from featurestore.model.incremental.checkpoint import pack_stats
 from featurestore.model.pairs import classify
-from featurestore.model.types import Predictions
+from featurestore.model.types import PairPredictions
 from featurestore.registry import checkpoints, models, snapshot_file
 from featurestore.store.database import Store
 from featurestore.training import allocator, beside, saving, trainer
 from jobs.config import LearnSettings, Settings, StoreSettings
-from pipeline.errors import Temporary
-from tests.support.history import BEGIN, fill, history
+from pipeline.errors import TemporaryError
+from tests.support.history import BEGIN, ingest_history, simulate_history
 from tests.support.service import wait_until
 from tests.support.stores import select
 
@@ -82,24 +82,25 @@ def made(directory):
 
 
 def again(directory):
-    return trainer.run(made(directory), "c1", now=lambda: LATER, full=True)
+    return trainer.run_training(made(directory), "c1", now=lambda: LATER, full=True)
 
 
 def told(directory):
     """What answers: the published pairs, without the time of their model, and the model's number."""
     store = Store(made(directory).store.path)
-    [answering] = [model for model in store.read(lambda con: models.saved(con, "c1")) if model.promoted]
-    snapshot = snapshot_file.load(made(directory).store.snapshot)
+    [answering] = [model for model in store.read(lambda con: models.list_models(con, "c1")) if model.promoted]
+    snapshot = snapshot_file.load_snapshot(made(directory).store.snapshot)
     return answering.number, snapshot.models["c1"] == answering.model, snapshot["pairs"].to_pylist()
 
 
 def state(directory):
     """The stored state as bytes, and its serial."""
-    found = Store(made(directory).store.path).read(lambda con: checkpoints.whole(con, "c1"))
+    found = Store(made(directory).store.path).read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
     steps = [
-        (step.since, step.until, step.rows, step.running, pack_blocks(dict(step.blocks))) for step in found.steps
+        (step.since, step.until, step.rows, step.running_kernels, pack_stats(dict(step.stats)))
+        for step in found.partitions
     ]
-    return found.head.serial, found.head.model, pack_blocks(found.current), steps
+    return found.header.serial, found.header.model, pack_stats(found.current), steps
 
 
 def left(directory):
@@ -114,8 +115,8 @@ def left(directory):
 def first(tmp_path_factory):
     """A history that was learned once, at once."""
     directory = tmp_path_factory.mktemp("first")
-    fill(Store(made(directory).store.path), history(slowdown=0.6, hours=30, an_hour=12))
-    trainer.run(made(directory), "c1", now=lambda: UNTIL)
+    ingest_history(Store(made(directory).store.path), simulate_history(slowdown=0.6, hours=30, an_hour=12))
+    trainer.run_training(made(directory), "c1", now=lambda: UNTIL)
     return directory
 
 
@@ -169,15 +170,15 @@ def test_killed_between_two_parts_the_former_model_answers_and_the_next_run_clea
 def test_who_has_lost_the_claim_learns_anew(first, second, tmp_path, when, alike):
     """Another run begins to write while this one does, of another model or of one of the very same name and size."""
     directory = shutil.copytree(first, tmp_path / "copy")
-    whole, others = checkpoints.check, []
+    whole, others = checkpoints.check_claim, []
 
     def check(con, own):
         if not others:
             others.append(own)
-            checkpoints.claim(con, "c1", *((own.model, own.last - own.first + 1) if alike else ("another", 1)))
+            checkpoints.take_claim(con, "c1", *((own.model, own.last - own.first + 1) if alike else ("another", 1)))
         whole(con, own)
 
-    with in_small_parts(when == "ahead"), mock.patch.object(checkpoints, "check", check):
+    with in_small_parts(when == "ahead"), mock.patch.object(checkpoints, "check_claim", check):
         outcome = again(directory)
     assert len(others) == 1
     assert told(directory) == told(second)
@@ -208,11 +209,14 @@ def test_predictions_that_come_after_the_bodies_written_ahead_are_saved_with_the
     found = []
     for ahead in (True, False):
         directory = shutil.copytree(first, tmp_path / f"{ahead}")
-        with in_small_parts(ahead), mock.patch.object(classify, "predictions", lambda *_: Predictions.of(square)):
+        with (
+            in_small_parts(ahead),
+            mock.patch.object(classify, "fit_pair_prior", lambda *_: PairPredictions.from_matrix(square)),
+        ):
             again(directory)
         store = Store(made(directory).store.path)
         assert select(store, "SELECT count(*) FROM folded WHERE kind = 'predictions' AND entry > 0")[0][0] > 0
-        stored = store.read(lambda con: checkpoints.whole(con, "c1")).predictions
+        stored = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1")).predictions
         np.testing.assert_array_equal(stored.probability, square)
         assert left(directory) == [0, 0, 0]
         found.append(state(directory))
@@ -235,7 +239,7 @@ def test_where_others_have_the_file_for_too_long_bodies_are_written_with_the_row
     def begun(*given):
         tried.append(len(given))
         if len(tried) == 1:
-            raise Temporary("store", "locked", "held by another process for longer than 30 s")
+            raise TemporaryError("store", "locked", "held by another process for longer than 30 s")
         return whole(*given)
 
     with in_small_parts(ahead=True), mock.patch.object(checkpoints, "begun", begun):
@@ -256,7 +260,7 @@ def test_where_the_decision_fails_no_further_part_is_written(first, tmp_path, do
             failed.set()
 
     directory, written, failed = shutil.copytree(first, tmp_path / "copy"), [], threading.Event()
-    whole = checkpoints.write
+    whole = checkpoints.write_pieces
 
     def write(con, part):
         written.append(part.num_rows)
@@ -270,7 +274,7 @@ def test_where_the_decision_fails_no_further_part_is_written(first, tmp_path, do
 
     with (
         in_small_parts(ahead=True),
-        mock.patch.object(checkpoints, "write", lambda con, pieces: write(con, pieces)),
+        mock.patch.object(checkpoints, "write_pieces", lambda con, pieces: write(con, pieces)),
         mock.patch.object(base, "decide", decide),
         mock.patch.object(beside, "Event", Known),
         pytest.raises(KeyError, match="decision"),
@@ -290,16 +294,16 @@ def test_a_state_of_which_parts_are_gone_is_begun_anew(first, second, tmp_path, 
     store = Store(made(directory).store.path)
     entries = "SELECT entry FROM folded WHERE entry > 0 AND kind = ?"
     store.write(lambda con: con.execute(f"DELETE FROM folded_pieces WHERE entry IN ({entries})", [kind]))
-    outcome = trainer.run(made(directory), "c1", now=lambda: LATER + dt.timedelta(hours=1), full=True)
-    reason = store.read(lambda con: models.find(con, "c1", outcome.model).reason)
+    outcome = trainer.run_training(made(directory), "c1", now=lambda: LATER + dt.timedelta(hours=1), full=True)
+    reason = store.read(lambda con: models.find_model(con, "c1", outcome.model).reason)
     if kind == "aged":  # of which there is nothing here
         assert reason == "asked for in full"
     else:
         assert "of it are gone; what it knew from before the window is lost" in reason
     assert told(directory)[2] == told(second)[2]
     assert left(directory) == [0, 0, 0]
-    following = trainer.run(made(directory), "c1", now=lambda: LATER + dt.timedelta(hours=2))
-    assert "lost" not in store.read(lambda con: models.find(con, "c1", following.model).reason)
+    following = trainer.run_training(made(directory), "c1", now=lambda: LATER + dt.timedelta(hours=2))
+    assert "lost" not in store.read(lambda con: models.find_model(con, "c1", following.model).reason)
 
 
 def test_two_processes_that_learn_the_same_at_once_both_end(first, second, tmp_path):
@@ -318,14 +322,14 @@ def test_two_processes_that_learn_the_same_at_once_both_end(first, second, tmp_p
     assert told(directory)[1:] == told(second)[1:]
     assert left(directory) == [0, 0, 0]
     assert "lost" not in " ".join(
-        model.reason for model in Store(made(directory).store.path).read(lambda con: models.saved(con, "c1"))
+        model.reason for model in Store(made(directory).store.path).read(lambda con: models.list_models(con, "c1"))
     )
     again(directory)
     assert told(directory)[1:] == told(second)[1:]
 
 
 def told_model(directory):
-    return snapshot_file.load(made(directory).store.snapshot).models["c1"]
+    return snapshot_file.load_snapshot(made(directory).store.snapshot).models["c1"]
 
 
 def test_bodies_of_an_earlier_version_are_read(first, tmp_path):
@@ -343,7 +347,7 @@ def test_steps_are_read_one_at_a_time_where_they_are_long(second, tmp_path, long
         with in_small_parts():
             again(directory)
     store, read = Store(made(directory).store.path), Store.read
-    expected = store.read(lambda con: checkpoints.whole(con, "c1"))
+    expected = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
     state, calls = store.read(lambda con: checkpoints.outlined(con, "c1")), []
 
     def counted(self, work):
@@ -352,13 +356,18 @@ def test_steps_are_read_one_at_a_time_where_they_are_long(second, tmp_path, long
 
     with mock.patch.object(Store, "read", counted):
         found = checkpoints.filled(store, "c1", state)
-    assert len(calls) == 1 + (len(expected.steps) if long else 1)
-    assert len(expected.steps) > 1
-    for one, other in zip(found.steps, expected.steps, strict=True):
-        assert (one.since, one.until, one.rows, one.running) == (other.since, other.until, other.rows, other.running)
-        assert one.blocks.parts == other.blocks.parts
+    assert len(calls) == 1 + (len(expected.partitions) if long else 1)
+    assert len(expected.partitions) > 1
+    for one, other in zip(found.partitions, expected.partitions, strict=True):
+        assert (one.since, one.until, one.rows, one.running_kernels) == (
+            other.since,
+            other.until,
+            other.rows,
+            other.running_kernels,
+        )
+        assert one.stats.parts == other.stats.parts
     store.write(lambda con: con.execute("DELETE FROM folded WHERE kind = 'head'"))
-    with pytest.raises(checkpoints.Outdated):
+    with pytest.raises(checkpoints.CheckpointConflict):
         checkpoints.filled(store, "c1", state)
 
 
@@ -367,13 +376,13 @@ def test_pieces_give_the_bodies_again(tmp_path):
     given = [bytes([n]) * length for n, length in enumerate((1, 255, 256, 257, 10_000, 512))]
     store = Store(tmp_path / "s.duckdb")
     with mock.patch.object(checkpoints, "PART_PIECES", 7):
-        cut = list(checkpoints.cut(given, 5))
+        cut = list(checkpoints.cut_pieces(given, 5))
     assert {part.num_rows for part in cut[:-1]} == {7}
     assert sum(part.num_rows for part in cut) == 1 + 1 + 1 + 2 + 40 + 2
     for part in reversed(cut):
-        store.write(lambda con, part=part: checkpoints.write(con, part))
-    found = store.read(lambda con: checkpoints.read(con, [5, 6, 7, 8, 9, 10, 99]))
+        store.write(lambda con, part=part: checkpoints.write_pieces(con, part))
+    found = store.read(lambda con: checkpoints.read_pieces(con, [5, 6, 7, 8, 9, 10, 99]))
     assert found == dict(enumerate(given, start=5))
-    assert store.read(lambda con: checkpoints.read(con, [9])) == {9: given[4]}
+    assert store.read(lambda con: checkpoints.read_pieces(con, [9])) == {9: given[4]}
     store.write(checkpoints.clear)
     assert select(store, "SELECT count(*) FROM folded_pieces") == [(0,)]

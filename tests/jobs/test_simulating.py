@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from jobs.cli.main import main
-from jobs.config.settings import load
+from jobs.config.settings import load_settings
 from jobs.simulation.policies import POLICIES
-from jobs.simulation.run import run
+from jobs.simulation.run import run_simulation
 
 BEGIN = datetime(2026, 1, 5, tzinfo=UTC)
 
@@ -72,7 +72,9 @@ def test_a_hand_made_history_with_its_truth(home: Path, capsys: pytest.CaptureFi
 
 def test_a_history_that_ended_a_moment_ago_is_replayed_up_to_its_last_run(home: Path) -> None:
     """The window reaches to now, three days later; the last run starts half a minute before the hour ends."""
-    found = run(load(home / "colocate.toml"), "hand", now=BEGIN + timedelta(days=3), policies=("as-happened",))
+    found = run_simulation(
+        load_settings(home / "colocate.toml"), "hand", now=BEGIN + timedelta(days=3), policies=("as-happened",)
+    )
     assert found.until == BEGIN + timedelta(minutes=59, seconds=31)
     assert abs(found.split - (BEGIN + timedelta(minutes=29, seconds=48))) < timedelta(seconds=1)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from jobs.config import load
+from jobs.config import load_settings
 from pipeline import files
 from pipeline.errors import BadInput
 
@@ -23,19 +23,19 @@ def pipe(tmp_path: Path) -> Path:
 
 def test_the_text_of_a_file_is_taken_without_its_byte_order_mark(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes("\ufeffé\n".encode())
-    assert files.text(tmp_path / "f") == "é\n"
+    assert files.read_text(tmp_path / "f") == "é\n"
 
 
 def test_lines_end_alike_however_they_were_ended(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"a\r\nb\rc\n\r\n")
-    assert files.text(tmp_path / "f") == "a\nb\nc\n\n"
+    assert files.read_text(tmp_path / "f") == "a\nb\nc\n\n"
 
 
 def test_a_directory_is_refused_and_left_closed(tmp_path: Path) -> None:
     before = len(list(Path("/dev/fd").iterdir()))
     for _ in range(3):
         with pytest.raises(BadInput, match=f"^{tmp_path}: Is a directory$"):
-            files.text(tmp_path)
+            files.read_text(tmp_path)
     assert len(list(Path("/dev/fd").iterdir())) == before
 
 
@@ -45,7 +45,7 @@ def test_standard_input_that_does_not_wait_is_waited_for(monkeypatch: pytest.Mon
     with os.fdopen(reading) as end:
         monkeypatch.setattr("sys.stdin", end)
         found: list[str] = []
-        reader = threading.Thread(target=lambda: found.append(files.standard_input()))
+        reader = threading.Thread(target=lambda: found.append(files.read_stdin()))
         reader.start()
         for piece in (b"in ", b"pieces"):
             reader.join(0.2)
@@ -63,45 +63,45 @@ def test_a_file_that_cannot_be_taken_is_named(tmp_path: Path, content: bytes | N
     if content is not None:
         (tmp_path / "f").write_bytes(content)
     with pytest.raises(BadInput, match=f"^{tmp_path}/f: {why}$"):
-        files.text(tmp_path / "f", 10)
+        files.read_text(tmp_path / "f", 10)
 
 
 def test_a_device_without_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "MOST", 1 << 21)
+    monkeypatch.setattr(files, "MAX_STREAM_BYTES", 1 << 21)
     with pytest.raises(BadInput, match=r"^/dev/zero: more than 2,097,152 bytes$"):
-        files.text(Path("/dev/zero"))
-    assert files.text(Path("/dev/null")) == ""
+        files.read_text(Path("/dev/zero"))
+    assert files.read_text(Path("/dev/null")) == ""
 
 
 def test_a_pipe_that_nobody_writes_into_is_not_waited_for(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "PATIENCE", 0.05)
+    monkeypatch.setattr(files, "PIPE_TIMEOUT_S", 0.05)
     with pytest.raises(BadInput, match=f"^{pipe}: is a pipe that nobody writes into$"):
-        files.text(pipe)
+        files.read_text(pipe)
 
 
 def test_settings_out_of_such_a_pipe_are_refused_and_not_waited_for(
     pipe: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(files, "PATIENCE", 0.05)
+    monkeypatch.setattr(files, "PIPE_TIMEOUT_S", 0.05)
     with pytest.raises(BadInput, match=f"^{pipe}: is a pipe that nobody writes into$"):
-        load(pipe)
+        load_settings(pipe)
 
 
 def test_who_writes_into_a_pipe_may_come_late_and_is_waited_for(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "PATIENCE", 20.0)
+    monkeypatch.setattr(files, "PIPE_TIMEOUT_S", 20.0)
     writer = threading.Thread(target=lambda: pipe.write_text("a" * 100_000))
     writer.start()
     try:
-        assert files.text(pipe) == "a" * 100_000
+        assert files.read_text(pipe) == "a" * 100_000
     finally:
         writer.join()
 
 
 def test_the_other_end_of_a_pipe_may_be_silent_for_long(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "PATIENCE", 0.05)
+    monkeypatch.setattr(files, "PIPE_TIMEOUT_S", 0.05)
     held = os.open(pipe, os.O_RDWR)
     found: list[str] = []
-    reader = threading.Thread(target=lambda: found.append(files.text(pipe)))
+    reader = threading.Thread(target=lambda: found.append(files.read_text(pipe)))
     reader.start()
     reader.join(0.5)
     assert reader.is_alive()
@@ -114,7 +114,7 @@ def test_the_other_end_of_a_pipe_may_be_silent_for_long(pipe: Path, monkeypatch:
 def test_a_pipe_into_which_nothing_came_is_empty() -> None:
     ends = os.pipe()
     os.close(ends[1])
-    assert files.text(Path(f"/dev/fd/{ends[0]}")) == ""
+    assert files.read_text(Path(f"/dev/fd/{ends[0]}")) == ""
     os.close(ends[0])
 
 

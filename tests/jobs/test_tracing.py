@@ -14,9 +14,9 @@ from featurestore.training import trainer
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings, TraceSettings
 from jobs.runtime import tracing
-from jobs.server.state.loader import State
+from jobs.server.state.loader import StateLoader
 from pipeline.errors import BadInput
-from tests.support.otlp import Received, Receiver, receiving
+from tests.support.otlp import ReceivedSpan, Receiver, run_otlp_receiver
 from tests.support.town import town
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -30,11 +30,11 @@ def ended() -> Iterator[None]:
 
 @pytest.fixture
 def receiver() -> Iterator[Receiver]:
-    with receiving() as found:
+    with run_otlp_receiver() as found:
         yield found
 
 
-def one(receiver: Receiver, name: str) -> Received:
+def one(receiver: Receiver, name: str) -> ReceivedSpan:
     [found] = [each for each in receiver.spans if each.name == name]
     return found
 
@@ -43,14 +43,14 @@ def test_a_span_arrives_with_its_attributes_its_times_and_its_process(receiver: 
     headers = {"X-Tenant": SecretStr("the-tenants-secret")}
     before = time.time_ns()
     with (
-        tracing.during(TraceSettings(endpoint=f"{receiver.url}/", headers=headers), "learn"),
+        tracing.session(TraceSettings(endpoint=f"{receiver.url}/", headers=headers), "learn"),
         tracing.span("work", {"cluster": "c1"}) as tell,
     ):
         tell({"rows": 7, "share": 0.5, "full": True})
     span = one(receiver, "work")
     assert span.attributes == {"cluster": "c1", "rows": 7, "share": 0.5, "full": True}
-    assert before <= span.began <= span.ended <= time.time_ns()
-    assert (span.about["service.name"], span.about["colocation.part"]) == ("colocation-advisor", "learn")
+    assert before <= span.start_ns <= span.end_ns <= time.time_ns()
+    assert (span.resource["service.name"], span.resource["colocation.part"]) == ("colocation-advisor", "learn")
     assert not span.failed
     assert receiver.headers[0]["x-tenant"] == "the-tenants-secret"
     assert b"secret" not in b"".join(receiver.bodies)
@@ -59,7 +59,7 @@ def test_a_span_arrives_with_its_attributes_its_times_and_its_process(receiver: 
 def test_what_fails_is_told_by_its_class_and_not_by_what_it_says(receiver: Receiver) -> None:
     with (
         pytest.raises(ValueError, match="pass"),
-        tracing.during(TraceSettings(endpoint=receiver.url), "learn"),
+        tracing.session(TraceSettings(endpoint=receiver.url), "learn"),
         tracing.span("work", {}),
     ):
         raise ValueError("pass-word")
@@ -69,20 +69,20 @@ def test_what_fails_is_told_by_its_class_and_not_by_what_it_says(receiver: Recei
 
 
 def test_none_of_the_traces_is_kept_at_a_ratio_of_nothing(receiver: Receiver) -> None:
-    with tracing.during(TraceSettings(endpoint=receiver.url, ratio=0), "learn"), tracing.span("work", {}):
+    with tracing.session(TraceSettings(endpoint=receiver.url, ratio=0), "learn"), tracing.span("work", {}):
         pass
     assert receiver.spans == []
 
 
 def test_learning_and_taking_up_what_was_learned_are_spans(receiver: Receiver, tmp_path: Path) -> None:
     settings = Settings(store=StoreSettings(path=tmp_path / "h.duckdb", snapshot=tmp_path / "snapshot"))
-    with tracing.during(TraceSettings(endpoint=receiver.url), "learn"):
-        found = trainer.run(settings, "c1", now=lambda: NOW)
+    with tracing.session(TraceSettings(endpoint=receiver.url), "learn"):
+        found = trainer.run_training(settings, "c1", now=lambda: NOW)
     told = one(receiver, "learn").attributes
     assert (told["cluster"], told["full"], told["activations"], told["model"]) == ("c1", False, 0, found.model)
 
-    with tracing.during(TraceSettings(endpoint=receiver.url), "serve"):
-        State(settings.store.snapshot, "c1", lambda snapshot, cluster, at: None)
+    with tracing.session(TraceSettings(endpoint=receiver.url), "serve"):
+        StateLoader(settings.store.snapshot, "c1", lambda snapshot, cluster, at: None)
     assert one(receiver, "snapshot swap").attributes == {"snapshot": found.snapshot}
 
 
@@ -94,13 +94,13 @@ def test_a_command_sends_a_span_of_each_source(receiver: Receiver, tmp_path: Pat
     assert done.returncode == 0, done.stderr
     told = one(receiver, "collect activations").attributes
     assert (told["outcome"], told["rows"], told["refused"], told["reason"]) == ("ok", 10, 0, "")
-    assert one(receiver, "collect nodes").about["colocation.part"] == "collect"
+    assert one(receiver, "collect nodes").resource["colocation.part"] == "collect"
 
 
 def test_a_receiver_that_takes_nothing_costs_its_time_limit_at_most(receiver: Receiver) -> None:
-    receiver.refusing = True
+    receiver.unavailable = True
     settings = TraceSettings(endpoint=receiver.url, timeout=timedelta(seconds=0.5))
-    with tracing.during(settings, "learn"), tracing.span("work", {}):
+    with tracing.session(settings, "learn"), tracing.span("work", {}):
         pass
     assert receiver.spans == []
 
@@ -139,4 +139,4 @@ def test_a_missing_extra_is_one_line(
 
 def test_certificates_that_are_not_there_are_one_line(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match=r"trace\.ca_file: .*nowhere: no such file"):
-        tracing.check(TraceSettings(endpoint="https://127.0.0.1:9", ca_file=tmp_path / "nowhere"))
+        tracing.check_settings(TraceSettings(endpoint="https://127.0.0.1:9", ca_file=tmp_path / "nowhere"))

@@ -10,9 +10,9 @@ from featurestore.store import activations, queries
 from featurestore.store.database import Store
 from featurestore.training import beside, trainer
 from jobs.config import Settings, StoreSettings
-from pipeline.errors import Temporary
+from pipeline.errors import TemporaryError
 from tests.featurestore.store.test_use_of_activations import used
-from tests.support.history import BEGIN, fill, history
+from tests.support.history import BEGIN, ingest_history, simulate_history
 from tests.support.stores import select
 
 NOW = BEGIN + dt.timedelta(hours=36)
@@ -20,7 +20,7 @@ NOW = BEGIN + dt.timedelta(hours=36)
 
 @pytest.fixture
 def store(tmp_path, monkeypatch):
-    monkeypatch.setattr(activations, "PART", 10)
+    monkeypatch.setattr(activations, "USAGE_ROWS_PER_TRANSACTION", 10)
     return Store(tmp_path / "history.duckdb")
 
 
@@ -29,7 +29,9 @@ def numbers(store):
 
 
 def stored(store):
-    return store.read(lambda con: queries.arrow(con, 'SELECT * FROM activation_use ORDER BY "start", activation_id'))
+    return store.read(
+        lambda con: queries.query_arrow(con, 'SELECT * FROM activation_use ORDER BY "start", activation_id')
+    )
 
 
 def test_all_parts_but_the_last_are_written_on_leaving(store):
@@ -56,10 +58,10 @@ def test_where_the_fits_fail_no_further_part_is_begun(store, monkeypatch):
         assert failed.wait(60)
         return write(con, cluster, rows)
 
-    write, written = activations.write, []
+    write, written = activations.write_resource_usage, []
     begun, failed = threading.Event(), threading.Event()
     monkeypatch.setattr(beside, "Event", Known)
-    monkeypatch.setattr(activations, "write", failing)
+    monkeypatch.setattr(activations, "write_resource_usage", failing)
     with pytest.raises(KeyError), beside.writing(store, "east") as keep:
         keep(used(*range(35)))
         assert begun.wait(60)
@@ -74,7 +76,7 @@ def test_what_the_file_was_held_for_too_long_for_is_written_on_leaving(store, mo
     def held(self, work, prepared=None):
         if not asked.is_set():
             asked.set()
-            raise Temporary("store", "locked", "held by another process")
+            raise TemporaryError("store", "locked", "held by another process")
         return write(self, work, prepared)
 
     store.write(lambda con: None)
@@ -89,16 +91,16 @@ def test_what_cannot_be_written_is_said(store, monkeypatch):
     def full(con, cluster, rows):
         raise OSError("disk full")
 
-    monkeypatch.setattr(activations, "write", full)
+    monkeypatch.setattr(activations, "write_resource_usage", full)
     with pytest.raises(OSError, match="disk full"), beside.writing(store, "east") as keep:
         keep(used(*range(35)))
 
 
 def test_a_run_that_died_after_it_was_written_is_made_good_by_the_next(tmp_path, store, monkeypatch):
     settings = Settings(store=StoreSettings(path=store.path, snapshot=tmp_path / "snapshot"))
-    fill(store, history(hours=4))
-    monkeypatch.setattr(activations, "PART", 250)
-    run = partial(trainer.run, settings, "c1", store=store)
+    ingest_history(store, simulate_history(hours=4))
+    monkeypatch.setattr(activations, "USAGE_ROWS_PER_TRANSACTION", 250)
+    run = partial(trainer.run_training, settings, "c1", store=store)
 
     def die(*_, **__):
         raise KeyboardInterrupt

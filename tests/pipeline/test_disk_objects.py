@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from pipeline.disk_records import Capacity, CsiNode, DiskPod, Drive, Group, Reservation, Volume
+from pipeline.disk_records import Capacity, CsiNode, DiskPod, Drive, Reservation, Volume, VolumeGroup
 from pipeline.errors import BadInput
-from pipeline.objects.disks import read
-from rules.disks.sizes import EXTENT, usable
+from pipeline.objects.disks import parse_disk_object
+from rules.disks.sizes import EXTENT, usable_size
 
 
 def sample(directory, name):
-    return read(json.loads((directory / name).read_text()))
+    return parse_disk_object(json.loads((directory / name).read_text()))
 
 
 def test_capacities_of_a_group_a_raw_drive_and_one_that_is_used_up(csi_baremetal):
@@ -25,8 +25,8 @@ def test_capacities_of_a_group_a_raw_drive_and_one_that_is_used_up(csi_baremetal
 def test_the_group_made_of_a_drive_has_the_size_that_planning_expects(csi_baremetal):
     """A new group on the raw drive has the size of the sample's group, which has the drive's size less metadata."""
     group, drive = sample(csi_baremetal, "lvg.json"), sample(csi_baremetal, "drive.json")
-    assert isinstance(group, Group) and isinstance(drive, Drive)
-    assert usable(drive.size, "HDD", shares=True) == group.size == 4000783007744
+    assert isinstance(group, VolumeGroup) and isinstance(drive, Drive)
+    assert usable_size(drive.size, "HDD", shared=True) == group.size == 4000783007744
     volume, left = sample(csi_baremetal, "volume.json"), sample(csi_baremetal, "ac_lvg.json")
     assert isinstance(volume, Volume)
     assert left.size == group.size - volume.size and volume.size % EXTENT == 0
@@ -47,10 +47,10 @@ def test_reservations_today_and_as_proposed(csi_baremetal, name):
 
 def test_a_node_is_known_to_the_driver_by_label_annotation_registration_or_uid():
     key = "nodes.csi-baremetal.dell.com/uuid"
-    labelled = read({"kind": "Node", "metadata": {"name": "a", "uid": "u", "labels": {key: "x"}}})
-    annotated = read({"kind": "Node", "metadata": {"name": "a", "uid": "u", "annotations": {key: "y"}}})
+    labelled = parse_disk_object({"kind": "Node", "metadata": {"name": "a", "uid": "u", "labels": {key: "x"}}})
+    annotated = parse_disk_object({"kind": "Node", "metadata": {"name": "a", "uid": "u", "annotations": {key: "y"}}})
     drivers = [{"name": "other", "nodeID": "no"}, {"name": "csi-baremetal", "nodeID": "z"}]
-    registered = read({"kind": "CSINode", "metadata": {"name": "a"}, "spec": {"drivers": drivers}})
+    registered = parse_disk_object({"kind": "CSINode", "metadata": {"name": "a"}, "spec": {"drivers": drivers}})
     assert [labelled, annotated, registered] == [CsiNode("a", "x", "u"), CsiNode("a", "y", "u"), CsiNode("a", "z")]
 
 
@@ -61,14 +61,14 @@ def test_a_pod_mounts_claims_and_ephemeral_ones_by_its_own_name():
         {"name": "b", "emptyDir": {}},
         {"name": "c", "ephemeral": {"volumeClaimTemplate": template}},
     ]
-    found = read({"kind": "Pod", "metadata": {"name": "p"}, "spec": {"volumes": volumes}})
+    found = parse_disk_object({"kind": "Pod", "metadata": {"name": "p"}, "spec": {"volumes": volumes}})
     assert isinstance(found, DiskPod)
     assert found.claims == ("data", "p-c")
     assert [(each.name, each.storage_class, each.size) for each in found.templates] == [("p-c", "s", 1610612736)]
 
 
 def test_kinds_that_say_nothing_of_disks_are_none():
-    assert read({"kind": "ConfigMap", "metadata": {"name": "x"}}) is None
+    assert parse_disk_object({"kind": "ConfigMap", "metadata": {"name": "x"}}) is None
 
 
 @pytest.mark.parametrize(
@@ -95,5 +95,5 @@ def test_kinds_that_say_nothing_of_disks_are_none():
 )
 def test_what_cannot_be_read_names_the_object_and_the_field(given, said):
     with pytest.raises(BadInput) as raised:
-        read(given)
+        parse_disk_object(given)
     assert said in str(raised.value)

@@ -13,7 +13,7 @@ from kubernetes.config import incluster_config
 
 from pipeline.clients import kubeconfig
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.errors import BadInput, Permanent, SourceError, Temporary
+from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from tests.support.kube_objects import node
 from tests.support.kube_server import HTML, KubeServer, serving, status
 from tests.support.web import Reply, answering
@@ -76,7 +76,7 @@ def test_pages_that_keep_expiring_end_in_one_whole_page(server: KubeServer, conn
 
 def test_a_list_that_is_always_gone_is_an_error_after_three_tries(server: KubeServer, connect: Connect) -> None:
     server.script = [status(410, "too old", "Expired")] * 9
-    with pytest.raises(Temporary) as caught:
+    with pytest.raises(TemporaryError) as caught:
         connect().list(NODES)
     assert caught.value.reason == "gone"
     assert len(server.requests) == 3
@@ -85,20 +85,20 @@ def test_a_list_that_is_always_gone_is_an_error_after_three_tries(server: KubeSe
 @pytest.mark.parametrize(
     ("answer", "kind", "reason"),
     [
-        (HTML, Permanent, "not_json"),
-        ((200, b'{"kind": "Pod"}', "application/json"), Permanent, "not_a_list"),
-        ((200, b'{"items": 3}', "application/json"), Permanent, "not_a_list"),
-        ((200, b"[]", "application/json"), Permanent, "not_a_list"),
-        ((200, b"", "application/json"), Permanent, "not_json"),
-        ((200, b"[" * 100_000 + b"]" * 100_000, "application/json"), Permanent, "not_json"),
-        ((200, b'{"items": [{]}', "application/json"), Permanent, "not_json"),
-        ((302, b"", "text/html"), Permanent, "status_302"),
-        (status(403, 'nodes is forbidden: User "x" cannot list', "Forbidden"), Permanent, "status_403"),
-        (status(404), Permanent, "status_404"),
-        (status(429), Temporary, "status_429"),
-        (status(500, "etcd failed"), Temporary, "status_500"),
-        ((503, b"<html>gateway</html>", "text/html"), Temporary, "status_503"),
-        ("half", Temporary, "half_page"),
+        (HTML, PermanentError, "not_json"),
+        ((200, b'{"kind": "Pod"}', "application/json"), PermanentError, "not_a_list"),
+        ((200, b'{"items": 3}', "application/json"), PermanentError, "not_a_list"),
+        ((200, b"[]", "application/json"), PermanentError, "not_a_list"),
+        ((200, b"", "application/json"), PermanentError, "not_json"),
+        ((200, b"[" * 100_000 + b"]" * 100_000, "application/json"), PermanentError, "not_json"),
+        ((200, b'{"items": [{]}', "application/json"), PermanentError, "not_json"),
+        ((302, b"", "text/html"), PermanentError, "status_302"),
+        (status(403, 'nodes is forbidden: User "x" cannot list', "Forbidden"), PermanentError, "status_403"),
+        (status(404), PermanentError, "status_404"),
+        (status(429), TemporaryError, "status_429"),
+        (status(500, "etcd failed"), TemporaryError, "status_500"),
+        ((503, b"<html>gateway</html>", "text/html"), TemporaryError, "status_503"),
+        ("half", TemporaryError, "half_page"),
     ],
 )
 @pytest.mark.parametrize("good_pages", [0, 1, 2])
@@ -116,7 +116,7 @@ def test_a_bad_page_is_an_error_in_one_line_never_half_a_list(
 
 def test_the_servers_own_sentence_is_told(server: KubeServer, connect: Connect) -> None:
     server.script = [status(403, 'nodes is forbidden: User "x" cannot list', "Forbidden")]
-    with pytest.raises(Permanent, match='User "x" cannot list'):
+    with pytest.raises(PermanentError, match='User "x" cannot list'):
         connect().list(NODES)
 
 
@@ -140,7 +140,7 @@ def test_an_error_that_only_trickles_is_told_without_its_end(tmp_path: Path, cod
 @pytest.mark.parametrize("habit", ["hang", "trickle"])
 def test_a_silent_or_trickling_server_is_a_timeout(server: KubeServer, connect: Connect, habit: str) -> None:
     server.script = [habit]
-    with pytest.raises(Temporary) as caught:
+    with pytest.raises(TemporaryError) as caught:
         connect(timeout=0.2).list(NODES)
     assert caught.value.reason == "timeout"
 
@@ -148,7 +148,7 @@ def test_a_silent_or_trickling_server_is_a_timeout(server: KubeServer, connect: 
 def test_a_server_that_is_not_there(server: KubeServer, connect: Connect) -> None:
     client = connect()
     server.close()
-    with pytest.raises(Temporary) as caught:
+    with pytest.raises(TemporaryError) as caught:
         client.list(NODES)
     assert caught.value.reason == "connection"
 
@@ -162,7 +162,7 @@ def test_null_items_are_an_empty_list(server: KubeServer, connect: Connect) -> N
 def test_a_damaged_real_body_is_refused_cleanly(server: KubeServer, connect: Connect, real: Path) -> None:
     body = (real / "node_aks_malformed_ruby_hash.txt").read_bytes()
     server.script = [(200, body, "application/json")]
-    with pytest.raises(Permanent) as caught:
+    with pytest.raises(PermanentError) as caught:
         connect().list(NODES)
     assert caught.value.reason == "not_json"
     assert len(str(caught.value)) < 200
@@ -184,7 +184,7 @@ class TestCredentials:
         self, server: KubeServer, connect: Connect
     ) -> None:
         server.token = "right"
-        with pytest.raises(Permanent) as caught:
+        with pytest.raises(PermanentError) as caught:
             connect(token="s3cret-wrong").list(NODES)
         assert caught.value.reason == "status_401"
         assert len(server.requests) == 2
@@ -194,7 +194,7 @@ class TestCredentials:
         self, server: KubeServer, connect: Connect
     ) -> None:
         server.script = [status(403, "token s3cret-token may not")]
-        with pytest.raises(Permanent, match=r"token .* may not") as caught:
+        with pytest.raises(PermanentError, match=r"token .* may not") as caught:
             connect(token="s3cret-token").list(NODES)
         assert "s3cret-token" not in str(caught.value)
 
@@ -213,7 +213,7 @@ class TestCredentials:
         client = connect(token="first")
         server.token = "second"
         (tmp_path / "kubeconfig").unlink()
-        with pytest.raises(Permanent) as caught:
+        with pytest.raises(PermanentError) as caught:
             client.list(NODES)
         assert caught.value.reason == "credentials"
 
@@ -242,10 +242,10 @@ class TestCredentials:
         monkeypatch.delenv("KUBECONFIG", raising=False)
         monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
         monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "443")
-        monkeypatch.setattr(kubeconfig, "_SERVICE_ACCOUNT", token)
+        monkeypatch.setattr(kubeconfig, "_SERVICE_ACCOUNT_TOKEN", token)
         monkeypatch.setattr(incluster_config, "SERVICE_TOKEN_FILENAME", str(token))
         monkeypatch.setattr(incluster_config, "SERVICE_CERT_FILENAME", str(certificate))
-        found = kubeconfig.configuration(None, None)
+        found = kubeconfig.load_configuration(None, None)
         assert found.host == "https://10.96.0.1:443"
         assert found.auth_settings()["BearerToken"]["value"].lower() == "bearer pod-token"
 
@@ -322,26 +322,26 @@ class TestWatch:
 
     def test_a_forgotten_version_is_gone(self, server: KubeServer, connect: Connect) -> None:
         server.oldest = 2000
-        with pytest.raises(Temporary) as caught:
+        with pytest.raises(TemporaryError) as caught:
             list(connect().watch(NODES, "1000", seconds=1))
         assert caught.value.reason == "gone"
 
     def test_a_version_refused_at_once_is_gone(self, server: KubeServer, connect: Connect) -> None:
         server.script = [status(410, "too old", "Expired")]
-        with pytest.raises(Temporary) as caught:
+        with pytest.raises(TemporaryError) as caught:
             connect().watch(NODES, "1000", seconds=1)
         assert caught.value.reason == "gone"
 
     @pytest.mark.parametrize("line", [b"<html>", b"[]", b'{"type": "ADDED"}', b'{"type": "ERROR", "object": 5}'])
     def test_a_line_that_is_no_event_is_an_error(self, server: KubeServer, connect: Connect, line: bytes) -> None:
         server.raw_event(NODES, line)
-        with pytest.raises(Temporary) as caught:
+        with pytest.raises(TemporaryError) as caught:
             list(connect().watch(NODES, "1000", seconds=1))
         assert caught.value.reason == "not_json"
 
     def test_another_error_event_is_not_gone(self, server: KubeServer, connect: Connect) -> None:
         server.raw_event(NODES, b'{"type": "ERROR", "object": {"code": 500, "message": "etcd"}}')
-        with pytest.raises(Temporary, match="etcd") as caught:
+        with pytest.raises(TemporaryError, match="etcd") as caught:
             list(connect().watch(NODES, "1000", seconds=1))
         assert caught.value.reason == "watch_error"
 

@@ -11,8 +11,8 @@ import pytest
 
 from pipeline import schemas
 from pipeline.collectors import nodes, placements, workflows
-from pipeline.errors import Permanent, SourceError
-from pipeline.function_names import Index
+from pipeline.errors import PermanentError, SourceError
+from pipeline.function_names import FunctionIndex
 from pipeline.records import Batch, Listing
 from tests.support.kube_objects import node, pod
 
@@ -28,7 +28,7 @@ class Lists:
     def __call__(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
         self.asked.append((path, label_selector, field_selector))
         if path not in self.items:
-            raise Permanent("kubernetes", "status_404", f"{path}: status 404")
+            raise PermanentError("kubernetes", "status_404", f"{path}: status 404")
         raw = (each if isinstance(each, bytes) else json.dumps(each).encode() for each in self.items[path])
         return Listing(tuple(msgspec.Raw(each) for each in raw), "1")
 
@@ -58,8 +58,8 @@ class TestNodes:
         odd["status"]["capacity"] = {"memory": "16g"}
         batch = nodes.collect(Lists({nodes.PATH: [node("a"), odd, b'{"metadata": 7}', node("b")]}), AT)
         assert [row["node"] for row in rows(batch)] == ["a", "b"]
-        assert [each.what for each in batch.refused] == ["nodes/odd", "nodes/without a name"]
-        assert "status.capacity.memory" in batch.refused[0].why
+        assert [each.what for each in batch.rejected] == ["nodes/odd", "nodes/without a name"]
+        assert "status.capacity.memory" in batch.rejected[0].why
 
     @pytest.mark.parametrize("info", [None, {}, {"kernelVersion": None}, {"kernelVersion": ""}])
     def test_a_node_that_does_not_name_its_kernel_has_none(self, info: object) -> None:
@@ -73,7 +73,7 @@ class TestNodes:
         given["status"]["nodeInfo"]["kernelVersion"] = 6.1
         batch = nodes.collect(Lists({nodes.PATH: [given]}), AT)
         assert rows(batch) == []
-        assert "status.nodeInfo.kernelVersion" in batch.refused[0].why
+        assert "status.nodeInfo.kernelVersion" in batch.rejected[0].why
 
     def test_equal_nodes_are_equal_text_whatever_the_order(self) -> None:
         one = node("n")
@@ -93,7 +93,7 @@ class TestNodes:
 
 
 class TestPlacements:
-    KNOWN = Index(["guest/video-processing", "guest/hello"])
+    KNOWN = FunctionIndex(["guest/video-processing", "guest/hello"])
 
     def collect(self, *pods: Any, **more: Any) -> list[dict[str, Any]]:
         return rows(placements.collect(Lists({placements.PATH: pods}), AT, **more))
@@ -168,7 +168,7 @@ class TestPlacements:
         odd["spec"]["containers"][0]["resources"]["limits"]["memory"] = "256MB"
         batch = placements.collect(Lists({placements.PATH: [odd, pod("p", "n1")]}), AT)
         assert [row["pod"] for row in rows(batch)] == ["p"]
-        assert [each.what for each in batch.refused] == ["pods/openwhisk/odd"]
+        assert [each.what for each in batch.rejected] == ["pods/openwhisk/odd"]
 
 
 class TestWorkflows:
@@ -177,7 +177,7 @@ class TestWorkflows:
 
     def test_another_failure_is_not_taken_for_none(self) -> None:
         def forbidden(path: str, **_: str) -> Listing:
-            raise Permanent("kubernetes", "status_403", "status 403")
+            raise PermanentError("kubernetes", "status_403", "status 403")
 
         with pytest.raises(SourceError):
             workflows.collect(forbidden, AT)
@@ -188,11 +188,11 @@ class TestWorkflows:
         [row] = rows(batch)
         assert (row["namespace"], row["workflow"]) == ("ns", "w")
         assert json.loads(row["document"]) == {"namespace": "ns", "name": "w", "actions": [{"name": "a"}]}
-        assert len(batch.refused) == 1
+        assert len(batch.rejected) == 1
 
 
 def test_real_nodes_come_through(real: Path) -> None:
     items = json.loads((real / "node_openshift_aws_nodelist.json").read_text())["items"]
     batch = nodes.collect(Lists({nodes.PATH: items}), AT)
     assert len(rows(batch)) == 6
-    assert batch.refused == ()
+    assert batch.rejected == ()

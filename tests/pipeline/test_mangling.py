@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pipeline.function_names import CUT, Index, mangled
+from pipeline.function_names import MAX_POD_NAME_LENGTH, FunctionIndex, mangle
 
 KNOWN = (
     "guest/video-processing",
@@ -24,8 +24,8 @@ def oracle(prefix: str, number: int, function: str) -> str:
 
 
 def test_letters_and_digits_are_kept_in_lower_case() -> None:
-    assert mangled("Model_training") == mangled("model-training") == "modeltraining"
-    assert mangled("a@b.c d/e") == "abcde"
+    assert mangle("Model_training") == mangle("model-training") == "modeltraining"
+    assert mangle("a@b.c d/e") == "abcde"
 
 
 @pytest.mark.parametrize(
@@ -45,55 +45,58 @@ def test_letters_and_digits_are_kept_in_lower_case() -> None:
     ],
 )
 def test_a_pod_name_names_a_known_function(pod: str, function: str | None) -> None:
-    assert Index(KNOWN).of_pod(pod) == function
+    assert FunctionIndex(KNOWN).function_for_pod(pod) == function
 
 
 def test_two_functions_that_come_out_alike_are_not_guessed() -> None:
-    index = Index(["guest/Model_training", "guest/model-training"])
+    index = FunctionIndex(["guest/Model_training", "guest/model-training"])
     pod = "wskowdev-invoker-00-19-guest-modeltraining"
-    assert index.of_pod(pod) is None
+    assert index.function_for_pod(pod) is None
     assert index.candidates(pod) == {"guest/Model_training", "guest/model-training"}
 
 
 def test_prewarm_pods_have_no_function_even_where_one_would_fit() -> None:
-    assert Index(["prewarm/nodejs14"]).of_pod("w-invoker-00-7-prewarm-nodejs14") is None
+    assert FunctionIndex(["prewarm/nodejs14"]).function_for_pod("w-invoker-00-7-prewarm-nodejs14") is None
 
 
 @pytest.mark.parametrize("length", range(1, 60))
 def test_a_cut_name_still_fits_its_function(length: int) -> None:
     function = f"guest/{'Ab-' * length}"
     pod = oracle("wskowdev-invoker-00", 12, function)
-    assert len(pod) <= CUT
-    assert Index([function, "guest/other"]).of_pod(pod) == function
+    assert len(pod) <= MAX_POD_NAME_LENGTH
+    assert FunctionIndex([function, "guest/other"]).function_for_pod(pod) == function
 
 
 @pytest.mark.parametrize("length", range(30, 50))
 def test_a_name_may_be_cut_inside_its_namespace(length: int) -> None:
     function = f"{'n' * length}/action"
-    assert Index([function, "guest/action"]).of_pod(oracle("wskowdev-invoker-00", 7, function)) == function
+    assert (
+        FunctionIndex([function, "guest/action"]).function_for_pod(oracle("wskowdev-invoker-00", 7, function))
+        == function
+    )
 
 
 def test_a_cut_name_that_fits_two_functions_is_not_guessed() -> None:
     functions = [f"guest/{'a' * 60}{end}" for end in ("x", "y")]
     pod = oracle("wskowdev-invoker-00", 7, functions[0])
-    assert Index(functions).of_pod(pod) is None
-    assert Index(functions[:1]).of_pod(pod) == functions[0]
+    assert FunctionIndex(functions).function_for_pod(pod) is None
+    assert FunctionIndex(functions[:1]).function_for_pod(pod) == functions[0]
 
 
 def test_a_label_without_the_package_names_the_one_action_it_fits() -> None:
-    index = Index(["guest/tools/resize", "guest/hello", "guest/a/twice", "guest/b/twice"])
-    assert index.of_labels("guest", "resize") == "guest/tools/resize"
-    assert index.of_labels("guest", "hello") == "guest/hello"
-    assert index.of_labels("guest", "twice") == "guest/twice"
-    assert index.of_labels("guest", "new") == "guest/new"
+    index = FunctionIndex(["guest/tools/resize", "guest/hello", "guest/a/twice", "guest/b/twice"])
+    assert index.function_for_labels("guest", "resize") == "guest/tools/resize"
+    assert index.function_for_labels("guest", "hello") == "guest/hello"
+    assert index.function_for_labels("guest", "twice") == "guest/twice"
+    assert index.function_for_labels("guest", "new") == "guest/new"
 
 
 def test_real_pod_names(real: Path) -> None:
     names = [
         line.split()[0] for line in (real / "ow_action_pod_names.txt").read_text().splitlines() if line[0] != "#"
     ]
-    index = Index([*KNOWN, "whisk.system/nameNode15"])
-    found = [index.of_pod(name) for name in names]
+    index = FunctionIndex([*KNOWN, "whisk.system/nameNode15"])
+    found = [index.function_for_pod(name) for name in names]
     assert found == [
         None, None, "guest/Model_training", "guest/video-processing", "whisk.system/invokerHealthTestAction0", None,
         None, "whisk.system/nameNode15", "default/tiles2", None,
@@ -106,14 +109,14 @@ def test_an_index_that_grew_knows_what_one_made_at_once_does(parts: int) -> None
         *("guest/hello", "guest/Hello", "guest/tools/resize", "guest/a/twice", "guest/b/twice", "guest/twice"),
         *("plain", f"guest/{'long' * 15}x", f"guest/{'long' * 15}y", f"guest/pack/{'long' * 15}z", "Other/hello"),
     ]
-    grown = Index()
+    grown = FunctionIndex()
     for first in range(parts):
         grown = grown.extended([*functions[first::parts], functions[0]])
-    whole = Index(functions)
+    whole = FunctionIndex(functions)
     called = [oracle("w-invoker-00", number, each) for number, each in enumerate(functions) if "/" in each]
     for pod in [*called, "w-invoker-00-1-guest-resize", "w-invoker-00-1-guest-toolsresize", "w-1-guest-none", "x"]:
         assert grown.candidates(pod) == whole.candidates(pod)
     assert whole.candidates(called[0]) == {"guest/hello", "guest/Hello"}
     for action in ("hello", "resize", "twice", "none", "a/twice"):
-        assert grown.of_labels("guest", action) == whole.of_labels("guest", action)
-    assert whole.of_labels("guest", "resize") == "guest/tools/resize"
+        assert grown.function_for_labels("guest", action) == whole.function_for_labels("guest", action)
+    assert whole.function_for_labels("guest", "resize") == "guest/tools/resize"

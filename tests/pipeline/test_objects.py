@@ -29,7 +29,7 @@ def container(requests: Any = None, limits: Any = None, **more: Any) -> dict[str
 
 
 def pod_with(**spec: Any) -> Any:
-    return objects.pod_of({"metadata": {"name": "p", "namespace": "ns"}, "spec": spec})
+    return objects.pod_from_mapping({"metadata": {"name": "p", "namespace": "ns"}, "spec": spec})
 
 
 class TestRequests:
@@ -97,31 +97,35 @@ class TestPod:
             {},
             dict.fromkeys(("containers", "initContainers", "tolerations", "overhead", "nodeName")),
         ):
-            pod = objects.pod_of({"metadata": {"name": "p", "labels": None, "annotations": None}, "spec": spec})
+            pod = objects.pod_from_mapping(
+                {"metadata": {"name": "p", "labels": None, "annotations": None}, "spec": spec}
+            )
             assert (pod.requests, pod.labels, pod.node, pod.tolerations) == ({}, {}, "", ())
             assert (pod.phase, pod.created) == ("Pending", objects.EPOCH)
 
     def test_a_generated_name_stands_for_a_missing_one(self) -> None:
-        assert objects.pod_of({"metadata": {"generateName": "web-"}}).name == "web-"
+        assert objects.pod_from_mapping({"metadata": {"generateName": "web-"}}).name == "web-"
 
     def test_terminal_pods_end_with_their_last_container(self) -> None:
         finished = ["2026-01-01T00:00:10Z", "2026-01-01T00:00:30Z", "2026-01-01T00:00:20Z"]
         states = [{"state": {"terminated": {"finishedAt": each}}} for each in finished]
         given = {"metadata": {"name": "p"}, "status": {"phase": "Succeeded", "containerStatuses": states}}
-        pod = objects.pod_of(given)
+        pod = objects.pod_from_mapping(given)
         assert pod.ended == datetime(2026, 1, 1, 0, 0, 30, tzinfo=UTC)
         assert pod.terminal
         given["status"] = {**given["status"], "phase": "Running"}
-        assert objects.pod_of(given).ended is None
+        assert objects.pod_from_mapping(given).ended is None
 
     def test_an_evicted_pod_ends_with_its_last_condition(self) -> None:
         conditions = [{"type": "Ready", "lastTransitionTime": "2026-01-01T00:00:05Z"}]
-        pod = objects.pod_of({"metadata": {"name": "p"}, "status": {"phase": "Failed", "conditions": conditions}})
+        pod = objects.pod_from_mapping(
+            {"metadata": {"name": "p"}, "status": {"phase": "Failed", "conditions": conditions}}
+        )
         assert pod.ended == datetime(2026, 1, 1, 0, 0, 5, tzinfo=UTC)
 
     def test_the_controller_is_the_owner(self) -> None:
         owners = [{"kind": "Other", "name": "o"}, {"kind": "DaemonSet", "name": "d", "controller": True}]
-        pod = objects.pod_of({"metadata": {"name": "p", "ownerReferences": owners}})
+        pod = objects.pod_from_mapping({"metadata": {"name": "p", "ownerReferences": owners}})
         assert (pod.owner_kind, pod.owner_name) == ("DaemonSet", "d")
 
     def test_times_of_yaml_and_json_agree_and_are_utc(self) -> None:
@@ -129,19 +133,19 @@ class TestPod:
             "metadata: {name: p, creationTimestamp: 2026-01-01T00:00:00Z}\n"
             "status: {startTime: '2026-01-01T02:00:00+02:00'}\n"
         )
-        pod = objects.pod_of(yaml.safe_load(text))
+        pod = objects.pod_from_mapping(yaml.safe_load(text))
         assert pod.created == pod.started == datetime(2026, 1, 1, tzinfo=UTC)
         assert pod.created.tzinfo is UTC
         assert pod.started is not None
         assert pod.started.tzinfo is UTC
 
     def test_a_time_that_its_zone_takes_out_of_the_calendar_is_one_all_the_same(self) -> None:
-        pod = objects.pod_of({"metadata": {"name": "p", "creationTimestamp": "0001-01-01T00:00:00+01:00"}})
+        pod = objects.pod_from_mapping({"metadata": {"name": "p", "creationTimestamp": "0001-01-01T00:00:00+01:00"}})
         assert pod.created == datetime(1, 1, 1, tzinfo=UTC)
 
     def test_raw_and_mapping_give_the_same(self) -> None:
         given = a_pod("p", "n1")
-        assert objects.pod(msgspec.json.encode(given)) == objects.pod_of(given)
+        assert objects.parse_pod(msgspec.json.encode(given)) == objects.pod_from_mapping(given)
 
     @pytest.mark.parametrize(
         ("given", "field"),
@@ -152,14 +156,14 @@ class TestPod:
         ],
     )
     def test_what_is_no_pod_is_refused_with_name_and_field(self, given: dict[str, Any], field: str) -> None:
-        for read in (lambda: objects.pod_of(given), lambda: objects.pod(json.dumps(given).encode())):
+        for read in (lambda: objects.pod_from_mapping(given), lambda: objects.parse_pod(json.dumps(given).encode())):
             with pytest.raises(BadInput, match=f"pod p: .*{field}") as caught:
                 read()
             assert "\n" not in str(caught.value)
 
     @pytest.mark.parametrize("raw", [b"", b"null", b"[]", b"{", b"\xff\xfe", b'{"metadata": 3}'])
     def test_other_bytes_are_refused_in_one_line(self, raw: bytes) -> None:
-        for read in (objects.pod, objects.node, objects.workflow):
+        for read in (objects.parse_pod, objects.parse_node, objects.parse_workflow):
             with pytest.raises(BadInput) as caught:
                 read(raw)
             assert "\n" not in str(caught.value)
@@ -173,7 +177,7 @@ class TestNode:
             {"key": "dedicated", "effect": "NoSchedule", "value": "db"},
             {"key": "x", "effect": "NoExecute"},
         ]
-        node = objects.node(msgspec.json.encode(given))
+        node = objects.parse_node(msgspec.json.encode(given))
         assert (node.name, node.uid, node.disk_type) == ("n1", "uid-n1", "ssd")
         assert node.network_bytes_per_s == 1.25e9
         assert node.taints == (Taint("dedicated", "NoSchedule", "db"), Taint("x", "NoExecute"))
@@ -181,21 +185,23 @@ class TestNode:
         assert (node.capacity["cpu"], node.allocatable["cpu"]) == (8.0, 7.8)
         assert node.addresses == {"InternalIP": "10.0.0.1", "Hostname": "n1"}
         assert node.conditions["Ready"] == "True"
-        assert objects.node_of(given) == node
+        assert objects.node_from_mapping(given) == node
 
     def test_labels_to_read_are_a_choice(self) -> None:
-        node = objects.node_of(a_node("n", disk="nvme", speed="8k"), bandwidth_label="speed", disk_label="disk")
+        node = objects.node_from_mapping(
+            a_node("n", disk="nvme", speed="8k"), bandwidth_label="speed", disk_label="disk"
+        )
         assert (node.disk_type, node.network_bytes_per_s) == ("nvme", 1000.0)
 
     def test_without_allocatable_all_of_the_capacity_is(self) -> None:
         given = a_node("n")
         del given["status"]["allocatable"]
-        assert objects.node_of(given).allocatable["memory"] == 32886640 * 1024.0
+        assert objects.node_from_mapping(given).allocatable["memory"] == 32886640 * 1024.0
 
     def test_gpus_of_every_vendor(self) -> None:
         given = a_node("n", **{"amd.com/gpu.product-name": "MI250"})
         given["status"]["allocatable"] |= {"nvidia.com/gpu": "2", "amd.com/gpu": "1", "example.com/gpus": "7"}
-        node = objects.node_of(given)
+        node = objects.node_from_mapping(given)
         assert (node.gpu_count, node.gpu_model) == (3, "MI250")
 
     @pytest.mark.parametrize(
@@ -215,7 +221,7 @@ class TestNode:
             place = place[part]
         place[path[-1]] = value
         with pytest.raises(BadInput, match=field) as caught:
-            objects.node_of(given)
+            objects.node_from_mapping(given)
         assert "\n" not in str(caught.value)
 
 
@@ -228,10 +234,10 @@ class TestNodeType:
         for part in path[:-1]:
             place = place[part]
         place[path[-1]] = to
-        return objects.node_of(given).node_type
+        return objects.node_from_mapping(given).node_type
 
     def test_it_is_short_hex_and_says_the_same_in_every_run(self) -> None:
-        found = objects.node_of(self.BASE).node_type
+        found = objects.node_from_mapping(self.BASE).node_type
         assert len(found) == 10
         assert int(found, 16) >= 0
         # An independent calculation: sha256 over the facts in the documented order.
@@ -258,7 +264,7 @@ class TestNodeType:
         ],
     )
     def test_equal_hardware_is_one_type(self, path: tuple[str, ...], value: object) -> None:
-        assert self.changed(*path, to=value) == objects.node_of(self.BASE).node_type
+        assert self.changed(*path, to=value) == objects.node_from_mapping(self.BASE).node_type
 
     @pytest.mark.parametrize(
         ("path", "value"),
@@ -275,7 +281,7 @@ class TestNodeType:
         ],
     )
     def test_other_hardware_is_another_type(self, path: tuple[str, ...], value: object) -> None:
-        assert self.changed(*path, to=value) != objects.node_of(self.BASE).node_type
+        assert self.changed(*path, to=value) != objects.node_from_mapping(self.BASE).node_type
 
     @given(st.permutations(range(8)))
     def test_the_order_of_labels_does_not_matter(self, order: list[int]) -> None:
@@ -286,7 +292,7 @@ class TestNodeType:
         given["metadata"]["labels"] = dict([pairs[i] for i in order] + pairs[8:])
         first = copy.deepcopy(self.BASE)
         first["metadata"]["labels"] = labels
-        assert objects.node_of(given).node_type == objects.node_of(first).node_type
+        assert objects.node_from_mapping(given).node_type == objects.node_from_mapping(first).node_type
 
 
 class TestRealObjects:
@@ -309,29 +315,29 @@ class TestRealObjects:
         ],
     )
     def test_every_node_file_is_read(self, real: Path, name: str, count: int, types: int) -> None:
-        nodes = [objects.node_of(item) for item in self.items(real / name)]
+        nodes = [objects.node_from_mapping(item) for item in self.items(real / name)]
         assert len(nodes) == count
         assert len({node.node_type for node in nodes}) == types
 
     def test_openshift(self, real: Path) -> None:
-        nodes = [objects.node_of(item) for item in self.items(real / "node_openshift_aws_nodelist.json")]
+        nodes = [objects.node_from_mapping(item) for item in self.items(real / "node_openshift_aws_nodelist.json")]
         assert [node.allocatable["cpu"] for node in nodes] == [3.5] * 6
         assert sum(bool(node.taints) for node in nodes) == 3
         master = Taint("node-role.kubernetes.io/master", "NoSchedule")
         assert {taint for node in nodes for taint in node.taints} == {master}
 
     def test_gpu(self, real: Path) -> None:
-        [node] = [objects.node_of(item) for item in self.items(real / "node_gpu_t4_nfd_kurl.json")]
+        [node] = [objects.node_from_mapping(item) for item in self.items(real / "node_gpu_t4_nfd_kurl.json")]
         assert (node.gpu_count, node.gpu_model, node.allocatable["cpu"]) == (1, "Tesla-T4", 1.0)
         assert node.labels["nvidia.com/gpu.deploy.nvsm"] == ""
 
     def test_memory_in_mebibytes(self, real: Path) -> None:
-        nodes = [objects.node_of(item) for item in self.items(real / "node_doks_nodelist.json")]
+        nodes = [objects.node_from_mapping(item) for item in self.items(real / "node_doks_nodelist.json")]
         assert {node.allocatable["memory"] for node in nodes} == {29222 * 2.0**20, 3110 * 2.0**20}
 
     def test_not_ready_cordoned_and_bare(self, real: Path) -> None:
         path = real / "node_popeye_taint_notready_cordoned.yaml"
-        nodes = {node.name: node for node in map(objects.node_of, self.items(path))}
+        nodes = {node.name: node for node in map(objects.node_from_mapping, self.items(path))}
         assert nodes["n2"].taints == (Taint("t2", "NoSchedule"),)
         assert nodes["n3"].allocatable == {}
         assert {n for n, node in nodes.items() if not node.ready} == {"n4", "n5"}
@@ -348,17 +354,17 @@ class TestRealObjects:
     )
     def test_pods(self, real: Path, name: str, requests: dict[str, float], owner: str) -> None:
         [item] = self.items(real / name)
-        pod = objects.pod(json.dumps(item).encode())
+        pod = objects.parse_pod(json.dumps(item).encode())
         assert (pod.requests, pod.owner_kind) == (requests, owner)
 
     def test_action_pods(self, real: Path) -> None:
-        pods = [objects.pod_of(item) for item in self.items(real / "ow_action_pod_reconstructed.yaml")]
+        pods = [objects.pod_from_mapping(item) for item in self.items(real / "ow_action_pod_reconstructed.yaml")]
         assert pods[0].limits == {"cpu": 0.1, "memory": 256 * 2.0**20}
         assert [pod.labels.get("openwhisk/action") for pod in pods] == [None, None, "video-processing"]
 
     def test_the_pod_of_an_admission(self, real: Path) -> None:
         review = json.loads((real / "admission_v1_pod_named.json").read_text())
-        pod = objects.pod_of(review["request"]["object"])
+        pod = objects.pod_from_mapping(review["request"]["object"])
         assert pod.name == review["request"]["name"]
         assert pod.created.tzinfo is UTC
 
@@ -367,7 +373,7 @@ def test_reading_a_pod_imports_nothing_any_more() -> None:
     """The official client takes a quarter of a second to import: at the start, never under an admission."""
     program = (
         "import json, sys\nfrom pipeline import objects\nbefore = set(sys.modules)\n"
-        "pod = objects.pod(sys.stdin.buffer.read())\n"
+        "pod = objects.parse_pod(sys.stdin.buffer.read())\n"
         "print(json.dumps([sorted(set(sys.modules) - before), pod.requests]))"
     )
     done = subprocess.run(

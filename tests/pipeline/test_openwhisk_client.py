@@ -11,15 +11,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobs.demo.fake_openwhisk import Fault, Late, StandIn
-from pipeline.clients.openwhisk import ATTEMPTS, Key, OpenWhiskClient, read_key
+from pipeline.clients.openwhisk import MAX_ATTEMPTS, ApiKey, OpenWhiskClient, read_key
 from pipeline.collectors import activations
-from pipeline.errors import BadInput, Permanent, SourceError, Temporary
+from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Window
 from tests.support.activations import activation, read_back
 from tests.support.certificate import make_certificate
 from tests.support.web import Asked, Reply, answering
 
-KEY = Key("user:hunter2", "the settings")
+KEY = ApiKey("user:hunter2", "the settings")
 KEYS = {"guest": KEY.value}
 
 
@@ -103,7 +103,7 @@ def test_a_limit_that_is_refused_is_halved_and_stays_so(tmp_path):
 
 def test_what_is_refused_even_at_one_is_an_error_with_the_server_s_words(tmp_path):
     refusal = Reply('{"error":"since is\\nodd","code":"1"}', 400)
-    with answering(lambda _: refusal) as url, connect(url) as client, pytest.raises(Permanent) as caught:
+    with answering(lambda _: refusal) as url, connect(url) as client, pytest.raises(PermanentError) as caught:
         list(client(at(0), at(1), tmp_path))
     assert str(caught.value).endswith("status 400: since is odd")
 
@@ -117,13 +117,13 @@ def test_namespaces_are_encoded_and_underscore_is_the_key_s_own(tmp_path):
 
 
 FAULTS: list[tuple[list[Fault | None], type[SourceError], str]] = [
-    (["error"] * ATTEMPTS, Temporary, "status_500"),
-    (["busy"] * ATTEMPTS, Temporary, "status_429"),
-    (["half"] * ATTEMPTS, Temporary, "half_page"),
-    (["hang"] * ATTEMPTS, Temporary, "timeout"),
+    (["error"] * MAX_ATTEMPTS, TemporaryError, "status_500"),
+    (["busy"] * MAX_ATTEMPTS, TemporaryError, "status_429"),
+    (["half"] * MAX_ATTEMPTS, TemporaryError, "half_page"),
+    (["hang"] * MAX_ATTEMPTS, TemporaryError, "timeout"),
     (["html"], SourceError, "not_json"),
-    (["forbidden"], Permanent, "status_403"),
-    ([None, *["error"] * ATTEMPTS], Temporary, "status_500"),
+    (["forbidden"], PermanentError, "status_403"),
+    ([None, *["error"] * MAX_ATTEMPTS], TemporaryError, "status_500"),
 ]
 
 
@@ -142,7 +142,7 @@ def test_each_fault_is_one_line_that_names_namespace_and_url_but_no_key(faults, 
     assert "guest" in str(error)
     assert "\n" not in str(error)
     assert "hunter2" not in str(error)
-    assert len(waits) == (ATTEMPTS - 1 if kind is Temporary else 0)
+    assert len(waits) == (MAX_ATTEMPTS - 1 if kind is TemporaryError else 0)
     assert waits == sorted(waits) and all(wait > 0 for wait in waits)
 
 
@@ -150,7 +150,7 @@ def test_a_server_that_only_trickles_is_a_timeout(tmp_path):
     with (
         answering(lambda _: Reply("[]" + " " * 100, trickle=0.1)) as url,
         connect(url, timeout=timedelta(milliseconds=300)) as client,
-        pytest.raises(Temporary) as caught,
+        pytest.raises(TemporaryError) as caught,
     ):
         client.count(at(0), at(1))
     assert caught.value.reason == "timeout"
@@ -169,7 +169,7 @@ def test_a_server_is_waited_for_as_long_as_it_asks_within_reason(tmp_path):
     with (
         answering(lambda _: Reply("", 503, {"Retry-After": next(patience)})) as url,
         OpenWhiskClient(url, "guest", KEY, sleep=waits.append) as client,
-        pytest.raises(Temporary) as caught,
+        pytest.raises(TemporaryError) as caught,
     ):
         client.count(at(0), at(1))
     assert len(waits) == 1
@@ -181,7 +181,7 @@ def test_where_nobody_listens_it_is_said_at_once():
     waits: list[float] = []
     with (
         OpenWhiskClient("http://127.0.0.1:9", "guest", KEY, sleep=waits.append) as client,
-        pytest.raises(Temporary, match="namespace guest: no connection") as caught,
+        pytest.raises(TemporaryError, match="namespace guest: no connection") as caught,
     ):
         client.count(at(0), at(1))
     assert (caught.value.reason, waits) == ("connection", [])
@@ -194,7 +194,7 @@ def test_where_connecting_takes_too_long_it_is_not_tried_again(monkeypatch):
     waits: list[float] = []
     with OpenWhiskClient("http://127.0.0.1:9", "guest", KEY, sleep=waits.append) as client:
         monkeypatch.setattr(client._http, "stream", silent)
-        with pytest.raises(Temporary, match="no connection in time") as caught:
+        with pytest.raises(TemporaryError, match="no connection in time") as caught:
             client.count(at(0), at(1))
     assert (caught.value.reason, waits) == ("connection", [])
 
@@ -204,7 +204,10 @@ def test_another_s_key_and_a_wrong_one_are_refused_by_where_they_came_from(tmp_p
     for keys, status in (({"other": "someone:s3cret"}, "403"), ({}, "401")):
         with StandIn([], keys) as server:
             client = OpenWhiskClient(server.url, "guest", read_key(variable="OTHER_KEY"))
-            with client, pytest.raises(Permanent, match=f"namespace guest: status {status}.*OTHER_KEY") as caught:
+            with (
+                client,
+                pytest.raises(PermanentError, match=f"namespace guest: status {status}.*OTHER_KEY") as caught,
+            ):
                 client.count(at(0), at(1))
         assert "s3cret" not in str(caught.value)
 
@@ -282,8 +285,8 @@ def test_published_records_pass_stand_in_client_and_collector_unchanged(name, re
 
 
 def test_a_failure_midway_gives_no_batch(tmp_path):
-    server = StandIn([activation(n, n) for n in range(5)], KEYS, faults=[None, *["error"] * ATTEMPTS])
-    with server, connect(server.url, page=2) as client, pytest.raises(Temporary):
+    server = StandIn([activation(n, n) for n in range(5)], KEYS, faults=[None, *["error"] * MAX_ATTEMPTS])
+    with server, connect(server.url, page=2) as client, pytest.raises(TemporaryError):
         activations.collect(client, Window(at(0), at(9)), tmp_path)
 
 
@@ -305,7 +308,7 @@ def test_keys_come_from_the_settings_a_file_or_the_environment_and_do_not_show(t
 def test_a_certificate_is_verified_unless_a_ca_or_insecure_says_otherwise(tmp_path):
     certificate = make_certificate(tmp_path)
     with answering(lambda _: Reply('{"activations": 4}'), certificate) as url:
-        with connect(url) as client, pytest.raises(Permanent) as caught:
+        with connect(url) as client, pytest.raises(PermanentError) as caught:
             client.count(at(0), at(1))
         assert caught.value.reason == "tls"
         for options in ({"ca_file": certificate[0]}, {"insecure": True}):
@@ -319,7 +322,7 @@ def test_a_url_s_credentials_are_not_shown_and_a_redirect_is_not_followed():
     with (
         answering(lambda _: Reply("", 302, {"Location": "https://elsewhere.invalid/"})) as url,
         connect(url.replace("http://", "http://me:s3cret@") + "/") as client,
-        pytest.raises(Permanent) as caught,
+        pytest.raises(PermanentError) as caught,
     ):
         client.count(at(0), at(1))
     assert caught.value.reason == "redirect"

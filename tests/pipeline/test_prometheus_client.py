@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.clients.prometheus import PrometheusClient, windows
-from pipeline.errors import BadInput, Permanent, SourceError, Temporary
+from pipeline.clients.prometheus import PrometheusClient, split_range
+from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Series
 from tests.support.certificate import make_certificate
 from tests.support.web import Asked, Reply, answering
@@ -43,7 +43,7 @@ def points(since: float, until: float, step: int) -> list[list[float]]:
     """All times that the windows' own end points, first and last included, ask a server for."""
     return [
         [start.timestamp() + k * step for k in range(int((end - start).total_seconds()) // step + 1)]
-        for start, end in windows(at(since), at(until), timedelta(seconds=step))
+        for start, end in split_range(at(since), at(until), timedelta(seconds=step))
     ]
 
 
@@ -63,7 +63,7 @@ def test_split_windows_hold_each_aligned_time_once_and_none_outside(since, lengt
 @pytest.mark.parametrize("step", [timedelta(0), timedelta(seconds=-5), timedelta(milliseconds=1500)])
 def test_a_step_that_the_library_would_round_is_refused(step):
     with pytest.raises(BadInput, match=r"schedule\.step"):
-        list(windows(T0, T0 + STEP, step))
+        list(split_range(T0, T0 + STEP, step))
 
 
 def test_every_part_of_a_long_window_keeps_the_step_and_joins_without_a_seam():
@@ -127,9 +127,9 @@ def test_a_native_histogram_is_noted_and_costs_only_itself(real):
         client = PrometheusClient(url)
         [plain] = client.instant("request_duration_seconds", T0)
         assert (plain.labels, plain.values.tolist()) == ({"job": "y"}, [2.0])
-        [noted] = client.take_refused()
+        [noted] = client.pop_rejections()
         assert noted.what == 'request_duration_seconds{job="x"}'
-        assert client.take_refused() == ()
+        assert client.pop_rejections() == ()
 
 
 def test_a_scalar_answer_is_one_series_without_labels():
@@ -140,26 +140,26 @@ def test_a_scalar_answer_is_one_series_without_labels():
 
 
 FAULTS = [
-    (Reply("oops", 500), Temporary, "status_500"),
-    (Reply('{"status":"error","errorType":"unavailable","error":"starting"}', 503), Temporary, "status_503"),
-    (Reply("slow down", 429), Temporary, "status_429"),
-    (Reply('{"status":"error","errorType":"bad_data","error":"parse error: x"}', 400), Permanent, "bad_query"),
-    (Reply("who?", 401), Permanent, "status_401"),
-    (Reply("not yours", 403), Permanent, "status_403"),
-    (Reply("404 page", 404), Permanent, "status_404"),
-    (Reply("", 302, {"Location": "https://login.invalid/?next=secret"}), Permanent, "redirect"),
+    (Reply("oops", 500), TemporaryError, "status_500"),
+    (Reply('{"status":"error","errorType":"unavailable","error":"starting"}', 503), TemporaryError, "status_503"),
+    (Reply("slow down", 429), TemporaryError, "status_429"),
+    (Reply('{"status":"error","errorType":"bad_data","error":"parse error: x"}', 400), PermanentError, "bad_query"),
+    (Reply("who?", 401), PermanentError, "status_401"),
+    (Reply("not yours", 403), PermanentError, "status_403"),
+    (Reply("404 page", 404), PermanentError, "status_404"),
+    (Reply("", 302, {"Location": "https://login.invalid/?next=secret"}), PermanentError, "redirect"),
     (Reply("<html><body>Log in</body></html>"), SourceError, "not_json"),
     (Reply(""), SourceError, "not_json"),
     (Reply('{"status":"error","error":"query timed out"}'), SourceError, "error"),
     (Reply('{"status":"success","data":{"result":[{"metric":{}'), SourceError, "half_page"),
-    (Reply(EMPTY + " " * 1000, cut=30), Temporary, "half_page"),
+    (Reply(EMPTY + " " * 1000, cut=30), TemporaryError, "half_page"),
     (Reply('{"status":"success"}'), SourceError, "not_prometheus"),
     (Reply('{"status":"success","data":{"result":{"a":1}}}'), SourceError, "not_prometheus"),
     (Reply(matrix({"metric": {}, "values": [[0, "many"]]})), SourceError, "not_prometheus"),
     (Reply(matrix({"metric": {}})), SourceError, "not_prometheus"),
     (Reply('{"data":' + "[" * 100_000 + "]" * 100_000 + "}"), SourceError, "not_prometheus"),
-    (Reply(EMPTY, pause=1.6), Temporary, "timeout"),
-    (Reply(EMPTY, trickle=0.1), Temporary, "timeout"),
+    (Reply(EMPTY, pause=1.6), TemporaryError, "timeout"),
+    (Reply(EMPTY, trickle=0.1), TemporaryError, "timeout"),
 ]
 
 
@@ -179,21 +179,21 @@ def test_each_fault_is_one_line_with_the_url_and_without_a_secret(fault, kind, r
 
 
 def test_what_the_server_says_about_a_query_is_passed_on():
-    with pytest.raises(Permanent, match="parse error: x"):
+    with pytest.raises(PermanentError, match="parse error: x"):
         ask(lambda _: Reply('{"status":"error","error":"parse\\nerror: x"}', 400))
 
 
 def test_no_server_is_temporary():
     with answering(lambda _: Reply(EMPTY)) as url:
         pass
-    with pytest.raises(Temporary) as caught:
+    with pytest.raises(TemporaryError) as caught:
         PrometheusClient(url).instant("up")
     assert caught.value.reason == "connection"
 
 
 def test_a_fault_is_asked_once_not_retried_behind_one_s_back():
     count = []
-    with pytest.raises(Temporary):
+    with pytest.raises(TemporaryError):
         ask(lambda _: count.append(1) or Reply("x", 503))
     assert len(count) == 1
 
@@ -242,7 +242,7 @@ def test_a_token_file_is_read_again_for_each_request(tmp_path: Path):
             file.write_text(token)
             client.instant("up")
         file.unlink()
-        with pytest.raises(Permanent, match=f"{file}: no readable bearer token"):
+        with pytest.raises(PermanentError, match=f"{file}: no readable bearer token"):
             client.instant("up")
     assert seen == ["Bearer one", "Bearer two"]
 
@@ -251,7 +251,7 @@ def test_a_token_file_is_read_again_for_each_request(tmp_path: Path):
 def test_a_token_file_that_holds_no_token_is_named_and_not_shown(tmp_path: Path, held: str):
     file = tmp_path / "token"
     file.write_text(held)
-    with answering(lambda _: Reply(EMPTY)) as url, pytest.raises(Permanent) as caught:
+    with answering(lambda _: Reply(EMPTY)) as url, pytest.raises(PermanentError) as caught:
         PrometheusClient(url, token_file=file).instant("up")
     assert str(caught.value) == f"{file}: not one line of plain characters"
     assert caught.value.reason == "token"
@@ -260,7 +260,7 @@ def test_a_token_file_that_holds_no_token_is_named_and_not_shown(tmp_path: Path,
 def test_a_certificate_is_verified_unless_a_ca_or_insecure_says_otherwise(tmp_path: Path):
     certificate = make_certificate(tmp_path)
     with answering(lambda _: Reply(EMPTY), certificate) as url:
-        with pytest.raises(Permanent, match="ca_file") as caught:
+        with pytest.raises(PermanentError, match="ca_file") as caught:
             PrometheusClient(url).instant("up")
         assert caught.value.reason == "tls"
         assert PrometheusClient(url, ca_file=certificate[0]).instant("up") == []

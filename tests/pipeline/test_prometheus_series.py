@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.clients.prometheus import merge
+from pipeline.clients.prometheus import merge_replicas
 from pipeline.records import Series
 
 VALUES = st.sampled_from([0.0, 1.0, 2.5, math.nan, math.inf, -math.inf])
@@ -25,7 +25,7 @@ def series(pod: str, replica: str, samples: dict[int, float]) -> Series:
 
 @given(PIECES)
 def test_each_time_stands_once_with_a_finite_value_of_the_first_replica_that_has_one(pieces):
-    merged = merge([series(*piece) for piece in pieces], ["replica"])
+    merged = merge_replicas([series(*piece) for piece in pieces], ["replica"])
     assert [one.labels["pod"] for one in merged] == sorted({pod for pod, _, _ in pieces})
     for one in merged:
         offered = [(replica, samples) for pod, replica, samples in pieces if pod == one.labels["pod"]]
@@ -47,7 +47,7 @@ ONE_EACH = st.lists(
 @given(ONE_EACH.flatmap(lambda pieces: st.tuples(st.just(pieces), st.permutations(pieces))))
 def test_the_order_of_an_answer_does_not_matter(orders):
     first, second = ([series(*piece) for piece in pieces] for pieces in orders)
-    for one, other in zip(merge(first, ["replica"]), merge(second, ["replica"]), strict=True):
+    for one, other in zip(merge_replicas(first, ["replica"]), merge_replicas(second, ["replica"]), strict=True):
         assert one.labels == other.labels
         assert np.array_equal(one.times, other.times)
         assert np.array_equal(one.values, other.values, equal_nan=True)

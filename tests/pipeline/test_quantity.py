@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline.errors import BadInput
-from pipeline.objects.quantity import parse
+from pipeline.objects.quantity import parse_amount
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ from pipeline.objects.quantity import parse
     ],
 )
 def test_legal_forms_give_base_units(text: object, amount: float) -> None:
-    assert parse("cpu", text) == pytest.approx(amount, rel=1e-15, abs=0)
+    assert parse_amount("cpu", text) == pytest.approx(amount, rel=1e-15, abs=0)
 
 
 @pytest.mark.parametrize(
@@ -44,17 +44,17 @@ def test_legal_forms_give_base_units(text: object, amount: float) -> None:
 )  # fmt: skip
 def test_illegal_forms_are_refused_with_the_field(text: object) -> None:
     with pytest.raises(BadInput, match=r"status\.capacity\.memory") as caught:
-        parse("status.capacity.memory", text)
+        parse_amount("status.capacity.memory", text)
     assert "\n" not in str(caught.value)
 
 
 def test_the_error_stays_short_and_is_not_remembered_for_another_field() -> None:
     for field in ("a", "b"):
         with pytest.raises(BadInput, match=f"^{field}: ") as caught:
-            parse(field, "9" * 400 + "x")
+            parse_amount(field, "9" * 400 + "x")
         assert len(str(caught.value)) < 160
 
 
 @given(st.integers(0, 10**12), st.sampled_from([("", 1), ("k", 10**3), ("M", 10**6), ("Ki", 2**10), ("Mi", 2**20)]))
 def test_integers_with_suffix_are_the_product(number: int, suffix: tuple[str, int]) -> None:
-    assert parse("memory", f"{number}{suffix[0]}") == float(number * suffix[1])
+    assert parse_amount("memory", f"{number}{suffix[0]}") == float(number * suffix[1])

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from pipeline.collectors import regions
-from pipeline.errors import Permanent
+from pipeline.errors import PermanentError
 from pipeline.records import Listing
 
 AT = datetime(2026, 3, 1, tzinfo=UTC)
@@ -72,12 +72,12 @@ def test_an_odd_region_costs_only_itself() -> None:
     odd["spec"]["regionIndex"] = "one"
     batch = regions.collect(listing(resource(), odd), AT)
     assert batch.rows is not None and batch.rows.num_rows == 1
-    assert [refusal.what for refusal in batch.refused] == ["streamscrs/streams/j-cr1"]
+    assert [refusal.what for refusal in batch.rejected] == ["streamscrs/streams/j-cr1"]
 
 
 def test_a_cluster_without_the_kind_has_none() -> None:
     def missing(path: str, **_: Any) -> Listing:
-        raise Permanent("kubernetes", "status_404", "not found")
+        raise PermanentError("kubernetes", "status_404", "not found")
 
     batch = regions.collect(missing, AT)
     assert batch.rows is not None and batch.rows.num_rows == 0

@@ -12,9 +12,9 @@ from pipeline.objects import yaml_io
 
 #: Each way that YAML comes in.
 READERS = {
-    "file": lambda given: yaml_io.parse(Path("f"), given)[0],
-    "body": lambda given: recommendations.mapping(given.encode()),
-    "resource": lambda given: next(yaml_io.documents(given, "f")),
+    "file": lambda given: yaml_io.parse_documents(Path("f"), given)[0],
+    "body": lambda given: recommendations.parse_object(given.encode()),
+    "resource": lambda given: next(yaml_io.parse_flattened_yaml(given, "f")),
 }
 
 
@@ -49,7 +49,7 @@ def test_a_value_that_its_tag_does_not_allow_is_refused_in_one_line(reader: str,
 def test_a_manifest_with_such_a_value_is_refused_and_named(tmp_path: Path, value: str) -> None:
     (tmp_path / "m.yaml").write_text(f"a: {value}")
     with pytest.raises(BadInput, match=rf"^{tmp_path}/m.yaml[^\n]*: not YAML or JSON: [^\n]+$"):
-        files.manifests(tmp_path / "m.yaml")
+        files.read_manifests(tmp_path / "m.yaml")
 
 
 @pytest.mark.parametrize("reader", ["file", "body"])
@@ -62,8 +62,8 @@ def test_names_of_tags_are_counted_before_they_are_read(reader: str) -> None:
 
 def test_a_resource_nested_too_deep_is_refused_in_one_line() -> None:
     with pytest.raises(BadInput, match=r"^f: [^\n]+$"):
-        next(yaml_io.documents("a: " + "[" * 5000, "f"))
+        next(yaml_io.parse_flattened_yaml("a: " + "[" * 5000, "f"))
 
 
 def test_lost_indentation_is_looked_for_below_any_number_of_empty_lines() -> None:
-    assert yaml_io.mended("- name: x\n\n\n      kind: y") == "-     name: x\n\n\n      kind: y"
+    assert yaml_io.repair_indentation("- name: x\n\n\n      kind: y") == "-     name: x\n\n\n      kind: y"

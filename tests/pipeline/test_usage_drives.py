@@ -8,7 +8,7 @@ from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import node_usage
 from pipeline.records import Window
 from pipeline.schemas import METRICS
-from tests.support.openmetrics import History, growing
+from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
 
 pytestmark = [pytest.mark.prometheus, needs_prometheus]
@@ -30,16 +30,16 @@ RATES = {
 
 
 def test_every_drive_comes_out_once_by_node_and_device(tmp_path):
-    past = History(T0, T0 + 300)
+    past = MetricHistory(T0, T0 + 300)
     for replica in ("a", "b"):
         labels = {"instance": "10.0.0.1:9100", "replica": replica}
         for counter, rate in RATES.items():
-            past.add(counter, growing(rate), **labels, device="sdc")
-            past.add(counter, growing(rate), **labels, device="sdc1")
-            past.add(counter, growing(0), **labels, device="sdd")
+            past.add(counter, linear_counter(rate), **labels, device="sdc")
+            past.add(counter, linear_counter(rate), **labels, device="sdc1")
+            past.add(counter, linear_counter(0), **labels, device="sdd")
     with start_prometheus(past.write(tmp_path / "drives.txt")) as url:
         client = PrometheusClient(url)
-        batch = node_usage.collect_usage_drives(client, WINDOW, addresses={"10.0.0.1": "n1"})
+        batch = node_usage.collect_drive_usage(client, WINDOW, addresses={"10.0.0.1": "n1"})
         client.close()
     found = {
         (row["namespace"], row["name"], row["metric"]): row["value"]
@@ -60,4 +60,4 @@ def test_every_drive_comes_out_once_by_node_and_device(tmp_path):
 
 
 def test_the_metrics_are_those_of_the_agreement():
-    assert tuple(node_usage.METRICS_USAGE_DRIVES) == METRICS["drive"]
+    assert tuple(node_usage.DRIVE_QUERIES) == METRICS["drive"]

@@ -10,10 +10,10 @@ import pytest
 
 from pipeline.clients.prometheus import PrometheusClient
 from pipeline.collectors import pod_usage
-from pipeline.errors import Permanent
+from pipeline.errors import PermanentError
 from pipeline.records import Batch, Series, Window
 from pipeline.schemas import METRICS, USAGE
-from tests.support.openmetrics import History, growing
+from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.web import Reply, answering
 
@@ -29,7 +29,7 @@ RECEIVED = "container_network_receive_bytes_total"
 
 def history(path: Path) -> Path:
     """Everything that makes usage come out double, zero, negative or huge, in one cluster."""
-    past = History(T0, T0 + 600)
+    past = MetricHistory(T0, T0 + 600)
     # web: two containers, the sandbox and the pod's total; each scraped by two replicas of the server
     for replica in ("a", "b"):
         for container, rate, memory in (
@@ -39,19 +39,26 @@ def history(path: Path) -> Path:
             ("", 0.875, 151),
         ):
             labels = {"namespace": "shop", "pod": "web", "container": container, "id": f"/web/{container}"}
-            past.add(CPU, growing(rate), **labels, cpu="total", replica=replica)
+            past.add(CPU, linear_counter(rate), **labels, cpu="total", replica=replica)
             past.add(MEMORY, lambda _, memory=memory: memory, **labels, replica=replica)
     # legacy: only the labels from before Kubernetes 1.16, a counter for each processor
     for container, rate in (("main", 0.25), ("POD", 0.125), ("", 0.5)):
         labels = {"namespace": "shop", "pod_name": "legacy", "container_name": container, "id": f"/old/{container}"}
         for cpu in ("cpu00", "cpu01"):
-            past.add(CPU, growing(rate), **labels, cpu=cpu)
+            past.add(CPU, linear_counter(rate), **labels, cpu=cpu)
         past.add(MEMORY, lambda _: 70, **labels)
     # both: one container under either naming at once; dual: both namings on one series
-    past.add(CPU, growing(0.5), namespace="shop", pod="both", container="c", id="/both/c")
-    past.add(CPU, growing(0.5), namespace="shop", pod_name="both", container_name="c", id="/both/c")
+    past.add(CPU, linear_counter(0.5), namespace="shop", pod="both", container="c", id="/both/c")
+    past.add(CPU, linear_counter(0.5), namespace="shop", pod_name="both", container_name="c", id="/both/c")
     past.add(
-        CPU, growing(0.25), namespace="shop", pod="dual", container="c", pod_name="dual", container_name="c", id="/d"
+        CPU,
+        linear_counter(0.25),
+        namespace="shop",
+        pod="dual",
+        container="c",
+        pod_name="dual",
+        container_name="c",
+        id="/d",
     )
     # reset: the container begins again at 0 after 150 s: nothing counts for that one interval of 30 s
     past.add(
@@ -68,23 +75,25 @@ def history(path: Path) -> Path:
     for pod, periods, throttled in (("web", 10, 2.5), ("idle", 0, 0)):
         for container in ("app", ""):
             labels = {"namespace": "shop", "pod": pod, "container": container, "id": f"/{pod}/{container}"}
-            past.add(PERIODS, growing(periods), **labels)
-            past.add(THROTTLED, growing(throttled), **labels)
+            past.add(PERIODS, linear_counter(periods), **labels)
+            past.add(THROTTLED, linear_counter(throttled), **labels)
     # network: the sandbox's two interfaces, the first repeated under a container, and interfaces that count double
     for interface, rate in (("eth0", 1000), ("net1", 500), ("lo", 9000), ("tunl0", 9000), ("sit0", 0)):
         labels = {"namespace": "shop", "pod": "web", "interface": interface}
-        past.add(RECEIVED, growing(rate), **labels, container="POD", id="/web/POD")
-        past.add(RECEIVED, growing(rate), **labels, container="app", id="/web/app")
-    past.add(RECEIVED, growing(25), namespace="shop", pod_name="legacy", container_name="POD", interface="eth0")
+        past.add(RECEIVED, linear_counter(rate), **labels, container="POD", id="/web/POD")
+        past.add(RECEIVED, linear_counter(rate), **labels, container="app", id="/web/app")
+    past.add(
+        RECEIVED, linear_counter(25), namespace="shop", pod_name="legacy", container_name="POD", interface="eth0"
+    )
     # disks: what goes to a mapped device goes to the disk below it too
     for device, rate in (("/dev/sda", 4096), ("/dev/dm-0", 4096), ("/dev/sdb", 1024), ("/dev/loop3", 7)):
         labels = {"namespace": "shop", "pod": "web", "device": device}
-        past.add("container_fs_writes_bytes_total", growing(rate), **labels, container="app", id="/web/app")
-        past.add("container_fs_writes_bytes_total", growing(rate), **labels, container="", id="/web")
+        past.add("container_fs_writes_bytes_total", linear_counter(rate), **labels, container="app", id="/web/app")
+        past.add("container_fs_writes_bytes_total", linear_counter(rate), **labels, container="", id="/web")
     # pressure: the pod's own row is at least its worst container's
     for container, rate in (("app", 0.125), ("sidecar", 0.0625), ("", 0.15625)):
         labels = {"namespace": "shop", "pod": "web", "container": container, "id": f"/web/{container}"}
-        past.add("container_pressure_cpu_waiting_seconds_total", growing(rate), **labels)
+        past.add("container_pressure_cpu_waiting_seconds_total", linear_counter(rate), **labels)
     return past.write(path)
 
 
@@ -129,57 +138,57 @@ def rows(batch: Batch) -> dict[tuple[str, str, str, datetime], float]:
 
 
 def test_every_pod_comes_out_once_with_the_rates_that_went_in(server):
-    batch = pod_usage.collect(server, window(SECOND + timedelta(seconds=1)))
+    batch = pod_usage.collect_pod_usage(server, window(SECOND + timedelta(seconds=1)))
     expected = {
         ("shop", pod, metric, at): value for (pod, metric), value in CONSTANT.items() for at in (FIRST, SECOND)
     }
     expected |= {("shop", "reset", "cpu_cores", at): value for at, value in RESET.items()}
     assert rows(batch) == pytest.approx(expected, rel=1e-9)
     assert set(batch.rows["scope"].to_pylist()) == {"pod"}
-    assert (batch.failures, batch.refused) == ((), ())
+    assert (batch.failures, batch.rejected) == ((), ())
     assert batch.watermark == SECOND + timedelta(seconds=1)
 
 
 def test_a_window_ends_before_its_end_so_that_the_next_one_brings_no_row_again(server):
-    first = pod_usage.collect(server, window(SECOND))
-    second = pod_usage.collect(server, Window(SECOND, SECOND + timedelta(minutes=4)))
+    first = pod_usage.collect_pod_usage(server, window(SECOND))
+    second = pod_usage.collect_pod_usage(server, Window(SECOND, SECOND + timedelta(minutes=4)))
     assert set(first.rows["at"].to_pylist()) == {FIRST}
     assert set(second.rows["at"].to_pylist()) == {SECOND}
 
 
 def test_collections_of_overlapping_windows_agree_row_by_row(server):
     until = SECOND + timedelta(seconds=1)
-    whole = pod_usage.collect(server, window(until))
-    assert pod_usage.collect(server, window(until)).rows.equals(whole.rows)
-    late = rows(pod_usage.collect(server, Window(FIRST + timedelta(seconds=7), until)))
+    whole = pod_usage.collect_pod_usage(server, window(until))
+    assert pod_usage.collect_pod_usage(server, window(until)).rows.equals(whole.rows)
+    late = rows(pod_usage.collect_pod_usage(server, Window(FIRST + timedelta(seconds=7), until)))
     assert late == {key: value for key, value in rows(whole).items() if key[3] == SECOND}
 
 
 def test_a_window_between_two_steps_is_no_failure(server):
-    batch = pod_usage.collect(server, Window(FIRST + timedelta(seconds=1), SECOND))
+    batch = pod_usage.collect_pod_usage(server, Window(FIRST + timedelta(seconds=1), SECOND))
     assert (batch.rows.num_rows, batch.failures, batch.watermark) == (0, (), SECOND)
 
 
 def test_only_the_cluster_s_own_series_are_asked_for(server):
-    batch = pod_usage.collect(server, window(SECOND), match='pod="dual"', queries={"pod.memory_bytes": ""})
+    batch = pod_usage.collect_pod_usage(server, window(SECOND), match='pod="dual"', queries={"pod.memory_bytes": ""})
     assert rows(batch) == {("shop", "dual", "cpu_cores", FIRST): 0.25}
 
 
 def test_a_configured_query_replaces_the_built_in_one(server):
     own = {"pod.memory_bytes": f"max by (namespace) ({MEMORY})"}
-    batch = pod_usage.collect(server, window(SECOND), queries=own)
-    [refusal] = batch.refused
+    batch = pod_usage.collect_pod_usage(server, window(SECOND), queries=own)
+    [refusal] = batch.rejected
     assert "no label pod" in refusal.why
     assert [failure.reason for failure in batch.failures] == ["empty"]
     own = {"pod.memory_bytes": f'sum by (namespace, pod) (increase({CPU}{{pod="web",container="app"}}[$step])) / 2'}
-    found = rows(pod_usage.collect(server, window(SECOND), queries=own))
+    found = rows(pod_usage.collect_pod_usage(server, window(SECOND), queries=own))
     assert {key: value for key, value in found.items() if key[2] == "memory_bytes"} == pytest.approx(
         {("shop", "web", "memory_bytes", FIRST): 0.5 * 300}
     )
 
 
 def test_an_empty_success_for_a_base_metric_is_a_failure_and_the_rest_stays(server):
-    batch = pod_usage.collect(server, window(SECOND), queries={"pod.cpu_cores": "no_such_metric"})
+    batch = pod_usage.collect_pod_usage(server, window(SECOND), queries={"pod.cpu_cores": "no_such_metric"})
     [failure] = batch.failures
     assert (failure.reason, str(failure).split(":")[0]) == ("empty", "pod.cpu_cores")
     assert set(batch.rows["metric"].to_pylist()) == set(METRICS["pod"]) - {
@@ -188,9 +197,9 @@ def test_an_empty_success_for_a_base_metric_is_a_failure_and_the_rest_stays(serv
 
 
 def test_a_wrong_query_is_a_failure_that_names_it_and_the_rest_stays(server):
-    batch = pod_usage.collect(server, window(SECOND), queries={"pod.io_pressure": "rate("})
+    batch = pod_usage.collect_pod_usage(server, window(SECOND), queries={"pod.io_pressure": "rate("})
     [failure] = batch.failures
-    assert isinstance(failure, Permanent)
+    assert isinstance(failure, PermanentError)
     assert failure.reason == "bad_query"
     assert "parse error" in str(failure)
     assert ("shop", "web", "cpu_cores", FIRST) in rows(batch)
@@ -198,7 +207,7 @@ def test_a_wrong_query_is_a_failure_that_names_it_and_the_rest_stays(server):
 
 def test_nothing_at_all_is_two_failures_not_zero_use_and_stops_no_later_window(server):
     before = datetime.fromtimestamp(T0 - 86_400, UTC)
-    batch = pod_usage.collect(server, Window(before, before + timedelta(minutes=10)))
+    batch = pod_usage.collect_pod_usage(server, Window(before, before + timedelta(minutes=10)))
     assert batch.rows.num_rows == 0
     assert [(failure.reason, str(failure).split(":")[0]) for failure in batch.failures] == [
         ("empty", "pod.cpu_cores"),
@@ -208,7 +217,7 @@ def test_nothing_at_all_is_two_failures_not_zero_use_and_stops_no_later_window(s
 
 
 def test_a_query_of_11000_points_and_more_loses_nothing_at_the_seam(tmp_path):
-    past = History(T0, T0 + 11_040, every=10)
+    past = MetricHistory(T0, T0 + 11_040, every=10)
     past.add("seconds_total", lambda seconds: seconds)
     with start_prometheus(past.write(tmp_path / "long.txt")) as url:
         since, until = (datetime.fromtimestamp(T0 + seconds, UTC) for seconds in (0, 11_040))
@@ -223,8 +232,8 @@ OLD, NEW = "cadvisor_k8s_1_15_old_labels.txt", "cadvisor_k8s_1_16_new_labels.txt
 
 def as_history(page: str, path: Path) -> Path:
     """The page's series over ten minutes: counters grow by a thousandth of their value a second, gauges stand."""
-    past = History(T0, T0 + 600, every=60)
-    past.add_page(page, lambda name, value: growing(value / 1000 if name.endswith("_total") else 0, value))
+    past = MetricHistory(T0, T0 + 600, every=60)
+    past.add_page(page, lambda name, value: linear_counter(value / 1000 if name.endswith("_total") else 0, value))
     return past.write(path)
 
 
@@ -243,7 +252,7 @@ def test_old_and_new_labels_of_the_same_samples_give_the_same_rows(real, tmp_pat
     batches = []
     for name in (OLD, NEW):
         with start_prometheus(as_history((real / name).read_text(), tmp_path / name)) as url:
-            batches.append(pod_usage.collect(PrometheusClient(url), window(SECOND)))
+            batches.append(pod_usage.collect_pod_usage(PrometheusClient(url), window(SECOND)))
     old, new = batches
     assert old.rows.equals(new.rows)
     found = {(key[1], key[2]): value for key, value in rows(new).items()}
@@ -283,7 +292,9 @@ def scraping(real):
 def test_pages_of_either_naming_can_be_scraped(real, scraping):
     client, seconds = scraping
     found = [
-        pod_usage.collect(client, seconds, step=timedelta(seconds=1), match=f'job="{job}"').rows["name"].to_pylist()
+        pod_usage.collect_pod_usage(client, seconds, step=timedelta(seconds=1), match=f'job="{job}"')
+        .rows["name"]
+        .to_pylist()
         for job in ("0/old", "1/new")
     ]
     assert set(found[0]) == set(found[1]) == set(received((real / NEW).read_text()))
@@ -292,10 +303,10 @@ def test_pages_of_either_naming_can_be_scraped(real, scraping):
 def test_a_failed_scrape_of_the_containers_is_an_error_not_zero_use(scraping):
     client, seconds = scraping
     assert client.instant("container_scrape_error")
-    batch = pod_usage.collect(client, seconds, step=timedelta(seconds=1), match='job="2/failed"')
+    batch = pod_usage.collect_pod_usage(client, seconds, step=timedelta(seconds=1), match='job="2/failed"')
     assert batch.rows.num_rows == 0
     assert [failure.reason for failure in batch.failures] == ["empty", "empty"]
 
 
 def test_the_table_has_a_query_for_each_metric_and_no_other():
-    assert tuple(pod_usage.METRICS) == METRICS["pod"]
+    assert tuple(pod_usage.POD_QUERIES) == METRICS["pod"]

@@ -12,7 +12,7 @@ import pytest
 
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.watch import Watcher
-from pipeline.errors import SourceError, Temporary
+from pipeline.errors import SourceError, TemporaryError
 from tests.support.kube_objects import node
 from tests.support.kube_server import KubeServer, serving, status
 
@@ -69,7 +69,7 @@ def watcher(server: KubeServer, view: View, tmp_path: Path) -> Iterator[Watcher]
         on_replace=view.replace,
         on_event=view.event,
         on_error=view.error,
-        pauses=(0.01, 0.05),
+        backoff=(0.01, 0.05),
         seconds=20,
     )
     thread = made.start()
@@ -138,7 +138,7 @@ def test_a_failing_list_is_tried_again_and_half_a_list_never_replaces(
     server.script = [status(500), None, "half", (200, b"<html>", "text/html"), None, status(403)]
     client = KubernetesClient(kubeconfig=server.kubeconfig(tmp_path), page=1, timeout=timedelta(seconds=5))
     watcher = Watcher(
-        client, NODES, on_replace=view.replace, on_event=view.event, on_error=view.error, pauses=(0.01, 0.02)
+        client, NODES, on_replace=view.replace, on_event=view.event, on_error=view.error, backoff=(0.01, 0.02)
     )
     assert watcher.staleness() == float("inf")
     thread = watcher.start()
@@ -200,7 +200,7 @@ def test_pauses_grow_to_their_limit(
         NODES,
         on_replace=view.replace,
         on_event=view.event,
-        pauses=(1.0, 10.0),
+        backoff=(1.0, 10.0),
         stop=stop,
         jitter=lambda: jitter,
     ).run()
@@ -210,7 +210,7 @@ def test_pauses_grow_to_their_limit(
 def test_a_server_that_asks_for_patience_gets_it(server: KubeServer, view: View, tmp_path: Path) -> None:
     class Patient:
         def list(self, path: str, **_: str) -> object:
-            raise Temporary("kubernetes", "status_429", "busy", delay=7.0)
+            raise TemporaryError("kubernetes", "status_429", "busy", delay=7.0)
 
     stop = Waits(1)
     Watcher(
@@ -218,7 +218,7 @@ def test_a_server_that_asks_for_patience_gets_it(server: KubeServer, view: View,
         NODES,
         on_replace=view.replace,
         on_event=view.event,
-        pauses=(0.1, 60.0),
+        backoff=(0.1, 60.0),
         stop=stop,
     ).run()
     assert stop.waits == [7.0]
@@ -234,7 +234,7 @@ def test_watches_that_end_at_once_do_not_spin(server: KubeServer, view: View, tm
         on_replace=view.replace,
         on_event=view.event,
         on_error=view.error,
-        pauses=(1.0, 10.0),
+        backoff=(1.0, 10.0),
         stop=stop,
         jitter=lambda: 1.0,
     ).run()

@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from pipeline.errors import BadInput
-from pipeline.objects import workflow, workflow_of, workflow_texts
+from pipeline.objects import parse_workflow, parse_workflow_yaml, workflow_from_mapping
 from pipeline.records import Action, Workflow
 
 MIB = 2.0**20
@@ -135,7 +135,7 @@ def facts(found: Workflow) -> tuple[object, ...]:
 
 @pytest.mark.parametrize("text", [INDENTED, FLAT], ids=["indented", "flat"])
 def test_both_forms_say_the_same(text: str) -> None:
-    [found] = workflow_texts(text, "w.yaml")
+    [found] = parse_workflow_yaml(text, "w.yaml")
     assert facts(found) == ("shop", "pair", "77aa", "cluster1", "NativeSequence", True, "openWhisk")
     assert found.order == ("a1", "b2")
     first, second = found.actions
@@ -146,7 +146,7 @@ def test_both_forms_say_the_same(text: str) -> None:
 
 
 def test_an_api_server_sorts_keys_and_nothing_is_lost() -> None:
-    [flat] = workflow_texts(FLAT, "w.yaml")
+    [flat] = parse_workflow_yaml(FLAT, "w.yaml")
     from_api = {
         "metadata": {"name": "pair", "namespace": "shop"},
         "spec": {
@@ -160,7 +160,7 @@ def test_an_api_server_sorts_keys_and_nothing_is_lost() -> None:
             ]
         },
     }  # fmt: skip
-    assert workflow(json.dumps(from_api).encode()).actions[0] == flat.actions[0]
+    assert parse_workflow(json.dumps(from_api).encode()).actions[0] == flat.actions[0]
 
 
 def test_a_fully_flat_action_takes_bare_numbers_for_both_sides() -> None:
@@ -169,7 +169,7 @@ def test_a_fully_flat_action_takes_bare_numbers_for_both_sides() -> None:
         "metadata": None,
         "actions": [{"name": "a", "limits": None, "requests": None, "memory": 64}],
     }
-    [action] = workflow_of(given).actions
+    [action] = workflow_from_mapping(given).actions
     assert (action.memory_request, action.memory_limit, action.cpu_request) == (64 * MIB, 64 * MIB, None)
 
 
@@ -181,7 +181,7 @@ def test_bare_memory_is_in_megabytes(memory: object, amount: float) -> None:
         "metadata": {"name": "w"},
         "spec": {"actions": [{"name": "a", "resources": {"limits": {"memory": memory}}}]},
     }
-    assert workflow_of(given).actions[0].memory_limit == amount
+    assert workflow_from_mapping(given).actions[0].memory_limit == amount
 
 
 def test_relations_and_services_are_kept() -> None:
@@ -190,7 +190,7 @@ def test_relations_and_services_are_kept() -> None:
         "annotations": {"together": ["b"], "apart": "c", "usesService": "redis, db"},
         "preferredResources": {"diskType": "nvme"},
     }
-    [found] = workflow_of({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
     assert found.annotations == {"together": ["b"], "apart": "c", "usesService": "redis, db"}
     assert found.uses_service == ("redis", "db")
     assert found.preferred_resources == {"diskType": "nvme"}
@@ -199,7 +199,7 @@ def test_relations_and_services_are_kept() -> None:
 def test_preferred_resources_may_stand_among_the_extra_ones() -> None:
     extra = {"gpu": True, "preferredResources": {"diskType": "ssd", "dms": "keydb"}}
     action = {"name": "a", "extraResources": extra, "preferredResources": {"diskType": "nvme"}}
-    [found] = workflow_of({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
     assert found.extra_resources == {"gpu": True}
     assert found.preferred_resources == {"diskType": "nvme", "dms": "keydb"}
 
@@ -217,7 +217,7 @@ def test_what_is_spelled_otherwise_is_no_hardware_where_the_indentation_was_lost
         "performanceProfile": None,
         "memory": "low",
     }
-    [found] = workflow_of({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
     assert (found.optimization_goal, found.importance, found.uses_service) == ("performance", "high", ("db",))
     assert found.annotations == {"anti-affinity": "b"}
     assert found.extra_resources == {"gpu": True}
@@ -238,7 +238,7 @@ def test_what_stands_under_its_heading_comes_first_however_it_is_spelled(
     beside: dict[str, Any], under: dict[str, Any], importance: str
 ) -> None:
     action = {"name": "a", **beside, "annotations": under}
-    [found] = workflow_of({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
     assert found.importance == importance
 
 
@@ -250,7 +250,7 @@ def test_strangers_beside_a_filled_heading_are_left_alone() -> None:
         "limitsNote": "x",
         "disk": "low",
     }
-    [found] = workflow_of({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
     assert found.extra_resources == {"gpu": True}
     assert found.performance_profile == {"cpu": "high"}
 
@@ -270,34 +270,34 @@ def test_strangers_beside_a_filled_heading_are_left_alone() -> None:
 def test_what_cannot_be_read_names_workflow_and_field(change: dict[str, Any], field: str) -> None:
     given = {"metadata": {"name": "pair"}, "spec": {"actions": [{"name": "a", **change}]}}
     with pytest.raises(BadInput, match=f"workflow pair: .*{field}") as caught:
-        workflow_of(given)
+        workflow_from_mapping(given)
     assert "\n" not in str(caught.value)
 
 
 def test_a_key_given_twice_is_refused_with_its_line() -> None:
     text = INDENTED.replace("      id: b2\n", "      id: b2\n      id: b3\n")
     with pytest.raises(BadInput, match=r"w\.yaml: line \d+: key id stands twice"):
-        list(workflow_texts(text, "w.yaml"))
+        list(parse_workflow_yaml(text, "w.yaml"))
 
 
 @pytest.mark.parametrize("text", ["a: [", "\t- x: 1", "just words", "- 1"])
 def test_no_yaml_is_one_line_with_the_file(text: str) -> None:
     with pytest.raises(BadInput, match=r"^w\.yaml: ") as caught:
-        list(workflow_texts(text, "w.yaml"))
+        list(parse_workflow_yaml(text, "w.yaml"))
     assert "\n" not in str(caught.value)
 
 
 def test_lists_and_several_documents() -> None:
     one = yaml.safe_load(INDENTED)
     text = yaml.safe_dump_all([{"kind": "WorkflowList", "items": [one, one]}, None, one])
-    assert [found.name for found in workflow_texts(text, "w.yaml")] == ["pair"] * 3
+    assert [found.name for found in parse_workflow_yaml(text, "w.yaml")] == ["pair"] * 3
 
 
 def test_the_published_sample_is_read_as_it_stands(real: Any) -> None:
     seed = (real.parent.parent / "seeds" / "co-location.md").read_text()
     block = seed.split("```yaml\n", 1)[1].split("```", 1)[0]
     text = "\n".join(line.removeprefix("    ") for line in block.splitlines())
-    [found] = workflow_texts(text, "sample")
+    [found] = parse_workflow_yaml(text, "sample")
     hello, world = found.actions
     assert facts(found)[:4] == ("physics-namespace", "hello-sequence", "19fe4293742e0b2c", "cluster1")
     assert (hello.extra_resources, hello.importance) == ({"gpu": True, "diskType": "ssd"}, "high")

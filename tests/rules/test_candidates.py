@@ -5,16 +5,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rules.framework.candidates import Candidates, Sparse, combine, share
-from tests.support.opinions import Opinion
+from rules.framework.candidates import Candidates, SparseScores, combine, combine_shared
+from tests.support.rule_results import FakeRuleResult
 
 
-def allow(rule: str, *ids: int, size: int = 4, firm: bool = True) -> Opinion:
-    return Opinion(rule, Candidates.named(True, ids, size), firm=firm)
+def allow(rule: str, *ids: int, size: int = 4, firm: bool = True) -> FakeRuleResult:
+    return FakeRuleResult(rule, Candidates.from_ids(True, ids, size), hard=firm)
 
 
-def deny(rule: str, *ids: int, size: int = 4, firm: bool = True) -> Opinion:
-    return Opinion(rule, Candidates.named(False, ids, size), firm=firm)
+def deny(rule: str, *ids: int, size: int = 4, firm: bool = True) -> FakeRuleResult:
+    return FakeRuleResult(rule, Candidates.from_ids(False, ids, size), hard=firm)
 
 
 def allowed(combined) -> list[int]:
@@ -24,7 +24,7 @@ def allowed(combined) -> list[int]:
 @given(st.lists(st.booleans(), max_size=40))
 def test_the_shorter_list_is_kept_and_means_the_same(flags):
     mask = np.array(flags, dtype=bool)
-    found = Candidates.of(mask)
+    found = Candidates.from_mask(mask)
     assert found.mask().tolist() == flags
     assert found.denied().tolist() == [not flag for flag in flags]
     assert len(found) == sum(flags)
@@ -32,7 +32,7 @@ def test_the_shorter_list_is_kept_and_means_the_same(flags):
 
 
 def test_listed_names_come_from_the_universe():
-    assert list(Candidates.named(False, [2, 0, 2], 3).names(("a", "b", "c"))) == ["a", "c"]
+    assert list(Candidates.from_ids(False, [2, 0, 2], 3).names(("a", "b", "c"))) == ["a", "c"]
 
 
 def test_allow_meets_allow_and_deny_takes_away():
@@ -44,8 +44,8 @@ def test_allow_meets_allow_and_deny_takes_away():
 
 
 def test_scores_add_and_rank_what_is_allowed():
-    speed = Opinion("speed", scores=np.array([3.0, 1.0, 2.0, 9.0]))
-    room = Opinion("room", scores=np.array([0.0, 5.0, 1.0, 0.0]))
+    speed = FakeRuleResult("speed", scores=np.array([3.0, 1.0, 2.0, 9.0]))
+    room = FakeRuleResult("room", scores=np.array([0.0, 5.0, 1.0, 0.0]))
     combined = combine([speed, room, deny("full", 3)], 4)
     assert combined.ranked().tolist() == [1, 0, 2]  # 6, 3, 3: equal ones by number
     assert combined.ranked(1).tolist() == [1]
@@ -65,7 +65,7 @@ def test_an_empty_result_names_a_smallest_set_of_rules():
 def test_a_set_that_is_not_firm_gives_way_whole(remaining, left, gave_way):
     combined = combine([allow("firm", 0, 1), allow("soft", 1, 2, firm=False)], 4, remaining)
     assert allowed(combined) == left
-    assert combined.gave_way == gave_way
+    assert combined.relaxed == gave_way
 
 
 def test_nothing_that_is_not_firm_ever_empties_the_result():
@@ -80,7 +80,7 @@ def _opinions(draw):
     ids = st.lists(st.integers(0, size - 1), max_size=size)
     rules = draw(st.lists(st.tuples(st.booleans(), ids, st.booleans()), max_size=5))
     return size, [
-        Opinion(f"r{i}", Candidates.named(allow, ids, size), np.arange(size) * (i + 0.1), firm)
+        FakeRuleResult(f"r{i}", Candidates.from_ids(allow, ids, size), np.arange(size) * (i + 0.1), firm)
         for i, (allow, ids, firm) in enumerate(rules)
     ]
 
@@ -94,7 +94,7 @@ def test_order_does_not_matter_and_sets_mean_what_they_say(given_opinions, shuff
     again = combine(shuffled, size)
     assert combined.allowed.tolist() == again.allowed.tolist()
     assert combined.scores.tolist() == again.scores.tolist()
-    assert (combined.emptied_by, combined.gave_way) == (again.emptied_by, again.gave_way)
+    assert (combined.emptied_by, combined.relaxed) == (again.emptied_by, again.relaxed)
 
     def members(opinion):
         listed = set(opinion.candidates.ids.tolist())
@@ -102,7 +102,7 @@ def test_order_does_not_matter_and_sets_mean_what_they_say(given_opinions, shuff
 
     expected = set(range(size))
     for opinion in opinions:
-        if opinion.firm or opinion.rule not in combined.gave_way:
+        if opinion.firm or opinion.rule not in combined.relaxed:
             expected &= members(opinion)
     assert set(allowed(combined)) == expected
     if not expected:
@@ -118,13 +118,15 @@ def test_scores_by_group_add_up_to_one_score_a_name_and_rank_all_that_is_left():
     size = 60
     group_of = rng.integers(0, 3, size).astype(np.int32)
     room, full = rng.integers(0, 4, size).astype(float), deny("full", *range(0, size, 7), size=size)
-    shared = share([Opinion("room", scores=room), full], size)
+    shared = combine_shared([FakeRuleResult("room", scores=room), full], size)
     for usual in ([5.0, 1.0, 9.0], [1.0, 5.0, 9.0], [5.0, 1.0, 9.0], [2.0, 2.0, 2.0]):
         told = []
         for name in ("company", "speed"):
             ids = rng.choice(size, 8, replace=False)
             told.append(
-                Opinion(name, scores=Sparse(np.array(usual), ids, rng.integers(0, 12, 8).astype(float), group_of))
+                FakeRuleResult(
+                    name, scores=SparseScores(np.array(usual), ids, rng.integers(0, 12, 8).astype(float), group_of)
+                )
             )
         every = room.copy()
         for each in told:
@@ -134,5 +136,5 @@ def test_scores_by_group_add_up_to_one_score_a_name_and_rank_all_that_is_left():
         combined = combine(told, size, shared=shared)
         assert combined.scores.tolist() == every.tolist()
         left = [number for number in range(size) if number % 7]
-        assert sorted(combined.best.tolist()) == left
-        assert every[combined.best].tolist() == sorted(every[left], reverse=True)
+        assert sorted(combined.order.tolist()) == left
+        assert every[combined.order].tolist() == sorted(every[left], reverse=True)

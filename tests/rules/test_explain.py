@@ -4,19 +4,19 @@ import pytest
 
 from jobs import recommend
 from pipeline.errors import BadInput
-from tests.support.scheduling import PREFERRED, REQUIRED
-from tests.support.worlds import World, critical, flow, node, of_workflow, pod, running
+from tests.support.scenarios import Scenario, critical_action, make_workflow, node, pod, running_pod, workflow_pod
+from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
-WORLD = World(
+WORLD = Scenario(
     [node("A"), node("B")],
-    pods=[running("batch", "A")],
+    pods=[running_pod("batch", "A")],
     slowdowns={("hello", "batch"): 0.5},
-    workflows=[flow(critical("hello"))],
+    workflows=[make_workflow(critical_action("hello"))],
 )
 
 
 def test_an_answer_is_a_headline_a_table_and_reasons():
-    lines = recommend.text(WORLD.advise(of_workflow("hello"))).splitlines()
+    lines = recommend.text(WORLD.advise(workflow_pod("hello"))).splitlines()
     assert lines[0] == "pod ow/new gets rules (mode prefer, snapshot s1)"
     assert lines[1].split() == ["node", "score", "because"]
     assert [line.split()[:2] for line in lines[2:4]] == [["1", "B"], ["2", "A"]]
@@ -25,8 +25,8 @@ def test_an_answer_is_a_headline_a_table_and_reasons():
 
 
 def test_an_answer_without_nodes_says_so():
-    needing = World([node("A")], workflows=[flow({"name": "f", "extraResources": {"fpga": True}})])
-    lines = recommend.text(needing.advise(of_workflow("f"))).splitlines()
+    needing = Scenario([node("A")], workflows=[make_workflow({"name": "f", "extraResources": {"fpga": True}})])
+    lines = recommend.text(needing.advise(workflow_pod("f"))).splitlines()
     assert lines[0].endswith("no node can take it now")
     assert any("fpga" in line for line in lines)
     left = recommend.text(WORLD.advise(pod(spec={"nodeName": "A"})))

@@ -8,14 +8,14 @@ import yaml
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from pipeline.objects import pod_of
+from pipeline.objects import pod_from_mapping
 from rules.affinity.json_patch import json_patch
-from rules.affinity.merge import additions, merge
-from rules.framework.advice import Expression, NodeNeed, NodeWish, PodTerm
-from tests.support import scheduling
-from tests.support.manifests import check
-from tests.support.scheduling import PREFERRED, REQUIRED
-from tests.support.worlds import World, critical, flow, node, of_workflow
+from rules.affinity.merge import collect_additions, merge_into_pod
+from rules.framework.advice import Expression, PodTerm, PreferredNodeTerm, RequiredNodeTerm
+from tests.support import scheduler_oracle
+from tests.support.pod_validation import assert_valid_pod
+from tests.support.scenarios import Scenario, critical_action, make_workflow, node, workflow_pod
+from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 PREFIX = "colocation.internal"
 SSD = Expression("disktype", "In", ("ssd",))
@@ -25,7 +25,7 @@ HOST = "kubernetes.io/hostname"
 
 
 def merged(pod, *terms, labels=None, decision="d1"):
-    return merge(pod, additions(terms, labels or {}), prefix=PREFIX, decision=decision)
+    return merge_into_pod(pod, collect_additions(terms, labels or {}), prefix=PREFIX, decision=decision)
 
 
 def with_required(*terms):
@@ -39,20 +39,20 @@ def required(pod):
 def test_a_need_joins_each_of_the_users_terms():
     a, b = ({"matchExpressions": [{"key": "zone", "operator": "In", "values": [zone]}]} for zone in "ab")
     ssd = {"key": "disktype", "operator": "In", "values": ["ssd"]}
-    result = required(merged(with_required(a, b), NodeNeed(((SSD,),))))
+    result = required(merged(with_required(a, b), RequiredNodeTerm(((SSD,),))))
     assert result == [{"matchExpressions": [*each["matchExpressions"], ssd]} for each in (a, b)]
 
 
 def test_several_alternatives_make_a_cross_product():
     pod = with_required({"matchExpressions": [{"key": "zone", "operator": "Exists"}]})
-    result = required(merged(pod, NodeNeed(((SSD,), (NVME,))), NodeNeed(((GPU,),))))
+    result = required(merged(pod, RequiredNodeTerm(((SSD,), (NVME,))), RequiredNodeTerm(((GPU,),))))
     keys = [[each["key"] for each in term["matchExpressions"]] for term in result]
     assert keys == [["zone", "disktype", "gpu"], ["zone", "nvme", "gpu"]]
 
 
 def test_match_fields_are_kept():
     field = {"key": "metadata.name", "operator": "In", "values": ["n1"]}
-    [term] = required(merged(with_required({"matchFields": [field]}), NodeNeed(((SSD,),))))
+    [term] = required(merged(with_required({"matchFields": [field]}), RequiredNodeTerm(((SSD,),))))
     assert term["matchFields"] == [field]
     assert [each["key"] for each in term["matchExpressions"]] == ["disktype"]
 
@@ -60,9 +60,9 @@ def test_match_fields_are_kept():
 @pytest.mark.parametrize("empty", [{}, {"matchExpressions": []}, {"matchExpressions": None, "matchFields": []}])
 def test_an_empty_term_goes_on_matching_nothing(empty):
     zone = {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}
-    terms = required(merged(with_required(empty, zone), NodeNeed(((SSD,),))))
+    terms = required(merged(with_required(empty, zone), RequiredNodeTerm(((SSD,),))))
     ssd = node("n", {"disktype": "ssd"})
-    assert not any(scheduling.term_admits(term, ssd) for term in terms)
+    assert not any(scheduler_oracle.term_admits(term, ssd) for term in terms)
 
 
 def test_own_labels_are_overwritten_and_untrusted_ones_removed():
@@ -80,8 +80,8 @@ def test_a_pod_with_nothing_added_stays_as_it_is():
 
 def test_ours_of_an_earlier_decision_are_replaced_not_heaped_up():
     pod = {"spec": {"affinity": {"nodeAffinity": {PREFERRED: [_preference("own", 9)]}}}}
-    first = merged(pod, NodeWish(50, (SSD,)), PodTerm(True, (NVME,), HOST, 25))
-    second = merged(first, NodeWish(70, (GPU,)), decision="d2")
+    first = merged(pod, PreferredNodeTerm(50, (SSD,)), PodTerm(True, (NVME,), HOST, 25))
+    second = merged(first, PreferredNodeTerm(70, (GPU,)), decision="d2")
     standing = second["spec"]["affinity"]["nodeAffinity"][PREFERRED]
     assert [each["weight"] for each in standing] == [9, 70]
     assert PREFERRED not in second["spec"]["affinity"].get("podAntiAffinity", {})
@@ -89,9 +89,9 @@ def test_ours_of_an_earlier_decision_are_replaced_not_heaped_up():
 
 
 def test_what_others_put_behind_ours_in_the_meantime_is_no_change():
-    first = merged({"spec": {}}, NodeWish(50, (SSD,)))
+    first = merged({"spec": {}}, PreferredNodeTerm(50, (SSD,)))
     first["spec"]["affinity"]["nodeAffinity"][PREFERRED].append(_preference("other", 1))
-    assert json_patch(first, merged(first, NodeWish(50, (SSD,)), decision="d2")) == []
+    assert json_patch(first, merged(first, PreferredNodeTerm(50, (SSD,)), decision="d2")) == []
 
 
 def _preference(key, weight):
@@ -100,8 +100,8 @@ def _preference(key, weight):
 
 # -- the real files
 
-NEED = NodeNeed(((SSD,),))
-WISH = NodeWish(40, (GPU,))
+NEED = RequiredNodeTerm(((SSD,),))
+WISH = PreferredNodeTerm(40, (GPU,))
 APART = PodTerm(True, (Expression("openwhisk/action", "In", ("batch",)),), HOST, 60)
 
 
@@ -120,7 +120,7 @@ def test_real_three_terms_of_a_control_plane(real):
     affinity = yaml.safe_load((real / "affinity_three_terms_control_plane.yaml").read_text())["affinity"]
     pod = {"metadata": {"name": "p"}, "spec": {"affinity": affinity, "containers": [{"name": "c", "image": "i"}]}}
     result = twice(pod)
-    check(result)
+    assert_valid_pod(result)
     terms = required(result)
     assert [len(term["matchExpressions"]) for term in terms] == [2, 2, 2]
     own = [term["matchExpressions"][0] for term in affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]]
@@ -154,7 +154,7 @@ def test_real_template_without_metadata(real):
     operations = json_patch(template, twice(template), "/spec/jobTemplate/spec/template")
     result = jsonpatch.apply_patch(job, operations)["spec"]["jobTemplate"]["spec"]["template"]
     assert result["metadata"]["labels"] == {f"{PREFIX}/function": "f"}
-    check(result)
+    assert_valid_pod(result)
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ def test_real_template_without_metadata(real):
 def test_real_pods_that_are_left_alone(real, file, cause):
     pod = json.loads((real / file).read_text())
     excluded = ("kube-system",) if cause == "namespace" else ()
-    answer = World([node("A")]).advise(pod, "require", excluded_namespaces=excluded)
+    answer = Scenario([node("A")]).advise(pod, "require", excluded_namespaces=excluded)
     assert (answer.outcome, answer.cause, answer.patch) == ("left_alone", cause, ())
     assert answer.affinity == (pod["spec"].get("affinity") or {})
     assert answer.reasons
@@ -208,7 +208,7 @@ _NEED = st.lists(
     ),
     min_size=1,
     max_size=2,
-).map(lambda alternatives: NodeNeed(tuple(alternatives)))
+).map(lambda alternatives: RequiredNodeTerm(tuple(alternatives)))
 
 
 @given(
@@ -219,21 +219,23 @@ def test_a_merged_rule_admits_just_what_both_admit(terms, needs, labels):
     result = merged(pod, *needs)
     for number, each in enumerate(labels):
         there = node(f"n{number}", each)
-        own = scheduling.admits(pod["spec"]["affinity"], there)
+        own = scheduler_oracle.admits(pod["spec"]["affinity"], there)
         ours = all(
             any(
                 all(
-                    scheduling.holds({"key": e.key, "operator": e.operator, "values": list(e.values)}, there.labels)
+                    scheduler_oracle.matches_expression(
+                        {"key": e.key, "operator": e.operator, "values": list(e.values)}, there.labels
+                    )
                     for e in alternative
                 )
                 for alternative in need.alternatives
             )
             for need in needs
         )
-        assert scheduling.admits(result["spec"]["affinity"], there) == (own and ours)
+        assert scheduler_oracle.admits(result["spec"]["affinity"], there) == (own and ours)
 
 
-_WISH = st.builds(NodeWish, st.integers(1, 100), st.builds(lambda key: (Expression(key, "Exists"),), _KEYS))
+_WISH = st.builds(PreferredNodeTerm, st.integers(1, 100), st.builds(lambda key: (Expression(key, "Exists"),), _KEYS))
 _POD_TERM = st.builds(
     PodTerm,
     st.booleans(),
@@ -312,14 +314,18 @@ def test_keys_are_escaped_and_parents_created():
 
 
 def test_a_whole_recommendation_is_empty_on_its_own_result():
-    world = World(
+    world = Scenario(
         [node("A", {"disktype": "ssd"}), node("B", {"disktype": "ssd"})],
         slowdowns={("hello", "batch"): 0.4},
-        workflows=[flow(critical("hello", extraResources={"diskType": "ssd"}), {"name": "b"}, together="should")],
+        workflows=[
+            make_workflow(
+                critical_action("hello", extraResources={"diskType": "ssd"}), {"name": "b"}, together="should"
+            )
+        ],
         load={"A": 0.2, "B": 0.8},
     )
-    manifest = of_workflow("hello")
+    manifest = workflow_pod("hello")
     patched = jsonpatch.apply_patch(manifest, list(world.advise(manifest).patch))
-    assert pod_of(patched).annotations[f"{PREFIX}/decision"] == "d1"
+    assert pod_from_mapping(patched).annotations[f"{PREFIX}/decision"] == "d1"
     again = world.advise(patched)
     assert (again.patch, again.outcome) == ((), "unchanged")

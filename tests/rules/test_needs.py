@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 from msgspec import structs
 
-from rules.affinity.node_terms import describe
-from tests.support import scheduling
-from tests.support.scheduling import REQUIRED
-from tests.support.worlds import GIB, World, flow, names, node, of_workflow
+from rules.affinity.node_terms import describe_nodes
+from tests.support import scheduler_oracle
+from tests.support.scenarios import GIB, Scenario, make_workflow, node, ranked_names, workflow_pod
+from tests.support.scheduler_oracle import REQUIRED
 
 NODES = [
     node("yes", {"gpu": "yes"}),
@@ -22,13 +22,13 @@ NODES = [
 
 
 def ask(extra, nodes=NODES):
-    world = World(nodes, workflows=[flow({"name": "f", "extraResources": extra})])
-    return world, world.advise(of_workflow("f"))
+    world = Scenario(nodes, workflows=[make_workflow({"name": "f", "extraResources": extra})])
+    return world, world.advise(workflow_pod("f"))
 
 
 def by_terms(world, answer):
     """The nodes that the emitted rule admits, by an independent reading of it."""
-    return {each.name for each in world.nodes if scheduling.admits(answer.affinity, each)}
+    return {each.name for each in world.nodes if scheduler_oracle.admits(answer.affinity, each)}
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def by_terms(world, answer):
 )
 def test_who_has_it(extra, have):
     world, answer = ask(extra)
-    assert set(names(answer)) == have
+    assert set(ranked_names(answer)) == have
     assert by_terms(world, answer) == have
     assert answer.satisfiable is bool(have)
 
@@ -63,7 +63,7 @@ def test_the_key_is_spelled_as_nodes_spell_it():
 
 def test_a_number_may_be_a_label():
     _, answer = ask({"generation": 7}, [node("A", {"generation": "7"}), node("B", {"generation": "8"})])
-    assert names(answer) == ["A"]
+    assert ranked_names(answer) == ["A"]
 
 
 #: SHA-256 of the key "no such key!" and of the value "no value / at all", as `sha256sum` prints it, cut at 40.
@@ -84,7 +84,7 @@ def test_what_no_label_can_say_is_asked_for_by_its_digest_and_never_dropped(extr
     [term] = answer.affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
     assert term == {"matchExpressions": [{"key": label, "operator": "In", "values": [value]}]}
     world, answer = ask(extra, [*NODES, node("labelled", {label: value})])
-    assert names(answer) == ["labelled"]
+    assert ranked_names(answer) == ["labelled"]
     assert by_terms(world, answer) == {"labelled"}
 
 
@@ -112,25 +112,25 @@ def test_an_amount_may_be_any_quantity(extra, have):
         node("zero", **{"nvidia.com/gpu": 0.0, "hugepages-2Mi": GIB}),
     ]
     world, answer = ask(extra, nodes)
-    assert set(names(answer)) == have
+    assert set(ranked_names(answer)) == have
     assert by_terms(world, answer) == have
 
 
 def test_a_label_that_says_zero_is_asked_for_by_its_value():
     _, answer = ask({"numa": 0}, [node("A", {"numa": "0"}), node("B", {"numa": "1"})])
-    assert names(answer) == ["A"]
+    assert ranked_names(answer) == ["A"]
 
 
 def test_wished_for_hardware_is_preferred_only():
     nodes = [node("A", {"disktype": "hdd"}), node("B", {"disktype": "ssd"})]
-    world = World(
-        nodes, known=("f",), workflows=[flow({"name": "f", "preferredResources": {"diskType": "ssd"}})],
+    world = Scenario(
+        nodes, functions=("f",), workflows=[make_workflow({"name": "f", "preferredResources": {"diskType": "ssd"}})],
         load={"A": 0.1, "B": 0.9},
     )  # fmt: skip
-    answer = world.advise(of_workflow("f"))
-    assert names(answer) == ["B", "A"]
+    answer = world.advise(workflow_pod("f"))
+    assert ranked_names(answer) == ["B", "A"]
     assert by_terms(world, answer) == {"A", "B"}
-    weights = [scheduling.node_weight(answer.affinity, each) for each in nodes]
+    weights = [scheduler_oracle.node_weight(answer.affinity, each) for each in nodes]
     assert weights[1] > weights[0]
 
 
@@ -138,11 +138,11 @@ def test_wished_for_hardware_is_preferred_only():
 
 
 def described(nodes, wanted, *, care=None, limit=50, deny=True):
-    columned = World(nodes).view().nodes
+    columned = Scenario(nodes).view().nodes
     everyone = np.ones(len(nodes), dtype=bool)
     chosen = np.array([each.name in wanted for each in nodes])
     caring = everyone if care is None else np.array([each.name in care for each in nodes])
-    found = describe(columned, chosen, caring, limit, deny=deny)
+    found = describe_nodes(columned, chosen, caring, limit, deny=deny)
     return None if found is None else [(each.key, each.operator, each.values) for each in found]
 
 
@@ -177,18 +177,18 @@ def test_the_label_counts_where_it_differs_from_the_name():
 
 def test_large_clusters_get_few_short_terms():
     nodes = [node(f"n{each}", {"type": f"t{each % 4}"}, kind=f"t{each % 4}") for each in range(400)]
-    world = World(
-        nodes, known=("f",), medians={("f", f"t{each}"): 100.0 + 10 * each for each in range(4)},
+    world = Scenario(
+        nodes, functions=("f",), medians={("f", f"t{each}"): 100.0 + 10 * each for each in range(4)},
         load={each.name: (number % 90) / 100 for number, each in enumerate(nodes)},
     )  # fmt: skip
-    manifest = of_workflow("f")
+    manifest = workflow_pod("f")
     answer = world.advise(manifest)
     terms = answer.affinity["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
     assert 1 <= len(terms) <= 5
     for term in terms:
         for expression in term["preference"]["matchExpressions"]:
             assert len(expression.get("values", [])) <= 50
-    weights = {each.name: scheduling.node_weight(answer.affinity, each) for each in nodes}
+    weights = {each.name: scheduler_oracle.node_weight(answer.affinity, each) for each in nodes}
     best = max(weights.values())
     assert all(nodes[int(name[1:])].node_type == "t0" for name, weight in weights.items() if weight == best)
 
@@ -208,8 +208,8 @@ def named(answer):
 
 def loaded(nodes, extra, light=range(100, 150), **action):
     """A world in which a few nodes are lightly loaded, and so the best."""
-    return World(
-        nodes, known=("f",), workflows=[flow({"name": "f", "extraResources": extra, **action})],
+    return Scenario(
+        nodes, functions=("f",), workflows=[make_workflow({"name": "f", "extraResources": extra, **action})],
         load={each.name: 0.1 if number in light else 0.9 for number, each in enumerate(nodes)},
     )  # fmt: skip
 
@@ -224,7 +224,7 @@ def test_of_more_nodes_than_one_pod_names_the_best_that_have_it_are_required(mod
     """Of 401 nodes 201 have it; never one that has not, whatever joins the cluster."""
     nodes = many(201, 401)
     world = loaded(nodes, {"gpu": True}, light=[*range(100, 150), *range(300, 350)])
-    manifest = of_workflow("f")
+    manifest = workflow_pod("f")
     answer = world.advise(manifest, mode)
     assert answer.satisfiable
     assert named(answer) == [f"n{each}" for each in range(100, 150)]
@@ -243,13 +243,13 @@ def test_the_named_nodes_are_those_that_the_pods_own_rules_and_its_workflow_leav
         for each in range(600)
     ]
     world = loaded(nodes, {"gpu": True, "zone": "b"}, light=range(301, 400))
-    answer = world.advise(of_workflow("f"))
+    answer = world.advise(workflow_pod("f"))
     [term] = answer.affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
     assert {"key": "zone", "operator": "In", "values": ["b"]} in term["matchExpressions"]
     assert by_terms(world, answer) == {f"n{each}" for each in range(301, 400, 2)}
     # Where no node has room now, the pod waits for nodes that it may ever run on.
     full = loaded([structs.replace(each, ready=False) for each in nodes], {"gpu": True, "zone": "b"})
-    answer = full.advise(of_workflow("f"))
+    answer = full.advise(workflow_pod("f"))
     assert not answer.satisfiable
     waits_for = by_terms(full, answer)
     assert len(waits_for) == 50
@@ -268,11 +268,11 @@ def test_labels_that_admit_only_such_nodes_now_do_not_stand_for_the_need():
             {"matchExpressions": [{"key": key, "operator": "In", "values": values}]}]}}}
         for key, values in (("zone", ["a"]), ("kubernetes.io/hostname", ["n007", "n008"]))
     )  # fmt: skip
-    answer = world.advise(of_workflow("f", spec={"affinity": zoned}))
+    answer = world.advise(workflow_pod("f", spec={"affinity": zoned}))
     newcomer = node("new", {"zone": "a"})
-    assert not scheduling.admits(answer.affinity, newcomer)
+    assert not scheduler_oracle.admits(answer.affinity, newcomer)
     assert by_terms(world, answer) == {f"n{each}" for each in range(100, 150)}
-    answer = world.advise(of_workflow("f", spec={"affinity": by_name}))
+    answer = world.advise(workflow_pod("f", spec={"affinity": by_name}))
     assert answer.affinity["nodeAffinity"][REQUIRED] == by_name["nodeAffinity"][REQUIRED]
 
 
@@ -285,7 +285,7 @@ def test_terms_that_would_be_too_many_multiplied_out_are_the_names_of_the_best(c
         for each in range(200)
     ]
     world = loaded(nodes, dict.fromkeys(keys, True), light=[*range(40), *range(100, 140)])
-    answer = world.advise(of_workflow("f"))
+    answer = world.advise(workflow_pod("f"))
     terms = answer.affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
     if count <= 6:
         assert len(terms) == 2**count
@@ -294,7 +294,7 @@ def test_terms_that_would_be_too_many_multiplied_out_are_the_names_of_the_best(c
         assert named(answer) == sorted(each.name for each in nodes[:50])
     # Nobody meets all of them: the pod waits, by as few terms.
     apart = [structs.replace(each, labels={**each.labels, keys[0]: "no", keys[0].upper(): "no"}) for each in nodes]
-    answer = loaded([*apart, node("other", {keys[0]: "yes"})], dict.fromkeys(keys, True)).advise(of_workflow("f"))
+    answer = loaded([*apart, node("other", {keys[0]: "yes"})], dict.fromkeys(keys, True)).advise(workflow_pod("f"))
     assert not answer.satisfiable
     assert len(answer.affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]) <= 64
 
@@ -337,20 +337,20 @@ def test_what_the_pod_requests_itself_needs_no_names(having):
         )
         for each in world.nodes
     ]
-    enough = of_workflow("f", requests={"nvidia.com/gpu": "2"})
+    enough = workflow_pod("f", requests={"nvidia.com/gpu": "2"})
     answer = world.advise(enough)
     assert REQUIRED not in answer.affinity.get("nodeAffinity", {})
-    assert set(names(answer)) <= {each.name for each in world.nodes[:having]}
+    assert set(ranked_names(answer)) <= {each.name for each in world.nodes[:having]}
     assert any("the pod requests it" in reason.sentence for reason in answer.reasons)
     for requests in ({"nvidia.com/gpu": "1"}, {"cpu": "2"}, {}):
-        answer = world.advise(of_workflow("f", requests=requests))
+        answer = world.advise(workflow_pod("f", requests=requests))
         assert set(named(answer)) <= {each.name for each in world.nodes[:having]}
 
 
 def test_a_label_stays_required_beside_a_request():
     nodes = [node("A", {"gpu": "yes"}, **{"nvidia.com/gpu": 1.0}), node("B", **{"nvidia.com/gpu": 0.0})]
-    world = World(nodes, workflows=[flow({"name": "f", "extraResources": {"gpu": True}})])
-    answer = world.advise(of_workflow("f", requests={"nvidia.com/gpu": "1"}))
+    world = Scenario(nodes, workflows=[make_workflow({"name": "f", "extraResources": {"gpu": True}})])
+    answer = world.advise(workflow_pod("f", requests={"nvidia.com/gpu": "1"}))
     assert by_terms(world, answer) == {"A"}
 
 
@@ -367,7 +367,7 @@ def test_nodes_without_a_label_of_their_name_are_named_in_fields():
 def test_a_resource_to_be_avoided_by_many_names_the_best_without_it(lacking):
     nodes = [node(f"n{each:03d}", **{"nvidia.com/gpu": float(each >= lacking)}) for each in range(600)]
     world = loaded(nodes, {"gpu": False}, light=[*range(100, 150), *range(500, 550)])
-    answer = world.advise(of_workflow("f"))
+    answer = world.advise(workflow_pod("f"))
     assert by_terms(world, answer) == {f"n{each}" for each in range(100, 150)}
 
 
@@ -375,7 +375,7 @@ def test_a_resource_to_be_avoided_names_few_nodes_or_none():
     for lacking, named in ((200, 200), (250, 50), (40, 40)):
         nodes = [node(f"n{each:03d}", **{"nvidia.com/gpu": float(each >= lacking)}) for each in range(300)]
         world, answer = ask({"gpu": False}, nodes)
-        assert set(names(answer)) <= {each.name for each in nodes[:lacking]}
+        assert set(ranked_names(answer)) <= {each.name for each in nodes[:lacking]}
         [term] = answer.affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
         [expression] = term["matchExpressions"]
         assert len(expression["values"]) == min(lacking, 300 - lacking) <= named

@@ -9,16 +9,16 @@ from hypothesis import strategies as st
 
 from pipeline.errors import BadInput
 from rules.framework.candidates import Candidates, Combined, combine
-from rules.hpa.partitions import Company, Partition, candidates, company, render
-from rules.hpa.sharing import part
-from tests.support.opinions import Opinion
+from rules.hpa.partitions import Partition, SharingRule, parse_candidates, parse_sharing_rules, render_partition
+from rules.hpa.sharing import separate_apps
+from tests.support.rule_results import FakeRuleResult
 
 CLUSTERS = ("A", "B", "C", "D")
 
 
 def combined(*allowed: str, scores: tuple[float, ...] = (0.0,) * 4) -> Combined:
     ids = [CLUSTERS.index(name) for name in allowed]
-    return combine([Opinion("sizes", Candidates.named(True, ids, 4), np.array(scores))], 4)
+    return combine([FakeRuleResult("sizes", Candidates.from_ids(True, ids, 4), np.array(scores))], 4)
 
 
 def partition(app: str, *allowed: str, count: int = 1, scores: tuple[float, ...] = (0.0,) * 4) -> Partition:
@@ -26,13 +26,13 @@ def partition(app: str, *allowed: str, count: int = 1, scores: tuple[float, ...]
 
 
 def clusters(partition: Partition) -> set[str]:
-    return {CLUSTERS[number] for number in partition.combined.best.tolist()}
+    return {CLUSTERS[number] for number in partition.combined.order.tolist()}
 
 
 def test_ranked_clusters_are_allowed_in_the_order_of_their_rank():
     """The published example: B with the optional device ranks before A, C lacks what is needed."""
     ranked = partition("fwall", "A", "B", scores=(0.0, 9.0, 0.0, 0.0))
-    assert render(ranked, CLUSTERS) == {"replication-count": 1, "allow": ["B", "A"]}
+    assert render_partition(ranked, CLUSTERS) == {"replication-count": 1, "allow": ["B", "A"]}
 
 
 @pytest.mark.parametrize(
@@ -46,18 +46,18 @@ def test_ranked_clusters_are_allowed_in_the_order_of_their_rank():
     ],
 )
 def test_of_equal_clusters_the_shorter_list_is_written(allowed, expected):
-    assert render(partition("a", *allowed, count=2), CLUSTERS) == {"replication-count": 2, **expected}
+    assert render_partition(partition("a", *allowed, count=2), CLUSTERS) == {"replication-count": 2, **expected}
 
 
 def test_the_only_cluster_is_said_by_its_name():
-    found = combine([Opinion("sizes", Candidates.named(True, [0], 1), np.zeros(1))], 1)
-    assert render(Partition("a", found), ("A",)) == {"replication-count": 1, "allow": ["A"]}
+    found = combine([FakeRuleResult("sizes", Candidates.from_ids(True, [0], 1), np.zeros(1))], 1)
+    assert render_partition(Partition("a", found), ("A",)) == {"replication-count": 1, "allow": ["A"]}
 
 
 @given(st.sets(st.sampled_from(CLUSTERS)), st.booleans())
 def test_both_forms_denote_the_same_set(names, ranked):
     written = partition("a", *sorted(names), scores=(1.0, 2.0, 3.0, 4.0) if ranked else (0.0,) * 4)
-    [(count, read)] = candidates({"a": render(written, CLUSTERS)}, CLUSTERS).values()
+    [(count, read)] = parse_candidates({"a": render_partition(written, CLUSTERS)}, CLUSTERS).values()
     assert count == 1
     assert {CLUSTERS[number] for number in np.flatnonzero(read.mask()).tolist()} == names
 
@@ -69,14 +69,16 @@ def test_answers_of_several_controllers_intersect_and_an_empty_result_names_them
         "other": {"a": {"deny": ["B"]}},
         "group": {"a": {"allow": ["C", "A", "B"]}},
     }
-    read = [Opinion(name, candidates(each, CLUSTERS)["a"][1]) for name, each in answers.items()]
-    assert render(Partition("a", combine(read, 4)), CLUSTERS)["allow"] == ["A"]
-    conflict = [Opinion(name, Candidates.named(allow, [0], 4)) for name, allow in (("hpa", True), ("other", False))]
+    read = [FakeRuleResult(name, parse_candidates(each, CLUSTERS)["a"][1]) for name, each in answers.items()]
+    assert render_partition(Partition("a", combine(read, 4)), CLUSTERS)["allow"] == ["A"]
+    conflict = [
+        FakeRuleResult(name, Candidates.from_ids(allow, [0], 4)) for name, allow in (("hpa", True), ("other", False))
+    ]
     assert combine(conflict, 4).emptied_by == ("hpa", "other")
 
 
 def test_a_name_that_is_no_cluster_changes_nothing():
-    read = candidates({"a": {"allow": ["A", "gone"]}, "b": {"deny": ["gone"]}}, CLUSTERS)
+    read = parse_candidates({"a": {"allow": ["A", "gone"]}, "b": {"deny": ["gone"]}}, CLUSTERS)
     assert [len(found) for _, found in read.values()] == [1, 4]
 
 
@@ -94,22 +96,24 @@ def test_a_name_that_is_no_cluster_changes_nothing():
 )
 def test_what_cannot_be_read_is_told_by_app_and_field(document, told):
     with pytest.raises(BadInput, match=told):
-        candidates(document, CLUSTERS)
+        parse_candidates(document, CLUSTERS)
 
 
 def test_the_form_of_apps_takes_no_count():
     with pytest.raises(BadInput, match="a: replication-count: no such field"):
-        company({"a": {"allow": ["b"], "replication-count": 1}})
+        parse_sharing_rules({"a": {"allow": ["b"], "replication-count": 1}})
 
 
 def test_an_allow_list_of_apps_admits_these_alone_and_a_deny_list_all_others():
-    allowing, denying = company({"a": {"allow": ["b"]}, "c": {"deny": ["b"]}})
+    allowing, denying = parse_sharing_rules({"a": {"allow": ["b"]}, "c": {"deny": ["b"]}})
     assert [allowing.admits(name) for name in "bcd"] == [True, False, False]
     assert [denying.admits(name) for name in "abd"] == [True, False, True]
 
 
 def test_apps_that_contend_get_disjoint_clusters():
-    parted = part([partition("a", *"ABCD"), partition("b", *"ABCD")], company({"a": {"deny": ["b"]}}))
+    parted = separate_apps(
+        [partition("a", *"ABCD"), partition("b", *"ABCD")], parse_sharing_rules({"a": {"deny": ["b"]}})
+    )
     a, b = map(clusters, parted.partitions)
     assert a and b and not a & b
     assert a | b == set("ABCD")
@@ -117,21 +121,23 @@ def test_apps_that_contend_get_disjoint_clusters():
 
 
 def test_apps_that_stand_each_other_keep_all_they_had():
-    parted = part([partition("a", *"ABC"), partition("b", *"ABD")], company({"a": {"allow": ["b"]}}))
+    parted = separate_apps(
+        [partition("a", *"ABC"), partition("b", *"ABD")], parse_sharing_rules({"a": {"allow": ["b"]}})
+    )
     assert [clusters(each) for each in parted.partitions] == [set("ABC"), set("ABD")]
 
 
 def test_the_app_with_less_to_choose_from_is_served_first():
     """a ranks A first, but b can go nowhere else."""
     preferring = partition("a", "A", "B", scores=(9.0, 0.0, 0.0, 0.0))
-    parted = part([preferring, partition("b", "A")], company({"b": {"deny": ["a"]}}))
+    parted = separate_apps([preferring, partition("b", "A")], parse_sharing_rules({"b": {"deny": ["a"]}}))
     assert [clusters(each) for each in parted.partitions] == [{"B"}, {"A"}]
 
 
 def test_too_few_clusters_are_told_with_the_apps_that_contend_for_them():
     three = [partition(app, "A", "B") for app in "abc"]
-    alone = company({app: {"allow": []} for app in "abc"})
-    [told] = part([*three, partition("d", "D")], alone).unplaced
+    alone = parse_sharing_rules({app: {"allow": []} for app in "abc"})
+    [told] = separate_apps([*three, partition("d", "D")], alone).unplaced
     # d stands everybody, but the others do not stand it: it contends with them all the same.
     assert told.apps == ("a", "b", "c", "d")
     assert not told.undecided
@@ -139,9 +145,13 @@ def test_too_few_clusters_are_told_with_the_apps_that_contend_for_them():
 
 def test_an_app_that_its_own_rules_leave_too_few_clusters_is_told_with_these():
     empty = combine(
-        [Opinion("cpu", Candidates.named(True, [0], 4)), Opinion("gpu", Candidates.named(True, [1], 4))], 4
+        [
+            FakeRuleResult("cpu", Candidates.from_ids(True, [0], 4)),
+            FakeRuleResult("gpu", Candidates.from_ids(True, [1], 4)),
+        ],
+        4,
     )
-    [told] = part([Partition("a", empty), partition("b", "A")], ()).unplaced
+    [told] = separate_apps([Partition("a", empty), partition("b", "A")], ()).unplaced
     assert (told.apps, told.rules) == (("a",), ("cpu", "gpu"))
 
 
@@ -157,15 +167,15 @@ def _contentions(draw):
         app: {draw(st.sampled_from(["allow", "deny"])): sorted(draw(st.sets(st.sampled_from(apps))))}
         for app in draw(st.sets(st.sampled_from(apps)))
     }
-    return parts, company(stated)
+    return parts, parse_sharing_rules(stated)
 
 
-def _contend(one: str, other: str, stated: tuple[Company, ...]) -> bool:
+def _contend(one: str, other: str, stated: tuple[SharingRule, ...]) -> bool:
     said = {each.app: each for each in stated}
     return any(a in said and not said[a].admits(b) for a, b in ((one, other), (other, one)))
 
 
-def _possible(parts: list[Partition], stated: tuple[Company, ...], chosen: tuple[set[str], ...] = ()) -> bool:
+def _possible(parts: list[Partition], stated: tuple[SharingRule, ...], chosen: tuple[set[str], ...] = ()) -> bool:
     """Whether there are clusters for all, by trying every choice."""
     if len(chosen) == len(parts):
         return True
@@ -181,11 +191,13 @@ def _possible(parts: list[Partition], stated: tuple[Company, ...], chosen: tuple
 @given(_contentions(), st.randoms(use_true_random=False))
 def test_parting_agrees_with_trying_every_choice(drawn, shuffler):
     parts, stated = drawn
-    parted = part(parts, stated)
+    parted = separate_apps(parts, stated)
     assert (parted.unplaced == ()) == _possible(parts, stated)
     shuffled = list(parts)
     shuffler.shuffle(shuffled)
-    assert [clusters(each) for each in part(shuffled, stated).partitions] == [*map(clusters, parted.partitions)]
+    assert [clusters(each) for each in separate_apps(shuffled, stated).partitions] == [
+        *map(clusters, parted.partitions)
+    ]
     if parted.unplaced:
         return
     kept = {each.app: clusters(each) for each in parted.partitions}
@@ -206,13 +218,15 @@ def test_a_hundred_thousand_clusters_are_dealt_out_among_twenty_apps():
     size, rng = 100_000, np.random.default_rng(0)
     parts = []
     for number in range(20):
-        opinion = Opinion("r", Candidates.of(rng.random(size) < 0.9), rng.integers(0, 100, size).astype(float))
+        opinion = FakeRuleResult(
+            "r", Candidates.from_mask(rng.random(size) < 0.9), rng.integers(0, 100, size).astype(float)
+        )
         parts.append(Partition(f"a{number:02}", combine([opinion], size), 3))
     odd = [each.app for each in parts[1::2]]
-    parted = part(parts, company({each.app: {"deny": odd} for each in parts[::2]}))
+    parted = separate_apps(parts, parse_sharing_rules({each.app: {"deny": odd} for each in parts[::2]}))
     assert parted.unplaced == ()
     held = [np.zeros(size, dtype=bool) for _ in range(2)]
     for number, each in enumerate(parted.partitions):
-        assert 40_000 < len(each.combined.best) < 60_000
+        assert 40_000 < len(each.combined.order) < 60_000
         held[number % 2] |= each.combined.allowed
     assert not (held[0] & held[1]).any()

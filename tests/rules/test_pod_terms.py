@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from rules.affinity.pod_terms import against
+from rules.affinity.pod_terms import anti_affinity_terms
 from rules.view.policy import Policy
 
 KNOWN = frozenset({"a/x", "a/y", "b/y", "b/z", "c/w", "bare"})
@@ -12,7 +12,9 @@ KNOWN = frozenset({"a/x", "a/y", "b/y", "b/z", "c/w", "bare"})
 
 def others(functions, weight):
     """The terms on OpenWhisk's labels."""
-    _, *found = against(functions, Policy(), weight=weight, across=False, known=KNOWN.__contains__)
+    _, *found = anti_affinity_terms(
+        functions, Policy(), weight=weight, all_namespaces=False, function_exists=KNOWN.__contains__
+    )
     return [{each.key: each.values for each in term.expressions} for term in found]
 
 

@@ -5,22 +5,22 @@ import itertools
 import numpy as np
 import pytest
 
-from rules.affinity.ranking import ranking, scored
+from rules.affinity.ranking import count_scored_nodes, encode_ranking
 from rules.framework.candidates import combine
 from rules.framework.scoring import PERCENT
-from rules.view.nodes import columns
+from rules.view.nodes import index_nodes
 from rules.view.policy import Policy
-from tests.support.opinions import Opinion
-from tests.support.worlds import node
+from tests.support.rule_results import FakeRuleResult
+from tests.support.scenarios import node
 
 #: What `scored` times a term's values may come to, as the module documents it.
 LOOKS = 2000
 
 
 def ranked(count, scores, labels=lambda number: {}):
-    nodes = columns([node(f"n{number:04d}", labels(number)) for number in range(count)], {})
-    opinion = Opinion("one", None, np.array(scores, dtype=np.float64) * PERCENT)
-    return nodes, ranking(nodes, combine([opinion], count), Policy(mode="prefer"))
+    nodes = index_nodes([node(f"n{number:04d}", labels(number)) for number in range(count)], {})
+    opinion = FakeRuleResult("one", None, np.array(scores, dtype=np.float64) * PERCENT)
+    return nodes, encode_ranking(nodes, combine([opinion], count), Policy(mode="prefer"))
 
 
 def told(nodes, found, number):
@@ -43,7 +43,7 @@ def told(nodes, found, number):
 )
 def test_so_many_nodes_are_scored(nodes, seen):
     """By its documentation: all below 100 nodes, else 50 % less a 125th of their number, at least 5 % and 100."""
-    assert scored(nodes) == seen
+    assert count_scored_nodes(nodes) == seen
 
 
 @pytest.mark.parametrize("count", [20, 99, 400, 1000, 3000])
@@ -52,7 +52,7 @@ def test_what_the_scheduler_looks_at_is_bounded(count):
     values = sum(len(each.values) for term in found.terms for each in term.expressions)
     assert 1 <= len(found.terms) <= 5
     # Five at least; two that are denied cost what one does that is allowed.
-    assert values <= max(2 * LOOKS / scored(count), 2 * 5)
+    assert values <= max(2 * LOOKS / count_scored_nodes(count), 2 * 5)
     assert values <= 50 * 5
 
 

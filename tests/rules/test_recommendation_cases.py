@@ -6,15 +6,26 @@ from datetime import timedelta
 import jsonpatch
 import pytest
 
-from pipeline.objects import pod_of
+from pipeline.objects import pod_from_mapping
 from pipeline.records import Taint
 from rules.recommend import Recommendation, recommend
 from rules.view.policy import Policy
-from rules.view.view import Reservation
-from tests.support import scheduling
-from tests.support.manifests import check
-from tests.support.scheduling import PREFERRED, REQUIRED
-from tests.support.worlds import GIB, NOW, World, critical, flow, names, node, of_workflow, pod, running
+from rules.view.view import AssumedPod
+from tests.support import scheduler_oracle
+from tests.support.pod_validation import assert_valid_pod
+from tests.support.scenarios import (
+    GIB,
+    NOW,
+    Scenario,
+    critical_action,
+    make_workflow,
+    node,
+    pod,
+    ranked_names,
+    running_pod,
+    workflow_pod,
+)
+from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 HELLO_SUFFERS = {("hello", "Model_training"): 0.8, ("hello", "world"): 0.0}
 
@@ -22,19 +33,21 @@ HELLO_SUFFERS = {("hello", "Model_training"): 0.8, ("hello", "world"): 0.0}
 def patched(manifest, answer: Recommendation) -> dict:
     """Apply the patch, as the API server does it; the result is a pod that it would accept."""
     result = jsonpatch.apply_patch(manifest, list(answer.patch))
-    check(result)
+    assert_valid_pod(result)
     return result
 
 
-def preferences(world: World, manifest, answer: Recommendation) -> dict[str, int]:
+def preferences(world: Scenario, manifest, answer: Recommendation) -> dict[str, int]:
     """What the preferred terms of the patched pod add up to on each node, by an independent reading of them."""
     result = patched(manifest, answer)
-    return {each.name: scheduling.preference(result, each, world.nodes, world.pods) for each in world.nodes}
+    return {
+        each.name: scheduler_oracle.preference_score(result, each, world.nodes, world.pods) for each in world.nodes
+    }
 
 
-def may_run(world: World, manifest, answer: Recommendation) -> set[str]:
+def may_run(world: Scenario, manifest, answer: Recommendation) -> set[str]:
     result = patched(manifest, answer)
-    return {each.name for each in world.nodes if scheduling.may_run(result, each, world.nodes, world.pods)}
+    return {each.name for each in world.nodes if scheduler_oracle.may_run(result, each, world.nodes, world.pods)}
 
 
 def anti(answer: Recommendation, strength: str) -> list:
@@ -42,7 +55,7 @@ def anti(answer: Recommendation, strength: str) -> list:
 
 
 def test_r1_hardware_of_the_published_sample():
-    world = World(
+    world = Scenario(
         [
             node("A", {"gpu": "yes", "disktype": "ssd"}),
             node("B", {"gpu": "yes", "disktype": "hdd"}),
@@ -50,11 +63,11 @@ def test_r1_hardware_of_the_published_sample():
             node("D", {"disktype": "ssd"}),
         ],
         slowdowns={("hello", "Model_training"): 0.8},
-        workflows=[flow(critical("hello", extraResources={"gpu": True, "diskType": "ssd"}))],
+        workflows=[make_workflow(critical_action("hello", extraResources={"gpu": True, "diskType": "ssd"}))],
     )
-    manifest = of_workflow("hello")
+    manifest = workflow_pod("hello")
     answer = world.advise(manifest)
-    assert names(answer) == ["A"]
+    assert ranked_names(answer) == ["A"]
     assert answer.satisfiable
     [term] = answer.affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
     expected = [
@@ -76,25 +89,25 @@ def test_r1_hardware_of_the_published_sample():
 
     # In mode require: required, for A is a candidate without Model_training.
     assert anti(world.advise(manifest, "require"), REQUIRED)
-    crowded = replace(world, pods=[running("Model_training", "A")])
+    crowded = replace(world, pods=[running_pod("Model_training", "A")])
     answer = crowded.advise(manifest, "require")
     assert not anti(answer, REQUIRED)
     assert anti(answer, PREFERRED)
-    assert names(answer) == ["A"]
+    assert ranked_names(answer) == ["A"]
 
 
 def test_code_2_of_the_published_sample_in_mode_require_by_zone():
-    world = World(
+    world = Scenario(
         [
             node("A", {"gpu": "yes", "disktype": "ssd", "topology.kubernetes.io/zone": "z1"}),
             node("B", {"gpu": "yes", "disktype": "ssd", "topology.kubernetes.io/zone": "z2"}),
             node("C", {"topology.kubernetes.io/zone": "z1"}),
         ],
-        pods=[running("Model_training", "C")],
+        pods=[running_pod("Model_training", "C")],
         slowdowns={("hello", "Model_training"): 0.8},
-        workflows=[flow(critical("hello", extraResources={"gpu": True, "diskType": "ssd"}))],
+        workflows=[make_workflow(critical_action("hello", extraResources={"gpu": True, "diskType": "ssd"}))],
     )
-    manifest = of_workflow("hello")
+    manifest = workflow_pod("hello")
     answer = world.advise(manifest, "require", topology_key="topology.kubernetes.io/zone")
     published = {
         "labelSelector": {
@@ -109,19 +122,19 @@ def test_code_2_of_the_published_sample_in_mode_require_by_zone():
         {"key": "gpu", "operator": "In", "values": ["yes"]},
     ]
     # A shares its zone with Model_training on C: by zone only B is left.
-    assert names(answer) == ["B"]
+    assert ranked_names(answer) == ["B"]
     assert may_run(world, manifest, answer) == {"B"}
 
 
 @pytest.mark.parametrize("mode", ["prefer", "require"])
 def test_r2_hardware_that_nobody_has(mode):
-    world = World(
+    world = Scenario(
         [node("A"), node("B")],
-        pods=[running("Model_training", "A")],
+        pods=[running_pod("Model_training", "A")],
         slowdowns=HELLO_SUFFERS,
-        workflows=[flow(critical("hello", extraResources={"fpga": True}))],
+        workflows=[make_workflow(critical_action("hello", extraResources={"fpga": True}))],
     )
-    manifest = of_workflow("hello")
+    manifest = workflow_pod("hello")
     answer = world.advise(manifest, mode)
     assert not answer.satisfiable
     assert not answer.nodes
@@ -137,55 +150,55 @@ def test_r2_hardware_that_nobody_has(mode):
     assert may_run(world, manifest, answer) == set()
 
 
-R4 = World(
+R4 = Scenario(
     [node("A"), node("B"), node("C")],
-    pods=[running("Model_training", "A"), running("world", "C")],
+    pods=[running_pod("Model_training", "A"), running_pod("world", "C")],
     slowdowns=HELLO_SUFFERS,
-    workflows=[flow(critical("hello"))],
+    workflows=[make_workflow(critical_action("hello"))],
 )
 
 
 def test_r4_interference_is_avoided_strictly():
-    manifest = of_workflow("hello")
+    manifest = workflow_pod("hello")
     answer = R4.advise(manifest, "require")
-    assert set(names(answer)) == {"B", "C"}
+    assert set(ranked_names(answer)) == {"B", "C"}
     assert may_run(R4, manifest, answer) == {"B", "C"}
 
 
 def test_r4_interference_is_avoided_by_weight():
-    manifest = of_workflow("hello")
+    manifest = workflow_pod("hello")
     answer = R4.advise(manifest)
-    assert names(answer)[-1] == "A"
+    assert ranked_names(answer)[-1] == "A"
     assert REQUIRED not in str(answer.affinity)
     weights = preferences(R4, manifest, answer)
     assert weights["A"] < min(weights["B"], weights["C"])
 
 
 def test_r5_not_enough_nodes():
-    world = World(
+    world = Scenario(
         [node("A"), node("B")],
-        pods=[running("Model_training", "A"), *(running("Model_training", "B", each) for each in range(3))],
+        pods=[running_pod("Model_training", "A"), *(running_pod("Model_training", "B", each) for each in range(3))],
         slowdowns=HELLO_SUFFERS,
-        workflows=[flow(critical("hello"))],
+        workflows=[make_workflow(critical_action("hello"))],
     )
-    manifest = of_workflow("hello")
+    manifest = workflow_pod("hello")
     answer = world.advise(manifest, "require")
     assert may_run(world, manifest, answer) == {"A", "B"}
-    assert names(answer) == ["A", "B"]
+    assert ranked_names(answer) == ["A", "B"]
     weights = preferences(world, manifest, answer)
     assert weights["A"] > weights["B"]
     assert any(reason.rule == "too_few" for reason in answer.reasons)
 
 
 def test_r7_both_ways():
-    world = World(
+    world = Scenario(
         [node("A"), node("B")],
-        pods=[running("checkout", "A"), running("batch", "B")],
+        pods=[running_pod("checkout", "A"), running_pod("batch", "B")],
         slowdowns={
             ("checkout", "hello"): 0.6, ("batch", "hello"): 0.1, ("hello", "checkout"): 0.0, ("hello", "batch"): 0.0,
         },
         workflows=[
-            flow(
+            make_workflow(
                 {"name": "checkout", "annotations": {"importance": "High"}},
                 {"name": "batch", "annotations": {"importance": "Low"}},
                 name="shop",
@@ -194,76 +207,78 @@ def test_r7_both_ways():
     )  # fmt: skip
     manifest = pod("hello")
     answer = world.advise(manifest)
-    assert names(answer) == ["B", "A"]
+    assert ranked_names(answer) == ["B", "A"]
     weights = preferences(world, manifest, answer)
     assert weights["B"] > weights["A"]
 
 
 def test_importance_turns_the_balance():
     """The same damage weighs three times as much where High suffers as where Low does."""
-    world = World(
+    world = Scenario(
         [node("A"), node("B")],
-        pods=[running("x", "A"), running("y", "B")],
+        pods=[running_pod("x", "A"), running_pod("y", "B")],
         slowdowns={("x", "hello"): 0.3, ("y", "hello"): 0.2},
     )
-    assert names(world.advise(pod("hello"))) == ["B", "A"]
+    assert ranked_names(world.advise(pod("hello"))) == ["B", "A"]
     important = {"name": "y", "annotations": {"importance": "High"}}
     other = {"name": "x", "annotations": {"importance": "Low"}}
-    weighed = replace(world, workflows=[flow(important, other, name="v")])
-    assert names(weighed.advise(pod("hello"))) == ["A", "B"]
+    weighed = replace(world, workflows=[make_workflow(important, other, name="v")])
+    assert ranked_names(weighed.advise(pod("hello"))) == ["A", "B"]
 
 
 def test_r9_an_unknown_function_prefers_an_empty_node():
-    world = World([node("A"), node("B")], pods=[running("other", "A")], known=("other",), load={"A": 0.1, "B": 0.5})
+    world = Scenario(
+        [node("A"), node("B")], pods=[running_pod("other", "A")], functions=("other",), load={"A": 0.1, "B": 0.5}
+    )
     manifest = pod("newf")
     answer = world.advise(manifest)
-    assert names(answer) == ["B", "A"]
+    assert ranked_names(answer) == ["B", "A"]
     weights = preferences(world, manifest, answer)
     assert weights["B"] > weights["A"]
 
 
 def test_r10_an_unknown_function_goes_beside_its_complement():
-    world = World(
+    world = Scenario(
         [node("A"), node("B")],
-        pods=[running("crunch", "A"), running("cache", "B")],
+        pods=[running_pod("crunch", "A"), running_pod("cache", "B")],
         profiles={"crunch": "cpu", "cache": "memory"},
-        workflows=[flow({"name": "newf", "performanceProfile": {"cpu": "high", "memory": "low"}})],
+        workflows=[make_workflow({"name": "newf", "performanceProfile": {"cpu": "high", "memory": "low"}})],
         load={"A": 0.4, "B": 0.4},
     )
-    manifest = of_workflow("newf")
+    manifest = workflow_pod("newf")
     answer = world.advise(manifest)
-    assert names(answer) == ["B", "A"]
+    assert ranked_names(answer) == ["B", "A"]
     weights = preferences(world, manifest, answer)
     assert weights["B"] > weights["A"]
 
 
 def test_r11_fastest_so_far_unless_full():
-    world = World(
+    world = Scenario(
         [node("slow", kind="T2"), node("fast", kind="T1")],
         medians={("hello", "T1"): 100.0, ("hello", "T2"): 150.0},
         load={"slow": 0.1, "fast": 0.7},
     )
     manifest = pod("hello", requests={"cpu": "2"})
     answer = world.advise(manifest)
-    assert names(answer) == ["fast", "slow"]
+    assert ranked_names(answer) == ["fast", "slow"]
     weights = preferences(world, manifest, answer)
     assert weights["fast"] > weights["slow"]
-    full = replace(world, pods=[running("other", "fast", cpu=7.0)])
-    assert names(full.advise(manifest)) == ["slow"]
+    full = replace(world, pods=[running_pod("other", "fast", cpu=7.0)])
+    assert ranked_names(full.advise(manifest)) == ["slow"]
 
 
 def test_r12_least_loaded_then_most_free():
     manifest = pod("hello")
-    by_load = World([node("A"), node("B")], known=("hello",), load={"A": 0.6, "B": 0.2})
-    assert names(by_load.advise(manifest)) == ["B", "A"]
+    by_load = Scenario([node("A"), node("B")], functions=("hello",), load={"A": 0.6, "B": 0.2})
+    assert ranked_names(by_load.advise(manifest)) == ["B", "A"]
     more = [node("A", cpu=8, memory=16 * GIB), node("B", cpu=16, memory=32 * GIB)]
-    by_room = World(more, known=("hello",), load={"A": 0.3, "B": 0.3})
+    by_room = Scenario(more, functions=("hello",), load={"A": 0.3, "B": 0.3})
     answer = by_room.advise(manifest)
-    assert names(answer) == ["B", "A"]
+    assert ranked_names(answer) == ["B", "A"]
     weights = preferences(by_room, manifest, answer)
     assert weights["B"] > weights["A"]
     # Load comes first: the larger node does not make up for it.
-    assert names(replace(by_room, load={"A": 0.2, "B": 0.6}).advise(manifest)) == ["A", "B"]
+    assert ranked_names(replace(by_room, load={"A": 0.2, "B": 0.6}).advise(manifest)) == ["A", "B"]
 
 
 def test_r14_the_users_own_rules_stay():
@@ -293,12 +308,12 @@ def test_r14_the_users_own_rules_stay():
             ]
         },
     }
-    world = World(
+    world = Scenario(
         [node("A", {"zone": "a", "disktype": "ssd"}), node("B", {"zone": "b"}), node("C", {"disktype": "ssd"})],
         slowdowns=HELLO_SUFFERS,
-        workflows=[flow(critical("hello", extraResources={"diskType": "ssd"}))],
+        workflows=[make_workflow(critical_action("hello", extraResources={"diskType": "ssd"}))],
     )
-    manifest = of_workflow("hello", spec={"affinity": own, "nodeSelector": {"disktype": "ssd"}})
+    manifest = workflow_pod("hello", spec={"affinity": own, "nodeSelector": {"disktype": "ssd"}})
     answer = world.advise(manifest)
     disk = {"key": "disktype", "operator": "In", "values": ["ssd"]}
     assert answer.affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"] == [
@@ -308,99 +323,103 @@ def test_r14_the_users_own_rules_stay():
     assert answer.affinity["podAntiAffinity"][PREFERRED][0] == own["podAntiAffinity"][PREFERRED][0]
     assert patched(manifest, answer)["spec"]["nodeSelector"] == {"disktype": "ssd"}
     assert may_run(world, manifest, answer) == {"A"}
-    assert names(answer) == ["A"]
+    assert ranked_names(answer) == ["A"]
 
 
 def test_r16_a_workflow_together():
-    world = World([node("A"), node("B")], workflows=[flow({"name": "a"}, {"name": "b"}, together="must")])
-    manifest = of_workflow("a")
+    world = Scenario([node("A"), node("B")], workflows=[make_workflow({"name": "a"}, {"name": "b"}, together="must")])
+    manifest = workflow_pod("a")
     answer = world.advise(manifest)
     first = patched(manifest, answer)
     assert first["metadata"]["labels"]["colocation.internal/function"] == "a"
     assert first["metadata"]["labels"]["colocation.internal/workflow"] == "w"
     [term] = answer.affinity["podAffinity"][REQUIRED]
-    assert scheduling.selects(term, first["metadata"]["labels"])  # the first pod itself: it is not Pending
+    assert scheduler_oracle.selects(term, first["metadata"]["labels"])  # the first pod itself: it is not Pending
     assert may_run(world, manifest, answer) == {"A", "B"}
     # b then may only join a, and is advised to.
-    there = _with(pod_of(first), node="A", phase="Running", uid="u1")
+    there = _with(pod_from_mapping(first), node="A", phase="Running", uid="u1")
     joined = replace(world, pods=[there])
-    manifest = of_workflow("b")
+    manifest = workflow_pod("b")
     answer = joined.advise(manifest)
-    assert names(answer) == ["A"]
+    assert ranked_names(answer) == ["A"]
     assert may_run(joined, manifest, answer) == {"A"}
 
 
 def test_r16_a_workflow_apart():
-    world = World([node("A"), node("B")], workflows=[flow({"name": "a"}, {"name": "b"}, apart="must")])
-    manifest = of_workflow("a")
+    world = Scenario([node("A"), node("B")], workflows=[make_workflow({"name": "a"}, {"name": "b"}, apart="must")])
+    manifest = workflow_pod("a")
     first = patched(manifest, world.advise(manifest))
-    parted = replace(world, pods=[_with(pod_of(first), node="A", phase="Running", uid="u1")])
-    manifest = of_workflow("b")
+    parted = replace(world, pods=[_with(pod_from_mapping(first), node="A", phase="Running", uid="u1")])
+    manifest = workflow_pod("b")
     answer = parted.advise(manifest)
-    assert names(answer) == ["B"]
+    assert ranked_names(answer) == ["B"]
     assert may_run(parted, manifest, answer) == {"B"}
 
 
 @pytest.mark.parametrize(("how", "better"), [("together", "A"), ("apart", "B")])
 def test_r16_a_workflow_that_should(how, better):
-    world = World(
-        [node("A"), node("B")], known=("a", "b"), workflows=[flow({"name": "a"}, {"name": "b"}, **{how: "should"})]
+    world = Scenario(
+        [node("A"), node("B")],
+        functions=("a", "b"),
+        workflows=[make_workflow({"name": "a"}, {"name": "b"}, **{how: "should"})],
     )
-    manifest = of_workflow("a")
+    manifest = workflow_pod("a")
     first = patched(manifest, world.advise(manifest))
-    with_a = replace(world, pods=[_with(pod_of(first), node="A", phase="Running", uid="u1")])
-    manifest = of_workflow("b")
+    with_a = replace(world, pods=[_with(pod_from_mapping(first), node="A", phase="Running", uid="u1")])
+    manifest = workflow_pod("b")
     answer = with_a.advise(manifest)
-    assert names(answer)[0] == better
+    assert ranked_names(answer)[0] == better
     assert may_run(with_a, manifest, answer) == {"A", "B"}
     weights = preferences(with_a, manifest, answer)
     assert max(weights, key=weights.__getitem__) == better
 
 
 def test_r17_another_cluster():
-    world = replace(R4, workflows=[flow(critical("hello", extraResources={"gpu": False}), cluster="c2")])
-    answer = world.advise(of_workflow("hello"), "require")
+    world = replace(
+        R4, workflows=[make_workflow(critical_action("hello", extraResources={"gpu": False}), cluster="c2")]
+    )
+    answer = world.advise(workflow_pod("hello"), "require")
     assert "podAntiAffinity" not in answer.affinity
     assert answer.cause == "other_cluster"
     assert any("c2" in reason.sentence and "c1" in reason.sentence for reason in answer.reasons)
     assert not any(reason.evidence for reason in answer.reasons)
-    assert "podAntiAffinity" in replace(world, workflows=[flow(critical("hello"), cluster="c1")]).advise(
-        of_workflow("hello"), "require"
+    assert "podAntiAffinity" in replace(world, workflows=[make_workflow(critical_action("hello"), cluster="c1")]).advise(
+        workflow_pod("hello"), "require"
     ).affinity  # fmt: skip
 
 
 def test_r18_observe_changes_nothing_and_says_what_it_would_do():
-    answer = R4.advise(of_workflow("hello"), "observe")
+    answer = R4.advise(workflow_pod("hello"), "observe")
     assert answer.mode == "observe"
     assert answer.patch == ()
     assert answer.outcome == "unchanged"
-    would = R4.advise(of_workflow("hello"), "prefer")
+    would = R4.advise(workflow_pod("hello"), "prefer")
     assert answer.affinity == would.affinity
     assert answer.nodes == would.nodes
 
 
 def test_r19_a_stale_snapshot_gives_stated_needs_only():
-    needed = critical("hello", extraResources={"diskType": "ssd"}, preferredResources={"gpu": True})
-    world = World(
+    needed = critical_action("hello", extraResources={"diskType": "ssd"}, preferredResources={"gpu": True})
+    world = Scenario(
         [node("A", {"disktype": "ssd"}), node("B", {"disktype": "ssd"}), node("C")],
-        pods=[running("Model_training", "A")],
+        pods=[running_pod("Model_training", "A")],
         slowdowns=HELLO_SUFFERS,
-        workflows=[flow(needed)],
+        workflows=[make_workflow(needed)],
         load={"A": 0.1, "B": 0.9},
         age=timedelta(hours=2),
     )
-    answer = world.advise(of_workflow("hello"), "require")
+    answer = world.advise(workflow_pod("hello"), "require")
     ssd = {"matchExpressions": [{"key": "disktype", "operator": "In", "values": ["ssd"]}]}
     assert answer.affinity == {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [ssd]}}}
     assert answer.cause == "stale"
-    fresh = replace(world, age=timedelta(minutes=59)).advise(of_workflow("hello"), "require")
+    fresh = replace(world, age=timedelta(minutes=59)).advise(workflow_pod("hello"), "require")
     assert fresh.cause == ""
     assert anti(fresh, REQUIRED)
 
 
 def test_r19_age_is_counted_at_the_time_of_the_answer():
     view, policy = R4.view(), Policy(mode="prefer")
-    request = R4.request(of_workflow("hello"), policy, view)
+    request = R4.request(workflow_pod("hello"), policy, view)
     soon = recommend(request, view, policy, decision="d", at=NOW + timedelta(minutes=50))
     late = recommend(request, view, policy, decision="d", at=NOW + timedelta(minutes=60))
     assert (soon.cause, late.cause) == ("", "stale")
@@ -419,32 +438,32 @@ def test_r19_age_is_counted_at_the_time_of_the_answer():
     ids=["not ready", "cordoned", "tainted", "tainted for running pods", "too few cores", "too little memory"],
 )
 def test_r20_no_room_no_candidate(best):
-    world = World(
+    world = Scenario(
         [best, node("B"), node("C")],
-        pods=[running("Model_training", "B"), running("Model_training", "C")],
+        pods=[running_pod("Model_training", "B"), running_pod("Model_training", "C")],
         slowdowns=HELLO_SUFFERS,
-        workflows=[flow(critical("hello"))],
+        workflows=[make_workflow(critical_action("hello"))],
     )
-    manifest = of_workflow("hello", requests={"cpu": "2", "memory": "1Gi"})
+    manifest = workflow_pod("hello", requests={"cpu": "2", "memory": "1Gi"})
     for mode in ("prefer", "require"):
         answer = world.advise(manifest, mode)
-        assert set(names(answer)) == {"B", "C"}
+        assert set(ranked_names(answer)) == {"B", "C"}
         assert not anti(answer, REQUIRED)  # A is no node that would remain
     good = replace(world, nodes=[node("A"), *world.nodes[1:]])
-    assert names(good.advise(manifest))[0] == "A"
+    assert ranked_names(good.advise(manifest))[0] == "A"
 
 
 def test_r20_requests_of_live_pods_count_and_those_of_ended_ones_do_not():
-    holding = running("other", "A", cpu=7.0)
-    world = World([node("A"), node("B")], pods=[holding], known=("hello", "other"), load={"A": 0.1, "B": 0.9})
+    holding = running_pod("other", "A", cpu=7.0)
+    world = Scenario([node("A"), node("B")], pods=[holding], functions=("hello", "other"), load={"A": 0.1, "B": 0.9})
     manifest = pod("hello", requests={"cpu": "2"})
-    assert names(world.advise(manifest)) == ["B"]
+    assert ranked_names(world.advise(manifest)) == ["B"]
     ended = replace(world, pods=[_with(holding, phase="Succeeded")])
-    assert names(ended.advise(manifest))[0] == "A"
+    assert ranked_names(ended.advise(manifest))[0] == "A"
 
 
 def test_r20_a_toleration_opens_a_tainted_node():
-    world = World([node("A", taints=[Taint("dedicated", "NoSchedule", "db")])], known=("hello",))
+    world = Scenario([node("A", taints=[Taint("dedicated", "NoSchedule", "db")])], functions=("hello",))
     for toleration, opens in (
         ({"key": "dedicated", "operator": "Equal", "value": "db", "effect": "NoSchedule"}, True),
         ({"key": "dedicated", "value": "db"}, True),
@@ -458,13 +477,13 @@ def test_r20_a_toleration_opens_a_tainted_node():
 
 
 def test_a_reservation_counts_until_its_pod_has_a_node():
-    world = World([node("A", cpu=4), node("B", cpu=4)], known=("hello",), load={"A": 0.1, "B": 0.5})
+    world = Scenario([node("A", cpu=4), node("B", cpu=4)], functions=("hello",), load={"A": 0.1, "B": 0.5})
     manifest = pod("hello", requests={"cpu": "3"})
-    assert names(world.advise(manifest))[0] == "A"
-    reserved = replace(world, reservations=(Reservation("d0", "A", "hello", {"cpu": 3.0, "pods": 1.0}),))
-    assert names(reserved.advise(manifest)) == ["B"]
-    seen = _with(running("hello", "B", cpu=3.0), annotations={"colocation.internal/decision": "d0"})
-    assert names(replace(reserved, pods=[seen]).advise(manifest)) == ["A"]
+    assert ranked_names(world.advise(manifest))[0] == "A"
+    reserved = replace(world, assumed_pods=(AssumedPod("d0", "A", "hello", {"cpu": 3.0, "pods": 1.0}),))
+    assert ranked_names(reserved.advise(manifest)) == ["B"]
+    seen = _with(running_pod("hello", "B", cpu=3.0), annotations={"colocation.internal/decision": "d0"})
+    assert ranked_names(replace(reserved, pods=[seen]).advise(manifest)) == ["A"]
 
 
 def _with(record, **changes):

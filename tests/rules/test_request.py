@@ -6,18 +6,18 @@ import jsonpatch
 import pytest
 import yaml
 
-from pipeline.objects import pod_of, workflow_of
-from rules.framework.workflows import groups
-from rules.view.labels import label_value, legal_key, legal_value
+from pipeline.objects import pod_from_mapping, workflow_from_mapping
+from rules.framework.workflows import find_action_groups
+from rules.view.labels import is_valid_label_key, is_valid_label_value, label_value
 from rules.view.policy import Policy
-from tests.support.worlds import World, critical, flow, node, of_workflow, pod
+from tests.support.scenarios import Scenario, critical_action, make_workflow, node, pod, workflow_pod
 
 POLICY = Policy(mode="prefer")
 KNOWN = ("guest/video-processing", "guest/hello", "team/hello", "guest/pack/tool", "whisk/a.b", "whisk/ab", "bare")
 
 
 def asked(manifest, **given):
-    return World([node("A")], **{"known": KNOWN, **given}).request(manifest, POLICY)
+    return Scenario([node("A")], **{"known": KNOWN, **given}).request(manifest, POLICY)
 
 
 def named(name, **metadata):
@@ -33,8 +33,8 @@ def test_the_name_of_a_pod_at_creation_names_its_function(real: Path):
     created, prewarm, initialised = yaml.safe_load_all((real / "ow_action_pod_reconstructed.yaml").read_text())
     request = asked(created)
     assert (request.function_name, request.named_by) == ("guest/video-processing", "name")
-    assert request.left_alone == ""
-    assert asked(prewarm).left_alone == "prewarm"
+    assert request.skip_reason == ""
+    assert asked(prewarm).skip_reason == "prewarm"
     initialised["spec"].pop("nodeName")
     request = asked(initialised)
     assert (request.function_name, request.named_by) == ("guest/video-processing", "labels")
@@ -45,7 +45,7 @@ def test_two_functions_that_look_alike_in_a_name_are_not_guessed():
     assert request.function_name == ""
     assert set(request.ambiguous) == {"whisk/a.b", "whisk/ab"}
     manifest = named("ow-invoker-00-3-whisk-ab")
-    answer = World([node("A")], known=KNOWN).advise(manifest)
+    answer = Scenario([node("A")], functions=KNOWN).advise(manifest)
     assert any("not guessed" in reason.sentence for reason in answer.reasons)
     assert (
         "colocation.internal/function"
@@ -76,38 +76,38 @@ def test_a_function_is_named_by(manifest, function, how):
 
 
 def test_the_workflow_names_its_action():
-    world = {"workflows": [flow({"name": "video-processing"}, {"name": "hello"})]}
-    assert asked(of_workflow("video-processing"), **world).function_name == "guest/video-processing"
+    world = {"workflows": [make_workflow({"name": "video-processing"}, {"name": "hello"})]}
+    assert asked(workflow_pod("video-processing"), **world).function_name == "guest/video-processing"
     # two namespaces have a hello: the label or the name of the pod decides, else nothing
-    assert asked(of_workflow("hello"), **world).ambiguous == ("guest/hello", "team/hello")
-    labelled = of_workflow("hello", labels={"openwhisk/namespace": "team"})
+    assert asked(workflow_pod("hello"), **world).ambiguous == ("guest/hello", "team/hello")
+    labelled = workflow_pod("hello", labels={"openwhisk/namespace": "team"})
     assert asked(labelled, **world).function_name == "team/hello"
-    assert asked(of_workflow("hello", name="x-inv-0-1-team-hello"), **world).function_name == "team/hello"
+    assert asked(workflow_pod("hello", name="x-inv-0-1-team-hello"), **world).function_name == "team/hello"
     # without the annotation that names the action, the name of the pod tells which one it is
     by_name = pod(name="x-inv-0-1-team-hello", annotations={"workflow": "w"})
     assert asked(by_name, **world).function_name == "team/hello"
-    alone = {"workflows": [flow({"name": "video-processing"})]}
+    alone = {"workflows": [make_workflow({"name": "video-processing"})]}
     assert asked(pod(annotations={"workflow": "w"}), **alone).function_name == "guest/video-processing"
 
 
 def test_a_workflow_that_is_not_known_is_said():
-    request = asked(of_workflow("hello", workflow="gone"))
+    request = asked(workflow_pod("hello", workflow="gone"))
     assert request.named_by == "annotation", "which names the action, whatever workflow it may be of"
-    assert asked(of_workflow("hello"), workflows=[flow({"name": "hello"})]).named_by == "workflow"
+    assert asked(workflow_pod("hello"), workflows=[make_workflow({"name": "hello"})]).named_by == "workflow"
     assert request.workflow_missing
-    answer = World([node("A")]).advise(of_workflow("hello", workflow="gone"))
+    answer = Scenario([node("A")]).advise(workflow_pod("hello", workflow="gone"))
     assert any("gone is not known" in reason.sentence for reason in answer.reasons)
 
 
 def test_what_the_workflow_demands():
-    action = critical(
+    action = critical_action(
         "bare",
         extraResources={"gpu": True},
         preferredResources={"diskType": "ssd"},
         performanceProfile={"cpu": "medium", "memory": "low", "networkTransmitted": "low", "networkReceived": "high"},
         usesService="redis",
     )
-    request = asked(of_workflow("bare"), workflows=[flow(action)])
+    request = asked(workflow_pod("bare"), workflows=[make_workflow(action)])
     assert (request.goal, request.importance, request.strict) == ("performance", 3, True)
     assert (request.needs, request.wishes) == ({"gpu": True}, {"diskType": "ssd"})
     assert request.profile == {"cpu": 1, "memory": 0, "network": 2}
@@ -117,7 +117,7 @@ def test_what_the_workflow_demands():
 @pytest.mark.parametrize(("given", "weight"), [("High", 3), ("MEDIUM", 2), ("low", 1), (None, 2)])
 def test_importance(given, weight):
     annotations = {"importance": given} if given else {}
-    request = asked(of_workflow("bare"), workflows=[flow({"name": "bare", "annotations": annotations})])
+    request = asked(workflow_pod("bare"), workflows=[make_workflow({"name": "bare", "annotations": annotations})])
     assert request.importance == weight
 
 
@@ -133,14 +133,16 @@ def test_importance(given, weight):
 @pytest.mark.parametrize("whole", [False, True])
 def test_spellings_of_what_an_action_states(goal, level, service, whole):
     said = {goal: " Performance", level: "High ", service: "redis"}
-    workflow = flow({"name": "hello"}, **said) if whole else flow({"name": "hello", "annotations": said})
-    request = World([node("A")], workflows=[workflow]).request(of_workflow("hello"), Policy())
+    workflow = (
+        make_workflow({"name": "hello"}, **said) if whole else make_workflow({"name": "hello", "annotations": said})
+    )
+    request = Scenario([node("A")], workflows=[workflow]).request(workflow_pod("hello"), Policy())
     assert (request.strict, request.services) == (True, ("redis",))
 
 
 def test_importance_and_goal_may_stand_on_the_whole_workflow():
-    whole = flow({"name": "bare"}, optimizationGoal="Performance", importance="High")
-    assert asked(of_workflow("bare"), workflows=[whole]).strict
+    whole = make_workflow({"name": "bare"}, optimizationGoal="Performance", importance="High")
+    assert asked(workflow_pod("bare"), workflows=[whole]).strict
 
 
 @pytest.mark.parametrize(
@@ -159,15 +161,15 @@ def test_importance_and_goal_may_stand_on_the_whole_workflow():
 )  # fmt: skip
 def test_pods_that_are_left_alone(manifest, why):
     request = asked(manifest)
-    assert request.left_alone == why
-    answer = World([node("A"), node("B", cpu=16)], known=KNOWN).advise(manifest, "require")
+    assert request.skip_reason == why
+    answer = Scenario([node("A"), node("B", cpu=16)], functions=KNOWN).advise(manifest, "require")
     assert (answer.outcome == "left_alone") is bool(why)
     assert bool(answer.patch) is not bool(why)
 
 
 def test_modes_by_annotation_by_namespace_and_global():
     policy = Policy(mode="observe", namespaces={"ow": "require"})
-    world = World([node("A")])
+    world = Scenario([node("A")])
     assert world.request(pod("f", namespace="other"), policy).mode == "observe"
     assert world.request(pod("f"), policy).mode == "require"
     annotated = pod("f", annotations={"colocation.internal/mode": "prefer"})
@@ -203,20 +205,25 @@ def test_label_values():
     ],
 )
 def test_label_keys(key, legal):
-    assert legal_key(key) is legal
+    assert is_valid_label_key(key) is legal
 
 
 def test_label_values_that_are_legal():
-    assert legal_value("") and legal_value("a.b-c_D") and not legal_value("a.") and not legal_value("a/b")
+    assert (
+        is_valid_label_value("")
+        and is_valid_label_value("a.b-c_D")
+        and not is_valid_label_value("a.")
+        and not is_valid_label_value("a/b")
+    )
 
 
 # -- together and apart
 
 
 def found(workflow, action):
-    read = workflow_of(workflow)
+    read = workflow_from_mapping(workflow)
     [chosen] = [each for each in read.actions if each.name == action]
-    return [(group.apart, group.must, group.actions) for group in groups(read, chosen)]
+    return [(group.apart, group.required, group.actions) for group in find_action_groups(read, chosen)]
 
 
 ABC = ({"name": "a"}, {"name": "b"}, {"name": "c"})
@@ -241,7 +248,7 @@ ABC = ({"name": "a"}, {"name": "b"}, {"name": "c"})
     ],
 )
 def test_spellings_on_the_workflow(annotations, expected):
-    assert found(flow(*ABC, **annotations), "a") == expected
+    assert found(make_workflow(*ABC, **annotations), "a") == expected
 
 
 @pytest.mark.parametrize(
@@ -257,13 +264,13 @@ def test_spellings_on_the_workflow(annotations, expected):
     ],
 )
 def test_spellings_on_one_action(value, for_a, for_b):
-    workflow = flow({"name": "a", "annotations": {"apart": value}}, {"name": "b"}, {"name": "c"})
+    workflow = make_workflow({"name": "a", "annotations": {"apart": value}}, {"name": "b"}, {"name": "c"})
     assert found(workflow, "a") == for_a
     assert found(workflow, "b") == for_b
 
 
 def test_a_native_sequence_prefers_its_functions_together():
-    workflow = flow(*ABC)
+    workflow = make_workflow(*ABC)
     workflow["spec"] |= {"native": True, "execution": "NativeSequence"}
     assert found(workflow, "b") == [(False, False, ("a", "b", "c"))]
     workflow["metadata"]["annotations"] = {"apart": "must"}
@@ -273,5 +280,5 @@ def test_a_native_sequence_prefers_its_functions_together():
 def test_owner_that_is_a_node_is_a_mirror(real: Path):
     manifest = yaml.safe_load((real / "pod_static_mirror_etcd.json").read_text())
     del manifest["metadata"]["annotations"]
-    assert pod_of(manifest).owner_kind == "Node"
-    assert asked(manifest).left_alone == "mirror"
+    assert pod_from_mapping(manifest).owner_kind == "Node"
+    assert asked(manifest).skip_reason == "mirror"

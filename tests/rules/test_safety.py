@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rules.view.policy import MODES
-from tests.support import scheduling
-from tests.support.manifests import check
-from tests.support.worlds import World, critical, flow, node, of_workflow, running
+from tests.support import scheduler_oracle
+from tests.support.pod_validation import assert_valid_pod
+from tests.support.scenarios import Scenario, critical_action, make_workflow, node, running_pod, workflow_pod
 
 FUNCTIONS = ("hello", "batch", "guest/crunch", "world")
 LABELS = st.dictionaries(st.sampled_from(("disktype", "gpu", "zone")), st.sampled_from(("ssd", "yes", "z")))
@@ -30,7 +30,8 @@ def worlds(draw):
     ]
     where = st.tuples(st.sampled_from(FUNCTIONS), st.sampled_from([each.name for each in nodes]))
     pods = [
-        running(function, place, number) for number, (function, place) in enumerate(draw(st.lists(where, max_size=6)))
+        running_pod(function, place, number)
+        for number, (function, place) in enumerate(draw(st.lists(where, max_size=6)))
     ]
     slowdowns = draw(
         st.dictionaries(
@@ -41,15 +42,15 @@ def worlds(draw):
     )
     extra = draw(EXTRA)
     relation = draw(st.sampled_from(({}, {"together": "should"}, {"apart": "should"})))
-    workflow = flow(critical("hello", extraResources=extra), {"name": "batch"}, **relation)
+    workflow = make_workflow(critical_action("hello", extraResources=extra), {"name": "batch"}, **relation)
     load = {each.name: draw(st.sampled_from((0.1, 0.5, 0.9))) for each in nodes}
-    return World(nodes, pods=pods, slowdowns=slowdowns, workflows=[workflow], load=load), extra
+    return Scenario(nodes, pods=pods, slowdowns=slowdowns, workflows=[workflow], load=load), extra
 
 
 def open_to(world, manifest):
     """The nodes that are Ready, large enough for the pod's two cores, and allowed by its required terms."""
     room = [each for each in world.nodes if each.ready and each.allocatable["cpu"] >= 2]
-    return {each.name for each in room if scheduling.may_run(manifest, each, world.nodes, world.pods)}
+    return {each.name for each in room if scheduler_oracle.may_run(manifest, each, world.nodes, world.pods)}
 
 
 SELECTOR = st.sampled_from(
@@ -61,11 +62,11 @@ SELECTOR = st.sampled_from(
 @given(worlds(), st.sampled_from(MODES), SELECTOR, st.sampled_from(("kubernetes.io/hostname", "zone")))
 def test_what_could_be_scheduled_still_can_unless_a_stated_need_forbids(made, mode, own, topology):
     world, extra = made
-    spec = {"affinity": {"nodeAffinity": {scheduling.REQUIRED: own}}} if own else {}
-    manifest = of_workflow("hello", requests={"cpu": "2"}, spec=spec)
+    spec = {"affinity": {"nodeAffinity": {scheduler_oracle.REQUIRED: own}}} if own else {}
+    manifest = workflow_pod("hello", requests={"cpu": "2"}, spec=spec)
     answer = world.advise(manifest, mode, topology_key=topology)
     patched = jsonpatch.apply_patch(manifest, list(answer.patch))
-    check(patched)
+    assert_valid_pod(patched)
     before, after = open_to(world, manifest), open_to(world, patched)
     assert after <= before
     if mode == "observe":
@@ -88,7 +89,7 @@ def test_the_order_of_nodes_and_pods_does_not_matter(made, shuffler, mode):
     nodes, pods = list(world.nodes), list(world.pods)
     shuffler.shuffle(nodes)
     shuffler.shuffle(pods)
-    manifest = of_workflow("hello", requests={"cpu": "2"})
+    manifest = workflow_pod("hello", requests={"cpu": "2"})
     one, other = world.advise(manifest, mode), replace(world, nodes=nodes, pods=pods).advise(manifest, mode)
     assert {each.name: each.score for each in one.nodes} == {each.name: each.score for each in other.nodes}
     assert one.patch == other.patch

@@ -7,15 +7,15 @@ import msgspec
 import numpy as np
 import pytest
 
-from featurestore.snapshot import empty
-from pipeline.objects import pod_of
-from rules.framework.request import from_pod
+from featurestore.snapshot import empty_snapshot
+from pipeline.objects import pod_from_mapping
+from rules.framework.request import build_request
 from rules.recommend import recommend
 from rules.view.labels import label_value
 from rules.view.policy import Policy
-from rules.view.running_pods import IDLE
-from rules.view.view import Reservation, prepare
-from tests.support.worlds import GIB, NOW, World, names, node, pod, running
+from rules.view.running_pods import IDLE_CONCURRENCY
+from rules.view.view import AssumedPod, load_view
+from tests.support.scenarios import GIB, NOW, Scenario, node, pod, ranked_names, running_pod
 
 
 def busy(view):
@@ -27,25 +27,27 @@ def busy(view):
 
 
 def test_free_is_allocatable_minus_what_live_pods_ask_for():
-    pods = [running("f", "A", each, cpu=0.1, memory=GIB) for each in range(3)]
-    view = World([node("A", cpu=1, memory=8 * GIB), node("B")], pods=pods).view()
+    pods = [running_pod("f", "A", each, cpu=0.1, memory=GIB) for each in range(3)]
+    view = Scenario([node("A", cpu=1, memory=8 * GIB), node("B")], pods=pods).view()
     assert view.nodes.free["cpu"].tolist() == pytest.approx([0.7, 8.0])
     assert view.nodes.free["memory"].tolist() == [5 * GIB, 16 * GIB]
     assert view.nodes.free["pods"].tolist() == [107, 110]
 
 
 def test_tenths_of_a_core_fill_a_core():
-    world = World([node("A", cpu=1)], pods=[running("f", "A", each, cpu=0.1) for each in range(9)], known=("f",))
+    world = Scenario(
+        [node("A", cpu=1)], pods=[running_pod("f", "A", each, cpu=0.1) for each in range(9)], functions=("f",)
+    )
     assert world.advise(pod("f", requests={"cpu": "100m"})).satisfiable
     assert not world.advise(pod("f", requests={"cpu": "101m"})).satisfiable
 
 
 def test_extended_resources_count():
     gpu = node("A", **{"nvidia.com/gpu": 1.0})
-    world = World([gpu, node("B")], known=("f",))
+    world = Scenario([gpu, node("B")], functions=("f",))
     manifest = pod("f", requests={"nvidia.com/gpu": "1"})
-    assert names(world.advise(manifest)) == ["A"]
-    taken = running("f", "A")
+    assert ranked_names(world.advise(manifest)) == ["A"]
+    taken = running_pod("f", "A")
     taken = type(taken)(
         **{**{f: getattr(taken, f) for f in taken.__struct_fields__}, "requests": {"nvidia.com/gpu": 1.0}}
     )
@@ -58,7 +60,7 @@ def test_a_snapshot_alone_knows_functions_by_our_own_labels_too():
     odd = "guest/" + "long" * 20  # stands as its digest
     pods = [
         msgspec.structs.replace(
-            running("x", where),
+            running_pod("x", where),
             labels=labels,
             name=f"p{where}",
             uid=where,
@@ -72,8 +74,8 @@ def test_a_snapshot_alone_knows_functions_by_our_own_labels_too():
             ("E", {"app": "web"}),
         )
     ]
-    world = World([node(name) for name in "ABCDE"], pods=pods, known=("hello", odd))
-    alone = prepare(world.snapshot(), "c1", NOW)
+    world = Scenario([node(name) for name in "ABCDE"], pods=pods, functions=("hello", odd))
+    alone = load_view(world.snapshot(), "c1", NOW)
     expected = {("A", "newcomer"): 1.0, ("B", odd): 1.0, ("D", "hello"): 1.0}
     assert busy(alone) == busy(world.view()) == expected
 
@@ -88,7 +90,7 @@ def test_an_own_label_is_believed_only_where_it_is_overwritten():
               ("D", "ow", stated, {}), ("E", "ow", {}, {"openwhisk/action": "hello"})]  # fmt: skip
     pods = [
         msgspec.structs.replace(
-            running("x", where),
+            running_pod("x", where),
             namespace=namespace,
             annotations=annotations,
             labels=forged | labels,
@@ -96,11 +98,11 @@ def test_an_own_label_is_believed_only_where_it_is_overwritten():
         )
         for where, namespace, annotations, labels in places
     ]
-    world = World([node(name) for name in "ABCDE"], pods=pods, known=("hello", "tool"))
-    live = prepare(world.snapshot(), "c1", NOW, pods=pods, overwritten=policy.overwrites)
+    world = Scenario([node(name) for name in "ABCDE"], pods=pods, functions=("hello", "tool"))
+    live = load_view(world.snapshot(), "c1", NOW, pods=pods, overwritten=policy.overwrites_labels)
     assert busy(live) == {("B", "tool"): 1.0, ("D", "tool"): 1.0, ("E", "hello"): 1.0}
     # What the history keeps of a pod has no annotations: a mode that the pod states itself is not known.
-    alone = prepare(world.snapshot(), "c1", NOW, overwritten=policy.overwrites)
+    alone = load_view(world.snapshot(), "c1", NOW, overwritten=policy.overwrites_labels)
     assert busy(alone) == {("B", "tool"): 1.0, ("E", "hello"): 1.0}
 
 
@@ -119,31 +121,31 @@ def test_an_own_label_is_believed_only_where_it_is_overwritten():
 def test_an_own_label_without_our_decision_is_not_believed(annotations, owner, labels, function):
     """Not even where own labels are overwritten: what overwrites them names its decision in the same patch."""
     one = msgspec.structs.replace(
-        running("x", "A"),
+        running_pod("x", "A"),
         name="p",
         labels={"colocation.internal/function": "tool", **labels},
         annotations=annotations,
         owner_kind=owner,
         owner_name="o",
     )
-    view = prepare(World([node("A")], known=("tool",)).snapshot(), "c1", NOW, pods=[one])
+    view = load_view(Scenario([node("A")], functions=("tool",)).snapshot(), "c1", NOW, pods=[one])
     assert busy(view) == ({("A", function): 1.0} if function else {})
 
 
 def test_a_snapshot_alone_answers_as_the_live_cluster_does():
-    one = running("guest/x", "A", 1)
+    one = running_pod("guest/x", "A", 1)
     using_gpu = msgspec.structs.replace(one, requests={**one.requests, "nvidia.com/gpu": 1.0})
-    world = World(
+    world = Scenario(
         [
             node("A", {"disktype": "ssd"}, **{"nvidia.com/gpu": 2.0}),
             node("B", ready=False),
             node("C", schedulable=False),
         ],
-        pods=[running("guest/x", "A", cpu=2.0, memory=GIB), using_gpu],
+        pods=[running_pod("guest/x", "A", cpu=2.0, memory=GIB), using_gpu],
         slowdowns={("guest/y", "guest/x"): 0.3},
         load={"A": 0.3},
     )
-    alone = prepare(world.snapshot(), "c1", NOW)
+    alone = load_view(world.snapshot(), "c1", NOW)
     live = world.view()
     assert list(alone.nodes.names) == list(live.nodes.names)
     for column in ("ready", "schedulable", "load", "type_of"):
@@ -156,52 +158,55 @@ def test_a_snapshot_alone_answers_as_the_live_cluster_does():
 
 
 def test_other_clusters_do_not_show():
-    view = prepare(World([node("A")], slowdowns={("a", "b"): 0.3}).snapshot(), "c2", NOW)
+    view = load_view(Scenario([node("A")], slowdowns={("a", "b"): 0.3}).snapshot(), "c2", NOW)
     assert (len(view.nodes), len(view.functions), len(view.pairs)) == (0, 0, 0)
 
 
 def test_an_empty_snapshot_answers():
-    view = prepare(empty(NOW), "c1", NOW)
+    view = load_view(empty_snapshot(NOW), "c1", NOW)
     policy = Policy(mode="prefer")
     manifest = pod("f")
-    request = from_pod(manifest, pod_of(manifest), view, namespace="ow", cluster="c1", policy=policy)
+    request = build_request(manifest, pod_from_mapping(manifest), view, namespace="ow", cluster="c1", policy=policy)
     answer = recommend(request, view, policy, decision="d")
     assert answer.satisfiable and not answer.nodes
     assert any("no nodes are known" in each.sentence for each in answer.reasons)
 
 
 def test_busyness_measured_on_the_node_then_of_the_functions_other_pods_then_idle():
-    pods = [running("f", "A"), running("f", "A", 1), running("f", "B"), running("g", "B")]
+    pods = [running_pod("f", "A"), running_pod("f", "A", 1), running_pod("f", "B"), running_pod("g", "B")]
     nodes = [node("A"), node("B")]
-    assert busy(World(nodes, pods=pods).view()) == {("A", "f"): 2.0, ("B", "f"): 1.0, ("B", "g"): 1.0}
-    measured = World(nodes, pods=pods, busy={("A", "f"): 0.6, ("B", "x"): 1.0})
-    assert busy(measured.view()) == pytest.approx({("A", "f"): 0.6, ("B", "f"): 0.3, ("B", "g"): IDLE})
+    assert busy(Scenario(nodes, pods=pods).view()) == {("A", "f"): 2.0, ("B", "f"): 1.0, ("B", "g"): 1.0}
+    measured = Scenario(nodes, pods=pods, concurrency={("A", "f"): 0.6, ("B", "x"): 1.0})
+    assert busy(measured.view()) == pytest.approx({("A", "f"): 0.6, ("B", "f"): 0.3, ("B", "g"): IDLE_CONCURRENCY})
 
 
 def test_busyness_of_pods_that_are_gone_does_not_count():
-    view = World([node("A")], pods=[running("g", "A")], busy={("A", "f"): 5.0}).view()
+    view = Scenario([node("A")], pods=[running_pod("g", "A")], concurrency={("A", "f"): 5.0}).view()
     assert set(busy(view)) == {("A", "g")}
 
 
 def test_pods_that_came_after_the_measurement_are_as_busy_as_the_others():
     """The third on A, beside two that did nothing, is taken for what all five that were measured are on average."""
-    measured = [*(running("f", "A", each) for each in range(2)), *(running("f", "B", each) for each in range(3))]
-    came = running("f", "A", 2, age=timedelta(minutes=1))
-    world = World([node("A"), node("B")], pods=[*measured, came], busy={("A", "f"): 0.0, ("B", "f"): 1.5})
+    measured = [
+        *(running_pod("f", "A", each) for each in range(2)),
+        *(running_pod("f", "B", each) for each in range(3)),
+    ]
+    came = running_pod("f", "A", 2, age=timedelta(minutes=1))
+    world = Scenario([node("A"), node("B")], pods=[*measured, came], concurrency={("A", "f"): 0.0, ("B", "f"): 1.5})
     assert busy(world.view()) == pytest.approx({("A", "f"): 0.3, ("B", "f"): 1.5})
     assert busy(
         replace(
-            world, pods=[*measured, came, running("f", "C", age=timedelta(0))], nodes=[*world.nodes, node("C")]
+            world, pods=[*measured, came, running_pod("f", "C", age=timedelta(0))], nodes=[*world.nodes, node("C")]
         ).view()
     ) == pytest.approx({("A", "f"): 0.3, ("B", "f"): 1.5, ("C", "f"): 0.3})
 
 
 def test_the_first_pod_that_comes_again_is_as_busy_as_its_function_was_where_it_left():
     """One that was there all along and was not called is idle, however busy those were that left."""
-    came = running("f", "A", age=timedelta(minutes=1))
-    world = World([node("A"), node("B"), node("C")], pods=[came], busy={("B", "f"): 0.8, ("C", "f"): 0.4})
+    came = running_pod("f", "A", age=timedelta(minutes=1))
+    world = Scenario([node("A"), node("B"), node("C")], pods=[came], concurrency={("B", "f"): 0.8, ("C", "f"): 0.4})
     assert busy(world.view()) == pytest.approx({("A", "f"): 0.6})
-    assert busy(replace(world, pods=[running("f", "A")]).view()) == pytest.approx({("A", "f"): IDLE})
+    assert busy(replace(world, pods=[running_pod("f", "A")]).view()) == pytest.approx({("A", "f"): IDLE_CONCURRENCY})
 
 
 def test_what_ran_in_ten_minutes_is_said_of_ten_minutes():
@@ -209,24 +214,24 @@ def test_what_ran_in_ten_minutes_is_said_of_ten_minutes():
 
     Where a pod took the place of another one, both together were there all the time; of the two on C, one left.
     """
-    pods = [running("f", "A"), running("g", "B"), running("h", "C")]
-    world = World(
+    pods = [running_pod("f", "A"), running_pod("g", "B"), running_pod("h", "C")]
+    world = Scenario(
         [node("A"), node("B"), node("C")],
         pods=pods,
-        busy={("A", "f"): 0.1, ("B", "g"): 0.3, ("C", "h"): 0.8},
-        lasted={("A", "f"): 1 / 6, ("B", "g"): 1.0, ("C", "h"): 2.0},
+        concurrency={("A", "f"): 0.1, ("B", "g"): 0.3, ("C", "h"): 0.8},
+        mean_pods={("A", "f"): 1 / 6, ("B", "g"): 1.0, ("C", "h"): 2.0},
     )
     assert busy(world.view()) == pytest.approx({("A", "f"): 0.6, ("B", "g"): 0.3, ("C", "h"): 0.4}, rel=0.02)
 
 
 def test_a_pod_that_comes_is_as_busy_as_its_functions_pods_were_wherever_they_stood():
     """Half an hour at .4 on B, which none is on any more, and ten minutes at .8 on A: .5 on average."""
-    came = running("f", "C", age=timedelta(minutes=1))
-    world = World(
+    came = running_pod("f", "C", age=timedelta(minutes=1))
+    world = Scenario(
         [node("A"), node("B"), node("C")],
-        pods=[running("f", "A"), came],
-        busy={("A", "f"): 0.8 / 6, ("B", "f"): 0.2},
-        lasted={("A", "f"): 1 / 6, ("B", "f"): 0.5},
+        pods=[running_pod("f", "A"), came],
+        concurrency={("A", "f"): 0.8 / 6, ("B", "f"): 0.2},
+        mean_pods={("A", "f"): 1 / 6, ("B", "f"): 0.5},
     )
     assert busy(world.view()) == pytest.approx({("A", "f"): 0.8, ("C", "f"): 0.5}, rel=0.05)
     nobody = replace(world, pods=[came])
@@ -235,19 +240,19 @@ def test_a_pod_that_comes_is_as_busy_as_its_functions_pods_were_wherever_they_st
 
 def test_a_pod_seen_for_a_moment_is_taken_for_what_the_function_usually_is():
     """Busy for all of its three seconds, where an hour elsewhere says .1."""
-    world = World(
+    world = Scenario(
         [node("A"), node("B")],
-        pods=[running("f", "A"), running("f", "B")],
-        busy={("A", "f"): 3 / 3600, ("B", "f"): 0.1},
-        lasted={("A", "f"): 3 / 3600, ("B", "f"): 1.0},
+        pods=[running_pod("f", "A"), running_pod("f", "B")],
+        concurrency={("A", "f"): 3 / 3600, ("B", "f"): 0.1},
+        mean_pods={("A", "f"): 3 / 3600, ("B", "f"): 1.0},
     )
     # (3 s + .1 of a minute) / (3 s + a minute) = 9 / 63
     assert busy(world.view())["A", "f"] == pytest.approx(9 / 63, rel=0.01)
 
 
 def test_reserved_pods_are_as_busy_as_the_others_and_hold_room():
-    reserved = tuple(Reservation(f"d{each}", "A", "f", {"cpu": 1.0, "pods": 1.0}) for each in range(2))
-    world = World([node("A")], pods=[running("f", "A")], busy={("A", "f"): 0.5}, reservations=reserved)
+    reserved = tuple(AssumedPod(f"d{each}", "A", "f", {"cpu": 1.0, "pods": 1.0}) for each in range(2))
+    world = Scenario([node("A")], pods=[running_pod("f", "A")], concurrency={("A", "f"): 0.5}, assumed_pods=reserved)
     view = world.view()
     assert busy(view) == pytest.approx({("A", "f"): 1.5})
     assert view.nodes.free["cpu"].tolist() == [6.0]
@@ -256,7 +261,7 @@ def test_reserved_pods_are_as_busy_as_the_others_and_hold_room():
 
 def test_a_live_pod_is_its_functions_by_labels_own_label_or_name():
     def live(name, **labels):
-        base = running("f", "A")
+        base = running_pod("f", "A")
         fields = {each: getattr(base, each) for each in base.__struct_fields__}
         return type(base)(
             **{
@@ -276,12 +281,12 @@ def test_a_live_pod_is_its_functions_by_labels_own_label_or_name():
         live("p4", app="redis"),
         live("p5", **{"colocation.internal/function": "tool"}),
     ]
-    world = World([node("A")], known=("guest/pack/tool", "guest/hello"))
-    view = prepare(world.snapshot(), "c1", NOW, pods=pods)
+    world = Scenario([node("A")], functions=("guest/pack/tool", "guest/hello"))
+    view = load_view(world.snapshot(), "c1", NOW, pods=pods)
     assert busy(view) == {("A", "guest/pack/tool"): 3.0, ("A", "guest/hello"): 1.0, ("A", "newcomer"): 1.0}
 
 
 def test_load_is_the_larger_of_cpu_and_memory_and_unknown_without_use():
-    view = World([node("A"), node("B")], load={"A": 0.25}).view()
+    view = Scenario([node("A"), node("B")], load={"A": 0.25}).view()
     assert view.nodes.load[0] == pytest.approx(0.25)
     assert np.isnan(view.nodes.load[1])

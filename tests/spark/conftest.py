@@ -22,14 +22,14 @@ from tests.support import ports
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 #: A busy machine starts a virtual machine in tens of seconds.
-PATIENCE = 240.0
+TIMEOUT_S = 240.0
 
 #: Virtual machines that live for a minute: compiling what they do takes longer than doing it.
-SHORT = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
+JVM_OPTIONS = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 
 SETTINGS = {
-    "spark.driver.extraJavaOptions": SHORT,
-    "spark.executor.extraJavaOptions": SHORT,
+    "spark.driver.extraJavaOptions": JVM_OPTIONS,
+    "spark.executor.extraJavaOptions": JVM_OPTIONS,
     "spark.sql.codegen.wholeStage": "false",
     "spark.driver.host": "127.0.0.1",
     "spark.driver.bindAddress": "127.0.0.1",
@@ -43,7 +43,7 @@ SETTINGS = {
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    why = _missing()
+    why = _skip_reason()
     for item in items:
         if item.path.is_relative_to(Path(__file__).parent):
             item.add_marker(pytest.mark.spark)
@@ -51,7 +51,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker(pytest.mark.skip(reason=why))
 
 
-def _missing() -> str:
+def _skip_reason() -> str:
     if os.environ.get("COLOCATION_SPARK_TESTS") != "1":
         return "the Spark suite runs where COLOCATION_SPARK_TESTS=1"
     if importlib.util.find_spec("pyspark") is None:
@@ -67,7 +67,7 @@ class Cluster:
     workers: tuple[subprocess.Popen[bytes], ...]
 
 
-def below(pid: int) -> list[int]:
+def list_descendants(pid: int) -> list[int]:
     """The processes that *pid* started, and those that they did."""
     parents: dict[int, list[int]] = {}
     for entry in Path("/proc").glob("[0-9]*"):
@@ -84,9 +84,9 @@ def below(pid: int) -> list[int]:
     return found
 
 
-def kill(process: subprocess.Popen[bytes]) -> None:
+def kill_tree(process: subprocess.Popen[bytes]) -> None:
     """End a process and all below it at once, as a machine that loses its power does."""
-    for pid in [*below(process.pid), process.pid]:
+    for pid in [*list_descendants(process.pid), process.pid]:
         try:
             os.kill(pid, signal.SIGKILL)
         except ProcessLookupError:
@@ -108,7 +108,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         "SPARK_HOME": str(Path(pyspark.__file__).parent),
         "SPARK_CONF_DIR": str(place),
         "SPARK_LOCAL_IP": "127.0.0.1",
-        "SPARK_DAEMON_JAVA_OPTS": SHORT,
+        "SPARK_DAEMON_JAVA_OPTS": JVM_OPTIONS,
         "SPARK_LOCAL_DIRS": str(place / "local"),
         "PYSPARK_PYTHON": sys.executable,
         "PYTHONPATH": str(REPOSITORY),
@@ -146,11 +146,11 @@ def cluster(place: Path) -> Iterator[Cluster]:
     finally:
         for process in started:
             if process.poll() is None:
-                kill(process)
+                kill_tree(process)
 
 
 def _wait_for_workers(page: int, number: int) -> None:
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + TIMEOUT_S
     alive = 0
     while time.monotonic() < until:
         try:

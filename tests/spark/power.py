@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.spark.conftest import PATIENCE, Cluster, below, kill
+from tests.spark.conftest import TIMEOUT_S, Cluster, kill_tree, list_descendants
 
 #: One partition of one stage.
 Part = tuple[int, int]
 
 
 @dataclass(frozen=True)
-class Tried:
+class TaskAttempt:
     """One try at a part, as the driver's status store has it."""
 
     part: Part
@@ -24,7 +24,7 @@ class Tried:
     status: str
 
 
-class Power(threading.Thread):
+class WorkerKiller(threading.Thread):
     """Watches a run, and cuts one worker off in the middle of it.
 
     The worker's Python processes are stopped between two steps: what they are handed next they leave unread in
@@ -35,19 +35,21 @@ class Power(threading.Thread):
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__()
-        self._status: Status | None = None
-        self._cluster, self._lost = cluster, cluster.workers[1]
-        self._over = threading.Event()
+        self._status: StatusStore | None = None
+        self._cluster, self._target = cluster, cluster.workers[1]
+        self._stop_requested = threading.Event()
         self._stopped: list[int] = []
         self.executor = ""
-        self.struck: set[Part] = set()
-        self.seen: set[int] = set()
+        self.interrupted: set[Part] = set()
+        self.worker_pids: set[int] = set()
 
-    def strike(self, spark: Any) -> None:
+    def arm(self, spark: Any) -> None:
         """Let the worker stand still, and kill it as soon as it is at a task."""
-        self._status = Status(spark)
-        programs = {pid: _program(pid) for pid in below(self._lost.pid)}
-        [self.executor] = {words[words.index("--executor-id") + 1] for words in programs.values() if _OWN in words}
+        self._status = StatusStore(spark)
+        programs = {pid: _command_line(pid) for pid in list_descendants(self._target.pid)}
+        [self.executor] = {
+            words[words.index("--executor-id") + 1] for words in programs.values() if _EXECUTOR_CLASS in words
+        }
         pythons = [pid for pid, words in programs.items() if "python" in words[0]]
         for pid in pythons:
             os.kill(pid, signal.SIGSTOP)
@@ -57,45 +59,47 @@ class Power(threading.Thread):
     def run(self) -> None:
         until = None
         try:
-            while not self._over.wait(0.2):
+            while not self._stop_requested.wait(0.2):
                 for worker in self._cluster.workers:
-                    self.seen |= set(below(worker.pid))
-                if not self._stopped or self._lost.poll() is not None:
+                    self.worker_pids |= set(list_descendants(worker.pid))
+                if not self._stopped or self._target.poll() is not None:
                     continue
-                until = until or time.monotonic() + PATIENCE
-                if self._status and _unread(self._stopped):
-                    running = self._status.tries(self._status.active())
-                    self.struck = {each.part for each in running if self._is_lost(each) and each.status == "RUNNING"}
-                if self.struck or time.monotonic() > until:
-                    kill(self._lost)
+                until = until or time.monotonic() + TIMEOUT_S
+                if self._status and _has_unread_data(self._stopped):
+                    running = self._status.list_attempts(self._status.active_stages())
+                    self.interrupted = {
+                        each.part for each in running if self._ran_on_target(each) and each.status == "RUNNING"
+                    }
+                if self.interrupted or time.monotonic() > until:
+                    kill_tree(self._target)
         finally:  # whatever went wrong here, the run must not wait for what stands still
-            if self._lost.poll() is None:
-                kill(self._lost)
+            if self._target.poll() is None:
+                kill_tree(self._target)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Watch no longer."""
-        self._over.set()
+        self._stop_requested.set()
         self.join()
 
     def outcomes(self) -> tuple[set[Part], set[Part]]:
         """Return which parts failed on the lost worker, and which of those were done elsewhere; waits until the
         driver has recorded it of all that were struck."""
         assert self._status
-        until = time.monotonic() + PATIENCE
+        until = time.monotonic() + TIMEOUT_S
         while True:
-            tries = list(self._status.tries({stage for stage, _ in self.struck}))
-            failed = {each.part for each in tries if self._is_lost(each) and each.status == "FAILED"}
-            again = {each.part for each in tries if not self._is_lost(each) and each.status == "SUCCESS"}
-            if self.struck <= failed & again or time.monotonic() > until:
+            tries = list(self._status.list_attempts({stage for stage, _ in self.interrupted}))
+            failed = {each.part for each in tries if self._ran_on_target(each) and each.status == "FAILED"}
+            again = {each.part for each in tries if not self._ran_on_target(each) and each.status == "SUCCESS"}
+            if self.interrupted <= failed & again or time.monotonic() > until:
                 return failed, failed & again
             time.sleep(0.1)
 
-    def _is_lost(self, tried: Tried) -> bool:
+    def _ran_on_target(self, tried: TaskAttempt) -> bool:
         return tried.executor == self.executor
 
 
 @dataclass
-class Status:
+class StatusStore:
     """The driver's status store, which its pages and its REST interface read from."""
 
     spark: Any
@@ -104,31 +108,31 @@ class Status:
     def __post_init__(self) -> None:
         self.store = self.spark.sparkContext._jsc.sc().statusStore()
 
-    def active(self) -> Iterable[int]:
+    def active_stages(self) -> Iterable[int]:
         """Return the stages that are being worked on."""
         found: list[int] = self.spark.sparkContext.statusTracker().getActiveStageIds()
         return found
 
-    def tries(self, stages: Iterable[int]) -> Iterator[Tried]:
+    def list_attempts(self, stages: Iterable[int]) -> Iterator[TaskAttempt]:
         """Yield all tries at the parts of *stages*, those of stages that were begun anew included."""
         for stage in stages:
             for attempt in range(self.store.lastStageAttempt(stage).attemptId() + 1):
                 tasks = self.store.taskList(stage, attempt, 1000)
                 for task in (tasks.apply(number) for number in range(tasks.size())):
-                    yield Tried((stage, task.partitionId()), task.executorId(), task.status())
+                    yield TaskAttempt((stage, task.partitionId()), task.executorId(), task.status())
 
 
-_OWN = "org.apache.spark.executor.CoarseGrainedExecutorBackend"
+_EXECUTOR_CLASS = "org.apache.spark.executor.CoarseGrainedExecutorBackend"
 
 
-def _program(pid: int) -> list[str]:
+def _command_line(pid: int) -> list[str]:
     try:
         return Path(f"/proc/{pid}/cmdline").read_text().split("\0")
     except OSError:  # gone
         return [""]
 
 
-def _unread(pids: Iterable[int]) -> bool:
+def _has_unread_data(pids: Iterable[int]) -> bool:
     """Whether bytes, or connections, lie unread in a socket of one of the processes."""
     held = set()
     for pid in pids:

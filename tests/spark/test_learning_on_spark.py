@@ -13,15 +13,15 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.registry import checkpoints, models, snapshot_file
-from featurestore.schemas import DETAILS
+from featurestore.schemas import DETAIL_TABLES
 from featurestore.store.database import Store
 from featurestore.training import trainer
 from jobs import learn
 from jobs.config import Settings, StoreSettings
-from jobs.export.parquet import export
+from jobs.export.parquet import export_parquet
 from tests.spark.conftest import Cluster
-from tests.spark.power import Part, Power
-from tests.support.history import BEGIN, fill, history
+from tests.spark.power import Part, WorkerKiller
+from tests.support.history import BEGIN, ingest_history, simulate_history
 
 HOUR = dt.timedelta(hours=1)
 NOW = BEGIN + 36 * HOUR
@@ -35,27 +35,27 @@ def test_a_worker_that_is_killed_costs_a_task_and_both_engines_say_the_same(tmp_
     from pyspark.sql import SparkSession
 
     here, there = (_settings(tmp_path, name) for name in ("here", "there"))
-    given = history(slowdown=SLOWDOWN, an_hour=60)
+    given = simulate_history(slowdown=SLOWDOWN, an_hour=60)
     at = given.nodes.column_names.index("kernel")
     given = replace(given, nodes=given.nodes.set_column(at, "kernel", pa.array(KERNELS)))
     given = replace(given, activations=pa.concat_tables([_long(given.activations), given.activations]))
     local, spark = Store(here.store.path), Store(there.store.path)
-    fill(local, given)
-    export(local, tmp_path / "tables")
+    ingest_history(local, given)
+    export_parquet(local, tmp_path / "tables")
     shutil.copy(here.store.path, there.store.path)
-    trainer.run(here, "c1", now=lambda: NOW, full=True, store=local)
+    trainer.run_training(here, "c1", now=lambda: NOW, full=True, store=local)
 
-    power, outcomes = Power(cluster), list[set[Part]]()
+    power, outcomes = WorkerKiller(cluster), list[set[Part]]()
 
     def progress(done: int, of: int) -> None:
         if done == 1:
-            power.strike(SparkSession.getActiveSession())
+            power.arm(SparkSession.getActiveSession())
         if done == of:
             outcomes.extend(power.outcomes())
 
     power.start()
     try:
-        learn.run(
+        learn.run_spark_training(
             there,
             "c1",
             master=cluster.url,
@@ -65,25 +65,25 @@ def test_a_worker_that_is_killed_costs_a_task_and_both_engines_say_the_same(tmp_
             progress=progress,
         )
     finally:
-        power.end()
+        power.stop()
     assert cluster.workers[1].poll() == -signal.SIGKILL
     failed, again = outcomes
-    assert power.struck
-    assert power.struck <= failed  # what it was at, it did not finish
-    assert power.struck <= again  # and another did
+    assert power.interrupted
+    assert power.interrupted <= failed  # what it was at, it did not finish
+    assert power.interrupted <= again  # and another did
 
-    [own], [other] = (store.read(lambda con: models.saved(con, "c1")) for store in (spark, local))
+    [own], [other] = (store.read(lambda con: models.list_models(con, "c1")) for store in (spark, local))
     assert (own.window_start, own.window_end) == (other.window_start, other.window_end)
-    for name in (*models.LEARNED, *DETAILS):
+    for name in (*models.SNAPSHOT_TABLES, *DETAIL_TABLES):
         found, wanted = (
-            store.read(lambda con, model=model, name=name: models.table(con, model, name))
+            store.read(lambda con, model=model, name=name: models.read_table(con, model, name))
             for store, model in ((spark, own), (local, other))
         )
         assert_same(found, wanted)
     for name in ("activations", "composites", "placed", "functions", "evidence", "seen", "exposures", "pairs"):
         assert own.metrics[name] == other.metrics[name]
     assert own.metrics["attribution"] == other.metrics["attribution"]
-    snapshot = snapshot_file.load(there.store.snapshot)
+    snapshot = snapshot_file.load_snapshot(there.store.snapshot)
     assert snapshot.models == {"c1": own.model}
     [pair] = [
         row
@@ -100,22 +100,22 @@ def test_a_worker_that_is_killed_costs_a_task_and_both_engines_say_the_same(tmp_
     for step in steps.values():
         processes = {int(process.rpartition(":")[2]) for process in step["processes"]}
         assert processes
-        assert processes <= power.seen
+        assert processes <= power.worker_pids
         assert os.getpid() not in processes
     assert steps["attribution"]["retried"] == 0
-    assert steps["fit"]["retried"] >= len(power.struck)
+    assert steps["fit"]["retried"] >= len(power.interrupted)
 
-    found, wanted = (store.read(lambda con: checkpoints.whole(con, "c1")) for store in (spark, local))
-    assert [(step.since, step.until, step.rows, step.running) for step in found.steps] == [
-        (step.since, step.until, step.rows, step.running) for step in wanted.steps
+    found, wanted = (store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1")) for store in (spark, local))
+    assert [(step.since, step.until, step.rows, step.running_kernels) for step in found.partitions] == [
+        (step.since, step.until, step.rows, step.running_kernels) for step in wanted.partitions
     ]
     assert found.current.keys() == wanted.current.keys()
     for victim, block in wanted.current.items():
         assert found.current[victim].kernels == block.kernels
         np.testing.assert_allclose(found.current[victim].under, block.under, rtol=1e-7)
         np.testing.assert_allclose(found.current[victim].gram, block.gram, rtol=1e-7, atol=1e-6)
-    trainer.run(there, "c1", now=lambda: NOW, store=spark)  # goes on from that state, and finds nothing new
-    assert spark.read(lambda con: models.saved(con, "c1")) == [own]
+    trainer.run_training(there, "c1", now=lambda: NOW, store=spark)  # goes on from that state, and finds nothing new
+    assert spark.read(lambda con: models.list_models(con, "c1")) == [own]
 
 
 def _long(activations: pa.Table) -> pa.Table:

@@ -8,13 +8,13 @@ import pyarrow as pa
 import pytest
 
 from featurestore.engines.spark import window
-from featurestore.engines.spark.session import session
+from featurestore.engines.spark.session import open_session
 from featurestore.store.database import Store
 from jobs.cli import main
 from jobs.cli.common import BAD, DONE
-from jobs.export.parquet import export
-from pipeline.errors import Permanent
-from tests.support.history import fill, history
+from jobs.export.parquet import export_parquet
+from pipeline.errors import PermanentError
+from tests.support.history import ingest_history, simulate_history
 
 
 @pytest.fixture
@@ -24,8 +24,8 @@ def home(tmp_path: Path) -> Path:
         f'[store]\npath = "{tmp_path}/history.duckdb"\nsnapshot = "{tmp_path}/snapshot"\n', encoding="utf-8"
     )
     store = Store(tmp_path / "history.duckdb")
-    fill(store, history(hours=1, an_hour=5))
-    export(store, tmp_path / "tables")
+    ingest_history(store, simulate_history(hours=1, an_hour=5))
+    export_parquet(store, tmp_path / "tables")
     return tmp_path
 
 
@@ -64,7 +64,7 @@ def test_a_home_without_java_counts_though_the_path_has_one(
 def test_more_activations_than_the_driver_can_number(
     home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(window, "MOST", 3)
+    monkeypatch.setattr(window, "MAX_ACTIVATIONS", 3)
     assert learned(home, "local[1]", home / "tables") == BAD
     assert capsys.readouterr().err.splitlines()[-1].endswith("of 3 that one fit takes; shorten learn.window")
     assert not (home / "snapshot").exists()
@@ -86,7 +86,7 @@ def test_a_clock_that_is_ahead_hides_no_history(home: Path, capsys: pytest.Captu
     (home / "ahead.csv").write_text("activation_id,function,start,end\nz,f,4070908800000,4070908801000\n")
     told = ["import", "activations", str(home / "ahead.csv"), "--cluster", "c1"]
     assert main(["--config", str(home / "colocate.toml"), *told]) == DONE
-    export(Store(home / "history.duckdb"), home / "tables")
+    export_parquet(Store(home / "history.duckdb"), home / "tables")
     assert learned(home, "local[1]", home / "tables") == DONE
     assert (home / "snapshot").exists()
 
@@ -109,7 +109,7 @@ def test_what_breaks_in_a_worker() -> None:
         raise ValueError("the step broke")
 
     with (
-        pytest.raises(Permanent, match=r"^--master local\[1\]: ValueError: the step broke$"),
-        session("local[1]") as spark,
+        pytest.raises(PermanentError, match=r"^--master local\[1\]: ValueError: the step broke$"),
+        open_session("local[1]") as spark,
     ):
         spark.range(3).mapInArrow(broken, "id long").toArrow()

@@ -8,10 +8,10 @@ from featurestore.registry import snapshot_file
 from featurestore.store.database import Store
 from jobs.cli import main
 from jobs.cli.common import BAD, DONE
-from jobs.export.parquet import export
+from jobs.export.parquet import export_parquet
 from tests.spark.test_learning_on_spark import assert_same
-from tests.spark.webhdfs import served
-from tests.support.history import fill, history
+from tests.spark.webhdfs import serve_directory
+from tests.support.history import ingest_history, simulate_history
 
 
 def learned(home: Path, name: str, tables: str) -> int:
@@ -24,11 +24,11 @@ def learned(home: Path, name: str, tables: str) -> int:
 
 def test_tables_of_a_url_say_what_those_of_a_path_say(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("path", "url"):
-        fill(Store(tmp_path / f"{name}.duckdb"), history(slowdown=0.6, hours=12, an_hour=40))
+        ingest_history(Store(tmp_path / f"{name}.duckdb"), simulate_history(slowdown=0.6, hours=12, an_hour=40))
     shelf = tmp_path / "bucket"
-    export(Store(tmp_path / "path.duckdb"), shelf / "tables")
+    export_parquet(Store(tmp_path / "path.duckdb"), shelf / "tables")
     assert learned(tmp_path, "path", str(shelf / "tables")) == DONE
-    with served(shelf) as there:
+    with serve_directory(shelf) as there:
         assert learned(tmp_path, "url", f"{there.address}/tables/") == DONE
         files = {str(path.relative_to(shelf)) for path in shelf.rglob("*.parquet")}
         assert there.read <= files
@@ -40,7 +40,7 @@ def test_tables_of_a_url_say_what_those_of_a_path_say(tmp_path: Path, capsys: py
         assert learned(tmp_path, "url", f"{there.address}/elsewhere") == BAD
         said = capsys.readouterr().err.splitlines()[-1]
         assert f"{there.address}/elsewhere: no activations of cluster 'c1'" in said
-    by_path, by_url = (snapshot_file.load(tmp_path / f"{name}.snapshot") for name in ("path", "url"))
+    by_path, by_url = (snapshot_file.load_snapshot(tmp_path / f"{name}.snapshot") for name in ("path", "url"))
     for table in ("pairs", "functions", "latencies"):
         assert_same(by_url[table], by_path[table])
     assert any(row["status"] == "observed" for row in by_url["pairs"].to_pylist())

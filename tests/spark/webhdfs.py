@@ -17,7 +17,7 @@ _API = "/webhdfs/v1"
 
 
 @dataclass
-class Served:
+class WebHdfsServer:
     """Where a directory is served, and the paths of files that were *read*."""
 
     address: str
@@ -25,7 +25,7 @@ class Served:
 
 
 @contextmanager
-def served(root: Path) -> Iterator[Served]:
+def serve_directory(root: Path) -> Iterator[WebHdfsServer]:
     """Serve what is below *root* on loopback."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -78,7 +78,7 @@ def served(root: Path) -> Iterator[Served]:
             """Say nothing."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        known = Served(f"webhdfs://127.0.0.1:{server.server_address[1]}")
+        known = WebHdfsServer(f"webhdfs://127.0.0.1:{server.server_address[1]}")
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
             yield known

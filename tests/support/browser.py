@@ -11,30 +11,30 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, ConsoleMessage, Page, Request, expect, sync_playwright
 
-_FOUND = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+_CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 
 #: Marks a test that needs a browser; skipped, with the reason, where there is none.
-needs_chromium = pytest.mark.skipif(_FOUND is None, reason="not installed: chromium")
+needs_chromium = pytest.mark.skipif(_CHROMIUM is None, reason="not installed: chromium")
 
 #: How long a busy machine may take for what a person would see at once, in milliseconds.
-PATIENCE = 90_000.0
-ZONE = "Europe/Berlin"
+TIMEOUT_MS = 90_000.0
+TIME_ZONE = "Europe/Berlin"
 
-expect.set_options(timeout=PATIENCE)
+expect.set_options(timeout=TIMEOUT_MS)
 
 
 @dataclass
-class Seen:
+class BrowserTab:
     """A page, what it asked for, and what went wrong in it."""
 
     page: Page
-    asked: list[str] = field(default_factory=list)
-    wrong: list[str] = field(default_factory=list)
+    requests: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
 
     @property
-    def elsewhere(self) -> list[str]:
+    def external_requests(self) -> list[str]:
         """Requests that were not for this machine."""
-        return [url for url in self.asked if urlsplit(url).hostname not in ("127.0.0.1", "localhost")]
+        return [url for url in self.requests if urlsplit(url).hostname not in ("127.0.0.1", "localhost")]
 
     def texts(self, selector: str) -> list[list[str]]:
         """Return the text of each cell of each row that *selector* finds, as it is seen, in single blanks."""
@@ -55,12 +55,12 @@ class Seen:
 
 
 @contextmanager
-def browser() -> Iterator[Browser]:
+def launch_browser() -> Iterator[Browser]:
     """Start the browser; names of other machines lead nowhere."""
     arguments = ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--disable-background-networking",
                  "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"]  # fmt: skip
     with sync_playwright() as playwright:
-        chromium = playwright.chromium.launch(executable_path=_FOUND, args=arguments, timeout=PATIENCE)
+        chromium = playwright.chromium.launch(executable_path=_CHROMIUM, args=arguments, timeout=TIMEOUT_MS)
         try:
             yield chromium
         finally:
@@ -68,23 +68,23 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def visiting(chromium: Browser, url: str, *, clock: bool = False, **options: Any) -> Iterator[Seen]:
+def open_tab(chromium: Browser, url: str, *, clock: bool = False, **options: Any) -> Iterator[BrowserTab]:
     """Open *url* in a profile of its own, with *options* of its context; with *clock* time can be put forward."""
-    context = chromium.new_context(**{"timezone_id": ZONE, "locale": "en-GB", **options})
-    context.set_default_timeout(PATIENCE)
+    context = chromium.new_context(**{"timezone_id": TIME_ZONE, "locale": "en-GB", **options})
+    context.set_default_timeout(TIMEOUT_MS)
     try:
-        seen = Seen(context.new_page())
+        seen = BrowserTab(context.new_page())
 
         def asked(request: Request) -> None:
-            seen.asked.append(request.url)
+            seen.requests.append(request.url)
 
         def said(message: ConsoleMessage) -> None:
             if message.type == "error":
-                seen.wrong.append(message.text)
+                seen.errors.append(message.text)
 
         seen.page.on("request", asked)
         seen.page.on("console", said)
-        seen.page.on("pageerror", lambda error: seen.wrong.append(str(error)))
+        seen.page.on("pageerror", lambda error: seen.errors.append(str(error)))
         if clock:
             seen.page.clock.install()
         seen.page.goto(url)

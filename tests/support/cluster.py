@@ -12,7 +12,7 @@ from typing import Any
 
 from kubernetes.client import ApiClient
 
-from pipeline.clients.kubeconfig import configuration
+from pipeline.clients.kubeconfig import load_configuration
 
 NODES = "/api/v1/nodes"
 PODS = "/api/v1/namespaces/default/pods"
@@ -25,8 +25,8 @@ class Cluster:
 
     def __init__(self, kubeconfig: Path, prefix: str) -> None:
         self.kubeconfig, self.prefix = kubeconfig, prefix
-        self._api = ApiClient(configuration(kubeconfig, None))
-        self._made: list[str] = []
+        self._api = ApiClient(load_configuration(kubeconfig, None))
+        self._created: list[str] = []
 
     def call(self, method: str, path: str, body: object = None, kind: str = "application/json") -> tuple[int, Any]:
         """One request: the status and the decoded answer."""
@@ -44,7 +44,7 @@ class Cluster:
         """Create an object and remember it for `clean`."""
         status, answer = self.call("POST", path, body)
         assert status == 201, (status, answer)
-        self._made.append(f"{path}/{body['metadata']['name']}")
+        self._created.append(f"{path}/{body['metadata']['name']}")
         created: dict[str, Any] = answer
         return created
 
@@ -143,8 +143,8 @@ class Cluster:
                 self.call("PATCH", path, {"metadata": {"finalizers": None}}, MERGE)
 
         with ThreadPoolExecutor(8) as pool:
-            list(pool.map(delete, reversed(self._made)))
-        self._made.clear()
+            list(pool.map(delete, reversed(self._created)))
+        self._created.clear()
 
 
 def wait_scheduler(port: int, log: Path) -> None:
@@ -164,7 +164,7 @@ def wait_scheduler(port: int, log: Path) -> None:
         raise AssertionError(f"the scheduler does not answer; it said: {said[-1]}") from None
 
 
-def many(make: Callable[[int], str], count: int) -> list[str]:
+def create_many(make: Callable[[int], str], count: int) -> list[str]:
     """Make several objects at once."""
     with ThreadPoolExecutor(8) as pool:
         return list(pool.map(make, range(count)))

@@ -13,7 +13,7 @@ import yaml
 from tests.support import ports
 from tests.support.cluster import MERGE, Cluster, wait_for, wait_scheduler
 from tests.support.disks import API, GIB, Object
-from tests.support.processes import end
+from tests.support.processes import terminate_process
 
 GROUP = "/apis/csi-baremetal.dell.com/v1"
 CLAIMS = "/api/v1/namespaces/default/persistentvolumeclaims"
@@ -58,7 +58,7 @@ _RESERVATION = {
 }
 
 
-def install(cluster: Cluster) -> None:
+def install_crds(cluster: Cluster) -> None:
     """Create the driver's kinds, whose specs take anything but for reservations', and wait until they are served.
 
     They stay.
@@ -90,7 +90,7 @@ def install(cluster: Cluster) -> None:
         wait_for(lambda plural=plural: cluster.call("GET", f"{GROUP}/{plural}")[0] == 200)
 
 
-def allow_rules(cluster: Cluster) -> None:
+def enable_affinity_rules(cluster: Cluster) -> None:
     """Patch the schema of reservations as an operator does, and wait until it holds."""
     name = "availablecapacityreservations.csi-baremetal.dell.com"
     status, answer = cluster.call("PATCH", f"{CRDS}/{name}", yaml.safe_load(RULES.read_text()), JSON_PATCH)
@@ -149,7 +149,7 @@ def scheduler(
         wait_scheduler(port, home / f"{name}.log")
         yield
     finally:
-        end(process)
+        terminate_process(process)
 
 
 class Provisioner:
@@ -159,9 +159,9 @@ class Provisioner:
     """
 
     def __init__(self, cluster: Cluster, chosen: "dict[str, str]") -> None:
-        self.held = False
+        self.paused = False
         self._cluster = cluster
-        self._chosen = chosen
+        self._drive_by_node = chosen
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
@@ -178,7 +178,7 @@ class Provisioner:
             status, answer = self._cluster.call("GET", CLAIMS)
             for claim in answer["items"] if status == 200 else ():
                 node = (claim["metadata"].get("annotations") or {}).get(SELECTED)
-                if node and not self.held and not claim["spec"].get("volumeName"):
+                if node and not self.paused and not claim["spec"].get("volumeName"):
                     self._bind(claim, node)
             time.sleep(0.1)
 
@@ -205,7 +205,7 @@ class Provisioner:
             },
         )  # fmt: skip
         self._cluster.call("PATCH", f"{VOLUMES}/{name}/status", {"status": {"phase": "Bound"}}, MERGE)
-        drive = self._chosen.get(node, f"d-{node}")
+        drive = self._drive_by_node.get(node, f"d-{node}")
         volume = {
             "apiVersion": API,
             "kind": "Volume",
@@ -224,6 +224,6 @@ class Provisioner:
                 self._cluster.call("DELETE", f"{RESERVATIONS}/{each['metadata']['name']}")
 
 
-def prefixed(thing: Object, name: str) -> Object:
+def renamed(thing: Object, name: str) -> Object:
     """*thing* under another name."""
     return {**thing, "metadata": {**thing["metadata"], "name": name}}

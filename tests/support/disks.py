@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from jobs.disks.inputs import lay_out_of
+from jobs.disks.inputs import inventory_from_objects
 from pipeline.disk_records import DiskPod
 from pipeline.objects import disks as wire
 from rules.disks import plan as planning
@@ -102,7 +102,7 @@ def pod(
     }
 
 
-def using(owner: Object, drive: str, *, gib: float = 10, node: str = "n1", name: str = "") -> list[Object]:
+def pod_with_volume(owner: Object, drive: str, *, gib: float = 10, node: str = "n1", name: str = "") -> list[Object]:
     """*owner* with a bound claim whose volume lies on *drive*."""
     meta = owner["metadata"]
     called = name or f"data-{meta['name']}"
@@ -144,15 +144,19 @@ def reservation(
     }
 
 
-def planned(
+def plan_for(
     given: Object,
     state: Iterable[Object],
     *,
-    busy: Mapping[str, float] | None = None,
-    heavy: frozenset[tuple[str, str]] = frozenset(),
+    utilization: Mapping[str, float] | None = None,
+    heavy_pods: frozenset[tuple[str, str]] = frozenset(),
     **options: Any,
 ) -> planning.Plan:
     """Plan the pod *given* on the nodes of *state*."""
-    read = wire.read(given)
+    read = wire.parse_disk_object(given)
     assert isinstance(read, DiskPod)
-    return planning.plan(read, lay_out_of([*storage_classes(), *state, given], busy=busy, heavy=heavy), **options)
+    return planning.plan_volumes(
+        read,
+        inventory_from_objects([*storage_classes(), *state, given], utilization=utilization, heavy_pods=heavy_pods),
+        **options,
+    )

@@ -5,9 +5,9 @@ from itertools import product
 from typing import Any
 
 from pipeline.records import Node
-from rules.hpa.fleet import Fleet, of_records
+from rules.hpa.fleet import Fleet, fleet_from_records
 from rules.hpa.model import Consumer, Group, Intents
-from tests.support import worlds
+from tests.support import scenarios
 
 G = 10**9
 
@@ -15,12 +15,12 @@ G = 10**9
 def node(name: str, labels: Mapping[str, str] | None = None, *, mem: float = 0, gpu: float = 0, **more: Any) -> Node:
     """A node with this much free; *mem* in decimal bytes."""
     extended = {"nvidia.com/gpu": gpu} if gpu else {}
-    return worlds.node(name, labels, memory=mem, **{"cpu": 0, **more, **extended})
+    return scenarios.node(name, labels, memory=mem, **{"cpu": 0, **more, **extended})
 
 
 def fleet(**clusters: Sequence[Node]) -> Fleet:
     """A fleet of clusters without pods."""
-    return of_records({name: (nodes, ()) for name, nodes in clusters.items()})
+    return fleet_from_records({name: (nodes, ()) for name, nodes in clusters.items()})
 
 
 GROUP = "projects/p/composite-apps/a/v/deployment-intent-groups/g"
@@ -33,16 +33,18 @@ def intents(*consumers: Consumer, any_of: Sequence[str] = (), all_of: Sequence[s
     return Intents({GROUP: Group(GROUP, named, bool(all_of))}, tuple(apps), consumers)
 
 
-def fits(free: Sequence[Mapping[str, int]], items: Sequence[tuple[Mapping[str, int], frozenset[int]]]) -> bool:
+def fits_by_brute_force(
+    free: Sequence[Mapping[str, int]], items: Sequence[tuple[Mapping[str, int], frozenset[int]]]
+) -> bool:
     """Whether items, each with its needs and the nodes it may go to, fit: by trying every way."""
-    return any(_holds(free, items, where) for where in _ways(items))
+    return any(_assignment_fits(free, items, where) for where in _assignments(items))
 
 
-def _ways(items: Sequence[tuple[Mapping[str, int], frozenset[int]]]) -> Iterator[tuple[int, ...]]:
+def _assignments(items: Sequence[tuple[Mapping[str, int], frozenset[int]]]) -> Iterator[tuple[int, ...]]:
     return product(*(sorted(nodes) for _, nodes in items))
 
 
-def _holds(
+def _assignment_fits(
     free: Sequence[Mapping[str, int]],
     items: Sequence[tuple[Mapping[str, int], frozenset[int]]],
     where: Sequence[int],

@@ -13,19 +13,24 @@ from pathlib import Path
 
 CONTEXT = multiprocessing.get_context("forkserver")
 #: What the process that forks has loaded; it is started by whoever asks first, and serves all tests of a worker.
-LOADED = ("jobs.cli.main", "jobs.collect", "benchmarks.collection.crash_recovery", "tests.support.region_operators")
+PRELOADED_MODULES = (
+    "jobs.cli.main",
+    "jobs.collect",
+    "benchmarks.collection.crash_recovery",
+    "tests.support.region_operators",
+)
 
 
-def ready() -> None:
+def configure_preload() -> None:
     """Say what is loaded, where nothing is yet."""
-    CONTEXT.set_forkserver_preload(list(LOADED))
+    CONTEXT.set_forkserver_preload(list(PRELOADED_MODULES))
 
 
-class Started:
+class ForkedCommand:
     """A command with *arguments* that began in *home* with just *environment*."""
 
     def __init__(self, home: Path, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
-        ready()
+        configure_preload()
         self._files = tuple(home / f".{time.monotonic_ns()}.{name}" for name in ("out", "err"))
         self._process = CONTEXT.Process(target=_run, args=(home, arguments, dict(environment), *self._files))
         self._process.start()

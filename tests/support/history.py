@@ -28,12 +28,12 @@ class History:
     hours: int
 
 
-def timestamps(seconds):
+def to_timestamps(seconds):
     whole = BEGIN_US + np.round(np.asarray(seconds, float) * 1e6)
     return pa.array([None if not np.isfinite(s) else int(w) for s, w in zip(seconds, whole, strict=True)], TIME)
 
 
-def history(*, slowdown=0.6, functions=5, nodes=3, hours=36, an_hour=90, seed=1):
+def simulate_history(*, slowdown=0.6, functions=5, nodes=3, hours=36, an_hour=90, seed=1):
     """Simulate: f0 takes ``1 + slowdown * n`` times as long beside n runs of f1; nothing else interferes.
 
     Every hour each function's only pod is on another random node. f1 runs 4 s, the others 1 s alone, lognormal.
@@ -53,33 +53,33 @@ def history(*, slowdown=0.6, functions=5, nodes=3, hours=36, an_hour=90, seed=1)
             busy = np.stack([runs[1][0], runs[1][0] + runs[1][1]], axis=1) if 1 in runs else np.empty((0, 2))
             for f, (start, work) in runs.items():
                 for s, w in zip(start, work, strict=True):
-                    rows.append((f, node, s, slowed(s, w, busy, slowdown) if f == 0 else s + w))
+                    rows.append((f, node, s, finish_time(s, w, busy, slowdown) if f == 0 else s + w))
     rows.sort(key=lambda row: row[2])
     function, node, start, end = (np.array(column) for column in zip(*rows, strict=True))
     cold = rng.random(len(rows)) < 0.05
     end = end + np.where(cold, 0.5, 0.0)
     names = [f"guest/f{f}" for f in range(functions)]
     return History(
-        activations=activations(function, start, end, names, np.where(cold, 500.0, np.nan)),
-        placements=placements(where, names),
-        nodes=node_specs(nodes),
-        usage=usage(function, node, start, end, where, hours),
+        activations=build_activations(function, start, end, names, np.where(cold, 500.0, np.nan)),
+        placements=build_placements(where, names),
+        nodes=build_node_specs(nodes),
+        usage=build_usage(function, node, start, end, where, hours),
         declared=pa.table(
-            {"function": pa.array([], pa.string()), "node_type": pa.array([], pa.string())} | amounts()
+            {"function": pa.array([], pa.string()), "node_type": pa.array([], pa.string())} | empty_amounts()
         ),
         workflows=pa.table({"namespace": pa.array([], pa.string()), "document": pa.array([], pa.string())}),
         hours=hours,
     )
 
 
-def amounts():
+def empty_amounts():
     return {
         name: pa.array([], pa.float64())
         for name in ("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s")
     }
 
 
-def slowed(start, work, busy, slowdown):
+def finish_time(start, work, busy, slowdown):
     """Return when *work* is done that advances at 1 / (1 + slowdown * runs of the aggressor at that moment)."""
     near = busy[(busy[:, 1] > start) & (busy[:, 0] < start + 20 * work)]
     points = np.unique(near[near > start])
@@ -93,7 +93,7 @@ def slowed(start, work, busy, slowdown):
     raise AssertionError("the last stretch has no end")
 
 
-def activations(function, start, end, names, init_ms):
+def build_activations(function, start, end, names, init_ms):
     n = len(function)
     return pa.table(
         {
@@ -101,8 +101,8 @@ def activations(function, start, end, names, init_ms):
             "function": pa.array([names[f] for f in function]),
             "version": pa.array(["0.0.1"] * n),
             "kind": pa.array(["python:3"] * n),
-            "start": timestamps(start),
-            "end": timestamps(end),
+            "start": to_timestamps(start),
+            "end": to_timestamps(end),
             "duration_ms": pa.array((end - start) * 1000),
             "init_ms": pa.array(init_ms, mask=np.isnan(init_ms)),
             "wait_ms": pa.nulls(n, pa.float64()),
@@ -119,11 +119,11 @@ def activations(function, start, end, names, init_ms):
     )
 
 
-def placements(where, names):
+def build_placements(where, names):
     hours, functions = where.shape
     hour, f = (each.ravel() for each in np.meshgrid(np.arange(hours), np.arange(functions), indexing="ij"))
     n = len(hour)
-    started, ended = timestamps(hour * HOUR), timestamps((hour + 1) * HOUR)
+    started, ended = to_timestamps(hour * HOUR), to_timestamps((hour + 1) * HOUR)
     return pa.table(
         {
             "uid": pa.array([f"uid-{h}-{k}" for h, k in zip(hour, f, strict=True)]),
@@ -146,12 +146,12 @@ def placements(where, names):
     )
 
 
-def node_specs(nodes):
+def build_node_specs(nodes):
     return pa.table(
         {
             "node": pa.array([f"n{k}" for k in range(nodes)]),
             "uid": pa.array([f"node-{k}" for k in range(nodes)]),
-            "valid_from": timestamps(np.zeros(nodes)),
+            "valid_from": to_timestamps(np.zeros(nodes)),
             "valid_to": pa.nulls(nodes, TIME),
             "node_type": pa.array(["t1"] * nodes),
             "ready": pa.array([True] * nodes),
@@ -171,7 +171,7 @@ def node_specs(nodes):
     )
 
 
-def usage(function, node, start, end, where, hours, step=300):
+def build_usage(function, node, start, end, where, hours, step=300):
     """A pod uses 0.8 cores while f0 or f1 runs in it, 0.1 for others; 100 MB at all times; f2 sends 50 MB/s."""
     rows = []
     for hour in range(hours):
@@ -189,13 +189,13 @@ def usage(function, node, start, end, where, hours, step=300):
             "namespace": pa.array(["openwhisk"] * len(rows)),
             "name": pa.array(name),
             "metric": pa.array(metric),
-            "at": timestamps(at),
+            "at": to_timestamps(at),
             "value": pa.array(value),
         }
     )
 
 
-def fill(store, given, cluster="c1"):
+def ingest_history(store, given, cluster="c1"):
     """Put a simulated history into the store through the door that collections use."""
     n = given.placements.num_rows
     placements = (
@@ -213,25 +213,25 @@ def fill(store, given, cluster="c1"):
         ("activations", given.activations),
     ):
         schema = TABLES[name]
-        batch = Batch(name, rows=rows.select(schema.names).cast(schema), whole=False)
+        batch = Batch(name, rows=rows.select(schema.names).cast(schema), complete=False)
         ingest(store, cluster, batch, collected=known, overlap=dt.timedelta(minutes=10))
 
 
-def put(store, name, rows, at):
+def ingest_rows(store, name, rows, at):
     """Put rows of one kind into the store as a collection at a time does."""
     schema = TABLES[name]
-    batch = Batch(name, rows=rows.select(schema.names).cast(schema), whole=False)
+    batch = Batch(name, rows=rows.select(schema.names).cast(schema), complete=False)
     ingest(store, "c1", batch, collected=at, overlap=dt.timedelta(minutes=10))
 
 
-def placed(store, given, at=BEGIN):
+def ingest_placements(store, given, at=BEGIN):
     """Put in where the pods of a history run."""
     placements = given.placements.drop_columns(["last_seen"]).append_column("at", given.placements["ended"])
-    put(store, "nodes", given.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"}), at)
-    put(store, "placements", placements.append_column("named", pa.array([True] * placements.num_rows)), at)
+    ingest_rows(store, "nodes", given.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"}), at)
+    ingest_rows(store, "placements", placements.append_column("named", pa.array([True] * placements.num_rows)), at)
 
 
-def ended(given, since, until):
+def activations_ended_between(given, since, until):
     """The activations of a history that ended in a span of hours, as a collection at its end brings them."""
     low, high = (pa.scalar(BEGIN + hours * dt.timedelta(hours=1), TIME) for hours in (since, until))
     end = given.activations["end"]

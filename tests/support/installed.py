@@ -19,8 +19,8 @@ import httpx
 import yaml
 
 from tests.support.cluster import Cluster, wait_for
-from tests.support.processes import end
-from tests.support.serving import PATIENCE, Serving
+from tests.support.processes import terminate_process
+from tests.support.serving import TIMEOUT_S, SupervisorProcess
 
 NAME, WEBHOOK, KEEPER = "colocation-advisor", "colocation-advisor-webhook", "colocation-advisor-bootstrap"
 SYSTEM = "/api/v1/namespaces/colocation-system"
@@ -121,7 +121,7 @@ class Installed:
         return answer["data"] if status == 200 else {}
 
     @contextmanager
-    def served(self, kind: str, name: str, **more: str) -> Iterator[Serving]:
+    def served(self, kind: str, name: str, **more: str) -> Iterator[SupervisorProcess]:
         """Run a serving pod's process, on a free loopback port, without the Prometheus that is not there."""
         root = self.mounted(name)
         text = _below(root, self._data("colocation-advisor")["colocate.toml"])
@@ -137,9 +137,9 @@ class Installed:
             command = [sys.executable, "-m", "jobs.cli", "--config", str(config), "serve"]
             process = subprocess.Popen(command, env=environment, stderr=stderr, stdout=subprocess.DEVNULL)
         try:
-            yield Serving(process, log)
+            yield SupervisorProcess(process, log)
         finally:
-            end(process)
+            terminate_process(process)
 
     def keep(self) -> int:
         """Run the keeper once, as its own pod does, and for the name by which a test can reach the pods."""
@@ -157,9 +157,9 @@ class Installed:
             found["objectSelector"] = {**asked["objectSelector"], "matchLabels": labels}
         self.cluster.create(PATHS["MutatingWebhookConfiguration"], {**document, "webhooks": [found]})
 
-    def reached(self, served: Serving) -> str:
+    def reached(self, served: SupervisorProcess) -> str:
         """Wait until it listens; return its URL, with the host that the certificate is for."""
-        wait_for(lambda: served.address() is not None, PATIENCE)
+        wait_for(lambda: served.address() is not None, TIMEOUT_S)
         served.url = f"https://localhost:{served.address()}"
         return served.url
 

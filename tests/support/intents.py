@@ -16,7 +16,7 @@ def meta(name: str, /, **more: Any) -> dict[str, Any]:
     return {"metadata": {"name": name}, "spec": more}
 
 
-def parents(client: httpx.Client, version: str = "/v2") -> None:
+def create_parents(client: httpx.Client, version: str = "/v2") -> None:
     """Create project p1, composite application ca1 v1 and group dig1."""
     base = f"{version}/projects"
     for path, body in (
@@ -214,6 +214,7 @@ def consumer(
     """A consumer with requirements r0, r1, ... of these specs, read as the API reads bodies."""
     target = {"kind": kind, "name": object, **({"container-name": container} if container else {}), **more}
     requirements = [
-        model.requirement(validation.requirement(meta(f"r{number}", **spec))) for number, spec in enumerate(specs)
+        model.build_requirement(validation.validate_requirement(meta(f"r{number}", **spec)))
+        for number, spec in enumerate(specs)
     ]
-    return model.consumer(validation.consumer(meta(name, consumer=target)), app, requirements, where)
+    return model.build_consumer(validation.validate_consumer(meta(name, consumer=target)), app, requirements, where)

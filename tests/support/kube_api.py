@@ -31,7 +31,7 @@ class KubeApi:
         self.log: list[tuple[str, str]] = []
         self._objects: dict[str, dict[str, dict[str, Any]]] = {}
         self._events: deque[tuple[int, str, str, dict[str, Any], bytes]] = deque(maxlen=5000)
-        self._forgotten = 0
+        self._compacted_version = 0
         self._changed = threading.Condition()
         self._closed = False
         handler = type("Handler", (_Handler,), {"api": self})
@@ -77,7 +77,7 @@ class KubeApi:
         name = thing["metadata"]["name"]
         with self._changed:
             before = self._objects.get(collection, {}).get(name)
-            return self._keep(collection, name, json.loads(json.dumps(thing)), before)
+            return self._store(collection, name, json.loads(json.dumps(thing)), before)
 
     def delete(self, path: str) -> bool:
         """Delete an object; whether it was there."""
@@ -85,7 +85,7 @@ class KubeApi:
         with self._changed:
             thing = self._objects.get(collection, {}).pop(name, None)
             if thing is not None:
-                self._tell("DELETED", collection, thing)
+                self._emit("DELETED", collection, thing)
             return thing is not None
 
     def close(self) -> None:
@@ -96,7 +96,7 @@ class KubeApi:
         self._http.server_close()
         self._thread.join()
 
-    def _keep(
+    def _store(
         self, collection: str, name: str, thing: dict[str, Any], before: dict[str, Any] | None
     ) -> dict[str, Any]:
         meta = thing["metadata"]
@@ -107,15 +107,15 @@ class KubeApi:
             meta |= {"uid": before["metadata"]["uid"], "resourceVersion": before["metadata"]["resourceVersion"]}
             if thing == before:
                 return before  # an update without a change is none
-        self._tell("ADDED" if before is None else "MODIFIED", collection, thing)
+        self._emit("ADDED" if before is None else "MODIFIED", collection, thing)
         self._objects.setdefault(collection, {})[name] = thing
         return thing
 
-    def _tell(self, kind: str, collection: str, thing: dict[str, Any]) -> None:
+    def _emit(self, kind: str, collection: str, thing: dict[str, Any]) -> None:
         self.version += 1
         thing["metadata"]["resourceVersion"] = str(self.version)
         if len(self._events) == self._events.maxlen:
-            self._forgotten = self._events[0][0]
+            self._compacted_version = self._events[0][0]
         line = json.dumps({"type": kind, "object": thing}).encode() + b"\n"
         self._events.append((self.version, kind, collection, thing["metadata"].get("labels") or {}, line))
         self._changed.notify_all()
@@ -130,7 +130,7 @@ class KubeApi:
                     return _status(409, "AlreadyExists")
                 if parts[-1] in _WITH_STATUS:
                     body.pop("status", None)
-                return 201, self._keep(path, name, body, None)
+                return 201, self._store(path, name, body, None)
             status = parts[-1] == "status"
             collection, name = "/".join(parts[:-2] if status else parts[:-1]), parts[-2] if status else parts[-1]
             before = self._objects.get(collection, {}).get(name)
@@ -142,7 +142,7 @@ class KubeApi:
             after: dict[str, Any] = json.loads(json.dumps(before))
             if method == "PATCH":
                 body.get("metadata", {}).pop("resourceVersion", None)
-                body = _merged(after, body)
+                body = _merge_patch(after, body)
             if status:
                 after["status"] = body.get("status")
             else:
@@ -153,9 +153,9 @@ class KubeApi:
                     after |= {} if kept is None else {"status": kept}
                 for field in ("namespace", "generation"):
                     after["metadata"].setdefault(field, before["metadata"].get(field))
-            return 200, self._keep(collection, name, after, before)
+            return 200, self._store(collection, name, after, before)
 
-    def tried(self, method: str, path: str, body: Mapping[str, Any]) -> tuple[int, dict[str, Any]]:
+    def dry_run(self, method: str, path: str, body: Mapping[str, Any]) -> tuple[int, dict[str, Any]]:
         """Return what a dry run is answered; nothing is kept."""
         collection, name = (path, body["metadata"]["name"]) if method == "POST" else path.rsplit("/", 1)
         with self._changed:
@@ -173,14 +173,14 @@ class KubeApi:
             if each == path or (each.startswith(f"{group}/namespaces/") and each.endswith(f"/{plural}"))
         ]
 
-    def listed(self, path: str, labels: Mapping[str, str]) -> tuple[list[dict[str, Any]], int]:
+    def list_objects(self, path: str, labels: Mapping[str, str]) -> tuple[list[dict[str, Any]], int]:
         with self._changed:
             things = [thing for _, found in self.find(path) for thing in found.values()]
             return [
-                thing for thing in things if _selected(thing["metadata"].get("labels") or {}, labels)
+                thing for thing in things if _matches(thing["metadata"].get("labels") or {}, labels)
             ], self.version
 
-    def lines(
+    def watch_lines(
         self,
         path: str,
         since: int,
@@ -190,7 +190,7 @@ class KubeApi:
     ) -> Iterator[bytes]:
         """Events after *since* as lines of a watch, until the client is *gone* or nothing came for *seconds*."""
         group, _, plural = path.rpartition("/")
-        if since < self._forgotten:
+        if since < self._compacted_version:
             yield json.dumps({"type": "ERROR", "object": _status(410, "Expired")[1]}).encode() + b"\n"
             return
         while True:
@@ -207,7 +207,7 @@ class KubeApi:
                 inside = collection == path or (
                     collection.startswith(f"{group}/namespaces/") and collection.endswith(f"/{plural}")
                 )
-                if inside and _selected(of, labels):
+                if inside and _matches(of, labels):
                     yield line
 
 
@@ -221,17 +221,17 @@ def serving() -> Iterator[KubeApi]:
         api.close()
 
 
-def _selected(labels: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
+def _matches(labels: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
     """Whether *labels* have each value that is wanted; "" wants the label alone."""
     return all(key in labels and value in ("", labels[key]) for key, value in wanted.items())
 
 
-def _merged(thing: dict[str, Any], patch: Mapping[str, Any]) -> dict[str, Any]:
+def _merge_patch(thing: dict[str, Any], patch: Mapping[str, Any]) -> dict[str, Any]:
     for key, value in patch.items():
         if value is None:
             thing.pop(key, None)
         elif isinstance(value, dict) and isinstance(thing.get(key), dict):
-            _merged(thing[key], value)
+            _merge_patch(thing[key], value)
         else:
             thing[key] = value
     return thing
@@ -263,25 +263,25 @@ class _Handler(BaseHTTPRequestHandler):
     api: KubeApi
 
     def do_GET(self) -> None:
-        path, query = self._asked()
-        fault = self._faulty(path)
+        path, query = self._parse_request()
+        fault = self._injected_fault(path)
         if not isinstance(fault, int):
             selector = query.get("labelSelector", "")
             labels = {part.partition("=")[0]: part.partition("=")[2] for part in selector.split(",") if part}
             if query.get("watch") == "true":
                 self._watch(path, query, labels)
                 return
-            items, version = self.api.listed(path, labels)
+            items, version = self.api.list_objects(path, labels)
             if path.rpartition("/")[2] in _PLURALS or self.api.find(path):
                 meta = {"resourceVersion": str(version)}
-                self._answer(200, {"kind": "List", "apiVersion": "v1", "metadata": meta, "items": items})
+                self._respond(200, {"kind": "List", "apiVersion": "v1", "metadata": meta, "items": items})
                 return
             try:
-                self._answer(200, self.api.get(path))
+                self._respond(200, self.api.get(path))
             except KeyError:
-                self._answer(*_status(404, "NotFound"))
+                self._respond(*_status(404, "NotFound"))
         else:
-            self._answer(*_status(fault, "Fault"))
+            self._respond(*_status(fault, "Fault"))
 
     def do_POST(self) -> None:
         self._write("POST")
@@ -294,30 +294,30 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_DELETE(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length") or 0))
-        path, _ = self._asked()
+        path, _ = self._parse_request()
         found = self.api.delete(path)
-        self._answer(*((200, {"kind": "Status", "status": "Success"}) if found else _status(404, "NotFound")))
+        self._respond(*((200, {"kind": "Status", "status": "Success"}) if found else _status(404, "NotFound")))
 
     def _write(self, method: str) -> None:
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length") or 0)))
-        path, query = self._asked()
-        fault = self._faulty(path)
+        path, query = self._parse_request()
+        fault = self._injected_fault(path)
         if isinstance(fault, int):
-            self._answer(*_status(fault, "Fault"))
+            self._respond(*_status(fault, "Fault"))
             return
-        act = self.api.tried if query.get("dryRun") == "All" else self.api.write
+        act = self.api.dry_run if query.get("dryRun") == "All" else self.api.write
         answer = act(method, path, body)
         if fault == "drop":
             self.close_connection = True
             self.connection.close()
             return
-        self._answer(*answer)
+        self._respond(*answer)
 
-    def _asked(self) -> tuple[str, dict[str, str]]:
+    def _parse_request(self) -> tuple[str, dict[str, str]]:
         parts = urlsplit(self.path)
         return parts.path, {key: values[0] for key, values in parse_qs(parts.query).items()}
 
-    def _faulty(self, path: str) -> int | str | None:
+    def _injected_fault(self, path: str) -> int | str | None:
         self.api.log.append((self.command, path))
         del self.api.log[:-10_000]
         return self.api.fault(self.command, path)
@@ -330,7 +330,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.flush()
         since, seconds = int(query.get("resourceVersion") or 0), float(query.get("timeoutSeconds", 30))
         try:
-            for line in self.api.lines(path, since, labels, seconds, self._gone):
+            for line in self.api.watch_lines(path, since, labels, seconds, self._client_disconnected):
                 self.wfile.write(b"%x\r\n%s\r\n" % (len(line), line))
                 self.wfile.flush()
             self.wfile.write(b"0\r\n\r\n")
@@ -338,7 +338,7 @@ class _Handler(BaseHTTPRequestHandler):
         except OSError:
             self.close_connection = True
 
-    def _gone(self) -> bool:
+    def _client_disconnected(self) -> bool:
         """Whether the client of a watch went away, which would keep its thread for as long as nothing concerns it."""
         try:
             seen: bytes = self.connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
@@ -348,7 +348,7 @@ class _Handler(BaseHTTPRequestHandler):
         except OSError:
             return True
 
-    def _answer(self, code: int, thing: Mapping[str, Any]) -> None:
+    def _respond(self, code: int, thing: Mapping[str, Any]) -> None:
         body = json.dumps(thing).encode()
         self.send_response(code)
         self.send_header("Content-Type", "application/json")

@@ -121,7 +121,7 @@ def pod(name: str, node_name: str = "", namespace: str = "openwhisk", **labels: 
     }
 
 
-def many(make: Any, count: int, *arguments: str) -> list[bytes]:
+def encode_many(make: Any, count: int, *arguments: str) -> list[bytes]:
     """*count* objects, encoded once and told apart by their names: ``@`` in every text becomes the number."""
     body = json.dumps(make(*arguments)).encode()
     return [body.replace(b"@", b"%d" % number) for number in range(count)]

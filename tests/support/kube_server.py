@@ -93,7 +93,7 @@ class KubeServer:
             self._ends += 1
             self._changed.notify_all()
 
-    def lines(self, path: str, since: int, seconds: float) -> Iterator[bytes]:
+    def watch_lines(self, path: str, since: int, seconds: float) -> Iterator[bytes]:
         with self._changed:
             ends = self._ends
         while True:
@@ -152,7 +152,7 @@ class _Handler(BaseHTTPRequestHandler):
         query = {key: values[0] for key, values in parse_qs(parts.query).items()}
         server.requests.append((parts.path, query))
         if server.token is not None and self.headers.get("Authorization") != f"Bearer {server.token}":
-            self._answer(*status(401, "Unauthorized", "Unauthorized"))
+            self._respond(*status(401, "Unauthorized", "Unauthorized"))
             return
         scripted = server.script.pop(0) if server.script else None
         if scripted == "hang":
@@ -161,9 +161,9 @@ class _Handler(BaseHTTPRequestHandler):
         elif scripted == "trickle":
             self._trickle()
         elif isinstance(scripted, tuple):
-            self._answer(*scripted)
+            self._respond(*scripted)
         elif parts.path not in server.collections:
-            self._answer(*status(404, "the server could not find the requested resource", "NotFound"))
+            self._respond(*status(404, "the server could not find the requested resource", "NotFound"))
         elif query.get("watch") == "true":
             self._watch(parts.path, query)
         else:
@@ -172,11 +172,11 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         if asked.get("kind") != "SelfSubjectAccessReview":
-            self._answer(*status(404, "the server could not find the requested resource", "NotFound"))
+            self._respond(*status(404, "the server could not find the requested resource", "NotFound"))
             return
         right = asked["spec"]["resourceAttributes"]
         allowed = (right["group"], right["resource"], right["verb"]) not in self.server_of.denied
-        self._answer(201, json.dumps({**asked, "status": {"allowed": allowed}}).encode(), "application/json")
+        self._respond(201, json.dumps({**asked, "status": {"allowed": allowed}}).encode(), "application/json")
 
     def _list(self, path: str, query: dict[str, str], half: bool) -> None:
         server = self.server_of
@@ -184,7 +184,7 @@ class _Handler(BaseHTTPRequestHandler):
         start, limit = int(query.get("continue", 0)), int(query.get("limit", 0)) or len(objects)
         if start and server.expire:
             server.expire -= 1
-            self._answer(*status(410, "The provided continue parameter is too old", "Expired"))
+            self._respond(*status(410, "The provided continue parameter is too old", "Expired"))
             return
         page = objects[start : start + limit]
         meta = {"resourceVersion": str(server.version)}
@@ -192,7 +192,7 @@ class _Handler(BaseHTTPRequestHandler):
             meta["continue"] = str(start + limit)
         head = b'{"kind":"List","apiVersion":"v1","metadata":' + json.dumps(meta).encode() + b',"items":['
         body = head + b",".join(page) + b"]}"
-        self._answer(200, body, "application/json", sent=len(body) // 2 if half else None)
+        self._respond(200, body, "application/json", sent=len(body) // 2 if half else None)
 
     def _watch(self, path: str, query: dict[str, str]) -> None:
         self.send_response(200)
@@ -204,7 +204,7 @@ class _Handler(BaseHTTPRequestHandler):
             gone = json.loads(status(410, "too old resource version", "Expired")[1])
             self._chunk(json.dumps({"type": "ERROR", "object": gone}).encode() + b"\n")
         else:
-            for line in self.server_of.lines(path, since, float(query.get("timeoutSeconds", 30))):
+            for line in self.server_of.watch_lines(path, since, float(query.get("timeoutSeconds", 30))):
                 self._chunk(line + b"\n")
         self._chunk(b"")
 
@@ -225,7 +225,7 @@ class _Handler(BaseHTTPRequestHandler):
         except OSError:
             self.close_connection = True
 
-    def _answer(self, code: int, body: bytes, kind: str, sent: int | None = None) -> None:
+    def _respond(self, code: int, body: bytes, kind: str, sent: int | None = None) -> None:
         self.send_response(code)
         self.send_header("Content-Type", kind)
         self.send_header("Content-Length", str(len(body)))

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 
-class History:
+class MetricHistory:
     """Series sampled every *every* seconds in [since, until], each given as a function of seconds since *since*."""
 
     def __init__(self, since: int, until: int, every: int = 30) -> None:
@@ -47,6 +47,6 @@ def _number(value: float) -> str:
     return {"nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}.get(text, text)
 
 
-def growing(rate: float, start: float = 1000.0) -> Callable[[float], float]:
+def linear_counter(rate: float, start: float = 1000.0) -> Callable[[float], float]:
     """A counter that grows by *rate* a second."""
     return lambda seconds: start + rate * seconds

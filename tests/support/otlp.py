@@ -15,17 +15,17 @@ from opentelemetry.proto.common.v1.common_pb2 import AnyValue, KeyValue
 
 
 @dataclass(frozen=True)
-class Received:
+class ReceivedSpan:
     """One span: ids in hexadecimal, times in nanoseconds, *about* the attributes of its process."""
 
     name: str
     trace: str
     parent: str
-    began: int
-    ended: int
+    start_ns: int
+    end_ns: int
     failed: bool
     attributes: Mapping[str, object]
-    about: Mapping[str, object]
+    resource: Mapping[str, object]
 
 
 @dataclass
@@ -33,14 +33,14 @@ class Receiver:
     """What has arrived; *refusing* answers 503 instead of taking it."""
 
     url: str = ""
-    refusing: bool = False
-    spans: list[Received] = field(default_factory=list)
+    unavailable: bool = False
+    spans: list[ReceivedSpan] = field(default_factory=list)
     headers: list[Mapping[str, str]] = field(default_factory=list)
     bodies: list[bytes] = field(default_factory=list)
 
-    def take(self, path: str, headers: Mapping[str, str], body: bytes) -> int:
+    def receive(self, path: str, headers: Mapping[str, str], body: bytes) -> int:
         """Decode one request, and return the status of the answer."""
-        if self.refusing:
+        if self.unavailable:
             return 503
         if path != "/v1/traces" or headers["content-type"] != "application/x-protobuf":
             return 404
@@ -50,7 +50,7 @@ class Receiver:
         for of in ExportTraceServiceRequest.FromString(plain).resource_spans:
             about = _mapping(of.resource.attributes)
             self.spans += [
-                Received(
+                ReceivedSpan(
                     each.name,
                     each.trace_id.hex(),
                     each.parent_span_id.hex(),
@@ -75,14 +75,14 @@ def _value(value: AnyValue) -> object:
 
 
 @contextmanager
-def receiving() -> Iterator[Receiver]:
+def run_otlp_receiver() -> Iterator[Receiver]:
     """Take traces until the block ends."""
     receiver = Receiver()
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            status = receiver.take(self.path, {k.lower(): v for k, v in self.headers.items()}, body)
+            status = receiver.receive(self.path, {k.lower(): v for k, v in self.headers.items()}, body)
             answer = ExportTraceServiceResponse().SerializeToString()
             self.send_response(status)
             self.send_header("Content-Type", "application/x-protobuf")

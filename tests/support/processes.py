@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Any
 
 
-def alive(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """Whether process *pid* runs; a zombie does not."""
     with contextlib.suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     return False
 
 
-def children(pid: int) -> dict[int, str]:
+def child_processes(pid: int) -> dict[int, str]:
     """The command lines of the children of *pid* that run, by process id."""
     found = {}
     for entry in Path("/proc").iterdir():
@@ -27,21 +27,21 @@ def children(pid: int) -> dict[int, str]:
     return found
 
 
-def end(process: "subprocess.Popen[Any]", patience: float = 60.0) -> None:
+def terminate_process(process: "subprocess.Popen[Any]", timeout: float = 60.0) -> None:
     """Ask *process* to end, if it still runs, and kill it where it does not within *patience* seconds."""
     if process.poll() is None:
         process.terminate()
         try:
-            process.wait(patience)
+            process.wait(timeout)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
 
 
 @contextlib.contextmanager
-def ended(process: "subprocess.Popen[Any]") -> Iterator[None]:
+def terminating(process: "subprocess.Popen[Any]") -> Iterator[None]:
     """See to it that *process* has ended afterwards, whatever fails meanwhile."""
     try:
         yield
     finally:
-        end(process)
+        terminate_process(process)

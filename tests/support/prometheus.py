@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from tests.support import ports
-from tests.support.processes import end
+from tests.support.processes import terminate_process
 
 PROGRAMS = ("prometheus", "promtool")
 MISSING = [program for program in PROGRAMS if shutil.which(program) is None]
@@ -60,7 +60,7 @@ def start_prometheus(
                     yield url
                     return
             finally:
-                end(server)
+                terminate_process(server)
                 log.close()
         raise RuntimeError((home / f"log{attempt}").read_text(errors="replace")[-2000:])
 

@@ -22,15 +22,15 @@ from typing import Any, TypeVar
 from prometheus_client.parser import text_string_to_metric_families
 
 from jobs.demo.fake_pes import Manner, Simulator
-from jobs.regions.operator import Operator, Options
+from jobs.regions.operator import Operator, OperatorOptions
 from jobs.runtime import logs
 from pipeline.clients.kubernetes import KubernetesClient
-from tests.support.region_world import ADDRESS, Job, wait_for
+from tests.support.region_jobs import ADDRESS, JobFixture, wait_for
 
 T = TypeVar("T")
 
 
-class Reached:
+class OperatorClient:
     """What is asked of an operator over HTTP, wherever it runs."""
 
     ports: tuple[int, int]
@@ -39,15 +39,15 @@ class Reached:
     def url(self) -> str:
         return f"http://127.0.0.1:{self.ports[0]}"
 
-    def listens(self) -> bool:
+    def is_listening(self) -> bool:
         """Whether both interfaces answer."""
         try:
             self.metrics()
-            return self.ask("GET", "region/0/state")[0] in (200, 404)
+            return self.request("GET", "region/0/state")[0] in (200, 404)
         except OSError:
             return False
 
-    def ask(self, method: str, path: str, body: bytes | None = None) -> tuple[int, Any]:
+    def request(self, method: str, path: str, body: bytes | None = None) -> tuple[int, Any]:
         """One request to the REST interface: status and decoded body."""
         request = urllib.request.Request(f"{self.url}/api/consistentregion/{path}", data=body, method=method)
         try:
@@ -69,11 +69,11 @@ class Reached:
             }
 
 
-class Running(Reached):
+class ThreadOperator(OperatorClient):
     """An operator that runs in a thread of this process."""
 
-    def __init__(self, client: KubernetesClient, job: Job, notify_port: int, identity: str = "one") -> None:
-        options = Options(
+    def __init__(self, client: KubernetesClient, job: JobFixture, notify_port: int, identity: str = "one") -> None:
+        options = OperatorOptions(
             job=job.name,
             namespace=job.namespace,
             identity=identity,
@@ -85,18 +85,18 @@ class Running(Reached):
             lease_seconds=4.0,
         )
         self.operator = Operator(client, options)
-        self.ended: bool | None = None
+        self.exit_result: bool | None = None
         self.error: Exception | None = None
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def _run(self) -> None:
         try:
-            self.ended = self.operator.run()
+            self.exit_result = self.operator.run()
         except Exception as error:
             self.error = error
 
-    def listening(self) -> "Running":
+    def wait_until_listening(self) -> "ThreadOperator":
         """Wait until it acts."""
         wait_for(lambda: self.operator.listening.is_set() or self.error is not None, what="listening")
         assert self.error is None, self.error
@@ -109,10 +109,12 @@ class Running(Reached):
         assert not self._thread.is_alive()
 
 
-class Served(Reached):
+class ProcessOperator(OperatorClient):
     """An operator that is a process of its own, as the command starts it; it can be killed and started again."""
 
-    def __init__(self, kubeconfig: Path, job: Job, notify_port: int, ports: tuple[int, int], log: Path) -> None:
+    def __init__(
+        self, kubeconfig: Path, job: JobFixture, notify_port: int, ports: tuple[int, int], log: Path
+    ) -> None:
         self.ports, self._log = ports, log
         self._command = [
             *(sys.executable, "-m", "jobs.cli", "regions", "serve", "--job", job.name, "--host", "127.0.0.1"),
@@ -138,26 +140,26 @@ class Served(Reached):
 
 
 #: Bytes of an operator's log that are shown.
-_TAIL = 20_000
+_LOG_TAIL_BYTES = 20_000
 
 
-def _stacks(*_: object) -> None:
+def _dump_stacks(*_: object) -> None:
     """Write where all threads are; in Python, since faulthandler's look at threads that run can end the process."""
     for number, frame in sys._current_frames().items():
         sys.stderr.write(f"thread {number}:\n{''.join(traceback.format_stack(frame))}\n")
     sys.stderr.flush()
 
 
-def _serve(kubeconfig: Path, options: Options, log: Path, level: int) -> None:
+def _serve(kubeconfig: Path, options: OperatorOptions, log: Path, level: int) -> None:
     with log.open("ab") as file:
         os.dup2(file.fileno(), sys.stderr.fileno())
-    signal.signal(signal.SIGUSR1, _stacks)
+    signal.signal(signal.SIGUSR1, _dump_stacks)
     logs.configure(level)
     client = KubernetesClient(kubeconfig=kubeconfig, timeout=timedelta(seconds=min(4.0, options.lease_seconds / 4)))
     Operator(client, options).run()
 
 
-class Forked(Reached):
+class ForkedOperator(OperatorClient):
     """An operator in a process that is forked from one that has everything loaded: quick to start again.
 
     It writes a log beside *kubeconfig*, from *level* on; that of the one before it is kept as well.
@@ -166,13 +168,18 @@ class Forked(Reached):
     _context = multiprocessing.get_context("forkserver")
 
     def __init__(
-        self, kubeconfig: Path, job: Job, notify_port: int, ports: tuple[int, int], level: int = logging.WARNING
+        self,
+        kubeconfig: Path,
+        job: JobFixture,
+        notify_port: int,
+        ports: tuple[int, int],
+        level: int = logging.WARNING,
     ) -> None:
         self._context.set_forkserver_preload(["tests.support.region_operators"])
         self.ports, self._kubeconfig, self._level = ports, kubeconfig, level
         self.log = kubeconfig.with_name("operator.log")
-        self.log_before = kubeconfig.with_name("operator.before.log")
-        self._options = Options(
+        self.previous_log = kubeconfig.with_name("operator.before.log")
+        self._options = OperatorOptions(
             job=job.name,
             namespace=job.namespace,
             identity="the-pod",
@@ -186,7 +193,7 @@ class Forked(Reached):
 
     def start(self) -> None:
         if self.log.exists():
-            self.log.replace(self.log_before)
+            self.log.replace(self.previous_log)
         arguments = (self._kubeconfig, self._options, self.log, self._level)
         self.process = self._context.Process(target=_serve, args=arguments, daemon=True)
         self.process.start()
@@ -196,7 +203,7 @@ class Forked(Reached):
         self.process.kill()
         self.process.join(10.0)
 
-    def says(self) -> str:
+    def diagnostics(self) -> str:
         """What explains a failure: how it ended or where its threads are, and the last lines of both logs."""
         if self.process.is_alive() and self.process.pid is not None:
             os.kill(self.process.pid, signal.SIGUSR1)  # the stacks go to the log
@@ -204,8 +211,8 @@ class Forked(Reached):
             found = [f"operator runs as process {self.process.pid}"]
         else:
             found = [f"operator ended by itself with {self.process.exitcode}"]
-        for name, path in (("log of the one before", self.log_before), ("log", self.log)):
-            text = path.read_bytes()[-_TAIL:].decode(errors="replace") if path.exists() else "none"
+        for name, path in (("log of the one before", self.previous_log), ("log", self.log)):
+            text = path.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace") if path.exists() else "none"
             found.append(f"--- {name}\n{text}")
         return "\n".join(found)
 
@@ -227,7 +234,7 @@ class Loop:
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
 
-    def do(self, work: Coroutine[Any, Any, T]) -> T:
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(30.0)
 
     def close(self) -> None:
@@ -237,7 +244,9 @@ class Loop:
 
 
 @contextmanager
-def simulated(job: Job, running: Reached, notify_port: int, manner: Manner) -> Iterator[tuple[Simulator, Loop]]:
+def simulated_pes(
+    job: JobFixture, running: OperatorClient, notify_port: int, manner: Manner
+) -> Iterator[tuple[Simulator, Loop]]:
     """The PEs of *job* against a running operator."""
     loop = Loop()
     simulator = Simulator(
@@ -248,8 +257,8 @@ def simulated(job: Job, running: Reached, notify_port: int, manner: Manner) -> I
         manner=manner,
     )
     try:
-        loop.do(simulator.start())
+        loop.run(simulator.start())
         yield simulator, loop
     finally:
-        loop.do(simulator.stop())
+        loop.run(simulator.stop())
         loop.close()

@@ -16,10 +16,10 @@ from rules.regions.events import (
     ResetDone,
     ResetTimeout,
     TimerKind,
-    over,
+    timeout_event,
 )
 from rules.regions.machine import step
-from rules.regions.model import Mark, Region, RegionSpec, State, Trigger, initial
+from rules.regions.model import Mark, Region, RegionSpec, State, Trigger, create_region
 
 __all__ = [
     "BecameHealthy",
@@ -31,33 +31,35 @@ __all__ = [
     "Mark",
     "OperatorDrain",
     "OperatorReset",
-    "Played",
+    "RegionDriver",
     "ResetDone",
     "ResetTimeout",
     "State",
     "TimerKind",
     "attempts",
-    "driven",
     "ids",
-    "periodic",
+    "operator_driven_region",
+    "periodic_region",
     "with_status",
 ]  # fmt: skip
 
 #: When the first event of a played case happens, epoch milliseconds; one second passes before each event.
-NOON = 1_800_000_000_000
+START_MS = 1_800_000_000_000
 
 
-def periodic(pes: tuple[int, ...] = (0, 1), period: float = 5.0, **more: object) -> Region:
+def periodic_region(pes: tuple[int, ...] = (0, 1), period: float = 5.0, **more: object) -> Region:
     """A region that drains every *period* seconds."""
-    return initial(RegionSpec(region_index=0, pes_in_region=pes, trigger=Trigger.PERIODIC, period=period, **more))  # type: ignore[arg-type]
+    return create_region(
+        RegionSpec(region_index=0, pes_in_region=pes, trigger=Trigger.PERIODIC, period=period, **more)
+    )  # type: ignore[arg-type]
 
 
-def driven(**triggers: bool) -> Region:
+def operator_driven_region(**triggers: bool) -> Region:
     """A region whose operators ask for drains: those that are true."""
     spec = RegionSpec(
         region_index=0, pes_in_region=(0, 1), trigger=Trigger.OPERATOR, operators_to_trigger_map=triggers
     )
-    return initial(spec)
+    return create_region(spec)
 
 
 def with_status(region: Region, **changes: object) -> Region:
@@ -81,10 +83,10 @@ def attempts(region: Region) -> tuple[int, int]:
     return region.status.current_reset_attempt, region.status.current_max_reset_attempts
 
 
-class Played:
+class RegionDriver:
     """A region that events are played to, and the timer that runs."""
 
-    def __init__(self, region: Region, now: int = NOON) -> None:
+    def __init__(self, region: Region, now: int = START_MS) -> None:
         self.region, self.now = region, now
         self.outcome = Outcome(region)
 
@@ -95,11 +97,11 @@ class Played:
         self.region = self.outcome.region
         return self.outcome
 
-    def over(self) -> Outcome:
+    def expire_timer(self) -> Outcome:
         """Let the timer that the last event started run out."""
         timer = self.outcome.timer
         assert timer is not None
-        return self(over(timer))
+        return self(timeout_event(timer))
 
     @property
     def state(self) -> State:
@@ -110,7 +112,7 @@ class Played:
         return self.region.status.pe_to_completion
 
     @property
-    def told(self) -> tuple[str, str] | None:
+    def notification(self) -> tuple[str, str] | None:
         return None if self.outcome.notification is None else tuple(self.outcome.notification)  # type: ignore[return-value]
 
     @property

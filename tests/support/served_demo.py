@@ -20,17 +20,17 @@ from featurestore.store import decisions, queries
 from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
 from featurestore.store.ingest import ingest
-from featurestore.store.spool import Spool, flush
+from featurestore.store.spool import Spool, flush_spool
 from jobs.demo.environment import CLUSTER
 from pipeline.collectors import disks, regions
 from pipeline.records import Listing
-from tests.support.disks import capacity, pod, reservation, storage_classes, using
-from tests.support.processes import end
-from tests.support.service import encoded, review, wait_until
+from tests.support.disks import capacity, pod, pod_with_volume, reservation, storage_classes
+from tests.support.processes import terminate_process
+from tests.support.service import encode_json, review, wait_until
 
-PATIENCE = 240.0
+DEMO_TIMEOUT_S = 240.0
 #: Decisions are made up for so many of the recorded pods.
-_DECIDED = 40
+_DECISION_COUNT = 40
 
 
 class Demo(NamedTuple):
@@ -41,7 +41,7 @@ class Demo(NamedTuple):
     process: "subprocess.Popen[bytes]"
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         """What it printed."""
         return (self.directory / "said").read_text(encoding="utf-8")
 
@@ -52,7 +52,7 @@ class Demo(NamedTuple):
 
 
 @contextmanager
-def serving(directory: Path, **environment: str) -> Iterator[Demo]:
+def serve_demo(directory: Path, **environment: str) -> Iterator[Demo]:
     """Run the command until it serves, and end it as a person would."""
     command = [sys.executable, "-m", "jobs.cli", "demo", "--serve", "--port", "0", "--directory", str(directory)]
     directory.mkdir(parents=True, exist_ok=True)
@@ -60,14 +60,14 @@ def serving(directory: Path, **environment: str) -> Iterator[Demo]:
     with (directory / "said").open("wb") as said, log.open("wb") as errors:
         process = subprocess.Popen(command, stdout=said, stderr=errors, env={**os.environ, **environment})
     try:
-        wait_until(lambda: _port(log) is not None or process.poll() is not None, PATIENCE)
+        wait_until(lambda: _port(log) is not None or process.poll() is not None, DEMO_TIMEOUT_S)
         port = _port(log)
         assert port is not None, log.read_text()
         url = f"http://127.0.0.1:{port}"
-        wait_until(lambda: _ready(url), PATIENCE)
+        wait_until(lambda: _ready(url), DEMO_TIMEOUT_S)
         yield Demo(url, directory, process)
     finally:
-        end(process)
+        terminate_process(process)
 
 
 def _port(log: Path) -> int | None:
@@ -89,25 +89,25 @@ def enrich(demo: Demo) -> None:
     store = demo.store
     [[at]] = store.read(lambda con: con.execute("SELECT max(finished) FROM runs").fetchall())
     at = at.astimezone(UTC) + timedelta(seconds=1)
-    for batch, source in ((regions.collect(_listed(_regions()), at), "regions"), (_disks(at), "disks")):
+    for batch, source in ((regions.collect(_lister(_regions()), at), "regions"), (_disks(at), "disks")):
         ingest(store, CLUSTER, batch, collected=at, overlap=timedelta(0), source=source, started=at)
-    _decide(demo, at)
+    _store_decisions(demo, at)
 
     def rest(con: Any) -> None:
-        failed = queries.Run(CLUSTER, "workflows", at, at, 0, 3, "failed", "timeout", "")
+        failed = queries.JobRun(CLUSTER, "workflows", at, at, 0, 3, "failed", "timeout", "")
         queries.record_run(con, failed)
         con.execute("INSERT INTO usage VALUES (?, 'drive', 'worker-1', 'sda', 'busy_ratio', ?, 0.5)", [CLUSTER, at])
 
     store.write(rest)
-    snapshot_file.write(
-        store.read(lambda con: snapshot_builder.snapshot(con, at)), demo.directory / "colocation.snapshot"
+    snapshot_file.write_snapshot(
+        store.read(lambda con: snapshot_builder.build_snapshot(con, at)), demo.directory / "colocation.snapshot"
     )
 
 
-def _decide(demo: Demo, at: datetime) -> None:
+def _store_decisions(demo: Demo, at: datetime) -> None:
     """Every second of the oldest pods went where it was advised to go."""
     query = "SELECT namespace, pod, node, function, started FROM placements ORDER BY started, uid LIMIT ?"
-    rows = demo.store.read(lambda con: con.execute(query, [_DECIDED]).fetchall())
+    rows = demo.store.read(lambda con: con.execute(query, [_DECISION_COUNT]).fetchall())
     spool = Spool(demo.directory / "elsewhere")
     for number, (namespace, name, node, function, started) in enumerate(rows):
         ranked = [{"name": node if number % 2 else "another", "score": 9.0}, {"name": "last", "score": 1.0}]
@@ -118,9 +118,9 @@ def _decide(demo: Demo, at: datetime) -> None:
                       "patched", document)]
         )  # fmt: skip
     spool.close()
-    assert flush(demo.store, demo.directory / "elsewhere").rows == len(rows)
+    assert flush_spool(demo.store, demo.directory / "elsewhere").rows == len(rows)
     # As a learning run two hours later does: of older decisions it looks only at those with a pod.
-    demo.store.write(lambda con: decisions.follow(con, rows[0][4].astimezone(UTC) + timedelta(hours=2)))
+    demo.store.write(lambda con: decisions.update_outcomes(con, rows[0][4].astimezone(UTC) + timedelta(hours=2)))
 
 
 def _regions() -> list[dict[str, Any]]:
@@ -142,7 +142,7 @@ def _regions() -> list[dict[str, Any]]:
     ]
 
 
-def _listed(items: list[dict[str, Any]]) -> Any:
+def _lister(items: list[dict[str, Any]]) -> Any:
     found = tuple(msgspec.Raw(json.dumps(item).encode()) for item in items)
     return lambda path, **_: Listing(found, "1")
 
@@ -155,7 +155,7 @@ def _disks(at: datetime) -> Any:
         capacity("ac-d1", "HDDLVG", 100),
         reservation("r", "HDDLVG", 5, ["ac-d1"]),
         *storage_classes(),
-        *using(pod("user"), "d1"),
+        *pod_with_volume(pod("user"), "d1"),
     ]
     by_kind: dict[str, list[dict[str, Any]]] = {}
     for each in objects:
@@ -172,12 +172,12 @@ def _disks(at: datetime) -> Any:
 _UIDS = itertools.count()
 
 
-def ask(client: httpx.Client) -> None:
+def send_sample_requests(client: httpx.Client) -> None:
     """Ask for what is granted and what is refused, of every part that counts it."""
     created: Mapping[str, Any] = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {}}
     for _ in range(3):
-        client.post("/mutate", content=encoded(review(created, uid=f"shown-{next(_UIDS)}"))).raise_for_status()
-    client.post("/mutate", content=encoded(review(namespace=1)))
+        client.post("/mutate", content=encode_json(review(created, uid=f"shown-{next(_UIDS)}"))).raise_for_status()
+    client.post("/mutate", content=encode_json(review(namespace=1)))
     assert client.post("/mutate", content=b"no review").status_code == 400
     client.post("/v2/projects", content=b"[]")
     job = {"job": "ex", "namespace": "default",

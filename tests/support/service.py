@@ -16,67 +16,67 @@ import msgspec
 import uvicorn
 from starlette.applications import Starlette
 
-from featurestore.snapshot import Snapshot, empty
-from featurestore.store.control import Control
+from featurestore.snapshot import Snapshot, empty_snapshot
+from featurestore.store.control import ControlStore
 from featurestore.store.decisions import Decision
 from jobs.config import DiskSettings, HostsSettings, StoreSettings
-from jobs.config.wiring import Served
-from jobs.disks.planner import DiskDesk
+from jobs.config.wiring import ServedCluster
+from jobs.disks.planner import DiskPlanner
 from jobs.hosts.api import HostJobs
-from jobs.hpa.store import Intents
-from jobs.metrics.counters import Tally
-from jobs.metrics.exposition import Metrics
-from jobs.runtime.http_limits import Protocol
+from jobs.hpa.store import IntentStore
+from jobs.metrics.counters import ServerCounters
+from jobs.metrics.exposition import MetricsExporter
+from jobs.runtime.http_limits import ServerProtocol
 from jobs.server.api.replication import Replication
 from jobs.server.app import Parts, create_app
 from jobs.server.auth import Token
 from jobs.server.bodies import Readiness
-from jobs.server.state.loader import Current
-from jobs.server.webhook.handler import Decided
+from jobs.server.state.loader import ServingState
+from jobs.server.webhook.handler import AdmissionResult
 from jobs.server.webhook.review import AdmissionRequest
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
 from rules.view.view import View
-from tests.support.worlds import NOW, World
+from tests.support.scenarios import NOW, Scenario
 
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
-def decided(
+def make_decision(
     request: AdmissionRequest,
     *,
     mode: str = "prefer",
     outcome: str = "patched",
     at: datetime = AT,
     patch: bytes = b'[{"op":"add","path":"/metadata/labels/decided","value":"yes"}]',
-) -> Decided:
+) -> AdmissionResult:
     """A decision that adds one label."""
     kept = Decision(
         decision=request.uid, at=at, cluster="c1", namespace=request.namespace, pod=request.name,
         function="guest/hello", mode=mode, snapshot="v1", satisfiable=True, outcome=outcome,
         document={"why": "a test"},
     )  # fmt: skip
-    return Decided(kept, "none", patch)
+    return AdmissionResult(kept, "none", patch)
 
 
 def _no_cluster() -> KubernetesClient:
     raise BadInput("clusters.kubernetes: cluster c1 has none")
 
 
-class Fixed:
+class FixedState:
     """A state with one view at a time, at first that of *world*."""
 
     cluster = "c1"
 
-    def __init__(self, world: World, view: View | None = None) -> None:
-        self.current: Current[View] = Current(world.snapshot(), view or world.view(), NOW, 0)
+    def __init__(self, world: Scenario, view: View | None = None) -> None:
+        self.current: ServingState[View] = ServingState(world.snapshot(), view or world.view(), NOW, 0)
 
-    def show(self, view: View) -> None:
+    def set_view(self, view: View) -> None:
         """Be what *view* shows from now on."""
         self.current = replace(self.current, view=view)
 
 
-class Fakes:
+class FakeBackend:
     """Parts that remember what they were asked; *deciding* may be replaced to go wrong."""
 
     def __init__(
@@ -85,34 +85,34 @@ class Fakes:
         directory: Path | None = None,
         control: Path = Path("nowhere/c.sqlite"),
     ) -> None:
-        self.intents = Intents(Control(control))
+        self.intents = IntentStore(ControlStore(control))
         self.store = StoreSettings(control=control, snapshot=Path("nowhere/snapshot"), spool=Path("nowhere/spool"))
-        self.hosts = HostJobs(Control(control), "c1", HostsSettings(), _no_cluster)
-        self.snapshot = snapshot or empty(AT)
-        self.tally = Tally()
-        self.metrics = Metrics(self.tally, directory, 0, 100)
-        self.metrics.seen(self.snapshot)
+        self.hosts = HostJobs(ControlStore(control), "c1", HostsSettings(), _no_cluster)
+        self.snapshot = snapshot or empty_snapshot(AT)
+        self.counters = ServerCounters()
+        self.metrics = MetricsExporter(self.counters, directory, 0, 100)
+        self.metrics.update_snapshot(self.snapshot)
         self.reset()
 
     def reset(self) -> None:
         """Forget what was asked, and decide rightly again."""
-        for name, value in msgspec.structs.asdict(Tally()).items():
-            setattr(self.tally, name, value)
-        self.asked: list[AdmissionRequest] = []
-        self.dry: list[bool] = []
-        self.kept: list[Decided] = []
-        self.room = True
-        self.deciding: Callable[[AdmissionRequest], Decided] = decided
+        for name, value in msgspec.structs.asdict(ServerCounters()).items():
+            setattr(self.counters, name, value)
+        self.requests: list[AdmissionRequest] = []
+        self.dry_runs: list[bool] = []
+        self.recorded: list[AdmissionResult] = []
+        self.has_capacity = True
+        self.decide_with: Callable[[AdmissionRequest], AdmissionResult] = make_decision
 
-    def decide(self, request: AdmissionRequest, at: datetime, *, dry_run: bool) -> Decided:
-        self.asked.append(request)
-        self.dry.append(dry_run)
-        return self.deciding(request)
+    def decide(self, request: AdmissionRequest, at: datetime, *, dry_run: bool) -> AdmissionResult:
+        self.requests.append(request)
+        self.dry_runs.append(dry_run)
+        return self.decide_with(request)
 
-    def keep(self, one: Decided) -> bool:
-        if self.room:
-            self.kept.append(one)
-        return self.room
+    def keep(self, one: AdmissionResult) -> bool:
+        if self.has_capacity:
+            self.recorded.append(one)
+        return self.has_capacity
 
     def history(self, filters: Mapping[str, str], limit: int) -> Sequence[Mapping[str, object]]:
         return ()
@@ -123,13 +123,13 @@ class Fakes:
             decide=self.decide,
             recommend=lambda request: {"pod": request.pod, "cluster": request.cluster, "mode": request.mode},
             keep=self.keep,
-            recent=lambda: self.kept,
+            recent=lambda: self.recorded,
             history=self.history,
             ready=lambda: Readiness("ready", self.snapshot.version, False),
             metrics=self.metrics,
-            tally=self.tally,
+            tally=self.counters,
             intents=self.intents,
-            disks=DiskDesk(DiskSettings(), Served("c1"), lambda: self.snapshot, None),
+            disks=DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: self.snapshot, None),
             hosts=self.hosts,
             replication=Replication(self.store),
             token=token or Token(None, None),
@@ -137,17 +137,17 @@ class Fakes:
         )
 
 
-def running(parts: Parts, tls: ssl.SSLContext | None = None) -> AbstractContextManager[str]:
+def serve_parts(parts: Parts, tls: ssl.SSLContext | None = None) -> AbstractContextManager[str]:
     """Serve the application of *parts*; the value is its base URL."""
-    return running_app(create_app(parts), tls)
+    return serve_app(create_app(parts), tls)
 
 
 @contextmanager
-def running_app(app: Starlette, tls: ssl.SSLContext | None = None, port: int = 0) -> Iterator[str]:
+def serve_app(app: Starlette, tls: ssl.SSLContext | None = None, port: int = 0) -> Iterator[str]:
     """Serve *app*, on a free port unless one is given, and yield its base URL."""
     config = uvicorn.Config(
         app,
-        http=Protocol,
+        http=ServerProtocol,
         ws="none",
         lifespan="off",
         log_config=None,
@@ -193,6 +193,6 @@ def review(pod: Mapping[str, Any] | None = None, **changes: Any) -> dict[str, An
     return {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "request": request}
 
 
-def encoded(document: Mapping[str, Any]) -> bytes:
+def encode_json(document: Mapping[str, Any]) -> bytes:
     """Return *document* as a body."""
     return json.dumps(document).encode()

@@ -11,13 +11,13 @@ from typing import Any
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.processes import children, end
+from tests.support.processes import child_processes, terminate_process
 from tests.support.service import wait_until
 
-PATIENCE = 60.0
+TIMEOUT_S = 60.0
 
 
-class Serving:
+class SupervisorProcess:
     """A running supervisor."""
 
     def __init__(self, process: "subprocess.Popen[bytes]", log: Path) -> None:
@@ -25,11 +25,11 @@ class Serving:
         self._log = log
         self.url = ""
 
-    def wait(self) -> "Serving":
+    def wait(self) -> "SupervisorProcess":
         """Wait until it answers; its log says on which port."""
-        wait_until(lambda: self.address() is not None, PATIENCE)
+        wait_until(lambda: self.address() is not None, TIMEOUT_S)
         self.url = f"http://127.0.0.1:{self.address()}"
-        wait_until(self.ready, PATIENCE)
+        wait_until(self.ready, TIMEOUT_S)
         return self
 
     def address(self) -> int | None:
@@ -58,12 +58,12 @@ class Serving:
                     return sample.value
         return None
 
-    def family(self) -> dict[int, str]:
+    def descendants(self) -> dict[int, str]:
         """Everything that it started, by process id."""
-        return children(self.process.pid)
+        return child_processes(self.process.pid)
 
 
-def configured(directory: Path, serve: Mapping[str, Any] | None = None, rest: str = "") -> Path:
+def write_config(directory: Path, serve: Mapping[str, Any] | None = None, rest: str = "") -> Path:
     """Write a settings file whose files lie in *directory*."""
     lines = ["[store]"]
     names = {"path": "store.duckdb", "control": "control.sqlite", "snapshot": "snapshot", "spool": "spool"}
@@ -75,14 +75,14 @@ def configured(directory: Path, serve: Mapping[str, Any] | None = None, rest: st
 
 
 @contextmanager
-def supervisor(config: Path, *arguments: str) -> Iterator[Serving]:
+def run_supervisor(config: Path, *arguments: str) -> Iterator[SupervisorProcess]:
     """Run ``colocate serve`` and kill what is left of it."""
     log = config.with_suffix(".log")
     with log.open("wb") as stderr:
         command = [sys.executable, "-m", "jobs.cli", "--config", str(config), "serve", *arguments]
         process = subprocess.Popen(command, stderr=stderr, stdout=subprocess.DEVNULL)
-    served = Serving(process, log)
+    served = SupervisorProcess(process, log)
     try:
         yield served
     finally:
-        end(process)
+        terminate_process(process)

@@ -30,15 +30,15 @@ def snapshot(
     return Snapshot(version, created, tuple(clusters), {"c1": "m1"}, attribution or {}, tables)
 
 
-def head(content: bytes) -> tuple[dict[str, Any], int]:
+def read_header(content: bytes) -> tuple[dict[str, Any], int]:
     """The header of the file *content*, and where that which follows it begins."""
     length = int.from_bytes(content[8:16], "little")
     return json.loads(content[24 : 24 + length]), -(-(24 + length) // 64) * 64
 
 
-def resealed(content: bytes, **changes: Any) -> bytes:
+def with_valid_checksums(content: bytes, **changes: Any) -> bytes:
     """The file *content*, changed behind its header, with *changes* to that and with checksums that are right."""
-    said, start = head(content)
+    said, start = read_header(content)
     body = content[start:]
     encoded = json.dumps(said | {"size": len(body), "checksum": zlib.crc32(body)} | changes).encode()
     numbers = (len(encoded), zlib.crc32(encoded))

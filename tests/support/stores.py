@@ -9,8 +9,8 @@ from typing import Any
 import pyarrow as pa
 
 from featurestore.store.database import Store
-from featurestore.store.ingest import Written, ingest
-from pipeline.records import Batch, Refusal
+from featurestore.store.ingest import IngestResult, ingest
+from pipeline.records import Batch, Rejection
 from pipeline.schemas import TABLES
 from tests.support.activations import activation
 
@@ -30,7 +30,7 @@ def record(number: int, **changed: Any) -> dict[str, Any]:
     return {name: value for name, value in whole.items() if value is not None}
 
 
-def page(path: Path, records: Iterable[object]) -> Path:
+def write_page(path: Path, records: Iterable[object]) -> Path:
     """Write *records* as one page."""
     path.write_text(json.dumps(list(records)), encoding="utf-8")
     return path
@@ -47,15 +47,15 @@ def put(
     *given: Mapping[str, object],
     at: datetime = NOON,
     whole: bool = True,
-    refused: tuple[Refusal, ...] = (),
+    refused: tuple[Rejection, ...] = (),
     watermark: datetime | None = None,
-) -> Written:
+) -> IngestResult:
     """Ingest rows of *table* for cluster ``east``."""
-    batch = Batch(table, rows=rows(table, *given), whole=whole, refused=refused, watermark=watermark)
+    batch = Batch(table, rows=rows(table, *given), complete=whole, rejected=refused, watermark=watermark)
     return ingest(store, "east", batch, collected=at, overlap=OVERLAP)
 
 
-def put_pages(store: Store, *files: Path, watermark: datetime | None = None, scope: str = "") -> Written:
+def put_pages(store: Store, *files: Path, watermark: datetime | None = None, scope: str = "") -> IngestResult:
     """Ingest pages of activation records for cluster ``east``."""
     batch = Batch("activations", files=files, watermark=watermark, scope=scope)
     return ingest(store, "east", batch, collected=NOON, overlap=OVERLAP)

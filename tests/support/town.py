@@ -18,7 +18,7 @@ import structlog
 
 from jobs.cli.main import main
 from jobs.demo.fake_openwhisk import Fault, StandIn
-from tests.support.forked import Started
+from tests.support.forked import ForkedCommand
 from tests.support.kube_server import KubeServer
 from tests.support.web import Asked, Reply, answering
 
@@ -116,9 +116,9 @@ class Town:
             code = main(arguments)
         return subprocess.CompletedProcess(arguments, code, said.getvalue(), warned.getvalue())
 
-    def start(self, *arguments: str, **environment: str) -> Started:
+    def start(self, *arguments: str, **environment: str) -> ForkedCommand:
         """Start one command in a process of its own."""
-        return Started(self.home, arguments, self.environment(**environment))
+        return ForkedCommand(self.home, arguments, self.environment(**environment))
 
     def serve(self) -> "subprocess.Popen[str]":
         """Start ``colocate serve`` as a person does."""

@@ -17,9 +17,9 @@ import yaml
 
 from featurestore.registry import snapshot_file
 from pipeline.collectors import workflows
-from tests.support.advised import AGGRESSOR_LABELS, LABELS, learned
 from tests.support.certificate import make_certificate
 from tests.support.cluster import Cluster, wait_for
+from tests.support.sample_snapshot import AGGRESSOR_LABELS, LABELS, make_sample_snapshot
 
 WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations"
 PODS = "/api/v1/namespaces/default/pods"
@@ -28,7 +28,7 @@ DEFINITION = Path(__file__).resolve().parents[2] / "deploy" / "workflows" / "crd
 
 
 @dataclass
-class Advised:
+class WebhookCluster:
     """A cluster whose new pods with the label ``advised: PREFIX`` are asked about at a running service."""
 
     cluster: Cluster
@@ -38,7 +38,7 @@ class Advised:
     directory: Path
     labels: dict[str, str] = field(default_factory=dict)
 
-    def state(self, workflow: str, action: Mapping[str, Any]) -> None:
+    def create_workflow(self, workflow: str, action: Mapping[str, Any]) -> None:
         """Create *workflow* of the one *action* in the cluster, and wait until the service has seen it."""
         body = {"apiVersion": "wp5.physics-faas.eu/v1alpha1", "kind": "Workflow", "metadata": {"name": workflow}}
         path = workflows.PATH.replace("/workflows", "/namespaces/default/workflows")
@@ -57,9 +57,9 @@ class Advised:
         with self.client() as client:
             return client.get(self.url + path)
 
-    def settle(self, node: str) -> None:
+    def wait_for_aggressor(self, node: str) -> None:
         """Wait until the service sees the disturbing function on *node*."""
-        pod = {"metadata": {"name": "hello", "labels": LABELS}, "spec": {**self.only(), "containers": []}}
+        pod = {"metadata": {"name": "hello", "labels": LABELS}, "spec": {**self.node_selector(), "containers": []}}
 
         def disturbed() -> bool:
             with self.client() as client:
@@ -72,23 +72,23 @@ class Advised:
     def client(self) -> httpx.Client:
         return httpx.Client(verify=ssl.create_default_context(cafile=str(self.certificate)))
 
-    def training_on(self, node: str, name: str) -> None:
+    def run_aggressor(self, node: str, name: str) -> None:
         """Run a pod of the disturbing function on *node*."""
         pod = self.cluster.pod(name, {"nodeSelector": {"kubernetes.io/hostname": node}}, labels=AGGRESSOR_LABELS)
         assert self.cluster.wait_bound(pod) == node
         self.cluster.run(pod)
 
-    def hello(self, name: str, spec: dict[str, Any] | None = None, **annotations: str) -> dict[str, Any]:
+    def create_victim(self, name: str, spec: dict[str, Any] | None = None, **annotations: str) -> dict[str, Any]:
         """Create a pod of the disturbed function, as it came out of admission."""
         pod = self.cluster.pod(
-            name, {**self.only(), **(spec or {})}, labels={**LABELS, **self.labels}, annotations=annotations
+            name, {**self.node_selector(), **(spec or {})}, labels={**LABELS, **self.labels}, annotations=annotations
         )
         status, answer = self.cluster.call("GET", f"{PODS}/{pod}")
         assert status == 200, answer
         found: dict[str, Any] = answer
         return found
 
-    def only(self) -> dict[str, Any]:
+    def node_selector(self) -> dict[str, Any]:
         """Keep to the nodes of this test."""
         return {"nodeSelector": {"test": self.cluster.prefix}}
 
@@ -97,11 +97,11 @@ class Advised:
 
 
 @contextmanager
-def serving(cluster: Cluster, tmp_path: Path) -> Iterator[Advised]:
+def serving(cluster: Cluster, tmp_path: Path) -> Iterator[WebhookCluster]:
     """Keep a service up whose files lie in *tmp_path*, and have the API server of *cluster* ask it."""
     _define_workflows(cluster)
     certificate, key = make_certificate(tmp_path)
-    snapshot_file.write(learned(version="first"), tmp_path / "snapshot")
+    snapshot_file.write_snapshot(make_sample_snapshot(version="first"), tmp_path / "snapshot")
     config = tmp_path / "colocate.toml"
     config.write_text(
         f"[store]\ncontrol = '{tmp_path / 'control'}'\npath = '{tmp_path / 'db'}'\n"
@@ -118,9 +118,9 @@ def serving(cluster: Cluster, tmp_path: Path) -> Iterator[Advised]:
         wait_for(lambda: '"listening"' in log.read_text())
         found = re.search(r'"port": (\d+)', log.read_text())
         assert found is not None
-        made = Advised(cluster, process, f"https://127.0.0.1:{found[1]}", certificate, tmp_path)
+        made = WebhookCluster(cluster, process, f"https://127.0.0.1:{found[1]}", certificate, tmp_path)
         made.labels = {"advised": cluster.prefix}
-        wait_for(lambda: live(made))
+        wait_for(lambda: is_live(made))
         _register(made)
         yield made
     finally:
@@ -140,14 +140,14 @@ def _define_workflows(cluster: Cluster) -> None:
     wait_for(lambda: cluster.call("GET", workflows.PATH)[0] == 200)
 
 
-def live(made: Advised) -> bool:
+def is_live(made: WebhookCluster) -> bool:
     try:
         return bool(made.get("/readyz").json()["live"])
     except httpx.TransportError:
         return False
 
 
-def _register(made: Advised) -> None:
+def _register(made: WebhookCluster) -> None:
     """Have the API server ask the service, and wait until it does."""
     webhook = {
         "name": "pods.colocation.internal",

@@ -4,8 +4,8 @@ import sys
 from collections.abc import Iterator
 
 from jobs.runtime import http_limits
-from jobs.runtime.http_limits import ARRIVAL, HEAD
-from jobs.server.api.recommendations import LONGEST_YAML
+from jobs.runtime.http_limits import MAX_HEADER_BYTES, REQUEST_TIMEOUT_S
+from jobs.server.api.recommendations import MAX_YAML_BYTES
 from jobs.server.operation import Operation
 from jobs.server.routes import ROUTES
 
@@ -19,8 +19,8 @@ Where a token is configured (`serve.token`, `serve.token_file`), all but what is
 Errors are problem documents (RFC 9457, `application/problem+json`) with `title`, `status` and `detail`.
 """
 _LIMITS = f"""
-A request arrives within {ARRIVAL:.0f} s (408), its head has at most {HEAD >> 10} KiB (431). A body has at most
-{http_limits.LIMIT >> 20} MB ({http_limits.LIMIT:,} bytes), one in YAML at most {LONGEST_YAML >> 20} MB ({LONGEST_YAML:,} bytes)
+A request arrives within {REQUEST_TIMEOUT_S:.0f} s (408), its head has at most {MAX_HEADER_BYTES >> 10} KiB (431). A body has at most
+{http_limits.MAX_BODY_BYTES >> 20} MB ({http_limits.MAX_BODY_BYTES:,} bytes), one in YAML at most {MAX_YAML_BYTES >> 20} MB ({MAX_YAML_BYTES:,} bytes)
 and no aliases.
 """
 #: Each is a line of a shell, for the service as `colocate serve` starts it without TLS and tokens.

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 
 from prometheus_client.metrics_core import Metric
 
-from featurestore.snapshot import TABLES, empty
+from featurestore.snapshot import TABLES, empty_snapshot
 from jobs.metrics import cluster, pipeline, webhook
-from jobs.metrics.counters import Tally
-from jobs.metrics.exposition import of_snapshot
+from jobs.metrics.counters import ServerCounters
+from jobs.metrics.exposition import snapshot_families
 from jobs.regions import metrics
 from jobs.runtime.status import Status, WriterStatus
 
@@ -31,21 +31,21 @@ _ENDS = {"counter": "_total", "info": "_info"}
 
 def families() -> Iterator[Metric]:
     """Yield every family of the service's page, without samples."""
-    yield from of_snapshot(empty(datetime.fromtimestamp(0, UTC)), 0)
-    yield from webhook.admission(Tally())
-    yield from webhook.refusals(Counter())
-    yield from webhook.outcomes(())
-    yield from pipeline.sources((), 0.0)
-    yield from cluster.regions(TABLES["regions"].empty_table())
-    yield from pipeline.snapshot(pipeline.Loads(), 0.0)
-    yield from pipeline.watches((), 0.0)
-    yield from pipeline.schedule(Status())
-    yield from pipeline.replica(WriterStatus(), 0.0)
+    yield from snapshot_families(empty_snapshot(datetime.fromtimestamp(0, UTC)), 0)
+    yield from webhook.admission_metrics(ServerCounters())
+    yield from webhook.refusal_metrics(Counter())
+    yield from webhook.outcome_metrics(())
+    yield from pipeline.source_metrics((), 0.0)
+    yield from cluster.region_metrics(TABLES["regions"].empty_table())
+    yield from pipeline.snapshot_load_metrics(pipeline.SnapshotLoadStatus(), 0.0)
+    yield from pipeline.watch_metrics((), 0.0)
+    yield from pipeline.scheduler_metrics(Status())
+    yield from pipeline.replica_metrics(WriterStatus(), 0.0)
 
 
 def markdown() -> str:
     """Return the whole page."""
-    operator = [*metrics.families({}), *metrics.counted(dict.fromkeys(metrics.COUNTED, 0))]
+    operator = [*metrics.region_gauges({}), *metrics.operator_counters(dict.fromkeys(metrics.COUNTERS, 0))]
     return "".join([_HEAD, *_table(families()), _OPERATOR, *_table(operator)])
 
 

@@ -2,13 +2,13 @@
 
 import re
 
-from rules.regions.machine import TABLE, Row
+from rules.regions.machine import TRANSITIONS, Transition
 from rules.regions.model import State
 
 _HEAD = "| state | event | when | what is done | told to the PEs | timer | next |"
 
 
-def _event(row: Row) -> str:
+def _event(row: Transition) -> str:
     """The event's name; what PEs and timers give is named as on the wire, the rest in words."""
     name = row.event.__name__
     if name.startswith(("Became", "Operator")):
@@ -23,14 +23,14 @@ def _short(state: State) -> str:
 def markdown() -> str:
     """Return the whole table, one line a row; the first row that holds counts, anything else is ignored."""
     lines = [_HEAD, "|---|---|---|---|---|---|---|"]
-    for row in TABLE:
+    for row in TRANSITIONS:
         cells = (
             ", ".join(map(_short, row.states)),
             _event(row),
-            row.guard.words,
-            row.action.words,
-            " or ".join(f'{kind} `"{message}"`' for kind, message in row.action.tells) or "-",
-            ", ".join(kind.value for kind in row.action.starts) or "-",
+            row.guard.description,
+            row.action.description,
+            " or ".join(f'{kind} `"{message}"`' for kind, message in row.action.notifications) or "-",
+            ", ".join(kind.value for kind in row.action.timers) or "-",
             " or ".join(map(_short, row.next)) or "same",
         )
         lines.append(f"| {' | '.join(cells)} |")

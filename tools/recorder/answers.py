@@ -47,7 +47,7 @@ def keep(recording: demo_recording.Recording, prometheus: str) -> dict[demo_reco
         environment.replay(recording, Path(directory), prometheus=between) as settings,
     ):
         moment = environment.moment(recording)
-        outcomes = collect.run(config.load(settings), now=lambda: moment, only=("nodes", "usage"))
+        outcomes = collect.run(config.load_settings(settings), now=lambda: moment, only=("nodes", "usage"))
     for outcome in outcomes:
         if outcome.outcome != "ok":
             raise ColocationError(f"{outcome.source}/{outcome.scope}: {outcome.message}")

@@ -14,91 +14,101 @@ import numpy as np
 import pyarrow as pa
 
 from featurestore.engines import output_tables
-from featurestore.engines.base import Inputs, Learned, Options, Prepared
-from featurestore.engines.carry_over import Past, points_of
-from featurestore.engines.finalize import Found, conclude
+from featurestore.engines.base import PreparedData, TrainingData, TrainingOptions, TrainingResult
+from featurestore.engines.carry_over import CarriedPrior, linearization_points
+from featurestore.engines.finalize import FullFitOutput, finalize_full_fit
 from featurestore.engines.spark import fit, results, tasks, worker
-from featurestore.engines.spark.reader import Export
-from featurestore.engines.spark.session import Tries
-from featurestore.engines.spark.window import PLACED, Asked, given_of, groups, together
+from featurestore.engines.spark.reader import ExportReader
+from featurestore.engines.spark.session import RetryTracker
+from featurestore.engines.spark.window import (
+    ROWS_PER_FUNCTION_GROUP,
+    ExportWindow,
+    count_groups,
+    group_by_function,
+    load_window,
+)
 from featurestore.evaluation import diagnostics
 from featurestore.features import profiles
-from featurestore.model.incremental.checkpoint import State
-from featurestore.numeric.linalg import one_thread
-from featurestore.schemas import CERTAIN, METHODS, USE
+from featurestore.model.incremental.checkpoint import Checkpoint
+from featurestore.numeric.linalg import single_threaded_blas
+from featurestore.schemas import ATTRIBUTION_METHODS, CERTAIN_METHODS, RESOURCE_USAGE
 
 #: What `learn` tells that it has done.
 STEPS = ("attribution", "fit", "fold")
 
 
-def learn(
+def fit_on_spark(
     spark: Any,
-    asked: Asked,
-    options: Options,
+    asked: ExportWindow,
+    options: TrainingOptions,
     progress: Callable[[str], None] = lambda step: None,
-    told: Callable[[State], None] = lambda state: None,
-) -> tuple[Learned, Inputs]:
+    told: Callable[[Checkpoint], None] = lambda state: None,
+) -> tuple[TrainingResult, TrainingData]:
     """Learn from the export in full, as `engines.local.learn` does without a state from before; also return the
     window and what is declared. *progress* is told the steps that are done, *told* the state, before anything is
     predicted.
 
     What single activations used is not in the answer. Raises `BadInput` where the export has no activations.
     """
-    export, tries = Export(spark, asked.place, asked.cluster), Tries(spark)
+    export, tries = ExportReader(spark, asked.location, asked.cluster), RetryTracker(spark)
     cores = spark.sparkContext.defaultParallelism
-    tries.step("attribution")
-    given, inputs, activations, counted = given_of(export, asked, options, cores)
-    number = groups(counted[0], PLACED, cores)
-    parcels = together(export, activations, given, number, cores)
-    placed = tasks.kept(tasks.worked(parcels, number, worker.place, given=given))
+    tries.start_step("attribution")
+    given, inputs, activations, counted = load_window(export, asked, options, cores)
+    number = count_groups(counted[0], ROWS_PER_FUNCTION_GROUP, cores)
+    parcels = group_by_function(export, activations, given, number, cores)
+    placed = tasks.persist_on_disk(tasks.apply_per_group(parcels, number, worker.attribute_group, given=given))
     try:
-        said = tasks.told(placed.filter(f"part = '{worker.TOLD}'").toArrow())
+        said = tasks.read_summaries(placed.filter(f"part = '{worker.SUMMARY_PART}'").toArrow())
         activations.unpersist()
         progress("attribution")
-        tries.step("fit")
-        found = fit.fitted(spark, placed, said, given, cores)
+        tries.start_step("fit")
+        found = fit.fit_all_victims(spark, placed, said, given, cores)
         progress("fit")
-        tries.step("fold")
-        fits, past = found.fits, Past(inputs.since)
-        days, folds = fit.beside(placed, given, found, points_of(fits, past))
-        tries.step("rest")
+        tries.start_step("fold")
+        fits, past = found.fits, CarriedPrior(inputs.since)
+        days, folds = fit.summarize_separate_partitions(placed, given, found, linearization_points(fits, past))
+        tries.start_step("rest")
         spark.range(1).count()
-        again = tries.again()
+        again = tries.count_retries()
         progress("fold")
     finally:
         placed.unpersist()
-    everything = Found(
+    everything = FullFitOutput(
         fits=fits,
-        days=days,
-        several=set().union(*(each.several for each in said)),
-        measured=profiles.shared(*results.measured(said), given.specs, given.node_types),
-        known=results.known(said, len(given.functions)),
-        counted={key: value for each in said for key, value in each.counted.items()},
-        tables=lambda: {
-            "latencies": results.ordered([each.latencies for each in said], ("node", "function", "node_type")),
-            "company": output_tables.most_met(results.ordered(found.company, ("node", "function"))),
-            "busyness": results.ordered([each.busyness for each in said], ("node", "function")),
+        partitions=days,
+        multi_version=set().union(*(each.multi_version for each in said)),
+        profiles=profiles.add_node_shares(*results.merge_profiles(said), given.specs, given.node_types),
+        class_features=results.merge_class_features(said, len(given.functions)),
+        function_stats={key: value for each in said for key, value in each.function_stats.items()},
+        get_tables=lambda: {
+            "latencies": results.concat_sorted([each.latencies for each in said], ("node", "function", "node_type")),
+            "company": output_tables.keep_most_frequent(
+                results.concat_sorted(found.co_runner_tables, ("node", "function"))
+            ),
+            "busyness": results.concat_sorted([each.concurrency for each in said], ("node", "function")),
         },
-        compared={
-            name: pa.concat_tables([each[name] for each in found.compared]).unify_dictionaries()
-            for name in diagnostics.OF_FULL_FITS
+        comparisons={
+            name: pa.concat_tables([each[name] for each in found.comparisons]).unify_dictionaries()
+            for name in diagnostics.FULL_FIT_TABLES
         },
-        ran=sum(len(each.functions) for each in said),
-        exposures=found.exposures,
-        first=min((each.first for each in said if each.first is not None), default=None),
-        last=max((each.last for each in said if each.last is not None), default=None),
+        n_functions=sum(len(each.functions) for each in said),
+        n_exposures=found.n_exposures,
+        first_start=min((each.first_start for each in said if each.first_start is not None), default=None),
+        last_end=max((each.last_end for each in said if each.last_end is not None), default=None),
     )
-    methods = results.methods(said)
-    on_nodes = round(sum(methods[METHODS[code]] for code in CERTAIN))
-    nowhere = fit.nowhere(given)
-    ready = Prepared(nowhere, inputs.usage, USE.empty_table(), methods, *counted, on_nodes, np.zeros(0, bool))
-    with one_thread():
-        learned = conclude(everything, ready, inputs, options, past, None, told)
-    where = [*(each.where for each in said), *found.where, *folds]
-    return replace(learned, metrics={**learned.metrics, "engine": _engine(spark, where, again)}), inputs
+    methods = results.merge_attribution_counts(said)
+    on_nodes = round(sum(methods[ATTRIBUTION_METHODS[code]] for code in CERTAIN_METHODS))
+    nowhere = fit.empty_activations(given)
+    ready = PreparedData(
+        nowhere, inputs.usage, RESOURCE_USAGE.empty_table(), methods, *counted, on_nodes, np.zeros(0, bool)
+    )
+    with single_threaded_blas():
+        learned = finalize_full_fit(everything, ready, inputs, options, past, None, told)
+    where = [*(each.task_info for each in said), *found.task_info, *folds]
+    return replace(learned, metrics={**learned.metrics, "engine": _engine_metrics(spark, where, again)}), inputs
 
 
-def _engine(spark: Any, where: Sequence[Mapping[str, Any]], again: Mapping[str, int]) -> dict[str, Any]:
+def _engine_metrics(spark: Any, where: Sequence[Mapping[str, Any]], again: Mapping[str, int]) -> dict[str, Any]:
     """Return for the model's record who ran each step: processes, the largest peak of their memory so far (MB), and
     how many tasks were tried again."""
     steps: dict[str, Any] = {

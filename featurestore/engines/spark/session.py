@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from pipeline.errors import BadInput, Permanent
+from pipeline.errors import BadInput, PermanentError
 
 #: A task is one thread of one process: libraries that start more only wait for each other.
-_THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS")
+_THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS")
 
 _SETTINGS = {
     "spark.sql.session.timeZone": "UTC",
@@ -38,18 +38,18 @@ _SETTINGS = {
     # What one victim needed stays with the process for the next.
     "spark.executorEnv.MALLOC_MMAP_THRESHOLD_": str(32 * 1024**2),
     "spark.executorEnv.MALLOC_TRIM_THRESHOLD_": str(256 * 1024**2),
-    **{f"spark.executorEnv.{name}": "1" for name in _THREADS},
+    **{f"spark.executorEnv.{name}": "1" for name in _THREAD_VARIABLES},
 }
 
 
 #: Seconds in which a master takes a connection.
-_DEADLINE = 10.0
+_CONNECT_TIMEOUT_S = 10.0
 #: Where a standalone master listens unless told otherwise.
-_PORT = 7077
+_DEFAULT_MASTER_PORT = 7077
 
 
 @contextmanager
-def session(master: str) -> Iterator[Any]:
+def open_session(master: str) -> Iterator[Any]:
     """Yield a session at *master*, of which other settings come from Spark's own configuration.
 
     Raises `BadInput` where pyspark or Java is not installed, `Permanent` where the master cannot be reached or what
@@ -61,8 +61,8 @@ def session(master: str) -> Iterator[Any]:
         from pyspark.sql import SparkSession
     except ImportError:
         raise BadInput("--engine spark: pyspark is not installed; see docs/spark.md") from None
-    _find_java()
-    _reach(master)
+    _check_java()
+    _check_master(master)
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
     builder = SparkSession.builder.master(master).appName("colocate learn")
     for name, value in _SETTINGS.items():
@@ -70,7 +70,7 @@ def session(master: str) -> Iterator[Any]:
     try:
         spark = builder.getOrCreate()
     except Exception as error:  # py4j has errors of its own for a JVM that does not start or reach its master
-        raise Permanent("spark", "unreachable", f"--master {master}: {line(str(error))}") from error
+        raise PermanentError("spark", "unreachable", f"--master {master}: {summarize_error(str(error))}") from error
     try:
         cores = spark.sparkContext.defaultParallelism
         spark.conf.set("spark.sql.shuffle.partitions", str(3 * cores))
@@ -78,13 +78,13 @@ def session(master: str) -> Iterator[Any]:
         spark.conf.set("spark.sql.sources.parallelPartitionDiscovery.parallelism", str(8 * cores))
         yield spark
     except (PySparkException, Py4JError) as error:
-        raise Permanent("spark", "failed", f"--master {master}: {line(str(error))}") from error
+        raise PermanentError("spark", "failed", f"--master {master}: {summarize_error(str(error))}") from error
     finally:
         with suppress(Py4JError, OSError):  # of a virtual machine that is gone
             spark.stop()
 
 
-def line(said: str) -> str:
+def summarize_error(said: str) -> str:
     """Return what of an error of Spark, a text of many lines, says what went wrong.
 
     That is the last line of a worker's traceback, or else the first cause in the virtual machine that is not only the
@@ -103,7 +103,7 @@ def line(said: str) -> str:
     return (causes or lines or [""])[0]
 
 
-def _find_java() -> None:
+def _check_java() -> None:
     """Find Java where Spark looks for it: in the path only where no home is named."""
     home = os.environ.get("JAVA_HOME")
     if not (shutil.which("java", path=Path(home, "bin")) if home else shutil.which("java")):
@@ -111,7 +111,7 @@ def _find_java() -> None:
         raise BadInput(f"--engine spark: there is no Java in {where}; Spark needs 17 or newer")
 
 
-def _reach(master: str) -> None:
+def _check_master(master: str) -> None:
     """Find that one of a standalone cluster's masters answers; Spark would try for minutes."""
     if not master.startswith("spark://"):
         return
@@ -119,31 +119,33 @@ def _reach(master: str) -> None:
     for place in master.removeprefix("spark://").split(","):
         try:
             address = urlsplit(f"//{place}")
-            with socket.create_connection((address.hostname or "", address.port or _PORT), _DEADLINE):
+            with socket.create_connection(
+                (address.hostname or "", address.port or _DEFAULT_MASTER_PORT), _CONNECT_TIMEOUT_S
+            ):
                 return
         except (OSError, ValueError) as error:
             why = getattr(error, "strerror", None) or str(error)
-    raise Permanent("spark", "unreachable", f"--master {master}: no master answers: {why}")
+    raise PermanentError("spark", "unreachable", f"--master {master}: no master answers: {why}")
 
 
 #: Spark records what happened after it went on; so long is waited for that, in seconds.
-_PATIENCE = 30.0
+_STATUS_TIMEOUT_S = 30.0
 
 
-class Tries:
+class RetryTracker:
     """Jobs between two calls of `step` belong to the former; each learning has groups of its own."""
 
     def __init__(self, spark: Any) -> None:
         self._context = spark.sparkContext
-        self._own = uuid.uuid4().hex
+        self._run_id = uuid.uuid4().hex
         self._steps: list[str] = []
 
-    def step(self, name: str) -> None:
+    def start_step(self, name: str) -> None:
         """Jobs from here on belong to step *name*."""
         self._steps.append(name)
-        self._context.setJobGroup(self._group(name), f"colocate learn: {name}")
+        self._context.setJobGroup(self._job_group(name), f"colocate learn: {name}")
 
-    def again(self) -> Mapping[str, int]:
+    def count_retries(self) -> Mapping[str, int]:
         """Return of each step but the last how many tasks were tried again.
 
         Those whose try failed, or whose output was lost, within a stage; and all of a stage that was begun anew, for
@@ -151,20 +153,20 @@ class Tries:
         order, so that once one of its is known to be over, all about those before is known.
         """
         tracker, (*steps, last) = self._context.statusTracker(), self._steps
-        until = time.monotonic() + _PATIENCE
-        while not self._over(tracker, last) and time.monotonic() < until:
+        until = time.monotonic() + _STATUS_TIMEOUT_S
+        while not self._has_finished_job(tracker, last) and time.monotonic() < until:
             time.sleep(0.02)
         counted: set[int] = set()
-        return {name: self._count(tracker, name, counted) for name in steps}
+        return {name: self._count_step_retries(tracker, name, counted) for name in steps}
 
-    def _over(self, tracker: Any, name: str) -> bool:
-        jobs = [tracker.getJobInfo(job) for job in tracker.getJobIdsForGroup(self._group(name))]
+    def _has_finished_job(self, tracker: Any, name: str) -> bool:
+        jobs = [tracker.getJobInfo(job) for job in tracker.getJobIdsForGroup(self._job_group(name))]
         return any(job is not None and job.status != "RUNNING" for job in jobs)
 
-    def _count(self, tracker: Any, name: str, counted: set[int]) -> int:
+    def _count_step_retries(self, tracker: Any, name: str, counted: set[int]) -> int:
         """Return how many tasks of stages that are not *counted* yet were tried again, and count those stages."""
         stages: set[int] = set()
-        for job in tracker.getJobIdsForGroup(self._group(name)):
+        for job in tracker.getJobIdsForGroup(self._job_group(name)):
             found = tracker.getJobInfo(job)
             stages |= set() if found is None else set(found.stageIds)
         infos = [tracker.getStageInfo(stage) for stage in sorted(stages - counted)]
@@ -175,5 +177,5 @@ class Tries:
             if info is not None
         )
 
-    def _group(self, name: str) -> str:
-        return f"{name}-{self._own}"
+    def _job_group(self, name: str) -> str:
+        return f"{name}-{self._run_id}"

@@ -23,42 +23,48 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import Body
-from featurestore.arrow import codes, distinct, encoded, floats, integers, numbered
+from featurestore.array_types import OPEN_END, Blob, Floats, Ints
+from featurestore.arrow import encode_strings, factorize, to_codes, to_floats, to_ints, unique_strings
 from featurestore.engines import output_tables
-from featurestore.engines.base import Options
-from featurestore.engines.carry_over import renewed
-from featurestore.engines.partitions import DAY, HOUR, block
-from featurestore.engines.spark.shuffle import bodies, joined, parcels, records, table, written
-from featurestore.engines.victims import said, shared
+from featurestore.engines.base import TrainingOptions
+from featurestore.engines.carry_over import find_multi_version_functions
+from featurestore.engines.partitions import DAY, HOUR, summarize_partition
+from featurestore.engines.spark.shuffle import (
+    iter_payloads,
+    pack_activations,
+    pack_records,
+    to_batch_table,
+    unpack_activations,
+    unpack_records,
+)
+from featurestore.engines.victims import fit_victims, group_into_shards
 from featurestore.evaluation import diagnostics
-from featurestore.evaluation.holdout import set_aside
-from featurestore.evaluation.naive import Comparison
+from featurestore.evaluation.holdout import holdout_mask
+from featurestore.evaluation.naive import NaiveComparison
 from featurestore.features import activations, classifier, profiles
-from featurestore.features.activations import by_start, read
-from featurestore.features.attribution import attribute
-from featurestore.features.concurrency import SHORTEST, Events
-from featurestore.features.design_matrix import expose, pressed
-from featurestore.features.exposure import OPEN, group
-from featurestore.features.exposure_jit import Floats, Ints
-from featurestore.model.incremental.checkpoint import pack_blocks
-from featurestore.model.incremental.statistics import Linearisation
-from featurestore.model.types import Told
-from featurestore.numeric.linalg import one_thread
-from featurestore.schemas import TABLES
+from featurestore.features.activations import build_activations, sort_by_start
+from featurestore.features.attribution import attribute_activations
+from featurestore.features.concurrency import MIN_DURATION_US, ClusterEvents
+from featurestore.features.design_matrix import add_pressure_covariates, compute_exposure
+from featurestore.features.exposure import group_by_code
+from featurestore.model.incremental.checkpoint import pack_stats
+from featurestore.model.incremental.statistics import LinearizationPoint
+from featurestore.model.types import SparseFit
+from featurestore.numeric.linalg import single_threaded_blas
+from featurestore.schemas import EXPORT_TABLES
 
 #: Records that are packed together, and victims whose blocks are.
-_RECORDS, _VICTIMS = 300_000, 40
+_RECORDS_PER_BATCH, _VICTIMS_PER_SHARD = 300_000, 40
 
 #: The columns of activations whose values have codes.
-NAMES = ("function", "node", "node_type")
+CODED_COLUMNS = ("function", "node", "node_type")
 
 #: Parcels of runs, of what a step says to the driver, and of the blocks of victims.
-RUNS, TOLD, BLOCKS = "runs", "told", "blocks"
+ACTIVATIONS_PART, SUMMARY_PART, STATS_PART = "runs", "told", "blocks"
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class TaskContext:
     """What every step is given: the cluster's names, the nodes' specifications, the window, the options, and into
     how many groups nodes are put (*swept*)."""
 
@@ -68,12 +74,12 @@ class Given:
     specs: pa.Table
     since: int
     until: int
-    options: Options
-    swept: int
+    options: TrainingOptions
+    n_node_groups: int
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class AttributionSummary:
     """What attribution and the series of the pods of some functions [k] say beside their runs.
 
     *functions* [k] are their codes, *runs* [k] how many each has, *start* and *end* (microseconds) those of all
@@ -81,34 +87,34 @@ class Placed:
     *begun* [h] when the first of them started. *first*, *last*: the span of what is fitted, None where nothing is.
     """
 
-    where: Mapping[str, Any]
+    task_info: Mapping[str, Any]
     functions: Ints
-    runs: Ints
+    row_counts: Ints
     start: Ints
     end: Ints
     hours: Ints
-    ended: Ints
-    begun: Ints
-    first: int | None
-    last: int | None
-    several: set[int]
+    hourly_counts: Ints
+    hourly_first_start: Ints
+    first_start: int | None
+    last_end: int | None
+    multi_version: set[int]
     methods: Mapping[str, int]
     skew: Floats
-    known: Floats
-    counted: output_tables.Answered
+    class_features: Floats
+    function_stats: output_tables.FunctionStats
     latencies: pa.Table
-    busyness: pa.Table
+    concurrency: pa.Table
     measured: profiles.Profiles
-    most: Floats
+    peak_usage: Floats
 
 
-def here(step: str, parts: int = 1) -> dict[str, Any]:
+def describe_task(step: str, parts: int = 1) -> dict[str, Any]:
     """Return who runs *step*, and how many parts of it: the host, the process, and its peak of memory so far."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
     return {"step": step, "parts": parts, "host": socket.gethostname(), "pid": os.getpid(), "peak_mb": round(peak, 1)}
 
 
-def pack(batches: Iterator[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
+def pack_table(batches: Iterator[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
     """Yield the records of one of `exported.TABLES` as parcels by their *key*, a column beside its own.
 
     Activations of composites are left out; how many there are of both, and whom the others name, is told as well.
@@ -117,80 +123,91 @@ def pack(batches: Iterator[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatc
     for batch in batches:
         waiting.append(batch)
         count += batch.num_rows
-        if count >= _RECORDS:
-            yield from _packed(waiting, part)
+        if count >= _RECORDS_PER_BATCH:
+            yield from _pack_batches(waiting, part)
             waiting, count = [], 0
     if count:
-        yield from _packed(waiting, part)
+        yield from _pack_batches(waiting, part)
 
 
-def place(table_: pa.Table, given: Given) -> pa.Table:
+def attribute_group(table_: pa.Table, context: TaskContext) -> pa.Table:
     """Attribute the runs of some functions, and measure what their pods used: the runs by node, and a `Placed`."""
-    options = given.options
-    parts = {part: records(bodies(table_, part), TABLES[part]) for part in ("activations", "placements", "usage")}
-    activations = by_start(encoded(parts.pop("activations")))
+    options = context.options
+    parts = {
+        part: unpack_records(iter_payloads(table_, part), EXPORT_TABLES[part])
+        for part in ("activations", "placements", "usage")
+    }
+    activations = sort_by_start(encode_strings(parts.pop("activations")))
     if activations.num_rows == 0:
-        return table(())
+        return to_batch_table(())
     placements = parts["placements"].sort_by([("started", "ascending"), ("uid", "ascending")])
     usage = parts["usage"].filter(pc.is_finite(parts["usage"]["value"]))
     cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
-    attributed = attribute(activations, placements, cpu, skew_us=options.skew_us, step_us=options.step_us)
-    kinds, nodes = given.node_types.to_pylist(), given.nodes.to_pylist()
-    runs = read(activations, attributed, given.specs, placements, given.until, (), kinds, nodes)
-    runs = pressed(runs, usage, options.step_us)
-    runs = replace(runs, evidence=runs.evidence & (runs.end >= given.since))
-    fitted = runs.evidence & ~set_aside(runs) if options.holdout else runs.evidence
-    measured, most = profiles.amounts(runs, placements, usage, options.step_us)
-    skew = floats(attributed["skew_us"])
-    own = codes(pa.chunked_array([runs.functions]), given.functions).astype(np.int64)
-    rows, offsets = group(runs.function)
+    attributed = attribute_activations(activations, placements, cpu, skew_us=options.skew_us, step_us=options.step_us)
+    kinds, nodes = context.node_types.to_pylist(), context.nodes.to_pylist()
+    runs = build_activations(activations, attributed, context.specs, placements, context.until, (), kinds, nodes)
+    runs = add_pressure_covariates(runs, usage, options.step_us)
+    runs = replace(runs, evidence=runs.evidence & (runs.end >= context.since))
+    fitted = runs.evidence & ~holdout_mask(runs) if options.holdout else runs.evidence
+    measured, most = profiles.measure_amounts(runs, placements, usage, options.step_us)
+    skew = to_floats(attributed["skew_us"])
+    own = to_codes(pa.chunked_array([runs.functions]), context.functions).astype(np.int64)
+    rows, offsets = group_by_code(runs.function)
     row = np.empty(len(runs), np.int32)
     row[rows] = np.arange(len(runs)) - np.repeat(offsets[:-1], np.diff(offsets))
     seen = replace(runs, evidence=fitted)
-    hours, hour = numbered(runs.end[fitted] // HOUR)
-    begun = np.full(len(hours), OPEN)
+    hours, hour = factorize(runs.end[fitted] // HOUR)
+    begun = np.full(len(hours), OPEN_END)
     np.minimum.at(begun, hour, runs.start[fitted])
-    found = Placed(
-        where=here("attribution", len(own)),
+    found = AttributionSummary(
+        task_info=describe_task("attribution", len(own)),
         functions=own,
-        runs=np.diff(offsets),
+        row_counts=np.diff(offsets),
         start=runs.start[rows],
         end=runs.end[rows],
         hours=hours,
-        ended=np.bincount(hour, minlength=len(hours)),
-        begun=begun,
-        first=int(runs.start[fitted].min()) if fitted.any() else None,
-        last=int(runs.end[fitted].max()) if fitted.any() else None,
-        several={int(own[code]) for code in renewed(seen)},
-        methods=_counted(attributed["method"]),
+        hourly_counts=np.bincount(hour, minlength=len(hours)),
+        hourly_first_start=begun,
+        first_start=int(runs.start[fitted].min()) if fitted.any() else None,
+        last_end=int(runs.end[fitted].max()) if fitted.any() else None,
+        multi_version={int(own[code]) for code in find_multi_version_functions(seen)},
+        methods=_count_methods(attributed["method"]),
         skew=skew[skew > 0],
-        known=classifier.facts(runs, activations),
-        counted=output_tables.answered(runs),
-        latencies=output_tables.latencies(runs),
-        busyness=output_tables.busyness(runs, given.until, placements),
+        class_features=classifier.build_function_features(runs, activations),
+        function_stats=output_tables.compute_function_stats(runs),
+        latencies=output_tables.build_latency_table(runs),
+        concurrency=output_tables.build_concurrency_table(runs, context.until, placements),
         measured=replace(measured, function=own[measured.function]),
-        most=most,
+        peak_usage=most,
     )
-    runs = replace(runs, function=own[runs.function].astype(np.int32), functions=given.functions)
+    runs = replace(runs, function=own[runs.function].astype(np.int32), functions=context.functions)
     # Runs on no known node meet nobody; they are kept apart, for the blocks of days count them as they are.
-    to = np.where(runs.node >= 0, runs.node % given.swept, given.swept).astype(np.int64)
-    return table(
+    to = np.where(runs.node >= 0, runs.node % context.n_node_groups, context.n_node_groups).astype(np.int64)
+    return to_batch_table(
         [
-            (0, TOLD, pickle.dumps(found)),
-            *((key, RUNS, body) for key, body in parcels(to, runs, row, fitted)),
+            (0, SUMMARY_PART, pickle.dumps(found)),
+            *((key, ACTIVATIONS_PART, body) for key, body in pack_activations(to, runs, row, fitted)),
         ]
     )
 
 
-def beside(table_: pa.Table, given: Given, chunks: Ints) -> pa.Table:
+def compute_group_exposure(table_: pa.Table, context: TaskContext, victim_groups: Ints) -> pa.Table:
     """Sweep some nodes: their runs with their exposures, by the *chunks* [F] that victims are put into."""
-    runs, row, fitted, _ = joined(bodies(table_, RUNS), given.functions, given.nodes, given.node_types)
-    found = parcels(np.where(runs.node >= 0, chunks[runs.function], -1), runs, row, fitted, expose(runs))
-    return table((key, RUNS, body) for key, body in found)
+    runs, row, fitted, _ = unpack_activations(
+        iter_payloads(table_, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
+    )
+    found = pack_activations(
+        np.where(runs.node >= 0, victim_groups[runs.function], -1), runs, row, fitted, compute_exposure(runs)
+    )
+    return to_batch_table((key, ACTIVATIONS_PART, body) for key, body in found)
 
 
-def fit(
-    table_: pa.Table, given: Given, events: Callable[[], tuple[Events, Ints]], edges: Ints, left: Ints
+def fit_group(
+    table_: pa.Table,
+    context: TaskContext,
+    events: Callable[[], tuple[ClusterEvents, Ints]],
+    edges: Ints,
+    separate: Ints,
 ) -> pa.Table:
     """Fit some victims, reduce their blocks between *edges* but those that are *left*, and compare their runs.
 
@@ -199,58 +216,66 @@ def fit(
     each function's begin.
     """
     [key] = set(table_["key"].to_pylist())
-    runs, row, seen, exposure = joined(bodies(table_, RUNS), given.functions, given.nodes, given.node_types)
+    runs, row, seen, exposure = unpack_activations(
+        iter_payloads(table_, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
+    )
     assert exposure is not None
-    fitted = replace(runs, evidence=seen, kernels=activations.read_node_kernels(given.specs, given.nodes))
+    fitted = replace(runs, evidence=seen, os_kernels=activations.build_os_kernels(context.specs, context.nodes))
     every, offsets = events()
-    among, options = (every, offsets[runs.function] + row), replace(given.options, threads=1)
-    fits, compared, blocks = list[Told](), list[Comparison](), list[tuple[int, str, Body]]()
-    with one_thread():
-        victims = said(fitted, exposure, edges, left, {}, options, False, among)
-        for own, comparisons, share in shared(victims, _VICTIMS):
+    among, options = (every, offsets[runs.function] + row), replace(context.options, threads=1)
+    fits, compared, blocks = list[SparseFit](), list[NaiveComparison](), list[tuple[int, str, Blob]]()
+    with single_threaded_blas():
+        victims = fit_victims(fitted, exposure, edges, separate, {}, options, False, among)
+        for own, comparisons, share in group_into_shards(victims, _VICTIMS_PER_SHARD):
             first = own[0].victim * (len(edges) - 1)
-            blocks += [(first + day, BLOCKS, part) for day, parts in share.items() for part in parts]
+            blocks += [(first + day, STATS_PART, part) for day, parts in share.items() for part in parts]
             fits += own
             compared += comparisons
-        company = output_tables.company(runs, exposure)
-    tables = diagnostics.compared(given.functions, fits, compared)
-    told = (fits, company, tables, len(exposure.values), here("fit", len(fits)))
-    return table([(key, TOLD, pickle.dumps(told)), *blocks])
+        company = output_tables.build_co_runner_table(runs, exposure)
+    tables = diagnostics.build_comparison_tables(context.functions, fits, compared)
+    told = (fits, company, tables, len(exposure.values), describe_task("fit", len(fits)))
+    return to_batch_table([(key, SUMMARY_PART, pickle.dumps(told)), *blocks])
 
 
-def fold(
+def summarize_group(
     table_: pa.Table,
-    given: Given,
+    context: TaskContext,
     edges: Ints,
-    points: Mapping[int, Linearisation],
+    points: Mapping[int, LinearizationPoint],
 ) -> pa.Table:
     """Reduce one block of days of all victims by itself: the step, and the blocks of some victims at a time."""
     [key] = set(table_["key"].to_pylist())
-    runs, _, fitted, _ = joined(bodies(table_, RUNS), given.functions, given.nodes, given.node_types)
-    runs = replace(runs, evidence=fitted, kernels=activations.read_node_kernels(given.specs, given.nodes))
-    with one_thread():
-        step = block(runs, int(edges[key]), int(edges[key + 1]), points, replace(given.options, threads=1)).step
-    rows = sorted(step.blocks.items())
-    parts = [pack_blocks(dict(rows[at : at + _VICTIMS])) for at in range(0, len(rows), _VICTIMS)]
-    head = (key, TOLD, pickle.dumps((replace(step, blocks={}), here("fold"))))
-    return table([head, *((key, BLOCKS, body) for part in parts for body in part)])
+    runs, _, fitted, _ = unpack_activations(
+        iter_payloads(table_, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
+    )
+    runs = replace(runs, evidence=fitted, os_kernels=activations.build_os_kernels(context.specs, context.nodes))
+    with single_threaded_blas():
+        step = summarize_partition(
+            runs, int(edges[key]), int(edges[key + 1]), points, replace(context.options, threads=1)
+        ).stats
+    rows = sorted(step.stats.items())
+    parts = [pack_stats(dict(rows[at : at + _VICTIMS_PER_SHARD])) for at in range(0, len(rows), _VICTIMS_PER_SHARD)]
+    head = (key, SUMMARY_PART, pickle.dumps((replace(step, stats={}), describe_task("fold"))))
+    return to_batch_table([head, *((key, STATS_PART, body) for part in parts for body in part)])
 
 
-def near(batches: Iterator[pa.RecordBatch], given: Given, edges: Ints, firsts: Ints) -> Iterator[pa.RecordBatch]:
+def route_to_partitions(
+    batches: Iterator[pa.RecordBatch], context: TaskContext, edges: Ints, firsts: Ints
+) -> Iterator[pa.RecordBatch]:
     """Yield each run once for every block that `folding.block` would look at it for; *firsts* [blocks] are the starts
-    of the blocks' first runs that are fitted, `OPEN` where a block has none."""
+    of the blocks' first runs that are fitted, `OPEN_END` where a block has none."""
     for batch in batches:
-        for body in bodies(batch, RUNS):
-            runs, row, fitted, _ = joined([body], given.functions, given.nodes, given.node_types)
-            which, to = reached(runs.start, runs.end, edges, firsts)
-            found = parcels(to, runs.take(which), row[which], fitted[which])
-            yield from table((key, RUNS, sent) for key, sent in found).to_batches()
+        for body in iter_payloads(batch, ACTIVATIONS_PART):
+            runs, row, fitted, _ = unpack_activations([body], context.functions, context.nodes, context.node_types)
+            which, to = match_partitions(runs.start, runs.end, edges, firsts)
+            found = pack_activations(to, runs.take(which), row[which], fitted[which])
+            yield from to_batch_table((key, ACTIVATIONS_PART, sent) for key, sent in found).to_batches()
 
 
-def reached(start: Ints, end: Ints, edges: Ints, firsts: Ints) -> tuple[Ints, Ints]:
+def match_partitions(start: Ints, end: Ints, edges: Ints, firsts: Ints) -> tuple[Ints, Ints]:
     """Return which of the runs from *start* to *end* [n] go to which block, see `near`."""
     before = np.minimum.accumulate(firsts[::-1])[::-1]
-    low = np.searchsorted(edges[1:], start - SHORTEST, side="right")
+    low = np.searchsorted(edges[1:], start - MIN_DURATION_US, side="right")
     width = np.maximum(0, np.searchsorted(before, end, side="right") - low)
     row = np.repeat(np.arange(len(start)), width)
     block = np.arange(len(row)) - np.repeat(np.cumsum(width) - width, width) + low[row]
@@ -258,7 +283,7 @@ def reached(start: Ints, end: Ints, edges: Ints, firsts: Ints) -> tuple[Ints, In
     return row[kept], block[kept]
 
 
-def _packed(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
+def _pack_batches(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
     rows = pa.Table.from_batches(batches).combine_chunks()
     if part == "activations":
         single = pc.invert(pc.fill_null(rows["composite"], False))
@@ -267,41 +292,47 @@ def _packed(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch
             "composites": rows.num_rows - int(pc.sum(single.cast(pa.int64())).as_py() or 0),
         }
         rows = rows.filter(single) if names["composites"] else rows
-        yield from table(
-            [(-1, TOLD, pickle.dumps({**names, **{name: distinct(rows[name]) for name in NAMES}}))]
+        yield from to_batch_table(
+            [
+                (
+                    -1,
+                    SUMMARY_PART,
+                    pickle.dumps({**names, **{name: unique_strings(rows[name]) for name in CODED_COLUMNS}}),
+                )
+            ]
         ).to_batches()
-    order, offsets = group(integers(rows["key"], 0).astype(np.int32))
+    order, offsets = group_by_code(to_ints(rows["key"], 0).astype(np.int32))
     rows = rows.drop_columns("key").take(pa.array(order))
-    yield from table(
-        (key, part, written(rows.slice(first, last - first)))
+    yield from to_batch_table(
+        (key, part, pack_records(rows.slice(first, last - first)))
         for key, (first, last) in enumerate(pairwise(offsets.tolist()))
         if first < last
     ).to_batches()
 
 
-def _counted(method: pa.ChunkedArray) -> Mapping[str, int]:
+def _count_methods(method: pa.ChunkedArray) -> Mapping[str, int]:
     return {each["values"]: each["counts"] for each in pc.value_counts(method.cast(pa.string())).to_pylist()}
 
 
 T = TypeVar("T")
 
 #: So many objects that stay are those of libraries and of compiled code; a task leaves few.
-_LOADED = 20_000
+_FREEZE_THRESHOLD = 20_000
 
 
-def bound(function: Callable[..., T], **given: object) -> Callable[[Any], T]:
+def bind_task(function: Callable[..., T], **given: object) -> Callable[[Any], T]:
     """Return *function* of one thing alone, a table or batches, with all else given, as Spark calls it."""
     work = partial(function, **given)
 
     def called(alone: Any) -> T:
-        _keep_archives()
-        _keep_objects()
+        _drop_zip_importers()
+        _freeze_loaded_objects()
         return work(alone)
 
     return called
 
 
-def _keep_archives() -> None:
+def _drop_zip_importers() -> None:
     """Let the archives that modules come from be known as they are: before each task Spark asks Python to look for
     new modules, and it reads the directory of an archive anew each time, for longer than many a task takes."""
     for path, finder in list(sys.path_importer_cache.items()):
@@ -309,11 +340,11 @@ def _keep_archives() -> None:
             del sys.path_importer_cache[path]  # found again by what was read of it, when something is imported
 
 
-def _keep_objects() -> None:
+def _freeze_loaded_objects() -> None:
     """Keep what was loaded from the search for cycles, which Spark asks for after each task: a tenth of a fit's time.
 
     Only after much was loaded, some times in a process's life: a cycle among what is kept would never be freed.
     """
-    if len(gc.get_objects()) > _LOADED:
+    if len(gc.get_objects()) > _FREEZE_THRESHOLD:
         gc.collect()
         gc.freeze()

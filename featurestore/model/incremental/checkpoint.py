@@ -13,29 +13,29 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Body
-from featurestore.model.incremental.statistics import Block, Linearisation
-from featurestore.model.incremental.update import faded, fold
-from featurestore.model.types import Floats, Ints, Predictions
-from featurestore.numeric.jit import compiled
-from featurestore.numeric.linalg import one_thread
+from featurestore.array_types import Blob
+from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
+from featurestore.model.incremental.update import discount_retired_kernels, update_stats
+from featurestore.model.types import Floats, Ints, PairPredictions
+from featurestore.numeric.jit import jit
+from featurestore.numeric.linalg import single_threaded_blas
 
 #: The number of the layout of what is packed; states of another are not read.
-LAYOUT = 2
+FORMAT_VERSION = 2
 
 #: Victims in one packed part at most.
-PART = 125
+VICTIMS_PER_PART = 125
 
 #: How hard what is packed is compressed: sums of floats hardly can be. The usual level takes three times as long and
 #: saves 4 % more.
 _LEVEL = -5
 
-Blocks = Mapping[int, Block]
-Points = Mapping[int, Linearisation]
+StatsByVictim = Mapping[int, SufficientStats]
+PointsByVictim = Mapping[int, LinearizationPoint]
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class CheckpointHeader:
     """What a state speaks of; times in microseconds, codes are places in *names* and *node_types*.
 
     *model* made the full fit, *made* when; runs that ended from *since* to *closed* are folded for good, *rows* of
@@ -65,7 +65,7 @@ class Head:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class PartitionStats:
     """One step of the fold: the *blocks* of all victims whose runs ended from *since* to *until*, *rows* of evidence.
 
     A step of no duration is the correction to the full fit (`solution.corrected`). *running* are the kernels that
@@ -75,70 +75,74 @@ class Step:
     since: int
     until: int
     rows: float
-    blocks: Blocks
-    running: tuple[str, ...] = ()
+    stats: StatsByVictim
+    running_kernels: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class Checkpoint:
     """A cluster's state: see the module; *steps* are those not yet stored, or, where asked for, all.
 
     *predictions* are the priors of pairs that the full fit worked out, or None. *former* are points that moved, by
     the time (microseconds) up to which they held: those not yet stored, or, where asked for, all.
     """
 
-    head: Head
-    points: Points
-    current: Blocks
-    predictions: Predictions | None = None
-    steps: Sequence[Step] = ()
-    aged: Blocks = field(default_factory=dict)
-    former: Mapping[int, Points] = field(default_factory=dict)
+    header: CheckpointHeader
+    points: PointsByVictim
+    current: StatsByVictim
+    predictions: PairPredictions | None = None
+    partitions: Sequence[PartitionStats] = ()
+    carried_over: StatsByVictim = field(default_factory=dict)
+    previous_points: Mapping[int, PointsByVictim] = field(default_factory=dict)
 
-    def emptied(self) -> "State":
+    def header_only(self) -> "Checkpoint":
         """Return what a state speaks of, without what it says: of a thousand functions that is half a gigabyte."""
-        return State(self.head, {}, {})
+        return Checkpoint(self.header, {}, {})
 
-    def points_of(self, since: int) -> Points:
+    def points_at(self, since: int) -> PointsByVictim:
         """Return the points at which the step from *since* on was reduced."""
         found = dict(self.points)
-        for until in sorted(self.former, reverse=True):
+        for until in sorted(self.previous_points, reverse=True):
             if since < until:
-                found |= self.former[until]
+                found |= self.previous_points[until]
         return found
 
 
-def folded(state: Blocks, steps: Iterable[Step], memory: float) -> dict[int, Block]:
+def apply_partitions(
+    state: StatsByVictim, steps: Iterable[PartitionStats], memory: float
+) -> dict[int, SufficientStats]:
     """Return the victims' states after *steps*, in order.
 
     What came under kernels that no node ran any more in a step is old with its end (`fold.faded`), also of victims
     that the step has nothing of; else those are as they were.
     """
     found = dict(state.items())
-    with one_thread():
+    with single_threaded_blas():
         for step in steps:
-            for victim, block in step.blocks.items():
-                found[victim] = fold(found.get(victim, Block()), block, memory)
-            if step.running:
-                found = {victim: faded(block, step.running) for victim, block in found.items()}
+            for victim, block in step.stats.items():
+                found[victim] = update_stats(found.get(victim, SufficientStats()), block, memory)
+            if step.running_kernels:
+                found = {
+                    victim: discount_retired_kernels(block, step.running_kernels) for victim, block in found.items()
+                }
     return found
 
 
-class Packed(Mapping[int, Block]):
+class PackedStats(Mapping[int, SufficientStats]):
     """Blocks as the bytes of `pack_blocks`, unpacked a part at a time whenever they are looked at.
 
     Many days' blocks exist at once in this form alone: a third of the memory, and what is stored in the end.
     """
 
-    def __init__(self, parts: Sequence[Body]) -> None:
+    def __init__(self, parts: Sequence[Blob]) -> None:
         self.parts = list(parts)
 
     @classmethod
-    def of(cls, blocks: Blocks) -> "Packed":
+    def pack(cls, blocks: StatsByVictim) -> "PackedStats":
         """Return *blocks* packed."""
-        return cls(pack_blocks(blocks))
+        return cls(pack_stats(blocks))
 
-    def __getitem__(self, victim: int) -> Block:
+    def __getitem__(self, victim: int) -> SufficientStats:
         for own, block in self.items():
             if own == victim:
                 return block
@@ -152,32 +156,32 @@ class Packed(Mapping[int, Block]):
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
-    def items(self) -> ItemsView[int, Block]:
+    def items(self) -> ItemsView[int, SufficientStats]:
         """Return the victims and their blocks, a part at a time."""
         return _Items(self)
 
 
-class _Items(ItemsView[int, Block]):
-    def __init__(self, packed: Packed) -> None:
+class _Items(ItemsView[int, SufficientStats]):
+    def __init__(self, packed: PackedStats) -> None:
         super().__init__(packed)
         self._parts = packed.parts
 
-    def __iter__(self) -> Iterator[tuple[int, Block]]:
+    def __iter__(self) -> Iterator[tuple[int, SufficientStats]]:
         for part in self._parts:
-            yield from unpack_blocks([part]).items()
+            yield from unpack_stats([part]).items()
 
 
-def pack_blocks(blocks: Blocks) -> list[Body]:
+def pack_stats(blocks: StatsByVictim) -> list[Blob]:
     """Return *blocks* as Arrow streams of at most `PART` victims each; grams as their lower triangles."""
-    if isinstance(blocks, Packed):
+    if isinstance(blocks, PackedStats):
         return blocks.parts
     rows = sorted(blocks.items())
-    return [_stream(_block_table(rows[at : at + PART])) for at in range(0, len(rows), PART)]
+    return [_stream(_block_table(rows[at : at + VICTIMS_PER_PART])) for at in range(0, len(rows), VICTIMS_PER_PART)]
 
 
-def unpack_blocks(parts: Iterable[Body]) -> dict[int, Block]:
+def unpack_stats(parts: Iterable[Blob]) -> dict[int, SufficientStats]:
     """Return what `pack_blocks` packed."""
-    found: dict[int, Block] = {}
+    found: dict[int, SufficientStats] = {}
     for part in parts:
         table = pa.ipc.open_stream(part).read_all()
         lists = {name: _parts(table[name], copy=name != "gram") for name in _BLOCK_LISTS}
@@ -187,21 +191,21 @@ def unpack_blocks(parts: Iterable[Body]) -> dict[int, Block]:
             own: dict[str, Any] = {name: lists[name][row] for name in _BLOCK_LISTS}
             own["gram"] = _square(own["gram"], len(own["pull"]))
             own["kernels"] = tuple(kernels[row])
-            found[victim] = Block(**own, **{name: plain[name][row] for name in _BLOCK_VALUES})
+            found[victim] = SufficientStats(**own, **{name: plain[name][row] for name in _BLOCK_VALUES})
     return found
 
 
-def pack_points(points: Points) -> list[bytes]:
+def pack_points(points: PointsByVictim) -> list[bytes]:
     """Return *points* as Arrow streams."""
     rows = sorted(points.items())
-    tables = [rows[at : at + PART] for at in range(0, len(rows), PART)]
+    tables = [rows[at : at + VICTIMS_PER_PART] for at in range(0, len(rows), VICTIMS_PER_PART)]
     return [_stream(_point_table(part)) for part in tables]
 
 
-def unpack_points(parts: Iterable[Body]) -> dict[int, Linearisation]:
+def unpack_points(parts: Iterable[Blob]) -> dict[int, LinearizationPoint]:
     """Return what `pack_points` packed; points that once were packed without what the load did, or
     without whether ends take part, know nothing of it."""
-    found: dict[int, Linearisation] = {}
+    found: dict[int, LinearizationPoint] = {}
     for part in parts:
         table = pa.ipc.open_stream(part).read_all()
         lists = {name: _parts(table[name]) for name in _POINT_LISTS if name in table.column_names}
@@ -209,25 +213,29 @@ def unpack_points(parts: Iterable[Body]) -> dict[int, Linearisation]:
         ends = table["ends"].to_pylist() if "ends" in table.column_names else [False] * table.num_rows
         for row, victim in enumerate(table["victim"].to_pylist()):
             own: dict[str, Any] = {name: lists[name][row] for name in lists}
-            found[victim] = Linearisation(victim=victim, noise=noise[row], usual=usual[row], ends=ends[row], **own)
+            found[victim] = LinearizationPoint(
+                victim=victim, noise=noise[row], usual=usual[row], ends=ends[row], **own
+            )
     return found
 
 
-def pack_predictions(found: Predictions | None) -> list[bytes]:
+def pack_predictions(found: PairPredictions | None) -> list[bytes]:
     """Return predictions, or none, as Arrow streams: the functions, and the square of their pairs."""
     if found is None:
         return []
     return [_stream(pa.table({"value": values})) for values in (found.functions, found.probability.ravel())]
 
 
-def unpack_predictions(parts: Sequence[Body]) -> Predictions | None:
+def unpack_predictions(parts: Sequence[Blob]) -> PairPredictions | None:
     """Return what `pack_predictions` packed; a square without functions is of all of them, as states once had it."""
     if not parts:
         return None
     *functions, flat = (pa.ipc.open_stream(part).read_all()["value"].to_numpy() for part in parts)
     size = round(len(flat) ** 0.5)
     square = flat.reshape(size, size).copy()
-    return Predictions(functions[0].astype(np.int64), square) if functions else Predictions.of(square)
+    return (
+        PairPredictions(functions[0].astype(np.int64), square) if functions else PairPredictions.from_matrix(square)
+    )
 
 
 _BLOCK_LISTS = ("types", "columns", "gram", "pull", "met", "overlaps", "activations", "under")
@@ -235,7 +243,7 @@ _BLOCK_VALUES = ("rows", "version", "gap", "weight")
 _POINT_LISTS = ("types", "base", "columns", "slowdown", "widening", "crowd")
 
 
-def _block_table(rows: Sequence[tuple[int, Block]]) -> pa.Table:
+def _block_table(rows: Sequence[tuple[int, SufficientStats]]) -> pa.Table:
     columns: dict[str, pa.Array] = {"victim": pa.array([victim for victim, _ in rows], pa.int64())}
     for name in _BLOCK_LISTS:
         columns[name] = (_triangles if name == "gram" else _lists)([getattr(block, name) for _, block in rows])
@@ -245,7 +253,7 @@ def _block_table(rows: Sequence[tuple[int, Block]]) -> pa.Table:
     return pa.table(columns)
 
 
-def _point_table(rows: Sequence[tuple[int, Linearisation]]) -> pa.Table:
+def _point_table(rows: Sequence[tuple[int, LinearizationPoint]]) -> pa.Table:
     columns: dict[str, pa.Array] = {"victim": pa.array([victim for victim, _ in rows], pa.int64())}
     for name in _POINT_LISTS:
         columns[name] = _lists([getattr(point, name) for _, point in rows])
@@ -263,7 +271,7 @@ def _triangles(grams: Sequence[Floats]) -> pa.Array:
     return pa.LargeListArray.from_arrays(pa.array(offsets, pa.int64()), pa.array(values))
 
 
-@compiled
+@jit
 def _triangle(gram: Floats, found: Floats, at: int) -> None:
     """Put the lower triangle of a matrix, row by row, into *found* from *at* on."""
     for row in range(len(gram)):
@@ -272,7 +280,7 @@ def _triangle(gram: Floats, found: Floats, at: int) -> None:
         at += row + 1
 
 
-@compiled
+@jit
 def _square(triangle: Floats, size: int) -> Floats:
     """Return the symmetric matrix [size, size] of a `_triangle`."""
     found, at = np.empty((size, size)), 0

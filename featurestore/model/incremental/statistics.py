@@ -10,21 +10,21 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from featurestore.model.regression.covariates import PLACEBO_SD
-from featurestore.model.types import Floats, Ints, Options
-from featurestore.numeric.jit import compiled
+from featurestore.model.types import EstimatorOptions, Floats, Ints
+from featurestore.numeric.jit import jit
 
 #: Standard deviation of the level of a usual day, against which drift is told.
 _USUAL_SD = 0.1
 
 #: Beliefs about what lasts, so weak that only coefficients without any evidence feel them; those about neighbours on
 #: other nodes as the fits have them.
-_BASE_SD, _SLOWDOWN_SD = 10.0, Options().prior_sd
+_BASE_SD, _SLOWDOWN_SD = 10.0, EstimatorOptions().prior_sd
 
 NO_CODES: Ints = np.zeros(0, np.int64)
 
 
 @dataclass(frozen=True, slots=True)
-class Linearisation:
+class LinearizationPoint:
     """The recorded point: log *base* [T] of the node *types* [T], *slowdown* [k] of the functions *columns* [k]
     (others: 0), and the *noise* of the log.
 
@@ -46,7 +46,7 @@ class Linearisation:
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class SufficientStats:
     """Normal equations over [types T, slowdowns m, placebos m]: *gram* [p, p] and *pull* [p], p = T + 2 m.
 
     *columns* [m] are the functions, ascending. *met* [k] are all functions that ran beside the victim, *overlaps* [k]
@@ -83,7 +83,7 @@ class Block:
         return float(self.gap / self.weight / np.sqrt(1 / self.weight + _USUAL_SD**2))
 
 
-@compiled
+@jit
 def beforehand(kinds: int, columns: int) -> Floats:
     """Return the precisions of what is believed beforehand [p] of the bases of so many *kinds* of nodes, of the
     slowdowns by so many *columns*, and of the placebos."""
@@ -94,7 +94,7 @@ def beforehand(kinds: int, columns: int) -> Floats:
     return found
 
 
-def relabelled(block: Block, functions: Ints, types: Ints) -> Block:
+def remap_codes(block: SufficientStats, functions: Ints, types: Ints) -> SufficientStats:
     """Return the block under other codes: what was function f is *functions* [f], type t is *types* [t]."""
     t, m = np.argsort(types[block.types]), np.argsort(functions[block.columns])
     met, kinds, width = np.argsort(functions[block.met]), len(block.types), len(block.columns)
@@ -116,7 +116,7 @@ def information(gram: Floats, kinds: int, columns: int) -> float:
     return float(np.diag(gram)[kinds : kinds + columns].sum())
 
 
-def valued(codes: Ints, values: Floats, wanted: Ints, missing: float) -> Floats:
+def lookup_by_code(codes: Ints, values: Floats, wanted: Ints, missing: float) -> Floats:
     """Return the values [w] of the *wanted* codes, given those of *codes* [k] (ascending)."""
     found = np.full(len(wanted), missing)
     if len(codes):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from featurestore.model.incremental.statistics import NO_CODES, Block, Linearisation
+from featurestore.model.incremental.statistics import NO_CODES, LinearizationPoint, SufficientStats
 from featurestore.model.regression import covariates
 from featurestore.model.regression.bias_correction import LEAST, Ends, drifts, leaned
 from featurestore.model.regression.covariates import HALF_MILLISECOND
@@ -42,8 +42,17 @@ from featurestore.model.regression.normal_equations import (
     stretched,
     width,
 )
-from featurestore.model.types import NO_ENDING, Bools, Counts, Floats, Ints, Options, Singles, VictimDesign
-from featurestore.numeric.jit import compiled, span
+from featurestore.model.types import (
+    NO_END_COUNTS,
+    Bools,
+    Counts,
+    EstimatorOptions,
+    Floats,
+    Ints,
+    Singles,
+    VictimDesign,
+)
+from featurestore.numeric.jit import jit, span
 from featurestore.numeric.linalg import add_square, inverted, mirror, put
 from featurestore.numeric.quantiles import quantile
 
@@ -52,7 +61,7 @@ from featurestore.numeric.quantiles import quantile
 LEVEL_SD = 0.3
 
 
-@compiled
+@jit
 def equations(
     exposure: Rows,
     ends: Ends,
@@ -100,7 +109,7 @@ def equations(
     return gram, left, residual, weight, squares
 
 
-@compiled
+@jit
 def _lasting(known: Floats, pull: Floats, kinds: int, kept: int, q: int, penalty: Floats) -> tuple[Floats, Floats]:
     """Return gram and pull over [types, slowdowns, placebos], given those over q controls and the slowdowns.
 
@@ -133,7 +142,7 @@ def _lasting(known: Floats, pull: Floats, kinds: int, kept: int, q: int, penalty
     return gram, pull[lasts] - (whole[p + 1] @ factor) @ half
 
 
-@compiled
+@jit
 def _weights(residual: Floats, cold: Bools, limit: float) -> tuple[Floats, float]:
     """Return Huber's weights [n] of residuals about the medians of cold and of warm runs: a block has its own level,
     and so have cold starts. And the mean of psi(e) e over that of psi(e)^2, of which the fit's noise is: in these
@@ -153,7 +162,7 @@ def _weights(residual: Floats, cold: Bools, limit: float) -> tuple[Floats, float
 
 
 #: Functions that a block met for less than this have no column in it: they are counted, and teach nothing.
-LEAST_OVERLAP = 0.5
+MIN_PARTITION_OVERLAP = 0.5
 
 
 class _Day(NamedTuple):
@@ -209,41 +218,41 @@ class _Reduced(NamedTuple):
     under: Floats
 
 
-def reduce(
-    day: VictimDesign,
-    point: Linearisation,
-    options: Options | None = None,
+def summarize_partition(
+    design: VictimDesign,
+    point: LinearizationPoint,
+    options: EstimatorOptions | None = None,
     version: str = "",
-    ran: tuple[Sequence[str], Ints] | None = None,
-) -> Block:
+    os_kernels: tuple[Sequence[str], Ints] | None = None,
+) -> SufficientStats:
     """Reduce the evidence of some days (one block) to its normal equations at *point*.
 
     Rows on node types that the point does not know take no part: they ask for a full fit. *version* names the
     victim's version and limits, which are the same for all rows. *ran*, where kernels of nodes are known: their
     names, and the code [n] of the one that each row ran under, -1 where not known.
     """
-    options = options or Options()
-    rows = _taking_part(day.execution, day.node_type, point.types)
-    series = covariates.series(day, rows)
-    names, ran_under = ran or ((), NO_CODES)
+    options = options or EstimatorOptions()
+    rows = _taking_part(design.execution, design.node_type, point.types)
+    series = covariates.series(design, rows)
+    names, ran_under = os_kernels or ((), NO_CODES)
     found = _reduced(
         _Day(
-            day.execution,
-            day.start,
-            day.end,
-            day.node,
-            day.node_type,
-            day.cold,
-            NO_CODES if day.version is None else day.version,
-            day.indptr,
-            day.indices,
-            day.values,
-            day.ending if point.ends and day.ending is not None else NO_ENDING,
+            design.execution,
+            design.start,
+            design.end,
+            design.node,
+            design.node_type,
+            design.cold,
+            NO_CODES if design.version is None else design.version,
+            design.indptr,
+            design.indices,
+            design.values,
+            design.ending if point.ends and design.ending is not None else NO_END_COUNTS,
         ),
         rows,
         _Around(np.zeros(0), NO_CODES, np.zeros((0, 0), np.float32))
-        if day.around is None
-        else _Around(day.around.everywhere, day.around.columns, day.around.beside),
+        if design.around is None
+        else _Around(design.around.total, design.around.columns, design.around.per_function),
         np.stack(list(series.values()), axis=1) if series else np.zeros((len(rows), 0)),
         _Point(point.types, point.base, point.columns, point.slowdown, point.crowd),
         (ran_under, len(names)),
@@ -252,7 +261,7 @@ def reduce(
         covariates.precisions(),
     )
     kernels = sorted((names[code], code) for code in np.flatnonzero(found.there).tolist())
-    block = Block(
+    block = SufficientStats(
         types=found.types,
         columns=found.columns,
         gram=found.gram,
@@ -269,8 +278,8 @@ def reduce(
     return replace(block, under=found.under[[code for _, code in kernels]] * block.information) if kernels else block
 
 
-@compiled
-def strangers(node_type: Ints, types: Ints) -> int:
+@jit
+def count_unknown_node_types(node_type: Ints, types: Ints) -> int:
     """Return how many rows [n] are of a *node_type* [n] that is none of *types* (ascending)."""
     found = 0
     for kind in node_type:
@@ -279,7 +288,7 @@ def strangers(node_type: Ints, types: Ints) -> int:
     return found
 
 
-@compiled
+@jit
 def _taking_part(execution: Floats, node_type: Ints, types: Ints) -> Ints:
     """Return the rows [r] of known times on node *types* (ascending) that the point knows."""
     found = np.empty(len(execution), np.int64)
@@ -293,7 +302,7 @@ def _taking_part(execution: Floats, node_type: Ints, types: Ints) -> Ints:
     return found[:r].copy()
 
 
-@compiled
+@jit
 def _reduced(
     day: _Day,
     rows: Ints,
@@ -320,7 +329,7 @@ def _reduced(
         codes = np.zeros(0, np.int64)
         nothing = np.zeros(0)
         return _Reduced(*counted, codes, codes.copy(), np.zeros((0, 0)), nothing, 0, 0.0, 0.0, there[:0], under)
-    own = np.flatnonzero(effective >= LEAST_OVERLAP)
+    own = np.flatnonzero(effective >= MIN_PARTITION_OVERLAP)
     if len(own) > most:
         own = np.sort(own[np.argsort(-effective[own], kind="mergesort")[:most]])
     columns, m = beside[own], len(own)
@@ -400,7 +409,7 @@ def _reduced(
     )
 
 
-@compiled
+@jit
 def _exposures(
     rows: Ints, indptr: Ints, column: Ints, values: Floats, ending: Counts
 ) -> tuple[Floats, Floats, Ints, Ints, Floats, Floats]:

@@ -13,25 +13,25 @@ from typing import NamedTuple
 
 import numpy as np
 
-from featurestore.model.incremental.statistics import Block, beforehand, information
+from featurestore.model.incremental.statistics import SufficientStats, beforehand, information
 from featurestore.model.types import Floats, Ints
-from featurestore.numeric.jit import compiled
-from featurestore.numeric.linalg import dot, inverse, mean
+from featurestore.numeric.jit import jit
+from featurestore.numeric.linalg import dot, invert_positive_definite, mean
 
 #: Information (inverse variance) at which old evidence of a coefficient weighs half beside new: a standard error of
 #: less than half a percent. Nobody needs to know a slowdown better, and a change is learned within about as much
 #: evidence; the ends of runs (`interference.ends`) make as many runs tell a quarter more.
-MEMORY = 50_000.0
+DEFAULT_MEMORY = 50_000.0
 
 #: Far beyond any log of a time and any slowdown. Where the evidence does not tell some coefficients apart (they ran
 #: together), the correction to a full fit is a pull in a direction without information, which alone says anything.
 _MOST_BELIEVED = 1000.0
 
 #: What old evidence is worth beside that of a new version of the victim, or of nodes under another kernel.
-RENEWED = 0.1
+STALE_WEIGHT = 0.1
 
 
-def fold(state: Block, day: Block, memory: float = MEMORY) -> Block:
+def update_stats(state: SufficientStats, new: SufficientStats, memory: float = DEFAULT_MEMORY) -> SufficientStats:
     """Return the state after one more block.
 
     The old evidence of a coefficient weighs 1 / (1 + new / *memory*) of what it did, where new is the information
@@ -40,26 +40,26 @@ def fold(state: Block, day: Block, memory: float = MEMORY) -> Block:
     it.
     """
     if not len(state.met) and not len(state.pull):
-        return day
-    if day.version and state.version and day.version != state.version:
-        state = renewed(state)
-    types, columns, gram, pull, keep, left = _summed(_Sums(*_of(state)), _Sums(*_of(day)), memory)
+        return new
+    if new.version and state.version and new.version != state.version:
+        state = discount_old_version(state)
+    types, columns, gram, pull, keep, left = _summed(_Sums(*_of(state)), _Sums(*_of(new)), memory)
     met, overlaps, activations = _met(
-        state.met, state.overlaps, state.activations, day.met, day.overlaps, day.activations, columns, keep
+        state.met, state.overlaps, state.activations, new.met, new.overlaps, new.activations, columns, keep
     )
-    kernels, under = _both(state, day, left)
-    return Block(
+    kernels, under = _both(state, new, left)
+    return SufficientStats(
         types=types,
         columns=columns,
         gram=gram,
         pull=pull,
-        rows=state.rows + day.rows,
+        rows=state.rows + new.rows,
         met=met,
         overlaps=overlaps,
         activations=activations,
-        version=day.version or state.version,
-        gap=day.gap if day.weight else state.gap,
-        weight=day.weight or state.weight,
+        version=new.version or state.version,
+        gap=new.gap if new.weight else state.gap,
+        weight=new.weight or state.weight,
         kernels=kernels,
         under=under,
     )
@@ -74,11 +74,11 @@ class _Sums(NamedTuple):
     pull: Floats
 
 
-def _of(block: Block) -> tuple[Ints, Ints, Floats, Floats]:
+def _of(block: SufficientStats) -> tuple[Ints, Ints, Floats, Floats]:
     return block.types, block.columns, np.ascontiguousarray(block.gram), block.pull
 
 
-@compiled
+@jit
 def _summed(state: _Sums, day: _Sums, memory: float) -> tuple[Ints, Ints, Floats, Floats, Floats, float]:
     """Return types, columns, gram and pull of both, what of the old evidence of each column stays [m], and the
     information about the slowdowns that does."""
@@ -103,7 +103,7 @@ def _summed(state: _Sums, day: _Sums, memory: float) -> tuple[Ints, Ints, Floats
     return types, columns, gram, pull, keep[kinds : kinds + m] ** 2, left
 
 
-@compiled
+@jit
 def _met(
     known: Ints,
     overlaps: Floats,
@@ -129,7 +129,7 @@ def _met(
     return met, found, counted
 
 
-@compiled
+@jit
 def _union(some: Ints, others: Ints) -> Ints:
     """Return the codes of both, each ascending and once."""
     found = np.empty(len(some) + len(others), np.int64)
@@ -146,7 +146,7 @@ def _union(some: Ints, others: Ints) -> Ints:
     return found[:at].copy()
 
 
-@compiled
+@jit
 def _places(block: _Sums, types: Ints, columns: Ints) -> Ints:
     """Return where the parameters of *block* stand among [types, columns, columns], which contain its own."""
     kinds, width = len(block.types), len(block.columns)
@@ -157,7 +157,7 @@ def _places(block: _Sums, types: Ints, columns: Ints) -> Ints:
     return found
 
 
-@compiled
+@jit
 def _add_lasting(gram: Floats, pull: Floats, at: Ints, keep: Floats, old: Floats, believed: Floats) -> None:
     """Add what lasts of an *old* gram [k, k] to *gram* at *at* [k], and that times the *believed* [k] to *pull*."""
     kept = keep * believed
@@ -168,7 +168,7 @@ def _add_lasting(gram: Floats, pull: Floats, at: Ints, keep: Floats, old: Floats
             gram[to, np.uint64(at[other])] += old[row, other] * (own * keep[other])
 
 
-@compiled
+@jit
 def _add(gram: Floats, pull: Floats, at: Ints, more: Floats, pulled: Floats) -> None:
     for row in range(len(at)):
         to = at[row]
@@ -177,7 +177,7 @@ def _add(gram: Floats, pull: Floats, at: Ints, more: Floats, pulled: Floats) -> 
             gram[to, np.uint64(at[other])] += more[row, other]
 
 
-def _both(state: Block, day: Block, left: float) -> tuple[tuple[str, ...], Floats]:
+def _both(state: SufficientStats, day: SufficientStats, left: float) -> tuple[tuple[str, ...], Floats]:
     """Return the kernels of *state* and *day* and the information that came under each, where *left* is what stays of
     that of the state."""
     kernels = tuple(sorted({*state.kernels, *day.kernels}))
@@ -189,7 +189,7 @@ def _both(state: Block, day: Block, left: float) -> tuple[tuple[str, ...], Float
     return kernels, under
 
 
-def renewed(state: Block, keep: float = RENEWED) -> Block:
+def discount_old_version(state: SufficientStats, keep: float = STALE_WEIGHT) -> SufficientStats:
     """Return the state for a new version of the victim: the old evidence as a prior worth *keep* of itself.
 
     How long the new version takes undisturbed is another matter: what was known of the base is integrated out.
@@ -197,7 +197,7 @@ def renewed(state: Block, keep: float = RENEWED) -> Block:
     kinds = len(state.types)
     gram, pull = np.zeros_like(state.gram), np.zeros_like(state.pull)
     if kinds:
-        own = inverse(state.gram[:kinds, :kinds])
+        own = invert_positive_definite(state.gram[:kinds, :kinds])
         cross = state.gram[kinds:, :kinds]
         inner = state.gram[kinds:, kinds:] - cross @ own @ cross.T
         gram[kinds:, kinds:] = (inner + inner.T) / 2 * keep
@@ -215,7 +215,9 @@ def renewed(state: Block, keep: float = RENEWED) -> Block:
     )
 
 
-def faded(state: Block, running: Collection[str], keep: float = RENEWED) -> Block:
+def discount_retired_kernels(
+    state: SufficientStats, running: Collection[str], keep: float = STALE_WEIGHT
+) -> SufficientStats:
     """Return the state when of all kernels only those *running* still run on a node of the cluster.
 
     A Gaussian cannot be parted by kernel afterwards. The share v of its information that came under the others is
@@ -228,7 +230,7 @@ def faded(state: Block, running: Collection[str], keep: float = RENEWED) -> Bloc
     if not running or there.all():
         return state
     lost = min(1.0, float(state.under[~there].sum()) / max(state.information, 1e-300))
-    old, left = renewed(state, keep), 1.0 - lost + lost * keep
+    old, left = discount_old_version(state, keep), 1.0 - lost + lost * keep
     return replace(
         state,
         gram=(1.0 - lost) * state.gram + lost * old.gram,

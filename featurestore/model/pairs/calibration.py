@@ -19,11 +19,11 @@ import numpy as np
 from scipy import special
 
 from featurestore.model.types import Floats
-from featurestore.numeric.linalg import inverse
+from featurestore.numeric.linalg import invert_positive_definite
 
 BINS = 10
 #: Fewer pairs move no probability.
-LEAST_PAIRS = 200
+MIN_PAIRS = 200
 #: Standard deviations of the intercept and of the slope about (0, 1) beforehand.
 _SD = np.array([0.5, 0.2])
 _MOST_ODDS = 12.0
@@ -38,8 +38,8 @@ class Calibration:
     """
 
     pairs: Floats = field(default_factory=lambda: np.zeros(BINS))
-    stated: Floats = field(default_factory=lambda: np.full(BINS, np.nan))
-    found: Floats = field(default_factory=lambda: np.full(BINS, np.nan))
+    predicted: Floats = field(default_factory=lambda: np.full(BINS, np.nan))
+    observed: Floats = field(default_factory=lambda: np.full(BINS, np.nan))
     intercept: float = 0.0
     slope: float = 1.0
 
@@ -48,14 +48,14 @@ class Calibration:
         """The expected calibration error of what was stated, before the map; NaN without pairs."""
         if not self.pairs.sum():
             return float("nan")
-        return float(np.nansum(self.pairs * np.abs(self.stated - self.found)) / self.pairs.sum())
+        return float(np.nansum(self.pairs * np.abs(self.predicted - self.observed)) / self.pairs.sum())
 
-    def applied(self, probability: Floats) -> Floats:
+    def apply(self, probability: Floats) -> Floats:
         """Return calibrated probabilities; NaN stays."""
         moved: Floats = special.expit(self.intercept + self.slope * _log_odds(probability))
         return moved
 
-    def document(self) -> Mapping[str, Any]:
+    def to_document(self) -> Mapping[str, Any]:
         """Return the curve as JSON values; bins without pairs are left out."""
         return {
             "intercept": self.intercept,
@@ -63,19 +63,19 @@ class Calibration:
             "error": self.error if self.pairs.sum() else None,
             "bins": [
                 {"pairs": int(pairs), "stated": float(stated), "found": float(found)}
-                for pairs, stated, found in zip(self.pairs, self.stated, self.found, strict=True)
+                for pairs, stated, found in zip(self.pairs, self.predicted, self.observed, strict=True)
                 if pairs
             ],
         }
 
 
-def read(document: Mapping[str, Any] | None) -> Calibration:
+def parse_calibration(document: Mapping[str, Any] | None) -> Calibration:
     """Return the map of a `Calibration.document`, without its bins; the identity where there is none."""
     known = document or {}
     return Calibration(intercept=float(known.get("intercept", 0.0)), slope=float(known.get("slope", 1.0)))
 
 
-def share(ratio: Floats) -> float:
+def estimate_share(ratio: Floats) -> float:
     """Return the share of interfering pairs under which the evidence of pairs [k] is most likely.
 
     *ratio* are log likelihood ratios of interfering.
@@ -103,8 +103,8 @@ def calibrate(probability: Floats, ratio: Floats) -> Calibration:
     pairs = np.bincount(place, minlength=BINS).astype(np.float64)
     stated, found = np.full(BINS, np.nan), np.full(BINS, np.nan)
     for b in np.flatnonzero(pairs):
-        stated[b], found[b] = p[place == b].mean(), share(r[place == b])
-    intercept, slope = _map(p, r) if len(p) >= LEAST_PAIRS else (0.0, 1.0)
+        stated[b], found[b] = p[place == b].mean(), estimate_share(r[place == b])
+    intercept, slope = _map(p, r) if len(p) >= MIN_PAIRS else (0.0, 1.0)
     return Calibration(pairs, stated, found, intercept, slope)
 
 
@@ -119,7 +119,7 @@ def _map(probability: Floats, ratio: Floats) -> tuple[float, float]:
         chance, label = special.expit(score), special.expit(score + own)
         curve = np.maximum(chance * (1 - chance), 1e-4)
         slope = columns.T @ (label - chance) - penalty * (theta - beforehand)
-        step = inverse((columns * curve[:, None]).T @ columns + np.diag(penalty)) @ slope
+        step = invert_positive_definite((columns * curve[:, None]).T @ columns + np.diag(penalty)) @ slope
         theta = theta + step
         if np.abs(step).max() < 1e-6:
             break

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import special
 
-from featurestore.evaluation.explain import FLOOR
+from featurestore.evaluation.explain import SYSTEMATIC_ERROR
 from featurestore.model.types import Bools, Floats, Ints
-from featurestore.numeric.jit import compiled, span, summed
+from featurestore.numeric.jit import jit, span, summed
 
 #: The log of the likelihood of a cell, less that of the best, from which on it counts.
 NEXT_TO_NONE = -60.0
@@ -49,8 +49,8 @@ def likelihoods(estimate: Floats, variance: Floats, grid: Floats) -> Floats:
     return found
 
 
-@compiled
-def quantiles(
+@jit
+def posterior_quantiles(
     estimate: Floats,
     variance: Floats,
     chance: Floats,
@@ -91,7 +91,7 @@ def mixtures(chance: Floats, null: Floats, interfering: Floats) -> Floats:
 
 
 @summed
-def tilted(middle: float, precision: float, prior: Floats, grid: Floats) -> tuple[float, float]:
+def tilted_moments(middle: float, precision: float, prior: Floats, grid: Floats) -> tuple[float, float]:
     """Return mean and mean square of *prior* [G] on *grid* [G], ascending, times a normal likelihood."""
     nearest, first, last = _within(middle, 1.0 / precision, grid)
     total, mean, square = 0.0, 0.0, 0.0
@@ -115,7 +115,7 @@ def _likelihood(estimate: float, variance: float, grid: Floats, found: Floats) -
         found[cell] = exponential(each * (left * left - nearest))
 
 
-@compiled
+@jit
 def _within(middle: float, variance: float, grid: Floats) -> tuple[float, int, int]:
     """Return `_nearest`, and from which cell of *grid* up to which a normal likelihood counts."""
     nearest = _nearest(middle, grid)
@@ -134,7 +134,7 @@ def _weighed(mass: Floats, chance: float, null: Floats, interfering: Floats) -> 
     return total, above
 
 
-@compiled
+@jit
 def _nearest(middle: float, grid: Floats) -> float:
     """Return the squared distance of *middle* to the nearest cell of *grid*, ascending."""
     at = np.searchsorted(grid, middle)
@@ -147,7 +147,7 @@ def _nearest(middle: float, grid: Floats) -> float:
 
 
 #: The share of interfering pairs that prior probabilities are relative to.
-TYPICAL = 0.12
+TYPICAL_SHARE = 0.12
 
 #: Slowdowns that are weighed, up to sixty times as long, and the same on the scale of the likelihood.
 GRID = np.concatenate(
@@ -155,7 +155,7 @@ GRID = np.concatenate(
 )
 LOG_GRID = np.log1p(GRID)
 #: What each point of the grid stands for; the first one only for what lies above it.
-CELL = np.gradient(GRID) * np.where(GRID > 0, 1.0, 0.5)
+CELL_WIDTH = np.gradient(GRID) * np.where(GRID > 0, 1.0, 0.5)
 
 #: The parts that each group is mixed from: half normals of these standard deviations, lognormals about these
 #: slowdowns with this standard deviation of the log.
@@ -177,7 +177,7 @@ _USUAL, _FIRM = 0.88, 50.0
 
 
 @dataclass(frozen=True, slots=True)
-class TwoGroups:
+class Mixture:
     """Masses over `GRID` [G] of the *null* and the *interfering* group, the *share* of the latter.
 
     *widening* is the factor by which the errors were found to be understated.
@@ -186,15 +186,15 @@ class TwoGroups:
     null: Floats
     interfering: Floats
     share: float
-    widening: float
+    error_scale: float
 
-    def prior(self, probability: Floats) -> Floats:
+    def rescale_prior(self, probability: Floats) -> Floats:
         """Return prior probabilities [k] whose odds are moved from a mean of `TYPICAL` to this mixture's share."""
         odds = special.logit(np.clip(probability, 1e-4, 1 - 1e-4)) + special.logit(self.share)
-        moved: Floats = special.expit(odds - special.logit(TYPICAL))
+        moved: Floats = special.expit(odds - special.logit(TYPICAL_SHARE))
         return moved
 
-    def mixed(self, prior: Floats) -> Floats:
+    def prior_masses(self, prior: Floats) -> Floats:
         """Return masses [k, G] of slowdowns that interfere with probability *prior* [k]."""
         return mixtures(prior, self.null, self.interfering)
 
@@ -210,19 +210,21 @@ def benjamini_hochberg(p: Floats, level: float) -> Bools:
     return found
 
 
-def densities(null_sd: float, middle: float, width: float, least: float) -> tuple[Floats, Floats]:
+def component_masses(null_sd: float, middle: float, width: float, least: float) -> tuple[Floats, Floats]:
     """Return the masses [G] of half a normal from 0 up to *least* and of a lognormal above it."""
-    null = np.where(least >= GRID, np.exp(-0.5 * (GRID / null_sd) ** 2), 0.0) * CELL
+    null = np.where(least >= GRID, np.exp(-0.5 * (GRID / null_sd) ** 2), 0.0) * CELL_WIDTH
     positive = np.maximum(GRID, 1e-3)
     z = (np.log(positive) - middle) / width
-    slab = np.where(least < GRID, np.exp(-0.5 * z**2) / positive, 0.0) * CELL
+    slab = np.where(least < GRID, np.exp(-0.5 * z**2) / positive, 0.0) * CELL_WIDTH
     return null / null.sum(), slab / max(float(slab.sum()), 1e-300)
 
 
-def parts(least: float) -> tuple[Floats, Floats]:
+def basis_masses(least: float) -> tuple[Floats, Floats]:
     """Return the masses [parts, G] that the harmless and the interfering group are mixed from."""
-    nulls = [densities(float(sd), 0.0, 1.0, least)[0] for sd in _NULL_SDS]
-    return np.stack(nulls), np.stack([densities(1.0, np.log(middle), _NARROW, least)[1] for middle in _MIDDLES])
+    nulls = [component_masses(float(sd), 0.0, 1.0, least)[0] for sd in _NULL_SDS]
+    return np.stack(nulls), np.stack(
+        [component_masses(1.0, np.log(middle), _NARROW, least)[1] for middle in _MIDDLES]
+    )
 
 
 def _over(values: Floats, centre: float, width: float, pairs: float) -> Floats:
@@ -232,7 +234,7 @@ def _over(values: Floats, centre: float, width: float, pairs: float) -> Floats:
     return found
 
 
-def likelihood(estimate: Floats, error: Floats) -> Floats:
+def grid_likelihood(estimate: Floats, error: Floats) -> Floats:
     """Return the likelihood [k, G] of each grid slowdown, scaled to a row maximum of 1; NaN says nothing.
 
     Besides its standard *error* an estimate is off by `FLOOR`.
@@ -243,14 +245,14 @@ def likelihood(estimate: Floats, error: Floats) -> Floats:
 def _normal(estimate: Floats, error: Floats) -> tuple[Floats, Floats]:
     """Return mean and variance [k] of the likelihood; where nothing is said it is flat."""
     known = np.isfinite(estimate) & np.isfinite(error) & (error > 0)
-    return np.where(known, estimate, 0.0), np.square(np.where(known, error, 1e3)) + FLOOR**2
+    return np.where(known, estimate, 0.0), np.square(np.where(known, error, 1e3)) + SYSTEMATIC_ERROR**2
 
 
-def believed(least: float) -> TwoGroups:
+def default_mixture(least: float) -> Mixture:
     """Return the two groups that are believed beforehand, before any estimate is seen; *least* effect that counts."""
-    nulls, slabs = parts(least)
+    nulls, slabs = basis_masses(least)
     worth0, worth1 = _worth()
-    return TwoGroups(worth0 / worth0.sum() @ nulls, worth1 / worth1.sum() @ slabs, TYPICAL, 1.0)
+    return Mixture(worth0 / worth0.sum() @ nulls, worth1 / worth1.sum() @ slabs, TYPICAL_SHARE, 1.0)
 
 
 def _worth() -> tuple[Floats, Floats]:
@@ -261,9 +263,9 @@ def _worth() -> tuple[Floats, Floats]:
     )
 
 
-def two_groups(
-    estimate: Floats, error: Floats, least: float, prior: Floats, widening: float | None = None
-) -> TwoGroups:
+def fit_mixture(
+    estimate: Floats, error: Floats, min_effect: float, prior: Floats, error_scale: float | None = None
+) -> Mixture:
     """Fit the two groups to estimates [k] with standard errors by marginal maximum likelihood (EM).
 
     *prior* [k] are prior probabilities of interfering, pair by pair, relative to a mean of `TYPICAL`; their odds are
@@ -272,20 +274,20 @@ def two_groups(
     """
     use = np.isfinite(estimate) & np.isfinite(error) & (error > 0) & (error < 1.0)
     x, s = estimate[use], error[use]
-    odds = special.logit(np.clip(prior[use], 1e-4, 1 - 1e-4)) - special.logit(TYPICAL)
-    nulls, slabs = parts(least)
+    odds = special.logit(np.clip(prior[use], 1e-4, 1 - 1e-4)) - special.logit(TYPICAL_SHARE)
+    nulls, slabs = basis_masses(min_effect)
     worth0, worth1 = _worth()
-    weight0, weight1, share, wider = worth0 / worth0.sum(), worth1 / worth1.sum(), TYPICAL, widening or 1.0
-    for turn in range((1 if widening else _ROUNDS) if len(x) else 0):
+    weight0, weight1, share, wider = worth0 / worth0.sum(), worth1 / worth1.sum(), TYPICAL_SHARE, error_scale or 1.0
+    for turn in range((1 if error_scale else _ROUNDS) if len(x) else 0):
         if turn:
             wider = _widening(x, s, weight0 @ nulls, weight1 @ slabs, special.expit(odds + special.logit(share)))
         below, above = np.empty((len(nulls), len(x))), np.empty((len(slabs), len(x)))
         for first in range(0, len(x), _ROWS):
             part = slice(first, first + _ROWS)
-            table = likelihood(x[part], s[part] * wider)
+            table = grid_likelihood(x[part], s[part] * wider)
             below[:, part], above[:, part] = nulls @ table.T, slabs @ table.T
         share = _mixed(below, above, odds, worth0, worth1, weight0, weight1, share)
-    return TwoGroups(weight0 @ nulls, weight1 @ slabs, share, wider)
+    return Mixture(weight0 @ nulls, weight1 @ slabs, share, wider)
 
 
 @summed
@@ -319,9 +321,9 @@ def _mixed(
         weight1[:] = weight1 * (above @ by1) + worth1
         weight0 /= weight0.sum()
         weight1 /= weight1.sum()
-        shift = level - np.log(TYPICAL / (1 - TYPICAL))
+        shift = level - np.log(TYPICAL_SHARE / (1 - TYPICAL_SHARE))
         shift += (slope - shift / _SHIFT_SD**2) / curve
-        share = min(max(1.0 / (1.0 + (1 - TYPICAL) / TYPICAL * np.exp(-shift)), 0.002), 0.6)
+        share = min(max(1.0 / (1.0 + (1 - TYPICAL_SHARE) / TYPICAL_SHARE * np.exp(-shift)), 0.002), 0.6)
     return share
 
 
@@ -332,7 +334,7 @@ def _widening(estimate: Floats, error: Floats, null: Floats, slab: Floats, chanc
         some = np.linspace(0, len(estimate) - 1, _MOST).astype(np.int64)
         estimate, error, chance = estimate[some], error[some], chance[some]
     for factor in _FACTORS:
-        variance = np.square(error * factor) + FLOOR**2
+        variance = np.square(error * factor) + SYSTEMATIC_ERROR**2
         fit = each * _marginal(estimate, variance, null, slab, chance, LOG_GRID)
         fit -= _FIRM * float(np.log(factor / _USUAL)) ** 2
         if fit > best:
@@ -340,7 +342,7 @@ def _widening(estimate: Floats, error: Floats, null: Floats, slab: Floats, chanc
     return found
 
 
-@compiled
+@jit
 def _marginal(estimate: Floats, variance: Floats, null: Floats, slab: Floats, chance: Floats, grid: Floats) -> float:
     """Return the log likelihood of estimates [k] with *variance* [k] under both groups, but for a constant.
 
@@ -363,7 +365,7 @@ def _marginal(estimate: Floats, variance: Floats, null: Floats, slab: Floats, ch
     return found
 
 
-def by_class(likely: Floats, groups: TwoGroups, classes: int) -> Floats:
+def class_likelihoods(likely: Floats, groups: Mixture, classes: int) -> Floats:
     """Return the likelihoods [k, 1 + classes] of being harmless and of each class of interfering slowdowns.
 
     *likely* [k, G] is that of `likelihood`; the classes are equally probable in the interfering group, lowest first.
@@ -378,8 +380,8 @@ def by_class(likely: Floats, groups: TwoGroups, classes: int) -> Floats:
     return scaled
 
 
-def posterior(
-    groups: TwoGroups, estimate: Floats, error: Floats, prior: Floats, interval: float
+def summarize_posterior(
+    groups: Mixture, estimate: Floats, error: Floats, prior: Floats, interval: float
 ) -> tuple[Floats, Floats, Floats, Floats]:
     """Return probability, median, low and high [k] of the slowdown given estimates [k] and prior [k].
 
@@ -387,8 +389,8 @@ def posterior(
     """
     tail = (1 - interval) / 2
     levels = np.minimum(np.array([0.5, tail, 1 - tail]), 1 - 1e-9)
-    probability, place = quantiles(
-        *_normal(estimate, error * groups.widening),
+    probability, place = posterior_quantiles(
+        *_normal(estimate, error * groups.error_scale),
         np.asarray(prior, np.float64),
         groups.null,
         groups.interfering,

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import sparse, special
 
-from featurestore.model.types import Codes, Floats, Ints
+from featurestore.model.types import Floats, Ids, Ints
 from featurestore.numeric.jit import fused, span
-from featurestore.numeric.linalg import inverse
+from featurestore.numeric.linalg import invert_positive_definite
 
 _TURNS = 12
 _DAMPING = 0.8
@@ -28,27 +28,27 @@ _SPREAD, _LEVEL = 1.22, 4.0
 
 
 @dataclass(frozen=True, slots=True)
-class Harm:
+class ProbitFit:
     """The fitted regression: *theta* [p] with *covariance* [p, p]; *alone* [n] each pair's harm and *doubt* [n] its
     variance (of the mean, without the unit), both without the pair's own evidence."""
 
     theta: Floats
     covariance: Floats
-    alone: Floats
-    doubt: Floats
+    loo_mean: Floats
+    loo_variance: Floats
 
     def predict(self, columns: sparse.csr_matrix) -> tuple[Floats, Floats]:
         """Return mean and variance [k] of ``columns @ theta``."""
         return columns @ self.theta, _reach(columns, self.covariance)
 
 
-def chance(mean: Floats, variance: Floats) -> Floats:
+def harm_probability(mean: Floats, variance: Floats) -> Floats:
     """Return the probability of being harmful."""
     found: Floats = special.ndtr(mean / np.sqrt(1.0 + variance))
     return found
 
 
-def edges(middle: float, spread: float, classes: int) -> Floats:
+def class_edges(middle: float, spread: float, classes: int) -> Floats:
     """Return the limits [classes + 2] of u: harmless below zero, then *classes* that are equally likely above it.
 
     *middle* and *spread* are those of u over all pairs.
@@ -58,7 +58,7 @@ def edges(middle: float, spread: float, classes: int) -> Floats:
     return np.concatenate([[-np.inf, 0.0], inner, [np.inf]])
 
 
-def moments(mean: Floats, variance: Floats, limits: Floats, likely: Floats) -> tuple[Floats, Floats]:
+def latent_moments(mean: Floats, variance: Floats, limits: Floats, likely: Floats) -> tuple[Floats, Floats]:
     """Return mean and variance [n] of a normal u that is known by the likelihood *likely* [n, c] of its class."""
     sd = np.sqrt(variance)[:, None]
     z = (limits - mean[:, None]) / sd
@@ -74,7 +74,9 @@ def moments(mean: Floats, variance: Floats, limits: Floats, likely: Floats) -> t
     return centre, np.maximum(np.sum(second * likely, axis=1) / total - centre**2, 1e-4)
 
 
-def fit(columns: sparse.csr_matrix, group: Ints, sd: Floats, likely: Floats, share: float) -> Harm:
+def fit_ordered_probit(
+    columns: sparse.csr_matrix, group: Ints, sd: Floats, likely: Floats, share: float
+) -> ProbitFit:
     """Fit *columns* [n, p] (the first constant) to the likelihoods *likely* [n, 1 + classes], harmless first.
 
     *group* [p - 1] are the groups of the other columns, *sd* [g] their standard deviations beforehand, *share* the
@@ -90,7 +92,7 @@ def fit(columns: sparse.csr_matrix, group: Ints, sd: Floats, likely: Floats, sha
     for turn in range(_TURNS):
         if turn:
             penalty = np.concatenate([[_LEVEL], 1.0 / variance[group]])
-            covariance = inverse(_gram(columns, site) + np.diag(penalty))
+            covariance = invert_positive_definite(_gram(columns, site) + np.diag(penalty))
             lean = columns.T @ pull
             lean[0] += _LEVEL * start
             theta = covariance @ lean
@@ -99,14 +101,14 @@ def fit(columns: sparse.csr_matrix, group: Ints, sd: Floats, likely: Floats, sha
             alone, doubt = (columns @ theta / reach - pull) / left, 1.0 / left
             variance = _regrouped(theta, covariance, group, variance, sd)
             middle, spread = float(alone.mean()), float(np.sqrt(1.0 + alone.var() + doubt.mean()))
-        centre, width = moments(alone, 1.0 + doubt, edges(middle, spread, likely.shape[1] - 1), likely)
+        centre, width = latent_moments(alone, 1.0 + doubt, class_edges(middle, spread, likely.shape[1] - 1), likely)
         gain = doubt / (1.0 + doubt)
         tilted = alone + gain * (centre - alone)
         tight = np.maximum(doubt - doubt * gain + gain**2 * width, 1e-6)
         fresh = np.clip(1.0 / tight - 1.0 / doubt, 1e-6, 1.0)  # the unit variance lets no pair say more
         site = (1 - _DAMPING) * site + _DAMPING * fresh
         pull = (1 - _DAMPING) * pull + _DAMPING * (tilted * (fresh + 1.0 / doubt) - alone / doubt)
-    return Harm(theta, covariance, alone, doubt)
+    return ProbitFit(theta, covariance, alone, doubt)
 
 
 def _regrouped(theta: Floats, covariance: Floats, group: Ints, variance: Floats, sd: Floats) -> Floats:
@@ -125,7 +127,7 @@ def _reach(columns: sparse.csr_matrix, covariance: Floats) -> Floats:
 
 
 @fused
-def _quadratic(indptr: Codes, indices: Codes, values: Floats, covariance: Floats) -> Floats:
+def _quadratic(indptr: Ids, indices: Ids, values: Floats, covariance: Floats) -> Floats:
     """Return `_reach` of sparse rows: of the *covariance* [p, p] only the places of a row's own columns are read."""
     found = np.empty(len(indptr) - 1)
     for row in range(len(found)):

@@ -21,18 +21,28 @@ from scipy import special
 from featurestore.model.pairs.calibration import Calibration, calibrate
 from featurestore.model.pairs.mixture import (
     LOG_GRID,
-    TYPICAL,
-    TwoGroups,
-    believed,
-    by_class,
-    likelihood,
-    tilted,
-    two_groups,
+    TYPICAL_SHARE,
+    Mixture,
+    class_likelihoods,
+    default_mixture,
+    fit_mixture,
+    grid_likelihood,
+    tilted_moments,
 )
-from featurestore.model.regression.bias_correction import apart
-from featurestore.model.types import Evidence, Floats, Ints, Options, Predictions, Told, VictimFit, impossible, told
-from featurestore.numeric.jit import compiled
-from featurestore.numeric.linalg import dot, inverse, inverted, solved, squared
+from featurestore.model.regression.bias_correction import correct_reverse_causation
+from featurestore.model.types import (
+    EstimatorOptions,
+    Floats,
+    Ints,
+    PairEvidence,
+    PairPredictions,
+    SparseFit,
+    VictimFit,
+    is_implausible_speedup,
+    to_sparse_fit,
+)
+from featurestore.numeric.jit import jit
+from featurestore.numeric.linalg import dot, invert_positive_definite, inverted, solved, squared
 
 #: Rounds at most, and by what share of its error each aggressor's likelihood may still move in the last.
 _ROUNDS = 8
@@ -40,7 +50,7 @@ _SETTLED = 1e-2
 _DAMPING = 0.7
 
 
-def integrated(
+def marginalize(
     estimate: Floats, precision: Floats, prior: Floats, grid: Floats, common_sd: float
 ) -> tuple[Floats, Floats]:
     """Return mean and standard deviation [m] of each slowdown's likelihood, the others integrated out.
@@ -52,21 +62,23 @@ def integrated(
     m = len(estimate)
     if m == 0:
         return np.zeros(0), np.zeros(0)
-    if impossible(estimate, 1.0 / np.sqrt(np.maximum(np.diag(precision), 1e-12))).any():  # less than its own error
-        covariance = inverse(precision)
+    if is_implausible_speedup(
+        estimate, 1.0 / np.sqrt(np.maximum(np.diag(precision), 1e-12))
+    ).any():  # less than its own error
+        covariance = invert_positive_definite(precision)
         error = np.sqrt(np.diag(covariance))
-        out = impossible(estimate, error)
+        out = is_implausible_speedup(estimate, error)
         if out.any():
             kept = np.flatnonzero(~out)
             middle, spread = estimate.copy(), error
-            middle[kept], spread[kept] = integrated(
-                estimate[kept], inverse(covariance[np.ix_(kept, kept)]), prior[kept], grid, common_sd
+            middle[kept], spread[kept] = marginalize(
+                estimate[kept], invert_positive_definite(covariance[np.ix_(kept, kept)]), prior[kept], grid, common_sd
             )
             return middle, spread
     return _rounds(*_begun(estimate, np.ascontiguousarray(precision), prior, grid, common_sd), prior, grid)
 
 
-@compiled
+@jit
 def _begun(
     estimate: Floats, precision: Floats, prior: Floats, grid: Floats, common_sd: float
 ) -> tuple[Floats, Floats, Floats, Floats]:
@@ -85,7 +97,7 @@ def _begun(
     return shared, pull, site, lean
 
 
-@compiled
+@jit
 def _rounds(
     shared: Floats, pull: Floats, site: Floats, lean: Floats, prior: Floats, grid: Floats
 ) -> tuple[Floats, Floats]:
@@ -108,14 +120,14 @@ def _rounds(
         if turn and moved < _SETTLED:
             break
         for row in range(m):
-            mean, square = tilted(middle[row], left[row], prior[row], grid)
+            mean, square = tilted_moments(middle[row], left[row], prior[row], grid)
             found = max(1.0 / max(square - mean**2, 1e-6) - left[row], 1e-3)
             site[row] = (1 - _DAMPING) * site[row] + _DAMPING * found
             lean[row] = (1 - _DAMPING) * lean[row] + _DAMPING * (mean * (left[row] + found) - middle[row] * left[row])
     return middle, 1.0 / np.sqrt(left)
 
 
-@compiled
+@jit
 def _moments(precision: Floats, more: Floats, pull: Floats) -> tuple[Floats, Floats]:
     """Return mean and variance [m] of the normal with the inverse covariance *precision* [m, m] and *more* [m] on its
     diagonal, and *pull* [m] the precision times the mean.
@@ -146,7 +158,7 @@ _ROWS = 1_000
 
 
 @dataclass(frozen=True, slots=True)
-class Columns:
+class PairEstimates:
     """The fits' arrays, one row a pair that is in one; *estimate* and *error* are of log(1 + slowdown)."""
 
     victim: Ints
@@ -159,11 +171,11 @@ class Columns:
     placebo_se: Floats
 
 
-def _columns(fits: Sequence[Told]) -> Columns:
+def _columns(fits: Sequence[SparseFit]) -> PairEstimates:
     def column(name: str) -> Floats:
         return np.concatenate([getattr(fit, name) for fit in fits]) if fits else np.zeros(0)
 
-    return Columns(
+    return PairEstimates(
         np.repeat([fit.victim for fit in fits], [len(fit.met) for fit in fits]).astype(np.int64),
         column("met").astype(np.int64),
         np.log1p(column("slowdown")),
@@ -176,7 +188,7 @@ def _columns(fits: Sequence[Told]) -> Columns:
 
 
 @dataclass(frozen=True, slots=True)
-class Weighed:
+class Posterior:
     """All pairs of *fits* weighed together under one prior: what `evidence`, `kept` and `decide` start from.
 
     *told* are the fits without what is their victims' own doing (`featurestore.model.regression.bias_correction`), *pairs* the
@@ -184,41 +196,44 @@ class Weighed:
     *middle* and *spread* [k], estimate and error with the victim's others integrated out.
     """
 
-    fits: Sequence[VictimFit | Told]
-    told: Sequence[Told]
-    pairs: Columns
-    beforehand: Floats
-    groups: TwoGroups
-    middle: Floats
-    spread: Floats
+    fits: Sequence[VictimFit | SparseFit]
+    corrected_fits: Sequence[SparseFit]
+    pairs: PairEstimates
+    prior_probability: Floats
+    mixture: Mixture
+    estimate: Floats
+    error: Floats
 
 
-def weigh(
-    fits: Sequence[VictimFit | Told], options: Options, prior: Predictions | None = None, known: Weighed | None = None
-) -> Weighed:
+def fit_posterior(
+    fits: Sequence[VictimFit | SparseFit],
+    options: EstimatorOptions,
+    prior: PairPredictions | None = None,
+    cached: Posterior | None = None,
+) -> Posterior:
     """Weigh all pairs of *fits* under *prior*: most of the work of a decision.
 
     *known* is what was weighed under the same options and prior; it is returned where its fits say the same.
     """
-    if known is not None and _alike(known.fits, fits):
-        return known
-    some = apart([told(fit) for fit in fits])
+    if cached is not None and _alike(cached.fits, fits):
+        return cached
+    some = correct_reverse_causation([to_sparse_fit(fit) for fit in fits])
     pairs = _columns(some)
-    beforehand = beliefs(pairs, prior)
+    beforehand = prior_probabilities(pairs, prior)
     enough = pairs.overlaps >= options.min_overlaps
     # Not fitted to the estimates as they are: where something slows all runs that have company (crowding that no
     # control caught, a backend in a burst), most harmless pairs look slowed alike, and the mixture settles on a world
     # in which nearly all pairs interfere. Of a victim's pairs most are harmless: that tells what they share.
-    groups = believed(options.min_effect)
+    groups = default_mixture(options.min_effect)
     middle, spread = pairs.estimate, pairs.error
     for turn in range(2):
-        middle, spread = _integrated(some, groups.prior(beforehand), groups, options)
+        middle, spread = _marginalize_all(some, groups.rescale_prior(beforehand), groups, options)
         found = np.where(enough, middle, np.nan)
-        groups = two_groups(found, spread, options.min_effect, beforehand, groups.widening if turn else None)
-    return Weighed(fits, some, pairs, beforehand, groups, middle, spread)
+        groups = fit_mixture(found, spread, options.min_effect, beforehand, groups.error_scale if turn else None)
+    return Posterior(fits, some, pairs, beforehand, groups, middle, spread)
 
 
-def _alike(some: Sequence[VictimFit | Told], others: Sequence[VictimFit | Told]) -> bool:
+def _alike(some: Sequence[VictimFit | SparseFit], others: Sequence[VictimFit | SparseFit]) -> bool:
     """Return whether the estimates of both are the very same arrays, whatever else was changed."""
     return len(some) == len(others) and all(
         type(one) is type(other) and getattr(one, name) is getattr(other, name)
@@ -227,41 +242,41 @@ def _alike(some: Sequence[VictimFit | Told], others: Sequence[VictimFit | Told])
     )
 
 
-def evidence(
-    fits: Sequence[VictimFit | Told],
-    options: Options | None = None,
-    prior: Predictions | None = None,
-    weighed: Weighed | None = None,
-) -> tuple[Evidence, float]:
+def compute_evidence(
+    fits: Sequence[VictimFit | SparseFit],
+    options: EstimatorOptions | None = None,
+    prior: PairPredictions | None = None,
+    cached: Posterior | None = None,
+) -> tuple[PairEvidence, float]:
     """Return what the fits say of each pair, and the share of pairs that interfere.
 
     *prior* is what is believed of a victim's other aggressors; a pair's own prior is not in its evidence. *weighed*
     may hold what `weigh` made of the same prior.
     """
-    start = weigh(fits, options or Options(), prior, weighed)
-    pairs, groups, middle, spread = start.pairs, start.groups, start.middle, start.spread
+    start = fit_posterior(fits, options or EstimatorOptions(), prior, cached)
+    pairs, groups, middle, spread = start.pairs, start.mixture, start.estimate, start.error
     known = np.flatnonzero(np.isfinite(middle))
     classes = np.ones((len(known), 1 + _CLASSES))
     for first in range(0, len(known), _ROWS):
         rows = known[first : first + _ROWS]
-        likely = likelihood(middle[rows], spread[rows] * groups.widening)
-        classes[first : first + _ROWS] = by_class(likely, groups, _CLASSES)
+        likely = grid_likelihood(middle[rows], spread[rows] * groups.error_scale)
+        classes[first : first + _ROWS] = class_likelihoods(likely, groups, _CLASSES)
     trust = 1.0 / (1.0 + (spread[known] / 0.1) ** 2)
     functions = _functions(fits)
     odds = _ratio(middle[known], spread[known], groups)
-    return Evidence(functions, pairs.victim[known], pairs.aggressor[known], odds, trust, classes), groups.share
+    return PairEvidence(functions, pairs.victim[known], pairs.aggressor[known], odds, trust, classes), groups.share
 
 
-def _functions(fits: Sequence[VictimFit | Told]) -> int:
+def _functions(fits: Sequence[VictimFit | SparseFit]) -> int:
     """Return the number of functions that *fits* speak of."""
-    return told(fits[0]).functions if fits else 0
+    return to_sparse_fit(fits[0]).functions if fits else 0
 
 
-def kept(
-    fits: Sequence[VictimFit | Told],
-    options: Options,
-    prior: Predictions | None = None,
-    weighed: Weighed | None = None,
+def calibrate_split_half(
+    fits: Sequence[VictimFit | SparseFit],
+    options: EstimatorOptions,
+    prior: PairPredictions | None = None,
+    cached: Posterior | None = None,
 ) -> Calibration | None:
     """Return how well probabilities from half of the time blocks foretell the evidence of the other half.
 
@@ -270,12 +285,12 @@ def kept(
     """
     if not any(fit.halves for fit in fits):
         return None
-    start = weigh(fits, options, prior, weighed)
-    pairs, groups = start.pairs, start.groups
-    base = groups.prior(start.beforehand)
+    start = fit_posterior(fits, options, prior, cached)
+    pairs, groups = start.pairs, start.mixture
+    base = groups.rescale_prior(start.prior_probability)
     stated, judged = [], []
     for half in (0, 1):
-        middle, spread = _integrated(start.told, base, groups, options, half)
+        middle, spread = _marginalize_all(start.corrected_fits, base, groups, options, half)
         known = (pairs.overlaps >= options.min_overlaps) & np.isfinite(middle)
         ratio = np.full(len(base), np.nan)
         ratio[known] = _ratio(middle[known], spread[known], groups)
@@ -284,31 +299,31 @@ def kept(
     return calibrate(np.concatenate(stated), np.concatenate(judged[::-1]))
 
 
-def beliefs(pairs: Columns, prior: Predictions | None) -> Floats:
+def prior_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
     """Return each pair's prior probability, the typical share where nothing is predicted."""
-    own = predicted(pairs, prior)
-    return np.where(np.isfinite(own), own, TYPICAL)
+    own = predicted_probabilities(pairs, prior)
+    return np.where(np.isfinite(own), own, TYPICAL_SHARE)
 
 
-def predicted(pairs: Columns, prior: Predictions | None) -> Floats:
-    return np.full(len(pairs.victim), np.nan) if prior is None else prior.at(pairs.victim, pairs.aggressor)
+def predicted_probabilities(pairs: PairEstimates, prior: PairPredictions | None) -> Floats:
+    return np.full(len(pairs.victim), np.nan) if prior is None else prior.lookup(pairs.victim, pairs.aggressor)
 
 
-def _ratio(middle: Floats, spread: Floats, groups: TwoGroups) -> Floats:
+def _ratio(middle: Floats, spread: Floats, groups: Mixture) -> Floats:
     """Return log likelihood ratios [k] of interfering."""
     found = np.zeros(len(middle))
     for first in range(0, len(middle), _ROWS):
         part = slice(first, first + _ROWS)
-        likely = likelihood(middle[part], spread[part] * groups.widening)
+        likely = grid_likelihood(middle[part], spread[part] * groups.error_scale)
         found[part] = np.log(likely @ groups.interfering + 1e-12) - np.log(likely @ groups.null + 1e-12)
     return found
 
 
-def _integrated(
-    fits: Sequence[Told],
+def _marginalize_all(
+    fits: Sequence[SparseFit],
     base: Floats,
-    groups: TwoGroups,
-    options: Options,
+    groups: Mixture,
+    options: EstimatorOptions,
     half: int | None = None,
 ) -> tuple[Floats, Floats]:
     """Return estimate and error [k] of every pair with the victim's other aggressors integrated out.
@@ -318,10 +333,12 @@ def _integrated(
     middle, spread = np.full(len(base), np.nan), np.full(len(base), np.nan)
     ends = np.cumsum([len(fit.met) for fit in fits])
 
-    def one(fit: Told, end: int) -> None:
+    def one(fit: SparseFit, end: int) -> None:
         at = end - len(fit.met) + np.searchsorted(fit.met, fit.columns)
         raw, precision = (fit.raw, fit.precision) if half is None else fit.halves[half]
-        middle[at], spread[at] = integrated(raw, precision, groups.mixed(base[at]), LOG_GRID, options.common_sd)
+        middle[at], spread[at] = marginalize(
+            raw, precision, groups.prior_masses(base[at]), LOG_GRID, options.common_sd
+        )
 
     chosen = [k for k, fit in enumerate(fits) if len(fit.columns) and (half is None or fit.halves)]
 

@@ -21,7 +21,7 @@ from scipy import sparse, special
 from sklearn.ensemble import ExtraTreesRegressor
 
 from featurestore.model.pairs import ordered_probit
-from featurestore.model.types import Bools, Evidence, Floats, Ints, Predictions
+from featurestore.model.types import Bools, Floats, Ints, PairEvidence, PairPredictions
 
 #: Fewer informative pairs than this teach nothing that the common share does not say.
 _LEAST_PAIRS = 40
@@ -40,7 +40,7 @@ _THREADS = min(4, os.cpu_count() or 1)
 _SAYS = np.linspace(0.0, 0.5, 6)
 
 
-def scaled(profiles: Floats) -> Floats:
+def standardize_profiles(profiles: Floats) -> Floats:
     """Return standardised profiles [F, R]: each resource over its 90 % quantile, capped; unknown at the mean."""
     if profiles.size == 0:
         return np.zeros((len(profiles), 0))
@@ -58,13 +58,15 @@ def scaled(profiles: Floats) -> Floats:
     return np.stack(columns, axis=1) if columns else np.zeros((len(profiles), 0))
 
 
-def predict(evidence: Evidence, profiles: Floats | None, share: float, *, trees: bool = True) -> Predictions | None:
+def predict_pairs(
+    evidence: PairEvidence, profiles: Floats | None, share: float, *, trees: bool = True
+) -> PairPredictions | None:
     """Return probabilities of interfering, each without the pair's own evidence, or nothing.
 
     Of functions that have neither a profile nor pairs that teach nothing is said. *share* is the common share of
     interfering pairs. Nothing is returned where too few pairs are known. Without *trees* the ridge speaks alone.
     """
-    teaches = np.isfinite(evidence.odds) & (evidence.weight > 0.02)
+    teaches = np.isfinite(evidence.log_odds) & (evidence.weight > 0.02)
     if teaches.sum() < _LEAST_PAIRS:
         return None
     profile = np.full((evidence.functions, 1), np.nan) if profiles is None else profiles
@@ -73,20 +75,24 @@ def predict(evidence: Evidence, profiles: Floats | None, share: float, *, trees:
     place[chosen] = np.arange(len(chosen))
     rows = np.flatnonzero(teaches & (place[evidence.victim] >= 0) & (place[evidence.aggressor] >= 0))
     at = (place[evidence.victim[rows]], place[evidence.aggressor[rows]])
-    own = np.clip(evidence.odds[rows], -_MOST_ODDS, _MOST_ODDS)
+    own = np.clip(evidence.log_odds[rows], -_MOST_ODDS, _MOST_ODDS)
     weight, odds = np.zeros((2, len(chosen), len(chosen)))
     weight[at], odds[at] = evidence.weight[rows], own
     known = np.zeros(weight.shape, bool)
     known[at] = True
-    likely = np.stack([np.ones(len(rows)), np.exp(own)], axis=1) if evidence.likely is None else evidence.likely[rows]
-    resources = scaled(profile[chosen])
+    likely = (
+        np.stack([np.ones(len(rows)), np.exp(own)], axis=1)
+        if evidence.class_likelihoods is None
+        else evidence.class_likelihoods[rows]
+    )
+    resources = standardize_profiles(profile[chosen])
     probability = _ridge(likely, weight, known, resources, share)
     if trees:
         probability = _joined(probability, odds, weight, known, resources)
-    return Predictions(chosen, probability)
+    return PairPredictions(chosen, probability)
 
 
-def _predictable(evidence: Evidence, teaches: Bools, profile: Floats) -> Ints:
+def _predictable(evidence: PairEvidence, teaches: Bools, profile: Floats) -> Ints:
     """Return the functions of which something is known: pairs that teach, or a profile; the best known of many."""
     own = np.where(teaches, evidence.weight, 0.0)
     worth = np.bincount(evidence.victim, own, evidence.functions) + np.bincount(
@@ -147,14 +153,14 @@ def _ridge(likely: Floats, weight: Floats, known: Bools, resources: Floats, shar
     size = len(known)
     maker = _Columns(resources, *_teaching(known, weight))
     columns = maker.of(*np.nonzero(known))
-    harm = ordered_probit.fit(columns, maker.groups(), _GROUP_SD, likely, share)
+    harm = ordered_probit.fit_ordered_probit(columns, maker.groups(), _GROUP_SD, likely, share)
     found = np.zeros((size, size))
     each = max(1, _ROWS // size)
     for first in range(0, size, each):
         victims = np.arange(first, min(first + each, size))
         pairs = maker.of(np.repeat(victims, size), np.tile(np.arange(size), len(victims)))
-        found[victims] = ordered_probit.chance(*harm.predict(pairs)).reshape(len(victims), size)
-    found[known] = ordered_probit.chance(harm.alone, harm.doubt)
+        found[victims] = ordered_probit.harm_probability(*harm.predict(pairs)).reshape(len(victims), size)
+    found[known] = ordered_probit.harm_probability(harm.loo_mean, harm.loo_variance)
     return found
 
 

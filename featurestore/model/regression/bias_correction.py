@@ -45,8 +45,8 @@ from typing import NamedTuple
 import numpy as np
 
 from featurestore.model.regression.normal_equations import Rows
-from featurestore.model.types import Bools, Floats, Ints, Told
-from featurestore.numeric.jit import compiled, fused, span
+from featurestore.model.types import Bools, Floats, Ints, SparseFit
+from featurestore.numeric.jit import fused, jit, span
 
 #: Ends contradict where they differ by so many standard errors of the times alone.
 _CONTRADICTED = 3.0
@@ -75,7 +75,7 @@ def unknown(exposure: Floats, rows: int) -> Ends:
     return Ends(False, exposure, np.zeros((rows, 0)), 0, 0, 0)
 
 
-@compiled
+@jit
 def leaned(
     ends: Ends, rows: Rows, slope: Floats, slowdown: Floats, total: Floats, stretch: bool, lean: float, q: int
 ) -> Floats:
@@ -183,7 +183,7 @@ _COUNTS = 0.5
 _TURNS = 4
 
 
-def apart(fits: Sequence[Told]) -> list[Told]:
+def correct_reverse_causation(fits: Sequence[SparseFit]) -> list[SparseFit]:
     """Return *fits* without what in each is its victim's own doing, by what the other fits say of that; errors are
     widened by the doubt about it. Those that ends have a part in are as they were."""
     rows = [np.searchsorted(fit.met, fit.columns) for fit in fits]
@@ -193,7 +193,7 @@ def apart(fits: Sequence[Told]) -> list[Told]:
     told = np.concatenate([fit.raw for fit in fits])
     error = np.concatenate([fit.se[at] / (1.0 + fit.slowdown[at]) for fit, at in zip(fits, rows, strict=True)])
     back, share = _reversed(fits, ends)
-    share[np.repeat([fit.ends for fit in fits], np.diff(ends))] = 0.0
+    share[np.repeat([fit.end_corrected for fit in fits], np.diff(ends))] = 0.0
     doing, left = np.zeros(len(told)), told
     for _ in range(_TURNS):
         slowed = np.where(back >= 0, _believed(left[back], error[back]), 0.0)
@@ -206,7 +206,7 @@ def apart(fits: Sequence[Told]) -> list[Told]:
     ]
 
 
-def _reversed(fits: Sequence[Told], ends: Ints) -> tuple[Ints, Floats]:
+def _reversed(fits: Sequence[SparseFit], ends: Ints) -> tuple[Ints, Floats]:
     """Return for each pair [k] of the fits where the pair stands of which its aggressor is the victim, -1 where
     nowhere, and what share of a relative slowdown there seems to be one here."""
     functions = max((fit.functions for fit in fits), default=0)
@@ -234,7 +234,7 @@ def _believed(estimate: Floats, error: Floats) -> Floats:
     return np.nan_to_num(np.where(estimate > 0, -np.expm1(-estimate) * sure, 0.0))
 
 
-def _without(fit: Told, rows: Ints, doing: Floats, error: Floats) -> Told:
+def _without(fit: SparseFit, rows: Ints, doing: Floats, error: Floats) -> SparseFit:
     """Return *fit* without what of its columns [m] is its own *doing*, and with the doubt about that."""
     doubt = np.where(_DOUBT * doing > _COUNTS * error, _DOUBT * doing, 0.0)  # an error that is not known: none
     wide = np.flatnonzero(doubt)

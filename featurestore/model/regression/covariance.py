@@ -13,7 +13,7 @@ from scipy import sparse
 from featurestore.model.regression.bias_correction import Ends, contradicted, drifts, lean_sums, products, unknown
 from featurestore.model.regression.irls import Given, Limits, Settled, huber, noise, penalties, settled, upward
 from featurestore.model.regression.normal_equations import Columns, Equations
-from featurestore.model.types import Floats, Ints, Options
+from featurestore.model.types import EstimatorOptions, Floats, Ints
 from featurestore.numeric.linalg import conditional, invert, inverted, squared
 
 #: A fit that leaves so many times the plain noise went astray.
@@ -61,7 +61,7 @@ class Estimate:
     products: Floats
 
 
-def fit(problem: Problem, options: Options) -> Estimate:
+def fit(problem: Problem, options: EstimatorOptions) -> Estimate:
     """Return the M-estimate of *problem*; deterministic, no warnings for singular problems (wide errors instead).
 
     Where the ends contradict the times (`ends.contradicted`) it is that of the times alone.
@@ -82,7 +82,9 @@ def fit(problem: Problem, options: Options) -> Estimate:
     return fit(replace(problem, ends=None), options)
 
 
-def _errors(problem: Problem, equations: Equations, state: Settled, options: Options, ends: Ends) -> Estimate | None:
+def _errors(
+    problem: Problem, equations: Equations, state: Settled, options: EstimatorOptions, ends: Ends
+) -> Estimate | None:
     q, m = len(problem.group), problem.exposure.shape[1]
     inside = np.abs(state.residual) <= options.huber * state.scale
     psi = state.residual * huber(state.residual, state.scale, options.huber)

@@ -10,7 +10,7 @@ import numpy as np
 from featurestore.model.regression import covariates_jit
 from featurestore.model.regression.bias_correction import Ends
 from featurestore.model.regression.normal_equations import Columns
-from featurestore.model.types import Floats, Ints, Options, VictimDesign
+from featurestore.model.types import EstimatorOptions, Floats, Ints, VictimDesign
 
 #: The half of the records' resolution: what a duration of 0 ms stands for, seconds.
 HALF_MILLISECOND = 5e-4
@@ -92,7 +92,7 @@ def precisions() -> Floats:
     return np.array([1.0 / _SD[kind] ** 2 if kind in _SD else _FREE for kind in range(covariates_jit.GROUPS)])
 
 
-def build(design: VictimDesign, rows: Ints, load: Floats, columns: Ints, options: Options) -> Controls:
+def build(design: VictimDesign, rows: Ints, load: Floats, columns: Ints, options: EstimatorOptions) -> Controls:
     """Return the controls of *rows* of *design*; *load* [n] is the mean number of other runs on the node.
 
     The whole cluster's concurrency is the design's, which has all of *columns*, if it has any.
@@ -105,7 +105,7 @@ def build(design: VictimDesign, rows: Ints, load: Floats, columns: Ints, options
     known = series(design, rows)
     around, everywhere = design.around, np.zeros(0)
     if around is not None:
-        everywhere = around.everywhere[rows]
+        everywhere = around.total[rows]
     made = covariates_jit.laid_out(
         covariates_jit.Runs(
             start,
@@ -125,7 +125,7 @@ def build(design: VictimDesign, rows: Ints, load: Floats, columns: Ints, options
     sizes, dense = made.sizes.tolist(), made.columns.dense
     if around is not None and sizes[covariates_jit.BESIDE]:
         first = dense.shape[1] - len(columns)
-        covariates_jit.copied(dense, first, around.beside, rows, np.searchsorted(around.columns, columns))
+        covariates_jit.copied(dense, first, around.per_function, rows, np.searchsorted(around.columns, columns))
     covariates_jit.centred(dense, sizes[covariates_jit.SERIES])
     names, group, sd = list[str](), list[int](), [np.inf]
     for kind, size in enumerate(sizes):

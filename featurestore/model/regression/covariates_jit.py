@@ -12,7 +12,7 @@ import numpy as np
 
 from featurestore.model.regression.normal_equations import Columns
 from featurestore.model.types import Bools, Floats, Ints, Singles
-from featurestore.numeric.jit import compiled, span
+from featurestore.numeric.jit import jit, span
 from featurestore.numeric.quantiles import quantile
 
 #: A run counts the less the longer before or after it was: so many seconds for each power of e.
@@ -23,7 +23,7 @@ _USUAL = 6.0
 _MOST = 3.0
 
 
-@compiled
+@jit
 def pace(
     time: Floats, start: Floats, end: Floats, node: Ints, nodes: int, kind: Ints, begun: Ints, ended: Ints
 ) -> Floats:
@@ -54,7 +54,7 @@ def pace(
     return found
 
 
-@compiled
+@jit
 def _passed(
     above: Floats,
     start: Floats,
@@ -123,7 +123,7 @@ class Layout(NamedTuple):
     block: Ints
 
 
-@compiled
+@jit
 def laid_out(rows: Runs, blocks: int, beside: int) -> Layout:
     """Return the columns of *rows*, in so many time *blocks* over their window.
 
@@ -218,7 +218,7 @@ def laid_out(rows: Runs, blocks: int, beside: int) -> Layout:
     return Layout(columns, sizes, types, ranked(rows.node * blocks + block)[1], block)
 
 
-@compiled
+@jit
 def _lasting(start: Floats, end: Floats, node: Ints, nodes: int, load: Floats, begun: Ints, ended: Ints) -> Floats:
     """Return how loaded each run's [n] node was around it: the mean *load* of the last run there that had ended
     before it began, and of the next that began once it had ended; *begun* and *ended* [n] are the rows by that.
@@ -255,14 +255,14 @@ def _lasting(start: Floats, end: Floats, node: Ints, nodes: int, load: Floats, b
     return total
 
 
-@compiled
+@jit
 def scales(everywhere: Floats) -> Floats:
     """Return by what the load of the cluster and its root are multiplied [2], so that both move alike at its mean."""
     spread = max(float(np.std(everywhere)), 1e-6)
     return np.array([1.0 / spread, 2 * np.sqrt(np.mean(everywhere)) / spread])
 
 
-@compiled
+@jit
 def drifting(everywhere: Floats, more: Floats) -> Floats:
     """Return by how much more the two columns of the cluster's load are [n, 2] at the ends of runs than over them,
     where so many *more* [n] ran then than over them. The run itself is among *everywhere* [n]."""
@@ -274,7 +274,7 @@ def drifting(everywhere: Floats, more: Floats) -> Floats:
     return found
 
 
-@compiled
+@jit
 def ranked(codes: Ints) -> tuple[Ints, Ints]:
     """Return the different *codes* [n] in order and which of them each is [n]; codes lie close together."""
     if len(codes) == 0:
@@ -292,7 +292,7 @@ def ranked(codes: Ints) -> tuple[Ints, Ints]:
     return present, found
 
 
-@compiled
+@jit
 def in_time(times: Floats) -> Ints:
     """Return the stable order [n] of *times*; O(n log n), and O(n) where they are nearly in order, as runs are."""
     order, moves = np.arange(len(times)), 0
@@ -308,7 +308,7 @@ def in_time(times: Floats) -> Ints:
     return order
 
 
-@compiled
+@jit
 def copied(dense: Singles, first: int, given: Singles, rows: Ints, place: Ints) -> None:
     """Put *rows* of the columns *place* of what is *given* [any, c] into *dense* [n, d] from column *first* on."""
     places = place.astype(np.uint64)  # what cannot be negative is not looked at for that
@@ -321,7 +321,7 @@ def copied(dense: Singles, first: int, given: Singles, rows: Ints, place: Ints) 
             dense[row, np.uint64(first + column)] = given[own, places[column]]
 
 
-@compiled
+@jit
 def centred(dense: Singles, first: int) -> None:
     """Take from each of the *dense* columns [n, d] from the *first* on its mean."""
     n, d = dense.shape

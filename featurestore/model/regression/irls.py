@@ -31,12 +31,12 @@ from featurestore.model.regression.normal_equations import (
     width,
 )
 from featurestore.model.types import Bools, Floats, Ints
-from featurestore.numeric.jit import compiled, fused
+from featurestore.numeric.jit import fused, jit
 from featurestore.numeric.linalg import chosen, dot, inverted, mean, solved, squared
 from featurestore.numeric.quantiles import quantile
 
 
-@compiled
+@jit
 def bounded(factor: Floats, pull: Floats, bound: Bools) -> tuple[Floats, Bools]:
     """Return the step [p] by the *factor* [p, p] of an inverse (`cholesky.inverted`) and the *pull* [p], and which
     coefficients are held: those at their *bound* [p] from below that would go beyond it."""
@@ -52,7 +52,7 @@ def bounded(factor: Floats, pull: Floats, bound: Bools) -> tuple[Floats, Bools]:
     return step, held
 
 
-@compiled
+@jit
 def upward(factor: Floats, whole: Floats, first: int) -> Floats:
     """Return the step [p] of which no coefficient from *first* on goes down, given that of all, *whole* [p]: those
     that would are held, and the others go as if they were fixed."""
@@ -67,7 +67,7 @@ def upward(factor: Floats, whole: Floats, first: int) -> Floats:
         step = _beside(factor, whole, np.flatnonzero(held))
 
 
-@compiled
+@jit
 def _beside(factor: Floats, whole: Floats, held: Ints) -> Floats:
     """Return the step [p] of which those *held* are zero, given that of all."""
     p, count = len(whole), len(held)
@@ -86,7 +86,7 @@ def _beside(factor: Floats, whole: Floats, held: Ints) -> Floats:
     return step
 
 
-@compiled
+@jit
 def mixed(step: Floats, last: Floats, moved: Floats, own: Floats) -> Floats:
     """Return the *step* [p] to take where the turn before *moved* [p] by what its own step was, *last* [p]: what
     both together leave least of. *own* [p] are the coefficients' variances."""
@@ -107,13 +107,13 @@ KIND_ROWS = 20
 PLAIN_ROWS = 10.0
 
 
-@compiled
+@jit
 def huber(residual: Floats, scale: float, limit: float) -> Floats:
     """Return Huber's weights [n]."""
     return np.minimum(1.0, limit * scale / np.maximum(np.abs(residual), 1e-300))
 
 
-@compiled
+@jit
 def spread(residual: Floats) -> float:
     """Return the standard deviation by the median absolute residual, or by the mean square where that is zero."""
     found: float = quantile(np.abs(residual), 0.5) / 0.6745
@@ -122,14 +122,14 @@ def spread(residual: Floats) -> float:
     return max(found, NOISE_FLOOR)
 
 
-@compiled
+@jit
 def noise(squares: float, plain: float, degrees: float) -> float:
     """Return the standard deviation behind a sum of squares; few degrees of freedom lean on the *plain* noise."""
     found: float = np.sqrt((squares + PLAIN_ROWS * plain**2) / (degrees + PLAIN_ROWS))
     return max(found, NOISE_FLOOR)
 
 
-@compiled
+@jit
 def weigh_kinds(kind: Ints, residual: Floats, ratio: Floats) -> bool:
     """Give each kind of run the noise that its residuals show, relative to the kind with most rows."""
     counts = np.bincount(kind)
@@ -236,7 +236,7 @@ def settled(given: Given, columns: int, limits: Limits) -> Settled:
     return _turned(given, columns, parts, whole, first.theta, first.variance, plain, limits, True)
 
 
-@compiled
+@jit
 def _turned(
     given: Given,
     columns: int,
@@ -306,7 +306,7 @@ def _turned(
     return Settled(theta, variance, ratio, plain, degrees, scale, residual, slope, halves, total, lean, whole)
 
 
-@compiled
+@jit
 def _some(given: Given, rows: Ints) -> Given:
     """Return some *rows* of the problem."""
     columns, ends = given.controls, given.ends
@@ -339,7 +339,7 @@ def _some(given: Given, rows: Ints) -> Given:
     )
 
 
-@compiled
+@jit
 def _begun(given: Given, whole: Floats, columns: int) -> Floats:
     """Return coefficients [p] of which those that are not penalised fit the times best, the others being zero;
     *whole* [q, q] is the gram of the controls."""
@@ -373,7 +373,7 @@ def leveled(parts: Floats, part: Ints, ratio: Floats) -> Floats:
     return found
 
 
-@compiled
+@jit
 def gram(
     given: Given,
     columns: int,
@@ -401,7 +401,7 @@ def gram(
     return joined(own, cross, inner, given.controls)
 
 
-@compiled
+@jit
 def placed(
     given: Given, theta: Floats, level: Floats, ratio: Floats, limits: Limits
 ) -> tuple[Floats, Floats, Floats]:
@@ -413,7 +413,7 @@ def placed(
     return (given.y - level - np.log(total)) / ratio, slope, total
 
 
-@compiled
+@jit
 def leaning_of(given: Given, weight: Floats, residual: Floats, degrees: float, plain: float) -> float:
     """Return the mean of psi(e) e (`ends.leaned`) by so many *degrees* of freedom, hardly more than of the *plain*
     noise: a fit that goes astray would lean the more on the ends that lead it there."""
@@ -422,7 +422,7 @@ def leaning_of(given: Given, weight: Floats, residual: Floats, degrees: float, p
     return min(found, _MOST_LEAN * plain**2) if given.ends.known else 0.0
 
 
-@compiled
+@jit
 def penalties(group: Ints, variance: Floats, scale: float, columns: int, prior_sd: float) -> Floats:
     """Return the penalty [p] of each coefficient: controls by their *group*, then the slowdowns."""
     q = len(group)
@@ -442,7 +442,7 @@ def _loss(residual: Floats, theta: Floats, scale: float, penalty: Floats, limit:
     return found + 0.5 * np.sum(penalty * theta**2)
 
 
-@compiled
+@jit
 def _advanced(
     given: Given,
     theta: Floats,
@@ -472,7 +472,7 @@ def _advanced(
         share *= 0.5
 
 
-@compiled
+@jit
 def _regroup(given: Given, variance: Floats, theta: Floats, known: Floats, pseudo: float) -> None:
     """Move each group's variance by MacKay's fixed point, *known* [p] being the coefficients' variances; what was
     believed beforehand counts as some members."""

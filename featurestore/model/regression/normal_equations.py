@@ -9,8 +9,8 @@ from typing import NamedTuple
 import numpy as np
 from scipy import sparse
 
-from featurestore.model.types import Bools, Codes, Floats, Ints, Singles
-from featurestore.numeric.jit import compiled, fused, span, summed
+from featurestore.model.types import Bools, Floats, Ids, Ints, Singles
+from featurestore.numeric.jit import fused, jit, span, summed
 from featurestore.numeric.linalg import add_square, cut, mirror, put
 
 #: Rows that are squared at once: those of all parts stay in the processor's cache.
@@ -25,7 +25,7 @@ class Columns(NamedTuple):
     columns from memory: they are kept in single precision, centred, and all sums over them are in double.
     """
 
-    level: Codes
+    level: Ids
     share: Floats
     mean: Floats
     types: int
@@ -77,14 +77,14 @@ class Equations:
         return _summed(self.columns, self.exposure, slope, value, cluster, clusters, self.aggressors)
 
 
-@compiled
+@jit
 def width(columns: Columns) -> int:
     """Return the number of columns q."""
     found: int = len(columns.mean) + columns.dense.shape[1]
     return found
 
 
-@compiled
+@jit
 def square(columns: Columns, rows: Ints, weight: Floats) -> Floats:
     """Return the products [q, q] of some *rows* of *weight* [n], their means not yet taken off (`joined`)."""
     found: Floats = squares(columns, rows, weight, np.zeros(len(weight), np.int64), 1)[0]
@@ -129,7 +129,7 @@ def squares(columns: Columns, rows: Ints, weight: Floats, part: Ints, parts: int
     return found
 
 
-@compiled
+@jit
 def _whole(count: int) -> int:
     """Return the length of a row of so many numbers that is taken four at a time to its end."""
     return -(-count // 4) * 4
@@ -236,7 +236,7 @@ def crossed(
     return cross, inner
 
 
-@compiled
+@jit
 def joined(own: Floats, cross: Floats, inner: Floats, columns: Columns) -> Floats:
     """Return the gram [q + m, q + m] of the products of the controls *own* [q, q], of the slopes with them *cross*
     [m, q] and with each other *inner* [m, m], the means of the levels taken off."""
@@ -254,7 +254,7 @@ def joined(own: Floats, cross: Floats, inner: Floats, columns: Columns) -> Float
     return found
 
 
-@compiled
+@jit
 def centre(sums: Floats, columns: Columns) -> None:
     """Take off from *sums* [any, q or more] over the columns what the means of the levels make of them."""
     mean, types = columns.mean, columns.types

@@ -2,11 +2,11 @@
 
 How an engine uses it, for the functions 0..F-1 of one cluster::
 
-    designs = featurestore.features.design_matrix.designs(
+    designs = featurestore.features.design_matrix.iter_designs(
         runs, exposure, options.column_overlaps
     )  # with the cluster's concurrency
     fits = [fit_victim(design, options) for design, _ in designs]  # one per victim, any order, anywhere
-    table = featurestore.model.pairs.classify.learn(fits, profiles, options)  # a decision.PairTable
+    table = featurestore.model.pairs.classify.estimate_pairs(fits, profiles, options)  # a decision.PairTable
 
 A `VictimDesign` holds only evidence: successful activations on a known node, no sequences or conductors. Their
 exposure counts every co-runner on the node, also failed ones. All times are seconds, all slowdowns fractions
@@ -33,21 +33,30 @@ from scipy import sparse
 
 from featurestore.model.regression import covariates
 from featurestore.model.regression.covariance import Problem, fit
-from featurestore.model.types import NO_ENDING, Counts, Floats, Ints, Options, VictimDesign, VictimFit, sure
-from featurestore.numeric.jit import compiled, span
+from featurestore.model.types import (
+    NO_END_COUNTS,
+    Counts,
+    EstimatorOptions,
+    Floats,
+    Ints,
+    VictimDesign,
+    VictimFit,
+    is_informative,
+)
+from featurestore.numeric.jit import jit, span
 
-__all__ = ["Options", "VictimDesign", "VictimFit", "fit_victim", "overlaps"]
+__all__ = ["EstimatorOptions", "VictimDesign", "VictimFit", "count_overlaps", "fit_victim"]
 
 #: Standard errors beyond this say nothing that a person could use.
 _WIDEST = 10.0
 
 
-def overlaps(design: VictimDesign) -> tuple[Floats, Ints]:
+def count_overlaps(design: VictimDesign) -> tuple[Floats, Ints]:
     """Return effective overlaps [F] (sums of exposures) and the number of runs [F] that met each function."""
     return _overlaps(design.indices, design.values, design.functions)
 
 
-@compiled
+@jit
 def _overlaps(indices: Ints, values: Floats, functions: int) -> tuple[Floats, Ints]:
     effective, met = np.zeros(functions), np.zeros(functions, np.int64)
     for k in range(len(values)):
@@ -56,15 +65,15 @@ def _overlaps(indices: Ints, values: Floats, functions: int) -> tuple[Floats, In
     return effective, met
 
 
-def fit_victim(design: VictimDesign, options: Options | None = None) -> VictimFit:
+def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
     """Fit one victim. Poor evidence never raises or warns: `VictimFit.reason` says why nothing is known.
 
     Without the whole cluster's concurrency (`VictimDesign.around`), or on a single node, there is no placebo (NaN).
     Deterministic. Time O(n (q + r) (q + m)) for m aggressors, q controls and r aggressors beside
     one run, memory O(n (q + r)).
     """
-    options = options or Options()
-    effective, met = overlaps(design)
+    options = options or EstimatorOptions()
+    effective, met = count_overlaps(design)
     rows = np.flatnonzero(np.isfinite(design.execution) & (design.execution >= 0))
     runs = len(rows)
     if runs > options.max_rows:
@@ -84,7 +93,7 @@ def fit_victim(design: VictimDesign, options: Options | None = None) -> VictimFi
         design.indptr,
         place.take(design.indices),
         design.values,
-        NO_ENDING if ending is None else ending,
+        NO_END_COUNTS if ending is None else ending,
         len(columns),
     )
     exposure = sparse.csr_matrix((values, indices, indptr), shape=(len(rows), width))
@@ -102,7 +111,7 @@ def fit_victim(design: VictimDesign, options: Options | None = None) -> VictimFi
     se = np.sqrt(found.variance[q : q + m] * wider)
     growth = (1.0 + found.slowdown[:m]) / np.sqrt(wider)
     information = np.diag(found.precision)[:m]
-    known_well = sure(found.slowdown[:m], se, options) & (se < _WIDEST) & (information > 0)
+    known_well = is_informative(found.slowdown[:m], se, options) & (se < _WIDEST) & (information > 0)
     fitted = _nothing(design, "", runs, effective, met)
     fitted.slowdown[columns] = np.where(known_well, found.slowdown[:m], np.nan)
     fitted.se[columns] = np.where(known_well, se, np.nan)
@@ -135,7 +144,7 @@ def fit_victim(design: VictimDesign, options: Options | None = None) -> VictimFi
     )
 
 
-@compiled
+@jit
 def _exposures(
     rows: Ints, indptr: Ints, column: Ints, values: Floats, ending: Counts, columns: int
 ) -> tuple[Floats, Floats, Ints, Ints, Floats, Floats, int]:
@@ -173,7 +182,7 @@ def _exposures(
     return load, last, starts, indices[:at], kept[:at], number[:at], width
 
 
-def _hopeless(y: Floats, columns: Ints, options: Options) -> str:
+def _hopeless(y: Floats, columns: Ints, options: EstimatorOptions) -> str:
     """Return why no estimate can be made, or nothing."""
     if len(y) < options.min_rows:
         return "too few activations"

@@ -22,54 +22,54 @@ from featurestore.snapshot import Snapshot
 from jobs.config import wiring
 from jobs.metrics.exposition import CONTENT_TYPE
 from jobs.runtime import http_limits
-from jobs.runtime.problems import problem
+from jobs.runtime.problems import problem_response
 from jobs.server.api import tables
-from jobs.server.api.tables import KNOWN, select
+from jobs.server.api.tables import TABLE_SPECS, select_rows
 from jobs.server.bodies import Readiness, RecommendationRequest
-from jobs.server.webhook.handler import Decided
+from jobs.server.webhook.handler import AdmissionResult
 from pipeline.errors import BadInput
-from pipeline.objects.yaml_io import LoaderDocuments, check_directives
+from pipeline.objects.yaml_io import StrictLoader, check_directives
 
 #: Reading YAML is slow; what people write by hand is a few kilobytes.
-LONGEST_YAML = 1024 * 1024
+MAX_YAML_BYTES = 1024 * 1024
 
 
-class NoObject(BadInput):
+class MalformedBody(BadInput):
     """The body is no JSON and no YAML, or not one object."""
 
 
-class _Loader(LoaderDocuments):
+class _Loader(StrictLoader):
     """YAML whose times stay text, as they are in JSON; a key that stands twice is an error."""
 
 
 _Loader.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in resolvers if tag != "tag:yaml.org,2002:timestamp"]
-    for first, resolvers in LoaderDocuments.yaml_implicit_resolvers.items()
+    for first, resolvers in StrictLoader.yaml_implicit_resolvers.items()
 }
 
 
-def mapping(body: bytes) -> dict[str, Any]:
+def parse_object(body: bytes) -> dict[str, Any]:
     """Return the object that *body* states; raises `NoObject`."""
     try:
         given: Any = msgspec.json.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         given = _yaml(body)
     if not isinstance(given, dict) or not all(isinstance(key, str) for key in given):
-        raise NoObject("body: expected one object, in JSON or YAML")
+        raise MalformedBody("body: expected one object, in JSON or YAML")
     return given
 
 
 def _yaml(body: bytes) -> Any:
-    if len(body) > LONGEST_YAML:
-        raise NoObject(f"body: YAML longer than {LONGEST_YAML} bytes; send JSON")
+    if len(body) > MAX_YAML_BYTES:
+        raise MalformedBody(f"body: YAML longer than {MAX_YAML_BYTES} bytes; send JSON")
     try:
         check_directives(body)
         # A few lines of aliases can stand for gigabytes.
         if any(isinstance(event, yaml.AliasEvent) for event in yaml.parse(body, Loader=_Loader)):
-            raise NoObject("body: YAML aliases are not accepted")
+            raise MalformedBody("body: YAML aliases are not accepted")
         return yaml.load(body, Loader=_Loader)
     except (yaml.YAMLError, UnicodeDecodeError, RecursionError, ValueError) as error:
-        raise NoObject(f"body: neither JSON nor YAML: {str(error).splitlines()[0]}") from None
+        raise MalformedBody(f"body: neither JSON nor YAML: {str(error).splitlines()[0]}") from None
 
 
 #: Query parameters that say beside a Pod what the other form says around it.
@@ -77,11 +77,11 @@ PARAMETERS = ("cluster", "mode")
 _FIELDS = RecommendationRequest.__struct_fields__
 
 
-def parse(body: bytes, query: Mapping[str, str] | None = None) -> RecommendationRequest:
+def parse_recommendation_request(body: bytes, query: Mapping[str, str] | None = None) -> RecommendationRequest:
     """Read the body, and from *query* what it does not say; raises `BadInput` naming the field."""
     query = query or {}
-    tables.check(query, PARAMETERS)
-    given = mapping(body)
+    tables.check_parameters(query, PARAMETERS)
+    given = parse_object(body)
     if "pod" not in given or "kind" in given:
         request = _converted({"pod": given, **query}, "query")
     else:
@@ -89,7 +89,7 @@ def parse(body: bytes, query: Mapping[str, str] | None = None) -> Recommendation
             if name not in _FIELDS:
                 raise BadInput(f"body: {name!r:.60}: no such field; there are {', '.join(_FIELDS)}")
         if given.get("mode") is not None:
-            tables.check({"mode": given["mode"]}, PARAMETERS)
+            tables.check_parameters({"mode": given["mode"]}, PARAMETERS)
         request = _converted({**query, **given}, "body")
     _check(request.pod)
     return request
@@ -119,13 +119,13 @@ class Recommend(Protocol):
     def __call__(self, request: RecommendationRequest, /) -> object: ...
 
 
-class History(Protocol):
+class ReadHistory(Protocol):
     """Decisions that were kept, the newest first, at most *limit*, equal to every one of *filters*."""
 
     def __call__(self, filters: Mapping[str, str], limit: int, /) -> Sequence[Mapping[str, object]]: ...
 
 
-DECISIONS = pa.schema(
+DECISION_SCHEMA = pa.schema(
     [
         pa.field("decision", pa.string()),
         pa.field("at", pa.timestamp("us", tz="UTC")),
@@ -147,25 +147,25 @@ DECISIONS = pa.schema(
 _DECISION_FILTERS = ("cluster", "namespace", "function", "mode", "outcome")
 
 
-def known(name: str, snapshot: Callable[[], Snapshot], configured: Collection[str]) -> Handler:
+def table_handler(name: str, snapshot: Callable[[], Snapshot], configured: Collection[str]) -> Handler:
     """Return the handler of ``GET /v1/NAME``; clusters are *configured*, or imported."""
 
     def answer(query: Mapping[str, str]) -> Response:
         current = snapshot()
-        filters = {key: value for key, value in query.items() if key not in tables.PAGING}
+        filters = {key: value for key, value in query.items() if key not in tables.PAGING_PARAMETERS}
         if "cluster" in filters:
-            wiring.there(filters["cluster"], configured, current.clusters)
-        return tables.answer(select(KNOWN[name], current, filters), current.version, query)
+            wiring.require_known_cluster(filters["cluster"], configured, current.clusters)
+        return tables.table_response(select_rows(TABLE_SPECS[name], current, filters), current.version, query)
 
     async def handler(request: Request) -> Response:
-        return await run_in_threadpool(answer, tables.single(request.query_params.multi_items()))
+        return await run_in_threadpool(answer, tables.unique_parameters(request.query_params.multi_items()))
 
     return handler
 
 
-def decisions(
-    history: History,
-    recent: Callable[[], Sequence[Decided]],
+def decisions_handler(
+    history: ReadHistory,
+    recent: Callable[[], Sequence[AdmissionResult]],
     snapshot: Callable[[], Snapshot],
     configured: Collection[str],
 ) -> Handler:
@@ -175,26 +175,28 @@ def decisions(
     """
 
     def answer(query: Mapping[str, str]) -> Response:
-        filters = {key: value for key, value in query.items() if key not in tables.PAGING}
-        tables.check(filters, _DECISION_FILTERS, *tables.PAGING)
-        _, limit, offset = tables.paging(query)
+        filters = {key: value for key, value in query.items() if key not in tables.PAGING_PARAMETERS}
+        tables.check_parameters(filters, _DECISION_FILTERS, *tables.PAGING_PARAMETERS)
+        _, limit, offset = tables.parse_paging(query)
         rows = {
             row["decision"]: row
             for row in (
-                *({field: getattr(one.kept, field, None) for field in DECISIONS.names} for one in recent()),
+                *({field: getattr(one.decision, field, None) for field in DECISION_SCHEMA.names} for one in recent()),
                 *history(filters, limit + offset),
             )
             if all(row[name] == value for name, value in filters.items())
         }
         current = snapshot()
         if "cluster" in filters and not rows:
-            wiring.there(filters["cluster"], configured, current.clusters)
+            wiring.require_known_cluster(filters["cluster"], configured, current.clusters)
         newest = sorted(rows.values(), key=_moment, reverse=True)
-        table = pa.Table.from_pylist([{name: row.get(name) for name in DECISIONS.names} for row in newest], DECISIONS)
-        return tables.answer(table, current.version, query)
+        table = pa.Table.from_pylist(
+            [{name: row.get(name) for name in DECISION_SCHEMA.names} for row in newest], DECISION_SCHEMA
+        )
+        return tables.table_response(table, current.version, query)
 
     async def handler(request: Request) -> Response:
-        return await run_in_threadpool(answer, tables.single(request.query_params.multi_items()))
+        return await run_in_threadpool(answer, tables.unique_parameters(request.query_params.multi_items()))
 
     return handler
 
@@ -204,24 +206,24 @@ def _moment(row: Mapping[str, Any]) -> datetime:
     return at
 
 
-def recommendations(recommend: Recommend) -> Handler:
+def recommendations_handler(recommend: Recommend) -> Handler:
     """Return the handler of ``POST /v1/recommendations``."""
 
     def answer(given: bytes, query: Mapping[str, str]) -> Response:
-        asked = parse(given, query)
+        asked = parse_recommendation_request(given, query)
         return Response(msgspec.json.encode(recommend(asked)), media_type="application/json")
 
     async def handler(request: Request) -> Response:
         try:
-            given = await http_limits.read(request.scope, request.receive)
-        except http_limits.TooLarge as error:
-            return problem(413, str(error))
-        return await run_in_threadpool(answer, given, tables.single(request.query_params.multi_items()))
+            given = await http_limits.read_body(request.scope, request.receive)
+        except http_limits.BodyTooLarge as error:
+            return problem_response(413, str(error))
+        return await run_in_threadpool(answer, given, tables.unique_parameters(request.query_params.multi_items()))
 
     return handler
 
 
-def metrics(page: Callable[[], bytes]) -> Handler:
+def metrics_handler(page: Callable[[], bytes]) -> Handler:
     """Return the handler of ``GET /metrics``."""
 
     async def handler(_request: Request) -> Response:
@@ -246,7 +248,7 @@ def readyz(ready: Callable[[], Readiness]) -> Handler:
     return handler
 
 
-def openapi(document: Mapping[str, Any]) -> Handler:
+def openapi_handler(document: Mapping[str, Any]) -> Handler:
     """Return the handler of ``GET /openapi.json``."""
     encoded = msgspec.json.encode(document)
 

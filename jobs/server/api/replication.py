@@ -23,40 +23,40 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 from featurestore.store import control, spool
-from featurestore.store.control import Control
-from featurestore.store.spool import Received
+from featurestore.store.control import ControlStore
+from featurestore.store.spool import ReceiveResult
 from jobs.config import StoreSettings
 from jobs.runtime import http_limits
-from jobs.runtime.periodic import Signature, signature
-from jobs.runtime.problems import problem
+from jobs.runtime.periodic import FileSignature, file_signature
+from jobs.runtime.problems import problem_response
 from jobs.server.api.recommendations import Handler
 from jobs.server.operation import Operation
-from pipeline.errors import BadInput, Temporary
+from pipeline.errors import BadInput, TemporaryError
 
 
-def of(content: bytes) -> str:
+def sha256_bytes(content: bytes) -> str:
     """Return the SHA-256 of *content* in hexadecimal digits."""
     return hashlib.sha256(content).hexdigest()
 
 
-def of_file(file: BufferedReader) -> str:
+def sha256_file(file: BufferedReader) -> str:
     """Return the SHA-256 of the rest of *file* in hexadecimal digits."""
     return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def headers_digests(digest: str) -> dict[str, str]:
+def digest_headers(digest: str) -> dict[str, str]:
     """Return the headers that state *digest*."""
     encoded = base64.b64encode(bytes.fromhex(digest)).decode()
     return {"ETag": f'"{digest}"', "Repr-Digest": f"sha-256=:{encoded}:", "Cache-Control": "no-cache"}
 
 
-def matches(given: str, digest: str) -> bool:
+def etag_matches(given: str, digest: str) -> bool:
     """Compare as RFC 9110 13.1.2 does: any of a list, weak or not."""
     tags = {tag.strip().removeprefix("W/") for tag in given.split(",")}
     return "*" in tags or f'"{digest}"' in tags
 
 
-def stated(headers: Mapping[str, str]) -> str:
+def parse_digest(headers: Mapping[str, str]) -> str:
     """Return the SHA-256 that *headers* state, in hexadecimal digits; raises `BadInput` where they state none."""
     found = headers.get("repr-digest", "")
     try:
@@ -69,11 +69,11 @@ def stated(headers: Mapping[str, str]) -> str:
     raise BadInput("the answer states no SHA-256 of itself")
 
 
-def of_path(path: Path) -> str:
+def sha256_path(path: Path) -> str:
     """Return the SHA-256 of the file at *path*, "" where there is none."""
     try:
         with path.open("rb") as file:
-            return of_file(file)
+            return sha256_file(file)
     except OSError:
         return ""
 
@@ -86,10 +86,10 @@ class Replication:
 
     def __init__(self, store: StoreSettings) -> None:
         self._snapshot = store.snapshot
-        self._control = Control(store.control)
+        self._control = ControlStore(store.control)
         self._spool = store.spool
         self._digest: tuple[tuple[int, int, int], str] | None = None
-        self._copy: tuple[Signature, bytes] | None = None
+        self._copy: tuple[FileSignature, bytes] | None = None
 
     def handlers(self) -> dict[str, Handler]:
         """Return the handler of every operation of `REPLICATION` by its name."""
@@ -103,11 +103,11 @@ class Replication:
         try:
             file = self._snapshot.open("rb")
         except OSError:
-            return problem(404, "no snapshot has been published yet")
+            return problem_response(404, "no snapshot has been published yet")
         try:
             digest = self._digest_of(file)
-            headers = headers_digests(digest)
-            if matches(known, digest):
+            headers = digest_headers(digest)
+            if etag_matches(known, digest):
                 file.close()
                 return Response(status_code=304, headers=headers)
             headers["Content-Length"] = str(os.fstat(file.fileno()).st_size)
@@ -121,32 +121,32 @@ class Replication:
         stat = os.fstat(file.fileno())
         key = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
         if self._digest is None or self._digest[0] != key:
-            self._digest = key, of_file(file)
+            self._digest = key, sha256_file(file)
             file.seek(0)
         return self._digest[1]
 
     def _asked_for(self, known: str) -> Response:
         path = self._control.path
-        seen = signature([path, path.with_name(f"{path.name}-wal")])
+        seen = file_signature([path, path.with_name(f"{path.name}-wal")])
         if self._copy is None or self._copy[0] != seen:
-            self._copy = seen, control.dump(self._control)
+            self._copy = seen, control.dump_control_store(self._control)
         content = self._copy[1]
-        digest = of(content)
-        if matches(known, digest):
-            return Response(status_code=304, headers=headers_digests(digest))
-        return Response(content, headers=headers_digests(digest), media_type="application/json")
+        digest = sha256_bytes(content)
+        if etag_matches(known, digest):
+            return Response(status_code=304, headers=digest_headers(digest))
+        return Response(content, headers=digest_headers(digest), media_type="application/json")
 
     async def _receive(self, request: Request) -> Response:
         try:
-            content = await http_limits.read(request.scope, request.receive)
-        except http_limits.TooLarge as error:
-            return problem(413, str(error))
+            content = await http_limits.read_body(request.scope, request.receive)
+        except http_limits.BodyTooLarge as error:
+            return problem_response(413, str(error))
         try:
-            received = await run_in_threadpool(spool.receive, self._spool, content)
-        except Temporary as error:
-            return problem(503, str(error), {"Retry-After": f"{error.delay:.0f}"})
+            received = await run_in_threadpool(spool.receive_decisions, self._spool, content)
+        except TemporaryError as error:
+            return problem_response(503, str(error), {"Retry-After": f"{error.delay:.0f}"})
         except BadInput as error:
-            return problem(503, str(error))  # our disk, not the replica's fault: it keeps the decisions
+            return problem_response(503, str(error))  # our disk, not the replica's fault: it keeps the decisions
         return Response(msgspec.json.encode(received), media_type="application/json")
 
 
@@ -154,7 +154,7 @@ def misdirected(writer: str) -> Handler:
     """Return what a replica answers to whoever asks it for a change."""
 
     async def handler(_request: Request) -> Response:
-        return problem(421, f"a replica changes nothing: ask the writer at {writer}")
+        return problem_response(421, f"a replica changes nothing: ask the writer at {writer}")
 
     return handler
 
@@ -173,21 +173,21 @@ def _blocks(file: BufferedReader) -> Iterator[bytes]:
 
 
 #: Paths that a replica's own token opens.
-PREFIX: Final = "/v1/replication/"
+REPLICATION_PREFIX: Final = "/v1/replication/"
 
 REPLICATION: Final = (
     Operation(
-        "GET", f"{PREFIX}snapshot", "replicated_snapshot",
+        "GET", f"{REPLICATION_PREFIX}snapshot", "replicated_snapshot",
         "For replicas: the published snapshot file; If-None-Match with the ETag of the last one",
         media="application/octet-stream", problems=(404,),
     ),
     Operation(
-        "GET", f"{PREFIX}control", "replicated_control",
+        "GET", f"{REPLICATION_PREFIX}control", "replicated_control",
         "For replicas: what was asked for (intents, stream jobs), all rows; If-None-Match as for the snapshot",
     ),
     Operation(
-        "POST", f"{PREFIX}decisions", "replicated_decisions",
+        "POST", f"{REPLICATION_PREFIX}decisions", "replicated_decisions",
         "For replicas: decisions for the history, a JSON document a line; what comes twice is kept once",
-        answer=Received, problems=(503,),
+        answer=ReceiveResult, problems=(503,),
     ),
 )  # fmt: skip

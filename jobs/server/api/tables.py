@@ -29,7 +29,7 @@ Dominant = Literal["cpu", "memory", "network", "disk", "mixed"]
 Outcome = Literal["patched", "unchanged", "left_alone"]
 
 #: By the name of the parameter.
-WORDS: Final[Mapping[str, tuple[str, ...]]] = {
+ENUM_PARAMETERS: Final[Mapping[str, tuple[str, ...]]] = {
     "status": get_args(Status),
     "dominant": get_args(Dominant),
     "mode": MODES,
@@ -38,15 +38,15 @@ WORDS: Final[Mapping[str, tuple[str, ...]]] = {
 }
 
 #: From what to what a parameter goes that says the least of a column.
-LEAST: Final[Mapping[str, tuple[float, float]]] = {
+MINIMUM_PARAMETERS: Final[Mapping[str, tuple[float, float]]] = {
     "min_slowdown": (-1.0, math.inf),
     "min_probability": (0.0, 1.0),
 }
 
 
-def least(name: str, text: str) -> float:
+def parse_minimum(name: str, text: str) -> float:
     """Read the number that the parameter of this *name* is given as; raises `BadInput` naming it."""
-    lowest, highest = LEAST[name]
+    lowest, highest = MINIMUM_PARAMETERS[name]
     try:
         value = float(text)
     except ValueError:
@@ -57,7 +57,7 @@ def least(name: str, text: str) -> float:
     return value
 
 
-def single(given: Iterable[tuple[str, str]]) -> dict[str, str]:
+def unique_parameters(given: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Return the parameters of a query by their names; raises `BadInput` for one that stands twice."""
     found: dict[str, str] = {}
     for name, value in given:
@@ -67,18 +67,18 @@ def single(given: Iterable[tuple[str, str]]) -> dict[str, str]:
     return found
 
 
-def check(given: Mapping[str, object], known: Collection[str], *others: str) -> None:
+def check_parameters(given: Mapping[str, object], known: Collection[str], *others: str) -> None:
     """Raise `BadInput` for a parameter that is none of *known* or *others*, or whose word is none of its `WORDS`."""
     for name, value in given.items():
         if name not in known and name not in others:
             raise BadInput(f"{name}: no such parameter; there are {', '.join((*known, *others)) or 'none'}")
-        words = WORDS.get(name)
+        words = ENUM_PARAMETERS.get(name)
         if words is not None and value not in words:
             raise BadInput(f"{name}: {value!r:.60} is not one of {', '.join(words)}")
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class TableSpec:
     """One readable table of the snapshot.
 
     *filters* maps a query parameter to the column that must equal it, *least* one to the column that must be as much;
@@ -91,14 +91,14 @@ class Known:
     columns: tuple[str, ...]
     filters: Mapping[str, str]
     order: tuple[tuple[str, str], ...]
-    assumed: Mapping[str, str] = field(default_factory=dict)
-    more: tuple[str, ...] = ()
-    least: Mapping[str, str] = field(default_factory=dict)
+    default_filters: Mapping[str, str] = field(default_factory=dict)
+    wide_columns: tuple[str, ...] = ()
+    minimum_filters: Mapping[str, str] = field(default_factory=dict)
 
 
 #: By the name in the path; the columns stand in the order of the CSV, the cluster last.
-KNOWN: Mapping[str, Known] = {
-    "functions": Known(
+TABLE_SPECS: Mapping[str, TableSpec] = {
+    "functions": TableSpec(
         "functions",
         "Profiles of functions: what they use, how much of each, how fast they answer",
         (
@@ -113,7 +113,7 @@ KNOWN: Mapping[str, Known] = {
             *("cpu_seconds_per_run", "memory_bytes_p95", "network_bytes_per_run", "disk_bytes_per_run"),
         ),
     ),
-    "interference": Known(
+    "interference": TableSpec(
         "pairs",
         "Which function is slowed down by which: .25 = 25 % longer beside one always-running aggressor",
         (
@@ -128,9 +128,9 @@ KNOWN: Mapping[str, Known] = {
             "status": "status",
         },
         (("cluster", "ascending"), ("slowdown", "descending"), ("victim", "ascending"), ("aggressor", "ascending")),
-        least={"min_slowdown": "slowdown", "min_probability": "probability"},
+        minimum_filters={"min_slowdown": "slowdown", "min_probability": "probability"},
     ),
-    "regions": Known(
+    "regions": TableSpec(
         "regions",
         "Consistent regions of stream jobs: state, sequence ids, and how long drains and resets take",
         (
@@ -146,7 +146,7 @@ KNOWN: Mapping[str, Known] = {
             ("region", "ascending"),
         ),
     ),
-    "nodes": Known(
+    "nodes": TableSpec(
         "nodes",
         "Nodes with their allocatable resources and last known use",
         (
@@ -160,24 +160,26 @@ KNOWN: Mapping[str, Known] = {
 }
 
 
-def select(known: Known, snapshot: Snapshot, given: Mapping[str, str], *, wide: bool = False) -> pa.Table:
+def select_rows(known: TableSpec, snapshot: Snapshot, given: Mapping[str, str], *, wide: bool = False) -> pa.Table:
     """Return the rows that match *given* filters, ordered; raises `BadInput` naming a wrong filter.
 
     *wide* adds the columns that are more than usual before the last one, the cluster.
     """
-    check(given, (*known.filters, *known.least), "format", "limit", "offset")
-    wanted = {**known.assumed, **given}
+    check_parameters(given, (*known.filters, *known.minimum_filters), "format", "limit", "offset")
+    wanted = {**known.default_filters, **given}
     table = snapshot[known.table]
 
     def matching(name: str) -> pa.ChunkedArray:
-        if name in known.least:  # what is not known, or not finite, is not as much
-            return pc.fill_null(pc.greater_equal(table[known.least[name]], least(name, wanted[name])), False)
+        if name in known.minimum_filters:  # what is not known, or not finite, is not as much
+            return pc.fill_null(
+                pc.greater_equal(table[known.minimum_filters[name]], parse_minimum(name, wanted[name])), False
+            )
         return pc.equal(pc.fill_null(table[known.filters[name]].cast(pa.string()), ""), wanted[name])
 
     if wanted:
         table = table.filter(reduce(pc.and_, map(matching, wanted)))
     *first, cluster = known.columns
-    table = table.select([*first, *(known.more if wide else ()), cluster])
+    table = table.select([*first, *(known.wide_columns if wide else ()), cluster])
     # Arrow sorts no dictionaries.
     plain = [
         pa.field(field.name, pa.string()) if pa.types.is_dictionary(field.type) else field for field in table.schema
@@ -186,12 +188,12 @@ def select(known: Known, snapshot: Snapshot, given: Mapping[str, str], *, wide: 
 
 
 #: Rows of one answer where the caller names no limit, and at most.
-DEFAULT_LIMIT, MOST = 1000, 100_000
+DEFAULT_LIMIT, MAX_LIMIT = 1000, 100_000
 
 FORMATS = ("json", "csv")
 
 #: Query parameters of every table.
-PAGING = ("format", "limit", "offset")
+PAGING_PARAMETERS = ("format", "limit", "offset")
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -202,15 +204,15 @@ class Page(msgspec.Struct, frozen=True):
     items: list[dict[str, Any]]
 
 
-def paging(query: Mapping[str, str]) -> tuple[str, int, int]:
+def parse_paging(query: Mapping[str, str]) -> tuple[str, int, int]:
     """Read format, limit and offset; raises `BadInput` naming the parameter."""
     form = query.get("format", "json")
     if form not in FORMATS:
         raise BadInput(f"format: {form!r} is neither json nor csv")
-    return form, count(query, "limit", DEFAULT_LIMIT, MOST), count(query, "offset", 0, None)
+    return form, parse_count(query, "limit", DEFAULT_LIMIT, MAX_LIMIT), parse_count(query, "offset", 0, None)
 
 
-def count(query: Mapping[str, str], name: str, default: int, most: int | None) -> int:
+def parse_count(query: Mapping[str, str], name: str, default: int, most: int | None) -> int:
     """Read a whole number from 0 to *most*; raises `BadInput` naming the parameter."""
     text = query.get(name)
     if text is None:
@@ -221,7 +223,7 @@ def count(query: Mapping[str, str], name: str, default: int, most: int | None) -
     return int(text)
 
 
-def rows(table: pa.Table) -> list[dict[str, Any]]:
+def json_rows(table: pa.Table) -> list[dict[str, Any]]:
     """Return the rows of *table*; a number that is not finite is None, since JSON knows none."""
     found: list[dict[str, Any]] = table.to_pylist()
     for row in found:
@@ -231,10 +233,10 @@ def rows(table: pa.Table) -> list[dict[str, Any]]:
     return found
 
 
-def answer(table: pa.Table, snapshot: str, query: Mapping[str, str]) -> Response:
+def table_response(table: pa.Table, snapshot: str, query: Mapping[str, str]) -> Response:
     """Return one page of *table* in the form that *query* asks for."""
-    form, limit, offset = paging(query)
-    found = rows(table.slice(offset, limit))
+    form, limit, offset = parse_paging(query)
+    found = json_rows(table.slice(offset, limit))
     if form == "csv":
         return Response(_csv(table.column_names, found), media_type="text/csv")
     return Response(msgspec.json.encode(Page(snapshot, table.num_rows, found)), media_type="application/json")

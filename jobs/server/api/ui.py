@@ -20,12 +20,12 @@ from starlette.responses import Response
 
 from featurestore.snapshot import Snapshot
 from jobs.config import wiring
-from jobs.runtime.problems import problem
+from jobs.runtime.problems import problem_response
 from jobs.runtime.status import SourceHealth
 from jobs.server.api import tables, ui_data
-from jobs.server.api.recommendations import DECISIONS, Handler
-from jobs.server.api.ui_data import loads
-from jobs.server.webhook.handler import Decided
+from jobs.server.api.recommendations import DECISION_SCHEMA, Handler
+from jobs.server.api.ui_data import list_node_loads
+from jobs.server.webhook.handler import AdmissionResult
 from pipeline.errors import BadInput, ColocationError, SourceError
 
 _MEDIA: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
@@ -79,7 +79,7 @@ class Shell:
     def _answer(self, request: Request, name: str) -> Response:
         file = self._files.get(name)
         if file is None:
-            return problem(404, f"the page has no file {name!r}")
+            return problem_response(404, f"the page has no file {name!r}")
         headers = {**_HEADERS, "ETag": file.tag}
         known = [each.strip().removeprefix("W/") for each in request.headers.get("if-none-match", "").split(",")]
         if file.tag in known or "*" in known:
@@ -127,7 +127,7 @@ class Shown:
 
     snapshot: Callable[[], Snapshot]
     health: Callable[[Snapshot], Sequence[SourceHealth]]
-    recent: Callable[[], Sequence[Decided]]
+    recent: Callable[[], Sequence[AdmissionResult]]
     stored: Stored
     explain: Explain
     stale_after: timedelta
@@ -138,40 +138,42 @@ def handlers(shown: Shown) -> Mapping[str, Handler]:
     """Return the handlers by the names of their operations."""
     shell = Shell()
     turn = threading.Lock()  # an explanation reads many runs: one at a time, beside admission
-    maps = _OfSnapshot(ui_data.heat_map)
+    maps = _OfSnapshot(ui_data.build_heat_map)
 
     def named(query: Mapping[str, str], snapshot: Snapshot) -> str | None:
         name = query.get("cluster")
-        return None if name is None else wiring.there(name, shown.configured, snapshot.clusters)
+        return None if name is None else wiring.require_known_cluster(name, shown.configured, snapshot.clusters)
 
     def health(query: Mapping[str, str]) -> Response:
-        tables.check(query, ())
+        tables.check_parameters(query, ())
         snapshot = shown.snapshot()
-        return _json(ui_data.told(snapshot, shown.health(snapshot), shown.stale_after, datetime.now(UTC)))
+        return _json(
+            ui_data.build_sources_report(snapshot, shown.health(snapshot), shown.stale_after, datetime.now(UTC))
+        )
 
     def nodes(query: Mapping[str, str]) -> Response:
-        tables.check(query, ("cluster", "search", "limit", "offset"))
+        tables.check_parameters(query, ("cluster", "search", "limit", "offset"))
         snapshot = shown.snapshot()
         cluster = named(query, snapshot)
-        limit, offset = tables.count(query, "limit", *_NODES), tables.count(query, "offset", 0, None)
-        total, rows = loads(snapshot, cluster, _search(query), limit, offset)
+        limit, offset = tables.parse_count(query, "limit", *_NODES), tables.parse_count(query, "offset", 0, None)
+        total, rows = list_node_loads(snapshot, cluster, _search(query), limit, offset)
         return _json(tables.Page(snapshot.version, total, rows))
 
     def pairs(query: Mapping[str, str]) -> Response:
-        tables.check(query, ("cluster", "search", "size"))
-        size = tables.count(query, "size", *_SIZE)
+        tables.check_parameters(query, ("cluster", "search", "size"))
+        size = tables.parse_count(query, "size", *_SIZE)
         snapshot = shown.snapshot()
         return _json(maps(snapshot, named(query, snapshot), _search(query), size))
 
     def evidence(query: Mapping[str, str]) -> Response:
-        tables.check(query, ("victim", "aggressor", "cluster", "node_type"))
+        tables.check_parameters(query, ("victim", "aggressor", "cluster", "node_type"))
         for name in ("victim", "aggressor"):
             if name not in query:
                 raise BadInput(f"{name}: needed")
         snapshot = shown.snapshot()
         cluster = named(query, snapshot)
         if not turn.acquire(timeout=_PATIENCE):
-            return problem(503, "others are asking for evidence; ask again")
+            return problem_response(503, "others are asking for evidence; ask again")
         try:
             found = shown.explain(snapshot, query["victim"], query["aggressor"], cluster, query.get("node_type"))
         finally:
@@ -179,7 +181,7 @@ def handlers(shown: Shown) -> Mapping[str, Handler]:
         return _json(tables.Page(snapshot.version, len(found), [dict(each) for each in found]))
 
     def decision(name: str) -> Response:
-        made = next((one for one in reversed(shown.recent()) if one.kept.decision == name), None)
+        made = next((one for one in reversed(shown.recent()) if one.decision.decision == name), None)
         try:
             stored = shown.stored(name)  # only the store tells what became of it
         except ColocationError:  # it is busy, or none that can be read
@@ -189,9 +191,9 @@ def handlers(shown: Shown) -> Mapping[str, Handler]:
         if stored is not None:
             return _json(stored)
         if made is None:
-            return problem(404, f"decision {name!r}: not known here")
-        kept = made.record()
-        row = {column: getattr(kept, column, None) for column in DECISIONS.names}
+            return problem_response(404, f"decision {name!r}: not known here")
+        kept = made.to_record()
+        row = {column: getattr(kept, column, None) for column in DECISION_SCHEMA.names}
         return _json({**row, "document": kept.document})
 
     return {
@@ -224,7 +226,7 @@ class _OfSnapshot:
 
 
 def _of_query(work: Callable[[Mapping[str, str]], Response]) -> Handler:
-    return _answered(work, lambda request: tables.single(request.query_params.multi_items()))
+    return _answered(work, lambda request: tables.unique_parameters(request.query_params.multi_items()))
 
 
 def _answered(work: Callable[[Any], Response], asked: Callable[[Request], Any]) -> Handler:
@@ -232,7 +234,7 @@ def _answered(work: Callable[[Any], Response], asked: Callable[[Request], Any]) 
         try:
             return await run_in_threadpool(work, asked(request))
         except SourceError as error:
-            return problem(503, str(error))
+            return problem_response(503, str(error))
 
     return handle
 

@@ -9,28 +9,27 @@ from threading import Lock
 
 from pipeline.records import Pod
 from rules.view.policy import Policy
-from rules.view.running_pods import Reservation as ReservationRunning
-from rules.view.running_pods import expected_by
-from rules.view.view import Reservation
+from rules.view.running_pods import AssumedPod, pick_expected_node
+from rules.view.view import AssumedPod
 
 
-class Reservations:
+class AssumedPods:
     """Own recent decisions by name; each counts until its pod is seen on a node, or until it expires.
 
     The admission path only appends to a dict, which needs no lock; views are made from `current` elsewhere.
     """
 
     def __init__(
-        self, seconds: float = 120.0, room: int = 20_000, clock: Callable[[], float] = time.monotonic
+        self, ttl_s: float = 120.0, max_size: int = 20_000, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.changes = 0
-        self._seconds = seconds
-        self._room = room
+        self._seconds = ttl_s
+        self._room = max_size
         self._clock = clock
-        self._held: dict[str, tuple[float, Reservation]] = {}
+        self._held: dict[str, tuple[float, AssumedPod]] = {}
         self._pruning = Lock()
 
-    def add(self, reservation: Reservation) -> bool:
+    def add(self, reservation: AssumedPod) -> bool:
         """Remember one; returns False where there is no room, which only makes the next advice less exact."""
         if len(self._held) >= self._room:
             return False
@@ -38,17 +37,17 @@ class Reservations:
         self.changes += 1
         return True
 
-    def learn(self, reservation: Reservation) -> None:
+    def add_if_absent(self, reservation: AssumedPod) -> None:
         """Remember one of another replica, unless it is known already."""
         if reservation.decision not in self._held:
             self.add(reservation)
 
-    def seen(self, decision: str) -> None:
+    def forget(self, decision: str) -> None:
         """Forget a decision whose pod has a node now."""
         if self._held.pop(decision, None) is not None:
             self.changes += 1
 
-    def current(self) -> list[Reservation]:
+    def current(self) -> list[AssumedPod]:
         """Return those that still count; forgets the others."""
         now = self._clock()
         with self._pruning:
@@ -59,12 +58,12 @@ class Reservations:
         return [reservation for _, (until, reservation) in items if until > now]
 
 
-class Others:
+class PendingPodTracker:
     """Is told of each pod of the live cluster; keeps *reservations* to the pods that wait for a node."""
 
-    def __init__(self, reservations: Reservations, policy: Policy, function_of: Callable[[Pod], str]) -> None:
+    def __init__(self, reservations: AssumedPods, policy: Policy, function_of: Callable[[Pod], str]) -> None:
         self._reservations = reservations
-        self._decision, self._expected, self._mode = (policy.own(name) for name in ("decision", "expected", "mode"))
+        self._decision, self._expected, self._mode = (policy.key(name) for name in ("decision", "expected", "mode"))
         self._function_of = function_of
 
     @property
@@ -78,7 +77,7 @@ class Others:
         if not decision:
             return
         if pod.node or pod.terminal or not there:
-            self._reservations.seen(decision)
-        elif node := expected_by(decision, pod.annotations.get(self._expected, "")):
+            self._reservations.forget(decision)
+        elif node := pick_expected_node(decision, pod.annotations.get(self._expected, "")):
             requests = {"pods": 1.0, **pod.requests}
-            self._reservations.learn(ReservationRunning(decision, node, self._function_of(pod), requests))
+            self._reservations.add_if_absent(AssumedPod(decision, node, self._function_of(pod), requests))

@@ -13,17 +13,17 @@ import msgspec
 import structlog
 
 from pipeline import objects
-from pipeline.clients.watch import Source, Watcher
+from pipeline.clients.watch import Watcher, WatchSource
 from pipeline.collectors import workflows
 from pipeline.errors import ColocationError, SourceError
 from pipeline.records import Node, Pod, PodSelection, Workflow
 
 #: Pods that hold their node's resources; the API server reports one that ends as deleted.
-HOLDING = "status.phase!=Succeeded,status.phase!=Failed"
+NON_TERMINAL_PODS = "status.phase!=Succeeded,status.phase!=Failed"
 
 #: So many label sets beyond twice those of the pods that are there are kept, to be the same object where they come
 #: again: OpenWhisk labels each pod with its own name.
-_SPARE: Final = 2000
+_INTERN_SLACK: Final = 2000
 #: Kinds that a cluster need not know.
 _OPTIONAL: Final = ("workflows",)
 _log = structlog.get_logger(__name__)
@@ -68,7 +68,7 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 
-class Held(Generic[K, T]):
+class ObjectCache(Generic[K, T]):
     """Objects of one kind by key; *read* gives key and value, or raises for one odd object, which is left out.
 
     *named* gives the key of what has this name: what became odd is left out too, as a list leaves it out. *seen* is
@@ -86,7 +86,7 @@ class Held(Generic[K, T]):
         followed: bool = False,
     ) -> None:
         self.items: dict[K, T] = {}
-        self.refused = 0
+        self.rejected = 0
         self.changes = 0
         #: Keys of what changed, each put here after its change; None stands for all of them.
         self.touched: deque[K | None] = deque()
@@ -99,7 +99,7 @@ class Held(Generic[K, T]):
 
     def replace(self, raws: Sequence[msgspec.Raw]) -> None:
         """Take a whole list: what is not among *raws* is gone."""
-        self.refused = 0
+        self.rejected = 0
         listed = [pair for raw in raws if (pair := self._readable(raw)) is not None]
         self.items = dict(listed)
         for _, value in listed:
@@ -121,7 +121,7 @@ class Held(Generic[K, T]):
             self.items[key] = value
             self._touch(key)
 
-    def taken(self) -> set[K] | None:
+    def take_changed_keys(self) -> set[K] | None:
         """Return the keys of what changed since the last call, None for all."""
         keys: set[K] = set()
         whole = False
@@ -155,20 +155,20 @@ class Held(Generic[K, T]):
         try:
             return self._read(raw)
         except (ColocationError, msgspec.MsgspecError) as error:
-            self.refused += 1
+            self.rejected += 1
             _log.warning("object left out of the live view", kind=self._kind, error=str(error).splitlines()[0])
             return None
 
 
-class Live:
+class ClusterCache:
     """The live cluster: read from any thread, written by the watches' threads."""
 
     def __init__(
         self,
-        source: Source,
+        source: WatchSource,
         *,
         annotations: Sequence[str],
-        node: Callable[[msgspec.Raw], Node] = objects.node,
+        node: Callable[[msgspec.Raw], Node] = objects.parse_node,
         on_pod: Callable[[Pod, bool], None] = lambda pod, there: None,
     ) -> None:
         """Keep of each pod's annotations only the given ones; *on_pod* is told of each, and whether it is still
@@ -177,19 +177,19 @@ class Live:
         self._annotations = tuple(annotations)
         self._node = node
         self._labels: dict[frozenset[tuple[str, str]], Mapping[str, str]] = {}
-        self._shunned: dict[tuple[PodSelection, ...], tuple[PodSelection, ...]] = {}
+        self._anti_affinity: dict[tuple[PodSelection, ...], tuple[PodSelection, ...]] = {}
         self._interned: dict[tuple[tuple[str, float], ...], Mapping[str, float]] = {}
-        self._room = _SPARE
-        self._nodes = Held("node", self._read_node, _name, self._changed)
-        self._pods = Held("pod", self._read_pod, _uid, self._changed, on_pod, followed=True)
-        self._services = Held("service", _read_service, full_name, self._changed)
-        self._namespaces = Held("namespace", _read_namespace, _name, self._changed)
-        self._workflows = Held("workflow", _read_workflow, full_name, self._changed)
+        self._max_interned = _INTERN_SLACK
+        self._nodes = ObjectCache("node", self._read_node, _name, self._changed)
+        self._pods = ObjectCache("pod", self._read_pod, _uid, self._changed, on_pod, followed=True)
+        self._services = ObjectCache("service", _read_service, full_name, self._changed)
+        self._namespaces = ObjectCache("namespace", _read_namespace, _name, self._changed)
+        self._workflows = ObjectCache("workflow", _read_workflow, full_name, self._changed)
         self._absent: set[str] = set()
-        self.lists = dict.fromkeys(("nodes", "pods", "services", "namespaces", "workflows"), 0)
+        self.list_counts = dict.fromkeys(("nodes", "pods", "services", "namespaces", "workflows"), 0)
         self._watchers = {
             "nodes": self._watcher(source, "nodes", "/api/v1/nodes", self._nodes),
-            "pods": self._watcher(source, "pods", "/api/v1/pods", self._pods, HOLDING),
+            "pods": self._watcher(source, "pods", "/api/v1/pods", self._pods, NON_TERMINAL_PODS),
             "services": self._watcher(source, "services", "/api/v1/services", self._services),
             "namespaces": self._watcher(source, "namespaces", "/api/v1/namespaces", self._namespaces),
             "workflows": self._watcher(source, "workflows", workflows.PATH, self._workflows),
@@ -208,7 +208,7 @@ class Live:
         """Return the pods that are not terminal now."""
         return list(self._pods.items.values())
 
-    def pods_now(self) -> dict[str, Pod]:
+    def pods_by_uid(self) -> dict[str, Pod]:
         """Return the pods that are not terminal now, by uid."""
         return dict(self._pods.items)
 
@@ -216,9 +216,9 @@ class Live:
         """Return the pod *uid* as it is now, None where it is gone or ended."""
         return self._pods.items.get(uid)
 
-    def touched_pods(self) -> set[str] | None:
+    def take_changed_pods(self) -> set[str] | None:
         """Return the uids of pods that changed since the last call, None where any may have."""
-        return self._pods.taken()
+        return self._pods.take_changed_keys()
 
     @property
     def node_changes(self) -> int:
@@ -259,10 +259,12 @@ class Live:
         for watcher in self._watchers.values():
             watcher.stop()
 
-    def _watcher(self, source: Source, name: str, path: str, held: Held[K, T], fields: str = "") -> Watcher:
+    def _watcher(
+        self, source: WatchSource, name: str, path: str, held: ObjectCache[K, T], fields: str = ""
+    ) -> Watcher:
         def replace(raws: Sequence[msgspec.Raw]) -> None:
             self._absent.discard(name)
-            self.lists[name] += 1
+            self.list_counts[name] += 1
             held.replace(raws)
 
         def failed(error: Exception) -> None:
@@ -283,9 +285,9 @@ class Live:
         return node.name, msgspec.structs.replace(node, addresses={}, capacity=node.allocatable)
 
     def _read_pod(self, raw: msgspec.Raw) -> tuple[str, Pod]:
-        pod = objects.pod(raw)
-        if len(self._labels) > self._room:
-            self._forget()
+        pod = objects.parse_pod(raw)
+        if len(self._labels) > self._max_interned:
+            self._prune_interned()
         return pod.uid, msgspec.structs.replace(
             pod,
             namespace=sys.intern(pod.namespace),
@@ -296,18 +298,18 @@ class Live:
             requests=self._interned.setdefault(tuple(pod.requests.items()), pod.requests),
             limits={},
             tolerations=(),
-            beside=(),
-            apart=self._shunned.setdefault(pod.apart, pod.apart),
+            affinity=(),
+            anti_affinity=self._anti_affinity.setdefault(pod.anti_affinity, pod.anti_affinity),
             spread=(),
         )
 
-    def _forget(self) -> None:
+    def _prune_interned(self) -> None:
         """Keep of what pods have in common only that of pods that are there."""
         pods = list(self._pods.items.values())
         self._labels = {frozenset(pod.labels.items()): pod.labels for pod in pods}
-        self._shunned = {pod.apart: pod.apart for pod in pods}
+        self._anti_affinity = {pod.anti_affinity: pod.anti_affinity for pod in pods}
         self._interned = {tuple(pod.requests.items()): pod.requests for pod in pods}
-        self._room = 2 * len(self._labels) + _SPARE
+        self._max_interned = 2 * len(self._labels) + _INTERN_SLACK
 
 
 def _only(given: Mapping[str, str], keys: Sequence[str]) -> Mapping[str, str]:
@@ -334,7 +336,7 @@ def _read_service(raw: msgspec.Raw) -> tuple[Key, Mapping[str, str]]:
 
 
 def _read_workflow(raw: msgspec.Raw) -> tuple[Key, Workflow]:
-    workflow = objects.workflow(raw)
+    workflow = objects.parse_workflow(raw)
     return (workflow.namespace, workflow.name), workflow
 
 

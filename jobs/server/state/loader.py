@@ -17,13 +17,13 @@ from typing import Final, Generic, Literal, Protocol, TypeVar
 
 import structlog
 
-from featurestore.registry.snapshot_file import former, load
-from featurestore.snapshot import NEVER, Snapshot, empty
-from jobs.metrics.pipeline import Loads
+from featurestore.registry.snapshot_file import load_last_copy, load_snapshot
+from featurestore.snapshot import NEVER, Snapshot, empty_snapshot
+from jobs.metrics.pipeline import SnapshotLoadStatus
 from jobs.runtime import tracing
-from jobs.runtime.periodic import Periodic, Signature, signature
+from jobs.runtime.periodic import FileSignature, PeriodicTask, file_signature
 from jobs.server.bodies import Readiness
-from jobs.server.state.cluster_cache import Live
+from jobs.server.state.cluster_cache import ClusterCache
 from jobs.server.webhook import memory
 from jobs.server.webhook.turns import Turns
 from pipeline.errors import BadInput
@@ -33,28 +33,28 @@ V_co = TypeVar("V_co", covariant=True)
 _log = structlog.get_logger(__name__)
 
 #: Answers where there is a snapshot that cannot be taken up, and no former one: too old for all but stated needs.
-UNREADABLE: Final = empty(NEVER, "unreadable")
+UNREADABLE: Final = empty_snapshot(NEVER, "unreadable")
 
 
-class Prepare(Protocol[V_co]):
+class ViewFactory(Protocol[V_co]):
     """Prepare the view of one cluster from *snapshot* and, where it is watched, from the live cluster."""
 
     def __call__(self, snapshot: Snapshot, cluster: str, at: datetime, /) -> V_co: ...
 
 
 @dataclass(frozen=True, slots=True)
-class Current(Generic[V]):
+class ServingState(Generic[V]):
     """One immutable moment; *view* is that of *cluster*, *others* of further ones, prepared when first asked for."""
 
     snapshot: Snapshot
     view: V
     loaded: datetime
-    number: int
-    others: dict[str, V] = field(default_factory=dict)
+    generation: int
+    other_views: dict[str, V] = field(default_factory=dict)
     cluster: str = ""
 
 
-class State(Generic[V]):
+class StateLoader(Generic[V]):
     """Holds the current moment and replaces it when the snapshot file or the live cluster changed.
 
     Changes of the live cluster are taken up every two seconds, and never so often that preparing views, and answers
@@ -72,7 +72,7 @@ class State(Generic[V]):
         self,
         path: Path,
         cluster: str,
-        prepare: Prepare[V],
+        prepare: ViewFactory[V],
         changes: Callable[[], int] = lambda: 0,
         reserved: Callable[[], int] = lambda: 0,
         answering: Callable[[], float] = lambda: 0.0,
@@ -93,7 +93,7 @@ class State(Generic[V]):
         """
         self.failures = 0
         self.loads = 0
-        self.held = False
+        self.has_snapshot = False
         self.unreadable = False
         self._path = path
         self._directory = directory
@@ -108,17 +108,19 @@ class State(Generic[V]):
         self._retire = retire
         self._served = served or (lambda snapshot: cluster)
         self._turns = Turns(path)
-        self._seen: Signature = ()
+        self._seen: FileSignature = ()
         self._changes = 0
         self._earliest = 0.0
         self._again = 0.0
         self._lock = Lock()
         self._listeners: list[Callable[[Snapshot], None]] = []
-        snapshot = empty(now())
+        snapshot = empty_snapshot(now())
         cluster = self._served(snapshot)
-        self.current: Current[V] = Current(snapshot, prepare(snapshot, cluster, now()), now(), 0, cluster=cluster)
+        self.current: ServingState[V] = ServingState(
+            snapshot, prepare(snapshot, cluster, now()), now(), 0, cluster=cluster
+        )
         self.refresh()
-        self._thread = Periodic("snapshot", self.POLL, self.refresh)
+        self._thread = PeriodicTask("snapshot", self.POLL, self.refresh)
 
     @property
     def cluster(self) -> str:
@@ -131,7 +133,7 @@ class State(Generic[V]):
         snapshot = self.current.snapshot
         return None if snapshot is UNREADABLE else snapshot.created
 
-    def on_swap(self, listener: Callable[[Snapshot], None]) -> None:
+    def on_reload(self, listener: Callable[[Snapshot], None]) -> None:
         """Call *listener* in the watcher's thread with each new snapshot, and now with the current one."""
         self._listeners.append(listener)
         listener(self.current.snapshot)
@@ -149,7 +151,7 @@ class State(Generic[V]):
 
         The first file is taken up at once, another in turn with the processes beside this one.
         """
-        if not self.loads or signature([self._path]) == self._seen:
+        if not self.loads or file_signature([self._path]) == self._seen:
             return self._refreshed(reload=True)
         if time.monotonic() < self._again:  # the cluster is followed from the former one meanwhile
             return self._refreshed(reload=False)
@@ -183,8 +185,8 @@ class State(Generic[V]):
                 gc.enable()
                 return False
             former, loaded = self.current.view, now if other else self.current.loaded
-            self.current = Current(snapshot, view, loaded, self.current.number + 1, cluster=cluster)
-            self.held = self.held or fresh is not None
+            self.current = ServingState(snapshot, view, loaded, self.current.generation + 1, cluster=cluster)
+            self.has_snapshot = self.has_snapshot or fresh is not None
             took = time.monotonic() - began
             # What was built, and answered since, lives long and holds no cycles: no later collection is to walk over
             # it, which would stop every thread. What dies is freed by its count all the same.
@@ -206,12 +208,12 @@ class State(Generic[V]):
         if cluster == current.cluster:
             return current.view
         with self._lock:
-            if cluster not in current.others:
-                current.others[cluster] = self._prepare(current.snapshot, cluster, self._now())
-            return current.others[cluster]
+            if cluster not in current.other_views:
+                current.other_views[cluster] = self._prepare(current.snapshot, cluster, self._now())
+            return current.other_views[cluster]
 
     def _reload(self) -> Snapshot | None:
-        seen = signature([self._path])
+        seen = file_signature([self._path])
         if seen == self._seen:
             return None
         self._seen = seen
@@ -219,7 +221,7 @@ class State(Generic[V]):
             self.unreadable = False
             return self._former()
         try:
-            snapshot: Snapshot | None = load(self._path, self._directory)
+            snapshot: Snapshot | None = load_snapshot(self._path, self._directory)
             self.unreadable = False
         except BadInput as error:
             self.failures += 1
@@ -232,19 +234,21 @@ class State(Generic[V]):
 
     def _former(self) -> Snapshot | None:
         """Return what the process had that this one took the place of, where this one has nothing."""
-        return None if self.held or self._directory is None else former(self._directory)
+        return None if self.has_snapshot or self._directory is None else load_last_copy(self._directory)
 
     def _nothing(self) -> Snapshot | None:
         """Return the snapshot without anything in it that is to answer, where none is held and another does."""
-        if self.held or time.monotonic() < self._earliest:
+        if self.has_snapshot or time.monotonic() < self._earliest:
             return None
         if self.unreadable == (self.current.snapshot is UNREADABLE):
             return None
-        return UNREADABLE if self.unreadable else empty(self._now())
+        return UNREADABLE if self.unreadable else empty_snapshot(self._now())
 
     def _stays(self) -> str:
         """Say what answers while there is a snapshot that cannot."""
-        return "the former one stays" if self.held else "there is no former one: only stated needs are advised"
+        return (
+            "the former one stays" if self.has_snapshot else "there is no former one: only stated needs are advised"
+        )
 
     def _due(self) -> bool:
         changed, now = self._count() != self._changes, time.monotonic()
@@ -257,29 +261,26 @@ class State(Generic[V]):
         for listener in self._listeners:
             listener(snapshot)
         memory.give_back()
-        if not self.held:
+        if not self.has_snapshot:
             return
-        tracing.past("snapshot swap", took, {"snapshot": snapshot.version})
+        tracing.record_finished_span("snapshot swap", took, {"snapshot": snapshot.version})
         _log.info("snapshot loaded", version=snapshot.version, created=str(snapshot.created), seconds=round(took, 3))
 
 
-V_READINESS = TypeVar("V")
-
-
-def ready(state: State[V_READINESS], live: Live | None, patience: float) -> Readiness:
+def get_readiness(state: StateLoader[V], live: ClusterCache | None, patience: float) -> Readiness:
     """Ready with whatever is known: a fresh installation, without snapshot, has to answer too.
 
     Where a snapshot is there, and neither it nor a former one can be used, others answer better or nobody does. Until
     *patience* (of the monotonic clock) a replica may fetch one first: beside it others answer that have theirs.
     """
     status: Literal["ready", "starting", "unreadable"] = "ready"
-    if not state.held and state.unreadable:
+    if not state.has_snapshot and state.unreadable:
         status = "unreadable"
     elif not state.loads and time.monotonic() < patience:
         status = "starting"
     return Readiness(status, state.current.snapshot.version, live is not None and live.synced)
 
 
-def loads(state: State[V_READINESS]) -> Loads:
+def get_load_stats(state: StateLoader[V]) -> SnapshotLoadStatus:
     """Return what the metrics tell of the snapshot."""
-    return Loads(state.created, state.loads, state.failures, state.unreadable)
+    return SnapshotLoadStatus(state.created, state.loads, state.failures, state.unreadable)

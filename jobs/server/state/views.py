@@ -5,20 +5,20 @@ from datetime import datetime
 from typing import Final
 
 from featurestore.snapshot import Snapshot
-from jobs.server.state.assumed_pods import Reservations
-from jobs.server.state.cluster_cache import Live
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.cluster_cache import ClusterCache
 from pipeline.records import Pod
 from rules.plugins import interference
 from rules.view.policy import Policy
-from rules.view.running_pods import Reservation
-from rules.view.updates import Changes, updated
-from rules.view.view import Learned, View, learn, stating, view_of
+from rules.view.running_pods import AssumedPod
+from rules.view.updates import Changes, apply_changes
+from rules.view.view import SnapshotIndex, View, build_view, index_snapshot, with_workflows
 
 #: Where more pods changed at once, laying all of them out anew is quicker.
 _MANY: Final = 5000
 
 
-class Views:
+class ViewUpdater:
     """Prepares the views of the cluster that is *served* from a snapshot, which it remembers to bring the next one up
     to date; called by one thread."""
 
@@ -26,26 +26,26 @@ class Views:
         self,
         served: Callable[[Snapshot], str],
         policy: Policy,
-        reservations: Reservations,
-        live: Callable[[], Live | None],
+        reservations: AssumedPods,
+        live: Callable[[], ClusterCache | None],
     ) -> None:
         self._served = served
         self._reservations = reservations
         self._live = live
         self._policy = policy
         self._snapshot: Snapshot | None = None
-        self._known: Learned | None = None
-        self._learned: Learned | None = None
+        self._known: SnapshotIndex | None = None
+        self._learned: SnapshotIndex | None = None
         self._stated = -1
         self._view: View | None = None
         self._laid: tuple[int, bool] | None = None
         self._pods: dict[str, Pod] = {}
-        self._reserved: dict[str, Reservation] = {}
+        self._reserved: dict[str, AssumedPod] = {}
 
     def __call__(self, snapshot: Snapshot, cluster: str, at: datetime, /) -> View:
         """Return the view of *cluster* at *at*."""
         if cluster != self._served(snapshot):
-            return view_of(self._learn(snapshot, cluster), at)
+            return build_view(self._learn(snapshot, cluster), at)
         live = self._live()
         live = live if live is not None and live.synced else None
         former, self._view = self._view, None  # whatever fails below, the next view is made anew
@@ -53,17 +53,17 @@ class Views:
         learned = self._stating(snapshot, cluster, live)
         if learned is not self._learned:
             self._learned, former = learned, None
-        touched = live.touched_pods() if live is not None else ()
+        touched = live.take_changed_pods() if live is not None else ()
         reserved = {each.decision: each for each in self._reservations.current()}
         if former is None or laid != self._laid or touched is None or len(touched) > _MANY:
             view = self._anew(learned, live, reserved, at)
         else:
             view = self._next(former, live, touched, reserved, at)
-        interference.carried(view, self._policy)  # each first answer asks for it
+        interference.fallback_labels(view, self._policy)  # each first answer asks for it
         self._view, self._laid, self._reserved = view, laid, reserved
         return view
 
-    def _stating(self, snapshot: Snapshot, cluster: str, live: Live | None) -> Learned:
+    def _stating(self, snapshot: Snapshot, cluster: str, live: ClusterCache | None) -> SnapshotIndex:
         """Return what *snapshot* knows, with the workflows as they are now: those that it saw may be long changed."""
         stated = live.workflow_changes if live is not None else -1
         if self._known is None or snapshot is not self._snapshot:
@@ -72,27 +72,31 @@ class Views:
             return self._learned
         now = live.workflows() if live is not None else None
         self._stated = stated
-        return self._known if now is None else stating(self._known, now)
+        return self._known if now is None else with_workflows(self._known, now)
 
-    def _learn(self, snapshot: Snapshot, cluster: str) -> Learned:
+    def _learn(self, snapshot: Snapshot, cluster: str) -> SnapshotIndex:
         policy = self._policy
         labels, prefix = policy.function_labels, policy.label_prefix
-        return learn(snapshot, cluster, function_labels=labels, label_prefix=prefix, overwritten=policy.overwrites)
+        return index_snapshot(
+            snapshot, cluster, function_labels=labels, label_prefix=prefix, overwritten=policy.overwrites_labels
+        )
 
-    def _anew(self, learned: Learned, live: Live | None, reserved: dict[str, Reservation], at: datetime) -> View:
-        self._pods = live.pods_now() if live is not None else {}
-        return view_of(
+    def _anew(
+        self, learned: SnapshotIndex, live: ClusterCache | None, reserved: dict[str, AssumedPod], at: datetime
+    ) -> View:
+        self._pods = live.pods_by_uid() if live is not None else {}
+        return build_view(
             learned,
             at,
             nodes=live.nodes() if live is not None else None,
             pods=list(self._pods.values()) if live is not None else None,
             services=live.services() if live is not None else {},
-            scopes=live.namespaces() if live is not None else {},
-            reservations=list(reserved.values()),
+            namespace_labels=live.namespaces() if live is not None else {},
+            assumed_pods=list(reserved.values()),
         )
 
     def _next(
-        self, former: View, live: Live | None, touched: set[str] | tuple[()], reserved: dict[str, Reservation],
+        self, former: View, live: ClusterCache | None, touched: set[str] | tuple[()], reserved: dict[str, AssumedPod],
         at: datetime,
     ) -> View:  # fmt: skip
         came, gone = [], []
@@ -108,11 +112,11 @@ class Views:
             else:
                 del self._pods[uid]
         changes = Changes(
-            came=tuple(came),
-            gone=tuple(gone),
-            reserved=tuple(each for name, each in reserved.items() if name not in self._reserved),
-            released=tuple(each for name, each in self._reserved.items() if name not in reserved),
+            added=tuple(came),
+            removed=tuple(gone),
+            assumed=tuple(each for name, each in reserved.items() if name not in self._reserved),
+            forgotten=tuple(each for name, each in self._reserved.items() if name not in reserved),
             services=live.services() if live is not None else None,
-            scopes=live.namespaces() if live is not None else None,
+            namespace_labels=live.namespaces() if live is not None else None,
         )
-        return updated(former, at, changes)
+        return apply_changes(former, at, changes)

@@ -11,31 +11,31 @@ from typing import Any, Final
 import msgspec
 
 from featurestore.store.decisions import Decision
-from jobs.config.wiring import Served
-from jobs.runtime.deadlines import ADMISSION, Beside, InTurn, Told
+from jobs.config.wiring import ServedCluster
+from jobs.runtime.deadlines import ADMISSION_DEADLINE_S, OnRuleSkipped, SequentialRunner, ThreadedRunner
 from jobs.server.bodies import RecommendationRequest
-from jobs.server.state.assumed_pods import Reservations
-from jobs.server.state.loader import State
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.loader import StateLoader
 from jobs.server.webhook import cache
 from jobs.server.webhook.ahead import Ahead
-from jobs.server.webhook.cache import PLACE, Prepared, Spent
-from jobs.server.webhook.handler import Decided
+from jobs.server.webhook.cache import DECISION_PLACEHOLDER, CachedResponse, CpuTimer
+from jobs.server.webhook.handler import AdmissionResult
 from jobs.server.webhook.renewing import Answers, Renewing, alike, stands
 from jobs.server.webhook.review import AdmissionRequest, encode_patch
 from pipeline import objects
 from pipeline.errors import BadInput
-from rules.affinity.merge import unbroken
-from rules.disks.requests import Volumes
-from rules.framework.candidates import Sparse
-from rules.framework.request import Request, from_pod, of_another
-from rules.framework.scoring import shown
+from rules.affinity.merge import still_has_applied_terms
+from rules.disks.requests import PodVolumes
+from rules.framework.candidates import SparseScores
+from rules.framework.request import Request, build_request, of_another
+from rules.framework.scoring import to_display_score
 from rules.hpa import plugin
-from rules.hpa.plugin import Index
-from rules.plugins.interference import interference
-from rules.recommend import Recommendation, answer, recommend, stale
-from rules.view.labels import LONGEST_NAME, cut
+from rules.hpa.plugin import ConsumerIndex
+from rules.plugins.interference import score_interference
+from rules.recommend import Recommendation, evaluate, is_stale, recommend
+from rules.view.labels import MAX_NAME_LENGTH, truncate
 from rules.view.policy import Policy
-from rules.view.updates import Changes, updated
+from rules.view.updates import Changes, apply_changes
 from rules.view.view import View
 
 #: A person waits so long for claims that are being made, in seconds.
@@ -45,11 +45,11 @@ _ROOM = 4096
 #: So many decisions are known again when their pods are asked about once more.
 _LATELY: Final = 4096
 #: What a pod of a namespace mounts; claims that are not there yet are waited for, so many seconds.
-VolumesOf = Callable[[Mapping[str, Any], str, float], Volumes | None]
+VolumeLookup = Callable[[Mapping[str, Any], str, float], PodVolumes | None]
 _OBJECT = msgspec.json.Decoder(dict[str, Any])
 
 
-class Desk:
+class Advisor:
     """Answers from the current view of *state* under *policy*; `decide` is for one thread, the server's, `renew` for
     another.
 
@@ -65,30 +65,30 @@ class Desk:
 
     def __init__(
         self,
-        state: State[View],
+        state: StateLoader[View],
         policy: Policy,
-        reservations: Reservations,
-        spent: Spent | None = None,
-        left_out: Told = lambda rule, cause: None,
-        deadline: float = ADMISSION,
-        intents: Callable[[], Index] = Index,
+        reservations: AssumedPods,
+        spent: CpuTimer | None = None,
+        left_out: OnRuleSkipped = lambda rule, cause: None,
+        deadline: float = ADMISSION_DEADLINE_S,
+        intents: Callable[[], ConsumerIndex] = ConsumerIndex,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
-        volumes: VolumesOf | None = None,
+        volumes: VolumeLookup | None = None,
         retire: Callable[[dict[Any, Any]], None] = lambda former: None,
         renewing: Renewing | None = None,
         ahead: Ahead | None = None,
-        served: Served | None = None,
+        served: ServedCluster | None = None,
     ) -> None:
         self._state = state
         self._policy = policy
         self._reservations = reservations
-        self._spent = spent or Spent()
+        self._spent = spent or CpuTimer()
         self._intents = intents
         self._now = now
         self._volumes = volumes
         self._retire = retire
-        self._in_turn, self._beside = InTurn(left_out, deadline), Beside(left_out)
-        self._names = cache.Names.of(policy)
+        self._in_turn, self._beside = SequentialRunner(left_out, deadline), ThreadedRunner(left_out)
+        self._names = cache.KeyNames.of(policy)
         self._view: View | None = None
         self._old = False
         self._lately: OrderedDict[str, None] = OrderedDict()  # a dict takes long to find its first
@@ -97,14 +97,14 @@ class Desk:
         self._shapes: tuple[View | None, dict[object, Request]] = (None, {})
         self._renewing = renewing
         self._ahead = ahead
-        self._served = served or Served(state.cluster)
+        self._served = served or ServedCluster(state.cluster)
 
-    def decide(self, review: AdmissionRequest, at: datetime, *, dry_run: bool) -> Decided:
+    def decide(self, review: AdmissionRequest, at: datetime, *, dry_run: bool) -> AdmissionResult:
         """Decide about the pod of *review*; the decision bears the review's uid.
 
         Pods that are alike get one answer until the view changes, or until as many as it has best nodes were sent.
         """
-        pod = cache.decode(review.object)
+        pod = cache.decode_key_fields(review.object)
         if (earlier := (pod.metadata.annotations or {}).get(self._names.decision)) is not None:
             return self._alone(review, at, repeated=earlier in self._lately)
         prepared = self._prepared_for(pod, review, at)
@@ -117,18 +117,18 @@ class Desk:
             self._reservations.add(reservation)
         name = pod.name
         kept = _kept(review, at, prepared.cluster, name, prepared.function, prepared, prepared)
-        return Decided(kept, prepared.reason, prepared=prepared)
+        return AdmissionResult(kept, prepared.reason, prepared=prepared)
 
-    def _prepared_for(self, pod: cache.Admitted, review: AdmissionRequest, at: datetime) -> Prepared:
+    def _prepared_for(self, pod: cache.PodKeyFields, review: AdmissionRequest, at: datetime) -> CachedResponse:
         view = self._state.current.view
-        old = stale(view, self._policy, at)
+        old = is_stale(view, self._policy, at)
         if view is not self._view or old is not self._old or len(self._prepared) >= _ROOM:
             self._turn_to(view, old)
         if self._volumes is not None and pod.claims:  # its own, and disks change faster than views
             return self._prepare(None, review, view, at)
-        key = cache.key_of(pod, review.namespace, view, self._policy, self._names)
+        key = cache.build_cache_key(pod, review.namespace, view, self._policy, self._names)
         if (intents := self._intents()).consumers:
-            key += cache.consumers_of(pod, review.namespace, intents)
+            key += cache.build_intent_key(pod, review.namespace, intents)
         prepared = self._prepared.get(key)
         if prepared is None and (found := self._ready(key, view, at, old)) is not None:
             ready, until = found
@@ -137,13 +137,15 @@ class Desk:
                 self._renewing.later(key, review, view, until)
         if prepared is None or prepared.spent:
             if prepared is not None and prepared.view.at >= view.at:
-                view = updated(prepared.view, at, Changes(reserved=tuple(prepared.reserved)))
+                view = apply_changes(prepared.view, at, Changes(assumed=tuple(prepared.reserved)))
             prepared = self._prepare(key, review, view, at)
             if not prepared.left_out:
                 self._prepared[key] = prepared
         return prepared
 
-    def _ready(self, key: cache.Key, view: View, at: datetime, old: bool) -> tuple[Prepared, datetime | None] | None:
+    def _ready(
+        self, key: cache.CacheKey, view: View, at: datetime, old: bool
+    ) -> tuple[CachedResponse, datetime | None] | None:
         """Return the answer that stands for a pod nobody asked for yet in *view*: of a former one, or made ahead.
 
         And until when it was up to date, where that is known: what is made ahead stands by when its view ended, and
@@ -179,18 +181,20 @@ class Desk:
     def prepare_ahead(self) -> None:
         """Work out answers that nobody has asked for yet; for a thread of its own."""
         at = self._now()
-        if self._ahead is not None and not stale(self._state.current.view, self._policy, at):
+        if self._ahead is not None and not is_stale(self._state.current.view, self._policy, at):
             self._ahead.work(lambda request, view, spent: self._answered(request, view, self._now(), spent), at)
 
-    def _prepare(self, key: cache.Key | None, review: AdmissionRequest, view: View, at: datetime) -> Prepared:
+    def _prepare(
+        self, key: cache.CacheKey | None, review: AdmissionRequest, view: View, at: datetime
+    ) -> CachedResponse:
         with self._spent:
             return self._answered(self._read(key, review, view), view, at, self._spent)
 
-    def _answered(self, request: Request, view: View, at: datetime, spent: Spent) -> Prepared:
-        made = answer(request, view, self._policy, decision=PLACE, at=at, ask=self._in_turn)
-        return Prepared(made, spent)
+    def _answered(self, request: Request, view: View, at: datetime, spent: CpuTimer) -> CachedResponse:
+        made = evaluate(request, view, self._policy, decision=DECISION_PLACEHOLDER, at=at, runner=self._in_turn)
+        return CachedResponse(made, spent)
 
-    def _read(self, key: cache.Key | None, review: AdmissionRequest, view: View) -> Request:
+    def _read(self, key: cache.CacheKey | None, review: AdmissionRequest, view: View) -> Request:
         """Read the request, from that of a pod that differed in its function alone where there was one in *view*."""
         of, shapes = self._shapes
         rest, known = (None, None) if key is None or of is not view else cache.apart(key)
@@ -203,7 +207,7 @@ class Desk:
             shapes[rest] = request
         return request
 
-    def _alone(self, review: AdmissionRequest, at: datetime, *, repeated: bool = False) -> Decided:
+    def _alone(self, review: AdmissionRequest, at: datetime, *, repeated: bool = False) -> AdmissionResult:
         """Decide about a pod that is asked about again, and carries its first decision, by itself.
 
         That decision counts already: nothing is reserved for it. Where it was made here lately (*repeated*), and what
@@ -211,11 +215,11 @@ class Desk:
         """
         view = self._state.current.view
         request = self._request(_OBJECT.decode(review.object), view, review.namespace)
-        told = recommend(request, view, self._policy, decision=review.uid, at=at, ask=self._in_turn)
-        if repeated and unbroken(request.pod, told.affinity, told.patch, self._policy.label_prefix):
+        told = recommend(request, view, self._policy, decision=review.uid, at=at, runner=self._in_turn)
+        if repeated and still_has_applied_terms(request.pod, told.affinity, told.patch, self._policy.label_prefix):
             told = replace(told, affinity=request.affinity, patch=(), outcome="unchanged")
         kept = _kept(review, at, request.cluster, request.name, request.function_name, told, told)
-        return Decided(kept, told.cause or "none", encode_patch(told.patch))
+        return AdmissionResult(kept, told.cause or "none", encode_patch(told.patch))
 
     def recommend(self, asked: RecommendationRequest) -> Recommendation:
         """Answer a person: as for admission, but what `observe` would only record is shown as `prefer`.
@@ -233,52 +237,54 @@ class Desk:
         mode = asked.mode or ("prefer" if request.mode == "observe" else request.mode)
         request = replace(request, mode=mode)
         decision = str(uuid.uuid4())
-        return recommend(request, view, self._policy, decision=decision, at=self._now(), ask=self._beside)
+        return recommend(request, view, self._policy, decision=decision, at=self._now(), runner=self._beside)
 
     def _meant(self) -> str:
         """Return the cluster that is served; raises `BadInput` where the settings name none and several are known."""
         known = self._state.current.snapshot.clusters
-        if (found := self._served.among(known)) is None:
+        if (found := self._served.resolve(known)) is None:
             raise BadInput(f"cluster: say which of {', '.join(known)}")
         return found
 
-    def company(self, pod: dict[str, Any]) -> Mapping[str, float]:
+    def interference_scores(self, pod: dict[str, Any]) -> Mapping[str, float]:
         """Return how good the company on each node is for *pod*, 0 to 1; empty where nothing is known of it.
 
         Raises `BadInput` where the pod cannot be read.
         """
         view = self._state.current.view
-        if stale(view, self._policy, self._now()):
+        if is_stale(view, self._policy, self._now()):
             return {}
         metadata = pod.get("metadata") or {}
         request = self._intended(pod, view, str(metadata.get("namespace") or "default"))
-        found = interference(request, view, self._policy).scores
+        found = score_interference(request, view, self._policy).scores
         if found is None:
             return {}
-        dense = found.dense(len(view.nodes)) if isinstance(found, Sparse) else found
-        return dict(zip(view.nodes.names, (shown(dense) / 100.0).tolist(), strict=True))
+        dense = found.dense(len(view.nodes)) if isinstance(found, SparseScores) else found
+        return dict(zip(view.nodes.names, (to_display_score(dense) / 100.0).tolist(), strict=True))
 
     def _request(self, pod: dict[str, Any], view: View, namespace: str, patience: float = 0.0) -> Request:
         """Read what is asked for *pod*, which waits for its claims for at most *patience* seconds."""
         request = self._intended(pod, view, namespace)
-        if self._volumes is None or request.left_alone or view.cluster != self._state.cluster:
+        if self._volumes is None or request.skip_reason or view.cluster != self._state.cluster:
             return request
         return replace(request, disks=self._volumes(request.pod, namespace, patience))
 
     def _intended(self, pod: dict[str, Any], view: View, namespace: str) -> Request:
-        record = objects.pod_of(pod)
-        read = partial(from_pod, view=view, namespace=namespace, cluster=view.cluster, policy=self._policy)
+        record = objects.pod_from_mapping(pod)
+        read = partial(build_request, view=view, namespace=namespace, cluster=view.cluster, policy=self._policy)
         request = read(pod, record)
         known = self._intents()
-        if request.left_alone or not known.consumers:
+        if request.skip_reason or not known.consumers:
             return request
         containers = [each.get("name") for each in request.spec.get("containers") or ()]
         owner = (record.owner_kind, record.owner_name)
         found = known.matching(namespace, record.name, owner, record.labels, containers)
         if not found:
             return request
-        asked, changed = plugin.ask(request, [known.consumers[number] for number in found], view, self._policy)
-        return replace(request if asked.conflict else read(changed, objects.pod_of(changed)), hpa=asked)
+        asked, changed = plugin.resolve_intents(
+            request, [known.consumers[number] for number in found], view, self._policy
+        )
+        return replace(request if asked.conflict else read(changed, objects.pod_from_mapping(changed)), hpa=asked)
 
 
 def _kept(
@@ -287,8 +293,8 @@ def _kept(
     cluster: str,
     pod: str,
     function: str,
-    told: Prepared | Recommendation,
-    document: Recommendation | Prepared,
+    told: CachedResponse | Recommendation,
+    document: Recommendation | CachedResponse,
 ) -> Decision:
     """Return what the history keeps of an admission; a prepared *document* is rendered when it is written."""
     return Decision(
@@ -296,7 +302,7 @@ def _kept(
         at=at,
         cluster=cluster,
         namespace=review.namespace,
-        pod=cut(pod, LONGEST_NAME),
+        pod=truncate(pod, MAX_NAME_LENGTH),
         function=function,
         mode=told.mode,
         snapshot=told.snapshot,

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Final
 
-from jobs.server.webhook.cache import Key, Prepared, Spent, of_function
+from jobs.server.webhook.cache import CachedResponse, CacheKey, CpuTimer, of_function
 from jobs.server.webhook.renewing import LONGEST, Answers, alike
 from rules.framework.request import Request, of_another
 from rules.view.view import View
@@ -40,7 +40,7 @@ _FROZEN: Final = 200
 #: An answer of a view that ended no longer ago is not worked out anew ahead.
 _RECENT: Final = timedelta(seconds=15)
 
-Prepare = Callable[[Request, View, Spent], Prepared]
+Prepare = Callable[[Request, View, CpuTimer], CachedResponse]
 
 
 @dataclass(slots=True, eq=False)
@@ -52,8 +52,8 @@ class _Era:
     view: View
     began: float
     answers: Answers = field(default_factory=dict)
-    done: dict[Key, set[int]] = field(default_factory=dict)
-    whole: Key | None = None
+    done: dict[CacheKey, set[int]] = field(default_factory=dict)
+    whole: CacheKey | None = None
     ended: datetime | None = None
 
 
@@ -73,16 +73,16 @@ class Ahead:
         workers: int = 1,
     ) -> None:
         self._workers = workers
-        self.spent = Spent()
+        self.spent = CpuTimer()
         self.made = 0
         self._retire = retire
         self._pause = pause
         self._clock = clock
         self._eras: tuple[_Era, ...] = ()  # the newest first
-        self._shapes: Counter[Key] = Counter()
-        self._like: tuple[Key, Request, object] | None = None
+        self._shapes: Counter[CacheKey] = Counter()
+        self._like: tuple[CacheKey, Request, object] | None = None
 
-    def asked(self, rest: Key, request: Request, view: View) -> None:
+    def asked(self, rest: CacheKey, request: Request, view: View) -> None:
         """Take note that the answer to *request*, of the shape *rest*, had to be worked out from *view*."""
         if rest not in self._shapes and len(self._shapes) >= _SHAPES:
             self._shapes.clear()
@@ -90,7 +90,7 @@ class Ahead:
         like = self._like
         if like is None or like[0] == rest or self._shapes[rest] > self._shapes[like[0]]:
             # A shape is read by the labels that rules about other pods look at in its view.
-            self._like = rest, request, view.standing.kinds.shunned
+            self._like = rest, request, view.pod_groups.groups.anti_affinity_keys
 
     def turn(self, former: View, view: View) -> None:
         """Go on from *view*, which has taken the place of *former*."""
@@ -105,7 +105,7 @@ class Ahead:
             if era.answers:
                 self._retire(era.answers)
 
-    def take(self, key: Key, view: View, at: datetime) -> Prepared | None:
+    def take(self, key: CacheKey, view: View, at: datetime) -> CachedResponse | None:
         """Return the answer to *key* that may be given in *view* at *at*, None where there is none."""
         for era in self._eras:
             found = era.answers.get(key)
@@ -117,7 +117,7 @@ class Ahead:
             return found
         return None
 
-    def until(self, made: Prepared) -> datetime | None:
+    def until(self, made: CachedResponse) -> datetime | None:
         """Return until when the view stood that an answer was *made* from; None where that is not known."""
         return next((era.ended for era in self._eras if era.view is made.view), None)
 
@@ -126,7 +126,11 @@ class Ahead:
         if not self._eras or (like := self._like) is None:
             return
         era, (rest, request, shunned) = self._eras[0], like
-        if era.whole == rest or era.view.standing.kinds.shunned != shunned or len(era.answers) >= _FUNCTIONS:
+        if (
+            era.whole == rest
+            or era.view.pod_groups.groups.anti_affinity_keys != shunned
+            or len(era.answers) >= _FUNCTIONS
+        ):
             return
         done = era.done.setdefault(rest, set())
         settled = self._clock() - era.began >= _SETTLED
@@ -150,12 +154,12 @@ class Ahead:
         if settled:
             era.whole = rest
 
-    def _recent(self, rest: Key, at: datetime) -> set[int]:
+    def _recent(self, rest: CacheKey, at: datetime) -> set[int]:
         """Return the functions whose answers of the shape *rest* need not be made anew yet."""
         recent = (era for era in self._eras if era.ended is None or at - era.ended <= _RECENT)
         return set().union(*(era.done.get(rest, ()) for era in recent))
 
-    def _made(self, function: int, request: Request, view: View, prepare: Prepare) -> Prepared:
+    def _made(self, function: int, request: Request, view: View, prepare: Prepare) -> CachedResponse:
         asking = of_another(request, function, view.functions.names[function], request.named_by)
         with self.spent:
             made = prepare(asking, view, self.spent)
@@ -163,7 +167,7 @@ class Ahead:
         return made
 
 
-def _stands(found: Prepared, era: _Era, view: View, at: datetime) -> bool:
+def _stands(found: CachedResponse, era: _Era, view: View, at: datetime) -> bool:
     """Whether what was made in a former *era* may be given in *view*."""
     if found.mode == "require" or found.spent or not alike(era.view, view):
         return False

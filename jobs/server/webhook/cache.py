@@ -17,24 +17,24 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from featurestore.store.abridged import Common, names
-from jobs.server.webhook.review import allow, encode_patch
+from jobs.server.webhook.review import encode_allowed, encode_patch
 from pipeline.objects import EPOCH
 from pipeline.records import Pod
 from rules.framework.identity import identify
-from rules.framework.request import MIRROR, uses_services
-from rules.hosts.labels import JOB, PREFIX
-from rules.hpa.plugin import Index
-from rules.recommend import Answer
-from rules.view.labels import PROGRAM, prewarm
+from rules.framework.request import MIRROR_ANNOTATION, services_used_by
+from rules.hosts.labels import JOB_LABEL, LABEL_PREFIX
+from rules.hpa.plugin import ConsumerIndex
+from rules.recommend import Evaluation
+from rules.view.labels import APP_NAME_LABEL, is_prewarm_pod
 from rules.view.policy import Policy
-from rules.view.running_pods import Reservation
+from rules.view.running_pods import AssumedPod
 from rules.view.view import View
 
 #: Stands for the decision's name while an answer is prepared: as long as a uid, and nobody's.
-PLACE: Final = "decision--decision--decision--place-"
-_PLACE: Final = PLACE.encode()
+DECISION_PLACEHOLDER: Final = "decision--decision--decision--place-"
+_PLACE: Final = DECISION_PLACEHOLDER.encode()
 #: A uid of so many letters, digits and hyphens takes the place as it is.
-_LONG: Final = len(PLACE)
+_LONG: Final = len(DECISION_PLACEHOLDER)
 _TAIL: Final = names("", "")
 #: On so many of the best nodes the pods of one answer are expected in turn, before they are counted and it is made
 #: anew.
@@ -48,7 +48,7 @@ _TURNS: Final = 4
 _TOGETHER: Final = 40
 
 
-class Spent:
+class CpuTimer:
     """Adds up the seconds of its blocks; each thread's own, so that waiting for another costs nothing."""
 
     def __init__(self) -> None:
@@ -62,33 +62,35 @@ class Spent:
         self.seconds += thread_time() - self._began.at
 
 
-class Prepared(Common):
+class CachedResponse(Common):
     """The answer to all pods of one shape in one view.
 
     It is made in the admission path for a decision called `PLACE`; what only the history keeps is rendered when it
     is asked for.
     """
 
-    def __init__(self, answer: Answer, spent: Spent) -> None:
+    def __init__(self, answer: Evaluation, spent: CpuTimer) -> None:
         """Encode *answer*; *spent* is told of what rendering the document takes."""
         self._spent = spent
         request = answer.request
         self.view, self._requests = answer.view, request.requests
         self.mode, self.outcome, self.reason = request.mode, answer.outcome, answer.cause or "none"
         self.snapshot, self.satisfiable = answer.view.version, answer.satisfiable
-        self.left_out = answer.left_out
+        self.left_out = answer.skipped_rules
         self.function, self.cluster = request.function_name, request.cluster
         self.patch = encode_patch(answer.patch)
         #: False where the pod itself holds the text that stands for the decision: it has to be decided alone.
         self.sound = self.patch.count(_PLACE) <= 1
         self._before, self._between, self._behind = _encoded(self.patch)
         nodes = answer.view.nodes.names
-        self._nodes = [nodes[node] for node in answer.top[:_SPREAD].tolist()] if answer.outcome == "patched" else []
+        self._nodes = (
+            [nodes[node] for node in answer.top_nodes[:_SPREAD].tolist()] if answer.outcome == "patched" else []
+        )
         self._room = len(self._nodes)
         if self._room >= _MANY:
             self._room = max(self._room * _TURNS, _TOGETHER)
-        self.reserved: list[Reservation] = []
-        self._answer: Answer | None = answer
+        self.reserved: list[AssumedPod] = []
+        self._answer: Evaluation | None = answer
         self._document: list[bytes] = []
         self._rendering = Lock()
 
@@ -97,19 +99,19 @@ class Prepared(Common):
         """Whether so many pods were expected on the best nodes that these may not be the best any more."""
         return bool(self._nodes) and len(self.reserved) >= self._room
 
-    def reserve(self, decision: str) -> Reservation | None:
+    def reserve(self, decision: str) -> AssumedPod | None:
         """Expect the pod of *decision* on the next of the best nodes; None where the pod will not tell of it."""
         if not self._nodes:
             return None
         node = self._nodes[len(self.reserved) % len(self._nodes)]
-        reservation = Reservation(decision, node, self.function, self._requests)
+        reservation = AssumedPod(decision, node, self.function, self._requests)
         self.reserved.append(reservation)
         return reservation
 
     def encoded(self, uid: str) -> bytes:
         """Return the whole answer to the review *uid*, whose decision bears the same name."""
         if len(uid) != _LONG or not (uid.isascii() and uid.replace("-", "").isalnum()):
-            return allow(uid, self.patch.replace(_PLACE, _inside(uid)))
+            return encode_allowed(uid, self.patch.replace(_PLACE, _inside(uid)))
         name = uid.encode()
         if not self._behind:
             return self._before + name + self._between
@@ -119,7 +121,7 @@ class Prepared(Common):
         """Work out what the history keeps, and let go of what it is made of: columns over all nodes."""
         with self._rendering, self._spent:
             if self._answer is not None:
-                told = self._answer.recommendation(PLACE, raw=True)
+                told = self._answer.to_recommendation(DECISION_PLACEHOLDER, raw=True)
                 self._document = msgspec.json.encode(told).removesuffix(_TAIL).split(_PLACE)
                 self._answer = None
 
@@ -133,7 +135,7 @@ class Prepared(Common):
 def _around() -> tuple[bytes, bytes, bytes]:
     """Return what an answer says before the uid, between that and its patch in base64, and behind it."""
     mark = b"\xff" * 36
-    head, rest = allow(PLACE, mark).split(_PLACE)
+    head, rest = encode_allowed(DECISION_PLACEHOLDER, mark).split(_PLACE)
     opening, closing = rest.split(b2a_base64(mark, newline=False))
     return head, opening, closing
 
@@ -154,7 +156,7 @@ def _encoded(patch: bytes) -> tuple[bytes, bytes, bytes]:
     """
     before, found, after = patch.partition(_PLACE)
     if not found:
-        head, tail = allow(PLACE, patch).split(_PLACE)
+        head, tail = encode_allowed(DECISION_PLACEHOLDER, patch).split(_PLACE)
         return head, tail, b""
     padded = before[:1] + b" " * (-len(before) % 3) + before[1:]
     head, opening, closing = _AROUND
@@ -197,7 +199,7 @@ class _Spec(msgspec.Struct, rename="camel"):
     volumes: msgspec.Raw = _NONE
 
 
-class Admitted(msgspec.Struct):
+class PodKeyFields(msgspec.Struct):
     """A pod as far as it is looked at before its answer is known to be new."""
 
     metadata: _Metadata
@@ -217,11 +219,11 @@ class Admitted(msgspec.Struct):
         return b'"persistentVolumeClaim"' in volumes or b'"ephemeral"' in volumes
 
 
-decode = msgspec.json.Decoder(Admitted).decode
+decode_key_fields = msgspec.json.Decoder(PodKeyFields).decode
 
 
 @dataclass(frozen=True, slots=True)
-class Names:
+class KeyNames:
     """Keys of labels and annotations that matter, by `Policy`."""
 
     action: str
@@ -233,25 +235,31 @@ class Names:
     decision: str
 
     @classmethod
-    def of(cls, policy: Policy) -> "Names":
+    def of(cls, policy: Policy) -> "KeyNames":
         return cls(
             action=policy.function_labels[1],
             space=policy.function_labels[0],
-            own=frozenset((policy.own("function"), policy.own("workflow"))),
-            labels=frozenset((policy.own("function"), policy.own("workflow"), policy.own("ignore"), PROGRAM)),
+            own=frozenset((policy.key("function"), policy.key("workflow"))),
+            labels=frozenset((policy.key("function"), policy.key("workflow"), policy.key("ignore"), APP_NAME_LABEL)),
             annotations=frozenset(
-                (policy.own("applied"), policy.own("decision"), policy.own("expected"), policy.own("mode"), MIRROR)
+                (
+                    policy.key("applied"),
+                    policy.key("decision"),
+                    policy.key("expected"),
+                    policy.key("mode"),
+                    MIRROR_ANNOTATION,
+                )
             ),
-            naming=frozenset(("workflow", policy.own("action"))),
-            decision=policy.own("decision"),
+            naming=frozenset(("workflow", policy.key("action"))),
+            decision=policy.key("decision"),
         )
 
 
 #: What an answer depends on: who the pod is, and all else.
-Key = tuple[object, ...]
+CacheKey = tuple[object, ...]
 
 
-def apart(key: Key) -> tuple[Key, tuple[int, str, str, tuple[str, ...]] | None]:
+def apart(key: CacheKey) -> tuple[CacheKey, tuple[int, str, str, tuple[str, ...]] | None]:
     """Return what *key* says beside who the pod is, and the function as `rules.framework.request.of_another` takes it.
 
     None where a workflow says more of the pod than which function it is.
@@ -260,12 +268,12 @@ def apart(key: Key) -> tuple[Key, tuple[int, str, str, tuple[str, ...]] | None]:
     return key[1:], who[:4] if len(who) == _PLAIN and not who[4] else None
 
 
-def of_function(function: int, name: str, named_by: str, rest: Key) -> Key:
+def of_function(function: int, name: str, named_by: str, rest: CacheKey) -> CacheKey:
     """Return the key of pods of that function, in no workflow, of which `apart` says *rest* beside."""
     return ((function, name, named_by, (), ""), *rest)
 
 
-def key_of(pod: Admitted, namespace: str, view: View, policy: Policy, names: Names) -> Key:
+def build_cache_key(pod: PodKeyFields, namespace: str, view: View, policy: Policy, names: KeyNames) -> CacheKey:
     """Return what the answer to *pod* depends on, beside *view* and *policy* themselves.
 
     Raises what `rules.framework.identity.identify` raises.
@@ -277,7 +285,7 @@ def key_of(pod: Admitted, namespace: str, view: View, policy: Policy, names: Nam
     action = standing.get(names.action)
     if action and names.naming.isdisjoint(noted):  # then labels alone tell, and all pods of the same labels alike
         named = ("labelled", standing.get(names.space), action)
-        who, uses = view.memo.found(named) or view.memo.once(
+        who, uses = view.memo.get(named) or view.memo.get_or_compute(
             named, partial(_known, _record(pod, standing, noted, owner), view, namespace, policy)
         )
     else:
@@ -287,9 +295,9 @@ def key_of(pod: Admitted, namespace: str, view: View, policy: Policy, names: Nam
     own = seen = stream = told = None  # what few pods have
     if not names.labels.isdisjoint(standing):
         own = tuple(each for each in standing.items() if each[0] in names.labels)
-    if affinity is not _NONE or spread is not _NONE or view.standing.kinds.shunned:
+    if affinity is not _NONE or spread is not _NONE or view.pod_groups.groups.anti_affinity_keys:
         seen = _seen(bytes(affinity), bytes(spread), standing, namespace, view, names)
-    if JOB in standing:
+    if JOB_LABEL in standing:
         stream = _stream(standing, namespace)
     if not names.annotations.isdisjoint(noted):
         told = tuple(item for item in noted.items() if item[0] in names.annotations)
@@ -307,7 +315,7 @@ def key_of(pod: Admitted, namespace: str, view: View, policy: Policy, names: Nam
         who,
         owner.kind,
         spec.node_name if not spec.node_name else True,
-        not labelled and prewarm(pod.name),
+        not labelled and is_prewarm_pod(pod.name),
         labelled,
         policy.namespaces.get(namespace),
         namespace in policy.across,
@@ -334,11 +342,11 @@ def _known(pod: Pod, view: View, namespace: str, policy: Policy) -> tuple[tuple[
     told = (known.function, known.name, known.named_by, known.ambiguous, known.workflow_name)
     if known.workflow is None:
         return told, False
-    uses = known.action is not None and bool(uses_services(known.workflow, known.action))
+    uses = known.action is not None and bool(services_used_by(known.workflow, known.action))
     return (*told, id(known.workflow), id(known.action)), uses
 
 
-def consumers_of(pod: Admitted, namespace: str, known: Index) -> tuple[object, ...]:
+def build_intent_key(pod: PodKeyFields, namespace: str, known: ConsumerIndex) -> tuple[object, ...]:
     """Return what stored intents make the answer depend on: which consumers *pod* is, and its containers' names."""
     metadata = pod.metadata
     owner = _controller(metadata.owner_references)
@@ -350,13 +358,13 @@ def consumers_of(pod: Admitted, namespace: str, known: Index) -> tuple[object, .
 
 
 def _seen(
-    affinity: bytes, spread: bytes, labels: dict[str, str], namespace: str, view: View, names: Names
+    affinity: bytes, spread: bytes, labels: dict[str, str], namespace: str, view: View, names: KeyNames
 ) -> tuple[object, ...]:
     """Return the namespace and the labels that rules about other pods look at, where there are any such rules.
 
     A rule of the pod's own looks only at labels whose key stands in it.
     """
-    shunned = view.standing.kinds.shunned
+    shunned = view.pod_groups.groups.anti_affinity_keys
     asks = b"podA" in affinity
     if not shunned and not asks and spread in (b"", b"null"):
         return ()
@@ -371,7 +379,7 @@ def _seen(
 
 def _stream(labels: dict[str, str], namespace: str) -> tuple[str | tuple[str, str], ...]:
     """Return what says which PE of which stream job a pod is, and which of its labels are there already."""
-    return (namespace, *[item for item in labels.items() if item[0].startswith(PREFIX)])
+    return (namespace, *[item for item in labels.items() if item[0].startswith(LABEL_PREFIX)])
 
 
 #: So much is told of one who is in no workflow that is known.
@@ -388,7 +396,7 @@ def _controller(owners: list[_Owner] | None) -> _Owner:
 _NOBODY = _Owner()
 
 
-def _record(pod: Admitted, labels: dict[str, str], annotations: dict[str, str], owner: _Owner) -> Pod:
+def _record(pod: PodKeyFields, labels: dict[str, str], annotations: dict[str, str], owner: _Owner) -> Pod:
     return Pod(
         namespace="",
         name=pod.name,

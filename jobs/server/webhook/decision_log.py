@@ -14,13 +14,13 @@ import structlog
 from featurestore.store import spool
 from featurestore.store.database import Store
 from jobs.config import Settings
-from jobs.runtime.periodic import Periodic
-from jobs.server.webhook.handler import Decided
+from jobs.runtime.periodic import PeriodicTask
+from jobs.server.webhook.handler import AdmissionResult
 from jobs.server.webhook.unwritten import Unwritten
 from pipeline.errors import ColocationError
 
 
-class Spool:
+class DecisionQueue:
     """Takes decisions from the admission path and writes them in batches from a thread of its own.
 
     Where more than *room* wait, further ones are refused, which the caller counts. *write* gets each batch once,
@@ -28,36 +28,36 @@ class Spool:
     *unwritten* knows how many wait, for a successor of this process.
     """
 
-    BATCH = 1000
+    BATCH_SIZE = 1000
 
     def __init__(
         self,
-        write: Callable[[Sequence[Decided]], object],
-        lost: Callable[[int], object],
-        room: int = 10_000,
-        seconds: float = 1.0,
+        write: Callable[[Sequence[AdmissionResult]], object],
+        on_lost: Callable[[int], object],
+        max_size: int = 10_000,
+        interval_s: float = 1.0,
         unwritten: Unwritten | None = None,
     ) -> None:
         self._write = write
-        self._lost = lost
-        self._room = room
+        self._on_lost = on_lost
+        self._max_size = max_size
         self._unwritten = unwritten or Unwritten()
-        self._waiting: deque[Decided] = deque()
-        self._recent: deque[Decided] = deque(maxlen=1000)
-        self._writing = threading.Lock()
-        self._thread = Periodic("decisions", seconds, self.flush, finally_=True)
+        self._pending: deque[AdmissionResult] = deque()
+        self._recent: deque[AdmissionResult] = deque(maxlen=1000)
+        self._flush_lock = threading.Lock()
+        self._thread = PeriodicTask("decisions", interval_s, self.flush, run_on_close=True)
 
-    def __call__(self, decided: Decided) -> bool:
+    def __call__(self, decided: AdmissionResult) -> bool:
         """Take one decision; returns whether there was room."""
         self._recent.append(decided)
-        if len(self._waiting) >= self._room:
+        if len(self._pending) >= self._max_size:
             return False
         self._unwritten.take()
-        self._waiting.append(decided)
+        self._pending.append(decided)
         return True
 
     @property
-    def recent(self) -> tuple[Decided, ...]:
+    def recent(self) -> tuple[AdmissionResult, ...]:
         """The last decisions of this process, oldest first."""
         return tuple(self._recent)
 
@@ -71,43 +71,43 @@ class Spool:
 
     def flush(self) -> None:
         """Write what waits, in batches."""
-        with self._writing:
+        with self._flush_lock:
             while True:
-                batch = [self._waiting.popleft() for _ in range(min(self.BATCH, len(self._waiting)))]
+                batch = [self._pending.popleft() for _ in range(min(self.BATCH_SIZE, len(self._pending)))]
                 try:
                     self._write(batch)
                 except Exception:
-                    self._lost(len(batch))
+                    self._on_lost(len(batch))
                     raise
                 finally:
                     self._unwritten.done(len(batch))
-                if not self._waiting:
+                if not self._pending:
                     return
 
 
 _log = structlog.get_logger(__name__)
 
 #: A person waits for the answer: give up on a busy file early, what this process remembers is there anyway.
-PATIENCE = timedelta(seconds=3)
+STORE_TIMEOUT = timedelta(seconds=3)
 
 #: So many questions have their last answer kept, for while the store is busy, where it has no more rows than this.
-_QUESTIONS, _ROWS = 16, 1000
+_MAX_CACHED_QUERIES, _MAX_CACHED_ROWS = 16, 1000
 
 
-class History:
+class DecisionLog:
     """Decisions of one process on their way to the store, and those of all processes out of it."""
 
     def __init__(self, settings: Settings) -> None:
         self._spool = spool.Spool(settings.store.spool)
-        self._store = Store(settings.store.path, PATIENCE)
-        self._last: dict[tuple[object, ...], Sequence[Mapping[str, object]]] = {}
+        self._store = Store(settings.store.path, STORE_TIMEOUT)
+        self._last_results: dict[tuple[object, ...], Sequence[Mapping[str, object]]] = {}
 
-    def keep(self, batch: Sequence[Decided]) -> None:
+    def append(self, batch: Sequence[AdmissionResult]) -> None:
         """Append a batch, or none, to the spool, and hand over what has waited long enough.
 
         Raises `BadInput` where the directory cannot be written.
         """
-        self._spool.append(one.kept for one in batch)
+        self._spool.append(one.decision for one in batch)
 
     def close(self) -> None:
         """Hand over what is left."""
@@ -122,25 +122,25 @@ class History:
             return ()
         asked = (*sorted(filters.items()), limit)
         try:
-            rows = self._store.read(lambda con: spool.recent(con, limit=limit, **filters).to_pylist())
+            rows = self._store.read(lambda con: spool.list_decisions(con, limit=limit, **filters).to_pylist())
         except ColocationError as error:
             _log.warning("stored decisions not read", error=str(error))
-            return self._last.get(asked, ())
+            return self._last_results.get(asked, ())
         found = [{**row, "at": _utc(row["at"])} for row in rows]
-        if len(found) <= _ROWS:
-            if len(self._last) >= _QUESTIONS:
-                self._last.clear()
-            self._last[asked] = found
+        if len(found) <= _MAX_CACHED_ROWS:
+            if len(self._last_results) >= _MAX_CACHED_QUERIES:
+                self._last_results.clear()
+            self._last_results[asked] = found
         return found
 
-    def one(self, decision: str, /) -> Mapping[str, object] | None:
+    def get(self, decision: str, /) -> Mapping[str, object] | None:
         """Return a stored decision with its document, None where it is not stored, or there is no store.
 
         Raises `SourceError` where the store cannot be read in time.
         """
         if not self._store.path.exists():
             return None
-        row = self._store.read(lambda con: spool.one(con, decision))
+        row = self._store.read(lambda con: spool.get_decision(con, decision))
         return None if row is None else {**row, "at": _utc(row["at"]), "document": msgspec.Raw(row["document"])}
 
 

@@ -17,7 +17,7 @@ from datetime import datetime, timedelta
 from itertools import count
 from typing import Final, TypeGuard
 
-from jobs.server.webhook.cache import Key, Prepared, Spent
+from jobs.server.webhook.cache import CachedResponse, CacheKey, CpuTimer
 from jobs.server.webhook.review import AdmissionRequest
 from rules.view.view import View
 
@@ -42,28 +42,29 @@ _FOLLOWS: Final = 0.1
 #: So many answers are worked out in one go, which may take a second or two; closing waits for it.
 _BIT: Final = 20
 
-Answers = dict[Key, Prepared]
+Answers = dict[CacheKey, CachedResponse]
 #: Until when an answer was up to date, a number that tells equal ones apart, the answer and where it is, its key, a
 #: pod that it is for, and the view that it is to be made from.
-_Waiting = tuple[datetime, int, Prepared, Answers, Key, AdmissionRequest, View]
-Prepare = Callable[[Key, AdmissionRequest, View], Prepared]
+_Waiting = tuple[datetime, int, CachedResponse, Answers, CacheKey, AdmissionRequest, View]
+Prepare = Callable[[CacheKey, AdmissionRequest, View], CachedResponse]
 
 
 def alike(former: View | None, view: View) -> bool:
     """Whether only reservations, and pods that have nothing against others, differ between two views."""
     return (
         former is not None
-        and former.learned is view.learned
+        and former.snapshot is view.snapshot
         and former.nodes.index is view.nodes.index
         and former.pairs is view.pairs
         and former.hosts is view.hosts
         and former.services == view.services
-        and former.standing.kinds.scopes == view.standing.kinds.scopes
-        and former.standing.aversions is view.standing.aversions  # it may shun the label that a former answer writes
+        and former.pod_groups.groups.namespace_labels == view.pod_groups.groups.namespace_labels
+        and former.pod_groups.aversions
+        is view.pod_groups.aversions  # it may shun the label that a former answer writes
     )
 
 
-def stands(former: Prepared | None, view: View) -> TypeGuard[Prepared]:
+def stands(former: CachedResponse | None, view: View) -> TypeGuard[CachedResponse]:
     """Whether *former* may be given once more while it is worked out from *view*."""
     return (
         former is not None and former.mode != "require" and not former.spent and view.at - former.view.at <= LONGEST
@@ -78,7 +79,7 @@ class Renewing:
 
     def __init__(
         self,
-        spent: Spent,
+        spent: CpuTimer,
         pause: Callable[[float], None] = time.sleep,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -98,7 +99,7 @@ class Renewing:
         self._followed = self._clock()
         self._waiting.clear()
 
-    def later(self, key: Key, review: AdmissionRequest, view: View, until: datetime | None = None) -> None:
+    def later(self, key: CacheKey, review: AdmissionRequest, view: View, until: datetime | None = None) -> None:
         """Work the answer to *key*, that of the pod of *review*, out anew from *view*.
 
         It was up to date *until* then: when its view was made, where that is all that is known.

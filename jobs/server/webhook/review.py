@@ -63,7 +63,7 @@ class AdmissionResponse(msgspec.Struct, frozen=True, rename="camel", omit_defaul
     audit_annotations: dict[str, str] = {}
 
 
-class AdmissionAnswer(msgspec.Struct, frozen=True, rename="camel"):
+class AdmissionReviewResponse(msgspec.Struct, frozen=True, rename="camel"):
     """An answered review."""
 
     response: AdmissionResponse
@@ -75,13 +75,13 @@ class _UidOnly(msgspec.Struct):
     uid: Uid
 
 
-class _Skeleton(msgspec.Struct, rename="camel"):
+class _MinimalReview(msgspec.Struct, rename="camel"):
     api_version: str
     kind: str
     request: _UidOnly
 
 
-class NotAReview(ValueError):
+class InvalidReview(ValueError):
     """A body that is no AdmissionReview v1 with a uid; the message says why, *cause* in a word."""
 
     def __init__(self, message: str, cause: str = "not_a_review") -> None:
@@ -90,30 +90,30 @@ class NotAReview(ValueError):
 
 
 _review = msgspec.json.Decoder(AdmissionReview)
-_skeleton = msgspec.json.Decoder(_Skeleton)
+_skeleton = msgspec.json.Decoder(_MinimalReview)
 _encoder = msgspec.json.Encoder()
 
 
-def decode(body: bytes) -> AdmissionReview:
+def decode_review(body: bytes) -> AdmissionReview:
     """Decode a posted review; raises `msgspec.MsgspecError` or `NotAReview`."""
     review = _review.decode(body)
     if review.api_version != API_VERSION or review.kind != KIND:
-        raise NotAReview(f"expected {KIND} {API_VERSION}, got {review.kind} {review.api_version}")
+        raise InvalidReview(f"expected {KIND} {API_VERSION}, got {review.kind} {review.api_version}")
     return review
 
 
-def uid_of(body: bytes) -> str:
+def extract_uid(body: bytes) -> str:
     """Return the uid of a review that cannot be decoded in full; raises `NotAReview` where there is none."""
     try:
         skeleton = _skeleton.decode(body)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
-        raise NotAReview(f"not an {KIND}: {error}", _cause(body, error)) from None
+        raise InvalidReview(f"not an {KIND}: {error}", _rejection_cause(body, error)) from None
     if skeleton.api_version != API_VERSION or skeleton.kind != KIND:
-        raise NotAReview(f"expected {KIND} {API_VERSION}, got {skeleton.kind} {skeleton.api_version}")
+        raise InvalidReview(f"expected {KIND} {API_VERSION}, got {skeleton.kind} {skeleton.api_version}")
     return skeleton.request.uid
 
 
-def _cause(body: bytes, error: Exception) -> str:
+def _rejection_cause(body: bytes, error: Exception) -> str:
     if not body:  # or a client that went away
         return "empty"
     try:
@@ -124,10 +124,10 @@ def _cause(body: bytes, error: Exception) -> str:
     return "not_a_review" if other else "not_json"
 
 
-def allow(uid: str, patch: bytes = b"", warnings: tuple[str, ...] = ()) -> bytes:
+def encode_allowed(uid: str, patch: bytes = b"", warnings: tuple[str, ...] = ()) -> bytes:
     """Encode the answer that admits, with a JSON patch where there is one."""
     kind = "JSONPatch" if patch else ""
-    return _encoder.encode(AdmissionAnswer(AdmissionResponse(uid, True, kind, patch, warnings)))
+    return _encoder.encode(AdmissionReviewResponse(AdmissionResponse(uid, True, kind, patch, warnings)))
 
 
 def encode_patch(operations: Any) -> bytes:

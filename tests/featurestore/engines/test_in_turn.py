@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from featurestore.engines.partitions import in_turn
+from featurestore.engines.partitions import map_ordered
 
 
 @pytest.mark.parametrize("ahead", [1, 5])
@@ -20,7 +20,7 @@ def test_those_after_a_long_one_are_worked_on_while_it_is_waited_for(ahead):
         return -number
 
     drawn = []
-    found = in_turn(work, (drawn.append(number) or number for number in given), 2, ahead)
+    found = map_ordered(work, (drawn.append(number) or number for number in given), 2, ahead)
     assert next(found) == 0
     assert sorted(done) == list(range(ahead + 2))
     assert len(drawn) == ahead + 2
@@ -29,6 +29,6 @@ def test_those_after_a_long_one_are_worked_on_while_it_is_waited_for(ahead):
 
 def test_one_thread_works_when_it_is_asked():
     drawn = []
-    found = in_turn(drawn.append, iter(range(3)), 1, 9)
+    found = map_ordered(drawn.append, iter(range(3)), 1, 9)
     next(found)
     assert drawn == [0]

@@ -5,8 +5,8 @@ import pyarrow as pa
 import pytest
 
 from featurestore.engines import output_tables
-from featurestore.engines.incremental import fresh
-from featurestore.features.activations import Runs
+from featurestore.engines.incremental import select_new_placements
+from featurestore.features.activations import Activations
 
 
 def some_runs(count=600, seed=3):
@@ -16,7 +16,7 @@ def some_runs(count=600, seed=3):
     node[rng.random(count) < 0.1] = -1
     kind = np.where(node >= 0, node // 2, -1).astype(np.int32)
     start = np.sort(rng.integers(0, 10**9, count))
-    return Runs(
+    return Activations(
         functions=pa.array([f"f{n}" for n in range(5)]),
         nodes=pa.array([f"n{n}" for n in range(6)]),
         node_types=pa.array(["a", "b", "c"]),
@@ -51,9 +51,13 @@ def rows(table):
 )
 def test_rows_that_are_new_are_made_of_the_same_runs(told):
     runs = some_runs()
-    known = output_tables.latencies(runs.take(np.flatnonzero(told(runs))))
-    part = fresh(runs, known)
-    whole, own, before = rows(output_tables.latencies(runs)), rows(output_tables.latencies(part)), rows(known)
+    known = output_tables.build_latency_table(runs.take(np.flatnonzero(told(runs))))
+    part = select_new_placements(runs, known)
+    whole, own, before = (
+        rows(output_tables.build_latency_table(runs)),
+        rows(output_tables.build_latency_table(part)),
+        rows(known),
+    )
     new = whole.keys() - before.keys()
     assert new <= own.keys()
     assert all(own[key] == whole[key] for key in new)

@@ -7,17 +7,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.co_runners import number
-from featurestore.engines.base import Inputs, Options, prepare
-from featurestore.engines.local import learn
-from featurestore.engines.output_tables import busyness, schema
-from tests.support.history import BEGIN_US, history
+from featurestore.co_runners import hash_function
+from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data
+from featurestore.engines.local import fit_full
+from featurestore.engines.output_tables import build_concurrency_table, table_schema
+from tests.support.history import BEGIN_US, simulate_history
 
-OPTIONS = Options()
+OPTIONS = TrainingOptions()
 
 
 def inputs(given, **changes):
-    found = Inputs(
+    found = TrainingData(
         given.activations,
         given.placements,
         given.nodes,
@@ -32,12 +32,12 @@ def inputs(given, **changes):
 
 @pytest.fixture(scope="module")
 def given():
-    return history(slowdown=0.6)
+    return simulate_history(slowdown=0.6)
 
 
 @pytest.fixture(scope="module")
 def learned(given):
-    return learn(inputs(given), OPTIONS)
+    return fit_full(inputs(given), OPTIONS)
 
 
 def rows(table, **wanted):
@@ -70,7 +70,7 @@ def test_every_activation_is_placed_on_its_only_pod(given, learned):
 
 def test_tables_have_the_columns_of_the_snapshot(learned):
     for name, table in learned.tables.items():
-        assert table.schema.equals(schema(name)), name
+        assert table.schema.equals(table_schema(name)), name
 
 
 def test_latency_leaves_initialisation_out_and_is_by_node(given, learned):
@@ -108,7 +108,7 @@ def test_medians_by_company_are_those_of_runs_beside_the_same_functions(given, l
             beside[name] = overlap / (end - start) - (name == "guest/f0")
         if {name for name, share in beside.items() if share >= 0.5} == {"guest/f1"}:
             times.append(row["duration_ms"] - (row["init_ms"] or 0))
-    found = rows(learned.tables["company"], function="guest/f0", node="", company=_signed(number("guest/f1")))
+    found = rows(learned.tables["company"], function="guest/f0", node="", company=_signed(hash_function("guest/f1")))
     assert sum(row["activations"] for row in found) == pytest.approx(len(times), abs=2)
     assert found[0]["p50_ms"] == pytest.approx(np.median(times), rel=0.01)
     [alone] = rows(learned.tables["company"], function="guest/f0", node="", company=0)
@@ -167,7 +167,7 @@ def test_beside_busyness_stands_how_many_pods_there_were(given):
         return row
 
     placements = pa.concat_tables([placed("guest/f0", 40, 22, 10), placed("guest/f1", 15, None, None)])
-    found = rows(busyness(prepare(inputs(given), OPTIONS).runs, last, placements))
+    found = rows(build_concurrency_table(prepare_data(inputs(given), OPTIONS).runs, last, placements))
     pods = {row["function"]: row["pods"] for row in found if row["pods"] is not None}
     assert pods == pytest.approx({"guest/f0": 12 / 60, "guest/f1": 15 / 60})
 
@@ -177,7 +177,9 @@ def test_failures_are_no_evidence_but_run_beside_others(given):
     failed = pc.equal(given.activations["function"], "guest/f1")
     status = pc.if_else(failed, pa.scalar(1, pa.int32()), pa.scalar(0, pa.int32()))
     position = given.activations.schema.get_field_index("status_code")
-    found = learn(inputs(given, activations=given.activations.set_column(position, "status_code", status)), OPTIONS)
+    found = fit_full(
+        inputs(given, activations=given.activations.set_column(position, "status_code", status)), OPTIONS
+    )
     [pair] = rows(found.tables["pairs"], victim="guest/f0", aggressor="guest/f1")
     assert pair["low"] <= 0.6 <= pair["high"]
     assert rows(found.tables["pairs"], victim="guest/f1") == []
@@ -191,7 +193,7 @@ def test_a_composite_around_its_parts_changes_nothing(given, learned):
     whole = whole.set_column(whole.schema.get_field_index("composite"), "composite", pa.array([True]))
     end = whole.schema.get_field_index("end")
     whole = whole.set_column(end, "end", given.activations["end"].slice(given.activations.num_rows - 1))
-    found = learn(inputs(given, activations=pa.concat_tables([given.activations, whole])), OPTIONS)
+    found = fit_full(inputs(given, activations=pa.concat_tables([given.activations, whole])), OPTIONS)
     assert found.tables["pairs"].equals(learned.tables["pairs"])
     assert rows(found.tables["functions"], function="guest/all") == []
     assert found.metrics["composites"] == 1
@@ -199,13 +201,13 @@ def test_a_composite_around_its_parts_changes_nothing(given, learned):
 
 def test_the_order_of_rows_changes_nothing(given, learned):
     shuffled = given.activations.take(pa.array(np.random.default_rng(3).permutation(given.activations.num_rows)))
-    found = learn(inputs(given, activations=shuffled), OPTIONS)
+    found = fit_full(inputs(given, activations=shuffled), OPTIONS)
     assert found.tables["pairs"].equals(learned.tables["pairs"])
     assert found.tables["latencies"].equals(learned.tables["latencies"])
 
 
 def test_an_empty_window_knows_nothing(given):
-    found = learn(
+    found = fit_full(
         inputs(given, activations=given.activations[:0], placements=given.placements[:0], usage=given.usage[:0]),
         OPTIONS,
     )
@@ -220,13 +222,13 @@ def test_an_empty_window_knows_nothing(given):
 
 def test_one_function_alone_has_a_latency_and_no_neighbour(given):
     alone = given.activations.filter(pc.equal(given.activations["function"], "guest/f3"))
-    found = learn(inputs(given, activations=alone), OPTIONS)
+    found = fit_full(inputs(given, activations=alone), OPTIONS)
     assert {row["aggressor"] for row in found.tables["pairs"].to_pylist()} <= {"guest/f3"}
     assert len(rows(found.tables["latencies"], function="guest/f3", node="")) == 1
 
 
 def test_without_placements_nothing_is_evidence(given):
-    found = learn(inputs(given, placements=given.placements[:0]), OPTIONS)
+    found = fit_full(inputs(given, placements=given.placements[:0]), OPTIONS)
     assert found.attribution["none"] == given.activations.num_rows
     assert found.tables["pairs"].num_rows == 0
     assert found.metrics["evidence"] == 0
@@ -245,7 +247,7 @@ def test_hopeless_histories_are_unknown_and_not_an_error(given, hopeless):
     for name, column in changes[hopeless].items():
         table = table.set_column(table.schema.get_field_index(name), name, column)
     with np.errstate(all="raise", under="ignore"):
-        found = learn(inputs(given, activations=table), OPTIONS)
+        found = fit_full(inputs(given, activations=table), OPTIONS)
     if hopeless != "cold":
         assert [row for row in found.tables["pairs"].to_pylist() if row["status"] == "observed"] == []
 
@@ -253,7 +255,7 @@ def test_hopeless_histories_are_unknown_and_not_an_error(given, hopeless):
 def test_progress_counts_the_victims(given):
     said = []
     few = given.activations[:500]
-    learn(inputs(given, activations=few), OPTIONS, lambda done, of: said.append((done, of)))
+    fit_full(inputs(given, activations=few), OPTIONS, lambda done, of: said.append((done, of)))
     functions = len(set(few["function"].to_pylist()))
     assert said == [(k + 1, functions) for k in range(functions)]
 
@@ -278,7 +280,9 @@ def test_declared_amounts_and_workflow_classes_stand_until_measured(given):
     )
     workflows = pa.table({"namespace": ["wf"], "document": [document]})
     only_f3 = given.usage.filter(pc.match_substring_regex(given.usage["name"], r"-3$"))
-    found = learn(inputs(given, declared=declared, workflows=workflows, usage=only_f3), OPTIONS).tables["functions"]
+    found = fit_full(inputs(given, declared=declared, workflows=workflows, usage=only_f3), OPTIONS).tables[
+        "functions"
+    ]
     [measured] = rows(found, function="guest/f3", node_type="")
     assert (measured["source"], measured["cpu_cores"]) == ("measured", pytest.approx(0.1, rel=0.02))
     [new] = rows(found, function="guest/new", node_type="")

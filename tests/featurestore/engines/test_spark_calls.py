@@ -5,7 +5,7 @@ import sys
 
 WORKER = """
 import gc, weakref
-from featurestore.engines.spark.worker import bound
+from featurestore.engines.spark.worker import bind_task as bound
 
 class Cycle:
     pass

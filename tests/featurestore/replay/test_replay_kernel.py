@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from featurestore.evaluation import replay
-from featurestore.evaluation.naive import naive_pairs
-from featurestore.evaluation.replay import Load, serving
-from featurestore.features.exposure import sweep
+from featurestore.evaluation.naive import find_naive_pairs
+from featurestore.evaluation.replay import ReplayInput, assign_round_robin
+from featurestore.features.exposure import sweep_exposure
 
 
 def ints(*values):
@@ -17,7 +17,7 @@ def load(function, pod, arrival, work, owner, slowdown, *, nodes=2, types=None, 
     functions = len(slowdown)
     slowdown = np.asarray(slowdown, float)
     victim, aggressor = np.nonzero(slowdown)
-    return Load(
+    return ReplayInput(
         function=ints(*function),
         pod=ints(*pod),
         arrival=np.array(arrival, float),
@@ -25,7 +25,7 @@ def load(function, pod, arrival, work, owner, slowdown, *, nodes=2, types=None, 
         owner=ints(*owner),
         node_type=ints(*(types or [0] * nodes)),
         speed=np.ones((functions, 1)) if speed is None else np.array(speed, float),
-        first=np.searchsorted(victim, np.arange(functions + 1)).astype(np.int64),
+        indptr=np.searchsorted(victim, np.arange(functions + 1)).astype(np.int64),
         aggressor=aggressor.astype(np.int64),
         slowdown=slowdown[victim, aggressor],
         cpu=np.ones(functions),
@@ -35,9 +35,9 @@ def load(function, pod, arrival, work, owner, slowdown, *, nodes=2, types=None, 
 
 def replayed(given, places):
     """Place pod by pod at time 0 and let all happen."""
-    state = replay.begin(given)
+    state = replay.create_state(given)
     for pod, node in enumerate(places):
-        replay.place(given, state, pod, node, 0.0)
+        replay.add_pod(given, state, pod, node, 0.0)
     replay.advance(given, state, replay.NEVER)
     return state
 
@@ -70,10 +70,10 @@ def test_a_function_slows_itself_by_its_other_runs_only():
 
 def test_runs_of_a_pod_without_node_go_to_a_sibling_else_wait():
     given = load([0, 0, 1], [1, 1, 2], [1, 3, 4], [1, 1, 1], [0, 0, 1], np.zeros((2, 2)))
-    state = replay.begin(given)
+    state = replay.create_state(given)
     replay.advance(given, state, 2.0)
     assert np.isnan(state.start).all()
-    replay.place(given, state, 0, 1, 2.0)  # the sibling: it takes the run that waits, and the next
+    replay.add_pod(given, state, 0, 1, 2.0)  # the sibling: it takes the run that waits, and the next
     replay.advance(given, state, replay.NEVER)
     assert state.start[:2] == pytest.approx([2.0, 3.0])
     assert state.node.tolist() == [1, 1, -1]
@@ -82,11 +82,11 @@ def test_runs_of_a_pod_without_node_go_to_a_sibling_else_wait():
 
 def test_a_pod_that_left_takes_no_runs_of_others():
     given = load([0, 0], [2, 2], [1, 3], [1, 1], [0, 0, 0], [[0.0]])
-    state = replay.begin(given)
-    replay.place(given, state, 0, 0, 0.0)
+    state = replay.create_state(given)
+    replay.add_pod(given, state, 0, 0, 0.0)
     replay.advance(given, state, 2.0)
-    replay.place(given, state, 1, 1, 2.0)
-    replay.leave(given, state, 0, 2.0)
+    replay.add_pod(given, state, 1, 1, 2.0)
+    replay.remove_pod(given, state, 0, 2.0)
     replay.advance(given, state, replay.NEVER)
     assert state.node.tolist() == [0, 1]
 
@@ -95,9 +95,9 @@ def test_use_is_integrated():
     # Two runs of a core each on one node: 0..2 and 1..3; the pod holds 10 bytes from 0 on.
     given = load([0, 0], [0, 0], [0, 1], [2, 2], [0], [[0.0]], nodes=1)
     state = replayed(given, [0])
-    replay.note(state, 4.0)
-    assert state.use_seconds[0].tolist() == pytest.approx([4.0, 40.0])
-    assert state.use_squares[0].tolist() == pytest.approx([1.0 + 4.0 + 1.0, 400.0])
+    replay.update_integrals(state, 4.0)
+    assert state.usage_integral[0].tolist() == pytest.approx([4.0, 40.0])
+    assert state.usage_square_integral[0].tolist() == pytest.approx([1.0 + 4.0 + 1.0, 400.0])
     assert state.busy.tolist() == pytest.approx([4.0])
 
 
@@ -136,7 +136,7 @@ def test_a_random_load_agrees_with_small_steps():
 
 def test_pods_take_turns_while_they_live():
     # Pods 0 and 1 of group 0 live 0..10 and 5..20; pod 2 of group 1 from 0 on.
-    found = serving(ints(0, 0, 0, 0, 0, 1, -1, 0), ints(1, 2, 6, 7, 12, 13, 14, 25),
+    found = assign_round_robin(ints(0, 0, 0, 0, 0, 1, -1, 0), ints(1, 2, 6, 7, 12, 13, 14, 25),
                     ints(0, 0, 1), ints(0, 5, 0), ints(10, 20, 100))  # fmt: skip
     assert found[:2].tolist() == [0, 0]
     assert sorted(found[2:4].tolist()) == [0, 1]
@@ -150,5 +150,5 @@ def test_the_naive_statistic_flags_means_a_tenth_apart():
         times = np.array([2.0, beside, 1.9, 2.1, 50.0, 50.0])
         function = ints(0, 0, 0, 0, 1, 1)
         end = start + (times * 1e6).astype(np.int64)
-        found = sweep(np.zeros(6, np.int32), start, end, function.astype(np.int32), functions=2)
-        assert naive_pairs(found, function, times, 2, 0.1).tolist() == flagged
+        found = sweep_exposure(np.zeros(6, np.int32), start, end, function.astype(np.int32), functions=2)
+        assert find_naive_pairs(found, function, times, 2, 0.1).tolist() == flagged

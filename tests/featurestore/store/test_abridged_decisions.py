@@ -11,7 +11,7 @@ from featurestore.store import spool as store_spool
 from featurestore.store.abridged import Common, names
 from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
-from featurestore.store.spool import Flushed, Spool
+from featurestore.store.spool import FlushResult, Spool
 from tests.featurestore.store.test_decisions_spool import decision
 from tests.support.stores import select
 
@@ -56,7 +56,7 @@ def test_each_has_its_own_names_in_the_store_and_the_rest_is_written_once(tmp_pa
     assert max(lengths[2:]) < 400
     assert (one.asked, other.asked) == (1, 1)
     store = Store(tmp_path / "s.duckdb")
-    assert store_spool.flush(store, tmp_path / "spool") == Flushed(rows=4)
+    assert store_spool.flush_spool(store, tmp_path / "spool") == FlushResult(rows=4)
     assert stored(store) == {each.decision: expected(each) for each in given}
 
 
@@ -84,7 +84,7 @@ def test_short_names_are_not_looked_for_in_a_document(tmp_path: Path) -> None:
     spool.append(given)
     spool.close()
     store = Store(tmp_path / "s.duckdb")
-    store_spool.flush(store, tmp_path / "spool")
+    store_spool.flush_spool(store, tmp_path / "spool")
     assert stored(store) == {each.decision: expected(each) for each in given}
 
 
@@ -97,7 +97,7 @@ def test_one_whose_document_is_lost_is_refused(tmp_path: Path, damage: str) -> N
     [file] = (tmp_path / "spool").iterdir()
     first, second = file.read_bytes().splitlines(keepends=True)
     file.write_bytes((first[:100] + b"\n" if damage == "cut" else b"") + second)
-    found = store_spool.flush(Store(tmp_path / "s.duckdb"), tmp_path / "spool")
+    found = store_spool.flush_spool(Store(tmp_path / "s.duckdb"), tmp_path / "spool")
     assert (found.rows, found.refused) == (0, 2 if damage == "cut" else 1)
 
 
@@ -106,9 +106,9 @@ def test_what_is_handed_to_another_process_is_whole(tmp_path: Path) -> None:
     given = [named(number, one, pod=f"p{number}") for number in range(5)]
     spool.append(given)
     spool.close()
-    [path] = store_spool.waiting(tmp_path / "here")
-    for batch in store_spool.batches(path, 8000):
-        assert store_spool.receive(tmp_path / "there", batch).refused == 0
+    [path] = store_spool.list_ready_files(tmp_path / "here")
+    for batch in store_spool.read_batches(path, 8000):
+        assert store_spool.receive_decisions(tmp_path / "there", batch).refused == 0
     store = Store(tmp_path / "s.duckdb")
-    assert store_spool.flush(store, tmp_path / "there") == Flushed(rows=5)
+    assert store_spool.flush_spool(store, tmp_path / "there") == FlushResult(rows=5)
     assert stored(store) == {each.decision: expected(each) for each in given}

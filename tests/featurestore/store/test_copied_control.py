@@ -7,59 +7,67 @@ import msgspec
 import pytest
 
 from featurestore.store import control
-from featurestore.store.control import Control
-from pipeline.errors import BadInput, Permanent
+from featurestore.store.control import ControlStore
+from pipeline.errors import BadInput, PermanentError
 
 AT = datetime(2026, 11, 1, tzinfo=UTC)
 
 
 @pytest.fixture
-def writer(tmp_path: Path) -> Control:
-    store = Control(tmp_path / "writer.sqlite")
-    store.write(lambda con: control.add(con, "", "projects", "projects/p1", {"metadata": {"name": "p1"}}, AT))
-    store.write(lambda con: control.add(con, "projects/p1", "projects/p1/a", "projects/p1/a/b", {"x": [1]}, AT))
-    store.write(lambda con: control.put(con, "job", "c1/ex", {"job": "ex"}, AT))
+def writer(tmp_path: Path) -> ControlStore:
+    store = ControlStore(tmp_path / "writer.sqlite")
+    store.write(lambda con: control.add_item(con, "", "projects", "projects/p1", {"metadata": {"name": "p1"}}, AT))
+    store.write(lambda con: control.add_item(con, "projects/p1", "projects/p1/a", "projects/p1/a/b", {"x": [1]}, AT))
+    store.write(lambda con: control.put_document(con, "job", "c1/ex", {"job": "ex"}, AT))
     return store
 
 
-def _everything(store: Control) -> tuple[object, ...]:
-    return store.read(lambda con: (control.changes(con), control.below(con, ""), control.listed(con, "job")))
+def _everything(store: ControlStore) -> tuple[object, ...]:
+    return store.read(
+        lambda con: (
+            control.count_changes(con),
+            control.list_descendants(con, ""),
+            control.list_documents(con, "job"),
+        )
+    )
 
 
-def test_a_copy_holds_the_same_items_documents_and_count_of_changes(writer: Control, tmp_path: Path) -> None:
-    replica = Control(tmp_path / "replica.sqlite")
-    replica.write(lambda con: control.add(con, "", "projects", "projects/old", {}, AT))
-    control.restore(replica, control.dump(writer))
+def test_a_copy_holds_the_same_items_documents_and_count_of_changes(writer: ControlStore, tmp_path: Path) -> None:
+    replica = ControlStore(tmp_path / "replica.sqlite")
+    replica.write(lambda con: control.add_item(con, "", "projects", "projects/old", {}, AT))
+    control.restore_control_store(replica, control.dump_control_store(writer))
     assert _everything(replica) == _everything(writer)
-    assert control.dump(replica) == control.dump(writer)
+    assert control.dump_control_store(replica) == control.dump_control_store(writer)
 
 
-def test_a_store_that_is_not_there_is_copied_as_an_empty_one_and_not_made(writer: Control, tmp_path: Path) -> None:
-    absent = Control(tmp_path / "absent.sqlite")
-    control.restore(writer, control.dump(absent))
+def test_a_store_that_is_not_there_is_copied_as_an_empty_one_and_not_made(
+    writer: ControlStore, tmp_path: Path
+) -> None:
+    absent = ControlStore(tmp_path / "absent.sqlite")
+    control.restore_control_store(writer, control.dump_control_store(absent))
     assert _everything(writer) == (0, [], [])
     assert not absent.path.exists()
 
 
 @pytest.mark.parametrize("content", [b"", b"[", b"{}", b"[2,[],[],[[1]]]", b"\xff"])
-def test_what_is_no_copy_is_refused_and_changes_nothing(writer: Control, content: bytes) -> None:
+def test_what_is_no_copy_is_refused_and_changes_nothing(writer: ControlStore, content: bytes) -> None:
     before = _everything(writer)
     with pytest.raises(BadInput, match="cannot be read"):
-        control.restore(writer, content)
+        control.restore_control_store(writer, content)
     assert _everything(writer) == before
 
 
-def test_a_copy_of_another_version_is_refused(writer: Control) -> None:
-    schema, *rest = msgspec.json.decode(control.dump(writer))
+def test_a_copy_of_another_version_is_refused(writer: ControlStore) -> None:
+    schema, *rest = msgspec.json.decode(control.dump_control_store(writer))
     with pytest.raises(BadInput, match=f"of schema {schema + 1}, this version knows {schema}"):
-        control.restore(writer, msgspec.json.encode([schema + 1, *rest]))
+        control.restore_control_store(writer, msgspec.json.encode([schema + 1, *rest]))
 
 
-def test_a_child_without_its_parent_is_refused_whole(writer: Control) -> None:
+def test_a_child_without_its_parent_is_refused_whole(writer: ControlStore) -> None:
     before = _everything(writer)
-    schema, settings, _, resources = msgspec.json.decode(control.dump(writer))
+    schema, settings, _, resources = msgspec.json.decode(control.dump_control_store(writer))
     orphans = [row for row in resources if row[0] != "projects/p1"]
     assert len(orphans) == 1
-    with pytest.raises(Permanent, match="FOREIGN KEY"):
-        control.restore(writer, msgspec.json.encode([schema, settings, [], orphans]))
+    with pytest.raises(PermanentError, match="FOREIGN KEY"):
+        control.restore_control_store(writer, msgspec.json.encode([schema, settings, [], orphans]))
     assert _everything(writer) == before

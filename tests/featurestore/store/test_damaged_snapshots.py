@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from featurestore.registry import snapshot_file
 from featurestore.snapshot import Snapshot
 from pipeline.errors import BadInput
-from tests.support.snapshots import head, snapshot
+from tests.support.snapshots import read_header, snapshot
 from tests.support.stores import NOON
 
 NODES = [{"cluster": "a", "node": f"n{number}"} for number in range(2000)]
@@ -21,7 +21,7 @@ NODES = [{"cluster": "a", "node": f"n{number}"} for number in range(2000)]
 
 def _written(path: Path, version: str = "v1") -> bytes:
     made = snapshot(NOON, {"nodes": NODES}, version=version)
-    snapshot_file.write(made, path, lambda _: {"a": {"numbers": np.arange(10_000, dtype=np.int32)}})
+    snapshot_file.write_snapshot(made, path, lambda _: {"a": {"numbers": np.arange(10_000, dtype=np.int32)}})
     return path.read_bytes()
 
 
@@ -39,14 +39,14 @@ def shared(tmp_path: Path) -> Path:
 
 def test_one_bit_anywhere_is_noticed(file: Path) -> None:
     good = file.read_bytes()
-    _, start = head(good)
+    _, start = read_header(good)
     end = len(good[:start].rstrip(bytes(1)))  # what fills up to where the rest begins nobody reads
     for at in (*range(0, end, 7), start, start + 1000, len(good) // 2, len(good) - 40_000, len(good) - 1):
         changed = bytearray(good)
         changed[at] ^= 4
         file.write_bytes(changed)
         with pytest.raises(BadInput, match=f"^{file}: [^\n]+$"):
-            snapshot_file.load(file)
+            snapshot_file.load_snapshot(file)
 
 
 @pytest.mark.parametrize("size", [0, 7, 20, 100, 5000, -1])
@@ -55,14 +55,14 @@ def test_a_file_that_was_cut_off_is_refused(file: Path, shared: Path, size: int)
     file.write_bytes(content[:size])
     for directory in (None, shared):
         with pytest.raises(BadInput, match=f"^{file}: [^\n]+$"):
-            snapshot_file.load(file, directory)
-    assert snapshot_file.copies(shared) == []
+            snapshot_file.load_snapshot(file, directory)
+    assert snapshot_file.list_copies(shared) == []
 
 
 def test_a_file_of_a_former_version_is_refused_in_words(file: Path) -> None:
     file.write_bytes(b"COLOSNP1" + file.read_bytes()[8:])
     with pytest.raises(BadInput, match=r"not a snapshot of this version \(colocate learn publishes one\)$"):
-        snapshot_file.load(file)
+        snapshot_file.load_snapshot(file)
 
 
 _READ = """
@@ -87,18 +87,18 @@ def test_a_file_that_is_cut_off_while_it_is_in_use_ends_nobody(file: Path, share
 def test_a_file_that_is_cut_off_while_it_is_read_is_refused(
     file: Path, shared: Path, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    content = snapshot_file.content
+    content = snapshot_file._read_content
 
     def cut_off(*given: object) -> object:
         os.truncate(file, size)
         return content(*given)  # type: ignore[arg-type]
 
     whole = file.read_bytes()
-    monkeypatch.setattr(snapshot_file, "content", cut_off)
+    monkeypatch.setattr(snapshot_file, "_read_content", cut_off)
     for directory in (None, shared):
         file.write_bytes(whole)
         with pytest.raises(BadInput, match=f"^{file}: cannot be read as a snapshot: ends after {size} of"):
-            snapshot_file.load(file, directory)
+            snapshot_file.load_snapshot(file, directory)
     assert list(shared.iterdir()) == []
 
 
@@ -106,12 +106,12 @@ def test_processes_with_one_directory_share_one_copy_and_the_former_goes(file: P
     def inodes() -> list[int]:
         return [each.stat().st_ino for each in shared.iterdir()]
 
-    first = snapshot_file.load(file, shared)
+    first = snapshot_file.load_snapshot(file, shared)
     [copy] = inodes()
-    assert snapshot_file.load(file, shared).version == first.version
+    assert snapshot_file.load_snapshot(file, shared).version == first.version
     assert inodes() == [copy]
     _written(file, "v2")
-    assert snapshot_file.load(file, shared).version == "v2"
+    assert snapshot_file.load_snapshot(file, shared).version == "v2"
     assert len(inodes()) == 1
     assert inodes() != [copy]
     assert first["nodes"]["node"].to_pylist() == [row["node"] for row in NODES]
@@ -124,28 +124,28 @@ def test_two_that_begin_at_once_share_one_copy(file: Path, shared: Path, monkeyp
     def meanwhile(*given: object) -> None:
         if not copied:
             copied.append(0)
-            snapshot_file.load(file, shared)
-            copied.append(*(each.stat().st_ino for each in snapshot_file.copies(shared)))
+            snapshot_file.load_snapshot(file, shared)
+            copied.append(*(each.stat().st_ino for each in snapshot_file.list_copies(shared)))
         copy(*given)  # type: ignore[call-overload]
 
     monkeypatch.setattr(snapshot_file.shutil, "copyfileobj", meanwhile)
     with monkeypatch.context() as patched:
         numbers = iter((1, 2))
         patched.setattr(snapshot_file.os, "getpid", lambda: next(numbers))
-        snapshot_file.load(file, shared)
+        snapshot_file.load_snapshot(file, shared)
     assert [each.stat().st_ino for each in shared.iterdir()] == copied[1:]
 
 
 @pytest.mark.parametrize("how", ["one bit changed", "cut off in the tables", "cut off in the head", "longer"])
 def test_a_copy_that_was_damaged_is_made_anew(file: Path, shared: Path, how: str) -> None:
-    snapshot_file.load(file, shared)
-    [copy] = snapshot_file.copies(shared)
+    snapshot_file.load_snapshot(file, shared)
+    [copy] = snapshot_file.list_copies(shared)
     content = bytearray(copy.read_bytes())
     content[-100] ^= how == "one bit changed"
     size = {"cut off in the tables": len(content) - 1000, "cut off in the head": 30}.get(how, len(content))
     copy.write_bytes(content[:size] + b"more" * (how == "longer"))
-    assert snapshot_file.load(file, shared)["nodes"]["node"].to_pylist() == [row["node"] for row in NODES]
-    [copy] = snapshot_file.copies(shared)
+    assert snapshot_file.load_snapshot(file, shared)["nodes"]["node"].to_pylist() == [row["node"] for row in NODES]
+    [copy] = snapshot_file.list_copies(shared)
     assert copy.read_bytes() == file.read_bytes()
 
 
@@ -154,7 +154,7 @@ def test_of_a_damaged_file_no_copy_stays(file: Path, shared: Path) -> None:
     content[-100] ^= 1
     file.write_bytes(content)
     with pytest.raises(BadInput, match="CRC-32"):
-        snapshot_file.load(file, shared)
+        snapshot_file.load_snapshot(file, shared)
     assert list(shared.iterdir()) == []
 
 
@@ -163,8 +163,8 @@ def test_what_was_left_aside_an_hour_ago_goes_with_the_former_copy(file: Path, s
     for name, age in (("1-1.copy.77", 3700.0), ("2-2.copy.78", 60.0), ("supervisor.json", 3700.0)):
         (shared / name).touch()
         os.utime(shared / name, (now - age, now - age))
-    snapshot_file.load(file, shared)
-    assert {each.name for each in shared.iterdir()} - {each.name for each in snapshot_file.copies(shared)} == {
+    snapshot_file.load_snapshot(file, shared)
+    assert {each.name for each in shared.iterdir()} - {each.name for each in snapshot_file.list_copies(shared)} == {
         "2-2.copy.78",
         "supervisor.json",
     }
@@ -172,19 +172,19 @@ def test_what_was_left_aside_an_hour_ago_goes_with_the_former_copy(file: Path, s
 
 def test_without_room_for_a_copy_each_process_has_its_own(file: Path, tmp_path: Path) -> None:
     with capture_logs() as logs:
-        assert snapshot_file.load(file, tmp_path / "gone").version == "v1"
+        assert snapshot_file.load_snapshot(file, tmp_path / "gone").version == "v1"
     assert [(line["event"], line["log_level"]) for line in logs] == [
         ("no copy to share, this process has one of its own", "warning")
     ]
 
 
 def test_what_was_read_last_is_known_without_the_file(file: Path, shared: Path) -> None:
-    assert snapshot_file.former(shared) is None
-    snapshot_file.load(file, shared)
+    assert snapshot_file.load_last_copy(shared) is None
+    snapshot_file.load_snapshot(file, shared)
     file.unlink()
-    known: Snapshot | None = snapshot_file.former(shared)
+    known: Snapshot | None = snapshot_file.load_last_copy(shared)
     assert known is not None
     assert known.version == "v1"
-    for copy in snapshot_file.copies(shared):
+    for copy in snapshot_file.list_copies(shared):
         os.truncate(copy, 100)
-    assert snapshot_file.former(shared) is None
+    assert snapshot_file.load_last_copy(shared) is None

@@ -12,7 +12,7 @@ import pytest
 from featurestore.store import spool as store_spool
 from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
-from featurestore.store.spool import Flushed, Spool
+from featurestore.store.spool import FlushResult, Spool
 from pipeline.errors import BadInput
 from tests.support.stores import NOON, minutes, select
 
@@ -51,7 +51,7 @@ def test_decisions_arrive_with_all_they_hold(store: Store, directory: Path) -> N
     spool = Spool(directory)
     spool.append([decision(1)])
     spool.close()
-    assert store_spool.flush(store, directory) == Flushed(rows=1)
+    assert store_spool.flush_spool(store, directory) == FlushResult(rows=1)
     assert select(store, "FROM decisions") == [
         (
             "d1", NOON + minutes(1), "east", "apps", "web-1", "guest/hello", "observe", "v1", True, "unchanged",
@@ -64,19 +64,19 @@ def test_decisions_arrive_with_all_they_hold(store: Store, directory: Path) -> N
 def test_what_is_still_written_to_is_left_until_it_is_handed_over(store: Store, directory: Path) -> None:
     spool = Spool(directory, seconds=1000)
     spool.append([decision(1)])
-    assert store_spool.flush(store, directory) == Flushed()
+    assert store_spool.flush_spool(store, directory) == FlushResult()
     spool.rotate()
     spool.append([decision(2)])
-    assert store_spool.flush(store, directory) == Flushed(rows=1)
+    assert store_spool.flush_spool(store, directory) == FlushResult(rows=1)
     spool.close()
-    assert store_spool.flush(store, directory) == Flushed(rows=1)
+    assert store_spool.flush_spool(store, directory) == FlushResult(rows=1)
     assert stored(store) == ["d1", "d2"]
 
 
 def test_a_file_is_handed_over_by_age_and_by_size(store: Store, directory: Path) -> None:
     Spool(directory, seconds=0).append([decision(1)])
     Spool(directory, seconds=1000, size=10).append([decision(2)])
-    assert store_spool.flush(store, directory) == Flushed(rows=2)
+    assert store_spool.flush_spool(store, directory) == FlushResult(rows=2)
 
 
 def test_killed_between_insert_and_removal_nothing_comes_twice(
@@ -92,10 +92,10 @@ def test_killed_between_insert_and_removal_nothing_comes_twice(
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(store_spool.Path, "unlink", die)
-        store_spool.flush(store, directory)
+        store_spool.flush_spool(store, directory)
     assert len(list(directory.iterdir())) == 1
     assert stored(store) == ["d1", "d2"]
-    assert store_spool.flush(store, directory) == Flushed(duplicates=2)
+    assert store_spool.flush_spool(store, directory) == FlushResult(duplicates=2)
     assert stored(store) == ["d1", "d2"]
     assert list(directory.iterdir()) == []
 
@@ -118,7 +118,7 @@ os.kill(os.getpid(), 9)
         [sys.executable, "-c", script, str(directory)], cwd=repository, env=environment, check=False
     )
     assert killed.returncode == -9
-    assert store_spool.flush(store, directory) == Flushed(rows=2, refused=1)
+    assert store_spool.flush_spool(store, directory) == FlushResult(rows=2, refused=1)
     assert stored(store) == ["d1", "d2"]
 
 
@@ -131,7 +131,7 @@ def test_lines_that_are_no_decision_cost_only_themselves(store: Store, directory
     naive = good.replace(b"d1", b"d9").replace(b"T12:01:00Z", b"T12:01:00")
     assert naive != good.replace(b"d1", b"d9")
     file.write_bytes(b"[]\n\xff\n" + naive + good)
-    assert store_spool.flush(store, directory) == Flushed(rows=1, refused=3)
+    assert store_spool.flush_spool(store, directory) == FlushResult(rows=1, refused=3)
     assert stored(store) == ["d1"]
 
 
@@ -147,10 +147,10 @@ def test_recent_decisions_are_the_newest_that_fit(store: Store, directory: Path)
     spool = Spool(directory)
     spool.append([decision(1), decision(2, "west"), decision(3), decision(4)])
     spool.close()
-    store_spool.flush(store, directory)
+    store_spool.flush_spool(store, directory)
 
     def recent(**given: str) -> list[str]:
-        found = store.read(lambda con: store_spool.recent(con, limit=2, **given))
+        found = store.read(lambda con: store_spool.list_decisions(con, limit=2, **given))
         return [str(name) for name in found["decision"].to_pylist()]
 
     assert recent() == ["d4", "d3"]
@@ -163,9 +163,9 @@ def test_one_decision_is_found_with_its_document_and_no_other_is(store: Store, d
     spool = Spool(directory)
     spool.append([decision(1), decision(2, "west")])
     spool.close()
-    store_spool.flush(store, directory)
-    found = store.read(lambda con: store_spool.one(con, "d2"))
+    store_spool.flush_spool(store, directory)
+    found = store.read(lambda con: store_spool.get_decision(con, "d2"))
     assert found is not None
     assert (found["decision"], found["cluster"], found["node"]) == ("d2", "west", None)
     assert json.loads(found["document"]) == json.loads(msgspec.json.encode(decision(2).document))
-    assert store.read(lambda con: store_spool.one(con, "d")) is None
+    assert store.read(lambda con: store_spool.get_decision(con, "d")) is None

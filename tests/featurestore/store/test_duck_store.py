@@ -15,9 +15,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from featurestore.store import database, migrations
-from featurestore.store.database import Store, staging
-from pipeline.errors import BadInput, Damaged, Permanent, Temporary
-from tests.support.full import files_no_longer_than
+from featurestore.store.database import Store, staging_connection
+from pipeline.errors import BadInput, CorruptFileError, PermanentError, TemporaryError
+from tests.support.full_disk import limit_file_size
 from tests.support.stores import select
 
 pytestmark = pytest.mark.usefixtures("made_anew")
@@ -57,8 +57,8 @@ def remembered(store: Store) -> list[str]:
 def test_a_new_file_has_the_newest_schema_and_every_migration_once(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     applied = store.read(lambda con: con.execute("SELECT version FROM schema_version ORDER BY version").fetchall())
-    assert applied == [(number,) for number in range(1, migrations.newest() + 1)]
-    assert [number for number, _ in migrations.scripts()] == [number for (number,) in applied]
+    assert applied == [(number,) for number in range(1, migrations.latest_version() + 1)]
+    assert [number for number, _ in migrations.load_scripts()] == [number for (number,) in applied]
     assert sorted(path.name for path in tmp_path.iterdir()) == ["s.duckdb"]
 
 
@@ -66,7 +66,7 @@ def test_between_the_calls_of_a_session_the_file_is_free_for_another_process(tmp
     store = Store(tmp_path / "s.duckdb", deadline=timedelta(seconds=0.2))
     with store.session() as session:
         session.write(remember("one"))
-        with held(store.path), pytest.raises(Temporary):
+        with held(store.path), pytest.raises(TemporaryError):
             session.read(lambda con: None)
         store.write(remember("two"))
         with pytest.raises(KeyError):
@@ -122,7 +122,7 @@ def test_waits_for_another_process_and_then_goes_on(tmp_path: Path) -> None:
 def test_after_the_deadline_one_line_says_who_is_waited_for(tmp_path: Path, how: str, action: str) -> None:
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=0.2))
     store.write(remember("first"))
-    with held(store.path, how), pytest.raises(Temporary) as caught:
+    with held(store.path, how), pytest.raises(TemporaryError) as caught:
         getattr(store, action)(lambda con: None)
     assert str(caught.value) == f"{store.path}: held by another process for longer than 0.2 s"
     assert caught.value.reason == "locked"
@@ -154,7 +154,7 @@ def test_threads_take_turns_with_one_file_under_two_names(tmp_path: Path) -> Non
 
 
 def test_holding_the_file_long_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(database, "HOLD", timedelta(0))
+    monkeypatch.setattr(database, "MAX_LOCK_TIME", timedelta(0))
     with capture_logs() as logs:
         Store(tmp_path / "s.duckdb").write(remember("x"))
     assert [entry["event"] for entry in logs] == ["store held long"]
@@ -196,7 +196,7 @@ def test_a_damaged_block_is_told_as_a_damaged_database(tmp_path: Path, action: s
     with path.open("r+b") as file:
         file.seek(path.stat().st_size // 4)
         file.write(b"\xff" * (path.stat().st_size // 2))
-    with pytest.raises(Damaged) as caught:
+    with pytest.raises(CorruptFileError) as caught:
         getattr(Store(path), action)(lambda con: con.execute("SELECT max(t) FROM big").fetchall())
     assert one_line(caught, path).startswith("a damaged DuckDB database (Corrupt database file: ")
 
@@ -238,7 +238,7 @@ def test_a_database_without_tables_becomes_a_store(tmp_path: Path) -> None:
 def test_a_full_disk_is_one_line_and_costs_nothing_that_was_committed(tmp_path: Path, rows: int) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(remember("first"))
-    with pytest.raises(Permanent) as caught, files_no_longer_than(512 if rows == 20 else store.path.stat().st_size):
+    with pytest.raises(PermanentError) as caught, limit_file_size(512 if rows == 20 else store.path.stat().st_size):
         store.write(
             lambda con: con.execute("CREATE TABLE big AS SELECT uuid()::VARCHAR t FROM range(?)", [rows]).fetchall()
         )
@@ -252,18 +252,22 @@ def test_a_disk_that_has_room_for_the_log_alone_is_told_with_its_cause(tmp_path:
     """The transaction is committed, and the file cannot take it in when it is closed."""
     store = Store(tmp_path / "s.duckdb")
     store.write(remember("first"))
-    with pytest.raises(Permanent, match=r"during DETACH failed.*File too large"), files_no_longer_than(1 << 20):
+    with pytest.raises(PermanentError, match=r"during DETACH failed.*File too large"), limit_file_size(1 << 20):
         store.write(lambda con: con.execute("CREATE TABLE big AS SELECT random() FROM range(100000)").fetchall())
     assert select(store, "SELECT count(*) FROM big") == [(100_000,)]
 
 
 def test_a_full_disk_or_memory_while_preparing_is_one_line(tmp_path: Path) -> None:
     sorting = "CREATE TEMP TABLE big AS SELECT uuid()::VARCHAR t FROM range(1000000) ORDER BY t"
-    with pytest.raises(Permanent) as caught, staging() as con:
+    with pytest.raises(PermanentError) as caught, staging_connection() as con:
         con.execute("SET memory_limit = '20MB'")
         con.execute(sorting)
     assert caught.value.reason == "out_of_memory"
-    with pytest.raises(Permanent) as caught, files_no_longer_than(4096), staging(tmp_path / "spill") as con:
+    with (
+        pytest.raises(PermanentError) as caught,
+        limit_file_size(4096),
+        staging_connection(tmp_path / "spill") as con,
+    ):
         con.execute("SET memory_limit = '20MB'")
         con.execute(sorting)
     assert str(tmp_path / "spill") in str(caught.value)
@@ -311,26 +315,26 @@ def test_an_older_schema_is_brought_up_to_date_with_its_rows(tmp_path: Path) -> 
     path = tmp_path / "old.duckdb"
     with duckdb.connect(str(path)) as con:
         con.execute("CREATE TABLE schema_version (version INTEGER NOT NULL, applied TIMESTAMPTZ NOT NULL)")
-        con.execute(migrations.scripts()[0][1])
+        con.execute(migrations.load_scripts()[0][1])
         con.execute("INSERT INTO schema_version VALUES (1, now())")
         con.execute("INSERT INTO watermarks VALUES ('c', 'old', '', now())")
     store = Store(path)
     assert remembered(store) == ["old"]
-    assert store.read(migrations.version) == migrations.newest()
+    assert store.read(migrations.current_version) == migrations.latest_version()
     assert store.read(lambda con: con.execute("SELECT count(*) FROM pairs").fetchall()) == [(0,)]
 
 
 def test_a_migration_that_fails_leaves_the_older_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(remember("kept"))
-    known = migrations.scripts()
-    number = migrations.newest() + 1
+    known = migrations.load_scripts()
+    number = migrations.latest_version() + 1
     wrong = (*known, (number, "CREATE TABLE half (a INTEGER)"), (number + 1, "CREATE TABLE half (b INTEGER)"))
-    monkeypatch.setattr(migrations, "scripts", lambda folder="": wrong)
+    monkeypatch.setattr(migrations, "load_scripts", lambda folder="": wrong)
     with pytest.raises(duckdb.CatalogException):
         store.write(lambda con: None)
     monkeypatch.undo()
-    assert store.read(migrations.version) == number - 1
+    assert store.read(migrations.current_version) == number - 1
     tables = store.read(lambda con: con.execute("SELECT table_name FROM duckdb_tables()").fetchall())
     assert ("half",) not in tables
     assert remembered(store) == ["kept"]
@@ -370,15 +374,17 @@ def test_after_each_of_many_parts_the_file_is_free_for_a_moment(
         for number in range(3)
     )
     assert select(store, "SELECT first FROM saving ORDER BY 1") == [(0,), (1,), (2,)]
-    assert min(after - before for before, after in zip(times[1::2], times[2::2], strict=False)) >= database.PAUSE
+    assert (
+        min(after - before for before, after in zip(times[1::2], times[2::2], strict=False)) >= database.YIELD_DELAY_S
+    )
 
 
 def test_one_thread_writes_and_then_as_many_as_before() -> None:
     def threads() -> object:
         return con.execute("SELECT current_setting('threads')").fetchall()
 
-    with staging(threads=3) as con:
-        with pytest.raises(KeyError), database.one_thread(con):
+    with staging_connection(threads=3) as con:
+        with pytest.raises(KeyError), database.single_threaded(con):
             assert threads() == [(1,)]
             raise KeyError
         assert threads() == [(3,)]

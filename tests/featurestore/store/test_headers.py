@@ -8,8 +8,8 @@ from typing import Any
 import duckdb
 import pytest
 
-from featurestore.store.database import Headers, Store, staging
-from pipeline.errors import Damaged
+from featurestore.store.database import FileHeaders, Store, staging_connection
+from pipeline.errors import CorruptFileError
 from tests.support.stores import select
 
 
@@ -53,7 +53,7 @@ def test_a_transaction_that_ends_while_the_file_is_opened_is_not_lost(tmp_path: 
     store.write(_remember("another's"))
     later = store.path.read_bytes()
     store.path.write_bytes(before)
-    with staging() as con:
+    with staging_connection() as con:
         overtaken = _Overtaken(con, store.path, later, refused=refused)
         store.write(_remember("ours"), prepared=overtaken)  # type: ignore[arg-type]
         overtaken.close()
@@ -64,9 +64,9 @@ def test_a_transaction_that_ends_while_the_file_is_opened_is_not_lost(tmp_path: 
 def test_an_error_that_nobody_else_is_the_reason_of_is_told_at_once(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(_remember("before"))
-    with staging() as con:
+    with staging_connection() as con:
         overtaken = _Overtaken(con, store.path, b"", refused=True)
-        with pytest.raises(Damaged, match="Could not read enough"):
+        with pytest.raises(CorruptFileError, match="Could not read enough"):
             store.write(_remember("ours"), prepared=overtaken)  # type: ignore[arg-type]
         overtaken.close()
     assert overtaken.attached == 1
@@ -75,7 +75,7 @@ def test_an_error_that_nobody_else_is_the_reason_of_is_told_at_once(tmp_path: Pa
 def test_each_transaction_changes_the_headers_and_a_look_does_not(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(_remember("one"))
-    with Headers(store.path) as headers:
+    with FileHeaders(store.path) as headers:
         select(store, "FROM watermarks")
         assert not headers.changed()
         store.write(_remember("two"))
@@ -84,5 +84,5 @@ def test_each_transaction_changes_the_headers_and_a_look_does_not(tmp_path: Path
 
 @pytest.mark.parametrize("name", ["missing", "."])
 def test_what_is_no_file_has_none(tmp_path: Path, name: str) -> None:
-    with Headers(tmp_path / name) as headers:
+    with FileHeaders(tmp_path / name) as headers:
         assert not headers.changed()

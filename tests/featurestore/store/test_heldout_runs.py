@@ -6,16 +6,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.arrow import TIME, micros
-from featurestore.splits import BLOCK, aside, keys
+from featurestore.arrow import TIME, to_micros
+from featurestore.splits import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 from featurestore.store import windows
 from featurestore.store.database import Store
 from pipeline.records import Window
 
 #: The window begins in the middle of a block, and runs begin before it.
-SINCE, UNTIL = 480_000 * BLOCK + BLOCK // 2, 480_060 * BLOCK
-START = np.arange(SINCE - BLOCK, UNTIL, BLOCK // 50) + 7
-END = START + BLOCK // 5
+SINCE, UNTIL = 480_000 * HOLDOUT_BLOCK_US + HOLDOUT_BLOCK_US // 2, 480_060 * HOLDOUT_BLOCK_US
+START = np.arange(SINCE - HOLDOUT_BLOCK_US, UNTIL, HOLDOUT_BLOCK_US // 50) + 7
+END = START + HOLDOUT_BLOCK_US // 5
 NODES = [f"n{number % 7}" for number in range(len(START))]
 
 
@@ -40,12 +40,14 @@ def store(tmp_path_factory):
 @pytest.mark.parametrize("most", [1, 7, 8, 50, 170, 10_000])
 def test_the_newest_are_copied_however_few_are_asked_for(store, most):
     touching = {
-        (int(at[row] // BLOCK), int(START[row]))
+        (int(at[row] // HOLDOUT_BLOCK_US), int(START[row]))
         for at in (START, END)
-        for row in np.flatnonzero(aside(keys(NODES), at) & (START >= SINCE) & (at < UNTIL + BLOCK))
+        for row in np.flatnonzero(
+            is_holdout(hash_nodes(NODES), at) & (START >= SINCE) & (at < UNTIL + HOLDOUT_BLOCK_US)
+        )
     }
     assert 170 < len(touching) < 10_000
     span = Window(*(datetime.fromtimestamp(at / 1e6, UTC) for at in (SINCE, UNTIL)))
-    found = store.read(lambda con: windows.runs(con, "c", span, most))
-    copied = zip(found["hour"].to_pylist(), micros(found["start"]).tolist(), strict=True)
+    found = store.read(lambda con: windows.read_holdout(con, "c", span, most))
+    copied = zip(found["hour"].to_pylist(), to_micros(found["start"]).tolist(), strict=True)
     assert list(copied) == sorted(touching, reverse=True)[:most]

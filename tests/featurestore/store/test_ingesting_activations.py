@@ -14,12 +14,23 @@ from structlog.testing import capture_logs
 
 from featurestore.store import activations as store_activations
 from featurestore.store import queries
-from featurestore.store.database import Store, staging
-from featurestore.store.ingest import Written, ingest
+from featurestore.store.database import Store, staging_connection
+from featurestore.store.ingest import IngestResult, ingest
 from pipeline.errors import BadInput
 from pipeline.records import Batch
 from pipeline.schemas import ACTIVATIONS
-from tests.support.stores import NOON, NOON_MS, OVERLAP, activations, minutes, page, put, put_pages, record, select
+from tests.support.stores import (
+    NOON,
+    NOON_MS,
+    OVERLAP,
+    activations,
+    minutes,
+    put,
+    put_pages,
+    record,
+    select,
+    write_page,
+)
 
 LONG_AGO, NEVER = datetime(1970, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
 
@@ -35,7 +46,7 @@ def known(store: Store) -> pa.Table:
 
 def one(store: Store, tmp_path: Path, given: object) -> dict[str, Any]:
     """The only row that a page of one record gives."""
-    assert put_pages(store, page(tmp_path / "one.json", [given])).rows == 1
+    assert put_pages(store, write_page(tmp_path / "one.json", [given])).rows == 1
     [row] = known(store).to_pylist()
     assert isinstance(row, dict)
     return row
@@ -106,13 +117,13 @@ def test_every_real_record_has_an_expectation(real: Path) -> None:
 
 @pytest.mark.parametrize("name", REAL)
 def test_real_records_have_the_right_columns(store: Store, real: Path, name: str) -> None:
-    assert put_pages(store, real / name) == Written(rows=1)
+    assert put_pages(store, real / name) == IngestResult(rows=1)
     [row] = known(store).to_pylist()
     assert {column: row[column] for column in REAL[name]} == REAL[name]
 
 
 def test_columns_are_those_agreed(store: Store, tmp_path: Path) -> None:
-    put_pages(store, page(tmp_path / "p.json", [record(1)]))
+    put_pages(store, write_page(tmp_path / "p.json", [record(1)]))
     assert known(store).schema.equals(ACTIVATIONS)
 
 
@@ -194,8 +205,8 @@ BROKEN = [
 def test_a_broken_record_costs_only_itself(store: Store, tmp_path: Path, changed: dict[str, Any]) -> None:
     whole = [record(1), record(2, **changed), record(3)]
     with capture_logs() as logs:
-        written = put_pages(store, page(tmp_path / "p.json", whole))
-    assert written == Written(rows=2, refused=1)
+        written = put_pages(store, write_page(tmp_path / "p.json", whole))
+    assert written == IngestResult(rows=2, rejected=1)
     assert known(store)["activation_id"].to_pylist() == [record(1)["activationId"], record(3)["activationId"]]
     [entry] = [entry for entry in logs if entry["event"] == "activation records refused"]
     assert list(entry["reasons"].values()) == [1]
@@ -203,11 +214,11 @@ def test_a_broken_record_costs_only_itself(store: Store, tmp_path: Path, changed
 
 def test_the_first_records_that_are_refused_are_named(tmp_path: Path) -> None:
     one, two = (
-        page(tmp_path / "a.json", [record(1), record(2, start=None)]),
-        page(tmp_path / "b.json", [record(3), record(4, activationId=""), record(5, end=1)]),
+        write_page(tmp_path / "a.json", [record(1), record(2, start=None)]),
+        write_page(tmp_path / "b.json", [record(3), record(4, activationId=""), record(5, end=1)]),
     )
-    with staging() as con:
-        found = store_activations.refusals(con, [one, two])
+    with staging_connection() as con:
+        found = store_activations.find_rejections(con, [one, two])
     assert [(each.what, each.why) for each in found] == [
         (f"{one}, activation {2:032x}", "start is no time"),
         (f"{two}, record 2", "no activation id"),
@@ -217,7 +228,9 @@ def test_the_first_records_that_are_refused_are_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("odd", [5, None, "text", [record(2)], {}])
 def test_what_is_no_record_costs_only_itself(store: Store, tmp_path: Path, odd: object) -> None:
-    assert put_pages(store, page(tmp_path / "p.json", [record(1), odd, record(3)])) == Written(rows=2, refused=1)
+    assert put_pages(store, write_page(tmp_path / "p.json", [record(1), odd, record(3)])) == IngestResult(
+        rows=2, rejected=1
+    )
 
 
 @pytest.mark.parametrize(
@@ -229,8 +242,8 @@ def test_text_that_cannot_be_read_costs_only_its_record(store: Store, tmp_path: 
     whole = json.dumps([record(1), record(2, subject="HERE"), record(3)]).encode().replace(b'"HERE"', text)
     odd = tmp_path / "odd.json"
     odd.write_bytes(whole)
-    good = page(tmp_path / "good.json", [record(4)])
-    assert put_pages(store, odd, good) == Written(rows=3, refused=1)
+    good = write_page(tmp_path / "good.json", [record(4)])
+    assert put_pages(store, odd, good) == IngestResult(rows=3, rejected=1)
 
 
 @pytest.mark.parametrize(
@@ -241,9 +254,9 @@ def test_text_that_cannot_be_read_costs_only_its_record(store: Store, tmp_path: 
 def test_a_file_of_no_records_is_refused_whole_and_named(store: Store, tmp_path: Path, content: bytes) -> None:
     bad = tmp_path / "bad.json"
     bad.write_bytes(content)
-    good = page(tmp_path / "good.json", [record(1)])
+    good = write_page(tmp_path / "good.json", [record(1)])
     if content.startswith(b"{"):  # one record a line: then the line is what is refused
-        assert put_pages(store, good, bad, watermark=NOON) == Written(rows=1, refused=1)
+        assert put_pages(store, good, bad, watermark=NOON) == IngestResult(rows=1, rejected=1)
         return
     with pytest.raises(BadInput) as caught:
         put_pages(store, good, bad, watermark=NOON)
@@ -257,19 +270,19 @@ def test_a_record_a_line_is_read_too(store: Store, tmp_path: Path) -> None:
     lines = tmp_path / "lines.ndjson"
     whole = [json.dumps(record(number, name="h\u00e9llo"), ensure_ascii=False) for number in range(3)]
     lines.write_text("\n".join([*whole, '{"torn": ', ""]), encoding="utf-8")
-    assert put_pages(store, lines) == Written(rows=3, refused=1)
+    assert put_pages(store, lines) == IngestResult(rows=3, rejected=1)
 
 
 def test_empty_pages_are_no_error(store: Store, tmp_path: Path) -> None:
     blank = tmp_path / "blank.json"
     blank.touch()
-    assert put_pages(store, page(tmp_path / "none.json", []), blank, watermark=NOON) == Written()
-    assert store.read(lambda con: queries.watermark(con, "east", "activations")) == NOON
+    assert put_pages(store, write_page(tmp_path / "none.json", []), blank, watermark=NOON) == IngestResult()
+    assert store.read(lambda con: queries.read_watermark(con, "east", "activations")) == NOON
 
 
 def test_a_record_larger_than_the_readers_own_limit(store: Store, tmp_path: Path) -> None:
     large = record(1, logs=["x" * (17 << 20)])
-    assert put_pages(store, page(tmp_path / "large.json", [large])) == Written(rows=1)
+    assert put_pages(store, write_page(tmp_path / "large.json", [large])) == IngestResult(rows=1)
 
 
 @pytest.mark.parametrize(("seconds", "believed"), [(60, True), (180, True), (181, False), (4e9, False)])
@@ -285,55 +298,57 @@ def test_an_end_far_past_the_time_limit_is_not_believed(
 def test_health_actions_are_noise_and_counted(store: Store, tmp_path: Path) -> None:
     health = record(1, namespace="whisk.system", name="invokerHealthTestAction0", annotations=[])
     other = record(2, namespace="whisk.system", name="invokerHealthTestAction0", annotations=notes(path="guest/mine"))
-    assert put_pages(store, page(tmp_path / "p.json", [health, other])) == Written(rows=1, noise=1)
+    assert put_pages(store, write_page(tmp_path / "p.json", [health, other])) == IngestResult(rows=1, health_checks=1)
     assert known(store)["function"].to_pylist() == ["guest/mine"]
 
 
 def test_of_a_record_that_comes_twice_the_last_is_kept(store: Store, tmp_path: Path) -> None:
-    first = page(tmp_path / "a.json", [record(1, version="1"), record(2), record(1, version="2")])
-    second = page(tmp_path / "b.json", [record(1, version="3"), record(3)])
-    assert put_pages(store, first, second) == Written(rows=3, duplicates=2)
+    first = write_page(tmp_path / "a.json", [record(1, version="1"), record(2), record(1, version="2")])
+    second = write_page(tmp_path / "b.json", [record(1, version="3"), record(3)])
+    assert put_pages(store, first, second) == IngestResult(rows=3, duplicates=2)
     assert dict(select(store, "SELECT activation_id, version FROM activations"))[f"{1:032x}"] == "3"
 
 
 def test_what_is_stored_stays_when_it_comes_again(store: Store, tmp_path: Path) -> None:
-    put_pages(store, page(tmp_path / "a.json", [record(1, version="1"), record(2)]))
-    again = page(tmp_path / "b.json", [record(1, version="9"), record(3)])
-    assert put_pages(store, again) == Written(rows=1, duplicates=1)
+    put_pages(store, write_page(tmp_path / "a.json", [record(1, version="1"), record(2)]))
+    again = write_page(tmp_path / "b.json", [record(1, version="9"), record(3)])
+    assert put_pages(store, again) == IngestResult(rows=1, duplicates=1)
     assert sorted(known(store)["version"].to_pylist()) == ["0.0.1", "0.0.1", "1"]
 
 
 def test_an_id_of_another_cluster_is_another_activation(store: Store, tmp_path: Path) -> None:
-    batch = Batch("activations", files=(page(tmp_path / "a.json", [record(1)]),))
+    batch = Batch("activations", files=(write_page(tmp_path / "a.json", [record(1)]),))
     for cluster in ("east", "west"):
-        assert ingest(store, cluster, batch, collected=NOON, overlap=OVERLAP) == Written(rows=1)
+        assert ingest(store, cluster, batch, collected=NOON, overlap=OVERLAP) == IngestResult(rows=1)
 
 
 def test_a_record_later_than_the_overlap_is_kept_and_counted(store: Store, tmp_path: Path) -> None:
-    put_pages(store, page(tmp_path / "a.json", [record(7200)]), watermark=NOON + minutes(120), scope="guest")
-    late = page(tmp_path / "b.json", [record(60), record(6600), record(6599)])
+    put_pages(store, write_page(tmp_path / "a.json", [record(7200)]), watermark=NOON + minutes(120), scope="guest")
+    late = write_page(tmp_path / "b.json", [record(60), record(6600), record(6599)])
     edge = NOON + minutes(110)  # the watermark less the overlap: second 6600 is just not late
     assert at_ms(NOON_MS + 6_600_000) == edge
-    assert put_pages(store, late, watermark=NOON, scope="guest") == Written(rows=3, late=2)
-    assert put_pages(store, late, watermark=NOON, scope="guest") == Written(duplicates=3)
-    assert store.read(lambda con: queries.watermark(con, "east", "activations", "guest")) == NOON + minutes(120)
+    assert put_pages(store, late, watermark=NOON, scope="guest") == IngestResult(rows=3, late=2)
+    assert put_pages(store, late, watermark=NOON, scope="guest") == IngestResult(duplicates=3)
+    assert store.read(lambda con: queries.read_watermark(con, "east", "activations", "guest")) == NOON + minutes(120)
 
 
 def test_rows_of_an_import_are_judged_as_records_are(store: Store) -> None:
     good = {"activation_id": "1", "function": "f", "start": NOON, "end": NOON + minutes(1), "node": "n1"}
     backwards = good | {"activation_id": "2", "end": NOON - minutes(1)}
     nameless = good | {"activation_id": "3", "function": None}
-    assert put(store, "activations", good, good, backwards, nameless) == Written(rows=1, duplicates=1, refused=2)
+    assert put(store, "activations", good, good, backwards, nameless) == IngestResult(
+        rows=1, duplicates=1, rejected=2
+    )
     [row] = known(store).to_pylist()
     assert (row["node"], row["status_code"], row["composite"], row["kind"]) == ("n1", -1, False, "")
 
 
 def test_the_run_is_recorded_with_the_rows(store: Store, tmp_path: Path) -> None:
-    batch = Batch("activations", files=(page(tmp_path / "a.json", [record(1), 5]),), watermark=NOON)
+    batch = Batch("activations", files=(write_page(tmp_path / "a.json", [record(1), 5]),), watermark=NOON)
     ingest(store, "east", batch, collected=NOON, overlap=OVERLAP, source="history", started=NOON - minutes(1))
     run = select(store, "SELECT source, started, finished, rows, refused, outcome FROM runs")
     assert run == [("history", NOON - minutes(1), NOON, 1, 1, "ok")]
-    assert store.read(lambda con: queries.watermark(con, "east", "history")) == NOON
+    assert store.read(lambda con: queries.read_watermark(con, "east", "history")) == NOON
 
 
 def test_times_are_utc_in_a_process_of_another_zone(tmp_path: Path, repository: Path) -> None:
@@ -365,7 +380,7 @@ def test_a_long_file_of_short_records_takes_little_memory(tmp_path: Path, form: 
     text = [json.dumps(record(number, response={"result": {"text": "x" * 300_000}})) for number in range(400)]
     file = tmp_path / "long.json"
     file.write_text("\n".join(text) if form == "lines" else f"[{','.join(text)}]")
-    with staging() as con:
+    with staging_connection() as con:
         con.execute("SET memory_limit = '200MB'")  # the file has 120 MB
         store_activations.stage_files(con, [file])
         assert con.execute("SELECT count(*) FROM staged WHERE verdict IS NULL").fetchall() == [(400,)]
@@ -376,7 +391,7 @@ def test_line_ends_of_other_alphabets_do_not_part_a_record(tmp_path: Path) -> No
     file = tmp_path / "lines.json"
     long = json.dumps(record(2, response={"result": {"text": "x" * 35_000_000}}))  # for which lines are looked at
     file.write_text(f"{good}\n{long}", encoding="utf-8")
-    with staging() as con:
+    with staging_connection() as con:
         store_activations.stage_files(con, [file])
         found = con.execute("SELECT version FROM staged WHERE verdict IS NULL ORDER BY rowid").fetchall()
     assert found == [("a\u2028b\x85c",), ("0.0.1",)]
@@ -387,6 +402,6 @@ def test_a_record_longer_than_the_reader_s_own_limit_is_read(tmp_path: Path, for
     text = [json.dumps(record(n, response={"result": {"text": "x" * (n * 35_000_000)}})) for n in range(2)]
     file = tmp_path / "long.json"
     file.write_text("\n".join(text) if form == "lines" else f"[{','.join(text)}]")
-    with staging() as con:
+    with staging_connection() as con:
         store_activations.stage_files(con, [file])
         assert con.execute("SELECT count(*) FROM staged WHERE verdict IS NULL").fetchall() == [(2,)]

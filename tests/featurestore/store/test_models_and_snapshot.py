@@ -14,10 +14,10 @@ from featurestore.registry.models import Model
 from featurestore.snapshot import TABLES
 from featurestore.store import queries
 from featurestore.store.database import Store
-from featurestore.store.queries import Run
+from featurestore.store.queries import JobRun
 from pipeline.errors import BadInput
-from rules.view.view import View, prepare
-from tests.support.snapshots import head, resealed, snapshot
+from rules.view.view import View, load_view
+from tests.support.snapshots import read_header, snapshot, with_valid_checksums
 from tests.support.stores import NOON, minutes, put, select
 
 PAIR: dict[str, Any] = {
@@ -54,11 +54,11 @@ def save(store: Store, name: str, minute: int, *, slowdown: float = 0.5, **given
         "busyness": learned("busyness", {"node": "n1", "function": "a", "running": slowdown, "pods": 2 * slowdown}),
     }
     model = Model(name, given.pop("cluster", "east"), NOON + minutes(minute), **given)
-    store.write(lambda con: models.save(con, model, tables, keep=keep))
+    store.write(lambda con: models.save_model(con, model, tables, keep=keep))
 
 
 def names(store: Store) -> list[tuple[str, bool]]:
-    return [(model.model, model.promoted) for model in store.read(lambda con: models.saved(con, "east"))]
+    return [(model.model, model.promoted) for model in store.read(lambda con: models.list_models(con, "east"))]
 
 
 def test_a_promoted_model_takes_the_place_of_the_one_before(store: Store) -> None:
@@ -66,10 +66,10 @@ def test_a_promoted_model_takes_the_place_of_the_one_before(store: Store) -> Non
     save(store, "m2", 2)
     save(store, "m3", 3, promoted=False)
     assert names(store) == [("m3", False), ("m2", True), ("m1", False)]
-    store.write(lambda con: models.use(con, "east", "m1"))
+    store.write(lambda con: models.activate_model(con, "east", "m1"))
     assert names(store) == [("m3", False), ("m2", False), ("m1", True)]
     with pytest.raises(BadInput, match="model 'm9': no such model of cluster east"):
-        store.write(lambda con: models.use(con, "east", "m9"))
+        store.write(lambda con: models.activate_model(con, "east", "m9"))
 
 
 def test_the_last_few_and_the_promoted_one_are_kept_whole(store: Store) -> None:
@@ -77,7 +77,7 @@ def test_the_last_few_and_the_promoted_one_are_kept_whole(store: Store) -> None:
     for number in range(1, 6):
         save(store, f"m{number}", number, keep=3, promoted=False)
     assert names(store) == [("m5", False), ("m4", False), ("m0", True)]
-    for table in models.LEARNED.values():
+    for table in models.SNAPSHOT_TABLES.values():
         assert set(select(store, f"SELECT DISTINCT model FROM {table}")) <= {("m5",), ("m4",), ("m0",)}
     assert len(select(store, "FROM pairs")) == 3
 
@@ -92,12 +92,12 @@ def test_saving_again_replaces_and_other_clusters_are_left_alone(store: Store) -
 def test_a_model_comes_back_as_it_was_saved(store: Store) -> None:
     metrics = {"attribution": {"exact": 3.0, "ambiguous": 1.0}, "pairs": 1}
     save(store, "m1", 1, window_start=NOON, window_end=NOON + minutes(60), reason="scheduled", metrics=metrics)
-    model = store.read(lambda con: models.promoted(con, "east"))
+    model = store.read(lambda con: models.get_active_model(con, "east"))
     assert model == Model(
         "m1", "east", NOON + minutes(1), NOON, NOON + minutes(60), "", "scheduled", True, metrics, 1
     )
-    assert store.read(lambda con: models.promoted(con, "west")) is None
-    assert store.read(lambda con: models.table(con, model, "pairs")).to_pylist() == [PAIR]
+    assert store.read(lambda con: models.get_active_model(con, "west")) is None
+    assert store.read(lambda con: models.read_table(con, model, "pairs")).to_pylist() == [PAIR]
 
 
 def test_metrics_that_are_no_numbers_are_not_saved(store: Store) -> None:
@@ -107,29 +107,29 @@ def test_metrics_that_are_no_numbers_are_not_saved(store: Store) -> None:
 
 
 def test_an_empty_store_gives_an_empty_snapshot(store: Store, tmp_path: Path) -> None:
-    snapshot = store.read(lambda con: snapshot_builder.snapshot(con, NOON))
+    snapshot = store.read(lambda con: snapshot_builder.build_snapshot(con, NOON))
     assert snapshot.clusters == ()
     assert {name: table.num_rows for name, table in snapshot.tables.items()} == dict.fromkeys(TABLES, 0)
-    snapshot_file.write(snapshot, tmp_path / "snapshot")
-    assert snapshot_file.load(tmp_path / "snapshot").version == snapshot.version
+    snapshot_file.write_snapshot(snapshot, tmp_path / "snapshot")
+    assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == snapshot.version
 
 
 def test_a_damaged_head_of_a_snapshot_is_refused_and_the_file_named(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
-    snapshot_file.write(store.read(lambda con: snapshot_builder.snapshot(con, NOON)), file)
+    snapshot_file.write_snapshot(store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)), file)
     good = file.read_bytes()
     for byte in range(8, 60):
         file.write_bytes(good[:byte] + b"\xff" + good[byte + 1 :])  # is no part of any UTF-8 text
         with pytest.raises(BadInput, match=str(file)):
-            snapshot_file.load(file)
+            snapshot_file.load_snapshot(file)
 
 
 def test_damage_within_a_table_of_a_snapshot_is_refused_and_the_file_named(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
     save(store, "m1", 1)
-    snapshot_file.write(store.read(lambda con: snapshot_builder.snapshot(con, NOON)), file)
+    snapshot_file.write_snapshot(store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)), file)
     good = file.read_bytes()
-    said, start = head(good)
+    said, start = read_header(good)
     at, size = said["tables"]["pairs"]
     first = start + at
     whole = pa.py_buffer(good)
@@ -139,19 +139,19 @@ def test_damage_within_a_table_of_a_snapshot_is_refused_and_the_file_named(store
     far = (2**20).to_bytes(4, "little")
     for buffer, put_there in ((victim.indices.buffers()[1], far), (starts, far), (texts, b"\xff")):
         byte = buffer.address - whole.address
-        file.write_bytes(resealed(good[:byte] + put_there + good[byte + len(put_there) :]))
+        file.write_bytes(with_valid_checksums(good[:byte] + put_there + good[byte + len(put_there) :]))
         with pytest.raises(BadInput, match=f"^{file}: cannot be read as a snapshot: [^\n]+$"):
-            snapshot_file.load(file)
+            snapshot_file.load_snapshot(file)
     for number in (-size * 1000, 2**70):
-        file.write_bytes(resealed(good, tables=said["tables"] | {"pairs": [number, size]}))
+        file.write_bytes(with_valid_checksums(good, tables=said["tables"] | {"pairs": [number, size]}))
         with pytest.raises(BadInput, match=f"^{file}: cannot be read as a snapshot: [^\n]+$"):
-            snapshot_file.load(file)
+            snapshot_file.load_snapshot(file)
 
 
 def test_a_pipe_is_no_snapshot_and_nobody_waits_for_it(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(BadInput, match=f"^{tmp_path}/pipe: is a pipe or a device, not a snapshot$"):
-        snapshot_file.load(tmp_path / "pipe")
+        snapshot_file.load_snapshot(tmp_path / "pipe")
 
 
 def test_publishing_deletes_what_killed_publishers_left_aside(store: Store, tmp_path: Path) -> None:
@@ -160,7 +160,9 @@ def test_publishing_deletes_what_killed_publishers_left_aside(store: Store, tmp_
         (tmp_path / name).write_bytes(b"half")
     for name in (old, *others):
         os.utime(tmp_path / name, (time.time() - 7200,) * 2)
-    snapshot_file.write(store.read(lambda con: snapshot_builder.snapshot(con, NOON)), tmp_path / "snapshot")
+    snapshot_file.write_snapshot(
+        store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)), tmp_path / "snapshot"
+    )
     left = {each.name for each in tmp_path.iterdir() if each.name.startswith(".")}
     assert left == {fresh, *others}
 
@@ -197,7 +199,7 @@ def fill(store: Store) -> None:
         pod | {"uid": "pending", "phase": "Pending", "function": None},
     )
     put(store, "workflows", {"namespace": "a", "workflow": "w", "document": "{}"})
-    run = Run("west", "nodes", NOON, NOON, outcome="failed", reason="timeout")
+    run = JobRun("west", "nodes", NOON, NOON, outcome="failed", reason="timeout")
     store.write(lambda con: queries.record_run(con, run))
     save(store, "m1", 1, metrics={"attribution": {"exact": 2.0}})
     save(store, "m2", 2, slowdown=0.9, promoted=False)
@@ -205,7 +207,7 @@ def fill(store: Store) -> None:
 
 def test_a_snapshot_holds_what_is_now(store: Store) -> None:
     fill(store)
-    snapshot = store.read(lambda con: snapshot_builder.snapshot(con, NOON + minutes(30)))
+    snapshot = store.read(lambda con: snapshot_builder.build_snapshot(con, NOON + minutes(30)))
     assert snapshot.clusters == ("east", "west")
     assert snapshot.models == {"east": "m1"}
     assert snapshot.attribution == {"east": {"exact": 2.0}}
@@ -226,11 +228,11 @@ def test_a_snapshot_holds_what_is_now(store: Store) -> None:
 
 def test_a_version_names_time_and_content(store: Store) -> None:
     fill(store)
-    first, again = (store.read(lambda con: snapshot_builder.snapshot(con, NOON)).version for _ in range(2))
+    first, again = (store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)).version for _ in range(2))
     assert first == again
     assert first.startswith("20250601T120000Z-")
-    store.write(lambda con: models.use(con, "east", "m2"))
-    assert store.read(lambda con: snapshot_builder.snapshot(con, NOON)).version != first
+    store.write(lambda con: models.activate_model(con, "east", "m2"))
+    assert store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)).version != first
 
 
 def mapped(tmp_path: Path, rows: Sequence[tuple[str, str, str]], *, others: bool = False) -> View:
@@ -247,8 +249,8 @@ def mapped(tmp_path: Path, rows: Sequence[tuple[str, str, str]], *, others: bool
         },
         clusters=("a", "b"),
     )
-    snapshot_file.write(given, tmp_path / "snapshot")
-    return prepare(snapshot_file.load(tmp_path / "snapshot"), "a", NOON)
+    snapshot_file.write_snapshot(given, tmp_path / "snapshot")
+    return load_view(snapshot_file.load_snapshot(tmp_path / "snapshot"), "a", NOON)
 
 
 PAIRS = [("a", "b/y", "b/x"), ("a", "b/z", "b/é"), ("a", "b/z", "b/y")]

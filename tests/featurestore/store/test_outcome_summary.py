@@ -33,10 +33,10 @@ def test_pods_are_counted_and_their_run_times_compared_by_mode_and_whether_they_
             )
 
     store.write(fill)
-    found = store.read(decisions.summary).to_pylist()
+    found = store.read(decisions.summarize_outcomes).to_pylist()
     assert found == [
         {"cluster": "c1", "mode": "observe", "followed": "unknown", "pods": 1, "latency_ratio": None},
         {"cluster": "c1", "mode": "prefer", "followed": "no", "pods": 1, "latency_ratio": 1.5},
         {"cluster": "c1", "mode": "prefer", "followed": "yes", "pods": 4, "latency_ratio": 1.0},
     ]
-    assert store.read(lambda con: decisions.summary(con, datetime(2026, 2, 1, tzinfo=UTC))).num_rows == 0
+    assert store.read(lambda con: decisions.summarize_outcomes(con, datetime(2026, 2, 1, tzinfo=UTC))).num_rows == 0

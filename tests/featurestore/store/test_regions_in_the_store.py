@@ -8,21 +8,21 @@ from featurestore.registry import snapshot_builder
 from featurestore.store import queries
 from featurestore.store import regions as stored
 from featurestore.store.database import Store
-from featurestore.store.ingest import Written, ingest
+from featurestore.store.ingest import IngestResult, ingest
 from pipeline.collectors import regions
-from pipeline.records import Refusal
+from pipeline.records import Rejection
 from tests.pipeline.test_regions_collector import STATUS, listing, resource
 
 AT = datetime(2026, 3, 1, tzinfo=UTC)
 
 
-def bring(store: Store, at: datetime, *things: Any, cluster: str = "c1") -> Written:
+def bring(store: Store, at: datetime, *things: Any, cluster: str = "c1") -> IngestResult:
     batch = regions.collect(listing(*things), at)
     return ingest(store, cluster, batch, collected=at, overlap=timedelta(0))
 
 
 def states(store: Store) -> list[tuple[str, str, int, str]]:
-    rows = store.read(stored.current).to_pylist()
+    rows = store.read(stored.read_regions).to_pylist()
     return [(row["cluster"], row["stream_job"], row["region"], row["state"]) for row in rows]
 
 
@@ -71,7 +71,7 @@ def test_a_region_that_could_not_be_read_is_not_gone(tmp_path: Path) -> None:
     batch = regions.collect(listing(resource(0, STATUS)), AT + timedelta(minutes=1))
     from dataclasses import replace
 
-    spared = replace(batch, refused=(Refusal("streamscrs/streams/j-cr1", "odd"),))
+    spared = replace(batch, rejected=(Rejection("streamscrs/streams/j-cr1", "odd"),))
     ingest(store, "c1", spared, collected=AT + timedelta(minutes=1), overlap=timedelta(0))
     assert len(states(store)) == 2
 
@@ -79,9 +79,9 @@ def test_a_region_that_could_not_be_read_is_not_gone(tmp_path: Path) -> None:
 def test_the_snapshot_holds_them_and_old_drains_are_deleted(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     bring(store, AT, resource(0, STATUS))
-    known = store.read(lambda con: snapshot_builder.snapshot(con, AT))
+    known = store.read(lambda con: snapshot_builder.build_snapshot(con, AT))
     [row] = known["regions"].to_pylist()
     assert (row["cluster"], row["stream_job"], row["average_drain_ms"], row["pes"]) == ("c1", "j", 1200, 2)
     retention = queries.Retention(activations=timedelta(days=1))
-    gone = store.write(lambda con: queries.retain(con, AT + timedelta(days=2), retention))
+    gone = store.write(lambda con: queries.apply_retention(con, AT + timedelta(days=2), retention))
     assert gone["region_spans"] == 1

@@ -7,10 +7,10 @@ from benchmarks.collection.activation_pages import NEWEST, pages
 from benchmarks.collection.crash_recovery import RECORDS, kill_repeatedly, look
 from featurestore.store import queries
 from featurestore.store.database import Store
-from featurestore.store.ingest import Written, ingest
+from featurestore.store.ingest import IngestResult, ingest
 from pipeline.records import Batch
 from tests.support.forked import CONTEXT
-from tests.support.stores import NOON, OVERLAP, minutes, page, put, put_pages, record, rows, select
+from tests.support.stores import NOON, OVERLAP, minutes, put, put_pages, record, rows, select, write_page
 
 #: As many as are asked for of every collection.
 KILLS = 20
@@ -61,11 +61,11 @@ def _collect(path: Path, files: list[Path], barrier: "multiprocessing.synchroniz
 
 def test_four_at_once_lose_nothing_and_add_nothing_twice(tmp_path: Path) -> None:
     path = tmp_path / "s.duckdb"  # made by whichever process is first
-    shared = page(tmp_path / "shared.json", [record(number) for number in range(500)])
+    shared = write_page(tmp_path / "shared.json", [record(number) for number in range(500)])
     barrier = CONTEXT.Barrier(4)
     children = []
     for mine in range(4):
-        own = page(tmp_path / f"own-{mine}.json", [record(1000 * (mine + 1) + number) for number in range(100)])
+        own = write_page(tmp_path / f"own-{mine}.json", [record(1000 * (mine + 1) + number) for number in range(100)])
         children.append(CONTEXT.Process(target=_collect, args=(path, [shared, own], barrier, mine)))
     for child in children:
         child.start()
@@ -82,7 +82,7 @@ def test_four_at_once_lose_nothing_and_add_nothing_twice(tmp_path: Path) -> None
     assert len(select(store, "SELECT DISTINCT ON (name) name FROM usage")) == 21
     assert len(select(store, "FROM usage")) == 21
     assert select(store, "SELECT uid, last_seen FROM placements") == [("p", NOON + minutes(2))]
-    assert store.read(lambda con: queries.watermark(con, "east", "activations", "guest")) == NOON + minutes(3)
+    assert store.read(lambda con: queries.read_watermark(con, "east", "activations", "guest")) == NOON + minutes(3)
 
 
 def test_a_reader_beside_writers_sees_whole_batches(tmp_path: Path) -> None:
@@ -104,4 +104,4 @@ def test_a_reader_beside_writers_sees_whole_batches(tmp_path: Path) -> None:
 
 def _write(store: Store, batch: Batch) -> None:
     for number in range(8):
-        assert ingest(store, f"c{number}", batch, collected=NOON, overlap=OVERLAP) == Written(rows=1000)
+        assert ingest(store, f"c{number}", batch, collected=NOON, overlap=OVERLAP) == IngestResult(rows=1000)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from featurestore.store import upserts
 from featurestore.store.database import Store
-from featurestore.store.ingest import Written
+from featurestore.store.ingest import IngestResult
 from tests.support.stores import NOON, minutes, put, select
 
 #: Samples by what they are of: a pod, a metric and a time, each one of a few; and a value.
@@ -44,13 +44,13 @@ def expected(known: dict[Key, int]) -> list[tuple[Any, ...]]:
 @given(batches=BATCHES, part=st.sampled_from([1, 4, 1000]))
 def test_the_last_value_of_each_sample_is_kept(batches: Sequence[Sequence[Any]], part: int) -> None:
     known: dict[Key, int] = {}
-    with tempfile.TemporaryDirectory() as place, mock.patch.object(upserts, "PART", part):
+    with tempfile.TemporaryDirectory() as place, mock.patch.object(upserts, "SAMPLES_PER_TRANSACTION", part):
         store = Store(Path(place) / "s.duckdb")
         for batch in batches:
             told = {(pod, metric, step): value for pod, metric, step, value in batch}
             rows = sum(known.get(key) != value for key, value in told.items())
             written = put(store, "usage", *(sample(*each) for each in batch))
-            assert written == Written(rows=rows, duplicates=len(batch) - rows)
+            assert written == IngestResult(rows=rows, duplicates=len(batch) - rows)
             known |= told
             assert stored(store) == expected(known)
 
@@ -59,7 +59,7 @@ def test_the_last_value_of_each_sample_is_kept(batches: Sequence[Sequence[Any]],
 def test_parts_are_bounded_and_what_is_killed_between_them_is_mended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed: int
 ) -> None:
-    monkeypatch.setattr(upserts, "PART", 10)
+    monkeypatch.setattr(upserts, "SAMPLES_PER_TRANSACTION", 10)
     store = Store(tmp_path / "s.duckdb")
     batch = [sample(pod, metric, step, pod) for pod in range(6) for metric in range(2) for step in range(3)]
     told = {(pod, metric, step): pod for pod in range(6) for metric in range(2) for step in range(3)}
@@ -78,14 +78,14 @@ def test_parts_are_bounded_and_what_is_killed_between_them_is_mended(
     assert grown == [0, 10, 20, 30][: killed + 1]
     assert select(store, "FROM watermarks") == []
     rows = len(batch) - grown[-1]
-    assert put(store, "usage", *batch, watermark=NOON) == Written(rows=rows, duplicates=grown[-1])
+    assert put(store, "usage", *batch, watermark=NOON) == IngestResult(rows=rows, duplicates=grown[-1])
     assert stored(store) == expected(told)
     assert len(select(store, "FROM watermarks")) == 1
 
 
 def test_earlier_steps_are_written_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What is stored lies by time, so that a part looks through little of it."""
-    monkeypatch.setattr(upserts, "PART", 4)
+    monkeypatch.setattr(upserts, "SAMPLES_PER_TRANSACTION", 4)
     store = Store(tmp_path / "s.duckdb")
     put(store, "usage", *(sample(pod, 0, step, 1.0) for pod in range(4) for step in (2, 0, 1)))
     assert select(store, 'SELECT "at" FROM usage') == [

@@ -6,7 +6,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 
-from featurestore.schemas import USE
+from featurestore.schemas import RESOURCE_USAGE
 from featurestore.store import activations
 from featurestore.store.database import Store
 from tests.support.stores import NOON, select
@@ -23,20 +23,20 @@ def used(*numbers: int, cpu: float = 1.0) -> pa.Table:
         }
         for number in numbers
     ]
-    return pa.Table.from_pylist([dict.fromkeys(USE.names) | row for row in rows], schema=USE)
+    return pa.Table.from_pylist([dict.fromkeys(RESOURCE_USAGE.names) | row for row in rows], schema=RESOURCE_USAGE)
 
 
 @pytest.mark.parametrize("part", [1, 7, 1000])
 def test_new_rows_come_others_are_replaced_and_the_same_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:
-    monkeypatch.setattr(activations, "PART", part)
+    monkeypatch.setattr(activations, "USAGE_ROWS_PER_TRANSACTION", part)
     store = Store(tmp_path / "s.duckdb")
 
     def write(rows: pa.Table, cluster: str = "east") -> int:
         return sum(
-            store.write(lambda con, some=some: activations.write(con, cluster, some))
-            for some in activations.parts(rows)
+            store.write(lambda con, some=some: activations.write_resource_usage(con, cluster, some))
+            for some in activations.split_resource_usage(rows)
         )
 
     assert write(used()) == 0

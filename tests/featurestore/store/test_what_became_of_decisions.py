@@ -32,7 +32,7 @@ def decide(store: Store, tmp_path: Path, *made: tuple[str, str, float], nodes: A
         for name, pod, at in made
     )  # fmt: skip
     spool.close()
-    store_spool.flush(store, tmp_path / "spool")
+    store_spool.flush_spool(store, tmp_path / "spool")
 
 
 def place(
@@ -62,7 +62,7 @@ def ran(store: Store, number: int, node: str, pod: str | None, at: float, latenc
 
 def follow(store: Store, at: float = 60) -> int:
     moment: datetime = NOON + minutes(at)
-    return store.write(lambda con: decisions.follow(con, moment))
+    return store.write(lambda con: decisions.update_outcomes(con, moment))
 
 
 def outcomes(store: Store, *columns: str) -> list[tuple[Any, ...]]:
@@ -85,14 +85,14 @@ def test_the_node_the_runs_and_the_usual_median(store: Store, tmp_path: Path) ->
           for name in schema.names if name != "cluster"}],
         pa.schema([field for field in schema if field.name != "cluster"]),
     )  # fmt: skip
-    store.write(lambda con: models.save(con, models.Model("m", "east", NOON), {"functions": table}))
+    store.write(lambda con: models.save_model(con, models.Model("m", "east", NOON), {"functions": table}))
     assert follow(store) == 2
     # d2's pod had ended before its last run; n2 is ranked as high as n1, n3 is not.
     assert outcomes(store, "decision", "uid", "node", "followed", "activations", "p50_ms", "usual_ms") == [
         ("d1", "u1", "n2", True, 3, 20.0, 25.0),
         ("d2", "u2", "n3", False, 1, 50.0, 25.0),
     ]
-    shown = store.read(lambda con: store_spool.recent(con, limit=9).to_pylist())
+    shown = store.read(lambda con: store_spool.list_decisions(con, limit=9).to_pylist())
     assert [(row["decision"], row["node"], row["followed"], row["p50_ms"]) for row in shown] == [
         ("d2", "n3", False, 50.0), ("d1", "n2", True, 20.0),
     ]  # fmt: skip
@@ -109,7 +109,7 @@ def test_what_has_no_pod_stays_without(store: Store, tmp_path: Path) -> None:
     store.write(lambda con: con.execute("UPDATE placements SET namespace = 'other' WHERE pod = 'far'"))
     assert follow(store) == 0
     assert outcomes(store, "decision") == []
-    shown = store.read(lambda con: store_spool.recent(con, limit=9).to_pylist())
+    shown = store.read(lambda con: store_spool.list_decisions(con, limit=9).to_pylist())
     assert len(shown) == 5
     assert {row["node"] for row in shown} == {None}
 
@@ -167,6 +167,6 @@ def test_outcomes_are_kept_as_long_as_decisions(store: Store, tmp_path: Path) ->
     place(store, "u2", "hello-2", "n1", 60.1)
     assert follow(store, at=61) == 2
     spans = queries.Retention(decisions=timedelta(days=1))
-    gone = store.write(lambda con: queries.retain(con, NOON + timedelta(days=1, minutes=30), spans))
+    gone = store.write(lambda con: queries.apply_retention(con, NOON + timedelta(days=1, minutes=30), spans))
     assert (gone["decisions"], gone["decision_outcomes"]) == (1, 1)
     assert outcomes(store, "decision") == [("d2",)]

@@ -11,19 +11,25 @@ import httpx
 import pytest
 
 from jobs.certificates import issue
-from jobs.certificates.issue import Pair
-from jobs.certificates.rotate import CA_LIFE, LIFE, SETTLE, Kept, renewed
+from jobs.certificates.issue import KeyPair
+from jobs.certificates.rotate import (
+    CA_LIFETIME,
+    CA_PROPAGATION_DELAY,
+    SERVER_LIFETIME,
+    CertificateSet,
+    rotate_certificates,
+)
 from tests.support.web import Reply, answering
 
 NOW = datetime(2026, 11, 1, 12, tzinfo=UTC)
 HOSTS = ("colocation-advisor.colocation-system.svc", "localhost")
 
 
-def _made(now: datetime = NOW, kept: Kept | None = None) -> Kept:
-    return renewed(kept or Kept(), "test-ca", HOSTS, now)
+def _made(now: datetime = NOW, kept: CertificateSet | None = None) -> CertificateSet:
+    return rotate_certificates(kept or CertificateSet(), "test-ca", HOSTS, now)
 
 
-def _written(directory: Path, pair: Pair, name: str) -> tuple[Path, Path]:
+def _written(directory: Path, pair: KeyPair, name: str) -> tuple[Path, Path]:
     certificate, key = directory / f"{name}.crt", directory / f"{name}.key"
     certificate.write_bytes(pair.certificate)
     key.write_bytes(pair.key)
@@ -44,7 +50,7 @@ def test_openssl_trusts_what_was_signed_for_its_hosts_and_nothing_else(tmp_path:
 
     assert all(verified("-verify_hostname", host) for host in HOSTS)
     assert not verified("-verify_hostname", "elsewhere.svc")
-    other, _ = _written(tmp_path, issue.authority("other", NOW, LIFE), "other")
+    other, _ = _written(tmp_path, issue.issue_ca("other", NOW, SERVER_LIFETIME), "other")
     ca = other
     assert not verified()
 
@@ -53,7 +59,7 @@ def test_a_client_that_trusts_the_bundle_speaks_to_the_server(tmp_path: Path) ->
     kept = _made(datetime.now(UTC))
     assert kept.server is not None
     bundle = tmp_path / "bundle"
-    bundle.write_bytes(issue.authority("another", datetime.now(UTC), LIFE).certificate + kept.trusted)
+    bundle.write_bytes(issue.issue_ca("another", datetime.now(UTC), SERVER_LIFETIME).certificate + kept.trust_bundle)
     with answering(lambda _: Reply("yes"), _written(tmp_path, kept.server, "server")) as url:
         name = url.replace("127.0.0.1", "localhost")
         context = ssl.create_default_context(cafile=str(bundle))
@@ -64,33 +70,35 @@ def test_a_client_that_trusts_the_bundle_speaks_to_the_server(tmp_path: Path) ->
 
 def test_nothing_is_made_anew_before_it_is_due() -> None:
     kept = _made()
-    assert _made(NOW + LIFE * 0.66, kept) == kept
-    later = _made(NOW + LIFE * 0.67, kept)
+    assert _made(NOW + SERVER_LIFETIME * 0.66, kept) == kept
+    later = _made(NOW + SERVER_LIFETIME * 0.67, kept)
     assert (later.ca, later.server == kept.server) == (kept.ca, False)
 
 
 @pytest.mark.parametrize(
-    "broken", [Pair(b"junk", b"junk"), None, issue.authority("someone", NOW, LIFE)], ids=["junk", "gone", "foreign"]
+    "broken",
+    [KeyPair(b"junk", b"junk"), None, issue.issue_ca("someone", NOW, SERVER_LIFETIME)],
+    ids=["junk", "gone", "foreign"],
 )
-def test_a_certificate_that_cannot_be_used_is_replaced_and_the_ca_stays(broken: Pair | None) -> None:
+def test_a_certificate_that_cannot_be_used_is_replaced_and_the_ca_stays(broken: KeyPair | None) -> None:
     kept = _made()
     after = _made(NOW, replace(kept, server=broken))
     assert after.ca == kept.ca and after.ca is not None and after.server is not None
-    assert issue.is_signed(after.server, after.ca)
+    assert issue.is_signed_by(after.server, after.ca)
 
 
 def test_a_key_that_is_not_the_certificates_makes_all_anew() -> None:
     kept = _made()
     assert kept.ca is not None and kept.server is not None
-    after = _made(NOW, replace(kept, ca=Pair(kept.ca.certificate, kept.server.key)))
+    after = _made(NOW, replace(kept, ca=KeyPair(kept.ca.certificate, kept.server.key)))
     assert after.ca is not None and after.ca.certificate != kept.ca.certificate
 
 
 def test_other_hosts_get_another_certificate() -> None:
     kept = _made()
-    after = renewed(kept, "test-ca", [*HOSTS, "new.svc"], NOW)
+    after = rotate_certificates(kept, "test-ca", [*HOSTS, "new.svc"], NOW)
     assert after.server is not None
-    assert issue.names(after.server) == {*HOSTS, "new.svc"}
+    assert issue.dns_names(after.server) == {*HOSTS, "new.svc"}
 
 
 def test_in_ten_years_of_looks_whatever_is_in_use_was_trusted_long_before() -> None:
@@ -99,19 +107,19 @@ def test_in_ten_years_of_looks_whatever_is_in_use_was_trusted_long_before() -> N
     A CA of 1,825 days is followed at two thirds of it: by days 1,217 and 2,434, and again by 3,651.
     """
     step, kept, authorities, servers = timedelta(days=2), _made(), set(), set()
-    trusted_before = kept.trusted
-    for number in range(1, int(2 * CA_LIFE / step)):
+    trusted_before = kept.trust_bundle
+    for number in range(1, int(2 * CA_LIFETIME / step)):
         now = NOW + number * step
         kept = _made(now, kept)
         assert kept.ca is not None and kept.server is not None
         assert kept.ca.certificate in trusted_before  # trusted since the last look, two days ago
-        assert issue.is_signed(kept.server, kept.ca)
+        assert issue.is_signed_by(kept.server, kept.ca)
         for each in (kept.ca, kept.server):
-            assert each.parsed.not_valid_before_utc <= now < each.parsed.not_valid_after_utc - LIFE / 4
-        trusted_before = kept.trusted
+            assert each.parsed.not_valid_before_utc <= now < each.parsed.not_valid_after_utc - SERVER_LIFETIME / 4
+        trusted_before = kept.trust_bundle
         authorities.add(kept.ca.certificate)
         servers.add(kept.server.certificate)
-    assert step >= SETTLE
+    assert step >= CA_PROPAGATION_DELAY
     assert len(authorities) == 3
     assert len(servers) >= 10 * 365 // 62
 
@@ -119,11 +127,11 @@ def test_in_ten_years_of_looks_whatever_is_in_use_was_trusted_long_before() -> N
 def test_the_former_ca_stays_trusted_until_it_expires() -> None:
     old = _made()
     assert old.ca is not None
-    due = NOW + CA_LIFE * 0.7
+    due = NOW + CA_LIFETIME * 0.7
     coming = _made(due, old)
     assert (coming.ca, coming.next is None) == (old.ca, False)
-    assert _made(due + SETTLE / 2, coming).ca == old.ca
-    after = _made(due + SETTLE, coming)
+    assert _made(due + CA_PROPAGATION_DELAY / 2, coming).ca == old.ca
+    after = _made(due + CA_PROPAGATION_DELAY, coming)
     assert after.ca == coming.next
-    assert old.ca.certificate in after.trusted
-    assert old.ca.certificate not in _made(NOW + CA_LIFE + SETTLE, after).trusted
+    assert old.ca.certificate in after.trust_bundle
+    assert old.ca.certificate not in _made(NOW + CA_LIFETIME + CA_PROPAGATION_DELAY, after).trust_bundle

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from jobs.cli import main
-from tests.support.silence import silent
+from tests.support.strict_warnings import warnings_as_errors
 
 BEGIN_MS = 1_767_225_600_000
 DAY_MS = 86_400_000
@@ -174,7 +174,7 @@ KINDS: Mapping[str, Kind] = {
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.chdir(tmp_path)
-    with silent():
+    with warnings_as_errors():
         yield tmp_path
 
 

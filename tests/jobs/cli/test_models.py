@@ -10,7 +10,7 @@ from functools import partial
 import pyarrow as pa
 import pytest
 
-from featurestore.engines.output_tables import schema
+from featurestore.engines.output_tables import table_schema
 from featurestore.registry import models, snapshot_file
 from featurestore.registry.models import Model
 from featurestore.store.database import Store
@@ -58,8 +58,8 @@ def saved(store, number, *, cluster="c1", slowdown=0.5):
     if number > 1:  # the first found no pair to compare
         metrics["distance"] = {"typical": 0.3, "largest": 1.25, "before": 2.0}
     model = Model(f"m{number}", cluster, created, NOW, created, "1.2", "newer history", True, metrics)
-    tables = {"pairs": pa.Table.from_pylist([pair], schema=schema("pairs"))}
-    store.write(lambda con: models.save(con, model, tables))
+    tables = {"pairs": pa.Table.from_pylist([pair], schema=table_schema("pairs"))}
+    store.write(lambda con: models.save_model(con, model, tables))
     ingest(store, cluster, Batch("activations", rows=ACTIVATION), collected=NOW, overlap=dt.timedelta(0))
 
 
@@ -68,7 +68,7 @@ def run(home, *arguments):
 
 
 def answering(home):
-    snapshot = snapshot_file.load(home / "snapshot")
+    snapshot = snapshot_file.load_snapshot(home / "snapshot")
     return snapshot.models, [row["slowdown"] for row in snapshot["pairs"].to_pylist()]
 
 
@@ -114,13 +114,13 @@ def test_newest_ends_the_choice(home, store, capsys):
     told = capsys.readouterr().out
     assert json.loads(told[told.index("{") :])["model"] == "m3"
     assert answering(home) == ({"c1": "m3"}, [0.3])
-    assert not any(model.chosen for model in store.read(lambda con: models.saved(con, "c1")))
+    assert not any(model.chosen for model in store.read(lambda con: models.list_models(con, "c1")))
 
 
 def test_numbers_are_never_used_again(store):
     for number in range(1, 9):
         saved(store, number)
-    assert [model.number for model in store.read(lambda con: models.saved(con, "c1"))] == [8, 7, 6, 5, 4]
+    assert [model.number for model in store.read(lambda con: models.list_models(con, "c1"))] == [8, 7, 6, 5, 4]
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_a_choice_among_several_clusters_asks_which(home, store, capsys):
     assert run(home, "--use", "1") == 2
     assert "--use: of which cluster? name it with --cluster; there are c1, c2" in capsys.readouterr().err
     assert run(home, "--use", "1", "--cluster", "c2") == 0
-    one, two = (store.read(partial(models.saved, cluster=name))[0] for name in ("c1", "c2"))
+    one, two = (store.read(partial(models.list_models, cluster=name))[0] for name in ("c1", "c2"))
     assert (one.chosen, two.chosen) == (False, True)
 
 

@@ -12,9 +12,9 @@ import yaml
 
 from featurestore.registry import snapshot_file
 from jobs.cli import main
-from tests.support.manifests import check
-from tests.support.scheduling import PREFERRED, REQUIRED
-from tests.support.worlds import World, node
+from tests.support.pod_validation import assert_valid_pod
+from tests.support.scenarios import Scenario, node
+from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 #: By file, what becomes of each pod in it: why it is left alone, or "".
 FILES = {
@@ -38,8 +38,8 @@ NODES = [
 @pytest.fixture
 def config(tmp_path: Path) -> Path:
     """Settings whose snapshot knows three nodes, on two of which the action of the real OpenWhisk pod is faster."""
-    world = World(NODES, medians={("guest/video-processing", "t1"): 100.0, ("guest/video-processing", "t2"): 50.0})
-    snapshot_file.write(replace(world.snapshot(), created=datetime.now(UTC)), tmp_path / "s.snapshot")
+    world = Scenario(NODES, medians={("guest/video-processing", "t1"): 100.0, ("guest/video-processing", "t2"): 50.0})
+    snapshot_file.write_snapshot(replace(world.snapshot(), created=datetime.now(UTC)), tmp_path / "s.snapshot")
     file = tmp_path / "colocate.toml"
     file.write_text(f'[store]\nsnapshot = "{tmp_path}/s.snapshot"\n[[clusters]]\nname = "c1"\n', encoding="utf-8")
     return file
@@ -92,7 +92,7 @@ def test_a_real_file_gets_a_merged_result_or_a_reason(
             continue
         before = pod["spec"].get("affinity") or {}
         result = jsonpatch.apply_patch({"metadata": {}, **pod}, answer["patch"])
-        check(result)
+        assert_valid_pod(result)
         after = result["spec"].get("affinity") or {}
         assert after == answer["affinity"]
         for kind in ("nodeAffinity", "podAffinity", "podAntiAffinity"):

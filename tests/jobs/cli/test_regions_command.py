@@ -11,8 +11,8 @@ from jobs.cli import main
 from jobs.regions import resources
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_api import KubeApi, serving
-from tests.support.region_operators import Running
-from tests.support.region_world import Job, free_udp_port, wait_for
+from tests.support.region_jobs import JobFixture, free_udp_port, wait_for
+from tests.support.region_operators import ThreadOperator
 
 PERIODIC = {"regionIndex": 0, "trigger": "periodic", "period": 5, "pesInRegion": [0, 1]}
 DRIVEN = {
@@ -32,8 +32,8 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[KubeApi]:
 
 
 @pytest.fixture
-def job(api: KubeApi, tmp_path: Path) -> Job:
-    return Job(KubernetesClient(kubeconfig=tmp_path / "kubeconfig"), "j", [PERIODIC, DRIVEN], tmp_path)
+def job(api: KubeApi, tmp_path: Path) -> JobFixture:
+    return JobFixture(KubernetesClient(kubeconfig=tmp_path / "kubeconfig"), "j", [PERIODIC, DRIVEN], tmp_path)
 
 
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
@@ -42,7 +42,9 @@ def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, 
     return code, said.out, said.err
 
 
-def test_apply_creates_what_belongs_to_the_job(api: KubeApi, job: Job, capsys: pytest.CaptureFixture[str]) -> None:
+def test_apply_creates_what_belongs_to_the_job(
+    api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
     code, out, _ = run(capsys, "apply", "-f", str(job.file), "-o", "json")
     assert code == 0
     assert [(each["kind"], each["name"], each["outcome"]) for each in json.loads(out)] == [
@@ -51,8 +53,8 @@ def test_apply_creates_what_belongs_to_the_job(api: KubeApi, job: Job, capsys: p
         ("ConsistentRegion", "j-cr1", "created"),
         ("ConsistentRegionOperator", "j-consistent-region-operator", "created"),
     ]
-    owner = api.get(f"{resources.jobs('default')}/j")["metadata"]
-    region = api.get(f"{resources.regions('default')}/j-cr1")
+    owner = api.get(f"{resources.jobs_path('default')}/j")["metadata"]
+    region = api.get(f"{resources.regions_path('default')}/j-cr1")
     assert region["metadata"]["labels"] == {
         "streams.ibm.com/job": "j",
         "streams.ibm.com/generation": "1",
@@ -61,7 +63,7 @@ def test_apply_creates_what_belongs_to_the_job(api: KubeApi, job: Job, capsys: p
     [reference] = region["metadata"]["ownerReferences"]
     assert (reference["kind"], reference["name"], reference["uid"]) == ("Job", "j", owner["uid"])
     assert region["spec"]["trigger"] == "operator driven"
-    operator = api.get(f"{resources.operators('default')}/j-consistent-region-operator")
+    operator = api.get(f"{resources.operators_path('default')}/j-consistent-region-operator")
     assert operator["spec"] == {
         "jobName": "j",
         "numRegions": 2,
@@ -72,26 +74,29 @@ def test_apply_creates_what_belongs_to_the_job(api: KubeApi, job: Job, capsys: p
 
 
 def test_apply_again_changes_only_what_differs_and_deletes_what_is_gone(
-    api: KubeApi, job: Job, capsys: pytest.CaptureFixture[str]
+    api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert job.apply()[0] == "created"
-    thing = api.get(f"{resources.regions('default')}/j-cr0")
-    api.put(resources.regions("default"), thing | {"status": {"state": "PROCESSING"}})
+    thing = api.get(f"{resources.regions_path('default')}/j-cr0")
+    api.put(resources.regions_path("default"), thing | {"status": {"state": "PROCESSING"}})
     document = json.loads(job.file.read_text())
     document["spec"]["consistentRegions"] = [{**PERIODIC, "period": 9}]
     job.file.write_text(json.dumps(document))
     code, out, _ = run(capsys, "apply", "-f", str(job.file), "-o", "json")
     assert (code, [each["outcome"] for each in json.loads(out)]) == (0, ["changed", "deleted", "changed"])
-    left = api.all(resources.regions("default"))
+    left = api.all(resources.regions_path("default"))
     assert set(left) == {"j-cr0"}
     assert (left["j-cr0"]["spec"]["period"], left["j-cr0"]["status"]) == (9.0, {"state": "PROCESSING"})
-    assert api.get(f"{resources.operators('default')}/j-consistent-region-operator")["spec"]["numRegions"] == 1
+    assert api.get(f"{resources.operators_path('default')}/j-consistent-region-operator")["spec"]["numRegions"] == 1
 
 
-def test_list_and_show(api: KubeApi, job: Job, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_and_show(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(capsys, "list", "-o", "json")[1].strip() == "[]"
     job.apply()
-    api.put(resources.regions("default"), {"metadata": {"name": "odd", "labels": {resources.JOB: "k"}}, "spec": {}})
+    api.put(
+        resources.regions_path("default"),
+        {"metadata": {"name": "odd", "labels": {resources.JOB_LABEL: "k"}}, "spec": {}},
+    )
     code, out, _ = run(capsys, "list", "-o", "json")
     rows: list[dict[str, Any]] = json.loads(out)
     assert code == 0
@@ -106,7 +111,7 @@ def test_list_and_show(api: KubeApi, job: Job, capsys: pytest.CaptureFixture[str
     assert (code, err) == (2, "colocate: region 7 of job j in namespace default: no such region\n")
 
 
-def test_a_bad_file_is_one_line(job: Job, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_bad_file_is_one_line(job: JobFixture, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "bad.yaml"
     file.write_text(
         "apiVersion: streams.ibm.com/v1\nkind: Job\nmetadata: {name: j}\n"
@@ -118,9 +123,9 @@ def test_a_bad_file_is_one_line(job: Job, tmp_path: Path, capsys: pytest.Capture
     assert err.count("\n") == 1
 
 
-def test_drain_and_reset_reach_the_operator(job: Job, capsys: pytest.CaptureFixture[str]) -> None:
+def test_drain_and_reset_reach_the_operator(job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
     job.apply()
-    running = Running(job.client, job, free_udp_port()).listening()
+    running = ThreadOperator(job.client, job, free_udp_port()).wait_until_listening()
     try:
         wait_for(lambda: job.status(1).get("state") == "STARTED")
         code, out, _ = run(capsys, "drain", "j", "1", "--url", running.url, "-o", "json")
@@ -141,11 +146,13 @@ def test_drain_and_reset_reach_the_operator(job: Job, capsys: pytest.CaptureFixt
     assert (code, err.count("\n")) == (3, 1)
 
 
-def test_without_a_url_the_api_server_hands_it_on(api: KubeApi, job: Job, capsys: pytest.CaptureFixture[str]) -> None:
+def test_without_a_url_the_api_server_hands_it_on(
+    api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
     job.apply()
     code, _, err = run(capsys, "reset", "j", "0")  # nobody is there in this world
     assert (code, "no operator of job j in namespace default answers" in err) == (3, True)
-    service = f"{resources.services('default')}/streams-j-consistentregion-api:sys-api"
+    service = f"{resources.services_path('default')}/streams-j-consistentregion-api:sys-api"
     assert ("PUT", f"{service}/proxy/api/consistentregion/region/0/reset") in api.log
 
 
@@ -166,7 +173,7 @@ def test_serving_a_job_that_is_not_there_is_one_line(api: KubeApi, capsys: pytes
     ],
 )
 def test_an_operator_that_is_told_of_another_job_ends_with_one_line(
-    job: Job,
+    job: JobFixture,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     variable: str,
@@ -201,16 +208,16 @@ def test_what_names_nothing_is_refused_before_it_becomes_a_path(
     assert err.count("\n") == 1 and ("only" in err or "--lease" in err)
 
 
-def test_a_drain_that_no_state_expects_is_said(job: Job, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_drain_that_no_state_expects_is_said(job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
     job.apply()
-    path = f"{resources.regions('default')}/j-cr1/status"
+    path = f"{resources.regions_path('default')}/j-cr1/status"
     job.send("PATCH", path, {"status": {"state": "RESETTING"}}, "application/merge-patch+json")
     code, _, err = run(capsys, "drain", "j", "1")
     assert (code, err) == (1, "colocate: region 1 of j is RESETTING: it drains only from PROCESSING\n")
 
 
 def test_an_apply_goes_on_where_another_makes_or_changes_the_same(
-    api: KubeApi, job: Job, capsys: pytest.CaptureFixture[str]
+    api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write, seen = api.write, set[tuple[str, str]]()
 
@@ -225,4 +232,4 @@ def test_an_apply_goes_on_where_another_makes_or_changes_the_same(
     api.write = crossed  # type: ignore[method-assign]
     code, _, err = run(capsys, "apply", "-f", str(job.file))
     assert (code, err) == (0, "")
-    assert set(api.all(resources.regions("default"))) == {"j-cr0", "j-cr1"}
+    assert set(api.all(resources.regions_path("default"))) == {"j-cr0", "j-cr1"}

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 import yaml
 
-from featurestore.splits import aside, keys
+from featurestore.splits import hash_nodes, is_holdout
 from featurestore.store import windows
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
@@ -24,14 +24,14 @@ from jobs.cli import main
 from jobs.config import Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
-from tests.support.history import BEGIN, history
+from tests.support.history import BEGIN, simulate_history
 
 NOW = BEGIN + dt.timedelta(hours=12)
 
 
 @pytest.fixture(scope="module")
 def given():
-    return history(hours=12)
+    return simulate_history(hours=12)
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,7 @@ def learned(given, home, nodes="", kind=None):
     table = TABLES["activations"].empty_table().from_pylist(rows, schema=TABLES["activations"])
     store = Store(settings.store.path)
     ingest(store, "c1", Batch("activations", rows=table), collected=NOW, overlap=dt.timedelta(minutes=10))
-    trainer.run(settings, "c1", now=lambda: NOW, store=store)
+    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
     file = home / "colocate.toml"
     file.write_text(f'[store]\npath = "{home}/history.duckdb"\nsnapshot = "{home}/snapshot"\n', encoding="utf-8")
     return file, rows
@@ -116,8 +116,8 @@ def test_an_explanation_holds_the_evidence_that_every_run_gives_one_by_one(confi
 
 def test_runs_that_are_set_aside_are_counted_nowhere(given, tmp_path, capsys, monkeypatch):
     """A part of the history is kept for judging models: what was seen and where are of the same runs."""
-    monkeypatch.setattr(windows, "LEAST_BLOCKS", 1)
-    monkeypatch.setattr(windows, "LEAST_ACTIVATIONS", 1)
+    monkeypatch.setattr(windows, "MIN_BLOCKS_FOR_HOLDOUT", 1)
+    monkeypatch.setattr(windows, "MIN_ACTIVATIONS_FOR_HOLDOUT", 1)
     file, rows = learned(given, tmp_path, nodes="a-")
     [told] = json.loads(said(capsys, file, "interference", "guest/f0", "guest/f1", "-o", "json"))
     aggressor = [row for row in rows if row["function"] == "guest/f1"]
@@ -125,7 +125,7 @@ def test_runs_that_are_set_aside_are_counted_nowhere(given, tmp_path, capsys, mo
     spared = [
         row
         for row in beside
-        if not aside(keys([row["node"]]), np.array([int(row["end"].timestamp()) * 1_000_000]))[0]
+        if not is_holdout(hash_nodes([row["node"]]), np.array([int(row["end"].timestamp()) * 1_000_000]))[0]
     ]
     assert 0 < len(spared) < len(beside)
     assert told["model"]["set_aside"]

@@ -18,7 +18,7 @@ _SWAP = ("shop/journal", "shop/poll")
 def _run(directory: Path, swap: tuple[str, str] | None = None) -> run.Result:
     recording = demo_recording.load(swap)
     with environment.replay(recording, directory) as settings:
-        return run.run(recording, config.load(settings))
+        return run.run(recording, config.load_settings(settings))
 
 
 @pytest.fixture(scope="module")

@@ -17,12 +17,12 @@ from dashboards.table import DASHBOARDS
 from featurestore.registry import snapshot_file
 from jobs.cli import main
 from jobs.metrics import model
-from jobs.metrics.counters import Tally
-from jobs.metrics.exposition import CONTENT_TYPE, Metrics
+from jobs.metrics.counters import ServerCounters
+from jobs.metrics.exposition import CONTENT_TYPE, MetricsExporter
 from tests.support.dashboards import panels
 from tests.support.panels import Asking
 from tests.support.prometheus import needs_prometheus, start_prometheus
-from tests.support.served_demo import PATIENCE, Demo, ask, enrich, serving
+from tests.support.served_demo import DEMO_TIMEOUT_S, Demo, enrich, send_sample_requests, serve_demo
 from tests.support.service import wait_until
 from tests.support.web import Reply, answering
 from tools.docgen import metrics
@@ -45,7 +45,7 @@ MAY_BE_ABSENT = {
 @pytest.fixture(scope="module")
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
     directory = tmp_path_factory.mktemp("served")
-    with serving(directory / "kept", COLOCATE_STORE__PATH=str(directory / "real.duckdb")) as served:
+    with serve_demo(directory / "kept", COLOCATE_STORE__PATH=str(directory / "real.duckdb")) as served:
         enrich(served)
         yield served
 
@@ -60,17 +60,17 @@ def scraped(demo: Demo) -> Iterator[Asking]:
         def filled() -> bool:
             """Asked again and again, so that what counts is seen to count; outcomes come last."""
             time.sleep(0.5)
-            ask(client)
+            send_sample_requests(client)
             return bool(asking.series('colocation_decided_latency_ratio{followed="no"}')) and bool(
                 asking.series("rate(colocation_refusals_total[15s])")
             )
 
-        wait_until(filled, PATIENCE)
+        wait_until(filled, DEMO_TIMEOUT_S)
         yield asking
 
 
 def test_it_says_affinity_and_reasons_and_touches_no_store_of_the_environment(demo: Demo) -> None:
-    said = demo.said
+    said = demo.output
     assert said.index("podAntiAffinity:") < said.index("Nodes, best first") < said.index("Because")
     assert re.search(r"runs \d+% longer beside one always running", said)
     assert "is rightly not taken for interference" in said
@@ -89,7 +89,7 @@ def test_every_metric_that_it_answers_is_in_the_reference(demo: Demo) -> None:
 @pytest.mark.parametrize("name", DASHBOARDS)
 def test_every_panel_shows_series(scraped: Asking, name: str) -> None:
     listed = {panel for board, panel in MAY_BE_EMPTY if board == name}
-    until = time.monotonic() + PATIENCE  # a rate needs two scrapes, and a busy machine may miss one
+    until = time.monotonic() + DEMO_TIMEOUT_S  # a rate needs two scrapes, and a busy machine may miss one
     while (empty := set(scraped.empty(BOARDS[name])) - listed) and time.monotonic() < until:
         time.sleep(1)
     assert not empty
@@ -131,7 +131,7 @@ def test_it_asks_the_recording_for_nothing_that_is_not_in_it(scraped: Asking, de
 
 
 def test_what_replicas_tell_counts_once(scraped: Asking, demo: Demo) -> None:
-    wait_until(lambda: len(scraped.series("up == 1")) == 2, PATIENCE)
+    wait_until(lambda: len(scraped.series("up == 1")) == 2, DEMO_TIMEOUT_S)
     [[nodes]] = demo.store.read(lambda con: con.execute("SELECT count(*) FROM node_specs").fetchall())
     [panel] = [each for each in panels(BOARDS["overview"]) if each["title"] == "Nodes ready"]
     [found] = scraped.series(panel["targets"][0]["expr"].replace("$cluster", ".*"))
@@ -164,15 +164,15 @@ def test_a_metric_that_the_code_renames_leaves_just_its_panels_empty(
 ) -> None:
     metric, board = "colocation_pair_slowdown_ratio", BOARDS["interference"]
     renamed = tuple(
-        (column, f"{name}_renamed" if name == metric else name, text) for column, name, text in model._VALUES
+        (column, f"{name}_renamed" if name == metric else name, text) for column, name, text in model._PAIR_GAUGES
     )
-    monkeypatch.setattr(model, "_VALUES", renamed)
-    told = Metrics(Tally(), None, 0, 100)
-    told.seen(snapshot_file.load(demo.directory / "colocation.snapshot"))
-    reply = Reply(told.page(), headers={"Content-Type": CONTENT_TYPE})
+    monkeypatch.setattr(model, "_PAIR_GAUGES", renamed)
+    told = MetricsExporter(ServerCounters(), None, 0, 100)
+    told.update_snapshot(snapshot_file.load_snapshot(demo.directory / "colocation.snapshot"))
+    reply = Reply(told.render(), headers={"Content-Type": CONTENT_TYPE})
     with answering(lambda _: reply) as page, start_prometheus(scrape=[f"{page}/metrics"], interval="1s") as url:
         asking = Asking(url)
-        wait_until(lambda: asking.series(f"{metric}_renamed"), PATIENCE)
+        wait_until(lambda: asking.series(f"{metric}_renamed"), DEMO_TIMEOUT_S)
         empty = set(asking.empty(board))
     names_it = {each["title"] for each in panels(board) if metric in json.dumps(each["targets"])}
     assert "Victim by aggressor" in names_it

@@ -103,7 +103,7 @@ def test_the_collectors_find_the_recorded_processor_time_in_a_real_prometheus(
     replayed = demo_recording.load(directory=recording)
     moment = environment.moment(replayed)
     with environment.replay(replayed, tmp_path) as settings:
-        outcomes = collect.run(config.load(settings), now=lambda: moment)
+        outcomes = collect.run(config.load_settings(settings), now=lambda: moment)
     assert [each.message for each in outcomes if each.outcome != "ok"] == []
     spent: dict[str, float] = defaultdict(float)
     for record in replayed.activations:

@@ -71,7 +71,7 @@ def test_each_activation_ran_inside_one_pod_of_its_function(recording: demo_reco
 def test_the_replayed_records_are_the_recorded_ones(recording: demo_recording.Recording, tmp_path: Path) -> None:
     moment = environment.moment(recording)
     with environment.replay(recording, tmp_path) as settings:
-        loaded = config.load(settings)
+        loaded = config.load_settings(settings)
         outcomes = collect.run(loaded, now=lambda: moment)
         again = collect.run(loaded, now=lambda: moment)
     # The recorded cluster has no disk that is known, so nobody is asked how busy its drives are; all else is.

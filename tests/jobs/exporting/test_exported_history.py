@@ -12,7 +12,7 @@ from featurestore.registry.models import Model
 from featurestore.store import queries
 from featurestore.store.database import Store
 from jobs.cli import main
-from jobs.export.openmetrics import export
+from jobs.export.openmetrics import export_openmetrics
 from pipeline.errors import BadInput
 from tests.support.snapshots import table
 
@@ -52,7 +52,7 @@ def _fill(con: object) -> None:
         reason = "timeout" if outcome == "failed" else ""
         queries.record_run(
             con,  # type: ignore[arg-type]
-            queries.Run("c1", "usage", minute(number), minute(number), rows, 0, outcome, reason),
+            queries.JobRun("c1", "usage", minute(number), minute(number), rows, 0, outcome, reason),
         )
     for number, took in ((5, 1000), (15, 3000)):
         execute(
@@ -69,7 +69,7 @@ def _fill(con: object) -> None:
         pair = {"cluster": "c1", "victim": "v", "aggressor": "a", "node_type": "", "status": "observed",
                 "slowdown": slowdown, "effective_overlaps": 40.0, "activations": 5}  # fmt: skip
         model = Model(f"m{number}", "c1", minute(number), metrics={"drift": {"v": slowdown}})
-        models.save(con, model, {"pairs": table("pairs", [pair])})  # type: ignore[arg-type]
+        models.save_model(con, model, {"pairs": table("pairs", [pair])})  # type: ignore[arg-type]
 
 
 @pytest.fixture(scope="module")
@@ -82,7 +82,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Store:
 @pytest.fixture(scope="module")
 def files(store: Store, tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("exported")
-    written = export(store, directory, most=10, step=STEP)
+    written = export_openmetrics(store, directory, max_series=10, step=STEP)
     assert [one.path.name for one in written] == ["2026-03-01.openmetrics", "2026-03-02.openmetrics"]
     return directory
 
@@ -154,7 +154,9 @@ def test_drains_have_the_mean_of_the_last_ten(files: Path) -> None:
 
 def test_a_part_of_the_history_counts_what_was_before_it(store: Store, tmp_path: Path) -> None:
     second = DAY + timedelta(days=1)
-    [written] = export(store, tmp_path, most=10, step=STEP, since=second, until=second + timedelta(minutes=5))
+    [written] = export_openmetrics(
+        store, tmp_path, max_series=10, step=STEP, since=second, until=second + timedelta(minutes=5)
+    )
     assert written.path.name == "2026-03-02.openmetrics"
     assert _course(tmp_path, "decisions_total", outcome="patched") == {30: 2}
 
@@ -166,7 +168,7 @@ def test_where_nothing_is_asked_for_no_day_is_looked_at(
     days: list[int] = []
     begin, end = (None if each is None else DAY + timedelta(days=each) for each in (since, until))
     given = {"most": 10, "step": STEP, "since": begin, "until": end}
-    assert export(store, tmp_path, **given, progress=lambda done, of: days.append(of)) == []  # type: ignore[arg-type]
+    assert export_openmetrics(store, tmp_path, **given, progress=lambda done, of: days.append(of)) == []  # type: ignore[arg-type]
     assert set(days) == {0}
 
 
@@ -205,10 +207,12 @@ def test_days_of_which_nothing_is_known_are_passed_over(tmp_path: Path) -> None:
         lambda con: con.execute("INSERT INTO usage VALUES ('c1', 'node', '', 'n1', 'cpu_cores', ?, 1)", [first])
     )
     days: list[int] = []
-    written = export(store, tmp_path / "out", most=10, step=STEP, progress=lambda done, of: days.append(of))
+    written = export_openmetrics(
+        store, tmp_path / "out", max_series=10, step=STEP, progress=lambda done, of: days.append(of)
+    )
     assert set(days) == {3}
     assert [each.path.name for each in written][-2:] == ["2026-03-01.openmetrics", "2026-03-02.openmetrics"]
-    later = export(store, tmp_path / "later", most=10, step=STEP, since=DAY)
+    later = export_openmetrics(store, tmp_path / "later", max_series=10, step=STEP, since=DAY)
     assert [each.samples for each in later] == [each.samples for each in written][-2:]
 
 
@@ -219,7 +223,7 @@ def test_the_last_hour_of_the_last_year_has_its_day(tmp_path: Path) -> None:
     store.write(
         lambda con: con.execute("INSERT INTO usage VALUES ('c1', 'node', '', 'n1', 'cpu_cores', ?, 1)", [last])
     )
-    written = export(store, tmp_path / "out", most=10, step=timedelta(hours=1))
+    written = export_openmetrics(store, tmp_path / "out", max_series=10, step=timedelta(hours=1))
     assert written[-1].path.name == "9999-12-31.openmetrics"
 
 
@@ -261,15 +265,15 @@ def test_no_history_and_a_bad_directory_are_told_in_a_line(
         assert "DIR" in capsys.readouterr().err
     (tmp_path / "file").write_text("")
     with pytest.raises(BadInput, match="file"):
-        export(store, tmp_path / "file", most=1, step=STEP)
+        export_openmetrics(store, tmp_path / "file", max_series=1, step=STEP)
 
 
 def test_two_exports_do_not_write_one_directory(store: Store, tmp_path: Path) -> None:
     def again(_: object) -> None:
         with pytest.raises(BadInput, match="another export writes there"):
-            export(store, tmp_path, most=1, step=STEP)
+            export_openmetrics(store, tmp_path, max_series=1, step=STEP)
 
-    assert export(store, tmp_path, most=1, step=STEP, told=again)
+    assert export_openmetrics(store, tmp_path, max_series=1, step=STEP, on_file=again)
 
 
 def test_a_file_that_cannot_be_put_in_place_is_named_and_leaves_nothing_half_written(
@@ -278,5 +282,5 @@ def test_a_file_that_cannot_be_put_in_place_is_named_and_leaves_nothing_half_wri
     (tmp_path / ".2026-02-01.openmetrics").write_text("half of one that was killed")
     (tmp_path / "2026-03-02.openmetrics").mkdir()
     with pytest.raises(BadInput, match=r"2026-03-02\.openmetrics: Is a directory"):
-        export(store, tmp_path, most=1, step=STEP)
+        export_openmetrics(store, tmp_path, max_series=1, step=STEP)
     assert sorted(each.name for each in tmp_path.iterdir()) == ["2026-03-01.openmetrics", "2026-03-02.openmetrics"]

@@ -5,7 +5,7 @@ from pathlib import Path
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from jobs.export.writer import Page
+from jobs.export.writer import OpenMetricsWriter
 
 
 def test_samples_of_a_series_stand_together_in_order_and_labels_are_escaped(tmp_path: Path) -> None:
@@ -17,7 +17,7 @@ def test_samples_of_a_series_stand_together_in_order_and_labels_are_escaped(tmp_
     counter.add_metric((), 3)
     info = InfoMetricFamily("i", "An info", labels=("of",))
     info.add_metric(("x",), {"model": "m"})
-    page = Page()
+    page = OpenMetricsWriter()
     page.add([gauge, counter], [60.0, 120.0])
     page.add([info, gauge], [180.0])
     page.add_series(GaugeMetricFamily("g_ratio", "A gauge", labels=("of",)), ("y",), [61.5], [2.0])

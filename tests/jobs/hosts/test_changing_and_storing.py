@@ -5,14 +5,14 @@ from datetime import UTC, datetime
 import pytest
 
 from featurestore.store import control
-from featurestore.store.control import Control
+from featurestore.store.control import ControlStore
 from jobs.config import Settings
 from jobs.hosts import store as hosts_store
-from jobs.hosts.apply import Change, Ledger
-from jobs.supervisor.scheduler import plan
-from pipeline.errors import BadInput, Permanent, Temporary
-from rules.hosts.pod_rules import of_pod
-from tests.support.hosting import hosts, job, placed
+from jobs.hosts.apply import Change, Transaction
+from jobs.supervisor.scheduler import plan_jobs
+from pipeline.errors import BadInput, PermanentError, TemporaryError
+from rules.hosts.pod_rules import rules_for_pod
+from tests.support.stream_jobs import expect_plan, hosts, job
 
 AT = datetime(2026, 3, 1, tzinfo=UTC)
 
@@ -27,7 +27,7 @@ class World:
     def change(self, name: str) -> Change:
         def act(what: str) -> None:
             if self._fails.get(what) == name:
-                raise Permanent("kubernetes", "status_422", f"{name}: refused")
+                raise PermanentError("kubernetes", "status_422", f"{name}: refused")
             self.done.append(f"{what} {name}")
 
         return Change(name, lambda dry: act("ask" if dry else "make"), lambda: act("undo"))
@@ -35,107 +35,116 @@ class World:
 
 def test_everything_is_asked_about_before_anything_is_made():
     world = World()
-    Ledger().carry_out([world.change("a"), world.change("b")])
+    Transaction().apply([world.change("a"), world.change("b")])
     assert world.done == ["ask a", "ask b", "make a", "make b"]
     world = World(ask="b")
-    with pytest.raises(Permanent):
-        Ledger().carry_out([world.change("a"), world.change("b")])
+    with pytest.raises(PermanentError):
+        Transaction().apply([world.change("a"), world.change("b")])
     assert world.done == ["ask a"]
 
 
 def test_what_was_made_before_a_failure_is_taken_back_newest_first():
     world = World(make="c")
-    with pytest.raises(Permanent, match="c: refused"):
-        Ledger().carry_out([world.change(name) for name in "abcd"])
+    with pytest.raises(PermanentError, match="c: refused"):
+        Transaction().apply([world.change(name) for name in "abcd"])
     assert world.done[4:] == ["make a", "make b", "undo b", "undo a"]
 
 
 def test_one_that_cannot_be_taken_back_keeps_no_other():
     world = World(make="c", undo="b")
-    with pytest.raises(Permanent, match="c: refused"):
-        Ledger().carry_out([world.change(name) for name in "abc"])
+    with pytest.raises(PermanentError, match="c: refused"):
+        Transaction().apply([world.change(name) for name in "abc"])
     assert world.done[-1] == "undo a"
 
 
 @pytest.fixture
 def store(tmp_path):
-    return Control(tmp_path / "control.sqlite")
+    return ControlStore(tmp_path / "control.sqlite")
 
 
 def _revisions(store):
-    return [(each.name, each.revision) for each in store.read(lambda con: control.listed(con, hosts_store.KIND))]
+    return [
+        (each.name, each.revision) for each in store.read(lambda con: control.list_documents(con, hosts_store.KIND))
+    ]
 
 
 def test_a_job_is_stored_once_and_comes_back_as_it_was(store):
-    found = placed(
+    found = expect_plan(
         job('host("n1"), hostColocation("t")', "host(P)", hostPools={"P": ["n2", "n1"]}), hosts("n1", "n2")
     )
-    hosts_store.keep(store, "c1", found, {"job": "ex"}, AT)
-    hosts_store.keep(store, "c1", found, {"job": "ex"}, AT)
+    hosts_store.save_job(store, "c1", found, {"job": "ex"}, AT)
+    hosts_store.save_job(store, "c1", found, {"job": "ex"}, AT)
     assert _revisions(store) == [("c1/ex", 1)]
-    rules = hosts_store.rules(store, "c1")
+    rules = hosts_store.load_host_rules(store, "c1")
     labels = {"streams.ibm.com/job": "ex", "streams.ibm.com/pe": "ex-1"}
-    mine = of_pod(rules, "default", labels)
+    mine = rules_for_pod(rules, "default", labels)
     assert mine is not None
     assert (mine.needs, mine.terms, mine.labels) == (
         found.rules[1].needs, found.rules[1].terms, found.rules[1].labels,
     )  # fmt: skip
-    assert of_pod(rules, "default", {**labels, "streams.ibm.com/pe": "1"}) == mine
-    assert of_pod(rules, "team", labels) is None
-    assert hosts_store.rules(store, "c2") == {}
-    assert hosts_store.forget(store, "c1", "ex")
-    assert not hosts_store.forget(store, "c1", "ex")
+    assert rules_for_pod(rules, "default", {**labels, "streams.ibm.com/pe": "1"}) == mine
+    assert rules_for_pod(rules, "team", labels) is None
+    assert hosts_store.load_host_rules(store, "c2") == {}
+    assert hosts_store.delete_job(store, "c1", "ex")
+    assert not hosts_store.delete_job(store, "c1", "ex")
 
 
 def test_two_namespaces_cannot_have_jobs_of_one_name(store):
-    hosts_store.keep(store, "c1", placed(job("", namespace="team"), hosts("n1")), {}, AT)
+    hosts_store.save_job(store, "c1", expect_plan(job("", namespace="team"), hosts("n1")), {}, AT)
     with pytest.raises(BadInput, match="job ex: is in namespace team already"):
-        hosts_store.known(store, "c1", job(""))
+        hosts_store.find_job(store, "c1", job(""))
     with pytest.raises(BadInput, match="job ex: is in namespace team already"):
-        hosts_store.keep(store, "c1", placed(job(""), hosts("n1")), {}, AT)
+        hosts_store.save_job(store, "c1", expect_plan(job(""), hosts("n1")), {}, AT)
 
 
 def test_a_stored_job_that_cannot_be_read_costs_only_itself(store):
-    hosts_store.keep(store, "c1", placed(job(""), hosts("n1")), {}, AT)
-    store.write(lambda con: control.put(con, hosts_store.KIND, "c1/old", {"job": "old", "was": "otherwise"}, AT))
-    assert [each.job for each in hosts_store.every(store, "c1")] == ["ex"]
+    hosts_store.save_job(store, "c1", expect_plan(job(""), hosts("n1")), {}, AT)
+    store.write(
+        lambda con: control.put_document(con, hosts_store.KIND, "c1/old", {"job": "old", "was": "otherwise"}, AT)
+    )
+    assert [each.job for each in hosts_store.list_jobs(store, "c1")] == ["ex"]
 
 
 def test_a_job_that_was_released_or_submitted_meanwhile_is_not_stored_over(store):
-    old = placed(job('host("n1")'), hosts("n1", "n2"))
-    hosts_store.keep(store, "c1", old, {"was": 1}, AT)
-    known = hosts_store.get(store, "c1", "ex")
-    hosts_store.keep(store, "c1", old, {"was": 2}, AT)
-    with pytest.raises(Temporary, match="job ex: submitted or released meanwhile"):
-        hosts_store.keep(store, "c1", old, {"was": 1}, AT, instead_of=known)
-    assert hosts_store.get(store, "c1", "ex").document == {"was": 2}
-    hosts_store.forget(store, "c1", "ex")
-    with pytest.raises(Temporary, match="job ex: submitted or released meanwhile"):
-        hosts_store.keep(store, "c1", old, {"was": 1}, AT, instead_of=known)
-    assert hosts_store.get(store, "c1", "ex") is None
+    old = expect_plan(job('host("n1")'), hosts("n1", "n2"))
+    hosts_store.save_job(store, "c1", old, {"was": 1}, AT)
+    known = hosts_store.get_job(store, "c1", "ex")
+    hosts_store.save_job(store, "c1", old, {"was": 2}, AT)
+    with pytest.raises(TemporaryError, match="job ex: submitted or released meanwhile"):
+        hosts_store.save_job(store, "c1", old, {"was": 1}, AT, expected=known)
+    assert hosts_store.get_job(store, "c1", "ex").document == {"was": 2}
+    hosts_store.delete_job(store, "c1", "ex")
+    with pytest.raises(TemporaryError, match="job ex: submitted or released meanwhile"):
+        hosts_store.save_job(store, "c1", old, {"was": 1}, AT, expected=known)
+    assert hosts_store.get_job(store, "c1", "ex") is None
 
 
 def test_a_job_that_could_not_be_submitted_anew_is_stored_as_before(store):
     def submit(host, document):
-        plan = placed(job(f'host("{host}")'), hosts("n1", "n2"))
+        plan = expect_plan(job(f'host("{host}")'), hosts("n1", "n2"))
         fails = World(make="pod").change("pod")
-        with pytest.raises(Permanent):
-            Ledger().carry_out(
-                [hosts_store.change(store, "c1", plan, document, AT, hosts_store.get(store, "c1", "ex")), fails]
+        with pytest.raises(PermanentError):
+            Transaction().apply(
+                [
+                    hosts_store.save_job_change(
+                        store, "c1", plan, document, AT, hosts_store.get_job(store, "c1", "ex")
+                    ),
+                    fails,
+                ]
             )
 
     submit("n1", {"was": 1})
-    assert hosts_store.get(store, "c1", "ex") is None
-    hosts_store.keep(store, "c1", placed(job('host("n1")'), hosts("n1", "n2")), {"was": 1}, AT)
-    before = hosts_store.get(store, "c1", "ex")
+    assert hosts_store.get_job(store, "c1", "ex") is None
+    hosts_store.save_job(store, "c1", expect_plan(job('host("n1")'), hosts("n1", "n2")), {"was": 1}, AT)
+    before = hosts_store.get_job(store, "c1", "ex")
     submit("n2", {"was": 2})
-    assert hosts_store.get(store, "c1", "ex") == before
+    assert hosts_store.get_job(store, "c1", "ex") == before
 
 
 def test_a_store_that_is_not_there_is_not_made(store):
-    assert hosts_store.every(store, "c1") == []
-    assert hosts_store.get(store, "c1", "ex") is None
-    assert not hosts_store.forget(store, "c1", "ex")
+    assert hosts_store.list_jobs(store, "c1") == []
+    assert hosts_store.get_job(store, "c1", "ex") is None
+    assert not hosts_store.delete_job(store, "c1", "ex")
     assert not store.path.exists()
 
 
@@ -144,5 +153,5 @@ def test_nodes_are_brought_back_on_a_schedule_only_where_they_may_be_changed(may
     settings = Settings.model_validate(
         {"clusters": [{"name": "c1", "kubernetes": {}}], "hosts": {"change_nodes": may}}
     )
-    found = {each.name: each.arguments for each in plan(settings, None)}
+    found = {each.name: each.arguments for each in plan_jobs(settings, None)}
     assert found.get("hosts") == (("hosts", "reconcile", "--change-nodes") if may else None)

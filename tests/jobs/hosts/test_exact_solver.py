@@ -6,8 +6,8 @@ from itertools import product
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobs.hosts.solver import within
-from rules.hosts.nodes import bits
+from jobs.hosts.solver import make_solver
+from rules.hosts.nodes import iter_nodes
 from rules.hosts.search import Problem
 
 ANY = timedelta(seconds=30)
@@ -37,21 +37,21 @@ groups = st.lists(numbers, min_size=2, max_size=4, unique=True).map(tuple)
 )
 def test_it_finds_a_solution_just_where_there_is_one_and_the_most_wanted(domains, different, equal, one_of, wanted):
     problem = Problem(tuple(domains), tuple(different), tuple(equal), tuple(one_of), tuple(dict(wanted).items()))
-    solutions = [each for each in product(*(list(bits(nodes)) for nodes in domains)) if meets(problem, each)]
-    answer = within(ANY)(problem)
+    solutions = [each for each in product(*(list(iter_nodes(nodes)) for nodes in domains)) if meets(problem, each)]
+    answer = make_solver(ANY)(problem)
     if not solutions:
         assert answer == "impossible"
         return
     assert answer in solutions
-    score = {each: sum(each[at] == node for at, node in problem.wanted) for each in solutions}
+    score = {each: sum(each[at] == node for at, node in problem.preferred) for each in solutions}
     assert score[answer] == max(score.values())
 
 
 def test_no_time_is_undecided():
     clock = iter([0.0, 5.0])
-    assert within(timedelta(seconds=1), lambda: next(clock))(Problem((1,), (), (), (), ())) == "undecided"
+    assert make_solver(timedelta(seconds=1), lambda: next(clock))(Problem((1,), (), (), (), ())) == "undecided"
 
 
 def test_the_same_question_gets_the_same_answer():
     problem = Problem(tuple([2**30 - 1] * 20), (tuple(range(20)),), (), (), ())
-    assert within(ANY)(problem) == within(ANY)(problem)
+    assert make_solver(ANY)(problem) == make_solver(ANY)(problem)

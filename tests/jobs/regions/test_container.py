@@ -12,8 +12,8 @@ from jobs.cli.regions import serve
 from jobs.regions import manager, resources
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_api import serving
-from tests.support.region_operators import Reached
-from tests.support.region_world import Job, free_ports, wait_for
+from tests.support.region_jobs import JobFixture, free_ports, wait_for
+from tests.support.region_operators import OperatorClient
 
 
 def test_the_ports_of_the_container_are_those_that_the_command_listens_on() -> None:
@@ -25,11 +25,15 @@ def test_what_the_manifest_runs_starts_and_ends_when_it_is_told(tmp_path: Path) 
     with serving() as api:
         client = KubernetesClient(kubeconfig=api.kubeconfig(tmp_path))
         regions = [{"regionIndex": 0, "pesInRegion": [0, 1], "trigger": "periodic", "period": 60}]
-        job = Job(client, "j", regions, tmp_path, namespace="streams")
+        job = JobFixture(client, "j", regions, tmp_path, namespace="streams")
         job.apply()
         job.run_pes()
-        resource = msgspec.json.decode(client.get(f"{resources.operators('streams')}/{resources.operator_name('j')}"))
-        deployment = manager.deployment(manager.asked(resource), "registry.example/colocation-advisor:0.1", "x")
+        resource = msgspec.json.decode(
+            client.get(f"{resources.operators_path('streams')}/{resources.operator_name('j')}")
+        )
+        deployment = manager.build_deployment(
+            manager.parse_operator_spec(resource), "registry.example/colocation-advisor:0.1", "x"
+        )
         [container] = deployment["spec"]["template"]["spec"]["containers"]
         fields = {"metadata.namespace": "streams", "metadata.name": "the-pod"}
         variables = {
@@ -41,7 +45,7 @@ def test_what_the_manifest_runs_starts_and_ends_when_it_is_told(tmp_path: Path) 
         assert variables["STREAMS_GENERATION_ID"] == "1"
         # An image has the command on its path; nothing else of this machine's surroundings is passed on.
         path = {"PATH": str(Path(sys.executable).parent), "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-        reached = Reached()
+        reached = OperatorClient()
         reached.ports = free_ports()
         rest, metrics = map(str, reached.ports)
         with (tmp_path / "log").open("wb") as log:
@@ -59,9 +63,9 @@ def test_what_the_manifest_runs_starts_and_ends_when_it_is_told(tmp_path: Path) 
                 every=0.1,
             )
             assert process.poll() is None, (tmp_path / "log").read_text()
-            assert reached.ask("GET", "region/0/state") == (200, "PROCESSING")
+            assert reached.request("GET", "region/0/state") == (200, "PROCESSING")
             assert reached.metrics()["state", "ConsistentRegion_0"] == 1
-            lease = job.send("GET", f"{resources.leases('streams')}/{resources.operator_name('j')}")
+            lease = job.send("GET", f"{resources.leases_path('streams')}/{resources.operator_name('j')}")
             assert lease["spec"]["holderIdentity"] == "the-pod"
             process.terminate()
             assert process.wait(30) == 0

@@ -12,13 +12,13 @@ from featurestore.store import regions as stored
 from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
 from jobs.metrics import counters
-from jobs.metrics.exposition import Metrics
+from jobs.metrics.exposition import MetricsExporter
 from jobs.regions import poller, resources
-from jobs.regions.poller import Following
+from jobs.regions.poller import RegionPoller
 from tests.pipeline.test_regions_collector import STATUS, resource
 from tests.support.kube_api import KubeApi, serving
-from tests.support.region_world import wait_for
-from tests.support.service import AT, Fakes, running
+from tests.support.region_jobs import wait_for
+from tests.support.service import AT, FakeBackend, serve_parts
 from tests.support.snapshots import snapshot, table
 
 ROW = {
@@ -41,19 +41,19 @@ def test_what_the_operators_write_comes_into_the_history_and_the_file(api: KubeA
         store=StoreSettings(path=tmp_path / "s.duckdb"),
         clusters=[ClusterSettings(name="c1", kubernetes=KubernetesSettings(kubeconfig=api.kubeconfig(tmp_path)))],
     )
-    api.put(resources.regions("streams"), resource(0, STATUS))
+    api.put(resources.regions_path("streams"), resource(0, STATUS))
     empty = table("regions", ())
-    work = Following(settings, tmp_path, every=0.05)
+    work = RegionPoller(settings, tmp_path, interval=0.05)
     work.start()
     try:
-        wait_for(lambda: poller.latest(tmp_path, empty).num_rows == 1)
-        api.put(resources.regions("streams"), resource(0, STATUS | {"state": "UNHEALTHY"}))
-        wait_for(lambda: poller.latest(tmp_path, empty).to_pylist()[0]["state"] == "UNHEALTHY")
+        wait_for(lambda: poller.read_latest_regions(tmp_path, empty).num_rows == 1)
+        api.put(resources.regions_path("streams"), resource(0, STATUS | {"state": "UNHEALTHY"}))
+        wait_for(lambda: poller.read_latest_regions(tmp_path, empty).to_pylist()[0]["state"] == "UNHEALTHY")
         store = Store(settings.store.path)
-        wait_for(lambda: store.read(stored.current).to_pylist()[0]["state"] == "UNHEALTHY")
+        wait_for(lambda: store.read(stored.read_regions).to_pylist()[0]["state"] == "UNHEALTHY")
     finally:
         work.close()
-    [row] = poller.latest(tmp_path, empty).to_pylist()
+    [row] = poller.read_latest_regions(tmp_path, empty).to_pylist()
     assert (row["cluster"], row["namespace"], row["stream_job"], row["average_drain_ms"]) == (
         "c1",
         "streams",
@@ -64,18 +64,18 @@ def test_what_the_operators_write_comes_into_the_history_and_the_file(api: KubeA
 
 def test_without_a_file_the_snapshot_answers(tmp_path: Path) -> None:
     known = table("regions", [ROW])
-    assert poller.latest(None, known) is known
-    assert poller.latest(tmp_path, known) is known
-    (tmp_path / poller.FILE).write_bytes(b"no arrow")
-    assert poller.latest(tmp_path, known) is known
+    assert poller.read_latest_regions(None, known) is known
+    assert poller.read_latest_regions(tmp_path, known) is known
+    (tmp_path / poller.REGIONS_FILE).write_bytes(b"no arrow")
+    assert poller.read_latest_regions(tmp_path, known) is known
 
 
 def test_the_page_republishes_the_nine(tmp_path: Path) -> None:
-    metrics = Metrics(counters.Tally(), tmp_path, 0, 10)
-    metrics.seen(snapshot(AT, {"regions": [ROW]}))
+    metrics = MetricsExporter(counters.ServerCounters(), tmp_path, 0, 10)
+    metrics.update_snapshot(snapshot(AT, {"regions": [ROW]}))
     found = {
         sample.name: sample.value
-        for family in text_string_to_metric_families(metrics.page().decode())
+        for family in text_string_to_metric_families(metrics.render().decode())
         for sample in family.samples
         if sample.labels == {"cluster": "c1", "namespace": "streams", "stream_job": "j", "region": "3"}
     }
@@ -94,7 +94,7 @@ def test_the_page_republishes_the_nine(tmp_path: Path) -> None:
 
 def test_they_are_answered_beside_what_else_is_known() -> None:
     known = snapshot(AT, {"regions": [ROW, ROW | {"region": 4, "state": "PROCESSING"}]})
-    with running(Fakes(known).parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_parts(FakeBackend(known).parts()) as url, httpx.Client(base_url=url) as client:
         items = client.get("/v1/regions").json()["items"]
         assert [(item["stream_job"], item["region"], item["state"]) for item in items] == [
             ("j", 3, "RESETTING"), ("j", 4, "PROCESSING"),

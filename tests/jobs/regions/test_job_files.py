@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from jobs.regions.apply import Job, read
+from jobs.regions.apply import StreamJob, read_job_file
 from pipeline.errors import BadInput
 from rules.regions.model import Trigger
 
@@ -14,7 +14,7 @@ PERIODIC = {"regionIndex": 0, "trigger": "periodic", "period": 5, "pesInRegion":
 DRIVEN = {"regionIndex": 0, "trigger": "operatorDriven", "pesInRegion": [0], "operatorsToTriggerMap": {"Src": True}}
 
 
-def job(directory: Path, *regions: Any, **more: Any) -> Job:
+def job(directory: Path, *regions: Any, **more: Any) -> StreamJob:
     body = {
         "apiVersion": "streams.ibm.com/v1",
         "kind": "Job",
@@ -23,7 +23,7 @@ def job(directory: Path, *regions: Any, **more: Any) -> Job:
     } | more
     file = directory / "job.json"
     file.write_text(json.dumps(body))
-    return read(file)
+    return read_job_file(file)
 
 
 def test_what_is_not_said_has_the_compilers_defaults(tmp_path: Path) -> None:
@@ -126,4 +126,4 @@ def test_a_key_that_is_no_text_is_said_of_its_line(tmp_path: Path) -> None:
         f"apiVersion: streams.ibm.com/v1\nkind: Job\nmetadata: {{name: j}}\nspec: {{consistentRegions: [{region}]}}\n"
     )
     with pytest.raises(BadInput, match=r"job\.yaml, line 4: .*the key yes is no text; put it in quotes"):
-        read(file)
+        read_job_file(file)

@@ -11,7 +11,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from tests.support.kube_api import KubeApi, serving
 
-PATH = resources.leases("default")
+PATH = resources.leases_path("default")
 
 
 class Clock:
@@ -40,38 +40,38 @@ def spec(api: KubeApi) -> dict[str, Any]:
 def test_one_holds_it_until_its_time_is_over(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     first, second = lease(api, tmp_path, "first", clock), lease(api, tmp_path, "second", clock)
-    assert first._try() and first.held()
+    assert first._try_acquire() and first.is_held()
     assert (spec(api)["holderIdentity"], spec(api)["leaseDurationSeconds"]) == ("first", 15)
     clock.time += 10.4
-    assert first.held()
-    assert not second._try()
+    assert first.is_held()
+    assert not second._try_acquire()
     clock.time += 0.2  # 70 % of the duration: it stops acting well before another may
-    assert not first.held()
+    assert not first.is_held()
     clock.time += 14.0
-    assert not second._try()
+    assert not second._try_acquire()
     clock.time += 0.9
-    assert second._try() and second.held()
+    assert second._try_acquire() and second.is_held()
     assert (spec(api)["holderIdentity"], spec(api)["leaseTransitions"]) == ("second", 1)
-    assert not first._try()
-    assert not first.held()
+    assert not first._try_acquire()
+    assert not first.is_held()
 
 
 def test_renewing_keeps_it(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     first, second = lease(api, tmp_path, "first", clock), lease(api, tmp_path, "second", clock)
-    assert first._try()
+    assert first._try_acquire()
     for _ in range(10):
         clock.time += 5.0
-        assert first._try()
-        assert not second._try()
-    assert first.held()
+        assert first._try_acquire()
+        assert not second._try_acquire()
+    assert first.is_held()
     assert spec(api)["leaseTransitions"] == 0
 
 
 def test_the_same_identity_takes_it_again_at_once(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
-    assert lease(api, tmp_path, "pod", clock)._try()
-    assert lease(api, tmp_path, "pod", clock)._try()
+    assert lease(api, tmp_path, "pod", clock)._try_acquire()
+    assert lease(api, tmp_path, "pod", clock)._try_acquire()
 
 
 def test_a_released_lease_is_free_at_once(api: KubeApi, tmp_path: Path) -> None:
@@ -79,32 +79,32 @@ def test_a_released_lease_is_free_at_once(api: KubeApi, tmp_path: Path) -> None:
     first, second = lease(api, tmp_path, "first", clock), lease(api, tmp_path, "second", clock)
     assert first.acquire(lambda: False)
     first.release()
-    assert not first.held()
-    assert second._try()
+    assert not first.is_held()
+    assert second._try_acquire()
 
 
 def test_a_server_that_is_down_gives_it_to_nobody(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     first = lease(api, tmp_path, "first", clock)
-    assert first._try()
+    assert first._try_acquire()
     api.fault = lambda method, path: 500
     clock.time += 5.0
-    assert not first._try()
-    assert first.held()
+    assert not first._try_acquire()
+    assert first.is_held()
     clock.time += 6.0
-    assert not first.held()
+    assert not first.is_held()
 
 
 def test_of_two_that_try_at_once_one_fails(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     first, second = lease(api, tmp_path, "first", clock), lease(api, tmp_path, "second", clock)
-    assert first._try()
+    assert first._try_acquire()
     found = first._read()
     assert found is not None
     clock.time += 100.0
-    assert not second._try()  # it sees it for the first time
+    assert not second._try_acquire()  # it sees it for the first time
     clock.time += 100.0
-    assert second._try()
+    assert second._try_acquire()
     with pytest.raises(Exception, match="409"):
         first._put(found, "first")
 
@@ -113,11 +113,11 @@ def test_a_part_of_a_second_is_never_given_away_before_its_holder_stops(api: Kub
     clock = Clock()
     client = KubernetesClient(kubeconfig=api.kubeconfig(tmp_path))
     first, second = (Lease(client, PATH, "j", name, seconds=1.45, clock=clock) for name in ("first", "second"))
-    assert first._try()
-    assert not second._try()
+    assert first._try_acquire()
+    assert not second._try_acquire()
     clock.time += 1.01  # the holder may act until 1.015
-    assert first.held()
-    assert not second._try()
+    assert first.is_held()
+    assert not second._try_acquire()
 
 
 @pytest.mark.parametrize("begins", [0.0, 1.0, 2.0, 3.0, 3.7, 3.8])
@@ -126,7 +126,7 @@ def test_an_outage_of_six_seconds_does_not_cost_the_lease(
 ) -> None:
     clock = Clock()
     first = lease(api, tmp_path, "first", clock)
-    assert first._try()
+    assert first._try_acquire()
     began = clock.time + begins
     api.fault = lambda method, path: 503 if began <= clock.time < began + 6.0 else None
     held = []
@@ -134,9 +134,9 @@ def test_an_outage_of_six_seconds_does_not_cost_the_lease(
     def wait(seconds: float) -> bool:
         """Let the time pass, and end after twice the lease's duration."""
         clock.time += seconds
-        held.append(first.held())
+        held.append(first.is_held())
         return clock.time > 130.0
 
     monkeypatch.setattr(first._stop, "wait", wait)
-    first._renew()
+    first._renew_loop()
     assert all(held)

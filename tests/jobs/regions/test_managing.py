@@ -7,16 +7,16 @@ from typing import Any
 import kubernetes_validate
 import pytest
 
-from jobs.config import KubernetesSettings, RegionsSettings, load
+from jobs.config import KubernetesSettings, RegionsSettings, load_settings
 from jobs.regions import manager, resources
-from jobs.regions.manager import Managing
+from jobs.regions.manager import OperatorManager
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
 from tests.support.kube_api import KubeApi, serving
-from tests.support.region_world import Job, wait_for
+from tests.support.region_jobs import JobFixture, wait_for
 
 REGIONS = RegionsSettings(manage=True, image="registry.example/colocation:1")
-DEPLOYMENTS, SERVICES = resources.deployments("default"), resources.services("default")
+DEPLOYMENTS, SERVICES = resources.deployments_path("default"), resources.services_path("default")
 DEPLOYMENT, SERVICE = "j-consistent-region-operator", "streams-j-consistentregion-api"
 PERIODIC = {"regionIndex": 0, "trigger": "periodic", "period": 5, "pesInRegion": [0]}
 
@@ -28,12 +28,12 @@ def api() -> Iterator[KubeApi]:
 
 
 @pytest.fixture
-def job(api: KubeApi, tmp_path: Path) -> Job:
-    return Job(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "j", [PERIODIC], tmp_path)
+def job(api: KubeApi, tmp_path: Path) -> JobFixture:
+    return JobFixture(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "j", [PERIODIC], tmp_path)
 
 
-def managing(tmp_path: Path, regions: RegionsSettings = REGIONS) -> Managing:
-    made = Managing("c1", KubernetesSettings(kubeconfig=tmp_path / "kubeconfig"), regions)
+def managing(tmp_path: Path, regions: RegionsSettings = REGIONS) -> OperatorManager:
+    made = OperatorManager("c1", KubernetesSettings(kubeconfig=tmp_path / "kubeconfig"), regions)
     made.start()
     return made
 
@@ -42,7 +42,9 @@ def both(api: KubeApi) -> tuple[set[str], set[str]]:
     return set(api.all(DEPLOYMENTS)), set(api.all(SERVICES))
 
 
-def test_they_are_made_as_the_resource_asks_and_removed_with_it(api: KubeApi, job: Job, tmp_path: Path) -> None:
+def test_they_are_made_as_the_resource_asks_and_removed_with_it(
+    api: KubeApi, job: JobFixture, tmp_path: Path
+) -> None:
     made = managing(tmp_path)
     try:
         job.apply()
@@ -60,26 +62,26 @@ def test_they_are_made_as_the_resource_asks_and_removed_with_it(api: KubeApi, jo
         environment = {each["name"]: each.get("value") for each in container["env"]}
         assert environment["STREAMS_JOB_NAME"] == "j"
         assert environment["NUM_CONSISTENT_REGIONS"] == "1"
-        assert environment["STREAMS_JOB_ID"] == api.get(f"{resources.jobs('default')}/j")["metadata"]["uid"]
+        assert environment["STREAMS_JOB_ID"] == api.get(f"{resources.jobs_path('default')}/j")["metadata"]["uid"]
         assert {"STREAMS_LOG_LEVEL", "MY_POD_NAMESPACE", "STREAMS_GENERATION_ID"} <= set(environment)
         assert deployment["metadata"]["ownerReferences"][0]["kind"] == "ConsistentRegionOperator"
-        api.delete(f"{resources.operators('default')}/{DEPLOYMENT}")
+        api.delete(f"{resources.operators_path('default')}/{DEPLOYMENT}")
         wait_for(lambda: both(api) == (set(), set()))
     finally:
         made.close()
 
 
 def test_a_changed_resource_changes_the_deployment_and_nothing_else_does(
-    api: KubeApi, job: Job, tmp_path: Path
+    api: KubeApi, job: JobFixture, tmp_path: Path
 ) -> None:
     job.apply()
     made = managing(tmp_path)
     try:
         wait_for(lambda: both(api) == ({DEPLOYMENT}, {SERVICE}))
         version = api.get(f"{SERVICES}/{SERVICE}")["metadata"]["resourceVersion"]
-        operator = api.get(f"{resources.operators('default')}/{DEPLOYMENT}")
+        operator = api.get(f"{resources.operators_path('default')}/{DEPLOYMENT}")
         operator["spec"] |= {"imagePullSecret": "registry", "logLevel": "debug"}
-        api.put(resources.operators("default"), operator)
+        api.put(resources.operators_path("default"), operator)
 
         def pod() -> dict[str, Any]:
             spec: dict[str, Any] = api.get(f"{DEPLOYMENTS}/{DEPLOYMENT}")["spec"]["template"]["spec"]
@@ -93,9 +95,12 @@ def test_a_changed_resource_changes_the_deployment_and_nothing_else_does(
 
 
 def test_what_was_left_behind_while_nobody_served_is_removed_and_what_is_not_ours_stays(
-    api: KubeApi, job: Job, tmp_path: Path
+    api: KubeApi, job: JobFixture, tmp_path: Path
 ) -> None:
-    ours = {"metadata": {"name": "old-consistent-region-operator", "labels": dict(manager.MANAGED)}, "spec": {}}
+    ours = {
+        "metadata": {"name": "old-consistent-region-operator", "labels": dict(manager.MANAGED_LABELS)},
+        "spec": {},
+    }
     api.put(DEPLOYMENTS, ours)
     api.put(SERVICES, {"metadata": {"name": SERVICE, "labels": {"mine": "yes"}}, "spec": {"kept": True}})
     job.apply()
@@ -107,13 +112,15 @@ def test_what_was_left_behind_while_nobody_served_is_removed_and_what_is_not_our
         made.close()
 
 
-def test_an_operator_that_the_api_server_refuses_holds_up_no_other(api: KubeApi, job: Job, tmp_path: Path) -> None:
+def test_an_operator_that_the_api_server_refuses_holds_up_no_other(
+    api: KubeApi, job: JobFixture, tmp_path: Path
+) -> None:
     refused = "a-consistent-region-operator"
     meta = {"name": refused, "namespace": "default", "uid": "a"}
-    api.put(resources.operators("default"), {"metadata": meta, "spec": {"jobName": "a", "numRegions": 1}})
+    api.put(resources.operators_path("default"), {"metadata": meta, "spec": {"jobName": "a", "numRegions": 1}})
     api.fault = lambda method, path: 403 if "streams-a-" in path or refused in path else None
     job.apply()
-    api.put(DEPLOYMENTS, {"metadata": {"name": "old", "labels": dict(manager.MANAGED)}, "spec": {}})
+    api.put(DEPLOYMENTS, {"metadata": {"name": "old", "labels": dict(manager.MANAGED_LABELS)}, "spec": {}})
     made = managing(tmp_path)
     try:
         wait_for(lambda: {DEPLOYMENT} <= set(api.all(DEPLOYMENTS)) and "old" not in api.all(DEPLOYMENTS))
@@ -125,12 +132,12 @@ def test_an_operator_that_the_api_server_refuses_holds_up_no_other(api: KubeApi,
 @pytest.mark.parametrize(("name", "job"), [("another", "j"), ("x", "a/b"), ("x", "a" * 35)])
 def test_an_operator_that_cannot_be_run_is_said_and_left_alone(name: str, job: str) -> None:
     with pytest.raises(BadInput, match=f"ConsistentRegionOperator {name}: "):
-        manager.asked({"metadata": {"name": name}, "spec": {"jobName": job, "numRegions": 1}})
+        manager.parse_operator_spec({"metadata": {"name": name}, "spec": {"jobName": job, "numRegions": 1}})
 
 
 def test_the_objects_are_valid_without_unknown_fields() -> None:
-    of = manager.Asked("x", "default", "u", "j", "job-uid", "3", 2, "info", "Always", "secret")
-    for body in (manager.deployment(of, "image", "account"), manager.service(of)):
+    of = manager.OperatorSpec("x", "default", "u", "j", "job-uid", "3", 2, "info", "Always", "secret")
+    for body in (manager.build_deployment(of, "image", "account"), manager.build_service(of)):
         kubernetes_validate.validate(body, "1.31", strict=True)
 
 
@@ -138,4 +145,4 @@ def test_managing_needs_an_image(tmp_path: Path) -> None:
     file = tmp_path / "colocate.toml"
     file.write_text("[regions]\nmanage = true\n")
     with pytest.raises(BadInput, match="regions: image: needed where manage is true"):
-        load(file)
+        load_settings(file)

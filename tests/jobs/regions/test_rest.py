@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from jobs.regions.api import BASE, Refused, Rest
-from jobs.regions.metrics import GAUGES, Gauges
-from jobs.regions.notifier import Boards
-from jobs.regions.queue import Inbox
+from jobs.regions.api import BASE_PATH, Refused, Rest
+from jobs.regions.metrics import GAUGES, OperatorMetrics
+from jobs.regions.notifier import NotificationStore
+from jobs.regions.queue import WorkQueue
 from rules.regions.events import (
     BlockingCheckpointDone,
     CheckpointDone,
@@ -20,7 +20,7 @@ from rules.regions.events import (
     ResetDone,
 )
 from rules.regions.model import Region
-from tests.support.regions import BecameHealthy, Played, driven, periodic
+from tests.support.regions import BecameHealthy, RegionDriver, operator_driven_region, periodic_region
 
 DRAIN = Notification("triggerDrain", "seqId=1")
 
@@ -29,13 +29,13 @@ class Asked:
     """A REST interface over a board and a queue, asked without a connection."""
 
     def __init__(self, *regions: Region, most: int = 100) -> None:
-        self.boards, self.inbox = Boards(), Inbox(most)
+        self.boards, self.inbox = NotificationStore(), WorkQueue(most)
         held = {each.spec.region_index: each for each in regions}
-        self._rest = Rest(self.boards.of, self.boards.entry, held.get, self.inbox.report)
+        self._rest = Rest(self.boards.encode_all, self.boards.encode_one, held.get, self.inbox.put_event)
 
     def __call__(self, method: str, path: str, body: bytes = b"") -> tuple[int, Any]:
         try:
-            answer = self._rest.answer(method, f"{BASE}/{path}", body)
+            answer = self._rest.answer(method, f"{BASE_PATH}/{path}", body)
         except Refused as error:
             return error.status, str(error)
         return answer.status, json.loads(answer.body) if answer.body else None
@@ -44,12 +44,12 @@ class Asked:
         """What was put into the queue."""
         taken = []
         while (item := self.inbox.take(0.0)) is not None:
-            taken.append((item.region, item.what))
+            taken.append((item.region, item.payload))
         return taken  # type: ignore[return-value]
 
 
 def test_case_21_rest() -> None:
-    asked = Asked(periodic())
+    asked = Asked(periodic_region())
     asked.boards.put(0, (0, 1), DRAIN)
     for _ in range(2):  # it is not consumed
         assert asked("GET", "pe/0") == (200, {"0": {"type": "triggerDrain", "message": "seqId=1"}})
@@ -112,14 +112,14 @@ def test_case_21_rest() -> None:
     ],
 )
 def test_a_malformed_request_is_400_and_nothing_is_put(path: str, body: bytes) -> None:
-    asked = Asked(periodic())
+    asked = Asked(periodic_region())
     assert asked("PUT", path, body)[0] == 400
     assert asked.put() == []
 
 
 def test_what_may_be_read_of_a_region() -> None:
-    other = driven(Src=True)
-    asked = Asked(periodic(), Region(replace(other.spec, region_index=1), other.status))
+    other = operator_driven_region(Src=True)
+    asked = Asked(periodic_region(), Region(replace(other.spec, region_index=1), other.status))
     assert asked("GET", "region/0/state") == (200, "STARTED")
     assert asked("GET", "region/0/lastcompletedseqid") == (200, 0)
     assert asked("GET", "region/0/trigger") == (200, "periodic")
@@ -132,7 +132,7 @@ def test_what_may_be_read_of_a_region() -> None:
 
 
 def test_a_wrong_method_is_405_and_another_path_404() -> None:
-    asked = Asked(periodic())
+    asked = Asked(periodic_region())
     assert asked("POST", "pe/0")[0] == 405
     assert asked("GET", "region/0/drain")[0] == 405
     assert asked("DELETE", "region/0/state")[0] == 405
@@ -141,13 +141,13 @@ def test_a_wrong_method_is_405_and_another_path_404() -> None:
 
 
 def test_a_full_queue_is_503() -> None:
-    asked = Asked(periodic(), most=1)
+    asked = Asked(periodic_region(), most=1)
     assert asked("PUT", "region/0/pe/0/checkpoint", b"1")[0] == 204
     assert asked("PUT", "region/0/pe/1/checkpoint", b"1")[0] == 503
 
 
 def test_a_board_holds_one_entry_a_region_and_forgets_a_region() -> None:
-    asked = Asked(periodic())
+    asked = Asked(periodic_region())
     asked.boards.put(0, (0, 1), DRAIN)
     asked.boards.put(3, (1,), Notification("drained", "seqId=4"))
     asked.boards.put(0, (0, 1), Notification("resumeSubmission", "seqId=2;retId=0;pendCkpt=0"))
@@ -161,11 +161,11 @@ def test_a_board_holds_one_entry_a_region_and_forgets_a_region() -> None:
 
 
 def test_the_nine_gauges_have_their_names_and_label() -> None:
-    play = Played(periodic(pes=(0,)))
+    play = RegionDriver(periodic_region(pes=(0,)))
     play(BecameHealthy(clean=True))
-    play.over()
+    play.expire_timer()
     play(CheckpointDone(0, 1))
-    page = Gauges(lambda: {3: play.region.status}, lambda: {"events": 7}).page().decode()
+    page = OperatorMetrics(lambda: {3: play.region.status}, lambda: {"events": 7}).render().decode()
     values = {
         "average_drain_time_milliseconds": 1000.0,
         "average_reset_time_milliseconds": 0.0,

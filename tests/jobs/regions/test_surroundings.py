@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from jobs.regions import resources
-from jobs.regions.health_watch import Surroundings
+from jobs.regions.health_watch import HealthWatch
 from rules.regions.health import Health
 
 
@@ -25,7 +25,12 @@ def pod(pe: int, phase: str = "Running", launch: int = 1, job: str = "j", **labe
     body: dict[str, Any] = {
         "metadata": {
             "name": f"{job}-{pe}-{launch}",
-            "labels": {resources.JOB: job, resources.ELEMENT: f"{job}-{pe}", resources.LAUNCH: str(launch), **labels},
+            "labels": {
+                resources.JOB_LABEL: job,
+                resources.PE_LABEL: f"{job}-{pe}",
+                resources.LAUNCH_COUNT_LABEL: str(launch),
+                **labels,
+            },
             "ownerReferences": [{"uid": f"uid-{pe}"}],
         },
         "status": {"phase": phase},
@@ -36,7 +41,7 @@ def pod(pe: int, phase: str = "Running", launch: int = 1, job: str = "j", **labe
 class Seen:
     def __init__(self) -> None:
         self.changed: list[int] = []
-        self.of = Surroundings("j", self.changed.append)
+        self.of = HealthWatch("j", self.changed.append)
 
     def take(self) -> list[int]:
         taken = list(self.changed)
@@ -67,36 +72,36 @@ def test_lists_give_the_health_and_tell_the_regions() -> None:
 
 def test_only_what_can_change_the_health_is_told() -> None:
     seen = well()
-    seen.of.element("MODIFIED", element(1, (0, 1)))
-    seen.of.pod("MODIFIED", pod(1))
+    seen.of.on_element_event("MODIFIED", element(1, (0, 1)))
+    seen.of.on_pod_event("MODIFIED", pod(1))
     assert seen.take() == []
-    seen.of.element("MODIFIED", element(1, (0, 1), connectivity="Partial"))
+    seen.of.on_element_event("MODIFIED", element(1, (0, 1), connectivity="Partial"))
     assert seen.take() == [0, 1]
-    seen.of.pod("MODIFIED", pod(0, phase="Failed"))
+    seen.of.on_pod_event("MODIFIED", pod(0, phase="Failed"))
     assert seen.take() == [0]
     assert seen.of.health((0, 1)) == Health(False, True)
 
 
 def test_a_pod_of_another_launch_concerns_nobody() -> None:
     seen = well()
-    seen.of.element("MODIFIED", element(0, launch=2))
+    seen.of.on_element_event("MODIFIED", element(0, launch=2))
     assert seen.take() == [0]
     assert seen.of.health((0, 1)) is None
-    seen.of.pod("DELETED", pod(0))
+    seen.of.on_pod_event("DELETED", pod(0))
     assert seen.take() == []
-    seen.of.pod("ADDED", pod(0, phase="Pending", launch=2))
+    seen.of.on_pod_event("ADDED", pod(0, phase="Pending", launch=2))
     assert seen.take() == [0]
     assert seen.of.health((0, 1)) == Health(False, False)
-    seen.of.pod("MODIFIED", pod(0, launch=2))
+    seen.of.on_pod_event("MODIFIED", pod(0, launch=2))
     assert seen.of.health((0, 1)) == Health(True, False)
 
 
 def test_a_deleted_pod_makes_the_health_unknown_and_not_bad() -> None:
     seen = well()
-    seen.of.pod("DELETED", pod(1))
+    seen.of.on_pod_event("DELETED", pod(1))
     assert seen.take() == [0, 1]
     assert seen.of.health((0, 1)) is None
-    seen.of.element("DELETED", element(1, (0, 1)))
+    seen.of.on_element_event("DELETED", element(1, (0, 1)))
     assert seen.take() == [0, 1]
 
 
@@ -104,16 +109,16 @@ def test_odd_objects_cost_only_themselves() -> None:
     seen = Seen()
     odd = [msgspec.Raw(b"{}"), msgspec.Raw(b"[]"), msgspec.Raw(b'{"metadata":{"name":"x"},"spec":{"peId":"a"}}')]
     seen.of.replace_elements([*odd, element(0)])
-    seen.of.replace_pods([*odd, pod(0), pod(1, job="other"), pod(2, **{resources.LAUNCH: "first"})])
+    seen.of.replace_pods([*odd, pod(0), pod(1, job="other"), pod(2, **{resources.LAUNCH_COUNT_LABEL: "first"})])
     for each in odd:
-        seen.of.element("ADDED", each)
-        seen.of.pod("ADDED", each)
+        seen.of.on_element_event("ADDED", each)
+        seen.of.on_pod_event("ADDED", each)
     assert seen.of.health((0,)) == Health(True, True)
 
 
 def test_a_missing_status_is_no_connection() -> None:
     seen = well()
-    seen.of.element("MODIFIED", element(0, connectivity=None))
+    seen.of.on_element_event("MODIFIED", element(0, connectivity=None))
     assert seen.of.health((0, 1)) == Health(False, True)
 
 

@@ -6,29 +6,29 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from jobs.regions.api import BASE, Rest, metrics
-from jobs.regions.notifier import Boards
-from jobs.regions.queue import Inbox
+from jobs.regions.api import BASE_PATH, Rest, metrics
+from jobs.regions.notifier import NotificationStore
+from jobs.regions.queue import WorkQueue
 from jobs.runtime import http_limits
-from jobs.runtime.http_limits import Web
+from jobs.runtime.http_limits import ServerThread
 from rules.regions.events import CheckpointDone
 
 #: Larger than all buffers between the two ends.
 BIG = 32 * 1024 * 1024
-HEAD = f"PUT {BASE}/region/0/pe/1/checkpoint HTTP/1.1\r\nHost: x\r\nContent-Length: ".encode()
+HEAD = f"PUT {BASE_PATH}/region/0/pe/1/checkpoint HTTP/1.1\r\nHost: x\r\nContent-Length: ".encode()
 
 
 @pytest.fixture
-def inbox() -> Inbox:
-    return Inbox()
+def inbox() -> WorkQueue:
+    return WorkQueue()
 
 
 @pytest.fixture
-def served(inbox: Inbox, monkeypatch: pytest.MonkeyPatch) -> Iterator[Web]:
-    monkeypatch.setattr(http_limits, "PATIENCE", 0.4)
-    boards = Boards()
-    rest = Rest(boards.of, boards.entry, lambda index: None, inbox.report)
-    with Web((rest, 0), (metrics(lambda: b"#" * BIG), 0), host="127.0.0.1") as served:
+def served(inbox: WorkQueue, monkeypatch: pytest.MonkeyPatch) -> Iterator[ServerThread]:
+    monkeypatch.setattr(http_limits, "OPERATOR_TIMEOUT_S", 0.4)
+    boards = NotificationStore()
+    rest = Rest(boards.encode_all, boards.encode_one, lambda index: None, inbox.put_event)
+    with ServerThread((rest, 0), (metrics(lambda: b"#" * BIG), 0), host="127.0.0.1") as served:
         yield served
 
 
@@ -55,7 +55,7 @@ def is_broken_off(sock: socket.socket, say: Callable[[], object] = lambda: None)
     [b"", b"PUT /api", HEAD, HEAD + b"5\r\n\r\n", HEAD + b"5\r\n\r\n1", HEAD + b"1\r\n\r\n1PUT /api"],
     ids=["nothing", "half a line", "half a head", "no body", "half a body", "half a second request"],
 )
-def test_a_request_that_never_ends_does_not_hold_its_connection(served: Web, begun: bytes) -> None:
+def test_a_request_that_never_ends_does_not_hold_its_connection(served: ServerThread, begun: bytes) -> None:
     with connected(served.ports[0]) as sock:
         sock.sendall(begun)
         if begun.endswith(b"1PUT /api"):
@@ -64,14 +64,14 @@ def test_a_request_that_never_ends_does_not_hold_its_connection(served: Web, beg
         assert is_broken_off(sock)
 
 
-def test_a_body_that_comes_byte_by_byte_is_not_waited_for_either(served: Web, inbox: Inbox) -> None:
+def test_a_body_that_comes_byte_by_byte_is_not_waited_for_either(served: ServerThread, inbox: WorkQueue) -> None:
     with connected(served.ports[0]) as sock:
         sock.sendall(HEAD + b"4000\r\n\r\n")
         assert is_broken_off(sock, say=lambda: sock.sendall(b"1"))
     assert inbox.take(0.0) is None
 
 
-def test_an_answer_that_is_not_taken_is_not_kept_for_ever(served: Web) -> None:
+def test_an_answer_that_is_not_taken_is_not_kept_for_ever(served: ServerThread) -> None:
     with connected(served.ports[1]) as sock:
         sock.sendall(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
         time.sleep(2.0)  # nothing is read meanwhile
@@ -84,7 +84,7 @@ def test_an_answer_that_is_not_taken_is_not_kept_for_ever(served: Web) -> None:
     assert got < BIG
 
 
-def test_slow_clients_hold_up_nobody_else_and_a_connection_may_rest(served: Web, inbox: Inbox) -> None:
+def test_slow_clients_hold_up_nobody_else_and_a_connection_may_rest(served: ServerThread, inbox: WorkQueue) -> None:
     with connected(served.ports[0]) as sock:
         slow = [connected(served.ports[0]) for _ in range(100)]
         for number in (1, 2):
@@ -96,4 +96,4 @@ def test_slow_clients_hold_up_nobody_else_and_a_connection_may_rest(served: Web,
         for each in slow:
             each.close()
     taken = [inbox.take(0.0), inbox.take(0.0)]
-    assert [item and item.what for item in taken] == [CheckpointDone(1, 1), CheckpointDone(1, 2)]
+    assert [item and item.payload for item in taken] == [CheckpointDone(1, 1), CheckpointDone(1, 2)]

@@ -10,28 +10,28 @@ import jsonpatch
 import msgspec
 import pytest
 
-from jobs.server.state.assumed_pods import Reservations
+from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook import review
-from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.ahead import Ahead
-from jobs.server.webhook.cache import Spent
+from jobs.server.webhook.cache import CpuTimer
 from jobs.server.webhook.renewing import Answers, Renewing
-from pipeline.objects import pod_of
+from pipeline.objects import pod_from_mapping
 from pipeline.records import PodSelection, Requirement
-from rules.framework.request import from_pod
+from rules.framework.request import build_request
 from rules.recommend import recommend
 from rules.view.policy import Policy
-from rules.view.updates import Changes, updated
+from rules.view.updates import Changes, apply_changes
 from rules.view.view import View
-from tests.support.service import Fixed
+from tests.support.scenarios import NOW, Scenario, node, running_pod
+from tests.support.service import FixedState
 from tests.support.service import review as reviewed
-from tests.support.worlds import NOW, World, node, running
 
-WORLD = World(
+WORLD = Scenario(
     [node(f"n{each}", cpu=8) for each in range(4)],
-    pods=[running("guest/batch", "n0", cpu=1.0), running("guest/batch", "n1", 1, cpu=1.0)],
+    pods=[running_pod("guest/batch", "n0", cpu=1.0), running_pod("guest/batch", "n1", 1, cpu=1.0)],
     slowdowns={("guest/hello", "guest/batch"): 0.8, ("guest/world", "guest/batch"): 0.5},
-    known=("guest/hello", "guest/batch", "guest/world"),
+    functions=("guest/hello", "guest/batch", "guest/world"),
 )
 POLICY = Policy(mode="prefer", namespaces={"strict": "require"})
 SOON = NOW + timedelta(seconds=5)
@@ -48,7 +48,7 @@ def pod(action: str, cpu: str = "1") -> dict[str, Any]:
 
 def moved(view: View, at: Any = SOON, **more: Any) -> View:
     """*view* once another pod has come."""
-    return replace(updated(view, at, Changes(came=(running("guest/batch", "n2", 7, cpu=1.0),))), **more)
+    return replace(apply_changes(view, at, Changes(added=(running_pod("guest/batch", "n2", 7, cpu=1.0),))), **more)
 
 
 class Served:
@@ -61,8 +61,8 @@ class Served:
         self.retired: list[Answers] = []
         self.worked = 0
         self.ahead = Ahead(self.retired.append, self._pause, lambda: self.seconds, workers)
-        self.state = Fixed(WORLD)
-        self.desk = Desk(self.state, POLICY, Reservations(), now=lambda: self.now, ahead=self.ahead)  # type: ignore[arg-type]
+        self.state = FixedState(WORLD)
+        self.desk = Advisor(self.state, POLICY, AssumedPods(), now=lambda: self.now, ahead=self.ahead)  # type: ignore[arg-type]
         prepare = self.desk._prepare
 
         def prepared(*given: Any) -> Any:
@@ -82,7 +82,7 @@ class Served:
 
     def show(self, view: View) -> None:
         former = self.view
-        self.state.show(view)
+        self.state.set_view(view)
         self.ahead.turn(former, view)
 
     def begin(self, namespace: str = "ow") -> None:
@@ -96,13 +96,13 @@ class Served:
         """The pod as the desk has it changed; its decision left out."""
         self.asked += 1
         uid = f"{self.asked:08d}-0000-4000-8000-000000000000"
-        request = review.decode(msgspec.json.encode(reviewed(given, uid=uid, namespace=namespace))).request
-        answer = json.loads(self.desk.decide(request, self.now, dry_run=True).answer(uid))["response"]
+        request = review.decode_review(msgspec.json.encode(reviewed(given, uid=uid, namespace=namespace))).request
+        answer = json.loads(self.desk.decide(request, self.now, dry_run=True).encode_response(uid))["response"]
         return told(jsonpatch.apply_patch(given, json.loads(base64.b64decode(answer.get("patch") or "W10="))))
 
     def expected(self, given: dict[str, Any], view: View, namespace: str = "ow") -> Any:
         """The same, worked out for the pod alone."""
-        asking = from_pod(given, pod_of(given), view, namespace=namespace, cluster="c1", policy=POLICY)
+        asking = build_request(given, pod_from_mapping(given), view, namespace=namespace, cluster="c1", policy=POLICY)
         found = recommend(asking, view, POLICY, decision="d", at=self.now)
         return told(jsonpatch.apply_patch(given, list(found.patch)))
 
@@ -130,9 +130,11 @@ def test_a_pod_that_asks_for_something_else_is_worked_out_by_itself() -> None:
 def test_what_the_history_keeps_is_that_of_the_pod_itself() -> None:
     served = Served()
     served.begin()
-    request = review.decode(msgspec.json.encode(reviewed(pod("hello"), uid="u" * 36, namespace="ow"))).request
-    kept = json.loads(msgspec.json.encode(served.desk.decide(request, NOW, dry_run=True).record().document))
-    asking = from_pod(pod("hello"), pod_of(pod("hello")), served.view, namespace="ow", cluster="c1", policy=POLICY)
+    request = review.decode_review(msgspec.json.encode(reviewed(pod("hello"), uid="u" * 36, namespace="ow"))).request
+    kept = json.loads(msgspec.json.encode(served.desk.decide(request, NOW, dry_run=True).to_record().document))
+    asking = build_request(
+        pod("hello"), pod_from_mapping(pod("hello")), served.view, namespace="ow", cluster="c1", policy=POLICY
+    )
     alone = json.loads(msgspec.json.encode(recommend(asking, served.view, POLICY, decision="u" * 36, at=NOW)))
     assert served.worked == 0
     assert kept == alone
@@ -158,7 +160,7 @@ def test_where_only_pods_came_it_stands_for_half_a_minute_after_its_view() -> No
 def test_it_is_as_old_as_its_view_is_gone_however_long_that_stood() -> None:
     """Half an hour in which nothing changed makes no answer old: renewing it waits for a view, or for ten seconds."""
     served = Served()
-    served.desk._renewing = Renewing(Spent(), pause=lambda _: None, clock=lambda: served.seconds)
+    served.desk._renewing = Renewing(CpuTimer(), pause=lambda _: None, clock=lambda: served.seconds)
     served.begin()
     served.show(moved(served.view, NOW + timedelta(minutes=30)))
     served.now = NOW + timedelta(minutes=30)
@@ -172,7 +174,7 @@ def test_it_is_as_old_as_its_view_is_gone_however_long_that_stood() -> None:
 
 
 @pytest.mark.parametrize(
-    "more", [{"learned": replace(WORLD.view().learned)}, {"nodes": WORLD.view().nodes}], ids=["learned", "nodes"]
+    "more", [{"learned": replace(WORLD.view().snapshot)}, {"nodes": WORLD.view().nodes}], ids=["learned", "nodes"]
 )
 def test_it_does_not_stand_where_more_than_pods_has_changed(more: dict[str, Any]) -> None:
     served = Served()
@@ -199,7 +201,7 @@ def test_answers_are_let_go_of_half_a_minute_after_their_view() -> None:
     served = Served()
     served.begin()
     for second, gone in ((0, 0), (30, 0), (31, 1)):
-        served.show(updated(served.view, NOW + timedelta(seconds=second), Changes()))
+        served.show(apply_changes(served.view, NOW + timedelta(seconds=second), Changes()))
         assert len(served.retired) == gone
 
 
@@ -207,10 +209,10 @@ def test_pods_whose_labels_newly_matter_are_not_taken_for_others() -> None:
     served = Served()
     served.begin()
     shunning = msgspec.structs.replace(
-        running("guest/batch", "n3", 9),
-        apart=(PodSelection((Requirement("app", "In", ("hello",)),), "kubernetes.io/hostname", ("ow",)),),
+        running_pod("guest/batch", "n3", 9),
+        anti_affinity=(PodSelection((Requirement("app", "In", ("hello",)),), "kubernetes.io/hostname", ("ow",)),),
     )
-    served.show(updated(served.view, SOON, Changes(came=(shunning,))))
+    served.show(apply_changes(served.view, SOON, Changes(added=(shunning,))))
     made = served.ahead.made
     served.desk.prepare_ahead()
     assert served.ahead.made == made

@@ -14,15 +14,15 @@ from jobs.runtime.tls import ReloadingContext
 from jobs.server.auth import Token
 from jobs.server.routes import ROUTES
 from pipeline.errors import BadInput
-from tests.support.authority import Authority
-from tests.support.service import Fakes, encoded, review, running
+from tests.support.certificate_authority import CertificateAuthority
+from tests.support.service import FakeBackend, encode_json, review, serve_parts
 
 PROTECTED = [route for route in ROUTES if not route.open]
 
 
 @pytest.fixture
 def with_token() -> Iterator[str]:
-    with running(Fakes().parts(Token("secret-token", None))) as url:
+    with serve_parts(FakeBackend().parts(Token("secret-token", None))) as url:
         yield url
 
 
@@ -38,7 +38,7 @@ def test_every_route_but_health_asks_for_the_token(with_token: str, route: objec
 def test_the_token_opens(with_token: str) -> None:
     headers = {"Authorization": "Bearer secret-token"}
     assert httpx.get(with_token + "/v1/nodes", headers=headers).status_code == 200
-    assert httpx.post(with_token + "/mutate", content=encoded(review()), headers=headers).status_code == 200
+    assert httpx.post(with_token + "/mutate", content=encode_json(review()), headers=headers).status_code == 200
 
 
 @pytest.mark.parametrize(
@@ -76,33 +76,35 @@ def test_a_token_file_without_token_is_bad_input(tmp_path: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    return Authority(tmp_path_factory.mktemp("authority"))
+def authority(tmp_path_factory: pytest.TempPathFactory) -> CertificateAuthority:
+    return CertificateAuthority(tmp_path_factory.mktemp("authority"))
 
 
-def _client(authority: Authority, certificate: tuple[Path, Path] | None = None) -> httpx.Client:
+def _client(authority: CertificateAuthority, certificate: tuple[Path, Path] | None = None) -> httpx.Client:
     context = ssl.create_default_context(cafile=str(authority.certificate))
     if certificate is not None:
         context.load_cert_chain(*certificate)
     return httpx.Client(verify=context)
 
 
-def test_a_client_certificate_stands_for_the_token_at_the_webhook_alone(authority: Authority) -> None:
+def test_a_client_certificate_stands_for_the_token_at_the_webhook_alone(authority: CertificateAuthority) -> None:
     server, caller = authority.issue("server"), authority.issue("caller")
-    tls = ReloadingContext.of(*server, authority.certificate)
-    with running(Fakes().parts(Token("t0ken", None), client_ca=True), tls) as url:
+    tls = ReloadingContext.from_files(*server, authority.certificate)
+    with serve_parts(FakeBackend().parts(Token("t0ken", None), client_ca=True), tls) as url:
         with _client(authority, caller) as client:
-            assert client.post(url + "/mutate", content=encoded(review())).status_code == 200
+            assert client.post(url + "/mutate", content=encode_json(review())).status_code == 200
             assert client.get(url + "/v1/nodes").status_code == 401
         with _client(authority) as client:
-            assert client.post(url + "/mutate", content=encoded(review())).status_code == 401
+            assert client.post(url + "/mutate", content=encode_json(review())).status_code == 401
             assert client.get(url + "/v1/nodes", headers={"Authorization": "Bearer t0ken"}).status_code == 200
             assert client.get(url + "/healthz").status_code == 200
 
 
-def test_with_a_client_ca_alone_everything_but_health_asks_for_a_certificate(authority: Authority) -> None:
+def test_with_a_client_ca_alone_everything_but_health_asks_for_a_certificate(authority: CertificateAuthority) -> None:
     server, caller = authority.issue("server"), authority.issue("caller")
-    with running(Fakes().parts(client_ca=True), ReloadingContext.of(*server, authority.certificate)) as url:
+    with serve_parts(
+        FakeBackend().parts(client_ca=True), ReloadingContext.from_files(*server, authority.certificate)
+    ) as url:
         with _client(authority, caller) as client:
             assert client.get(url + "/v1/nodes").status_code == 200
         with _client(authority) as client:
@@ -110,15 +112,15 @@ def test_with_a_client_ca_alone_everything_but_health_asks_for_a_certificate(aut
             assert client.get(url + "/readyz").status_code == 200
 
 
-def test_a_certificate_of_another_authority_is_refused(authority: Authority, tmp_path: Path) -> None:
-    stranger = Authority(tmp_path / "other", "other-ca").issue("stranger")
-    tls = ReloadingContext.of(*authority.issue("server"), authority.certificate)
+def test_a_certificate_of_another_authority_is_refused(authority: CertificateAuthority, tmp_path: Path) -> None:
+    stranger = CertificateAuthority(tmp_path / "other", "other-ca").issue("stranger")
+    tls = ReloadingContext.from_files(*authority.issue("server"), authority.certificate)
     with (
-        running(Fakes().parts(client_ca=True), tls) as url,
+        serve_parts(FakeBackend().parts(client_ca=True), tls) as url,
         _client(authority, stranger) as client,
         pytest.raises(httpx.TransportError),
     ):
-        client.post(url + "/mutate", content=encoded(review()))
+        client.post(url + "/mutate", content=encode_json(review()))
 
 
 @pytest.mark.parametrize(
@@ -135,7 +137,7 @@ def test_a_certificate_of_another_authority_is_refused(authority: Authority, tmp
 )
 def test_settings_that_would_answer_strangers_are_refused(given: dict[str, str], message: str) -> None:
     with pytest.raises(BadInput, match=message):
-        listener.check(ServeSettings.model_validate(given))
+        listener.check_listen_settings(ServeSettings.model_validate(given))
 
 
 @pytest.mark.parametrize(
@@ -150,35 +152,35 @@ def test_settings_that_would_answer_strangers_are_refused(given: dict[str, str],
     ],
 )
 def test_guarded_or_local_settings_are_accepted(given: dict[str, str]) -> None:
-    listener.check(ServeSettings.model_validate(given))
+    listener.check_listen_settings(ServeSettings.model_validate(given))
 
 
 def test_without_token_or_client_ca_the_server_listens_on_loopback() -> None:
-    with listener.bind(ServeSettings(port=0)) as socket:
+    with listener.bind_socket(ServeSettings(port=0)) as socket:
         assert socket.getsockname()[0] == "127.0.0.1"
 
 
 def test_with_a_token_it_listens_everywhere() -> None:
-    with listener.bind(ServeSettings.model_validate({"port": 0, "token": "x"})) as socket:
+    with listener.bind_socket(ServeSettings.model_validate({"port": 0, "token": "x"})) as socket:
         assert socket.getsockname()[0] in ("::", "0.0.0.0")
 
 
 def test_the_default_port_depends_on_tls() -> None:
-    assert listener.port(ServeSettings()) == 8080
-    assert listener.port(ServeSettings.model_validate({"tls_cert": "a", "tls_key": "b"})) == 8443
-    assert listener.port(ServeSettings(port=9000)) == 9000
+    assert listener.listen_port(ServeSettings()) == 8080
+    assert listener.listen_port(ServeSettings.model_validate({"tls_cert": "a", "tls_key": "b"})) == 8443
+    assert listener.listen_port(ServeSettings(port=9000)) == 9000
 
 
 def test_a_taken_port_is_one_line() -> None:
-    with listener.bind(ServeSettings(port=0)) as socket:
+    with listener.bind_socket(ServeSettings(port=0)) as socket:
         taken = socket.getsockname()[1]
         with pytest.raises(BadInput, match=rf"serve\.port: 127\.0\.0\.1:{taken} is in use") as error:
-            listener.bind(ServeSettings(port=taken))
+            listener.bind_socket(ServeSettings(port=taken))
     assert "\n" not in str(error.value)
 
 
 def test_an_open_webhook_is_open_alone() -> None:
-    with running(replace(Fakes().parts(Token("t0ken", None)), open_admission=True)) as url:
-        assert httpx.post(url + "/mutate", content=encoded(review())).status_code == 200
+    with serve_parts(replace(FakeBackend().parts(Token("t0ken", None)), open_admission=True)) as url:
+        assert httpx.post(url + "/mutate", content=encode_json(review())).status_code == 200
         assert httpx.get(url + "/v1/nodes").status_code == 401
         assert httpx.post(url + "/extender/filter", content=b"{}").status_code == 401

@@ -9,26 +9,26 @@ import jsonpatch
 import msgspec
 import pytest
 
-from featurestore.snapshot import empty
+from featurestore.snapshot import empty_snapshot
 from jobs.config import DiskSettings
-from jobs.config.wiring import Served
-from jobs.disks.cache import LiveDisks
-from jobs.disks.extender import ExtenderArgs, prioritized
-from jobs.disks.planner import DiskDesk
+from jobs.config.wiring import ServedCluster
+from jobs.disks.cache import DiskCache
+from jobs.disks.extender import ExtenderArgs, prioritize_nodes
+from jobs.disks.planner import DiskPlanner
 from jobs.server.bodies import RecommendationRequest
-from jobs.server.state.assumed_pods import Reservations
-from jobs.server.state.loader import Current
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.loader import ServingState
 from jobs.server.webhook import review
-from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.advisor import Advisor
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from rules.view.policy import Policy
 from tests.support.disks import capacity, claim, storage_classes
 from tests.support.kube_api import KubeApi, serving
+from tests.support.scenarios import NOW, Scenario, node, pod, running_pod
 from tests.support.service import review as reviewed
-from tests.support.worlds import NOW, World, node, pod, running
 
-WORLD = World([node(name) for name in "ABC"], known=("guest/hello",))
+WORLD = Scenario([node(name) for name in "ABC"], functions=("guest/hello",))
 CLAIMS = "/api/v1/namespaces/ow/persistentvolumeclaims"
 POLICY = Policy(mode="prefer")
 
@@ -38,15 +38,15 @@ class Here:
 
     cluster = "c1"
 
-    def __init__(self, world: World = WORLD) -> None:
-        self.current = Current(world.snapshot(), world.view(), NOW, 0)
+    def __init__(self, world: Scenario = WORLD) -> None:
+        self.current = ServingState(world.snapshot(), world.view(), NOW, 0)
 
     def view_of(self, cluster: str):
         return self.current.view
 
 
 @pytest.fixture(scope="module")
-def api(tmp_path_factory) -> Iterator[tuple[KubeApi, LiveDisks]]:
+def api(tmp_path_factory) -> Iterator[tuple[KubeApi, DiskCache]]:
     with serving() as api:
         for each in storage_classes():
             api.put(PATHS["StorageClass"], each)
@@ -54,10 +54,10 @@ def api(tmp_path_factory) -> Iterator[tuple[KubeApi, LiveDisks]]:
             api.put(PATHS["AvailableCapacity"], capacity(f"ac-{name}", "HDD", gib, node=name))
         for name, gib in (("small", 10), ("large", 100), ("everywhere", 1)):
             api.put(CLAIMS, claim(name, "hdd", gib, namespace="ow"))
-        live = LiveDisks(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path_factory.mktemp("kube"))), "c1")
+        live = DiskCache(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path_factory.mktemp("kube"))), "c1")
         live.start()
         try:
-            until(lambda: live.layout is not None)
+            until(lambda: live.inventory is not None)
             yield api, live
         finally:
             live.close()
@@ -70,10 +70,10 @@ def until(said: Callable[[], bool], seconds: float = 30.0) -> None:
         time.sleep(0.02)
 
 
-def desk(live: LiveDisks | None) -> Desk:
-    disks = DiskDesk(DiskSettings(), Served("c1"), lambda: empty(NOW), live)
+def desk(live: DiskCache | None) -> Advisor:
+    disks = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: empty_snapshot(NOW), live)
     volumes = disks.volumes if live is not None else None
-    return Desk(Here(), POLICY, Reservations(), deadline=60.0, now=lambda: NOW, volumes=volumes)
+    return Advisor(Here(), POLICY, AssumedPods(), deadline=60.0, now=lambda: NOW, volumes=volumes)
 
 
 def mounting(*claims: str, **given):
@@ -85,7 +85,7 @@ def volume(name: str):
     return {"name": name, "persistentVolumeClaim": {"claimName": name}}
 
 
-def preferred(asked: Desk, manifest, number: int) -> list[list[str]]:
+def preferred(asked: Advisor, manifest, number: int) -> list[list[str]]:
     """The nodes that each term of weight 100 names in the admitted pod."""
     return [term["preference"]["matchExpressions"][0]["values"] for term in wishes(admitted(asked, manifest, number))]
 
@@ -96,10 +96,12 @@ def wishes(manifest):
     return [each for each in terms if each["weight"] == 100]
 
 
-def admitted(asked: Desk, manifest, number: int):
+def admitted(asked: Advisor, manifest, number: int):
     uid = f"{number:08d}-0000-4000-8000-000000000000"
     body = msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))
-    answer = json.loads(asked.decide(review.decode(body).request, NOW, dry_run=True).answer(uid))["response"]
+    answer = json.loads(asked.decide(review.decode_review(body).request, NOW, dry_run=True).encode_response(uid))[
+        "response"
+    ]
     assert answer["allowed"]
     patch = json.loads(base64.b64decode(answer["patch"])) if "patch" in answer else []
     return jsonpatch.apply_patch(manifest, patch)
@@ -110,14 +112,14 @@ def test_each_watch_tells_how_current_it_is_and_a_kind_that_is_not_there_tells_n
         api.put(PATHS["AvailableCapacity"], capacity("ac-A", "HDD", 5, node="A"))
         for each in storage_classes():
             api.put(PATHS["StorageClass"], each)
-        live = LiveDisks(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "c1")
+        live = DiskCache(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "c1")
         assert live.staleness() == {path.rpartition("/")[2]: None for path in PATHS.values()}
         live.start()
         try:
             until(lambda: live.synced)
             told = live.staleness()
             assert set(told) == {"availablecapacities", "storageclasses", "pods"}
-            assert all(age is not None and age < 60 and live.lists[name] == 1 for name, age in told.items())
+            assert all(age is not None and age < 60 and live.list_counts[name] == 1 for name, age in told.items())
         finally:
             live.close()
 
@@ -187,13 +189,13 @@ def test_a_person_is_shown_the_plan(api):
 def test_the_scheduler_s_priorities_count_company_where_that_is_asked_for():
     """One batch on A, always running, makes hello 80 % longer: A's company is worth 1 / 1.8 of B's."""
     slowed = {("guest/hello", "guest/batch"): 0.8}
-    world = World([node("A"), node("B")], pods=[running("guest/batch", "A")], slowdowns=slowed)
-    asked = Desk(Here(world), POLICY, Reservations(), now=lambda: NOW)
-    plans = DiskDesk(DiskSettings(), Served("c1"), lambda: empty(NOW), None).plan
+    world = Scenario([node("A"), node("B")], pods=[running_pod("guest/batch", "A")], slowdowns=slowed)
+    asked = Advisor(Here(world), POLICY, AssumedPods(), now=lambda: NOW)
+    plans = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: empty_snapshot(NOW), None).plan
 
-    def scores(manifest, names, company=asked.company):
+    def scores(manifest, names, company=asked.interference_scores):
         question = ExtenderArgs({**manifest, "kind": "Pod"}, nodenames=names)
-        return {each.host: each.score for each in prioritized(question, plans, company)}
+        return {each.host: each.score for each in prioritize_nodes(question, plans, company)}
 
     found = scores(mounting(), ["A", "B", "new"])
     assert found == {"A": round((10 + 10 / 1.8) / 2), "B": 10, "new": 10}

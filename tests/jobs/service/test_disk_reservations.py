@@ -9,18 +9,18 @@ from contextlib import contextmanager
 import pytest
 from msgspec import structs
 
-from jobs.disks.cache import LiveDisks
-from jobs.disks.controller import CAPACITIES, Controller
-from jobs.disks.extender import PATH, ExtenderArgs, Reserving, filtered, prioritized
+from jobs.disks.cache import DiskCache
+from jobs.disks.controller import CAPACITIES_PATH, ReservationController
+from jobs.disks.extender import RESERVATIONS_PATH, ExtenderArgs, ReservingPlanner, filter_nodes, prioritize_nodes
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from pipeline.errors import SourceError
 from pipeline.objects import disks as wire
 from rules.disks.dedication import PROVISIONAL
-from rules.disks.inventory import lay_out
-from rules.disks.plan import plan
-from rules.disks.taints import TAINT, encoded, taint_of
-from tests.support.disks import capacity, claim, pod, storage_classes, using
+from rules.disks.inventory import build_inventory
+from rules.disks.plan import plan_volumes
+from rules.disks.taints import TAINT, encode_taint, taint_of
+from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
 from tests.support.kube_api import KubeApi, serving
 
 NODES = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2)]
@@ -47,30 +47,30 @@ def until(said: Callable[[], bool], seconds: float = 20.0) -> None:
 class World:
     """A cluster, its live disks, the extender and the controller."""
 
-    def __init__(self, api: KubeApi, live: LiveDisks, **options: bool) -> None:
+    def __init__(self, api: KubeApi, live: DiskCache, **options: bool) -> None:
         self.api, self.live = api, live
-        self.reserving = Reserving(live.client, live.layout_for)
-        self.controller = Controller(live.client, lambda: live.layout, grace=0.2, **options)
+        self.reserving = ReservingPlanner(live.client, live.inventory_for)
+        self.controller = ReservationController(live.client, lambda: live.inventory, grace=0.2, **options)
 
     def filter(self, given, *names: str):
         asked = ExtenderArgs(given, nodenames=list(names or ("worker-1", "worker-2")))
-        return filtered(asked, self.reserving)
+        return filter_nodes(asked, self.reserving)
 
     def spec(self, name: str):
-        return self.api.get(f"{PATH}/{name}")["spec"]
+        return self.api.get(f"{RESERVATIONS_PATH}/{name}")["spec"]
 
     def status(self, name: str) -> str:
         status: str = self.spec(name)["Status"]
         return status
 
     def shows(self, said) -> None:
-        until(lambda: self.live.layout is not None and said(self.live.layout))
+        until(lambda: self.live.inventory is not None and said(self.live.inventory))
 
     def settle(self, name: str, status: str = "RESERVED") -> None:
         self.shows(lambda disks: any(each.name == name for each in disks.objects.reservations))
 
         def done() -> bool:
-            self.controller.work()
+            self.controller.reconcile()
             return self.status(name) == status
 
         until(done)
@@ -81,10 +81,10 @@ class World:
 def world(tmp_path, *objects, **options: bool) -> Iterator[World]:
     with serving() as api:
         put(api, *NODES, *storage_classes(), *objects)
-        live = LiveDisks(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "c1")
+        live = DiskCache(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "c1")
         live.start()
         try:
-            until(lambda: live.layout is not None)
+            until(lambda: live.inventory is not None)
             yield World(api, live, **options)
         finally:
             live.close()
@@ -134,13 +134,13 @@ def test_what_cannot_be_held_is_rejected_and_asked_for_again_when_there_is_more(
 def test_what_is_reserved_at_the_price_of_a_wish_scores_lower(tmp_path):
     """On the first node the volume lies beside a pod that it would rather be apart from."""
     given = pod(claims=["www-1"], ATYPES="pod-label-preferred", ALABELS="app=else")
-    user = using(pod("else-0", labels={"app": "else"}), "d1", gib=1)
+    user = pod_with_volume(pod("else-0", labels={"app": "else"}), "d1", gib=1)
     with world(tmp_path, *BASE, *user, given, claim("www-1", "hddlvg", 10)) as here:
         here.filter(given)
         here.settle("default-web-0")
         asked = ExtenderArgs(given, nodenames=["worker-1", "worker-2"])
         until(lambda: here.filter(given).nodenames == ["worker-1", "worker-2"])
-        scores = {each.host: each.score for each in prioritized(asked, here.reserving)}
+        scores = {each.host: each.score for each in prioritize_nodes(asked, here.reserving)}
         assert scores["worker-1"] < scores["worker-2"] == 10
 
 
@@ -159,12 +159,12 @@ def test_a_reservation_that_cannot_be_settled_keeps_no_other_waiting(tmp_path):
                 return api.get(path)
 
             def send(self, method, path, body, *more):
-                if path.startswith(CAPACITIES):
+                if path.startswith(CAPACITIES_PATH):
                     raise SourceError("kubernetes", "status_422", "refused")
                 return api.send(method, path, body, *more)
 
-        controller = Controller(Refusing(), lambda: here.live.layout)
-        until(lambda: controller.work() or here.status("default-c-0") == "RESERVED")
+        controller = ReservationController(Refusing(), lambda: here.live.inventory)
+        until(lambda: controller.reconcile() or here.status("default-c-0") == "RESERVED")
         assert here.status("default-b-0") == "REQUESTED"
 
 
@@ -189,14 +189,14 @@ def test_a_pod_waits_while_another_holds_the_same_class(tmp_path):
         here.filter(second)
         here.shows(lambda disks: len(disks.objects.reservations) == 2)
         now, asked = [0.0], []
-        here.controller = Controller(
-            here.live.client, lambda: here.live.layout, sequential=True, clock=lambda: now[0]
+        here.controller = ReservationController(
+            here.live.client, lambda: here.live.inventory, sequential=True, clock=lambda: now[0]
         )
         for tick in range(300):  # a quarter of a second each
             now[0] = tick / 4
             before = len(here.api.log)
-            here.controller.work()
-            asked += [now[0]] * (("GET", f"{PATH}/default-b-0") in here.api.log[before:])
+            here.controller.reconcile()
+            asked += [now[0]] * (("GET", f"{RESERVATIONS_PATH}/default-b-0") in here.api.log[before:])
         assert asked[:32] == [1.5 * n for n in range(31)] + [45.0 + 12.0]
         assert here.status("default-b-0") == "REQUESTED"
 
@@ -208,24 +208,28 @@ def test_a_dedicated_disk_is_tainted_before_it_is_reserved_and_released_afterwar
         here.filter(given)
         here.settle("default-web-0")
         writes = [path for method, path in here.api.log if method in ("PATCH", "PUT")]
-        assert writes == [f"{CAPACITIES}/ac-s1", f"{CAPACITIES}/ac-s2", f"{PATH}/default-web-0"]
+        assert writes == [
+            f"{CAPACITIES_PATH}/ac-s1",
+            f"{CAPACITIES_PATH}/ac-s2",
+            f"{RESERVATIONS_PATH}/default-web-0",
+        ]
         for name in ("ac-s1", "ac-s2"):
-            meta = here.api.get(f"{CAPACITIES}/{name}")["metadata"]
-            assert meta["labels"][TAINT] == encoded("app=nginx:default")
+            meta = here.api.get(f"{CAPACITIES_PATH}/{name}")["metadata"]
+            assert meta["labels"][TAINT] == encode_taint("app=nginx:default")
             assert meta["annotations"] == {TAINT: "app=nginx:default", PROVISIONAL: "default-web-0"}
         # The pod got its volume on s1, and the driver deleted the reservation.
-        put(here.api, *using(given, "s1", name="made"))
-        here.api.delete(f"{PATH}/default-web-0")
+        put(here.api, *pod_with_volume(given, "s1", name="made"))
+        here.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
         here.shows(lambda disks: not disks.objects.reservations and "s1" in disks.users)
 
         def tended() -> bool:
-            here.controller.work()
-            one, two = (here.api.get(f"{CAPACITIES}/{name}")["metadata"] for name in ("ac-s1", "ac-s2"))
+            here.controller.reconcile()
+            one, two = (here.api.get(f"{CAPACITIES_PATH}/{name}")["metadata"] for name in ("ac-s1", "ac-s2"))
             return PROVISIONAL not in one["annotations"] and TAINT not in two["labels"]
 
         until(tended)
-        assert here.api.get(f"{CAPACITIES}/ac-s1")["metadata"]["annotations"] == {TAINT: "app=nginx:default"}
-        assert here.api.get(f"{CAPACITIES}/ac-s2")["metadata"]["annotations"] == {}
+        assert here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"] == {TAINT: "app=nginx:default"}
+        assert here.api.get(f"{CAPACITIES_PATH}/ac-s2")["metadata"]["annotations"] == {}
 
 
 def test_a_claim_that_was_made_this_moment_is_waited_for(tmp_path):
@@ -244,7 +248,7 @@ def test_who_does_not_act_writes_nothing(tmp_path):
     with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 1)) as here:
         here.filter(given)
         here.shows(lambda disks: disks.objects.reservations)
-        Controller(here.live.client, lambda: here.live.layout, acts=lambda: False).work()
+        ReservationController(here.live.client, lambda: here.live.inventory, is_leader=lambda: False).reconcile()
         assert here.status("default-web-0") == "REQUESTED"
 
 
@@ -252,7 +256,7 @@ def test_annotation_errors_make_no_reservation(tmp_path):
     given = pod(claims=["www-1"], TYPES="pod-bond")
     with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 1)) as here:
         assert "pod-bond" in here.filter(given).error
-        assert here.api.all(PATH) == {}
+        assert here.api.all(RESERVATIONS_PATH) == {}
 
 
 def test_a_write_that_was_overtaken_is_no_error(tmp_path):
@@ -284,17 +288,19 @@ def test_a_controller_that_died_between_the_taint_and_the_reservation_is_followe
         here.api.fault = lambda method, path: 500 if method == "PUT" else None
 
         def tainted() -> bool:
-            here.controller.work()
+            here.controller.reconcile()
             return any(method == "PATCH" for method, _ in here.api.log)
 
         until(tainted)
         here.api.fault = lambda method, path: None
         here.shows(lambda disks: any(taint_of(each) for each in disks.objects.capacities))
-        here.controller = Controller(here.live.client, lambda: here.live.layout, grace=0.2)
+        here.controller = ReservationController(here.live.client, lambda: here.live.inventory, grace=0.2)
         here.settle("default-web-0")
         patched = [path for method, path in here.api.log if method == "PATCH"]
-        assert patched == [f"{CAPACITIES}/ac-s1"], "what is tainted already is not tainted again, nor another drive"
-        meta = here.api.get(f"{CAPACITIES}/ac-s1")["metadata"]
+        assert patched == [f"{CAPACITIES_PATH}/ac-s1"], (
+            "what is tainted already is not tainted again, nor another drive"
+        )
+        meta = here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]
         assert meta["annotations"] == {TAINT: "app=nginx:default", PROVISIONAL: "default-web-0"}
         assert here.spec("default-web-0")["ReservationRequests"][0]["Reservations"] == ["ac-s1"]
 
@@ -302,15 +308,15 @@ def test_a_controller_that_died_between_the_taint_and_the_reservation_is_followe
 class Lagging:
     """Live disks that show everything but the taints of capacities, as where one watch is behind another."""
 
-    def __init__(self, live: LiveDisks) -> None:
+    def __init__(self, live: DiskCache) -> None:
         self.live, self.shows_taints = live, False
 
     def __call__(self):
-        found = self.live.layout
+        found = self.live.inventory
         if found is None or self.shows_taints:
             return found
         bare = [structs.replace(each, labels={}, annotations={}) for each in found.objects.capacities]
-        return lay_out(dataclasses.replace(found.objects, capacities=tuple(bare)))
+        return build_inventory(dataclasses.replace(found.objects, capacities=tuple(bare)))
 
 
 def test_the_next_reservation_waits_until_the_taints_of_the_last_are_seen(tmp_path):
@@ -318,13 +324,13 @@ def test_the_next_reservation_waits_until_the_taints_of_the_last_are_seen(tmp_pa
     claims = [claim("www-1", "ssdlvg", 1), claim("scratch", "ssdlvg", 1)]
     with world(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, other, *claims) as here:
         seen = Lagging(here.live)
-        here.controller = Controller(here.live.client, seen, grace=0.2)
+        here.controller = ReservationController(here.live.client, seen, grace=0.2)
         here.filter(DEDICATED)
         here.settle("default-web-0")
         here.filter(other)
         here.shows(lambda disks: len(disks.objects.reservations) == 2)
         for _ in range(5):
-            here.controller.work()
+            here.controller.reconcile()
         assert here.status("default-cache-0") == "REQUESTED"
         seen.shows_taints = True
         here.settle("default-cache-0", "REJECTED")
@@ -332,21 +338,21 @@ def test_the_next_reservation_waits_until_the_taints_of_the_last_are_seen(tmp_pa
 
 def test_a_volume_that_is_seen_after_the_end_of_its_reservation_keeps_its_taint(tmp_path):
     with world(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, claim("www-1", "ssdlvg", 1)) as here:
-        here.controller = Controller(here.live.client, lambda: here.live.layout, grace=60.0)
+        here.controller = ReservationController(here.live.client, lambda: here.live.inventory, grace=60.0)
         here.filter(DEDICATED)
         here.settle("default-web-0")
-        here.api.delete(f"{PATH}/default-web-0")
+        here.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
         here.shows(lambda disks: not disks.objects.reservations)
-        here.controller.work()
-        put(here.api, *using(pod("web-0", labels={"app": "nginx"}), "s1", name="made"))
+        here.controller.reconcile()
+        put(here.api, *pod_with_volume(pod("web-0", labels={"app": "nginx"}), "s1", name="made"))
         here.shows(lambda disks: "s1" in disks.users)
 
         def kept() -> bool:
-            here.controller.work()
-            return PROVISIONAL not in here.api.get(f"{CAPACITIES}/ac-s1")["metadata"]["annotations"]
+            here.controller.reconcile()
+            return PROVISIONAL not in here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"]
 
         until(kept)
-        assert here.api.get(f"{CAPACITIES}/ac-s1")["metadata"]["annotations"] == {TAINT: "app=nginx:default"}
+        assert here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"] == {TAINT: "app=nginx:default"}
 
 
 def test_taints_set_by_hand_outlive_everything(tmp_path):
@@ -354,15 +360,15 @@ def test_taints_set_by_hand_outlive_everything(tmp_path):
     with world(tmp_path, manual, capacity("ac-s1", "SSD", 400), DEDICATED, claim("www-1", "ssdlvg", 1)) as here:
         here.filter(DEDICATED)
         here.settle("default-web-0")
-        here.api.delete(f"{PATH}/default-web-0")
+        here.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
 
         def released() -> bool:
-            here.controller.work()
-            return TAINT not in here.api.get(f"{CAPACITIES}/ac-s1")["metadata"]["labels"]
+            here.controller.reconcile()
+            return TAINT not in here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["labels"]
 
         until(released)
-        assert here.api.get(f"{CAPACITIES}/ac-m")["metadata"]["labels"] == {TAINT: "db-pool"}
-        assert f"{CAPACITIES}/ac-m" not in [path for method, path in here.api.log if method != "GET"]
+        assert here.api.get(f"{CAPACITIES_PATH}/ac-m")["metadata"]["labels"] == {TAINT: "db-pool"}
+        assert f"{CAPACITIES_PATH}/ac-m" not in [path for method, path in here.api.log if method != "GET"]
 
 
 def test_questions_at_the_same_time_make_one_reservation(tmp_path):
@@ -370,7 +376,7 @@ def test_questions_at_the_same_time_make_one_reservation(tmp_path):
     with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 10)) as here, ThreadPoolExecutor(8) as pool:
         found = list(pool.map(lambda _: here.filter(given), range(16)))
         assert all((each.nodenames, each.error) == ([], "") for each in found)
-        assert len(here.api.all(PATH)) == 1
+        assert len(here.api.all(RESERVATIONS_PATH)) == 1
         here.settle("default-web-0")
         found = list(pool.map(lambda _: here.filter(given), range(16)))
         assert all(each.nodenames == ["worker-1", "worker-2"] for each in found)
@@ -382,14 +388,14 @@ def test_what_was_settled_meanwhile_is_not_asked_for_again(tmp_path):
     with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 100)) as here:
         here.filter(given)
         here.settle("default-web-0", "REJECTED")
-        before = here.live.layout
-        behind = Reserving(here.live.client, lambda pod: before)
-        thing = here.api.get(f"{PATH}/default-web-0")
+        before = here.live.inventory
+        behind = ReservingPlanner(here.live.client, lambda pod: before)
+        thing = here.api.get(f"{RESERVATIONS_PATH}/default-web-0")
         put(
             here.api,
             {**thing, "kind": "AvailableCapacityReservation", "spec": {**thing["spec"], "Status": "RESERVED"}},
         )
-        found = filtered(ExtenderArgs(given, nodenames=["worker-1"]), behind)
+        found = filter_nodes(ExtenderArgs(given, nodenames=["worker-1"]), behind)
         assert (found.nodenames, found.error, here.status("default-web-0")) == ([], "", "RESERVED")
 
 
@@ -402,4 +408,4 @@ def test_pods_whose_reservations_have_one_name_do_not_share_it(tmp_path):
         here.settle("default-a-0")
         assert here.filter(second).nodenames == []
         assert here.spec("default-a-0")["Namespace"] == "default"
-        assert plan(wire.read(second), here.live.layout).status == "REJECTED"
+        assert plan_volumes(wire.parse_disk_object(second), here.live.inventory).status == "REJECTED"

@@ -7,16 +7,16 @@ import httpx
 import msgspec
 import pytest
 
-from featurestore.snapshot import TABLES, Snapshot, empty
+from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
 from jobs.config import DiskSettings
-from jobs.config.wiring import Served
+from jobs.config.wiring import ServedCluster
 from jobs.disks import inputs
-from jobs.disks.inputs import lay_out_of, of_snapshot
-from jobs.disks.planner import DiskDesk
+from jobs.disks.inputs import inventory_from_objects, inventory_from_snapshot
+from jobs.disks.planner import DiskPlanner
 from pipeline.collectors.disks import PATHS
 from pipeline.objects import disks as wire
-from tests.support.disks import capacity, claim, pod, storage_classes, using
-from tests.support.service import AT, Fakes, running
+from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
+from tests.support.service import AT, FakeBackend, serve_parts
 
 NODES = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2, 3)]
 STATE = [
@@ -25,7 +25,7 @@ STATE = [
     capacity("ac-d1", "HDDLVG", 50),
     capacity("ac-d2", "HDDLVG", 60, node="n2"),
     capacity("ac-d3", "HDDLVG", 5, node="n3"),
-    *using(pod("ss-0", labels={"app": "ss"}), "d1"),
+    *pod_with_volume(pod("ss-0", labels={"app": "ss"}), "d1"),
     claim("www-1", "hddlvg", 10),
 ]
 
@@ -33,19 +33,19 @@ STATE = [
 def snapshot(objects) -> Snapshot:
     rows = []
     for each in objects:
-        record = wire.read(each)
+        record = wire.parse_disk_object(each)
         if record is not None and each["kind"] in PATHS:
-            place = {"namespace": getattr(record, "namespace", ""), "name": wire.name_of(record)}
+            place = {"namespace": getattr(record, "namespace", ""), "name": wire.record_name(record)}
             document = msgspec.json.encode(record).decode()
             rows.append({"cluster": "c1", "kind": each["kind"], **place, "document": document})
-    made = empty(AT)
+    made = empty_snapshot(AT)
     table = made["disks"].from_pylist(rows, schema=TABLES["disks"])
     return Snapshot("v1", AT, ("c1",), {}, {}, {**made.tables, "disks": table})
 
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory) -> Iterator[httpx.Client]:
-    with running(Fakes(snapshot(STATE)).parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_parts(FakeBackend(snapshot(STATE)).parts()) as url, httpx.Client(base_url=url) as client:
         yield client
 
 
@@ -135,7 +135,7 @@ def test_what_is_no_question_is_a_problem(client):
 
 def test_the_layout_of_the_snapshot_is_that_of_the_objects(client):
     """What the collector keeps says as much as the objects themselves."""
-    one, other = of_snapshot(snapshot(STATE), "c1"), lay_out_of(STATE)
+    one, other = inventory_from_snapshot(snapshot(STATE), "c1"), inventory_from_objects(STATE)
     assert one.columns.capacities == other.columns.capacities and one.users.keys() == other.users.keys()
     assert one.node_names == other.node_names and one.consumed == other.consumed
 
@@ -146,16 +146,16 @@ def test_a_snapshot_is_laid_out_once_and_before_anybody_asks(monkeypatch):
 
     def counted(*given):
         made.append(given)
-        return of_snapshot(*given)
+        return inventory_from_snapshot(*given)
 
-    monkeypatch.setattr(inputs, "of_snapshot", counted)
+    monkeypatch.setattr(inputs, "inventory_from_snapshot", counted)
     known = snapshot(STATE)
-    desk = DiskDesk(DiskSettings(), Served("c1"), lambda: known, None)
+    desk = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: known, None)
     with ThreadPoolExecutor(20) as pool:
         answers = list(pool.map(lambda _: desk.plan(pod(claims=["www-1"])).status, range(20)))
     assert (answers, len(made)) == (["RESERVED"] * 20, 1)
-    ahead = DiskDesk(DiskSettings(), Served("c1"), lambda: known, None)
-    ahead.seen(known)
+    ahead = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: known, None)
+    ahead.on_snapshot(known)
     assert len(made) == 2 and ahead.plan(pod(claims=["www-1"])).status == "RESERVED" and len(made) == 2
-    ahead.seen(empty(AT))
+    ahead.on_snapshot(empty_snapshot(AT))
     assert len(made) == 2, "where nothing is known of disks there is nothing to lay out"

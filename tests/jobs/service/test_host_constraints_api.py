@@ -12,10 +12,10 @@ import pytest
 
 from featurestore.registry import snapshot_file
 from jobs.config import Settings
-from jobs.server.main import Process
-from tests.support.advised import learned, node_row
-from tests.support.hosting import APART, TOGETHER, term
-from tests.support.service import review, running_app, wait_until
+from jobs.server.main import Worker
+from tests.support.sample_snapshot import make_sample_snapshot, node_row
+from tests.support.service import review, serve_app, wait_until
+from tests.support.stream_jobs import APART, TOGETHER, term
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 JOB = {
@@ -35,15 +35,15 @@ NODES = {"items": [{"metadata": {"name": name}} for name in "abc"]}
 def client(tmp_path: Path) -> Iterator[httpx.Client]:
     taint = json.dumps([{"key": "streams.ibm.com/exclusive", "value": "ex", "effect": "NoSchedule"}])
     rows = [node_row("a") | {"taints": taint}, node_row("b"), node_row("c")]
-    snapshot_file.write(learned(version="v1", nodes=rows), tmp_path / "snapshot")
+    snapshot_file.write_snapshot(make_sample_snapshot(version="v1", nodes=rows), tmp_path / "snapshot")
     store = {
         "path": tmp_path / "db", "snapshot": tmp_path / "snapshot", "spool": tmp_path / "spool",
         "control": tmp_path / "control.sqlite",
     }  # fmt: skip
     settings = {"store": store, "advice": {"mode": "prefer"}, "clusters": [{"name": "c1"}]}
-    process = Process(Settings.model_validate(settings), None, 0)
+    process = Worker(Settings.model_validate(settings), None, 0)
     process.start()
-    with running_app(process.app) as url, httpx.Client(base_url=url) as found:
+    with serve_app(process.app) as url, httpx.Client(base_url=url) as found:
         yield found
     process.close()
 

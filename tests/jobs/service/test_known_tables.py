@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import httpx
 import pytest
 
-from tests.support.service import AT, Fakes, decided, encoded, review, running
+from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_parts
 from tests.support.snapshots import snapshot
 
 PAIRS = [
@@ -38,7 +38,10 @@ NODES = [
 @pytest.fixture(scope="module")
 def client() -> Iterator[httpx.Client]:
     known = snapshot(AT, {"pairs": PAIRS, "functions": FUNCTIONS, "nodes": NODES}, clusters=("c1", "c2"))
-    with running(replace(Fakes(known).parts(), configured=("c0",))) as url, httpx.Client(base_url=url) as client:
+    with (
+        serve_parts(replace(FakeBackend(known).parts(), configured=("c0",))) as url,
+        httpx.Client(base_url=url) as client,
+    ):
         yield client
 
 
@@ -197,9 +200,9 @@ def test_a_cluster_that_is_configured_and_not_learned_yet_has_no_rows(client: ht
 
 
 def test_decisions_of_a_cluster_that_is_gone_are_listed() -> None:
-    fakes = Fakes(snapshot(AT, {}, clusters=("c2",)))
-    with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:
-        client.post("/mutate", content=encoded(review(uid="u")))  # decided for c1
+    fakes = FakeBackend(snapshot(AT, {}, clusters=("c2",)))
+    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+        client.post("/mutate", content=encode_json(review(uid="u")))  # decided for c1
         assert client.get("/v1/decisions?cluster=c1").json()["total"] == 1
         assert client.get("/v1/decisions?cluster=c3").json()["detail"].endswith("there are c2")
 
@@ -217,12 +220,12 @@ def test_an_unknown_path_and_method_are_problems(client: httpx.Client) -> None:
 
 
 def test_decisions_just_made_are_listed_the_newest_first_and_filtered() -> None:
-    fakes = Fakes()
-    with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+    fakes = FakeBackend()
+    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
         for number, mode in enumerate(["observe", "prefer", "prefer"]):
             moment = datetime(2026, 3, 1, 12, number, tzinfo=UTC)
-            fakes.deciding = lambda request, m=mode, at=moment: decided(request, mode=m, at=at)  # type: ignore[misc]
-            client.post("/mutate", content=encoded(review(uid=f"u-{number}")))
+            fakes.decide_with = lambda request, m=mode, at=moment: make_decision(request, mode=m, at=at)  # type: ignore[misc]
+            client.post("/mutate", content=encode_json(review(uid=f"u-{number}")))
         items = client.get("/v1/decisions").json()["items"]
         assert [row["decision"] for row in items] == ["u-2", "u-1", "u-0"]
         assert list(items[0])[-1] == "cluster"
@@ -231,13 +234,13 @@ def test_decisions_just_made_are_listed_the_newest_first_and_filtered() -> None:
 
 
 def test_an_internal_error_is_a_problem_without_its_text() -> None:
-    fakes = Fakes()
+    fakes = FakeBackend()
 
     def broken(filters: object, limit: int) -> list[dict[str, object]]:
         raise RuntimeError("password=hunter2")
 
     fakes.history = broken  # type: ignore[assignment,method-assign]
-    with running(fakes.parts()) as url:
+    with serve_parts(fakes.parts()) as url:
         answer = httpx.get(url + "/v1/decisions")
     assert (answer.status_code, answer.headers["content-type"]) == (500, "application/problem+json")
     assert "hunter2" not in answer.text

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from jobs.server.state import cluster_cache
-from jobs.server.state.cluster_cache import Held, Live
+from jobs.server.state.cluster_cache import ClusterCache, ObjectCache
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.kube_server import KubeServer, serving
 from tests.support.service import wait_until
@@ -57,9 +57,9 @@ def seen() -> list[str]:
 
 
 @pytest.fixture
-def live(server: KubeServer, tmp_path: Path, seen: list[str]) -> Iterator[Live]:
+def live(server: KubeServer, tmp_path: Path, seen: list[str]) -> Iterator[ClusterCache]:
     client = KubernetesClient(kubeconfig=server.kubeconfig(tmp_path))
-    live = Live(
+    live = ClusterCache(
         client,
         annotations=("colocation.internal/decision",),
         on_pod=lambda pod, there: seen.append(f"{pod.annotations.get('colocation.internal/decision', '')} {there}"),
@@ -86,17 +86,17 @@ def _shunning(name: str) -> dict[str, Any]:
 
 
 def test_the_lists_are_held_with_what_answers_need_and_no_more(
-    live: Live, seen: list[str], server: KubeServer
+    live: ClusterCache, seen: list[str], server: KubeServer
 ) -> None:
     assert sorted(node.name for node in live.nodes()) == ["n1", "n2"]
     server.event(PODS, "ADDED", _shunning("a"))
     server.event(PODS, "ADDED", _shunning("c"))
-    wait_until(lambda: len(live.pods()) == 3 and all(pod.apart for pod in live.pods() if pod.name != "b"))
+    wait_until(lambda: len(live.pods()) == 3 and all(pod.anti_affinity for pod in live.pods() if pod.name != "b"))
     pods = {pod.name: pod for pod in live.pods()}
     assert dict(pods["a"].labels) == {"openwhisk/action": "hello", "noise": "x"}
-    assert pods["a"].apart is pods["c"].apart != ()
+    assert pods["a"].anti_affinity is pods["c"].anti_affinity != ()
     assert pods["a"].labels is pods["c"].labels
-    assert pods["a"].beside == pods["a"].spread == ()
+    assert pods["a"].affinity == pods["a"].spread == ()
     assert dict(pods["a"].annotations) == {"colocation.internal/decision": "d1"}
     assert pods["a"].requests == {"cpu": 0.5, "memory": 2.0**30}
     assert pods["a"].requests is pods["b"].requests
@@ -106,12 +106,12 @@ def test_the_lists_are_held_with_what_answers_need_and_no_more(
     wait_until(lambda: "d1 False" in seen)
 
 
-def test_pods_are_asked_for_without_those_that_ended(live: Live, server: KubeServer) -> None:
+def test_pods_are_asked_for_without_those_that_ended(live: ClusterCache, server: KubeServer) -> None:
     selectors = {query.get("fieldSelector") for path, query in server.requests if path == PODS}
     assert selectors == {"status.phase!=Succeeded,status.phase!=Failed"}
 
 
-def test_events_change_the_view_and_the_number_of_changes(live: Live, server: KubeServer) -> None:
+def test_events_change_the_view_and_the_number_of_changes(live: ClusterCache, server: KubeServer) -> None:
     before = live.changes
     server.event(PODS, "ADDED", _pod("c", node="n2"))
     wait_until(lambda: {pod.name for pod in live.pods()} == {"a", "b", "c"})
@@ -121,7 +121,7 @@ def test_events_change_the_view_and_the_number_of_changes(live: Live, server: Ku
     wait_until(lambda: {pod.name for pod in live.pods()} == {"b", "c"} and len(live.nodes()) == 1)
 
 
-def test_an_update_of_nothing_that_matters_is_no_change(live: Live, server: KubeServer) -> None:
+def test_an_update_of_nothing_that_matters_is_no_change(live: ClusterCache, server: KubeServer) -> None:
     before = live.changes
     server.event(PODS, "MODIFIED", _pod("b", annotations={"noise": "other"}))
     server.event(PODS, "ADDED", _pod("z"))
@@ -129,7 +129,7 @@ def test_an_update_of_nothing_that_matters_is_no_change(live: Live, server: Kube
     assert live.changes == before + 1
 
 
-def test_labels_of_namespaces_are_followed(live: Live, server: KubeServer) -> None:
+def test_labels_of_namespaces_are_followed(live: ClusterCache, server: KubeServer) -> None:
     assert live.namespaces() == {"team": {"tier": "gold"}, "bare": {}}
     server.event(NAMESPACES, "MODIFIED", {"metadata": {"name": "bare", "labels": {"tier": "iron"}}})
     server.event(NAMESPACES, "DELETED", {"metadata": {"name": "team"}})
@@ -138,7 +138,7 @@ def test_labels_of_namespaces_are_followed(live: Live, server: KubeServer) -> No
 
 def test_without_the_right_to_read_namespaces_the_view_is_there(server: KubeServer, tmp_path: Path) -> None:
     del server.collections[NAMESPACES]
-    live = Live(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
+    live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
     live.start()
     try:
         wait_until(lambda: live.synced)
@@ -159,7 +159,7 @@ def test_workflows_are_followed_and_neither_a_status_nor_other_code_is_a_change(
     server: KubeServer, tmp_path: Path
 ) -> None:
     server.put(WORKFLOWS, [_workflow("w", gpu=True)])
-    live = Live(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
+    live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
     assert live.workflows() is None
     live.start()
     try:
@@ -186,7 +186,7 @@ def test_workflows_are_followed_and_neither_a_status_nor_other_code_is_a_change(
 
 def test_a_workflow_that_became_odd_or_lost_its_definition_states_nothing(server: KubeServer, tmp_path: Path) -> None:
     server.put(WORKFLOWS, [_workflow("w", gpu=True), _workflow("v", gpu=True)])
-    live = Live(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
+    live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
     live.start()
     try:
         wait_until(lambda: len(live.workflows() or ()) == 2)
@@ -201,13 +201,13 @@ def test_a_workflow_that_became_odd_or_lost_its_definition_states_nothing(server
         live.close()
 
 
-def test_a_cluster_without_workflows_tells_nothing_of_them(live: Live) -> None:
+def test_a_cluster_without_workflows_tells_nothing_of_them(live: ClusterCache) -> None:
     wait_until(lambda: "workflows" not in live.staleness())
     assert live.workflows() is None
     assert live.synced
 
 
-def test_an_odd_object_costs_only_itself(live: Live, server: KubeServer) -> None:
+def test_an_odd_object_costs_only_itself(live: ClusterCache, server: KubeServer) -> None:
     odd = _pod("odd")
     odd["spec"]["containers"][0]["resources"]["requests"]["memory"] = "16g"
     server.event(PODS, "ADDED", odd)
@@ -215,30 +215,30 @@ def test_an_odd_object_costs_only_itself(live: Live, server: KubeServer) -> None
     wait_until(lambda: {pod.name for pod in live.pods()} == {"a", "b", "fine"})
 
 
-def test_what_became_odd_is_gone_with_its_deletion(live: Live, server: KubeServer, seen: list[str]) -> None:
+def test_what_became_odd_is_gone_with_its_deletion(live: ClusterCache, server: KubeServer, seen: list[str]) -> None:
     odd = _pod("a", annotations={"colocation.internal/decision": "d1"})
     odd["spec"]["containers"][0]["resources"]["requests"]["memory"] = "16g"
-    live.touched_pods()
+    live.take_changed_pods()
     server.event(PODS, "DELETED", odd)
     wait_until(lambda: {pod.name for pod in live.pods()} == {"b"})
-    assert live.touched_pods() == {"uid-a"}
+    assert live.take_changed_pods() == {"uid-a"}
     assert "d1 False" in seen
 
 
 def test_nothing_is_kept_of_pods_that_are_gone(server: KubeServer, tmp_path: Path) -> None:
     """OpenWhisk labels each pod with its own name; what is kept of one takes some 900 bytes."""
-    live = Live(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
+    live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
     pods = live._pods  # nobody else writes there: it is not started
     pods.event("ADDED", _raw(_pod("stays", labels={"name": "shared"})))
     tracemalloc.start()
     try:
-        taken, count = [], cluster_cache._SPARE + 100
+        taken, count = [], cluster_cache._INTERN_SLACK + 100
         for round_ in range(3):
             for number in range(count):
                 name = f"p-{round_}-{number}"
                 pods.event("ADDED", _raw(_pod(name, labels={"name": name})))
                 pods.event("DELETED", _raw(_pod(name, labels={"name": name})))
-            live.touched_pods()
+            live.take_changed_pods()
             taken.append(tracemalloc.get_traced_memory()[0])
     finally:
         tracemalloc.stop()
@@ -253,25 +253,27 @@ def _raw(thing: dict[str, Any]) -> msgspec.Raw:
 
 
 def test_only_of_pods_it_is_kept_which_changed() -> None:
-    held: Held[str, str] = Held("thing", lambda raw: (bytes(raw).decode(), ""), lambda meta: meta.name, lambda: None)
+    held: ObjectCache[str, str] = ObjectCache(
+        "thing", lambda raw: (bytes(raw).decode(), ""), lambda meta: meta.name, lambda: None
+    )
     for number in range(3):
         held.event("ADDED", msgspec.Raw(str(number).encode()))
     assert len(held.items) == held.changes == 3
     assert not held.touched
 
 
-def test_an_expired_watch_lists_anew_and_what_is_missing_is_gone(live: Live, server: KubeServer) -> None:
+def test_an_expired_watch_lists_anew_and_what_is_missing_is_gone(live: ClusterCache, server: KubeServer) -> None:
     server.put(PODS, [_pod("b")])
     server.version += 10
     server.oldest = server.version
     server.end_watches()
     wait_until(lambda: {pod.name for pod in live.pods()} == {"b"})
-    assert live.lists["pods"] == 2
+    assert live.list_counts["pods"] == 2
 
 
-def test_staleness_is_known_after_the_first_list(live: Live, server: KubeServer, tmp_path: Path) -> None:
+def test_staleness_is_known_after_the_first_list(live: ClusterCache, server: KubeServer, tmp_path: Path) -> None:
     wait_until(lambda: all(age is not None and age < 60 for age in live.staleness().values()))
-    unsynced = Live(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
+    unsynced = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
     kinds = ("nodes", "pods", "services", "namespaces", "workflows")
     assert unsynced.staleness() == dict.fromkeys(kinds)
     assert not unsynced.synced

@@ -9,13 +9,13 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from jobs.metrics import counters, pipeline
-from jobs.metrics.counters import BUCKETS, Tally
-from jobs.metrics.exposition import Metrics, of_snapshot, render
-from jobs.metrics.pipeline import sources
+from jobs.metrics.counters import LATENCY_BUCKETS, ServerCounters
+from jobs.metrics.exposition import MetricsExporter, render_families, snapshot_families
+from jobs.metrics.pipeline import source_metrics
 from jobs.runtime import status
 from jobs.runtime.status import JobStatus, SourceHealth, Status, WatchStatus
 from tests.support.metrics import Samples, key, samples
-from tests.support.service import AT, Fakes, encoded, review, running
+from tests.support.service import AT, FakeBackend, encode_json, review, serve_parts
 from tests.support.snapshots import snapshot
 
 HEALTH = [
@@ -55,9 +55,9 @@ def _samples(page: bytes | str) -> Samples:
     return samples(families)
 
 
-def _metrics(directory: Path | None = None, pairs: int = 100) -> Metrics:
-    metrics = Metrics(Tally(), directory, 0, pairs)
-    metrics.seen(KNOWN)
+def _metrics(directory: Path | None = None, pairs: int = 100) -> MetricsExporter:
+    metrics = MetricsExporter(ServerCounters(), directory, 0, pairs)
+    metrics.update_snapshot(KNOWN)
     return metrics
 
 
@@ -67,20 +67,20 @@ def test_a_snapshot_after_the_first_is_rendered_with_rests_and_the_former_stands
 
     def pause(seconds: float) -> None:
         pauses.append(seconds)
-        shown.append(metrics.page())
+        shown.append(metrics.render())
 
-    metrics = Metrics(Tally(), None, 0, 100, pause)
-    metrics.seen(KNOWN)
+    metrics = MetricsExporter(ServerCounters(), None, 0, 100, pause)
+    metrics.update_snapshot(KNOWN)
     assert not pauses
-    metrics.seen(replace(KNOWN, version="v2"))
+    metrics.update_snapshot(replace(KNOWN, version="v2"))
     assert len(pauses) > 5
     assert all(b'version="v1"' in page and b'version="v2"' not in page for page in shown)
-    assert b'version="v2"' in metrics.page()
-    assert _samples(metrics.page())[key("pairs", cluster="c1", status="observed")] == 3
+    assert b'version="v2"' in metrics.render()
+    assert _samples(metrics.render())[key("pairs", cluster="c1", status="observed")] == 3
 
 
 def test_sources_show_success_attempts_rows_errors_and_why_they_fail() -> None:
-    found = _samples(_metrics().page())
+    found = _samples(_metrics().render())
     usage = {"cluster": "c1", "source": "usage"}
     assert found[key("source_last_success_timestamp_seconds", **usage)] == AT.timestamp()
     assert found[key("source_last_attempt_timestamp_seconds", **usage)] == AT.timestamp() + 300
@@ -94,7 +94,7 @@ def test_sources_show_success_attempts_rows_errors_and_why_they_fail() -> None:
 
 
 def test_nodes_have_their_use_and_no_sample_where_it_is_not_known() -> None:
-    found = _samples(_metrics().page())
+    found = _samples(_metrics().render())
     assert found[key("node_cpu_used_cores", cluster="c1", node="n1")] == 2.0
     assert found[key("node_cpu_allocatable_cores", cluster="c1", node="n2")] == 4.0
     assert key("node_memory_used_bytes", cluster="c1", node="n1") not in found
@@ -102,7 +102,7 @@ def test_nodes_have_their_use_and_no_sample_where_it_is_not_known() -> None:
 
 
 def test_only_the_strongest_known_pairs_are_shown_and_their_names_escaped() -> None:
-    found = _samples(_metrics(pairs=2).page())
+    found = _samples(_metrics(pairs=2).render())
     pairs = {key: value for key, value in found.items() if key[0] == "colocation_pair_slowdown_ratio"}
     assert sorted(pairs.values()) == [0.5, 0.9]
     assert all(("aggressor", 'a"\n\\') in labels for _, labels in pairs)
@@ -110,7 +110,7 @@ def test_only_the_strongest_known_pairs_are_shown_and_their_names_escaped() -> N
 
 
 def test_attribution_is_counted_by_method() -> None:
-    found = _samples(_metrics().page())
+    found = _samples(_metrics().render())
     assert found[key("attributed_activations", cluster="c1", method="exact")] == 90
     assert found[key("attribution_skew_seconds", cluster="c1")] == 0.3
     assert sum(value for name, value in found.items() if "attributed_activations" in str(name)) == 100
@@ -118,9 +118,9 @@ def test_attribution_is_counted_by_method() -> None:
 
 def test_the_most_drifting_functions_and_the_distance_of_the_fold_are_shown() -> None:
     drift = {"guest/a": 0.5, "guest/b": -4.5, "guest/c": 1.5}
-    metrics = Metrics(Tally(), None, 0, 2)
-    metrics.seen(replace(KNOWN, learning={"c1": {"drift": drift, "distance": {"largest": 1.25}}}))
-    found = _samples(metrics.page())
+    metrics = MetricsExporter(ServerCounters(), None, 0, 2)
+    metrics.update_snapshot(replace(KNOWN, learning={"c1": {"drift": drift, "distance": {"largest": 1.25}}}))
+    found = _samples(metrics.render())
     assert found[key("function_drift", cluster="c1", function="guest/b")] == -4.5
     assert found[key("function_drift", cluster="c1", function="guest/c")] == 1.5
     assert key("function_drift", cluster="c1", function="guest/a") not in found
@@ -129,8 +129,8 @@ def test_the_most_drifting_functions_and_the_distance_of_the_fold_are_shown() ->
 
 def test_the_snapshot_says_its_version_age_and_failures() -> None:
     metrics = _metrics()
-    metrics.loads = lambda: pipeline.Loads(AT, 3, 2, unreadable=True)
-    found = _samples(metrics.page())
+    metrics.loads = lambda: pipeline.SnapshotLoadStatus(AT, 3, 2, unreadable=True)
+    found = _samples(metrics.render())
     assert found[key("snapshot_info", version="v1")] == 1
     assert found[key("snapshot_created_timestamp_seconds")] == AT.timestamp()
     assert found[key("snapshot_age_seconds")] > 0
@@ -140,8 +140,8 @@ def test_the_snapshot_says_its_version_age_and_failures() -> None:
 
 def test_what_cannot_be_read_has_no_age() -> None:
     metrics = _metrics()
-    metrics.loads = lambda: pipeline.Loads(None, 0, 1, unreadable=True)
-    found = _samples(metrics.page())
+    metrics.loads = lambda: pipeline.SnapshotLoadStatus(None, 0, 1, unreadable=True)
+    found = _samples(metrics.render())
     assert key("snapshot_age_seconds") not in found
     assert key("snapshot_created_timestamp_seconds") not in found
     assert found[key("snapshot_failing")] == 1
@@ -149,13 +149,15 @@ def test_what_cannot_be_read_has_no_age() -> None:
 
 def test_watches_show_how_stale_they_are_once_they_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.time", lambda: 1000.0)
-    metrics = Metrics(Tally(), tmp_path, 0, 3)
+    metrics = MetricsExporter(ServerCounters(), tmp_path, 0, 3)
     metrics.watches = lambda: [
         WatchStatus("c1", "nodes", 998.5, 2, use="answers"),
         WatchStatus("c1", "pods", None, 0, use="answers"),
     ]
-    status.write(Status(watches=[WatchStatus("c1", "nodes", 990.0, 1, waiting=7)]), tmp_path / status.FILE)
-    found = _samples(metrics.page())
+    status.write_status(
+        Status(watches=[WatchStatus("c1", "nodes", 990.0, 1, waiting=7)]), tmp_path / status.STATUS_FILE
+    )
+    found = _samples(metrics.render())
     nodes = {"cluster": "c1", "resource": "nodes"}
     assert found[key("watch_staleness_seconds", **nodes, use="answers")] == 1.5
     assert found[key("watch_staleness_seconds", **nodes, use="history")] == 10
@@ -172,8 +174,8 @@ def test_what_the_supervisor_saw_last_counts_where_it_is_newer(tmp_path: Path) -
         last_seconds=7.0,
     )  # fmt: skip
     told = Status(1.0, {"usage": job}, [newer, older], restarts=2, decisions_flushed=11, flush_errors=1)
-    status.write(told, tmp_path / status.FILE)
-    found = _samples(_metrics(tmp_path).page())
+    status.write_status(told, tmp_path / status.STATUS_FILE)
+    found = _samples(_metrics(tmp_path).render())
     assert found[key("source_rows_total", cluster="c1", source="usage")] == 1500
     assert key("source_failing", cluster="c1", source="usage", reason="timeout") not in found
     assert found[key("source_errors_total", cluster="c1", source="nodes")] == 0
@@ -187,10 +189,10 @@ def test_what_the_supervisor_saw_last_counts_where_it_is_newer(tmp_path: Path) -
 
 
 def test_reviews_are_counted_by_what_became_of_them() -> None:
-    fakes = Fakes()
-    with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:
-        client.post("/mutate", content=encoded(review()))
-        client.post("/mutate", content=encoded(review(namespace=1)))
+    fakes = FakeBackend()
+    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+        client.post("/mutate", content=encode_json(review()))
+        client.post("/mutate", content=encode_json(review(namespace=1)))
         answer = client.get("/metrics")
     assert answer.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
     found = _samples(answer.text)
@@ -201,21 +203,21 @@ def test_reviews_are_counted_by_what_became_of_them() -> None:
 
 
 def test_any_process_answers_for_all_and_a_new_one_goes_on_counting(tmp_path: Path) -> None:
-    other = Tally()
+    other = ServerCounters()
     for _ in range(3):
-        other.decided("prefer", "patched", "none")
-        other.took(0.004)
-    other.lost(5)
-    other.without("fastest", "deadline")
-    other.rejected("not_json")
+        other.record_decision("prefer", "patched", "none")
+        other.record_latency(0.004)
+    other.record_dropped(5)
+    other.record_skipped_rule("fastest", "deadline")
+    other.record_rejection("not_json")
     counters.write(other, tmp_path / "serving-1.json")
     metrics = _metrics(tmp_path)
-    metrics._tally.decided("prefer", "patched", "none")
-    metrics._tally.took(9.0)
-    metrics._tally.without("fastest", "deadline")
-    metrics._tally.rejected("not_json")
+    metrics._tally.record_decision("prefer", "patched", "none")
+    metrics._tally.record_latency(9.0)
+    metrics._tally.record_skipped_rule("fastest", "deadline")
+    metrics._tally.record_rejection("not_json")
     metrics.publish()
-    found = _samples(metrics.page())
+    found = _samples(metrics.render())
     assert found[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 4
     assert found[key("decisions_dropped_total")] == 5
     assert found[key("rules_left_out_total", rule="fastest", cause="deadline")] == 2
@@ -225,23 +227,25 @@ def test_any_process_answers_for_all_and_a_new_one_goes_on_counting(tmp_path: Pa
     assert found[key("webhook_duration_seconds_bucket", le="+Inf")] == 4
     assert found[key("webhook_duration_seconds_sum")] == pytest.approx(9.012)
     successor = counters.read(tmp_path / "serving-1.json")
-    successor.decided("prefer", "patched", "none")
+    successor.record_decision("prefer", "patched", "none")
     counters.write(successor, tmp_path / "serving-1.json")
-    assert _samples(metrics.page())[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 5
+    assert _samples(metrics.render())[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 5
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b'{"decisions":[]}', b"\x00"])
 def test_a_damaged_file_of_another_process_costs_only_itself(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "serving-1.json").write_bytes(content)
-    (tmp_path / status.FILE).write_bytes(content)
-    found = _samples(_metrics(tmp_path).page())
+    (tmp_path / status.STATUS_FILE).write_bytes(content)
+    found = _samples(_metrics(tmp_path).render())
     assert found[key("webhook_duration_seconds_count")] == 0
 
 
-@pytest.mark.parametrize(("seconds", "bucket"), [(0.0, 0), (BUCKETS[0], 0), (0.0003, 1), (2.0, 12), (2.1, 13)])
+@pytest.mark.parametrize(
+    ("seconds", "bucket"), [(0.0, 0), (LATENCY_BUCKETS[0], 0), (0.0003, 1), (2.0, 12), (2.1, 13)]
+)
 def test_a_bucket_holds_what_took_at_most_its_bound(seconds: float, bucket: int) -> None:
-    tally = Tally()
-    tally.took(seconds)
+    tally = ServerCounters()
+    tally.record_latency(seconds)
     assert tally.buckets.index(1) == bucket
 
 
@@ -249,7 +253,7 @@ def test_a_bucket_holds_what_took_at_most_its_bound(seconds: float, bucket: int)
 def test_the_page_says_why_the_newest_model_does_not_answer(reason: str) -> None:
     outcome = "partial" if reason == "worse" else "ok"
     health = [SourceHealth("c1", "learn", 1.0, 1.0, outcome, reason, 0, None, 1, 0)]
-    metrics = [sample for family in sources(health, 2.0) for sample in family.samples]
+    metrics = [sample for family in source_metrics(health, 2.0) for sample in family.samples]
     held = {
         sample.labels["reason"]: sample.value for sample in metrics if sample.name == "colocation_model_held_back"
     }
@@ -266,7 +270,7 @@ def test_families_of_many_nodes_and_functions_stand_together_with_all_their_samp
         for kind in ("big", "small")
     ]
     many = snapshot(AT, {"nodes": nodes, "functions": functions, "latencies": latencies})
-    found = _samples(render(of_snapshot(many, 1000)))
+    found = _samples(render_families(snapshot_families(many, 1000)))
     cores = {label: value for label, value in found.items() if label[0] == "colocation_node_cpu_allocatable_cores"}
     assert sorted(cores.values()) == [float(number) for number in range(701)]
     assert len(set(cores)) == 701

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from featurestore.snapshot import empty
-from jobs.metrics.counters import Tally
-from jobs.metrics.exposition import Metrics
+from featurestore.snapshot import empty_snapshot
+from jobs.metrics.counters import ServerCounters
+from jobs.metrics.exposition import MetricsExporter
 from jobs.runtime import status
 from jobs.runtime.status import Status
 from tests.support.service import AT
@@ -27,10 +27,10 @@ def test_the_page_in_docs_is_what_the_code_says(repository: Path) -> None:
 
 def test_every_family_of_a_page_is_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", lambda: AT.timestamp())
-    status.write(Status(), tmp_path / status.FILE)
-    metrics = Metrics(Tally(), tmp_path, 0, 10)
-    metrics.seen(empty(AT))
-    page = {family.name: family.type for family in text_string_to_metric_families(metrics.page().decode())}
+    status.write_status(Status(), tmp_path / status.STATUS_FILE)
+    metrics = MetricsExporter(ServerCounters(), tmp_path, 0, 10)
+    metrics.update_snapshot(empty_snapshot(AT))
+    page = {family.name: family.type for family in text_string_to_metric_families(metrics.render().decode())}
     told = {docgen_metrics.name(family): family.type for family in docgen_metrics.families()}
     assert page
     for name, kind in page.items():

@@ -13,21 +13,21 @@ import httpx
 import pytest
 
 from jobs.runtime import http_limits
-from jobs.runtime.http_limits import LIMIT
-from tests.support.service import Fakes, encoded, review, running
+from jobs.runtime.http_limits import MAX_BODY_BYTES
+from tests.support.service import FakeBackend, encode_json, review, serve_parts
 
 HEAD = b"POST /mutate HTTP/1.1\r\nHost: x\r\n"
 
 
 @pytest.fixture
-def fakes(monkeypatch: pytest.MonkeyPatch) -> Fakes:
-    monkeypatch.setattr(http_limits, "_LINGER", 0.1)
-    return Fakes()
+def fakes(monkeypatch: pytest.MonkeyPatch) -> FakeBackend:
+    monkeypatch.setattr(http_limits, "_LINGER_S", 0.1)
+    return FakeBackend()
 
 
 @pytest.fixture
-def port(fakes: Fakes) -> Iterator[int]:
-    with running(fakes.parts()) as url:
+def port(fakes: FakeBackend) -> Iterator[int]:
+    with serve_parts(fakes.parts()) as url:
         yield urlsplit(url).port or 0
 
 
@@ -79,15 +79,15 @@ def test_a_head_without_end_is_refused(port: int, piece: bytes) -> None:
         sock.sendall(HEAD + b"X-Long: ")
         sock.settimeout(0.002)
         answer = b""
-        while not answer and sent < 100 * http_limits.HEAD:
+        while not answer and sent < 100 * http_limits.MAX_HEADER_BYTES:
             sock.sendall(piece)
             sent += len(piece)
             try:
                 answer = sock.recv(65536)
             except TimeoutError:
                 continue
-        assert _problem(answer) == (431, f"the head of a request may have {http_limits.HEAD} bytes")
-        assert sent < 10 * http_limits.HEAD
+        assert _problem(answer) == (431, f"the head of a request may have {http_limits.MAX_HEADER_BYTES} bytes")
+        assert sent < 10 * http_limits.MAX_HEADER_BYTES
 
 
 def test_headers_behind_a_body_in_parts_have_an_end_too(port: int) -> None:
@@ -98,9 +98,9 @@ def test_headers_behind_a_body_in_parts_have_an_end_too(port: int) -> None:
 
 
 def test_a_request_that_is_refused_already_is_not_read_for_ever(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_limits, "WHOLE", 1 << 20)
+    monkeypatch.setattr(http_limits, "MAX_REQUEST_BYTES", 1 << 20)
     with _connect(port) as sock:
-        sock.sendall(HEAD + f"Content-Length: {LIMIT + 1}\r\n\r\n".encode())
+        sock.sendall(HEAD + f"Content-Length: {MAX_BODY_BYTES + 1}\r\n\r\n".encode())
         assert _one(sock)[0] == 413
         for _ in range(32):
             sock.sendall(b" " * (1 << 16))
@@ -108,11 +108,11 @@ def test_a_request_that_is_refused_already_is_not_read_for_ever(port: int, monke
 
 
 def test_a_request_that_is_refused_already_gets_no_second_answer_when_its_time_is_over(
-    fakes: Fakes, monkeypatch: pytest.MonkeyPatch
+    fakes: FakeBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_limits, "ARRIVAL", 0.3)
-    with running(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
-        sock.sendall(HEAD + f"Content-Length: {LIMIT + 1}\r\n\r\n".encode())
+    monkeypatch.setattr(http_limits, "REQUEST_TIMEOUT_S", 0.3)
+    with serve_parts(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
+        sock.sendall(HEAD + f"Content-Length: {MAX_BODY_BYTES + 1}\r\n\r\n".encode())
         assert _one(sock)[0] == 413
         assert _all(sock) == b""
 
@@ -121,8 +121,8 @@ def test_a_request_that_is_refused_already_gets_no_second_answer_when_its_time_i
 @pytest.mark.parametrize("more", [0, 1, 100_000])
 def test_a_head_has_exactly_so_many_bytes(port: int, pieces: int, more: int) -> None:
     head = b"GET /healthz HTTP/1.1\r\nHost: x\r\nX: "
-    head += b"x" * (http_limits.HEAD - len(head) - 4 + more) + b"\r\n\r\n"
-    assert len(head) == http_limits.HEAD + more
+    head += b"x" * (http_limits.MAX_HEADER_BYTES - len(head) - 4 + more) + b"\r\n\r\n"
+    assert len(head) == http_limits.MAX_HEADER_BYTES + more
     with _connect(port) as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         step = -(-len(head) // pieces)
@@ -130,7 +130,10 @@ def test_a_head_has_exactly_so_many_bytes(port: int, pieces: int, more: int) -> 
             for first in range(0, len(head), step):
                 sock.sendall(head[first : first + step])
         if more:
-            assert _problem(_all(sock)) == (431, f"the head of a request may have {http_limits.HEAD} bytes")
+            assert _problem(_all(sock)) == (
+                431,
+                f"the head of a request may have {http_limits.MAX_HEADER_BYTES} bytes",
+            )
         else:
             assert _one(sock) == (200, b"ok\n")
 
@@ -146,8 +149,8 @@ def test_a_request_has_so_many_headers(port: int, count: int) -> None:
 
 
 @pytest.mark.parametrize("parts", [1, 2000])
-def test_a_review_is_answered_however_it_comes(port: int, fakes: Fakes, parts: int) -> None:
-    body = encoded(review()) + b" " * 300_000
+def test_a_review_is_answered_however_it_comes(port: int, fakes: FakeBackend, parts: int) -> None:
+    body = encode_json(review()) + b" " * 300_000
     step = -(-len(body) // parts)
     with _connect(port) as sock:
         for _ in range(2):
@@ -157,49 +160,51 @@ def test_a_review_is_answered_however_it_comes(port: int, fakes: Fakes, parts: i
                 sock.sendall(f"{len(piece):x}\r\n".encode() + piece + b"\r\n")
             sock.sendall(b"0\r\n\r\n")
             assert _one(sock)[0] == 200
-    assert len(fakes.asked) == 2
+    assert len(fakes.requests) == 2
 
 
 @pytest.mark.parametrize("begun", [b"", HEAD, HEAD + b"Content-Length: 10\r\n\r\n{"])
 def test_a_request_that_does_not_arrive_in_time_is_refused(
-    fakes: Fakes, begun: bytes, monkeypatch: pytest.MonkeyPatch
+    fakes: FakeBackend, begun: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_limits, "ARRIVAL", 0.3)
-    with running(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
+    monkeypatch.setattr(http_limits, "REQUEST_TIMEOUT_S", 0.3)
+    with serve_parts(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
         sock.sendall(begun)
         assert _problem(_all(sock)) == (408, "the request did not arrive within 0 s")
 
 
-def test_a_connection_at_rest_has_its_time(fakes: Fakes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_limits, "ARRIVAL", 0.05)
-    with running(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
+def test_a_connection_at_rest_has_its_time(fakes: FakeBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_limits, "REQUEST_TIMEOUT_S", 0.05)
+    with serve_parts(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
         for _ in range(3):
             sock.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
             assert _one(sock) == (200, b"ok\n")
             time.sleep(0.2)
 
 
-def test_an_answer_has_its_time(fakes: Fakes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_limits, "ARRIVAL", 0.05)
+def test_an_answer_has_its_time(fakes: FakeBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_limits, "REQUEST_TIMEOUT_S", 0.05)
     parts = replace(fakes.parts(), recommend=lambda request: time.sleep(0.3))
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": []}}
-    with running(parts) as url:
+    with serve_parts(parts) as url:
         assert httpx.post(f"{url}/v1/recommendations", json=pod).status_code == 200
 
 
 @pytest.mark.parametrize("path", ["/mutate", "/v1/recommendations"])
-def test_a_body_that_is_announced_too_long_is_refused_before_it_comes(port: int, fakes: Fakes, path: str) -> None:
+def test_a_body_that_is_announced_too_long_is_refused_before_it_comes(
+    port: int, fakes: FakeBackend, path: str
+) -> None:
     with _connect(port) as sock:
-        sock.sendall(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {LIMIT + 1}\r\n\r\n".encode())
+        sock.sendall(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n\r\n".encode())
         status, body = _one(sock)
-        assert (status, json.loads(body)["detail"]) == (413, f"the body is longer than {LIMIT} bytes")
-    assert fakes.tally.rejections == ({"too_large": 1} if path == "/mutate" else {})
+        assert (status, json.loads(body)["detail"]) == (413, f"the body is longer than {MAX_BODY_BYTES} bytes")
+    assert fakes.counters.rejections == ({"too_large": 1} if path == "/mutate" else {})
 
 
-def test_a_body_of_the_limit_is_waited_for(port: int, fakes: Fakes) -> None:
-    body = encoded(review())
+def test_a_body_of_the_limit_is_waited_for(port: int, fakes: FakeBackend) -> None:
+    body = encode_json(review())
     with _connect(port) as sock:
-        sock.sendall(HEAD + f"Content-Length: {LIMIT}\r\n\r\n".encode())
-        sock.sendall(body + b" " * (LIMIT - len(body)))
+        sock.sendall(HEAD + f"Content-Length: {MAX_BODY_BYTES}\r\n\r\n".encode())
+        sock.sendall(body + b" " * (MAX_BODY_BYTES - len(body)))
         assert _one(sock)[0] == 200
-    assert len(fakes.asked) == 1
+    assert len(fakes.requests) == 1

@@ -9,18 +9,18 @@ from starlette.routing import Route
 
 from jobs.server.app import create_app
 from jobs.server.routes import ROUTES
-from tests.support.service import Fakes, running
+from tests.support.service import FakeBackend, serve_parts
 from tools.docgen import http_api
 
 
 def _document() -> dict[str, dict[str, dict[str, object]]]:
-    with running(Fakes().parts()) as url:
+    with serve_parts(FakeBackend().parts()) as url:
         document: dict[str, dict[str, dict[str, object]]] = httpx.get(url + "/openapi.json").json()
     return document
 
 
 def test_every_route_that_is_served_is_described_and_the_other_way_round() -> None:
-    served = {route.path for route in create_app(Fakes().parts()).routes if isinstance(route, Route)}
+    served = {route.path for route in create_app(FakeBackend().parts()).routes if isinstance(route, Route)}
     described = _document()["paths"]
     assert set(described) == served
     assert served == {route.path for route in ROUTES}

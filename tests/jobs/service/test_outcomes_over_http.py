@@ -10,8 +10,8 @@ from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
 from featurestore.store.spool import Spool
 from jobs.config import Settings, StoreSettings
-from jobs.server.webhook.decision_log import History
-from tests.support.service import Fakes, running
+from jobs.server.webhook.decision_log import DecisionLog
+from tests.support.service import FakeBackend, serve_parts
 from tests.support.stores import NOON, minutes
 
 
@@ -24,7 +24,7 @@ def test_the_node_the_runs_and_the_median_of_a_decision(tmp_path: Path) -> None:
         for name, pod in (("d1", "hello-1"), ("d2", "hello-2"))
     )
     spool.close()
-    store_spool.flush(store, settings.store.spool)
+    store_spool.flush_spool(store, settings.store.spool)
     # d1's pod ran on the node ranked first, three times; d2's was never created.
     placement = ["east", "u1", "apps", "hello-1", "n1", "guest/hello", NOON + minutes(1), NOON + minutes(60)]
     runs = [["east", f"a{at}", NOON + minutes(at), "guest/hello", "n1", "hello-1", 10.0 * at] for at in (2, 3, 7)]
@@ -42,10 +42,10 @@ def test_the_node_the_runs_and_the_median_of_a_decision(tmp_path: Path) -> None:
             ),
         )
     )
-    assert store.write(lambda con: decisions.follow(con, NOON + minutes(60))) == 1
-    fakes = Fakes()
-    fakes.history = History(settings).read  # type: ignore[method-assign,assignment]
-    with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+    assert store.write(lambda con: decisions.update_outcomes(con, NOON + minutes(60))) == 1
+    fakes = FakeBackend()
+    fakes.history = DecisionLog(settings).read  # type: ignore[method-assign,assignment]
+    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
         items = {row["decision"]: row for row in client.get("/v1/decisions").json()["items"]}
         one = client.get("/v1/decisions", params={"function": "guest/hello", "limit": 1}).json()["items"]
     told = {name: [row[key] for key in ("node", "followed", "activations", "p50_ms")] for name, row in items.items()}

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from jobs.runtime.periodic import Periodic
+from jobs.runtime.periodic import PeriodicTask
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a thread has no nice value of its own")
@@ -19,7 +19,7 @@ def test_background_threads_give_way_to_those_that_answer():
         worked.set()
 
     before = os.getpriority(os.PRIO_PROCESS, 0)
-    thread = Periodic("test", 60.0, work)
+    thread = PeriodicTask("test", 60.0, work)
     thread.start()
     assert worked.wait(30)
     thread.close()

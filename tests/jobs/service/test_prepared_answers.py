@@ -11,26 +11,26 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobs.config.wiring import Served
-from jobs.metrics.counters import Tally
-from jobs.runtime.deadlines import InTurn
+from jobs.config.wiring import ServedCluster
+from jobs.metrics.counters import ServerCounters
+from jobs.runtime.deadlines import SequentialRunner
 from jobs.server.bodies import RecommendationRequest
-from jobs.server.state.assumed_pods import Reservations
+from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook import review
-from jobs.server.webhook.advisor import Desk
-from jobs.server.webhook.cache import PLACE
+from jobs.server.webhook.advisor import Advisor
+from jobs.server.webhook.cache import DECISION_PLACEHOLDER
 from pipeline.errors import BadInput
-from pipeline.objects import pod_of
+from pipeline.objects import pod_from_mapping
 from pipeline.records import PodSelection, Requirement
-from rules.framework.request import from_pod
+from rules.framework.request import build_request
 from rules.recommend import recommend
 from rules.view.labels import label_value
 from rules.view.policy import Policy
-from rules.view.updates import Changes, updated
-from rules.view.view import prepare
-from tests.support.service import Fixed
+from rules.view.updates import Changes, apply_changes
+from rules.view.view import load_view
+from tests.support.scenarios import NOW, Scenario, critical_action, make_workflow, node, running_pod
+from tests.support.service import FixedState
 from tests.support.service import review as reviewed
-from tests.support.worlds import NOW, World, critical, flow, node, running
 
 POLICY = Policy(
     mode="prefer", namespaces={"quiet": "observe", "strict": "require"}, across=frozenset({"open"}),
@@ -38,16 +38,16 @@ POLICY = Policy(
 )  # fmt: skip
 #: Whose pod that runs will have no pod with the label app: batch beside it.
 SHUNNING = msgspec.structs.replace(
-    running("guest/world", "n3"),
-    apart=(PodSelection((Requirement("app", "In", ("batch",)),), "kubernetes.io/hostname", ("ow",)),),
+    running_pod("guest/world", "n3"),
+    anti_affinity=(PodSelection((Requirement("app", "In", ("batch",)),), "kubernetes.io/hostname", ("ow",)),),
 )
 HELLO = {"labelSelector": {"matchLabels": {"app": "hello"}}, "topologyKey": "kubernetes.io/hostname"}
-WORLD = World(
+WORLD = Scenario(
     [node(f"n{each}", {"zone": f"z{each % 2}", "gpu": "yes"} if each == 1 else {}, cpu=4) for each in range(4)],
-    pods=[running("guest/batch", "n0", cpu=1.0), running("guest/hello", "n2"), SHUNNING],
+    pods=[running_pod("guest/batch", "n0", cpu=1.0), running_pod("guest/hello", "n2"), SHUNNING],
     slowdowns={("guest/hello", "guest/batch"): 0.8, ("guest/batch", "guest/batch"): 0.4},
-    known=("guest/hello", "guest/batch", "guest/world"),
-    workflows=[flow(critical("hello", extraResources={"gpu": True}), {"name": "world"})],
+    functions=("guest/hello", "guest/batch", "guest/world"),
+    workflows=[make_workflow(critical_action("hello", extraResources={"gpu": True}), {"name": "world"})],
     load={"n0": 0.1, "n3": 0.7},
 )
 OWN = "colocation.internal"
@@ -112,7 +112,7 @@ def of_another_function(pod: dict[str, Any]) -> dict[str, Any]:
 
 def asked(pod: dict[str, Any], namespace: str, number: int) -> review.AdmissionRequest:
     body = reviewed(pod, uid=f"{number:08d}-0000-4000-8000-000000000000", namespace=namespace)
-    return review.decode(msgspec.json.encode(body)).request
+    return review.decode_review(msgspec.json.encode(body)).request
 
 
 def given_patch(answer: bytes) -> list[Any]:
@@ -124,27 +124,27 @@ def given_patch(answer: bytes) -> list[Any]:
 @settings(max_examples=150, deadline=None)
 @given(histories())
 def test_each_pod_gets_the_answer_that_is_worked_out_for_it_alone(steps):
-    state = Fixed(WORLD)
-    desk = Desk(state, POLICY, Reservations(), deadline=60.0, now=lambda: NOW)
+    state = FixedState(WORLD)
+    desk = Advisor(state, POLICY, AssumedPods(), deadline=60.0, now=lambda: NOW)
     for number, step in enumerate(steps):
         if step is None:
-            came = (running("guest/hello", f"n{number % 4}", number, cpu=1.0),)
-            state.show(updated(state.current.view, NOW, Changes(came=came)))
+            came = (running_pod("guest/hello", f"n{number % 4}", number, cpu=1.0),)
+            state.set_view(apply_changes(state.current.view, NOW, Changes(added=came)))
             continue
         pod, namespace = step
         request = asked(pod, namespace, number)
         decided = desk.decide(request, NOW, dry_run=True)
         view = state.current.view
         expected = recommend(
-            from_pod(pod, pod_of(pod), view, namespace=namespace, cluster="c1", policy=POLICY), view, POLICY,
+            build_request(pod, pod_from_mapping(pod), view, namespace=namespace, cluster="c1", policy=POLICY), view, POLICY,
             decision=request.uid, at=NOW,
         )  # fmt: skip
-        patch = given_patch(decided.answer(request.uid))
+        patch = given_patch(decided.encode_response(request.uid))
         assert jsonpatch.apply_patch(pod, patch) == jsonpatch.apply_patch(pod, list(expected.patch))
-        assert (decided.kept.mode, decided.kept.outcome) == (expected.mode, expected.outcome)
-        assert decided.kept.function == expected.function
+        assert (decided.decision.mode, decided.decision.outcome) == (expected.mode, expected.outcome)
+        assert decided.decision.function == expected.function
         assert decided.reason == (expected.cause or "none")
-        document = msgspec.json.decode(msgspec.json.encode(decided.record().document))
+        document = msgspec.json.decode(msgspec.json.encode(decided.to_record().document))
         assert document == msgspec.json.decode(msgspec.json.encode(expected))
 
 
@@ -158,12 +158,12 @@ def _hello() -> dict[str, Any]:
 )
 def test_null_and_not_there_are_not_alike(field):
     """A patch replaces what is null and adds what is missing: one prepared for the other would not apply."""
-    desk = Desk(Fixed(WORLD), POLICY, Reservations(), now=lambda: NOW)
+    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
     bare, null = _hello(), _hello()
     null["spec"][field] = None
     results = [
         jsonpatch.apply_patch(
-            each, given_patch(desk.decide(asked(each, "ow", number), NOW, dry_run=True).answer("u"))
+            each, given_patch(desk.decide(asked(each, "ow", number), NOW, dry_run=True).encode_response("u"))
         )
         for number, each in enumerate((null, bare, null, bare))
     ]
@@ -173,7 +173,7 @@ def test_null_and_not_there_are_not_alike(field):
 def test_a_person_is_answered_of_the_only_cluster_that_is_known():
     """Where no setting names the one that is served: a history from files is learned without any."""
 
-    class Unnamed(Fixed):
+    class Unnamed(FixedState):
         cluster = "default"
 
         def view_of(self, cluster):
@@ -181,24 +181,24 @@ def test_a_person_is_answered_of_the_only_cluster_that_is_known():
             return self.current.view
 
     asked_for = RecommendationRequest(_hello())
-    told = Desk(
-        Unnamed(WORLD), POLICY, Reservations(), now=lambda: NOW, served=Served("default", named=False)
+    told = Advisor(
+        Unnamed(WORLD), POLICY, AssumedPods(), now=lambda: NOW, served=ServedCluster("default", explicit=False)
     ).recommend(asked_for)
     assert "guest/hello" in " ".join(reason.sentence for reason in told.reasons)
 
     several = Unnamed(WORLD)
     several.current = replace(several.current, snapshot=replace(WORLD.snapshot(), clusters=("c1", "c2")))
     with pytest.raises(BadInput, match=r"^cluster: say which of c1, c2$"):
-        Desk(several, POLICY, Reservations(), now=lambda: NOW, served=Served("default", named=False)).recommend(
-            asked_for
-        )
+        Advisor(
+            several, POLICY, AssumedPods(), now=lambda: NOW, served=ServedCluster("default", explicit=False)
+        ).recommend(asked_for)
 
 
 def test_a_burst_of_fifty_pods_does_not_all_go_to_one_node():
     requests = {"requests": {"cpu": "250m"}}
     pod = _hello() | {"spec": {"containers": [{"name": "c", "resources": requests}]}}
-    book = Reservations()
-    desk = Desk(Fixed(replace(WORLD, load={})), POLICY, book, now=lambda: NOW)
+    book = AssumedPods()
+    desk = Advisor(FixedState(replace(WORLD, load={})), POLICY, book, now=lambda: NOW)
     for number in range(50):
         desk.decide(asked(pod, "ow", number), NOW, dry_run=False)
     by_node = dict.fromkeys(("n0", "n1", "n2", "n3"), 0)
@@ -210,9 +210,9 @@ def test_a_burst_of_fifty_pods_does_not_all_go_to_one_node():
 
 @pytest.mark.parametrize("uid", ["u-1", 'odd "uid"', "é" * 36, "00000000-0000-4000-8000-000000000000"])
 def test_whatever_the_uid_is_the_answer_and_the_annotation_bear_it(uid):
-    desk = Desk(Fixed(WORLD), POLICY, Reservations(), now=lambda: NOW)
+    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
     request = msgspec.structs.replace(asked(_hello(), "ow", 1), uid=uid)
-    answer = desk.decide(request, NOW, dry_run=True).answer(uid)
+    answer = desk.decide(request, NOW, dry_run=True).encode_response(uid)
     assert json.loads(answer)["response"]["uid"] == uid
     patched = jsonpatch.apply_patch(_hello(), given_patch(answer))
     assert patched["metadata"]["annotations"][f"{OWN}/decision"] == uid
@@ -227,8 +227,8 @@ def test_names_of_any_length_are_kept_up_to_what_they_may_have(again):
     if again:  # decided by itself then
         pod["metadata"]["annotations"] = {f"{OWN}/decision": "another"}
     pod["metadata"].setdefault("annotations", {})["workflow"] = "w" * 300_000
-    desk = Desk(Fixed(WORLD), POLICY, Reservations(), now=lambda: NOW)
-    kept = desk.decide(asked(pod, "ow", 1), NOW, dry_run=False).record()
+    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
+    kept = desk.decide(asked(pod, "ow", 1), NOW, dry_run=False).to_record()
     assert (kept.pod, kept.function) == ("p" * 250 + "...", "f" * 1021 + "...")
     told = json.loads(msgspec.json.encode(kept.document))
     assert (told["pod"], told["function"]) == (kept.pod, kept.function)
@@ -240,23 +240,25 @@ def test_names_of_any_length_are_kept_up_to_what_they_may_have(again):
 )
 def test_pods_started_ahead_of_any_function_get_no_patch_and_are_counted(name, cause):
     pod = {"metadata": {"name": name, "labels": {"user-action-pod": "true"}}, "spec": {"containers": []}}
-    desk = Desk(Fixed(WORLD), POLICY, Reservations(), now=lambda: NOW)
+    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
     decided = desk.decide(asked(pod, "ow", 1), NOW, dry_run=False)
     assert decided.reason == cause
-    assert (decided.kept.outcome == "left_alone") is (cause == "prewarm")
-    assert bool(given_patch(decided.answer("u"))) is not (cause == "prewarm")
+    assert (decided.decision.outcome == "left_alone") is (cause == "prewarm")
+    assert bool(given_patch(decided.encode_response("u"))) is not (cause == "prewarm")
 
 
 def test_the_prefix_of_own_labels_and_annotations_is_configurable():
     policy = replace(POLICY, label_prefix="advice.example.org")
     snapshot = WORLD.snapshot()
-    view = prepare(
+    view = load_view(
         snapshot, "c1", NOW, nodes=WORLD.nodes, pods=WORLD.pods, label_prefix=policy.label_prefix,
     )  # fmt: skip
-    desk = Desk(Fixed(WORLD, view), policy, Reservations(), now=lambda: NOW)
+    desk = Advisor(FixedState(WORLD, view), policy, AssumedPods(), now=lambda: NOW)
     pod = _hello()
     pod["metadata"]["labels"]["advice.example.org/function"] = "forged"
-    patched = jsonpatch.apply_patch(pod, given_patch(desk.decide(asked(pod, "ow", 1), NOW, dry_run=True).answer("u")))
+    patched = jsonpatch.apply_patch(
+        pod, given_patch(desk.decide(asked(pod, "ow", 1), NOW, dry_run=True).encode_response("u"))
+    )
     assert patched["metadata"]["labels"]["advice.example.org/function"] == label_value("guest/hello")
     assert patched["metadata"]["annotations"]["advice.example.org/decision"] == "u"
     assert OWN not in json.dumps(patched)
@@ -264,43 +266,45 @@ def test_the_prefix_of_own_labels_and_annotations_is_configurable():
 
 
 def test_an_answer_without_all_rules_is_for_its_pod_alone_and_counted():
-    tally = Tally()
-    desk = Desk(Fixed(WORLD), POLICY, Reservations(), left_out=tally.without, deadline=60.0, now=lambda: NOW)
-    patient, desk._in_turn = desk._in_turn, InTurn(tally.without, seconds=0.0)
+    tally = ServerCounters()
+    desk = Advisor(
+        FixedState(WORLD), POLICY, AssumedPods(), left_out=tally.record_skipped_rule, deadline=60.0, now=lambda: NOW
+    )
+    patient, desk._in_turn = desk._in_turn, SequentialRunner(tally.record_skipped_rule, seconds=0.0)
     hurried = [desk.decide(asked(_hello(), "ow", number), NOW, dry_run=True) for number in range(2)]
     assert tally.left_out["interference", "deadline"] == 2
     for number, decided in enumerate(hurried):
-        document = msgspec.json.decode(msgspec.json.encode(decided.record().document))
+        document = msgspec.json.decode(msgspec.json.encode(decided.to_record().document))
         assert "interference" in document["left_out"]
-        assert "podAntiAffinity" not in str(given_patch(decided.answer(decided.kept.decision))), number
+        assert "podAntiAffinity" not in str(given_patch(decided.encode_response(decided.decision.decision))), number
     desk._in_turn = patient
     whole = desk.decide(asked(_hello(), "ow", 3), NOW, dry_run=True)
-    assert "podAntiAffinity" in str(given_patch(whole.answer(whole.kept.decision)))
+    assert "podAntiAffinity" in str(given_patch(whole.encode_response(whole.decision.decision)))
     assert tally.left_out["interference", "deadline"] == 2
 
 
 def test_a_pod_that_holds_the_placeholder_itself_is_decided_alone():
     pod = _hello()
-    pod["metadata"]["annotations"] = {"workflow": PLACE}
-    desk = Desk(Fixed(WORLD), POLICY, Reservations(), now=lambda: NOW)
+    pod["metadata"]["annotations"] = {"workflow": DECISION_PLACEHOLDER}
+    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
     decided = desk.decide(asked(pod, "ow", 1), NOW, dry_run=True)
-    metadata = jsonpatch.apply_patch(pod, given_patch(decided.answer("u")))["metadata"]
-    assert metadata["annotations"]["workflow"] == PLACE
-    assert PLACE not in metadata["annotations"][f"{OWN}/decision"]
+    metadata = jsonpatch.apply_patch(pod, given_patch(decided.encode_response("u")))["metadata"]
+    assert metadata["annotations"]["workflow"] == DECISION_PLACEHOLDER
+    assert DECISION_PLACEHOLDER not in metadata["annotations"][f"{OWN}/decision"]
 
 
-def burst(mode: str = "prefer") -> tuple[Desk, list[dict[str, Any]]]:
+def burst(mode: str = "prefer") -> tuple[Advisor, list[dict[str, Any]]]:
     """A desk, and pods as they were after their first review, of a burst that fills node after node."""
-    desk = Desk(Fixed(WORLD), replace(POLICY, mode=mode), Reservations(), now=lambda: NOW)
+    desk = Advisor(FixedState(WORLD), replace(POLICY, mode=mode), AssumedPods(), now=lambda: NOW)
     pod = _hello() | {"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "500m"}}}]}}
     reviews = [asked(pod, "ow", number) for number in range(30)]
-    answers = [given_patch(desk.decide(each, NOW, dry_run=False).answer(each.uid)) for each in reviews]
+    answers = [given_patch(desk.decide(each, NOW, dry_run=False).encode_response(each.uid)) for each in reviews]
     return desk, [jsonpatch.apply_patch(pod, patch) for patch in answers]
 
 
-def again(desk: Desk, pod: dict[str, Any], number: int = 1000) -> list[Any]:
+def again(desk: Advisor, pod: dict[str, Any], number: int = 1000) -> list[Any]:
     request = asked(pod, "ow", number)
-    return given_patch(desk.decide(request, NOW, dry_run=False).answer(request.uid))
+    return given_patch(desk.decide(request, NOW, dry_run=False).encode_response(request.uid))
 
 
 @pytest.mark.parametrize("mode", ["prefer", "require"])
@@ -347,16 +351,18 @@ def test_a_label_and_an_annotation_of_one_name_are_two_things(first: str) -> Non
     """Some pod's rule looks at the label, so that it counts; as an annotation it states a mode."""
     key = f"{OWN}/mode"
     averse = msgspec.structs.replace(
-        running("guest/world", "n3"),
-        apart=(PodSelection((Requirement(key, "In", ("x",)),), "kubernetes.io/hostname", ("ow",)),),
+        running_pod("guest/world", "n3"),
+        anti_affinity=(PodSelection((Requirement(key, "In", ("x",)),), "kubernetes.io/hostname", ("ow",)),),
     )
-    world = World([node("n0"), node("n3")], pods=[averse], known=("guest/hello", "guest/world"))
-    desk = Desk(Fixed(world), Policy(mode="observe"), Reservations())  # type: ignore[arg-type]
+    world = Scenario([node("n0"), node("n3")], pods=[averse], functions=("guest/hello", "guest/world"))
+    desk = Advisor(FixedState(world), Policy(mode="observe"), AssumedPods())  # type: ignore[arg-type]
     found = {}
     for place in (first, *({"labels", "annotations"} - {first})):
         metadata: dict[str, Any] = {"name": "p", "labels": {"app": "x"}, "annotations": {"note": "x"}}
         metadata[place][key] = "prefer"
         pod = {"metadata": metadata, "spec": {"containers": [{"name": "c"}]}}
-        request = review.decode(msgspec.json.encode(reviewed(pod, uid=f"{place:-<36}", namespace="ow"))).request
-        found[place] = desk.decide(request, NOW, dry_run=True).kept.mode
+        request = review.decode_review(
+            msgspec.json.encode(reviewed(pod, uid=f"{place:-<36}", namespace="ow"))
+        ).request
+        found[place] = desk.decide(request, NOW, dry_run=True).decision.mode
     assert found == {"labels": "observe", "annotations": "prefer"}

@@ -8,16 +8,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobs.metrics.counters import Tally
-from jobs.server.state.assumed_pods import Reservations
-from jobs.server.webhook.advisor import Desk
-from jobs.server.webhook.handler import Admission, Decided
+from jobs.metrics.counters import ServerCounters
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.webhook.advisor import Advisor
+from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from rules.view.policy import Policy
-from tests.support.service import Fixed, review
-from tests.support.worlds import NOW, World, critical, flow, node, of_workflow
+from tests.support.scenarios import NOW, Scenario, critical_action, make_workflow, node, workflow_pod
+from tests.support.service import FixedState, review
 
-WORLD = World(
-    [node("A", {"gpu": "yes"}), node("B")], workflows=[flow(critical("hello", extraResources={"gpu": True}))]
+WORLD = Scenario(
+    [node("A", {"gpu": "yes"}), node("B")],
+    workflows=[make_workflow(critical_action("hello", extraResources={"gpu": True}))],
 )
 
 
@@ -25,18 +26,18 @@ class Webhook:
     """The webhook over one view; it remembers what it decided."""
 
     def __init__(self, now: datetime = NOW) -> None:
-        self.decided: list[Decided] = []
-        self.tally = Tally()
-        desk = Desk(Fixed(WORLD), Policy(mode="prefer"), Reservations(), now=lambda: now)  # type: ignore[arg-type]
-        self._admission = Admission(desk.decide, self._keep, self.tally, lambda: now)
+        self.decided: list[AdmissionResult] = []
+        self.tally = ServerCounters()
+        desk = Advisor(FixedState(WORLD), Policy(mode="prefer"), AssumedPods(), now=lambda: now)  # type: ignore[arg-type]
+        self._admission = AdmissionHandler(desk.decide, self._keep, self.tally, lambda: now)
 
-    def _keep(self, decided: Decided) -> bool:
+    def _keep(self, decided: AdmissionResult) -> bool:
         self.decided.append(decided)
         return True
 
     def post(self, pod: dict[str, Any], **changes: Any) -> list[Any]:
         body = review(pod, namespace="ow", **changes)
-        response = json.loads(self._admission.answer(msgspec.json.encode(body)))["response"]
+        response = json.loads(self._admission.respond(msgspec.json.encode(body)))["response"]
         assert response["allowed"]
         patch: list[Any] = json.loads(base64.b64decode(response["patch"])) if "patch" in response else []
         return patch
@@ -45,29 +46,29 @@ class Webhook:
 def test_data_collection_is_executed_each_time_a_pod_creation_is_intercepted() -> None:
     webhook = Webhook()
     for number in range(3):
-        webhook.post(of_workflow("hello"), uid=f"u-{number}")
-    assert [each.kept.decision for each in webhook.decided] == ["u-0", "u-1", "u-2"]
-    assert {each.kept.function for each in webhook.decided} == {"hello"}
+        webhook.post(workflow_pod("hello"), uid=f"u-{number}")
+    assert [each.decision.decision for each in webhook.decided] == ["u-0", "u-1", "u-2"]
+    assert {each.decision.function for each in webhook.decided} == {"hello"}
 
 
 @pytest.mark.parametrize("other", [{"operation": "UPDATE"}, {"operation": "DELETE"}, {"subResource": "binding"}])
 def test_and_only_then(other: dict[str, str]) -> None:
     webhook = Webhook()
-    assert webhook.post(of_workflow("hello"), **other) == []
+    assert webhook.post(workflow_pod("hello"), **other) == []
     assert webhook.decided == []
 
 
 def test_it_receives_the_pod_object_whose_annotation_workflow_names_its_workflow() -> None:
     """What the workflow needs is written into the pod that names it, and into no other."""
     webhook = Webhook()
-    said = json.dumps(webhook.post(of_workflow("hello")))
+    said = json.dumps(webhook.post(workflow_pod("hello")))
     assert '"gpu"' in said
-    assert '"gpu"' not in json.dumps(webhook.post(of_workflow("hello", workflow="another")))
+    assert '"gpu"' not in json.dumps(webhook.post(workflow_pod("hello", workflow="another")))
 
 
 def test_r19_what_a_stale_snapshot_answered_is_counted() -> None:
     fresh, stale = Webhook(), Webhook(NOW + timedelta(hours=2))
     for webhook in (fresh, stale):
-        assert '"gpu"' in json.dumps(webhook.post(of_workflow("hello")))
+        assert '"gpu"' in json.dumps(webhook.post(workflow_pod("hello")))
     assert fresh.tally.decisions == {("prefer", "patched", "none"): 1}
     assert stale.tally.decisions == {("prefer", "patched", "stale"): 1}

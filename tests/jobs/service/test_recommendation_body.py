@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from tests.support.service import Fakes, running
+from tests.support.service import FakeBackend, serve_parts
 
 POD = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": []}}
 YAML_POD = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: p\nspec:\n  containers: []\n"
@@ -13,7 +13,7 @@ YAML_POD = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: p\nspec:\n  containers
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[httpx.Client]:
-    with running(Fakes().parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_parts(FakeBackend().parts()) as url, httpx.Client(base_url=url) as client:
         yield client
 
 

@@ -11,28 +11,28 @@ import msgspec
 import pytest
 from msgspec import structs
 
-from jobs.server.state.assumed_pods import Reservations
-from jobs.server.state.loader import Current
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.loader import ServingState
 from jobs.server.webhook import review
-from jobs.server.webhook.advisor import Desk
-from jobs.server.webhook.cache import Spent
+from jobs.server.webhook.advisor import Advisor
+from jobs.server.webhook.cache import CpuTimer
 from jobs.server.webhook.renewing import Renewing
-from pipeline.objects import pod_of
+from pipeline.objects import pod_from_mapping
 from pipeline.records import PodSelection, Requirement
-from rules.framework.request import from_pod
+from rules.framework.request import build_request
 from rules.recommend import recommend
-from rules.view.pod_groups import scoped
+from rules.view.pod_groups import with_namespace_labels
 from rules.view.policy import Policy
-from rules.view.updates import Changes, updated
+from rules.view.updates import Changes, apply_changes
 from rules.view.view import View
+from tests.support.scenarios import NOW, Scenario, node, running_pod
 from tests.support.service import review as reviewed
-from tests.support.worlds import NOW, World, node, running
 
-WORLD = World(
+WORLD = Scenario(
     [node(f"n{each}", cpu=8) for each in range(4)],
-    pods=[running("guest/batch", "n0", cpu=1.0)],
+    pods=[running_pod("guest/batch", "n0", cpu=1.0)],
     slowdowns={("guest/hello", "guest/batch"): 0.8},
-    known=("guest/hello", "guest/batch"),
+    functions=("guest/hello", "guest/batch"),
 )
 POLICY = Policy(mode="prefer", namespaces={"strict": "require"})
 POD: dict[str, Any] = {
@@ -48,9 +48,9 @@ class Shown:
     cluster = "c1"
 
     def __init__(self) -> None:
-        self.current: Current[View] = Current(WORLD.snapshot(), WORLD.view(), NOW, 0)
-        self.desk = Desk(
-            self, POLICY, Reservations(), now=lambda: NOW, renewing=Renewing(Spent(), pause=lambda _: None)  # type: ignore[arg-type]
+        self.current: ServingState[View] = ServingState(WORLD.snapshot(), WORLD.view(), NOW, 0)
+        self.desk = Advisor(
+            self, POLICY, AssumedPods(), now=lambda: NOW, renewing=Renewing(CpuTimer(), pause=lambda _: None)  # type: ignore[arg-type]
         )  # fmt: skip
         self.asked = 0
 
@@ -65,13 +65,13 @@ class Shown:
         """The pod as the desk has it changed; its decision left out."""
         self.asked += 1
         uid = f"{self.asked:08d}-0000-4000-8000-000000000000"
-        request = review.decode(msgspec.json.encode(reviewed(POD, uid=uid, namespace=namespace))).request
-        answer = json.loads(self.desk.decide(request, NOW, dry_run=dry_run).answer(uid))["response"]
+        request = review.decode_review(msgspec.json.encode(reviewed(POD, uid=uid, namespace=namespace))).request
+        answer = json.loads(self.desk.decide(request, NOW, dry_run=dry_run).encode_response(uid))["response"]
         return told(jsonpatch.apply_patch(POD, json.loads(base64.b64decode(answer["patch"]))))
 
     def expected(self, view: View, namespace: str = "ow") -> Any:
         """The same, worked out for the pod alone."""
-        asking = from_pod(POD, pod_of(POD), view, namespace=namespace, cluster="c1", policy=POLICY)
+        asking = build_request(POD, pod_from_mapping(POD), view, namespace=namespace, cluster="c1", policy=POLICY)
         return told(jsonpatch.apply_patch(POD, list(recommend(asking, view, POLICY, decision="d", at=NOW).patch)))
 
 
@@ -82,8 +82,8 @@ def told(pod: Any) -> Any:
 
 def crowded(view: View, **more: Any) -> View:
     """*view* once its function's disturber runs on every node but the last."""
-    came = tuple(running("guest/batch", f"n{each}", each + 10, cpu=1.0) for each in range(3))
-    return replace(updated(view, SOON, Changes(came=came)), **more)
+    came = tuple(running_pod("guest/batch", f"n{each}", each + 10, cpu=1.0) for each in range(3))
+    return replace(apply_changes(view, SOON, Changes(added=came)), **more)
 
 
 def test_a_former_answer_stands_until_it_is_worked_out_anew() -> None:
@@ -100,12 +100,12 @@ def test_a_former_answer_stands_until_it_is_worked_out_anew() -> None:
 @pytest.mark.parametrize(
     "more",
     [
-        {"learned": replace(WORLD.view().learned)},
+        {"learned": replace(WORLD.view().snapshot)},
         {"pairs": replace(WORLD.view().pairs)},
         {"services": {("ow", "db"): {"app": "db"}}},
         {"hosts": {("ow", "job", "1"): None}},
         {"nodes": WORLD.view().nodes},
-        {"standing": scoped(WORLD.view().standing, {"ow": {"team": "payments"}})},
+        {"standing": with_namespace_labels(WORLD.view().pod_groups, {"ow": {"team": "payments"}})},
     ],
     ids=lambda more: next(iter(more)),
 )
@@ -121,11 +121,11 @@ def test_nothing_stands_once_a_pod_has_come_that_may_not_have_others_beside_it()
     shown = Shown()
     shown.patched()
     selection = PodSelection((Requirement("app", "In", ("web",)),), "kubernetes.io/hostname", ("ow",))
-    averse = structs.replace(running("guest/batch", "n1", 9, cpu=1.0), apart=(selection,))
-    shown.show(updated(shown.view, SOON, Changes(came=(averse,))))
+    averse = structs.replace(running_pod("guest/batch", "n1", 9, cpu=1.0), anti_affinity=(selection,))
+    shown.show(apply_changes(shown.view, SOON, Changes(added=(averse,))))
     assert shown.patched() == shown.expected(shown.view)
     before = shown.view
-    shown.show(updated(before, SOON, Changes(gone=(averse,))))
+    shown.show(apply_changes(before, SOON, Changes(removed=(averse,))))
     assert shown.expected(shown.view) != shown.expected(before), "else this would tell nothing"
     assert shown.patched() == shown.expected(shown.view)
 
@@ -143,9 +143,9 @@ def test_an_answer_stands_for_half_a_minute_at_most() -> None:
     shown.patched()
     shown.show(crowded(first))
     assert shown.patched() == shown.expected(first)
-    shown.show(replace(updated(shown.view, NOW + timedelta(seconds=29), Changes())))
+    shown.show(replace(apply_changes(shown.view, NOW + timedelta(seconds=29), Changes())))
     assert shown.patched() == shown.expected(first), "carried twice, and never renewed"
-    shown.show(replace(updated(shown.view, NOW + timedelta(seconds=31), Changes())))
+    shown.show(replace(apply_changes(shown.view, NOW + timedelta(seconds=31), Changes())))
     assert shown.patched() == shown.expected(shown.view)
 
 
@@ -181,20 +181,20 @@ class Prepared:
 
 
 def waiting(
-    spent: Spent, paused: list[float], ages: list[int], now: int = 20
+    spent: CpuTimer, paused: list[float], ages: list[int], now: int = 20
 ) -> tuple[Renewing, dict[tuple[object, ...], Any]]:
     """Answers number 0, 1, ... of views at these seconds, all of which wait to be renewed from one at *now*."""
     renewing = Renewing(spent, pause=paused.append)
     answers: dict[tuple[object, ...], Any] = {(number,): Prepared(at) for number, at in enumerate(ages)}
     renewing.follow(answers)
     for number in range(len(ages)):
-        request = review.decode(msgspec.json.encode(reviewed(POD, uid=str(number)))).request
+        request = review.decode_review(msgspec.json.encode(reviewed(POD, uid=str(number)))).request
         renewing.later((number,), request, Prepared(now).view)
     return renewing, answers
 
 
 def test_the_oldest_answers_are_renewed_first_and_none_that_was_made_anew_meanwhile() -> None:
-    renewing, answers = waiting(Spent(), [], [3, 1, 2, 0])
+    renewing, answers = waiting(CpuTimer(), [], [3, 1, 2, 0])
     answers[1,] = Prepared(9)
     asked: list[str] = []
 
@@ -209,7 +209,7 @@ def test_the_oldest_answers_are_renewed_first_and_none_that_was_made_anew_meanwh
 
 def test_renewing_takes_a_twentieth_of_the_time_and_rests_for_what_others_spend_on_answers_too() -> None:
     paused: list[float] = []
-    spent = Spent()
+    spent = CpuTimer()
     renewing, _ = waiting(spent, paused, [0, 1, 2])
     took = iter([0.002, 0.004, 0.0])
 
@@ -223,7 +223,7 @@ def test_renewing_takes_a_twentieth_of_the_time_and_rests_for_what_others_spend_
 
 def test_what_is_nearly_too_old_is_not_made_to_wait() -> None:
     paused: list[float] = []
-    spent = Spent()
+    spent = CpuTimer()
     renewing, _ = waiting(spent, paused, [0, 4, 5, 9], now=27)
 
     def prepare(key: object, request: review.AdmissionRequest, view: View) -> Any:
@@ -235,7 +235,7 @@ def test_what_is_nearly_too_old_is_not_made_to_wait() -> None:
 
 
 def test_what_a_later_view_can_have_renewed_in_time_waits_for_it() -> None:
-    spent = Spent()
+    spent = CpuTimer()
     renewing, answers = waiting(spent, [], [0, 8, *[10] * 5])
     asked: list[str] = []
 
@@ -251,7 +251,7 @@ def test_what_a_later_view_can_have_renewed_in_time_waits_for_it() -> None:
 
 
 def test_no_more_waits_for_a_later_view_than_a_twentieth_of_a_core_renews_in_eight_seconds() -> None:
-    spent = Spent()
+    spent = CpuTimer()
     renewing, _ = waiting(spent, [], [0, *range(8, 20)])
     asked: list[str] = []
 
@@ -267,10 +267,10 @@ def test_no_more_waits_for_a_later_view_than_a_twentieth_of_a_core_renews_in_eig
 
 def test_where_no_other_view_comes_the_young_ones_are_renewed_too() -> None:
     now = [0.0]
-    renewing = Renewing(Spent(), pause=lambda _: None, clock=lambda: now[0])
+    renewing = Renewing(CpuTimer(), pause=lambda _: None, clock=lambda: now[0])
     answers: dict[tuple[object, ...], Any] = {(): Prepared(10)}
     renewing.follow(answers)
-    renewing.later((), review.decode(msgspec.json.encode(reviewed(POD))).request, Prepared(20).view)
+    renewing.later((), review.decode_review(msgspec.json.encode(reviewed(POD))).request, Prepared(20).view)
     made = []
     for now[0] in (9.0, 10.0):
         renewing.work(lambda key, request, view: made.append(now[0]) or Prepared(20))  # type: ignore[func-returns-value,return-value]

@@ -13,7 +13,7 @@ import pytest
 from featurestore.registry import snapshot_file
 from featurestore.store import control as store_control
 from featurestore.store import spool
-from featurestore.store.control import Control
+from featurestore.store.control import ControlStore
 from featurestore.store.database import Store
 from jobs.config import ServeSettings, StoreSettings
 from jobs.runtime import listener
@@ -22,7 +22,7 @@ from jobs.server.app import Parts
 from jobs.server.auth import Token
 from pipeline.errors import BadInput
 from tests.featurestore.store.test_decisions_spool import decision
-from tests.support.service import AT, Fakes, encoded, review, running
+from tests.support.service import AT, FakeBackend, encode_json, review, serve_parts
 from tests.support.snapshots import snapshot
 
 
@@ -34,12 +34,12 @@ def store(tmp_path: Path) -> StoreSettings:
 
 
 def _parts(store: StoreSettings) -> Parts:
-    return replace(Fakes().parts(), replication=Replication(store))
+    return replace(FakeBackend().parts(), replication=Replication(store))
 
 
 @pytest.fixture
 def writer(store: StoreSettings) -> Iterator[httpx.Client]:
-    with running(_parts(store)) as url, httpx.Client(base_url=url) as client:
+    with serve_parts(_parts(store)) as url, httpx.Client(base_url=url) as client:
         yield client
 
 
@@ -48,7 +48,7 @@ def test_the_snapshot_is_sent_whole_once_and_again_when_it_is_another(
 ) -> None:
     assert writer.get("/v1/replication/snapshot").status_code == 404
     for version in ("first", "second"):
-        snapshot_file.write(snapshot(AT, {}, version=version), store.snapshot)
+        snapshot_file.write_snapshot(snapshot(AT, {}, version=version), store.snapshot)
         content = store.snapshot.read_bytes()
         answer = writer.get("/v1/replication/snapshot")
         assert answer.content == content
@@ -64,12 +64,12 @@ def test_the_snapshot_is_sent_whole_once_and_again_when_it_is_another(
 def test_what_was_asked_for_is_sent_whole_and_after_a_change_again(
     writer: httpx.Client, store: StoreSettings, tmp_path: Path
 ) -> None:
-    control, other = Control(store.control), Control(tmp_path / "other.sqlite")
+    control, other = ControlStore(store.control), ControlStore(tmp_path / "other.sqlite")
     empty = writer.get("/v1/replication/control")
-    control.write(lambda con: store_control.add(con, "", "projects", "projects/p1", {}, AT))
+    control.write(lambda con: store_control.add_item(con, "", "projects", "projects/p1", {}, AT))
     answer = writer.get("/v1/replication/control", headers={"If-None-Match": empty.headers["etag"]})
-    store_control.restore(other, answer.content)
-    assert [item.path for item in other.read(lambda con: store_control.below(con, ""))] == ["projects/p1"]
+    store_control.restore_control_store(other, answer.content)
+    assert [item.path for item in other.read(lambda con: store_control.list_descendants(con, ""))] == ["projects/p1"]
     known = {"If-None-Match": answer.headers["etag"]}
     assert writer.get("/v1/replication/control", headers=known).status_code == 304
 
@@ -79,7 +79,7 @@ def test_decisions_are_safe_when_they_are_answered_for(writer: httpx.Client, sto
     for _ in range(2):
         answer = writer.post("/v1/replication/decisions", content=lines + b"no decision\n")
         assert answer.json() == {"accepted": 3, "refused": 1}
-    assert spool.flush(Store(store.spool.parent / "db"), store.spool).rows == 3
+    assert spool.flush_spool(Store(store.spool.parent / "db"), store.spool).rows == 3
 
 
 def test_a_spool_that_cannot_be_written_keeps_the_replica_from_forgetting(
@@ -95,7 +95,7 @@ def test_a_spool_that_cannot_be_written_keeps_the_replica_from_forgetting(
 def test_the_token_of_replicas_opens_this_and_nothing_else(store: StoreSettings, route: object, token: Token) -> None:
     assert isinstance(route, type(REPLICATION[0]))
     parts = replace(_parts(store), token=token, replicas=Token("replica", None))
-    with running(parts) as url, httpx.Client(base_url=url) as client:
+    with serve_parts(parts) as url, httpx.Client(base_url=url) as client:
 
         def asked(path: str, given: str | None) -> int:
             headers = {"Authorization": f"Bearer {given}"} if given else {}
@@ -103,20 +103,20 @@ def test_the_token_of_replicas_opens_this_and_nothing_else(store: StoreSettings,
 
         assert asked(route.path, None) == asked(route.path, "wrong") == 401
         assert asked(route.path, "replica") in (200, 404)
-        assert asked(route.path, "everything") == (401 if not token.asked_for else asked(route.path, "replica"))
-        if token.asked_for:
+        assert asked(route.path, "everything") == (401 if not token.is_configured else asked(route.path, "replica"))
+        if token.is_configured:
             assert client.get("/v1/nodes", headers={"Authorization": "Bearer replica"}).status_code == 401
 
 
 def test_two_tokens_for_replicas_are_a_contradiction(tmp_path: Path) -> None:
     both = ServeSettings.model_validate({"replica_token": "a", "replica_token_file": tmp_path / "b"})
     with pytest.raises(BadInput, match=r"serve\.replica_token, serve\.replica_token_file: give one"):
-        listener.check(both)
+        listener.check_listen_settings(both)
 
 
 def test_a_replica_answers_questions_and_sends_changes_elsewhere(store: StoreSettings) -> None:
     parts = replace(_parts(store), writer="https://writer:443")
-    with running(parts) as url, httpx.Client(base_url=url) as client:
+    with serve_parts(parts) as url, httpx.Client(base_url=url) as client:
         for method, path in (
             ("POST", "/v2/projects"),
             ("PUT", "/v2/projects/p1"),
@@ -128,7 +128,7 @@ def test_a_replica_answers_questions_and_sends_changes_elsewhere(store: StoreSet
             answer = client.request(method, path, content=b"{}" if method != "DELETE" else None)
             assert answer.status_code == 421, path
             assert answer.json()["detail"] == "a replica changes nothing: ask the writer at https://writer:443"
-        assert client.post("/mutate", content=encoded(review())).json()["response"]["allowed"] is True
+        assert client.post("/mutate", content=encode_json(review())).json()["response"]["allowed"] is True
         assert client.post("/v1/recommendations", json={"kind": "Pod", "spec": {}}).status_code == 200
         assert client.get("/v1/nodes").status_code == 200
     assert not store.control.exists()

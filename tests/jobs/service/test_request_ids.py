@@ -11,7 +11,7 @@ from structlog.contextvars import merge_contextvars
 from structlog.testing import LogCapture, capture_logs
 
 from jobs.server.auth import Token
-from tests.support.service import Fakes, encoded, review, running
+from tests.support.service import FakeBackend, encode_json, review, serve_parts
 
 
 def broken(*_: object) -> object:
@@ -20,9 +20,9 @@ def broken(*_: object) -> object:
 
 @pytest.fixture
 def url() -> Iterator[str]:
-    fakes = Fakes()
-    fakes.deciding = broken  # type: ignore[assignment]
-    with running(replace(fakes.parts(Token("secret-token", None)), recommend=broken)) as found:
+    fakes = FakeBackend()
+    fakes.decide_with = broken  # type: ignore[assignment]
+    with serve_parts(replace(fakes.parts(Token("secret-token", None)), recommend=broken)) as found:
         yield found
 
 
@@ -66,7 +66,7 @@ def test_an_error_of_ours_is_logged_under_the_id_that_is_answered(url: str) -> N
 def test_the_webhook_logs_the_uid_of_the_review(url: str) -> None:
     asked = review()
     with capture_logs() as lines:
-        answer = httpx.post(f"{url}/mutate", content=encoded(asked), headers=OURS)
+        answer = httpx.post(f"{url}/mutate", content=encode_json(asked), headers=OURS)
     assert answer.json()["response"]["allowed"] is True
     [line] = [each for each in lines if each["event"] == "admitted unchanged after an error"]
     assert line["request_id"] == asked["request"]["uid"]

@@ -9,8 +9,8 @@ import pytest
 from jobs.config import TraceSettings
 from jobs.runtime import tracing
 from jobs.server.auth import Token
-from tests.support.otlp import Received, Receiver, receiving
-from tests.support.service import Fakes, encoded, review, running, wait_until
+from tests.support.otlp import ReceivedSpan, Receiver, run_otlp_receiver
+from tests.support.service import FakeBackend, encode_json, review, serve_parts, wait_until
 
 OURS = {"Authorization": "Bearer secret-token"}
 
@@ -18,34 +18,34 @@ OURS = {"Authorization": "Bearer secret-token"}
 @pytest.fixture
 def receiver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Receiver]:
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "20")  # ms; a span ends after its answer was taken
-    with receiving() as found:
+    with run_otlp_receiver() as found:
         yield found
 
 
 @pytest.fixture
-def fakes() -> Fakes:
-    return Fakes()
+def fakes() -> FakeBackend:
+    return FakeBackend()
 
 
 @pytest.fixture
-def url(receiver: Receiver, fakes: Fakes) -> Iterator[str]:
+def url(receiver: Receiver, fakes: FakeBackend) -> Iterator[str]:
     tracing.start(TraceSettings(endpoint=receiver.url), "serve")
     try:
-        with running(fakes.parts(Token("secret-token", None))) as found:
+        with serve_parts(fakes.parts(Token("secret-token", None))) as found:
             yield found
     finally:
         tracing.close()
 
 
-def only(receiver: Receiver) -> Received:
+def only(receiver: Receiver) -> ReceivedSpan:
     wait_until(lambda: receiver.spans)
     [span] = receiver.spans
     return span
 
 
-def test_an_admission_is_a_span_under_the_uid_of_its_review(url: str, receiver: Receiver, fakes: Fakes) -> None:
+def test_an_admission_is_a_span_under_the_uid_of_its_review(url: str, receiver: Receiver, fakes: FakeBackend) -> None:
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": [{"env": "hidden"}]}}
-    assert httpx.post(f"{url}/mutate", content=encoded(review(pod)), headers=OURS).status_code == 200
+    assert httpx.post(f"{url}/mutate", content=encode_json(review(pod)), headers=OURS).status_code == 200
     span = only(receiver)
     assert span.name == "POST /mutate"
     assert span.attributes == {
@@ -67,12 +67,12 @@ def test_an_admission_is_a_span_under_the_uid_of_its_review(url: str, receiver: 
     assert b"hidden" not in sent
 
 
-def test_an_admission_that_fails_open_is_marked(url: str, receiver: Receiver, fakes: Fakes) -> None:
+def test_an_admission_that_fails_open_is_marked(url: str, receiver: Receiver, fakes: FakeBackend) -> None:
     def broken(*_: object) -> object:
         raise RuntimeError("what it held")
 
-    fakes.deciding = broken  # type: ignore[assignment]
-    answer = httpx.post(f"{url}/mutate", content=encoded(review()), headers=OURS)
+    fakes.decide_with = broken  # type: ignore[assignment]
+    answer = httpx.post(f"{url}/mutate", content=encode_json(review()), headers=OURS)
     assert answer.json()["response"]["allowed"] is True
     span = only(receiver)
     assert (span.failed, span.attributes["error.type"], span.attributes["request.id"]) == (
@@ -127,13 +127,13 @@ def test_probes_scrapes_and_files_make_no_spans(path: str, url: str, receiver: R
     assert only(receiver).name == "GET /v1/nodes"
 
 
-def test_a_fault_of_ours_is_marked(receiver: Receiver, fakes: Fakes) -> None:
+def test_a_fault_of_ours_is_marked(receiver: Receiver, fakes: FakeBackend) -> None:
     def broken(*_: object) -> object:
         raise RuntimeError("what it held")
 
     with (
-        tracing.during(TraceSettings(endpoint=receiver.url), "serve"),
-        running(replace(fakes.parts(), recommend=broken)) as url,
+        tracing.session(TraceSettings(endpoint=receiver.url), "serve"),
+        serve_parts(replace(fakes.parts(), recommend=broken)) as url,
     ):
         answer = httpx.post(f"{url}/v1/recommendations", json={"kind": "Pod", "spec": {"containers": []}})
     assert answer.status_code == 500

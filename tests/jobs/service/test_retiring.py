@@ -5,25 +5,25 @@ from pathlib import Path
 
 import msgspec
 
-from jobs.server.state.assumed_pods import Reservations
-from jobs.server.state.loader import State
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.loader import StateLoader
 from jobs.server.webhook import review
-from jobs.server.webhook.advisor import Desk
+from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.retiring import Retiring
 from rules.view.policy import Policy
-from rules.view.running_pods import Reservation
-from rules.view.updates import Changes, updated
+from rules.view.running_pods import AssumedPod
+from rules.view.updates import Changes, apply_changes
 from rules.view.view import View
 from rules.view.warm import warm
-from tests.support.service import Fixed
+from tests.support.scenarios import NOW, Scenario, node, running_pod
+from tests.support.service import FixedState
 from tests.support.service import review as reviewed
-from tests.support.worlds import NOW, World, node, running
 
-WORLD = World(
+WORLD = Scenario(
     [node("A"), node("B")],
-    pods=[running("batch", "A", 0), running("hello", "B")],
+    pods=[running_pod("batch", "A", 0), running_pod("hello", "B")],
     slowdowns={("hello", "batch"): 0.8},
-    known=("hello", "batch"),
+    functions=("hello", "batch"),
 )
 POLICY = Policy(mode="prefer")
 POD = {"metadata": {"name": "x", "labels": {"openwhisk/action": "hello"}}, "spec": {"containers": []}}
@@ -31,7 +31,7 @@ POD = {"metadata": {"name": "x", "labels": {"openwhisk/action": "hello"}}, "spec
 
 def asked(number: int) -> review.AdmissionRequest:
     body = reviewed(POD, uid=f"{number:08d}-0000-4000-8000-000000000000", namespace="ow")
-    return review.decode(msgspec.json.encode(body)).request
+    return review.decode_review(msgspec.json.encode(body)).request
 
 
 def results(view: View) -> int:
@@ -55,8 +55,8 @@ def test_a_former_snapshots_results_are_freed_and_the_new_ones_stay() -> None:
 
 def test_results_that_an_updated_view_still_uses_stay() -> None:
     former, retiring = used(WORLD.view()), Retiring(pause=lambda _: None)
-    former.memo.once("of this view alone", lambda: 1)
-    view = updated(former, NOW, Changes(reserved=(Reservation("d", "A", "batch", {"cpu": 1.0}),)))
+    former.memo.get_or_compute("of this view alone", lambda: 1)
+    view = apply_changes(former, NOW, Changes(assumed=(AssumedPod("d", "A", "batch", {"cpu": 1.0}),)))
     before = results(view)
     retiring.view(former, view)
     retiring.work()
@@ -76,20 +76,20 @@ def test_no_bit_is_so_large_that_others_have_to_wait() -> None:
 
 def test_a_view_whose_results_are_gone_answers_as_before() -> None:
     view, retiring = WORLD.view(), Retiring(pause=lambda _: None)
-    desks = [Desk(Fixed(WORLD, view), POLICY, Reservations(), now=lambda: NOW) for _ in range(2)]  # type: ignore[arg-type]
+    desks = [Advisor(FixedState(WORLD, view), POLICY, AssumedPods(), now=lambda: NOW) for _ in range(2)]  # type: ignore[arg-type]
     first = desks[0].decide(asked(1), NOW, dry_run=True)
     retiring.view(view, WORLD.view())
     retiring.work()
     again = desks[1].decide(asked(1), NOW, dry_run=True)
-    assert first.answer(first.kept.decision) == again.answer(again.kept.decision)
+    assert first.encode_response(first.decision.decision) == again.encode_response(again.decision.decision)
 
 
 def test_the_desk_hands_over_the_answers_of_a_former_view() -> None:
-    state, gone = Fixed(WORLD), []
-    desk = Desk(state, POLICY, Reservations(), now=lambda: NOW, retire=gone.append)  # type: ignore[arg-type]
+    state, gone = FixedState(WORLD), []
+    desk = Advisor(state, POLICY, AssumedPods(), now=lambda: NOW, retire=gone.append)  # type: ignore[arg-type]
     desk.decide(asked(1), NOW, dry_run=True)
     gone.clear()
-    state.show(WORLD.view())
+    state.set_view(WORLD.view())
     desk.decide(asked(2), NOW, dry_run=True)
     [former] = gone
     assert len(former) == 1
@@ -98,7 +98,7 @@ def test_the_desk_hands_over_the_answers_of_a_former_view() -> None:
 def test_the_state_tells_which_view_took_the_place_of_which(tmp_path: Path) -> None:
     told: list[tuple[int, int]] = []
     made, changes = iter(range(100)), iter(range(100))
-    state: State[int] = State(
+    state: StateLoader[int] = StateLoader(
         tmp_path / "none",
         "c1",
         lambda snapshot, cluster, at: next(made),

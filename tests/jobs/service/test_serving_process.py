@@ -18,12 +18,12 @@ from structlog.testing import capture_logs
 from featurestore.registry import snapshot_file
 from featurestore.store import spool
 from featurestore.store.database import Store
-from jobs.config import Settings, admitted
-from jobs.server.main import Process
+from jobs.config import Settings, served_cluster_name
+from jobs.server.main import Worker
 from pipeline.errors import BadInput
-from tests.support.advised import AGGRESSOR, LABELS, learned, node_row, placement_row
 from tests.support.kube_server import KubeServer, serving
-from tests.support.service import encoded, review, running_app, wait_until
+from tests.support.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
+from tests.support.service import encode_json, review, serve_app, wait_until
 
 Patched = dict[str, Any]
 
@@ -49,16 +49,18 @@ def _settings(directory: Path, mode: str = "prefer", kubeconfig: Path | None = N
 def _publish(directory: Path, version: str = "v1", busy: str = "a") -> None:
     nodes = [node_row("a"), node_row("b")]
     placements = [placement_row("training", busy, AGGRESSOR)]
-    snapshot_file.write(learned(version=version, nodes=nodes, placements=placements), directory / "snapshot")
+    snapshot_file.write_snapshot(
+        make_sample_snapshot(version=version, nodes=nodes, placements=placements), directory / "snapshot"
+    )
 
 
 def test_a_snapshot_that_cannot_be_read_is_not_ready_and_answers_stated_needs_alone(tmp_path: Path) -> None:
     _publish(tmp_path)
     os.truncate(tmp_path / "snapshot", 1000)
-    process = Process(_settings(tmp_path), None, 0)
+    process = Worker(_settings(tmp_path), None, 0)
     process.start()
     try:
-        with running_app(process.app) as url, httpx.Client(base_url=url) as client:
+        with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
             answer = client.get("/readyz")
             told = {"status": "unreadable", "snapshot": "unreadable", "live": False}
             assert (answer.status_code, answer.json()) == (503, told)
@@ -79,23 +81,25 @@ def test_a_snapshot_that_cannot_be_read_is_not_ready_and_answers_stated_needs_al
 
 
 @pytest.fixture
-def process(tmp_path: Path) -> Iterator[Process]:
+def process(tmp_path: Path) -> Iterator[Worker]:
     _publish(tmp_path)
-    process = Process(_settings(tmp_path), None, 0)
+    process = Worker(_settings(tmp_path), None, 0)
     process.start()
     yield process
     process.close()
 
 
 @pytest.fixture
-def client(process: Process) -> Iterator[httpx.Client]:
-    with running_app(process.app) as url, httpx.Client(base_url=url) as client:
+def client(process: Worker) -> Iterator[httpx.Client]:
+    with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
         yield client
 
 
 def _mutated(client: httpx.Client, pod: dict[str, Any], **changes: Any) -> Patched:
     """The pod as the API server would make it of the answer."""
-    response = client.post("/mutate", content=encoded(review(pod, namespace="default", **changes))).json()["response"]
+    response = client.post("/mutate", content=encode_json(review(pod, namespace="default", **changes))).json()[
+        "response"
+    ]
     assert response["allowed"] is True
     patch = json.loads(base64.b64decode(response["patch"])) if "patch" in response else []
     patched: Patched = jsonpatch.apply_patch(pod, patch)
@@ -129,18 +133,20 @@ def _by_files(directory: Path, named: str | None) -> Settings:
 def test_a_cluster_that_nobody_named_is_asked_for(
     tmp_path: Path, known: tuple[str, ...], named: str | None, warned: list[str]
 ) -> None:
-    snapshot_file.write(replace(learned(version="v1", nodes=[node_row("a")]), clusters=known), tmp_path / "snapshot")
+    snapshot_file.write_snapshot(
+        replace(make_sample_snapshot(version="v1", nodes=[node_row("a")]), clusters=known), tmp_path / "snapshot"
+    )
     with capture_logs() as said:
-        Process(_by_files(tmp_path, named), None, 0)
+        Worker(_by_files(tmp_path, named), None, 0)
     assert [each["known"] for each in said if "serve.cluster" in each["event"]] == warned
 
 
 def test_pods_are_advised_from_the_only_cluster_that_is_known_once_it_is(tmp_path: Path) -> None:
     """The history came from files, and was learned after serving had begun; a second leaves open which is meant."""
-    process = Process(_by_files(tmp_path, None), None, 0)
+    process = Worker(_by_files(tmp_path, None), None, 0)
     process.start()
     try:
-        with running_app(process.app) as url, httpx.Client(base_url=url) as client:
+        with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
             assert "Model_training" not in json.dumps(_mutated(client, _pod())["spec"])
             _publish(tmp_path)
             wait_until(lambda: process.state.current.snapshot.version == "v1")
@@ -148,11 +154,11 @@ def test_pods_are_advised_from_the_only_cluster_that_is_known_once_it_is(tmp_pat
             affinity = _mutated(client, _pod(), uid="u-2")["spec"]["affinity"]
             assert "Model_training" in json.dumps(affinity["podAntiAffinity"])
             assert _best(client) == "b"
-            kept = [each.kept.cluster for each in process.spool.recent]
+            kept = [each.decision.cluster for each in process.spool.recent]
             assert sorted(kept) == ["c1", "default"]
 
-            both = replace(learned(version="v2", nodes=[node_row("a")]), clusters=("c1", "c2"))
-            snapshot_file.write(both, tmp_path / "snapshot")
+            both = replace(make_sample_snapshot(version="v2", nodes=[node_row("a")]), clusters=("c1", "c2"))
+            snapshot_file.write_snapshot(both, tmp_path / "snapshot")
             wait_until(lambda: process.state.current.snapshot.version == "v2")
             assert process.state.cluster == "default"
     finally:
@@ -197,10 +203,10 @@ def test_a_mistyped_mode_is_counted_and_kept_with_the_decision(client: httpx.Cli
 
 def test_observing_decides_and_records_but_changes_nothing(tmp_path: Path) -> None:
     _publish(tmp_path)
-    process = Process(_settings(tmp_path, mode="observe"), None, 0)
+    process = Worker(_settings(tmp_path, mode="observe"), None, 0)
     process.start()
     try:
-        with running_app(process.app) as url, httpx.Client(base_url=url) as client:
+        with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
             assert _mutated(client, _pod()) == _pod()
             [decision] = client.get("/v1/decisions").json()["items"]
             assert (decision["mode"], decision["outcome"], decision["function"]) == (
@@ -209,7 +215,7 @@ def test_observing_decides_and_records_but_changes_nothing(tmp_path: Path) -> No
     finally:
         process.close()
     store = Store(tmp_path / "db")
-    assert spool.flush(store, tmp_path / "spool").rows == 1
+    assert spool.flush_spool(store, tmp_path / "spool").rows == 1
     document = store.read(lambda con: con.execute("SELECT document FROM decisions").fetchall())[0][0]
     assert "Model_training" in document
     assert json.loads(document)["nodes"][0]["name"] == "b"
@@ -255,10 +261,10 @@ def test_the_live_cluster_counts_and_not_the_snapshots_last_look(tmp_path: Path)
     ]
     workflows = "/apis/wp5.physics-faas.eu/v1alpha1/workflows"
     with serving({"/api/v1/nodes": nodes, "/api/v1/pods": [], "/api/v1/services": [], workflows: []}) as server:
-        process = Process(_settings(tmp_path, kubeconfig=server.kubeconfig(tmp_path)), None, 0)
+        process = Worker(_settings(tmp_path, kubeconfig=server.kubeconfig(tmp_path)), None, 0)
         process.start()
         try:
-            with running_app(process.app) as url, httpx.Client(base_url=url) as client:
+            with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
                 wait_until(lambda: client.get("/readyz").json()["live"])
                 _train_on(server, "b", "ADDED")
                 wait_until(lambda: _best(client) == "a")
@@ -291,9 +297,7 @@ def _train_on(server: KubeServer, node: str, kind: str) -> None:
     server.event("/api/v1/pods", kind, pod)
 
 
-def test_a_decided_pod_counts_until_it_is_seen_but_not_after_a_dry_run(
-    process: Process, client: httpx.Client
-) -> None:
+def test_a_decided_pod_counts_until_it_is_seen_but_not_after_a_dry_run(process: Worker, client: httpx.Client) -> None:
     _mutated(client, _pod(), dryRun=True)
     assert process.reservations.current() == []
     _mutated(client, _pod(), uid="d-1")
@@ -306,9 +310,9 @@ def test_which_cluster_is_admitted_has_to_be_clear() -> None:
     def of(names: list[str], serve: dict[str, str] | None = None) -> Settings:
         return Settings.model_validate({"clusters": [{"name": name} for name in names], "serve": serve or {}})
 
-    assert admitted(of(["one"])) == "one"
-    assert admitted(of(["one", "two"], {"cluster": "two"})) == "two"
+    assert served_cluster_name(of(["one"])) == "one"
+    assert served_cluster_name(of(["one", "two"], {"cluster": "two"})) == "two"
     with pytest.raises(BadInput, match=r"serve\.cluster: name the one.*one, two"):
-        admitted(of(["one", "two"]))
+        served_cluster_name(of(["one", "two"]))
     with pytest.raises(BadInput, match=r"serve\.cluster: 'three' is not one of one, two"):
-        admitted(of(["one", "two"], {"cluster": "three"}))
+        served_cluster_name(of(["one", "two"], {"cluster": "three"}))

@@ -13,8 +13,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from featurestore.registry import snapshot_file
-from featurestore.snapshot import TABLES, Snapshot, empty
-from jobs.server.state.loader import UNREADABLE, State
+from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
+from jobs.server.state.loader import UNREADABLE, StateLoader
 from tests.support.service import AT, wait_until
 
 
@@ -35,15 +35,15 @@ def _prepare(snapshot: Snapshot, cluster: str, at: datetime) -> Seen:
 def _snapshot(version: str) -> Snapshot:
     nodes = TABLES["nodes"].empty_table().to_pydict() | {"node": [version]}
     table = pa.table({name: column or [None] for name, column in nodes.items()}, schema=TABLES["nodes"])
-    blank = empty(AT, version)
+    blank = empty_snapshot(AT, version)
     return dataclasses.replace(blank, clusters=("c1", "c2"), tables={**blank.tables, "nodes": table})
 
 
 def test_without_a_file_an_empty_snapshot_answers_until_there_is_one(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    state = State(path, "c1", _prepare)
+    state = StateLoader(path, "c1", _prepare)
     assert (state.current.view.version, state.loads, state.failures) == ("empty", 0, 0)
-    snapshot_file.write(_snapshot("v1"), path)
+    snapshot_file.write_snapshot(_snapshot("v1"), path)
     assert state.refresh()
     assert state.current.view == Seen("v1", "c1", "v1")
     assert state.loads == 1
@@ -52,13 +52,13 @@ def test_without_a_file_an_empty_snapshot_answers_until_there_is_one(tmp_path: P
 
 def test_a_damaged_snapshot_is_counted_and_the_former_one_stays(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    snapshot_file.write(_snapshot("v1"), path)
-    state = State(path, "c1", _prepare)
+    snapshot_file.write_snapshot(_snapshot("v1"), path)
+    state = StateLoader(path, "c1", _prepare)
     path.write_bytes(b"COLOSNP1 and then nothing of use")
     assert not state.refresh()
     assert state.current.view.version == "v1"
     assert state.failures == 1
-    snapshot_file.write(_snapshot("v2"), path)
+    snapshot_file.write_snapshot(_snapshot("v2"), path)
     assert state.refresh()
     assert state.current.view.version == "v2"
 
@@ -74,22 +74,28 @@ def test_a_damaged_snapshot_without_a_former_one_is_told_and_nothing_is_known_ho
     path = tmp_path / "snapshot"
     path.write_bytes(content)
     with capture_logs() as logs:
-        state = State(path, "c1", _prepare)
-    assert (state.unreadable, state.held, state.created, state.loads, state.failures) == (True, False, None, 0, 1)
+        state = StateLoader(path, "c1", _prepare)
+    assert (state.unreadable, state.has_snapshot, state.created, state.loads, state.failures) == (
+        True,
+        False,
+        None,
+        0,
+        1,
+    )
     assert state.current.snapshot is UNREADABLE
     assert _events(logs) == ["snapshot not loaded, there is no former one: only stated needs are advised"]
     assert not any(line["event"] == "snapshot loaded" for line in logs)
     assert not state.refresh(), "it is looked at again when it changes"
-    snapshot_file.write(_snapshot("v1"), path)
+    snapshot_file.write_snapshot(_snapshot("v1"), path)
     assert state.refresh()
-    assert (state.unreadable, state.held, state.created) == (False, True, AT)
+    assert (state.unreadable, state.has_snapshot, state.created) == (False, True, AT)
     assert state.current.view.version == "v1"
 
 
 def test_a_damaged_snapshot_that_goes_leaves_a_fresh_installation(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     path.write_bytes(b"no snapshot")
-    state = State(path, "c1", _prepare)
+    state = StateLoader(path, "c1", _prepare)
     path.unlink()
     state._earliest = 0.0
     assert state.refresh()
@@ -98,13 +104,13 @@ def test_a_damaged_snapshot_that_goes_leaves_a_fresh_installation(tmp_path: Path
 
 def test_a_former_snapshot_that_stays_grows_old_and_the_log_says_so(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    snapshot_file.write(_snapshot("v1"), path)
-    state = State(path, "c1", _prepare)
+    snapshot_file.write_snapshot(_snapshot("v1"), path)
+    state = StateLoader(path, "c1", _prepare)
     os.truncate(path, 1000)
     with capture_logs() as logs:
         assert not state.refresh()
     assert _events(logs) == ["snapshot not loaded, the former one stays"]
-    assert (state.unreadable, state.held, state.created) == (True, True, AT)
+    assert (state.unreadable, state.has_snapshot, state.created) == (True, True, AT)
     assert state.current.snapshot["nodes"]["node"].to_pylist() == ["v1"]
 
 
@@ -114,14 +120,14 @@ def test_who_takes_the_place_of_another_process_begins_with_what_that_one_had(
 ) -> None:
     path, shared = tmp_path / "snapshot", tmp_path / "shared"
     shared.mkdir()
-    snapshot_file.write(_snapshot("v1"), path)
-    State(path, "c1", _prepare, directory=shared)
+    snapshot_file.write_snapshot(_snapshot("v1"), path)
+    StateLoader(path, "c1", _prepare, directory=shared)
     path.unlink() if left is None else os.truncate(path, left)
     with capture_logs() as logs:
-        state = State(path, "c1", _prepare, directory=shared)
+        state = StateLoader(path, "c1", _prepare, directory=shared)
     said = ["snapshot not loaded, that of the process before this one answers"]
     assert _events(logs) == ([] if left is None else said)
-    assert (state.current.view.version, state.held, state.created) == ("v1", True, AT)
+    assert (state.current.view.version, state.has_snapshot, state.created) == ("v1", True, AT)
     assert state.unreadable == (left is not None)
 
 
@@ -132,17 +138,17 @@ def test_a_first_snapshot_whose_view_cannot_be_prepared_is_no_fresh_installation
         return _prepare(snapshot, cluster, at)
 
     path = tmp_path / "snapshot"
-    snapshot_file.write(_snapshot("bad"), path)
+    snapshot_file.write_snapshot(_snapshot("bad"), path)
     with capture_logs() as logs:
-        state = State(path, "c1", picky)
+        state = StateLoader(path, "c1", picky)
     assert _events(logs) == ["view not prepared, there is no former one: only stated needs are advised"]
-    assert (state.unreadable, state.held) == (True, False)
+    assert (state.unreadable, state.has_snapshot) == (True, False)
     assert state.refresh()
     assert state.current.snapshot is UNREADABLE
-    snapshot_file.write(_snapshot("v2"), path)
+    snapshot_file.write_snapshot(_snapshot("v2"), path)
     state._again = 0.0
     assert state.refresh()
-    assert (state.current.view.version, state.unreadable, state.held) == ("v2", False, True)
+    assert (state.current.view.version, state.unreadable, state.has_snapshot) == ("v2", False, True)
 
 
 @pytest.mark.parametrize("held", [True, False])
@@ -153,10 +159,10 @@ def test_a_snapshot_that_goes_before_its_view_could_be_prepared_is_none_any_more
         return _prepare(snapshot, cluster, at)
 
     path = tmp_path / "snapshot"
-    snapshot_file.write(_snapshot("v1" if held else "bad"), path)
-    state = State(path, "c1", picky)
+    snapshot_file.write_snapshot(_snapshot("v1" if held else "bad"), path)
+    state = StateLoader(path, "c1", picky)
     if held:
-        snapshot_file.write(_snapshot("bad"), path)
+        snapshot_file.write_snapshot(_snapshot("bad"), path)
         assert not state.refresh()
     assert state.unreadable
     path.unlink()
@@ -172,9 +178,9 @@ def test_a_view_that_cannot_be_prepared_is_counted_and_the_former_one_stays(tmp_
         return _prepare(snapshot, cluster, at)
 
     path = tmp_path / "snapshot"
-    snapshot_file.write(_snapshot("v1"), path)
-    state = State(path, "c1", picky)
-    snapshot_file.write(_snapshot("bad"), path)
+    snapshot_file.write_snapshot(_snapshot("v1"), path)
+    state = StateLoader(path, "c1", picky)
+    snapshot_file.write_snapshot(_snapshot("bad"), path)
     assert not state.refresh()
     assert (state.current.view.version, state.failures) == ("v1", 1)
 
@@ -188,10 +194,10 @@ def test_a_snapshot_whose_view_could_not_be_prepared_is_taken_up_once_it_can(tmp
         return snapshot.version, changes[0]
 
     path = tmp_path / "snapshot"
-    snapshot_file.write(empty(AT, "v1"), path)
-    state = State(path, "c1", prepare, changes=lambda: changes[0])
+    snapshot_file.write_snapshot(empty_snapshot(AT, "v1"), path)
+    state = StateLoader(path, "c1", prepare, changes=lambda: changes[0])
     state.SHORTEST, state.SHARE, state.RETRY = 0.0, 1000.0, 3600.0
-    snapshot_file.write(empty(AT, "v2"), path)
+    snapshot_file.write_snapshot(empty_snapshot(AT, "v2"), path)
     assert not state.refresh()
     assert (state.current.view, state.failures) == (("v1", 0), 1)
     changes[0] += 1
@@ -206,8 +212,8 @@ def test_a_snapshot_whose_view_could_not_be_prepared_is_taken_up_once_it_can(tmp
 
 def test_readers_see_whole_moments_while_snapshots_are_swapped(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    snapshot_file.write(_snapshot("v0"), path)
-    state = State(path, "c1", _prepare)
+    snapshot_file.write_snapshot(_snapshot("v0"), path)
+    state = StateLoader(path, "c1", _prepare)
     state.POLL = 0.001
     versions: set[str] = set()
     torn: list[object] = []
@@ -224,7 +230,7 @@ def test_readers_see_whole_moments_while_snapshots_are_swapped(tmp_path: Path) -
     for reader in readers:
         reader.start()
     for number in range(1, 30):
-        snapshot_file.write(_snapshot(f"v{number}"), path)
+        snapshot_file.write_snapshot(_snapshot(f"v{number}"), path)
         state.refresh()
     done.set()
     for reader in readers:
@@ -236,12 +242,12 @@ def test_readers_see_whole_moments_while_snapshots_are_swapped(tmp_path: Path) -
 
 def test_the_watcher_takes_up_a_new_file_by_itself_and_tells_its_listeners(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    state = State(path, "c1", _prepare)
+    state = StateLoader(path, "c1", _prepare)
     heard: list[str] = []
-    state.on_swap(lambda snapshot: heard.append(snapshot.version))
+    state.on_reload(lambda snapshot: heard.append(snapshot.version))
     state.start()
     try:
-        snapshot_file.write(_snapshot("v1"), path)
+        snapshot_file.write_snapshot(_snapshot("v1"), path)
         wait_until(lambda: heard == ["empty", "v1"])
     finally:
         state.close()
@@ -253,17 +259,17 @@ def test_changes_of_the_cluster_are_taken_up_but_not_at_once_again(
     clock = [100.0]
     monkeypatch.setattr("jobs.server.state.loader.time.monotonic", lambda: clock[0])
     changes = [0]
-    state = State(tmp_path / "none", "c1", _prepare, lambda: changes[0])
-    number = state.current.number
+    state = StateLoader(tmp_path / "none", "c1", _prepare, lambda: changes[0])
+    number = state.current.generation
     assert not state.refresh()
     changes[0] = 1
     assert state.refresh()
-    assert state.current.number == number + 1
+    assert state.current.generation == number + 1
     changes[0] = 2
     assert not state.refresh()
-    clock[0] += State.SHORTEST
+    clock[0] += StateLoader.SHORTEST
     assert state.refresh()
-    assert state.current.number == number + 2
+    assert state.current.generation == number + 2
 
 
 def test_own_reservations_alone_and_costly_answers_are_taken_up_less_often(
@@ -271,15 +277,17 @@ def test_own_reservations_alone_and_costly_answers_are_taken_up_less_often(
 ) -> None:
     clock, changes, reserved, seconds = [100.0], [0], [0], [0.0]
     monkeypatch.setattr("jobs.server.state.loader.time.monotonic", lambda: clock[0])
-    state = State(tmp_path / "none", "c1", _prepare, lambda: changes[0], lambda: reserved[0], lambda: seconds[0])
+    state = StateLoader(
+        tmp_path / "none", "c1", _prepare, lambda: changes[0], lambda: reserved[0], lambda: seconds[0]
+    )
     changes[0] = 1
     assert state.refresh()
     reserved[0] = 1
-    clock[0] += State.LONGEST - 0.5
+    clock[0] += StateLoader.LONGEST - 0.5
     assert not state.refresh()
     clock[0] += 0.5
     assert state.refresh()
-    changes[0], seconds[0] = 2, 5.0 * State.SHARE
+    changes[0], seconds[0] = 2, 5.0 * StateLoader.SHARE
     clock[0] += 4.5
     assert not state.refresh()
     clock[0] += 0.5
@@ -288,19 +296,19 @@ def test_own_reservations_alone_and_costly_answers_are_taken_up_less_often(
 
 def test_views_of_other_clusters_are_made_when_asked_for_and_kept_for_the_moment(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    snapshot_file.write(_snapshot("v1"), path)
+    snapshot_file.write_snapshot(_snapshot("v1"), path)
     made: list[str] = []
 
     def counting(snapshot: Snapshot, cluster: str, at: datetime) -> Seen:
         made.append(cluster)
         return _prepare(snapshot, cluster, at)
 
-    state = State(path, "c1", counting, now=lambda: datetime(2026, 3, 1, tzinfo=UTC))
+    state = StateLoader(path, "c1", counting, now=lambda: datetime(2026, 3, 1, tzinfo=UTC))
     made.clear()
     assert state.view_of("c1") is state.current.view
     first = state.view_of("c2")
     assert state.view_of("c2") is first
     assert made == ["c2"]
-    snapshot_file.write(_snapshot("v2"), path)
+    snapshot_file.write_snapshot(_snapshot("v2"), path)
     state.refresh()
     assert state.view_of("c2").version == "v2"

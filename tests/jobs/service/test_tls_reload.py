@@ -10,11 +10,11 @@ import pytest
 
 from jobs.runtime.tls import ReloadingContext
 from pipeline.errors import BadInput
-from tests.support.authority import Authority
-from tests.support.service import Fakes, encoded, review, running
+from tests.support.certificate_authority import CertificateAuthority
+from tests.support.service import FakeBackend, encode_json, review, serve_parts
 
 
-def _subject(url: str, authority: Authority) -> str:
+def _subject(url: str, authority: CertificateAuthority) -> str:
     """The common name of the certificate that the server at *url* shows."""
     parsed = httpx.URL(url)
     context = ssl.create_default_context(cafile=str(authority.certificate))
@@ -33,12 +33,12 @@ def _copy(pair: tuple[Path, Path], to: tuple[Path, Path]) -> None:
 
 
 def test_a_renewed_certificate_is_shown_to_new_connections_and_old_ones_go_on(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "ca")
+    authority = CertificateAuthority(tmp_path / "ca")
     mounted = (tmp_path / "tls.crt", tmp_path / "tls.key")
     _copy(authority.issue("before"), mounted)
-    context = ReloadingContext.of(*mounted, None)
+    context = ReloadingContext.from_files(*mounted, None)
     trust = ssl.create_default_context(cafile=str(authority.certificate))
-    with running(Fakes().parts(), context) as url, httpx.Client(verify=trust) as kept_alive:
+    with serve_parts(FakeBackend().parts(), context) as url, httpx.Client(verify=trust) as kept_alive:
         assert _subject(url, authority) == "before"
         assert kept_alive.get(url + "/healthz").status_code == 200
         _copy(authority.issue("after"), mounted)
@@ -49,12 +49,12 @@ def test_a_renewed_certificate_is_shown_to_new_connections_and_old_ones_go_on(tm
 
 
 def test_a_half_written_renewal_leaves_the_former_certificate(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "ca")
+    authority = CertificateAuthority(tmp_path / "ca")
     mounted = (tmp_path / "tls.crt", tmp_path / "tls.key")
     _copy(authority.issue("before"), mounted)
     after = authority.issue("after")
-    context = ReloadingContext.of(*mounted, None)
-    with running(Fakes().parts(), context) as url:
+    context = ReloadingContext.from_files(*mounted, None)
+    with serve_parts(FakeBackend().parts(), context) as url:
         shutil.copyfile(after[0], mounted[0])
         assert not context.refresh()
         assert _subject(url, authority) == "before"
@@ -64,14 +64,14 @@ def test_a_half_written_renewal_leaves_the_former_certificate(tmp_path: Path) ->
 
 
 def test_a_secret_mounted_as_a_link_is_seen_when_the_link_is_swapped(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "ca")
+    authority = CertificateAuthority(tmp_path / "ca")
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
         _copy(authority.issue(name), (tmp_path / name / "tls.crt", tmp_path / name / "tls.key"))
     link = tmp_path / "data"
     link.symlink_to("one")
-    context = ReloadingContext.of(link / "tls.crt", link / "tls.key", None)
-    with running(Fakes().parts(), context) as url:
+    context = ReloadingContext.from_files(link / "tls.crt", link / "tls.key", None)
+    with serve_parts(FakeBackend().parts(), context) as url:
         assert _subject(url, authority) == "one"
         fresh = tmp_path / "fresh"
         fresh.symlink_to("two")
@@ -81,22 +81,22 @@ def test_a_secret_mounted_as_a_link_is_seen_when_the_link_is_swapped(tmp_path: P
 
 
 def test_a_client_ca_that_was_replaced_is_trusted_no_more(tmp_path: Path) -> None:
-    old, new = Authority(tmp_path / "old", "old-ca"), Authority(tmp_path / "new", "new-ca")
+    old, new = CertificateAuthority(tmp_path / "old", "old-ca"), CertificateAuthority(tmp_path / "new", "new-ca")
     ca = tmp_path / "client-ca.crt"
     shutil.copyfile(old.certificate, ca)
-    context = ReloadingContext.of(*old.issue("server"), ca)
+    context = ReloadingContext.from_files(*old.issue("server"), ca)
     trust = ssl.create_default_context(cafile=str(old.certificate))
     trust.load_cert_chain(*old.issue("caller"))
-    with running(Fakes().parts(client_ca=True), context) as url:
+    with serve_parts(FakeBackend().parts(client_ca=True), context) as url:
         with httpx.Client(verify=trust) as client:
-            assert client.post(url + "/mutate", content=encoded(review())).status_code == 200
+            assert client.post(url + "/mutate", content=encode_json(review())).status_code == 200
         shutil.copyfile(new.certificate, ca)
         assert context.refresh()
         with httpx.Client(verify=trust) as client, pytest.raises(httpx.TransportError):
-            client.post(url + "/mutate", content=encoded(review()))
+            client.post(url + "/mutate", content=encode_json(review()))
 
 
 def test_files_that_cannot_be_used_are_one_line(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match=r"serve\.tls_cert.*missing\.crt") as error:
-        ReloadingContext.of(tmp_path / "missing.crt", tmp_path / "missing.key", None)
+        ReloadingContext.from_files(tmp_path / "missing.crt", tmp_path / "missing.key", None)
     assert "\n" not in str(error.value)

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from featurestore.registry import snapshot_file
-from featurestore.snapshot import Snapshot, empty
-from jobs.export.lock import alone
-from jobs.server.state.loader import State
+from featurestore.snapshot import Snapshot, empty_snapshot
+from jobs.export.lock import lock_export_directory
+from jobs.server.state.loader import StateLoader
 from jobs.server.webhook.turns import PATIENCE, Turns
 from tests.support.service import AT, wait_until
 
@@ -38,17 +38,17 @@ def test_while_another_process_takes_a_snapshot_up_the_former_one_answers_and_th
     tmp_path: Path,
 ) -> None:
     path, changes = tmp_path / "snapshot", [0]
-    snapshot_file.write(empty(AT, "v1"), path)
+    snapshot_file.write_snapshot(empty_snapshot(AT, "v1"), path)
     with somebody_elses_turn(path):  # the first is taken up at once
-        state = State(path, "c1", _version, changes=lambda: changes[0])
+        state = StateLoader(path, "c1", _version, changes=lambda: changes[0])
         state.SHORTEST = 0.0
         state.SHARE = 1000.0
         assert state.current.view == "v1"
-        snapshot_file.write(empty(AT, "v2"), path)
+        snapshot_file.write_snapshot(empty_snapshot(AT, "v2"), path)
         assert not state.refresh()
         changes[0] += 1
         wait_until(state.refresh)
-        assert (state.current.view, state.current.number, state.loads) == ("v1", 2, 1)
+        assert (state.current.view, state.current.generation, state.loads) == ("v1", 2, 1)
     assert state.refresh()
     assert (state.current.view, state.loads) == ("v2", 2)
 
@@ -78,9 +78,9 @@ def test_whoever_hangs_is_not_waited_for_for_ever(tmp_path: Path) -> None:
 
 
 def test_exports_into_the_snapshots_own_directory_and_turns_do_not_hinder_each_other(tmp_path: Path) -> None:
-    with Turns(tmp_path / "snapshot").turn() as mine, alone(tmp_path):
+    with Turns(tmp_path / "snapshot").turn() as mine, lock_export_directory(tmp_path):
         assert mine
-    with alone(tmp_path), Turns(tmp_path / "snapshot").turn() as mine:
+    with lock_export_directory(tmp_path), Turns(tmp_path / "snapshot").turn() as mine:
         assert mine
 
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from jobs.server.webhook.decision_log import Spool
-from jobs.server.webhook.handler import Decided
+from jobs.server.webhook.decision_log import DecisionQueue
+from jobs.server.webhook.handler import AdmissionResult
 from jobs.server.webhook.review import AdmissionRequest, GroupVersionKind
 from jobs.server.webhook.unwritten import Unwritten, shared
-from tests.support.service import decided
+from tests.support.service import make_decision
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="memory without a file")
 
@@ -23,13 +23,13 @@ def memory() -> Iterator[int]:
     os.close(descriptor)
 
 
-def _one(number: int) -> Decided:
-    return decided(AdmissionRequest(uid=f"u-{number}", kind=GroupVersionKind("Pod")))
+def _one(number: int) -> AdmissionResult:
+    return make_decision(AdmissionRequest(uid=f"u-{number}", kind=GroupVersionKind("Pod")))
 
 
 def test_the_next_in_the_slot_learns_how_many_were_taken_and_not_written(memory: int) -> None:
     lost: list[int] = []
-    spool = Spool(lambda batch: None, lost.append, room=5, unwritten=Unwritten(memory, 1))
+    spool = DecisionQueue(lambda batch: None, lost.append, max_size=5, unwritten=Unwritten(memory, 1))
     for number in range(3):
         spool(_one(number))
     spool.flush()
@@ -42,11 +42,11 @@ def test_the_next_in_the_slot_learns_how_many_were_taken_and_not_written(memory:
 
 
 def test_what_could_not_be_written_is_told_once(memory: int) -> None:
-    def fail(batch: Sequence[Decided]) -> None:
+    def fail(batch: Sequence[AdmissionResult]) -> None:
         raise OSError("disk full")
 
     lost: list[int] = []
-    spool = Spool(fail, lost.append, unwritten=Unwritten(memory))
+    spool = DecisionQueue(fail, lost.append, unwritten=Unwritten(memory))
     spool(_one(1))
     with pytest.raises(OSError, match="disk full"):
         spool.flush()

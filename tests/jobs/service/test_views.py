@@ -7,15 +7,23 @@ import msgspec
 import numpy as np
 import pytest
 
-from jobs.config.wiring import Served
-from jobs.server.state.assumed_pods import Reservations
-from jobs.server.state.cluster_cache import Live
-from jobs.server.state.views import Views
+from jobs.config.wiring import ServedCluster
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.cluster_cache import ClusterCache
+from jobs.server.state.views import ViewUpdater
 from jobs.server.webhook.renewing import alike
 from rules.view import updates
 from rules.view.policy import Policy
-from rules.view.view import Reservation, View
-from tests.support.advised import AGGRESSOR, AGGRESSOR_LABELS, VICTIM, learned, node_row, placement_row, workflow_row
+from rules.view.view import AssumedPod, View
+from tests.support.sample_snapshot import (
+    AGGRESSOR,
+    AGGRESSOR_LABELS,
+    VICTIM,
+    make_sample_snapshot,
+    node_row,
+    placement_row,
+    workflow_row,
+)
 from tests.support.service import AT
 
 NODES = [node_row("a"), node_row("b")]
@@ -25,7 +33,7 @@ class Source:
     """A live cluster whose lists and events the test gives itself."""
 
     def __init__(self) -> None:
-        self.live = Live(self, annotations=())  # type: ignore[arg-type]
+        self.live = ClusterCache(self, annotations=())  # type: ignore[arg-type]
 
     def sync(self, pods: list[dict[str, Any]]) -> None:
         self.lists("nodes", [_node("a"), _node("b")])
@@ -67,20 +75,20 @@ def source() -> Source:
 
 
 @pytest.fixture
-def book() -> Reservations:
-    return Reservations()
+def book() -> AssumedPods:
+    return AssumedPods()
 
 
 @pytest.fixture
-def views(source: Source, book: Reservations) -> Views:
-    return Views(Served("c1"), Policy(), book, lambda: source.live)
+def views(source: Source, book: AssumedPods) -> ViewUpdater:
+    return ViewUpdater(ServedCluster("c1"), Policy(), book, lambda: source.live)
 
 
 @pytest.fixture
 def kept_current(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """One for each view that was brought up to date rather than made anew."""
     made: list[int] = []
-    real = updates.updated
+    real = updates.apply_changes
 
     def counting(view: View, *args: Any) -> View:
         made.append(1)
@@ -95,17 +103,17 @@ def _free(view: View) -> list[float]:
 
 
 def _where(view: View) -> list[tuple[str, int]]:
-    entries = view.running.of(view.functions.index[AGGRESSOR])
+    entries = view.running.for_function(view.functions.index[AGGRESSOR])
     return [(view.nodes.names[node], pods) for node, pods in zip(entries.node.tolist(), entries.pods, strict=True)]
 
 
-def test_before_the_cluster_is_listed_the_snapshot_answers(views: Views) -> None:
-    snapshot = learned(nodes=NODES, placements=[placement_row("p", "a", AGGRESSOR)])
+def test_before_the_cluster_is_listed_the_snapshot_answers(views: ViewUpdater) -> None:
+    snapshot = make_sample_snapshot(nodes=NODES, placements=[placement_row("p", "a", AGGRESSOR)])
     assert _where(views(snapshot, "c1", AT)) == [("a", 1)]
 
 
-def test_pods_that_come_move_and_go_are_followed(views: Views, source: Source, kept_current: list[int]) -> None:
-    snapshot = learned(nodes=NODES)
+def test_pods_that_come_move_and_go_are_followed(views: ViewUpdater, source: Source, kept_current: list[int]) -> None:
+    snapshot = make_sample_snapshot(nodes=NODES)
     source.sync([_pod("p", "a")])
     assert _where(views(snapshot, "c1", AT)) == [("a", 1)]
     source.event("pods", "ADDED", _pod("q", "b", "2"))
@@ -120,16 +128,16 @@ def test_pods_that_come_move_and_go_are_followed(views: Views, source: Source, k
     assert len(kept_current) == 2
 
 
-def test_a_new_list_replaces_all(views: Views, source: Source) -> None:
-    snapshot = learned(nodes=NODES)
+def test_a_new_list_replaces_all(views: ViewUpdater, source: Source) -> None:
+    snapshot = make_sample_snapshot(nodes=NODES)
     source.sync([_pod("p", "a")])
     views(snapshot, "c1", AT)
     source.lists("pods", [_pod("r", "b")])
     assert _where(views(snapshot, "c1", AT)) == [("b", 1)]
 
 
-def test_a_changed_node_shows(views: Views, source: Source) -> None:
-    snapshot = learned(nodes=NODES)
+def test_a_changed_node_shows(views: ViewUpdater, source: Source) -> None:
+    snapshot = make_sample_snapshot(nodes=NODES)
     source.sync([_pod("p", "a")])
     views(snapshot, "c1", AT)
     source.event("nodes", "MODIFIED", _node("b", disk="ssd"))
@@ -139,13 +147,13 @@ def test_a_changed_node_shows(views: Views, source: Source) -> None:
     assert _where(view) == [("a", 1), ("b", 1)]
 
 
-def test_labels_of_namespaces_reach_the_view(views: Views, source: Source, kept_current: list[int]) -> None:
-    snapshot = learned(nodes=NODES)
+def test_labels_of_namespaces_reach_the_view(views: ViewUpdater, source: Source, kept_current: list[int]) -> None:
+    snapshot = make_sample_snapshot(nodes=NODES)
     source.lists("namespaces", [{"metadata": {"name": "ow", "labels": {"tier": "gold"}}}])
     source.sync([])
-    assert views(snapshot, "c1", AT).standing.kinds.scopes == {"ow": {"tier": "gold"}}
+    assert views(snapshot, "c1", AT).pod_groups.groups.namespace_labels == {"ow": {"tier": "gold"}}
     source.event("namespaces", "MODIFIED", {"metadata": {"name": "ow", "labels": {"tier": "iron"}}})
-    assert views(snapshot, "c1", AT).standing.kinds.scopes == {"ow": {"tier": "iron"}}
+    assert views(snapshot, "c1", AT).pod_groups.groups.namespace_labels == {"ow": {"tier": "iron"}}
     assert kept_current == [1]
 
 
@@ -158,9 +166,11 @@ def _workflow(name: str, importance: str = "High") -> dict[str, Any]:
 
 
 def test_workflows_are_those_of_now_and_not_those_that_the_snapshot_saw(
-    views: Views, source: Source, kept_current: list[int]
+    views: ViewUpdater, source: Source, kept_current: list[int]
 ) -> None:
-    snapshot = learned(nodes=NODES, workflows=[workflow_row("old", "ow", {"name": "hello", "importance": "low"})])
+    snapshot = make_sample_snapshot(
+        nodes=NODES, workflows=[workflow_row("old", "ow", {"name": "hello", "importance": "low"})]
+    )
     hello = lambda view: view.functions.index[VICTIM]  # noqa: E731
     source.sync([])
     first = views(snapshot, "c1", AT)  # they are not listed yet
@@ -178,36 +188,36 @@ def test_workflows_are_those_of_now_and_not_those_that_the_snapshot_saw(
     source.event("pods", "ADDED", _pod("q", "b"))
     assert list(views(snapshot, "c1", AT).workflows) == [("ow", "new")]
     assert kept_current == [1], "pods that come do not lay it out anew"
-    assert list(views(learned(nodes=NODES, version="v2"), "c1", AT).workflows) == [("ow", "new")]
+    assert list(views(make_sample_snapshot(nodes=NODES, version="v2"), "c1", AT).workflows) == [("ow", "new")]
     source.event("workflows", "DELETED", _workflow("new"))
     assert not views(snapshot, "c1", AT).workflows
 
 
-def test_a_new_snapshot_is_laid_out_beside_the_same_cluster(views: Views, source: Source) -> None:
+def test_a_new_snapshot_is_laid_out_beside_the_same_cluster(views: ViewUpdater, source: Source) -> None:
     source.sync([_pod("p", "a")])
-    first = views(learned(nodes=NODES), "c1", AT)
-    second = views(learned(nodes=NODES, version="v2"), "c1", AT)
+    first = views(make_sample_snapshot(nodes=NODES), "c1", AT)
+    second = views(make_sample_snapshot(nodes=NODES, version="v2"), "c1", AT)
     assert (first.version, second.version) == ("v1", "v2")
     assert _where(second) == [("a", 1)]
 
 
-def test_reservations_count_and_are_given_back(views: Views, source: Source, book: Reservations) -> None:
-    snapshot = learned(nodes=NODES)
+def test_reservations_count_and_are_given_back(views: ViewUpdater, source: Source, book: AssumedPods) -> None:
+    snapshot = make_sample_snapshot(nodes=NODES)
     source.sync([])
     views(snapshot, "c1", AT)
-    book.add(Reservation("d1", "a", AGGRESSOR, {"cpu": 3.0, "pods": 1.0}))
+    book.add(AssumedPod("d1", "a", AGGRESSOR, {"cpu": 3.0, "pods": 1.0}))
     view = views(snapshot, "c1", AT)
     assert (_free(view), _where(view)) == ([5.0, 8.0], [("a", 1)])
-    book.seen("d1")
+    book.forget("d1")
     source.event("pods", "ADDED", _pod("p", "b", "3"))
     view = views(snapshot, "c1", AT)
     assert (_free(view), _where(view)) == ([8.0, 5.0], [("b", 1)])
 
 
 def test_after_an_error_the_view_is_kept_current(
-    views: Views, source: Source, monkeypatch: pytest.MonkeyPatch
+    views: ViewUpdater, source: Source, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    snapshot = learned(nodes=NODES)
+    snapshot = make_sample_snapshot(nodes=NODES)
     source.sync([_pod("p", "a")])
     views(snapshot, "c1", AT)
 
@@ -222,8 +232,10 @@ def test_after_an_error_the_view_is_kept_current(
     assert _where(views(snapshot, "c1", AT)) == [("a", 1), ("b", 1)]
 
 
-def test_many_changes_at_once_come_to_the_same(views: Views, source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
-    snapshot = learned(nodes=NODES)
+def test_many_changes_at_once_come_to_the_same(
+    views: ViewUpdater, source: Source, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    snapshot = make_sample_snapshot(nodes=NODES)
     source.sync([])
     views(snapshot, "c1", AT)
     monkeypatch.setattr("jobs.server.state.views._MANY", 3)

@@ -1,17 +1,22 @@
 """What is worked out ahead is what the first pod needs, and a new snapshot begins anew."""
 
 from jobs.server.webhook.warming import Warming
-from rules.recommend import answer
+from rules.recommend import evaluate
 from rules.view.policy import Policy
 from rules.view.view import View
 from rules.view.warm import busiest, warm
-from tests.support.worlds import World, node, running
+from tests.support.scenarios import Scenario, node, running_pod
 
-WORLD = World(
+WORLD = Scenario(
     [node("A"), node("B")],
-    pods=[running("batch", "A", 0), running("batch", "A", 1), running("hello", "B"), running("stranger", "B")],
+    pods=[
+        running_pod("batch", "A", 0),
+        running_pod("batch", "A", 1),
+        running_pod("hello", "B"),
+        running_pod("stranger", "B"),
+    ],
     slowdowns={("hello", "batch"): 0.8},
-    known=("hello", "batch", "idle"),
+    functions=("hello", "batch", "idle"),
 )
 
 
@@ -28,7 +33,7 @@ def test_what_is_kept_is_what_an_answer_asks_for() -> None:
     kept = set(view.pairs.memo._kept)
     asking = WORLD.request({"metadata": {"name": "x", "labels": {"openwhisk/action": "hello"}}, "spec": {}},
                            Policy(mode="prefer"), view)  # fmt: skip
-    answer(asking, view, Policy(mode="prefer"), decision="d")
+    evaluate(asking, view, Policy(mode="prefer"), decision="d")
     assert kept == set(view.pairs.memo._kept)
 
 

@@ -8,13 +8,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from featurestore.evaluation.replay import Load
+from featurestore.evaluation.replay import ReplayInput
 from featurestore.snapshot import TABLES, Snapshot
-from jobs.simulation.baselines import score
+from jobs.simulation.baselines import score_load_variation
 from jobs.simulation.policies import POLICIES
-from jobs.simulation.replay import Cluster, Measured, replay
-from jobs.simulation.run import outcome
-from jobs.simulation.scenario import Nodes, Pods, World, by_victim, hardware
+from jobs.simulation.replay import Cluster, Measurement, replay_scenario
+from jobs.simulation.run import summarize_replay
+from jobs.simulation.scenario import Nodes, Pods, Scenario, estimate_hardware_factors, to_csr_by_victim
 from rules.view.policy import Policy
 
 SINCE = datetime(2026, 1, 5, tzinfo=UTC)
@@ -52,13 +52,13 @@ def world(pods, runs, slowdown, *, nodes=2, cores=4.0, naive=(), length=100.0):
     function, came, went, cpu, recorded = (np.array(column) for column in zip(*pods, strict=True))
     pod, arrival, work = (np.array(column) for column in zip(*sorted(runs, key=lambda run: run[1]), strict=True))
     victim, aggressor = np.divmod(np.arange(9), 3)
-    first, other, slow = by_victim(victim, aggressor, np.asarray(slowdown, float).ravel(), 3)
+    first, other, slow = to_csr_by_victim(victim, aggressor, np.asarray(slowdown, float).ravel(), 3)
     function, pod = function.astype(np.int64), pod.astype(np.int64)
     requests = np.column_stack((cpu.astype(float), np.zeros(len(pods)), np.ones(len(pods))))
-    return World(
+    return Scenario(
         cluster="c1",
         since=SINCE,
-        length=length,
+        duration=length,
         functions=NAMES,
         nodes=Nodes(
             tuple(f"n{k}" for k in range(nodes)),
@@ -73,7 +73,7 @@ def world(pods, runs, slowdown, *, nodes=2, cores=4.0, naive=(), length=100.0):
             went.astype(float),
             requests,
         ),
-        load=Load(
+        load=ReplayInput(
             function[pod],
             pod,
             arrival.astype(float),
@@ -87,15 +87,15 @@ def world(pods, runs, slowdown, *, nodes=2, cores=4.0, naive=(), length=100.0):
             np.ones(3),
             np.zeros(3),
         ),
-        known=snapshot(nodes, cores, slowdown),
-        naive=np.array(naive, np.int64).reshape(-1, 2),
-        told=True,
+        snapshot=snapshot(nodes, cores, slowdown),
+        naive_pairs=np.array(naive, np.int64).reshape(-1, 2),
+        has_ground_truth=True,
     )
 
 
 def under(name, given, seed=0):
-    replayed = replay(given, POLICIES[name](Policy(mode="prefer")), seed=seed)
-    return outcome(name, given, replayed), replayed
+    replayed = replay_scenario(given, POLICIES[name](Policy(mode="prefer")), seed=seed)
+    return summarize_replay(name, given, replayed), replayed
 
 
 #: a and b slow each other by 1; each has a run of 10 s at the same time; c does nothing to anybody.
@@ -208,16 +208,18 @@ def test_the_same_seed_gives_the_same():
 def test_the_score_of_load_variation_risk_balancing():
     # CPU of 10 cores: mean (4 + 1) / 10 = .5, deviation .2: risk .35; memory: mean .8, deviation 0: risk .4.
     capacity = np.array([[10.0, 100.0]])
-    found = score(np.array([[4.0, 70.0]]), np.array([[2.0, 0.0]]), np.array([1.0, 10.0]), capacity)
+    found = score_load_variation(np.array([[4.0, 70.0]]), np.array([[2.0, 0.0]]), np.array([1.0, 10.0]), capacity)
     assert found.tolist() == [60.0]
     # Means beyond the node count as full: (1 + .2) / 2.
-    assert score(np.array([[12.0, 0.0]]), np.array([[2.0, 0.0]]), np.array([1.0, 0.0]), capacity).tolist() == [40.0]
+    assert score_load_variation(
+        np.array([[12.0, 0.0]]), np.array([[2.0, 0.0]]), np.array([1.0, 0.0]), capacity
+    ).tolist() == [40.0]
 
 
 def speeds(shape, *runs):
     """`hardware` of runs (function, type, seconds)."""
     function, kind, seconds = (np.array(column) for column in zip(*runs, strict=True))
-    return hardware(function, kind, seconds.astype(np.float64), shape)
+    return estimate_hardware_factors(function, kind, seconds.astype(np.float64), shape)
 
 
 def test_hardware_from_times_without_company_and_the_usual_difference_where_a_type_is_new():
@@ -240,10 +242,10 @@ def test_advice_is_asked_of_the_rules_themselves(monkeypatch):
 
     def answer(request, view, policy, **given):
         asked.append(request.function_name)
-        return recommend.answer(request, view, policy, **given)
+        return recommend.evaluate(request, view, policy, **given)
 
     monkeypatch.setattr(advisor_policy, "answer", answer)
-    replay(THREE, partial(advisor_policy.Advised, policy=Policy(mode="prefer")))
+    replay_scenario(THREE, partial(advisor_policy.AdvisorPolicy, policy=Policy(mode="prefer")))
     assert asked == ["guest/c", "guest/a", "guest/b"]
 
 
@@ -256,12 +258,12 @@ def test_who_was_busy_in_the_last_hour_and_rests_for_a_moment_counts_as_busy():
     cluster = Cluster(given, np.arange(2), np.tile([0.5, 0.0, 1.0], (2, 1)), np.array([0, 1, -1]), [{}, {}, {}])
     policy = POLICIES["advised"](Policy(mode="prefer"))(cluster)
     for pod in (0, 1):
-        policy.came(pod, pod)
+        policy.on_pod_added(pod, pod)
     nothing = np.zeros((2, 2))
     for at, first in ((300.0, 1.0), (600.0, 0.0)):
-        policy.measured(Measured(at, 300.0, nothing, nothing, np.array([300.0 * first, 60.0, 0.0])))
+        policy.on_measurement(Measurement(at, 300.0, nothing, nothing, np.array([300.0 * first, 60.0, 0.0])))
     assert policy.choose(2, np.ones(2, np.bool_), 600.0) == 1
-    policy.measured(Measured(3900.0, 3300.0, nothing, nothing, np.array([0.0, 660.0, 0.0])))
+    policy.on_measurement(Measurement(3900.0, 3300.0, nothing, nothing, np.array([0.0, 660.0, 0.0])))
     assert policy.choose(2, np.ones(2, np.bool_), 3900.0) == 0
 
 
@@ -282,5 +284,5 @@ def test_what_ran_before_the_replay_says_how_busy_the_first_pods_are():
         cluster = Cluster(replace(given, known=known), np.arange(2), held, np.array([0, 1, -1]), [{}, {}, {}])
         policy = POLICIES["advised"](Policy(mode="prefer"))(cluster)
         for pod in (0, 1):
-            policy.came(pod, pod)
+            policy.on_pod_added(pod, pod)
         assert policy.choose(2, np.ones(2, np.bool_), 9.0) == expected

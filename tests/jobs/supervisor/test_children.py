@@ -11,5 +11,5 @@ from jobs.supervisor import processes
 def test_a_job_gives_way_and_a_server_does_not(quiet: bool, more: int) -> None:
     wanted = min(os.getpriority(os.PRIO_PROCESS, 0) + more, 19)
     asked = ("-n", "1", "-r", "1", f"import os; os._exit(os.getpriority(os.PRIO_PROCESS, 0) != {wanted})")
-    process = processes.start("timeit", asked, quiet=quiet)
+    process = processes.start_child("timeit", asked, quiet=quiet)
     assert process.wait(60) == 0

@@ -11,15 +11,15 @@ import pytest
 from jobs.runtime import status
 from jobs.runtime.status import Status
 from jobs.supervisor import processes, scheduler
-from jobs.supervisor.processes import Ended
-from jobs.supervisor.scheduler import Clockwork, Job, names
-from jobs.supervisor.status_writer import Board, outcome
-from tests.support.processes import alive
+from jobs.supervisor.processes import ExitStatus
+from jobs.supervisor.scheduler import ScheduledJob, Scheduler, job_names
+from jobs.supervisor.status_writer import StatusWriter, job_outcome
+from tests.support.processes import is_alive
 from tests.support.service import wait_until
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 
-Run = Callable[..., Clockwork]
+Run = Callable[..., Scheduler]
 
 
 @pytest.fixture
@@ -30,11 +30,11 @@ def path(tmp_path: Path) -> Path:
 @pytest.fixture
 def run(path: Path, repository: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
     monkeypatch.setenv("PYTHONPATH", str(repository))
-    monkeypatch.setattr(processes, "GRACE", 0.2)
-    started: list[Clockwork] = []
+    monkeypatch.setattr(processes, "GRACE_PERIOD_S", 0.2)
+    started: list[Scheduler] = []
 
-    def start(*jobs: Job) -> Clockwork:
-        work = Clockwork(jobs, Board(path, names(jobs)))
+    def start(*jobs: ScheduledJob) -> Scheduler:
+        work = Scheduler(jobs, StatusWriter(path, job_names(jobs)))
         started.append(work)
         work.start()
         return work
@@ -44,14 +44,14 @@ def run(path: Path, repository: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
         work.stop()
 
 
-def _job(name: str, *arguments: str, every: float = 60, limit: float = 30, after_first: bool = False) -> Job:
-    return Job(
+def _job(name: str, *arguments: str, every: float = 60, limit: float = 30, after_first: bool = False) -> ScheduledJob:
+    return ScheduledJob(
         name, "tests.support.child", arguments, timedelta(seconds=every), timedelta(seconds=limit), after_first
     )
 
 
 def _status(path: Path) -> Status:
-    found = status.read(path)
+    found = status.read_status(path)
     assert found is not None
     return found
 
@@ -73,9 +73,9 @@ def test_a_child_that_hangs_is_ended_with_all_that_it_started(run: Run, path: Pa
     run(_job("hung", "hang", str(told), limit=3))
     wait_until(told.exists)
     pids = [int(pid) for pid in told.read_text().split()]
-    assert all(alive(pid) for pid in pids)
+    assert all(is_alive(pid) for pid in pids)
     wait_until(lambda: _status(path).jobs["hung"].runs == {"timeout": 1})
-    wait_until(lambda: not any(alive(pid) for pid in pids))
+    wait_until(lambda: not any(is_alive(pid) for pid in pids))
 
 
 def test_a_start_that_falls_into_a_run_is_an_overrun(run: Run, path: Path, tmp_path: Path) -> None:
@@ -87,8 +87,8 @@ def test_a_start_that_falls_into_a_run_is_an_overrun(run: Run, path: Path, tmp_p
 def test_a_start_that_comes_too_late_is_missed(
     run: Run, path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler, "_AT_ONCE", 1)
-    monkeypatch.setattr(scheduler, "_MISFIRE", timedelta(seconds=1))
+    monkeypatch.setattr(scheduler, "_MAX_CONCURRENT_JOBS", 1)
+    monkeypatch.setattr(scheduler, "_MISFIRE_GRACE_TIME", timedelta(seconds=1))
     run(_job("first", "hang", str(tmp_path / "pids"), limit=2.5), _job("second", "exit", "0"))
     wait_until(lambda: sum(job.missed for job in _status(path).jobs.values()) == 1)
 
@@ -109,7 +109,7 @@ def test_stopping_ends_what_runs_and_starts_nothing_more(run: Run, path: Path, t
     wait_until(told.exists)
     pids = [int(pid) for pid in told.read_text().split()]
     work.stop()
-    assert not any(alive(pid) for pid in pids)
+    assert not any(is_alive(pid) for pid in pids)
     told.unlink()
     time.sleep(1.5)
     assert not told.exists()
@@ -120,4 +120,4 @@ def test_stopping_ends_what_runs_and_starts_nothing_more(run: Run, path: Path, t
     [(0, False, "ok"), (3, False, "partial"), (2, False, "failed"), (-9, False, "failed"), (-15, True, "timeout")],
 )
 def test_outcomes_follow_the_exit_codes_of_commands(code: int, timed_out: bool, word: str) -> None:
-    assert outcome(Ended(code, 1.0, timed_out)) == word
+    assert job_outcome(ExitStatus(code, 1.0, timed_out)) == word

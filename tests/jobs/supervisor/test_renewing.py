@@ -10,11 +10,11 @@ import pytest
 
 from featurestore.registry import snapshot_file
 from jobs.cli import main
-from jobs.config import load
+from jobs.config import load_settings
 from jobs.supervisor import republish
 from tests.support.kube_objects import node
 from tests.support.service import AT, wait_until
-from tests.support.serving import PATIENCE, configured, supervisor
+from tests.support.serving import TIMEOUT_S, run_supervisor, write_config
 from tests.support.snapshots import snapshot
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="re
 @pytest.fixture
 def config(tmp_path: Path) -> Path:
     """An installation by files alone: two nodes are imported, and nothing is collected."""
-    file = configured(tmp_path)
+    file = write_config(tmp_path)
     nodes = {"kind": "NodeList", "apiVersion": "v1", "items": [node("n1"), node("n2")]}
     (tmp_path / "nodes.json").write_text(json.dumps(nodes))
     assert main(["--config", str(file), "import", "nodes", str(tmp_path / "nodes.json"), "--cluster", "files"]) == 0
@@ -33,33 +33,33 @@ def config(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("content", [b"COLOSNP1 of a former version", b""])
 def test_what_cannot_be_read_is_made_anew_from_the_store(config: Path, content: bytes) -> None:
     (config.parent / "snapshot").write_bytes(content)
-    with supervisor(config) as served:
+    with run_supervisor(config) as served:
         served.wait()
-        wait_until(lambda: httpx.get(served.url + "/v1/nodes").json()["total"] == 2, PATIENCE)
+        wait_until(lambda: httpx.get(served.url + "/v1/nodes").json()["total"] == 2, TIMEOUT_S)
         assert served.log().count("snapshot made anew") == 1
 
 
 def test_what_can_be_read_stays_and_where_nothing_is_stored_nothing_is_made(config: Path) -> None:
     path = config.parent / "snapshot"
-    snapshot_file.write(snapshot(AT, {}, version="mine"), path)
-    with supervisor(config) as served:
+    snapshot_file.write_snapshot(snapshot(AT, {}, version="mine"), path)
+    with run_supervisor(config) as served:
         served.wait()
         assert httpx.get(served.url + "/readyz").json()["snapshot"] == "mine"
-    assert snapshot_file.load(path).version == "mine"
+    assert snapshot_file.load_snapshot(path).version == "mine"
     path.write_bytes(b"damaged")
     (config.parent / "store.duckdb").unlink()
-    with supervisor(config) as served:
-        wait_until(lambda: served.address() is not None, PATIENCE)
+    with run_supervisor(config) as served:
+        wait_until(lambda: served.address() is not None, TIMEOUT_S)
         address = f"http://127.0.0.1:{served.address()}"
-        wait_until(lambda: _status(address) == "unreadable", PATIENCE)
+        wait_until(lambda: _status(address) == "unreadable", TIMEOUT_S)
     assert path.read_bytes() == b"damaged"
 
 
 def test_what_somebody_published_meanwhile_stays(config: Path) -> None:
-    settings = load(config)
-    snapshot_file.write(snapshot(AT, {}, version="learned"), settings.store.snapshot)
-    assert not republish.renew(settings, datetime.now(UTC))
-    assert snapshot_file.load(settings.store.snapshot).version == "learned"
+    settings = load_settings(config)
+    snapshot_file.write_snapshot(snapshot(AT, {}, version="learned"), settings.store.snapshot)
+    assert not republish.republish_snapshot(settings, datetime.now(UTC))
+    assert snapshot_file.load_snapshot(settings.store.snapshot).version == "learned"
 
 
 def _status(url: str) -> str:

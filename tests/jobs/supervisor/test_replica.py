@@ -19,17 +19,17 @@ from featurestore.registry import snapshot_file
 from featurestore.store import spool
 from featurestore.store.database import Store
 from featurestore.store.spool import Spool
-from jobs.config import Settings, load
+from jobs.config import Settings, load_settings
 from jobs.runtime.status import WriterStatus
 from jobs.server.api import replication
-from jobs.server.main import Process
-from jobs.server.state.loader import State
+from jobs.server.main import Worker
+from jobs.server.state.loader import StateLoader
 from jobs.supervisor.replica import Replica
 from tests.featurestore.store.test_decisions_spool import decision
-from tests.support.advised import AGGRESSOR, LABELS, learned, node_row, placement_row
-from tests.support.processes import alive
-from tests.support.service import AT, encoded, review, running_app, wait_until
-from tests.support.serving import PATIENCE, Serving, configured, supervisor
+from tests.support.processes import is_alive
+from tests.support.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
+from tests.support.service import AT, encode_json, review, serve_app, wait_until
+from tests.support.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, write_config
 from tests.support.snapshots import snapshot
 from tests.support.web import Asked, Reply, answering
 
@@ -52,17 +52,17 @@ def _replica(directory: Path, url: str, told: list[WriterStatus]) -> Replica:
 
 @pytest.fixture
 def sent(tmp_path: Path) -> bytes:
-    snapshot_file.write(snapshot(AT, {}, version="sent"), tmp_path / "sent")
+    snapshot_file.write_snapshot(snapshot(AT, {}, version="sent"), tmp_path / "sent")
     return (tmp_path / "sent").read_bytes()
 
 
 def _control(schema: int = 2) -> Reply:
     content = msgspec.json.encode([schema, [], [], []])
-    return Reply(content, headers=replication.headers_digests(replication.of(content)))
+    return Reply(content, headers=replication.digest_headers(replication.sha256_bytes(content)))
 
 
 def _whole(content: bytes) -> Reply:
-    return Reply(content, headers=replication.headers_digests(hashlib.sha256(content).hexdigest()))
+    return Reply(content, headers=replication.digest_headers(hashlib.sha256(content).hexdigest()))
 
 
 def test_what_did_not_change_is_not_fetched_again_even_after_a_start(tmp_path: Path, sent: bytes) -> None:
@@ -79,7 +79,7 @@ def test_what_did_not_change_is_not_fetched_again_even_after_a_start(tmp_path: P
     with answering(reply) as url:
         _replica(tmp_path, url, told).fetch()
         _replica(tmp_path, url + "/", told).fetch()
-    assert snapshot_file.load(tmp_path / "snapshot").version == "sent"
+    assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == "sent"
     assert [one.exchanges["snapshot"] for one in told] == [{"changed": 1}, {"unchanged": 1}]
     assert [one.confirmed for one in told] == [100.0, 100.0]
     assert {request.headers["authorization"] for request in asked} == {"Bearer s3cret"}
@@ -111,7 +111,7 @@ def _file(path: Path) -> tuple[int, int, bytes]:
 
 @pytest.mark.parametrize("how", list(_bad(b"x" * 10)))
 def test_a_body_that_is_not_what_the_writer_has_is_refused(tmp_path: Path, sent: bytes, how: str) -> None:
-    snapshot_file.write(snapshot(AT, {}, version="former"), tmp_path / "snapshot")
+    snapshot_file.write_snapshot(snapshot(AT, {}, version="former"), tmp_path / "snapshot")
     before = _file(tmp_path / "snapshot")
     told: list[WriterStatus] = []
     with answering(lambda asked: _control() if asked.path.endswith("control") else _bad(sent)[how]) as url:
@@ -137,8 +137,8 @@ def test_a_snapshot_of_another_version_is_not_none_to_who_has_nothing(tmp_path: 
     with answering(reply) as url:
         replica = _replica(tmp_path, url, told)
         replica.fetch()
-        state = State(tmp_path / "snapshot", "c1", lambda snapshot, cluster, at: snapshot.version)
-        assert (state.unreadable, state.held) == (True, False)
+        state = StateLoader(tmp_path / "snapshot", "c1", lambda snapshot, cluster, at: snapshot.version)
+        assert (state.unreadable, state.has_snapshot) == (True, False)
         replica.fetch()  # it is not sent again, and cannot be used all the same
         assert (told[-1].exchanges["snapshot"], told[-1].confirmed) == ({"failed": 2}, None)
         offered[0] = sent
@@ -147,7 +147,7 @@ def test_a_snapshot_of_another_version_is_not_none_to_who_has_nothing(tmp_path: 
         offered[0] = other
         replica.fetch()
     assert (state.unreadable, state.current.view) == (False, "sent")
-    assert snapshot_file.load(tmp_path / "snapshot").version == "sent"
+    assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == "sent"
     assert told[-1].exchanges["snapshot"] == {"failed": 3, "changed": 1}
     assert known == [None, *[f'"{hashlib.sha256(each).hexdigest()}"' for each in (other, other, sent)]]
 
@@ -176,7 +176,7 @@ def test_decisions_stay_until_the_writer_has_them(tmp_path: Path) -> None:
     with answering(lambda _: next(replies)) as url:
         replica = _replica(tmp_path, url, told)
         for left in (1, 1, 0):
-            replica.hand_back()
+            replica.forward_decisions()
             assert len(list((tmp_path / "spool").iterdir())) == left
     assert [one.waiting > 0 for one in told] == [True, True, False]
     assert (told[-1].handed_back, told[-1].lost) == (2, 0)
@@ -186,7 +186,9 @@ def test_decisions_stay_until_the_writer_has_them(tmp_path: Path) -> None:
 def _publish(directory: Path, version: str, busy: str) -> None:
     nodes = [node_row("a"), node_row("b")]
     placements = [placement_row("training", busy, AGGRESSOR)]
-    snapshot_file.write(learned(version=version, nodes=nodes, placements=placements), directory / "snapshot")
+    snapshot_file.write_snapshot(
+        make_sample_snapshot(version=version, nodes=nodes, placements=placements), directory / "snapshot"
+    )
 
 
 def _pod(name: str) -> dict[str, Any]:
@@ -199,13 +201,13 @@ def _pod(name: str) -> dict[str, Any]:
     }
 
 
-def _kill(served: Serving) -> None:
+def _kill(served: SupervisorProcess) -> None:
     """As the end of a container does: all at once, without a word."""
-    family = [served.process.pid, *served.family()]
+    family = [served.process.pid, *served.descendants()]
     for pid in family:
         os.kill(pid, signal.SIGKILL)
     served.process.wait()
-    wait_until(lambda: not any(alive(pid) for pid in family))
+    wait_until(lambda: not any(is_alive(pid) for pid in family))
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
@@ -218,19 +220,21 @@ def test_two_replicas_answer_rightly_through_a_swap_and_a_death_and_every_decisi
     for place in places.values():
         place.mkdir()
     cluster = "[[clusters]]\nname = 'c1'\n"
-    written = load(configured(places["writer"], {"replica_token": "replica"}, rest=cluster))
+    written = load_settings(write_config(places["writer"], {"replica_token": "replica"}, rest=cluster))
     store = Store(written.store.path)
     _publish(places["writer"], "v1", busy="a")
     numbers = itertools.count()
     decided: list[str] = []
 
-    def decide(served: Serving) -> None:
+    def decide(served: SupervisorProcess) -> None:
         uid = f"decision-{next(numbers):027d}"
-        answer = httpx.post(served.url + "/mutate", content=encoded(review(_pod(uid), uid=uid, namespace="default")))
+        answer = httpx.post(
+            served.url + "/mutate", content=encode_json(review(_pod(uid), uid=uid, namespace="default"))
+        )
         assert answer.json()["response"]["allowed"] is True
         decided.append(uid)
 
-    def rightly(served: Serving) -> str:
+    def rightly(served: SupervisorProcess) -> str:
         answer = httpx.post(served.url + "/v1/recommendations", json=_pod("asks")).json()
         assert answer["nodes"][0]["name"] == right[answer["snapshot"]]
         version: str = answer["snapshot"]
@@ -239,8 +243,8 @@ def test_two_replicas_answer_rightly_through_a_swap_and_a_death_and_every_decisi
     with ExitStack() as stack, ExitStack() as first:
         url = first.enter_context(_writer(written))
         follow = f"{cluster}[replica]\nwriter = '{url}'\ntoken = 'replica'\nevery = '200ms'\n"
-        configs = [configured(places[name], rest=follow) for name in ("one", "two")]
-        one, two = [stack.enter_context(supervisor(config)) for config in configs]
+        configs = [write_config(places[name], rest=follow) for name in ("one", "two")]
+        one, two = [stack.enter_context(run_supervisor(config)) for config in configs]
         for served in (one, two):
             served.wait()
             assert rightly(served) == "v1"
@@ -250,13 +254,13 @@ def test_two_replicas_answer_rightly_through_a_swap_and_a_death_and_every_decisi
         project = {"metadata": {"name": "p1"}}
         assert httpx.post(url + "/v2/projects", json=project).status_code == 201
         for served in (one, two):
-            wait_until(lambda served=served: len(httpx.get(served.url + "/v2/projects").json()) == 1, PATIENCE)
+            wait_until(lambda served=served: len(httpx.get(served.url + "/v2/projects").json()) == 1, TIMEOUT_S)
             assert httpx.post(served.url + "/v2/projects", json=project).status_code == 421
 
         # The swap: every answer on the way is right for the snapshot that it names.
         _publish(places["writer"], "v2", busy="b")
-        wait_until(lambda: {rightly(one), rightly(two)} == {"v2"}, PATIENCE)
-        wait_until(lambda: one.metric("colocation_replica_decisions_handed_back_total") == 1, PATIENCE)
+        wait_until(lambda: {rightly(one), rightly(two)} == {"v2"}, TIMEOUT_S)
+        wait_until(lambda: one.metric("colocation_replica_decisions_handed_back_total") == 1, TIMEOUT_S)
 
         # The writer is gone: answers go on, decisions wait, and how long it is silent shows.
         first.close()
@@ -264,13 +268,13 @@ def test_two_replicas_answer_rightly_through_a_swap_and_a_death_and_every_decisi
             assert rightly(served) == "v2"
             decide(served)
         silent = "colocation_replica_staleness_seconds"
-        wait_until(lambda: (one.metric(silent) or 0.0) > 1.0 and (two.metric(silent) or 0.0) > 1.0, PATIENCE)
+        wait_until(lambda: (one.metric(silent) or 0.0) > 1.0 and (two.metric(silent) or 0.0) > 1.0, TIMEOUT_S)
         assert (one.metric("colocation_replica_exchanges_total", what="snapshot", outcome="failed") or 0) > 0
 
         # A replica is killed with decisions on its disk, and starts again where it was.
-        wait_until(lambda: len(_spooled(places["one"])) == 2, PATIENCE)
+        wait_until(lambda: len(_spooled(places["one"])) == 2, TIMEOUT_S)
         _kill(one)
-        one = stack.enter_context(supervisor(configs[0])).wait()
+        one = stack.enter_context(run_supervisor(configs[0])).wait()
         assert rightly(one) == "v2"
         decide(one)
 
@@ -279,20 +283,20 @@ def test_two_replicas_answer_rightly_through_a_swap_and_a_death_and_every_decisi
             with _writer(written, httpx.URL(url).port or 0):
                 decide(one)
                 decide(two)
-                wait_until(lambda: _spooled(places["writer"]) | {*_stored(store)} == {*decided}, PATIENCE)
-                wait_until(lambda: not _spooled(places["one"]) | _spooled(places["two"]), PATIENCE)
-                wait_until(lambda: (two.metric(silent) or 9.0) < 1.0, PATIENCE)
-            spool.flush(store, written.store.spool)
+                wait_until(lambda: _spooled(places["writer"]) | {*_stored(store)} == {*decided}, TIMEOUT_S)
+                wait_until(lambda: not _spooled(places["one"]) | _spooled(places["two"]), TIMEOUT_S)
+                wait_until(lambda: (two.metric(silent) or 9.0) < 1.0, TIMEOUT_S)
+            spool.flush_spool(store, written.store.spool)
     assert sorted(_stored(store)) == sorted(decided)
     assert len(decided) == 10
 
 
 @contextmanager
 def _writer(settings: Settings, port: int = 0) -> Iterator[str]:
-    process = Process(settings, None, 0)
+    process = Worker(settings, None, 0)
     process.start()
     try:
-        with running_app(process.app, port=port) as url:
+        with serve_app(process.app, port=port) as url:
             yield url
     finally:
         process.close()
@@ -308,4 +312,4 @@ def _spooled(place: Path) -> set[str]:
 
 
 def _stored(store: Store) -> list[str]:
-    return [row["decision"] for row in store.read(lambda con: spool.recent(con, limit=1000)).to_pylist()]
+    return [row["decision"] for row in store.read(lambda con: spool.list_decisions(con, limit=1000)).to_pylist()]

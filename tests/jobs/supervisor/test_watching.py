@@ -15,8 +15,8 @@ from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
 from jobs.runtime import status
 from jobs.supervisor import watches
-from jobs.supervisor.status_writer import Board
-from jobs.supervisor.watches import Watches
+from jobs.supervisor.status_writer import StatusWriter
+from jobs.supervisor.watches import HistoryWatches
 from tests.support import kube_objects, kube_server
 from tests.support.kube_server import KubeServer, serving
 from tests.support.service import wait_until
@@ -49,8 +49,8 @@ def watched(server: KubeServer, store: Store, tmp_path: Path) -> Callable[[], An
     )
 
     @contextmanager
-    def run() -> Iterator[Watches]:
-        watches = Watches(settings, Board(tmp_path / "status.json", ()), every=0.05)
+    def run() -> Iterator[HistoryWatches]:
+        watches = HistoryWatches(settings, StatusWriter(tmp_path / "status.json", ()), interval=0.05)
         watches.start()
         try:
             yield watches
@@ -62,7 +62,7 @@ def watched(server: KubeServer, store: Store, tmp_path: Path) -> Callable[[], An
 
 def lives(store: Store) -> dict[str, dict[str, Any]]:
     ever = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
-    return {row["pod"]: row for row in store.read(lambda con: queries.placements(con, "c1", *ever)).to_pylist()}
+    return {row["pod"]: row for row in store.read(lambda con: queries.read_placements(con, "c1", *ever)).to_pylist()}
 
 
 def specs(store: Store) -> list[tuple[Any, ...]]:
@@ -149,7 +149,7 @@ def test_what_ends_with_the_supervisor_is_written(server: KubeServer, store: Sto
         holder.start()
         assert held.wait(30)
         server.event(PODS, "ADDED", pod("last"))
-        wait_until(lambda: any(watch.feed.waiting() or watch._unsent for watch in watches._watches))
+        wait_until(lambda: any(watch.batcher.waiting() or watch._unwritten for watch in watches._watches))
         done.set()
         holder.join()
     assert "last" in lives(store)
@@ -158,7 +158,7 @@ def test_what_ends_with_the_supervisor_is_written(server: KubeServer, store: Sto
 def test_while_others_hold_the_store_what_is_seen_waits(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(watches, "_PATIENCE", timedelta(milliseconds=50))
+    monkeypatch.setattr(watches, "_STORE_TIMEOUT", timedelta(milliseconds=50))
     with watched():
         wait_until(lambda: "old" in lives(store))
         done = threading.Event()
@@ -179,7 +179,7 @@ def test_while_others_hold_the_store_what_is_seen_waits(
 
 
 def _watch(directory: Path, resource: str) -> status.WatchStatus:
-    told = status.read(directory / "status.json")
+    told = status.read_status(directory / "status.json")
     assert told is not None
     [found] = [watch for watch in told.watches if watch.resource == resource] or [
         status.WatchStatus("", "", None, 0, -1)
@@ -190,8 +190,8 @@ def _watch(directory: Path, resource: str) -> status.WatchStatus:
 def test_a_server_that_fails_is_a_failed_run_and_is_come_back_to(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(watches, "RECORD", timedelta(seconds=0.1))
-    monkeypatch.setattr(watches, "_FAILING", 1)
+    monkeypatch.setattr(watches, "RUN_RECORD_INTERVAL", timedelta(seconds=0.1))
+    monkeypatch.setattr(watches, "_FAILURE_THRESHOLD", 1)
     server.script = [kube_server.status(500, "overloaded")] * 4
 
     def outcomes(source: str) -> list[tuple[str, str, int]]:
@@ -207,14 +207,16 @@ def test_a_server_that_fails_is_a_failed_run_and_is_come_back_to(
         assert (_watch(tmp_path, "pods").lists, _watch(tmp_path, "nodes").lists) == (1, 1)
     assert outcomes("placements")[0] == outcomes("nodes")[0] == ("failed", "status_500", 0)
     assert sum(rows for _, _, rows in outcomes("placements")) == 1
-    marks = [store.read(lambda con, s=source: queries.watermark(con, "c1", s)) for source in ("nodes", "placements")]
+    marks = [
+        store.read(lambda con, s=source: queries.read_watermark(con, "c1", s)) for source in ("nodes", "placements")
+    ]
     assert all(mark is not None and now() - mark < timedelta(minutes=5) for mark in marks)
 
 
 def test_a_cluster_that_cannot_be_logged_in_to_is_told_and_tried_again(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(watches, "_FAILING", 1)
+    monkeypatch.setattr(watches, "_FAILURE_THRESHOLD", 1)
     config = tmp_path / "kubeconfig"
     good = config.read_text()
     config.write_text("{}")

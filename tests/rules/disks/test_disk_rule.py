@@ -8,20 +8,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobs.disks.inputs import lay_out_of
+from jobs.disks.inputs import inventory_from_objects
 from pipeline.disk_records import DiskPod
 from pipeline.objects import disks as wire
-from rules.disks.requests import Volumes
+from rules.disks.requests import PodVolumes
 from rules.recommend import recommend
 from rules.view.policy import Policy
-from tests.support import scheduling
+from tests.support import scheduler_oracle
 from tests.support.disks import ANNOTATIONS, capacity, claim, storage_classes
-from tests.support.manifests import check
-from tests.support.scheduling import PREFERRED, REQUIRED
-from tests.support.worlds import World, names, node, pod
+from tests.support.pod_validation import assert_valid_pod
+from tests.support.scenarios import Scenario, node, pod, ranked_names
+from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 SIZES = {"A": 5, "B": 50, "C": 5, "D": 60}
-WORLD = World([node(name, {"zone": "z1" if name in "AB" else "z2"}) for name in SIZES])
+WORLD = Scenario([node(name, {"zone": "z1" if name in "AB" else "z2"}) for name in SIZES])
 
 
 def state(sizes=None, *more):
@@ -39,9 +39,9 @@ def mounting(*claims, spec=None, **annotations):
 def advise(manifest, objects, mode="prefer", world=WORLD, **limits):
     policy = replace(Policy(mode=mode), **limits)
     view = world.view()
-    read = wire.read(manifest)
+    read = wire.parse_disk_object(manifest)
     assert isinstance(read, DiskPod)
-    request = replace(world.request(manifest, policy, view), disks=Volumes(read, lay_out_of(objects)))
+    request = replace(world.request(manifest, policy, view), disks=PodVolumes(read, inventory_from_objects(objects)))
     return recommend(request, view, policy, decision="d1")
 
 
@@ -61,7 +61,7 @@ def test_the_few_nodes_that_hold_the_volumes_are_preferred():
     answer = advise(mounting("data"), state(None, TEN))
     assert node_terms(answer, PREFERRED)[0] == {"weight": 100, "preference": by_name("B", "D")}
     assert node_terms(answer, REQUIRED) == []
-    assert sorted(names(answer)) == ["B", "D"]
+    assert sorted(ranked_names(answer)) == ["B", "D"]
     assert "disks of 2 of 4 nodes hold the volumes" in [each.sentence for each in answer.reasons]
 
 
@@ -71,7 +71,7 @@ def test_in_mode_require_the_pod_is_held_to_them_beside_its_own_rules():
     manifest = mounting("data", spec={"affinity": own})
     answer = advise(manifest, state(None, TEN), "require")
     patched = jsonpatch.apply_patch(manifest, list(answer.patch))
-    check(patched)
+    assert_valid_pod(patched)
     [term] = node_terms(answer, REQUIRED)
     assert term["matchExpressions"] == [{"key": "zone", "operator": "Exists"}, *by_name("B", "D")["matchExpressions"]]
 
@@ -89,7 +89,7 @@ def test_nothing_is_added_where_every_node_holds_them_or_where_too_many_would_be
     for answer in (everywhere, many):
         assert node_terms(answer, REQUIRED) == [] and answer.satisfiable
         assert all(each["weight"] != 100 for each in node_terms(answer, PREFERRED))
-    assert sorted(names(many)) == ["B", "D"], "what is not told to the scheduler is known all the same"
+    assert sorted(ranked_names(many)) == ["B", "D"], "what is not told to the scheduler is known all the same"
 
 
 @pytest.mark.parametrize("mode", ["prefer", "require"])
@@ -156,7 +156,7 @@ def test_volumes_of_other_drivers_change_nothing():
 )
 def test_a_pod_that_could_be_scheduled_with_its_volumes_still_can(sizes, ready, mode, spec, named):
     """A drive of 5 GiB does not hold 10, one of 50 does: where the disks let the pod run needs no plan."""
-    world = World([replace_ready(each, is_ready) for each, is_ready in zip(WORLD.nodes, ready, strict=True)])
+    world = Scenario([replace_ready(each, is_ready) for each, is_ready in zip(WORLD.nodes, ready, strict=True)])
     manifest = mounting("data", spec=spec)
     answer = advise(manifest, state(dict(zip(SIZES, sizes, strict=True)), TEN), mode, world, named=named)
     patched = jsonpatch.apply_patch(manifest, list(answer.patch))
@@ -164,7 +164,9 @@ def test_a_pod_that_could_be_scheduled_with_its_volumes_still_can(sizes, ready, 
 
     def open_to(given, nodes):
         return {
-            each.name for each in nodes if each.ready and scheduling.may_run(given, each, world.nodes, world.pods)
+            each.name
+            for each in nodes
+            if each.ready and scheduler_oracle.may_run(given, each, world.nodes, world.pods)
         }
 
     before, after = open_to(manifest, world.nodes), open_to(patched, world.nodes)

@@ -12,16 +12,16 @@ from pipeline.disk_records import (
     Claim,
     DiskPod,
     Reservation,
-    Reserved,
+    ReservedRequest,
     StorageClass,
     Volume,
 )
 from rules.disks import filters
-from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, DEDICATED, TOLERATIONS, TYPES, parse
-from rules.disks.inventory import Objects, lay_out
-from rules.disks.offers import Question, offer
-from rules.disks.plan import plan
-from rules.disks.requests import requests
+from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, DEDICATED, TOLERATIONS, TYPES, parse_affinities
+from rules.disks.inventory import DiskObjects, build_inventory
+from rules.disks.offers import PlanRequest, initial_offer
+from rules.disks.plan import plan_volumes
+from rules.disks.requests import volume_requests
 from rules.disks.taints import NO_SCHEDULE, TAINT
 
 MIB = 2**20
@@ -78,14 +78,14 @@ def world(drives, wanted, notes, where=None):
             if user != "unknown":
                 bound.append(Claim(f"{user.claims[0]}-{i}", "default", kind, 1, "Bound", f"v{i}"))
         if user == "in flight":
-            booked = Reserved(CapacityRequest("x", kind, 4 * MIB), (f"ac-{i}",))
+            booked = ReservedRequest(CapacityRequest("x", kind, 4 * MIB), (f"ac-{i}",))
             reservations.append(Reservation(f"default-fast-{i}", "default", "RESERVED", requests=(booked,)))
     others = [
         replace_claims(user, [each.name for each in bound if each.name.startswith(user.claims[0])])
         for user in (OTHER, SIBLING)
     ]
     flying = [DiskPod(f"fast-{i}", "default", IN_FLIGHT.labels) for i in range(len(drives))]
-    objects = Objects(
+    objects = DiskObjects(
         capacities=tuple(found),
         reservations=tuple(reservations),
         volumes=tuple(volumes),
@@ -189,7 +189,7 @@ def test_a_plan_is_found_exactly_where_one_exists_and_gives_up_as_little_as_poss
         asked_for = {**asked_for, "pod-bound": "impossible"}
     where = [f"n{number}" for number, drives in enumerate(nodes, start=1) for _ in drives]
     pod, objects = world([drive for drives in nodes for drive in drives], wanted, notes, where)
-    found = plan(pod, lay_out(objects))
+    found = plan_volumes(pod, build_inventory(objects))
     before = 0
     for number, drives in enumerate(nodes, start=1):
         check_node(found, f"n{number}", before, drives, wanted, notes, asked_for)
@@ -225,32 +225,37 @@ def test_preferences_cost_no_pod_its_node(drives, wanted, notes):
     pod, objects = world(drives, wanted, notes)
     tolerant = {key: value for key, value in notes.items() if key == TOLERATIONS}
     plain = DiskPod(pod.name, pod.namespace, pod.labels, tolerant, claims=pod.claims)
-    disks = lay_out(objects)
-    assert plan(pod, disks).status == plan(plain, disks).status
+    disks = build_inventory(objects)
+    assert plan_volumes(pod, disks).status == plan_volumes(plain, disks).status
 
 
 @settings(max_examples=60, deadline=None)
 @given(capacities, asked, annotations)
 def test_filters_of_single_capacities_commute(drives, wanted, notes):
     pod, objects = world(drives, wanted, notes)
-    disks = lay_out(objects)
-    affinities = parse(pod.annotations, pod.namespace)
-    question = Question(
+    disks = build_inventory(objects)
+    affinities = parse_affinities(pod.annotations, pod.namespace)
+    question = PlanRequest(
         pod,
-        requests(pod, disks),
+        volume_requests(pod, disks),
         affinities,
         disks,
-        own="app=web:default",
+        app_taint="app=web:default",
         reservation="default-web-0",
-        avoided=filters.avoided(pod, affinities, disks),
+        avoided=filters.exclusions_by_labels(pod, affinities, disks),
     )
-    single = (filters.no_schedule, filters.repulsion, filters.dedicated, filters.anti_affinity)
+    single = (
+        filters.filter_suspended,
+        filters.filter_foreign_dedicated,
+        filters.filter_dedicated,
+        filters.filter_anti_affinity,
+    )
     results = set()
     for order in permutations(single):
-        left = offer(("n1",), question)
+        left = initial_offer(("n1",), question)
         for rule in order:
             left = rule(left, question)
-        results.add((bool(left.alive[0]), tuple(map(tuple, lists(left))) if left.alive[0] else ()))
+        results.add((bool(left.feasible[0]), tuple(map(tuple, lists(left))) if left.feasible[0] else ()))
     assert len(results) == 1
 
 
@@ -278,7 +283,7 @@ def test_where_first_fit_works_the_plan_is_first_fit(drives, wanted):
     drives = [(kind, size, "", "in flight" if user == "in flight" else None) for kind, size, _, user in drives]
     expected = first_fit(drives, wanted)
     pod, objects = world(drives, wanted, {})
-    found = plan(pod, lay_out(objects))
+    found = plan_volumes(pod, build_inventory(objects))
     if expected is not None:
         assert found.plan == {"n1": expected}
 
@@ -291,9 +296,9 @@ def test_nodes_that_are_hard_leave_tries_for_the_others():
         drives += [("SSDLVG", 8 * MIB, "", None), ("SSDLVG", 12 * MIB, "", None), ("SSD", number * 1000, "", None)]
         where += [f"n{number}"] * 3
     pod, objects = world(drives, wanted, {}, where)
-    disks = lay_out(objects)
-    assert len(plan(pod, disks).plan) == 300
-    given_up = plan(pod, disks, tries=0)
+    disks = build_inventory(objects)
+    assert len(plan_volumes(pod, disks).plan) == 300
+    given_up = plan_volumes(pod, disks, max_attempts=0)
     assert given_up.status == "REJECTED"
     assert all("undecided" in why for why in given_up.failed.values())
 
@@ -302,7 +307,7 @@ def test_where_first_fit_fails_a_search_finds_the_way():
     """Volumes of 4, 8 and 8 MiB in groups of 8 and 12: the smallest first leaves 4 and 4 for the last."""
     drives = [("SSDLVG", 8 * MIB, "", None), ("SSDLVG", 12 * MIB, "", None)]
     pod, objects = world(drives, [("SSDLVG", 4 * MIB), ("SSDLVG", 8 * MIB), ("SSDLVG", 8 * MIB)], {})
-    found = plan(pod, lay_out(objects)).plan["n1"]
+    found = plan_volumes(pod, build_inventory(objects)).plan["n1"]
     assert found["c0"] == "ac-1" and {found["c1"], found["c2"]} == {"ac-0", "ac-1"}
 
 
@@ -311,4 +316,6 @@ def test_a_search_moves_the_volume_that_has_a_choice():
     drives = [("SSD", 10 * MIB, "", None), ("NVME", 20 * MIB, "", None)]
     pod, objects = world(drives, [("HDD", 8 * MIB), ("SSD", 9 * MIB)], {})
     classes = (StorageClass("HDD", "csi-baremetal", "whatever"), StorageClass("SSD", "csi-baremetal", "ssd"))
-    assert plan(pod, lay_out(replace(objects, classes=classes))).plan == {"n1": {"c0": "ac-1", "c1": "ac-0"}}
+    assert plan_volumes(pod, build_inventory(replace(objects, classes=classes))).plan == {
+        "n1": {"c0": "ac-1", "c1": "ac-0"}
+    }

@@ -5,18 +5,18 @@ import pytest
 from pipeline.errors import BadInput
 from pipeline.records import PodSelection, Requirement, Taint
 from rules.hosts.nodes import StreamPod
-from rules.hosts.parse import read
-from tests.support.hosting import host, hosts, job, manifests, placed, planned, refused
+from rules.hosts.parse import parse_job
+from tests.support.stream_jobs import expect_conflicts, expect_plan, host, hosts, job, manifests, try_plan
 
 BLUE = {"streams.ibm.com/hostpool": "blue"}
 
 
 def kinds(*given, **more):
-    return [(each.conflict, each.pes) for each in refused(*given, **more)]
+    return [(each.conflict, each.pes) for each in expect_conflicts(*given, **more)]
 
 
 def test_everything_wrong_with_a_job_is_told_at_once():
-    found = refused(
+    found = expect_conflicts(
         job(
             'hostColocation("two words")',
             'host("nowhere")',
@@ -90,7 +90,7 @@ def test_no_conflict_hides_another(placements, expected):
 
 @pytest.mark.parametrize("index", [0, 1])
 def test_indices_of_a_literal_pool(index):
-    found = placed(job(f"host(P[{index}])", hostPools={"P": ["n2", "n1"]}), hosts("n1", "n2"))
+    found = expect_plan(job(f"host(P[{index}])", hostPools={"P": ["n2", "n1"]}), hosts("n1", "n2"))
     [pod] = manifests(found)
     terms = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     named = {"key": "metadata.name", "operator": "In", "values": [["n2", "n1"][index]]}
@@ -102,7 +102,7 @@ def test_indices_of_a_literal_pool(index):
 
 def test_a_name_and_an_address_of_one_node_are_a_duplicate():
     nodes = [host("n1", None, "10.0.0.1")]
-    [conflict] = refused(job("host(P)", hostPools={"P": ["n1", "10.0.0.1"]}), nodes)
+    [conflict] = expect_conflicts(job("host(P)", hostPools={"P": ["n1", "10.0.0.1"]}), nodes)
     assert (conflict.conflict, conflict.pes) == ("duplicate-host", (0,))
     assert "10.0.0.1" in conflict.message
     assert kinds(job("", hostPools={"P": ["nowhere", "n1"]}), nodes) == [("no-such-node", ())]
@@ -115,7 +115,7 @@ def test_conflicts_reach_over_transitive_groups():
         'hostColocation("a"), hostColocation("b")',
         'hostColocation("b"), host("n2")',
     )
-    [conflict] = refused(found, hosts("n1", "n2"))
+    [conflict] = expect_conflicts(found, hosts("n1", "n2"))
     assert (conflict.conflict, conflict.pes, conflict.tokens) == ("several-hosts", (0, 2), ("a", "b"))
 
 
@@ -125,14 +125,14 @@ def test_exlocation_over_a_transitive_group():
         'hostColocation("a"), hostColocation("b")',
         'hostColocation("b"), hostExlocation("x")',
     )
-    [conflict] = refused(found, hosts("n1", "n2"))
+    [conflict] = expect_conflicts(found, hosts("n1", "n2"))
     assert (conflict.conflict, conflict.pes) == ("colocated-and-exlocated", (0, 2))
     assert conflict.tokens == ("a", "b", "x")
 
 
 def test_two_operators_of_one_pe_that_say_the_same_exlocation():
     operators = [{"name": name, "placement": 'hostExlocation("x")'} for name in ("A", "B")]
-    [conflict] = refused(job(pes=[{"id": 0, "operators": operators}]), hosts("n1", "n2"))
+    [conflict] = expect_conflicts(job(pes=[{"id": 0, "operators": operators}]), hosts("n1", "n2"))
     assert (conflict.conflict, conflict.operators, conflict.tokens) == ("colocated-and-exlocated", ("A", "B"), ("x",))
 
 
@@ -149,7 +149,7 @@ def test_one_host_named_by_pes_that_must_be_apart():
 
 
 def test_more_exlocated_pes_than_nodes():
-    [conflict] = refused(job(*['hostExlocation("x")'] * 3), hosts("n1", "n2"))
+    [conflict] = expect_conflicts(job(*['hostExlocation("x")'] * 3), hosts("n1", "n2"))
     assert (conflict.conflict, conflict.pes, conflict.tokens) == ("exlocation-exceeds-nodes", (0, 1, 2), ("x",))
 
 
@@ -162,40 +162,40 @@ def test_of_exlocated_pes_only_those_are_named_that_have_too_few_nodes():
 
 
 def test_isolation_that_leaves_no_node_for_the_others():
-    [conflict] = refused(job("hostIsolation", "", "hostIsolation"), hosts("n1", "n2"))
+    [conflict] = expect_conflicts(job("hostIsolation", "", "hostIsolation"), hosts("n1", "n2"))
     assert (conflict.conflict, conflict.pes) == ("infeasible", (0, 2, 1))
-    placed(job("hostIsolation", "", "hostIsolation", ""), hosts("n1", "n2", "n3"))
+    expect_plan(job("hostIsolation", "", "hostIsolation", ""), hosts("n1", "n2", "n3"))
 
 
 def test_overlapping_tokens_are_a_colouring():
     """Five units in a ring of five tokens need three nodes, though no token needs more than two."""
     ring = [f'hostExlocation("t{at}"), hostExlocation("t{(at + 1) % 5}")' for at in range(5)]
-    [conflict] = refused(job(*ring, ""), hosts("n1", "n2"))
+    [conflict] = expect_conflicts(job(*ring, ""), hosts("n1", "n2"))
     assert (conflict.conflict, conflict.pes) == ("infeasible", (0, 1, 2, 3, 4))
     assert sorted(conflict.tokens) == ["t0", "t1", "t2", "t3", "t4"]
-    placed(job(*ring, ""), hosts("n1", "n2", "n3"))
+    expect_plan(job(*ring, ""), hosts("n1", "n2", "n3"))
 
 
 def test_tokens_that_have_nothing_to_do_with_it_are_not_blamed():
     ring = [f'hostExlocation("t{at}"), hostExlocation("t{(at + 1) % 3}")' for at in range(3)]
-    [conflict] = refused(job(*ring, *['hostExlocation("other")'] * 2), hosts("n1", "n2"))
+    [conflict] = expect_conflicts(job(*ring, *['hostExlocation("other")'] * 2), hosts("n1", "n2"))
     assert (conflict.conflict, conflict.pes) == ("infeasible", (0, 1, 2))
 
 
 def test_time_that_runs_out_is_undecided_and_refused():
     from datetime import timedelta
 
-    from jobs.hosts.solver import within
+    from jobs.hosts.solver import make_solver
     from rules.hosts.nodes import Cluster
-    from rules.hosts.plan import Refused, plan
+    from rules.hosts.plan import Rejection, plan_job
 
     ring = [f'hostExlocation("t{at}"), hostExlocation("t{(at + 1) % 5}")' for at in range(5)]
     given = job(*ring)
     clock = iter([0.0, 10.0])
-    found = plan(
-        given, Cluster(hosts("n1", "n2"), (), "ex", "default"), within(timedelta(seconds=1), lambda: next(clock))
+    found = plan_job(
+        given, Cluster(hosts("n1", "n2"), (), "ex", "default"), make_solver(timedelta(seconds=1), lambda: next(clock))
     )
-    assert isinstance(found, Refused)
+    assert isinstance(found, Rejection)
     [conflict] = found.conflicts
     assert (conflict.conflict, conflict.pes) == ("undecided", (0, 1, 2, 3, 4))
 
@@ -212,7 +212,7 @@ def test_time_that_runs_out_is_undecided_and_refused():
 )
 def test_a_named_node_that_the_pod_cannot_use(state, template, said):
     given = job('host("n1")', template={"spec": template})
-    [conflict] = refused(given, [host("n1", **state), host("n2", {"disk": "ssd"})])
+    [conflict] = expect_conflicts(given, [host("n1", **state), host("n2", {"disk": "ssd"})])
     assert (conflict.conflict, conflict.operators) == ("node-unusable", ("A",))
     assert said in conflict.message
     assert "n1" in conflict.message
@@ -222,13 +222,13 @@ def test_a_taint_of_the_jobs_value_but_another_effect_keeps_its_pods_off():
     state = {"taints": [Taint("streams.ibm.com/exclusive", "NoExecute", "ex")]}
     assert kinds(job('host("n1")'), [host("n1", **state), host("n2")]) == [("node-unusable", (0,))]
     state = {"taints": [Taint("streams.ibm.com/exclusive", "NoSchedule", "ex")]}
-    placed(job('host("n1")'), [host("n1", **state), host("n2")])
+    expect_plan(job('host("n1")'), [host("n1", **state), host("n2")])
 
 
 def test_a_template_that_tolerates_the_taint_can_use_the_node():
     tolerations = [{"key": "gpu", "operator": "Exists"}]
     found = job('host("n1")', template={"spec": {"tolerations": tolerations}})
-    [pod] = manifests(placed(found, [host("n1", taints=[Taint("gpu", "NoSchedule", "yes")])]))
+    [pod] = manifests(expect_plan(found, [host("n1", taints=[Taint("gpu", "NoSchedule", "yes")])]))
     assert pod["spec"]["nodeName"] == "n1"
     assert tolerations[0] in pod["spec"]["tolerations"]
 
@@ -241,7 +241,7 @@ def test_a_template_that_names_another_node():
 def test_two_exclusive_pools_with_too_few_nodes_for_both():
     pools = dict.fromkeys(("P", "Q"), 'createPool({size=2u, tags=["blue"]}, Sys.Exclusive)')
     nodes = [*(host(f"n{at}", BLUE) for at in range(3)), *hosts("m1", "m2")]
-    [conflict] = refused(job("host(P)", "host(Q)", hostPools=pools), nodes)
+    [conflict] = expect_conflicts(job("host(P)", "host(Q)", hostPools=pools), nodes)
     assert (conflict.conflict, conflict.pes) == ("pool-too-small", (0, 1))
 
 
@@ -250,23 +250,23 @@ def test_partitions_that_contradict_each_other():
         return f'() as {name} = Op() {{ config placement: partitionColocation("p"), {clauses}; }}'
 
     spl = operator("A", 'partitionExlocation("q")') + operator("B", 'partitionExlocation("q")')
-    [conflict] = refused(read({"job": "ex", "spl": spl}, "job"), hosts("n1"))
+    [conflict] = expect_conflicts(parse_job({"job": "ex", "spl": spl}, "job"), hosts("n1"))
     assert (conflict.conflict, conflict.operators, conflict.tokens) == (
         "colocated-and-exlocated", ("A", "B"), ("p", "q"),
     )  # fmt: skip
     spl = operator("A", "partitionIsolation") + operator("B", "hostIsolation")
-    [conflict] = refused(read({"job": "ex", "spl": spl}, "job"), hosts("n1"))
+    [conflict] = expect_conflicts(parse_job({"job": "ex", "spl": spl}, "job"), hosts("n1"))
     assert conflict.conflict == "isolation-and-colocation"
 
 
 def test_an_operator_that_names_several_hosts():
-    [conflict] = refused(job('host("n1"), host("n2")'), hosts("n1", "n2"))
+    [conflict] = expect_conflicts(job('host("n1"), host("n2")'), hosts("n1", "n2"))
     assert (conflict.conflict, conflict.operators) == ("several-hosts", ("A",))
 
 
 def test_a_preferred_colocation_contradicts_nothing():
     both = 'hostColocation("t"), hostExlocation("x")'
-    pods = manifests(placed(job(both, both, colocation="preferred"), hosts("n1", "n2")))
+    pods = manifests(expect_plan(job(both, both, colocation="preferred"), hosts("n1", "n2")))
     for pod in pods:
         [wish] = pod["spec"]["affinity"]["podAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
         assert wish["weight"] == 100
@@ -276,12 +276,12 @@ def test_a_preferred_colocation_contradicts_nothing():
 def test_tokens_of_other_jobs_count_in_scope_token_only():
     key = "streams.ibm.com/hostexlocation.B76ADE163D874CC5BC0F408D70CFC165667EEC5F"
     other = StreamPod("other", "default", "n1", {"streams.ibm.com/job": "other", key: "apart"})
-    placed(job('hostExlocation("apart")'), hosts("n1"), [other])
+    expect_plan(job('hostExlocation("apart")'), hosts("n1"), [other])
     assert [kind for kind, _ in kinds(job('hostExlocation("apart")', scope="token"), hosts("n1"), [other])] == [
         "exlocation-exceeds-nodes"
     ]
     elsewhere = StreamPod("other", "team", "n1", other.labels)
-    placed(job('hostExlocation("apart")', scope="token"), hosts("n1"), [elsewhere])
+    expect_plan(job('hostExlocation("apart")', scope="token"), hosts("n1"), [elsewhere])
 
 
 def test_pods_of_other_jobs_keep_their_own_nodes_free_of_the_job():
@@ -289,20 +289,22 @@ def test_pods_of_other_jobs_keep_their_own_nodes_free_of_the_job():
     key = "streams.ibm.com/hostexlocation.B76ADE163D874CC5BC0F408D70CFC165667EEC5F"
     term = PodSelection((Requirement(key, "In", ("apart",)),), "kubernetes.io/hostname", ("default",))
     other = StreamPod("other", "default", "n1", {"streams.ibm.com/job": "other"}, (term,))
-    found = placed(job("host(P)", 'hostExlocation("apart")', hostPools={"P": ["n1"]}), hosts("n1", "n2"), [other])
+    found = expect_plan(
+        job("host(P)", 'hostExlocation("apart")', hostPools={"P": ["n1"]}), hosts("n1", "n2"), [other]
+    )
     assert found.rules[1].freedom[2] == 1, "n2 alone"
     [(kind, pes)] = kinds(job('hostExlocation("apart")'), hosts("n1"), [other])
     assert (kind, pes) == ("exlocation-exceeds-nodes", (0,))
-    placed(job('hostExlocation("apart")', namespace="team"), hosts("n1"), [other])
+    expect_plan(job('hostExlocation("apart")', namespace="team"), hosts("n1"), [other])
 
 
 def test_a_cluster_without_nodes_refuses():
-    found = planned(job("", ""), [])
+    found = try_plan(job("", ""), [])
     assert [each.conflict for each in found.conflicts] == ["node-unusable", "node-unusable"]
 
 
 def test_a_job_without_pes_is_placed():
-    assert manifests(placed(job(), hosts("n1"))) == []
+    assert manifests(expect_plan(job(), hosts("n1"))) == []
 
 
 def test_pools_that_no_operator_could_name_are_errors():

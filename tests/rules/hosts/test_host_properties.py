@@ -4,9 +4,9 @@ from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
 
 from pipeline.records import Taint
-from rules.hosts.plan import Plan, wanted
-from tests.support.hosting import changed, host, job, manifests, planned
-from tests.support.placements import placements, schedulable
+from rules.hosts.plan import Plan, node_actions
+from tests.support.placement_oracle import schedulable_placements, valid_placements
+from tests.support.stream_jobs import apply_action, host, job, manifests, try_plan
 
 TAG = "streams.ibm.com/hostpool"
 NAMES = ["n0", "n1", "n2", "n3"]
@@ -58,8 +58,8 @@ def cluster(drawn):
 @given(jobs(), nodes)
 def test_the_checker_is_exact_and_the_pods_admit_just_the_placements(given_job, drawn):
     there = cluster(drawn)
-    found = planned(given_job, there)
-    possible = next(placements(given_job, there), None)
+    found = try_plan(given_job, there)
+    possible = next(valid_placements(given_job, there), None)
     if not isinstance(found, Plan):
         event("refused: " + ", ".join(sorted({each.conflict for each in found.conflicts})))
         assert possible is None, found
@@ -67,15 +67,15 @@ def test_the_checker_is_exact_and_the_pods_admit_just_the_placements(given_job, 
         return
     event("accepted")
     assert possible is not None
-    actions = {each.name: each for each in wanted(found, [each.node for each in there])}
+    actions = {each.name: each for each in node_actions(found, [each.node for each in there])}
     prepared = [
-        changed(each, actions[each.node.name].labels, actions[each.node.name].taints)
+        apply_action(each, actions[each.node.name].labels, actions[each.node.name].taints)
         if each.node.name in actions
         else each
         for each in there
     ]
-    assert schedulable(manifests(found), prepared) == set(placements(given_job, there, found.pools))
-    again = planned(given_job, prepared)
+    assert schedulable_placements(manifests(found), prepared) == set(valid_placements(given_job, there, found.pools))
+    again = try_plan(given_job, prepared)
     assert isinstance(again, Plan)
     assert again.pools == found.pools
     assert manifests(again) == manifests(found)

@@ -4,8 +4,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from rules.hosts.parse import read
-from tests.support.hosting import host, hosts, manifests, placed
+from rules.hosts.parse import parse_job
+from tests.support.stream_jobs import expect_plan, host, hosts, manifests
 
 FIELDS = """
 app: streams
@@ -71,7 +71,7 @@ TOKEN = 'stream<Type> Out = Functor(In) { config placement: %s("%s"); }'
 def _pods(spl, job="parallel", nodes=()):
     """The pods in the form of the documents, where tokens stand alone in a term."""
     document = {"job": job, "spl": spl, "scope": "token", "template": TEMPLATE}
-    pods = manifests(placed(read(document, "job.yaml"), [*nodes, *hosts("n1", "n2", "n3")]))
+    pods = manifests(expect_plan(parse_job(document, "job.yaml"), [*nodes, *hosts("n1", "n2", "n3")]))
     for pod in pods:
         kubernetes_validate.validate(pod, "1.37", strict=True)
         assert pod["spec"]["containers"] == TEMPLATE["spec"]["containers"]

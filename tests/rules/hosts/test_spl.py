@@ -5,11 +5,11 @@ import pytest
 from pipeline.errors import BadInput
 from rules.hosts import spl_clauses, spl_program
 from rules.hosts.model import Host, Placement, Pool
-from rules.hosts.parse import read
+from rules.hosts.parse import parse_job
 
 
 def placement(text):
-    return spl_clauses.placement(text, "here")
+    return spl_clauses.parse_placement(text, "here")
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ TAGS = ("ib", "blue")
     ],
 )
 def test_the_forms_of_pools(text, expected):
-    assert spl_clauses.pool("P", text, "here") == expected
+    assert spl_clauses.parse_pool("P", text, "here") == expected
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_an_error_in_a_clause_names_line_and_column(text, where):
 )
 def test_an_error_in_a_pool_names_line_and_column(text, where):
     with pytest.raises(BadInput) as caught:
-        spl_clauses.pool("P", text, "here")
+        spl_clauses.parse_pool("P", text, "here")
     assert str(caught.value).startswith(f"here: {where}")
 
 
@@ -132,7 +132,7 @@ public composite Main(output Out) {
 
 
 def test_a_whole_program():
-    operators, pools = spl_program.read(SIX, "here")
+    operators, pools = spl_program.parse_program(SIX, "here")
     assert [each.name for each in operators] == ["Source", "Split", "Sink"]
     source, split, sink = (each.placement for each in operators)
     assert source == Placement(hosts=(Host(pool="P2", index=3),), colocations=("a",))
@@ -161,7 +161,7 @@ composite Main {
 
 
 def test_composites_are_opened_and_hand_their_placement_on():
-    operators, _ = spl_program.read(NESTED, "here")
+    operators, _ = spl_program.parse_program(NESTED, "here")
     found = {each.name: each.placement for each in operators}
     assert list(found) == ["Source", "Comp.Out", "Comp.Log", "Comp2.Out", "Comp2.Log"]
     assert found["Comp.Out"] == Placement(
@@ -193,14 +193,14 @@ def test_composites_are_opened_and_hand_their_placement_on():
 )  # fmt: skip
 def test_an_error_in_a_program_names_line_and_column(text, where):
     with pytest.raises(BadInput) as caught:
-        spl_program.read(text, "here")
+        spl_program.parse_program(text, "here")
     assert str(caught.value).startswith(f"here: {where}")
 
 
 def test_a_composite_that_holds_itself_is_an_error_and_no_endless_loop():
     text = "composite Main { graph () as X = A() {} }\ncomposite A { graph () as Y = A() {} }"
     with pytest.raises(BadInput, match="line 2, column 11: composite A holds itself"):
-        spl_program.read(text, "here")
+        spl_program.parse_program(text, "here")
 
 
 def _operator(name, *tokens):
@@ -212,8 +212,8 @@ def test_operators_that_share_a_partition_token_directly_or_over_others_are_one_
     spl = "\n".join(
         [_operator("A", "p"), _operator("B"), _operator("C", "q"), _operator("D", "p", "q"), _operator("E", "r")]
     )
-    job = read({"job": "ex", "spl": spl}, "job.yaml")
-    assert [pe.names for pe in job.pes] == [("A", "C", "D"), ("B",), ("E",)]
+    job = parse_job({"job": "ex", "spl": spl}, "job.yaml")
+    assert [pe.operator_names for pe in job.pes] == [("A", "C", "D"), ("B",), ("E",)]
     assert [pe.id for pe in job.pes] == [0, 1, 2]
 
 
@@ -221,8 +221,11 @@ def test_pes_of_the_job_win_and_take_placements_from_the_spl():
     spl = 'stream<T> A = Op() { config placement: hostColocation("t"), partitionColocation("p"); }\n'
     spl += 'stream<T> B = Op() { config placement: partitionColocation("p"); }'
     pes = [{"id": "x", "operators": [{"name": "A"}]}, {"id": "y", "operators": [{"name": "B", "placement": ""}]}]
-    job = read({"job": "ex", "spl": spl, "pes": pes}, "job.yaml")
-    assert [(pe.id, pe.names, pe.colocations) for pe in job.pes] == [("x", ("A",), ("t",)), ("y", ("B",), ())]
+    job = parse_job({"job": "ex", "spl": spl, "pes": pes}, "job.yaml")
+    assert [(pe.id, pe.operator_names, pe.colocations) for pe in job.pes] == [
+        ("x", ("A",), ("t",)),
+        ("y", ("B",), ()),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -254,7 +257,7 @@ def test_pes_of_the_job_win_and_take_placements_from_the_spl():
 )
 def test_a_job_that_cannot_be_read_is_one_line_that_names_the_field(document, said):
     with pytest.raises(BadInput) as caught:
-        read(document, "job.yaml")
+        parse_job(document, "job.yaml")
     assert said in str(caught.value)
     assert "\n" not in str(caught.value)
 
@@ -266,9 +269,9 @@ def test_a_short_text_of_too_many_operators_is_an_error(last):
         f"composite C{at} {{ graph () as A = C{at + 1}() {{}} () as B = C{at + 1}() {{}} }}\n" for at in range(40)
     )
     with pytest.raises(BadInput, match=r"spl: line 1, column 11: composite C0 holds more than 20000 operators"):
-        spl_program.read(f"{text} composite C40 {{ graph {last} }}", "spl")
+        spl_program.parse_program(f"{text} composite C40 {{ graph {last} }}", "spl")
 
 
 def test_a_text_longer_than_any_program_is_an_error():
     with pytest.raises(BadInput, match=r"^spl: longer than 1048576 characters$"):
-        spl_program.read(1024 * 1024 * "(" + ")", "spl")
+        spl_program.parse_program(1024 * 1024 * "(" + ")", "spl")

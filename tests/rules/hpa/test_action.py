@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline.records import TEMPLATES
+from pipeline.records import POD_TEMPLATE_PATHS
 from rules.hpa import amounts, mutate
 from rules.hpa.amounts import Contradiction
 from rules.hpa.model import Consumer
-from rules.hpa.mutate import apply
-from rules.hpa.requirements import Stated, Workload
+from rules.hpa.mutate import mutate_manifests
+from rules.hpa.requirements import ConsumerRequirement, Workload
 from tests.support.intents import allocatable, consumer, label
 
 API = {"CronJob": "batch/v1", "Job": "batch/v1", "Pod": "v1", "ReplicationController": "v1"}
@@ -40,29 +40,29 @@ def manifest(kind: str = "Deployment", name: str = "web", *containers: dict[str,
 
 def pod_of(document: dict[str, Any]) -> dict[str, Any]:
     found: Any = document
-    for step in (*TEMPLATES.get(document["kind"], ()), "spec"):
+    for step in (*POD_TEMPLATE_PATHS.get(document["kind"], ()), "spec"):
         found = found[step]
     return dict(found)
 
 
-def everything(load: Workload) -> tuple[Stated, ...]:
+def everything(load: Workload) -> tuple[ConsumerRequirement, ...]:
     return load.optional
 
 
-def nothing(load: Workload) -> tuple[Stated, ...]:
+def nothing(load: Workload) -> tuple[ConsumerRequirement, ...]:
     return ()
 
 
 def applied(document: dict[str, Any], *consumers: Consumer, chosen: Any = nothing) -> dict[str, Any]:
     """The pod of the one manifest after the action."""
-    [changed] = apply([document], consumers, "A", chosen).manifests
+    [changed] = mutate_manifests([document], consumers, "A", chosen).manifests
     return pod_of(changed)
 
 
 def main(pod: dict[str, Any]) -> dict[str, Any]:
     """The resources of its first container, as whole amounts."""
     return {
-        side: {name: amounts.stated(name, amount, name) for name, amount in stated.items()}
+        side: {name: amounts.parse_manifest_quantity(name, amount, name) for name, amount in stated.items()}
         for side, stated in pod["containers"][0]["resources"].items()
     }
 
@@ -80,7 +80,7 @@ def test_case_1_the_wish_is_written_only_where_the_cluster_has_it(has_gpu: bool)
     gpu = {"nvidia.com/gpu": 1} if has_gpu else {}
     both = {"cpu": 4000, "memory": 10**9, **gpu}
     assert main(pod) == {"requests": both, "limits": both}
-    assert mutate.exclusive(pod, "main")
+    assert mutate.gets_exclusive_cores(pod, "main")
 
 
 @pytest.mark.parametrize("given", ["500m", 0.5, "0.5", "0.50"])
@@ -132,25 +132,25 @@ def test_case_17_extended_resources_are_written_on_both_sides(requests: object, 
 
 def test_case_17_huge_pages_need_cpu_or_memory_beside_them() -> None:
     pages = allocatable("hugepages-2Mi", "4Mi")
-    [warning] = apply([manifest()], [consumer(pages)], "A", nothing).warnings
+    [warning] = mutate_manifests([manifest()], [consumer(pages)], "A", nothing).warnings
     assert "huge pages need a request of cpu or memory" in warning
-    assert apply([manifest()], [consumer(pages, allocatable("memory", 100))], "A", nothing).warnings == ()
+    assert mutate_manifests([manifest()], [consumer(pages, allocatable("memory", 100))], "A", nothing).warnings == ()
 
 
-@pytest.mark.parametrize("kind", ["Pod", *TEMPLATES])
+@pytest.mark.parametrize("kind", ["Pod", *POD_TEMPLATE_PATHS])
 def test_case_18_each_kind_is_changed_where_its_pods_are(kind: str) -> None:
     sidecar = {"name": "side", "image": "y", "resources": {"requests": {"cpu": "10m"}}, "env": [{"name": "A"}]}
     target = {"name": "core", "image": "x", "resources": {"requests": {"cpu": 1, "memory": "2Gi"}}}
     before = manifest(kind, "core-fwall", target, sidecar, hostname="kept")
     kept = copy.deepcopy(before)
     who = consumer(allocatable("cpu", 4, 4), kind=kind, object="core-fwall", container="core")
-    [after] = apply([before], [who], "A", nothing).manifests
+    [after] = mutate_manifests([before], [who], "A", nothing).manifests
     assert before == kept
     pod = pod_of(after)
     assert pod["containers"][0]["resources"] == {"requests": {"cpu": "4", "memory": "2Gi"}, "limits": {"cpu": "4"}}
     assert pod["containers"][1] == sidecar
     assert {**after, "spec": None} == {**before, "spec": None} and pod["hostname"] == "kept"
-    assert apply([after], [who], "A", nothing).manifests == (after,)
+    assert mutate_manifests([after], [who], "A", nothing).manifests == (after,)
     kubernetes_validate.validate(after, "1.31", strict=True)
 
 
@@ -160,7 +160,7 @@ def test_what_shares_an_object_with_the_container_is_not_changed() -> None:
     web = manifest("Deployment", "web", {"name": "main", "resources": shared}, {"name": "side", "resources": shared})
     other = {**web, "metadata": {"name": "other"}}
     who = consumer(allocatable("cpu", 4, 4), label("fast", "yes"))
-    [one, another] = apply([web, other], [who], "A", nothing).manifests
+    [one, another] = mutate_manifests([web, other], [who], "A", nothing).manifests
     resources = [each["resources"] for each in pod_of(one)["containers"]]
     assert resources == [{"requests": {"memory": "1Gi", "cpu": "4"}, "limits": {"cpu": "4"}}, shared]
     assert pod_of(one)["nodeSelector"] == {"fast": "yes"}
@@ -171,7 +171,7 @@ def test_what_shares_an_object_with_the_container_is_not_changed() -> None:
 def test_case_18_lists_and_several_documents_are_opened() -> None:
     documents = [manifest("Service", "web"), {"kind": "List", "items": [manifest(), manifest("Job", "batch")]}]
     who = (consumer(allocatable("cpu", 1)), consumer(allocatable("cpu", 2), kind="Job", object="batch", name="c2"))
-    service, listed = apply(documents, who, "A", nothing).manifests
+    service, listed = mutate_manifests(documents, who, "A", nothing).manifests
     assert service == documents[0]
     assert [main(pod_of(each))["requests"]["cpu"] for each in listed["items"]] == [1000, 2000]
 
@@ -199,7 +199,7 @@ def test_case_19_a_conflict_changes_nothing_at_all(document: dict[str, Any], who
     documents = [other, document]
     before = copy.deepcopy(documents)
     with pytest.raises(Contradiction, match=said.replace("(", r"\(")):
-        apply(documents, [consumer(allocatable("cpu", 1), kind="Job", object="batch"), who], "A", nothing)
+        mutate_manifests(documents, [consumer(allocatable("cpu", 1), kind="Job", object="batch"), who], "A", nothing)
     assert documents == before
 
 
@@ -232,10 +232,12 @@ GUARANTEED = (allocatable("cpu", 4, 4), allocatable("memory", 1000, 1000))
 )
 def test_case_21_exclusive_cores(needs: Any, sidecar: dict[str, Any] | None, warned: list[str]) -> None:
     containers = [{"name": "main", "image": "x"}, *([sidecar] if sidecar else [])]
-    found = apply([manifest("Deployment", "web", *containers)], [consumer(*needs)], "A", nothing)
+    found = mutate_manifests([manifest("Deployment", "web", *containers)], [consumer(*needs)], "A", nothing)
     assert [said for said in warned if not any(said in each for each in found.warnings)] == []
     assert len(found.warnings) == len(warned)
-    assert mutate.exclusive(pod_of(found.manifests[0]), "main") is (needs is GUARANTEED and sidecar is None)
+    assert mutate.gets_exclusive_cores(pod_of(found.manifests[0]), "main") is (
+        needs is GUARANTEED and sidecar is None
+    )
 
 
 def test_case_22_17_intents_of_one_object_hold_together() -> None:
@@ -251,9 +253,9 @@ def test_case_22_17_intents_of_one_object_hold_together() -> None:
 def test_more_replicas_than_room_is_looked_for_are_told() -> None:
     document = manifest()
     document["spec"]["replicas"] = 3
-    [warning] = apply([document], [consumer(allocatable("cpu", 1))], "A", nothing).warnings
+    [warning] = mutate_manifests([document], [consumer(allocatable("cpu", 1))], "A", nothing).warnings
     assert "has 3 replicas" in warning
-    assert apply([document], [consumer(allocatable("cpu", 1), replicas=3)], "A", nothing).warnings == ()
+    assert mutate_manifests([document], [consumer(allocatable("cpu", 1), replicas=3)], "A", nothing).warnings == ()
 
 
 _CPU = st.integers(1, 8000)
@@ -282,10 +284,10 @@ def test_the_action_is_idempotent_and_changes_nothing_else(
     document = manifest(kind, "web", {"name": "main", "image": "x", "resources": resources}, side, hostname="h")
     who = [consumer(*specs, kind=kind)]
     try:
-        once = apply([document], who, "A", everything)
+        once = mutate_manifests([document], who, "A", everything)
     except Contradiction:
         return
-    assert apply(once.manifests, who, "A", everything).manifests == once.manifests
+    assert mutate_manifests(once.manifests, who, "A", everything).manifests == once.manifests
     before, after = pod_of(document), pod_of(once.manifests[0])
     assert after["containers"][1] == side
     for pod in (before, after):

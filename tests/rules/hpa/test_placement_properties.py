@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from pipeline.records import Node
 from rules.hpa import partitions
 from rules.hpa.amounts import Contradiction
-from rules.hpa.fleet import of_records
+from rules.hpa.fleet import fleet_from_records
 from rules.hpa.model import Consumer
-from rules.hpa.packing import NO, UNDECIDED, YES, Thing, pack
-from rules.hpa.placement import Placed, place
-from rules.hpa.requirements import needs
-from tests.support.fleets import fits, fleet, intents, node
+from rules.hpa.packing import NO, UNDECIDED, YES, PackItem, pack
+from rules.hpa.placement import PlacementResult, place_applications
+from rules.hpa.requirements import merge_requirements
+from tests.support.fleets import fits_by_brute_force, fleet, intents, node
 from tests.support.intents import allocatable, consumer, label
 
 _AMOUNT = st.integers(1, 6)
@@ -55,10 +55,10 @@ def _consumers(stated: Sequence[tuple[int, tuple[list[dict[str, Any]], int]]]) -
     ]
 
 
-def _allowed(found: Placed) -> dict[str, set[str]]:
+def _allowed(found: PlacementResult) -> dict[str, set[str]]:
     """What the intents of each app alone allow."""
     return {
-        each.key: {name for name, on in zip(found.fleet.clusters, each.scored.answers == YES, strict=True) if on}
+        each.key: {name for name, on in zip(found.fleet.clusters, each.scored.verdicts == YES, strict=True) if on}
         for each in found.applications
     }
 
@@ -67,12 +67,12 @@ def _allowed(found: Placed) -> dict[str, set[str]]:
 @given(_CLUSTERS, _APPS, _NODES, st.integers(0, 3))
 def test_adding_a_node_never_removes_a_cluster(stated: Any, apps: Any, more: Any, where: int) -> None:
     wanted = intents(*_consumers(apps))
-    before = place(wanted, fleet(**_clusters(stated)))
+    before = place_applications(wanted, fleet(**_clusters(stated)))
     stated[where % len(stated)].append(more)
-    after = place(wanted, fleet(**_clusters(stated)))
+    after = place_applications(wanted, fleet(**_clusters(stated)))
     assert all(names <= _allowed(after)[app] for app, names in _allowed(before).items())
     for one, other in zip(before.applications, after.applications, strict=True):
-        still = one.scored.answers == YES
+        still = one.scored.verdicts == YES
         assert (other.scored.scores[still] >= one.scored.scores[still]).all()
 
 
@@ -80,25 +80,25 @@ def test_adding_a_node_never_removes_a_cluster(stated: Any, apps: Any, more: Any
 @given(_CLUSTERS, _APPS, _SPECS)
 def test_adding_a_mandatory_requirement_never_adds_a_cluster(stated: Any, apps: Any, more: Any) -> None:
     clusters = fleet(**_clusters(stated))
-    before = _allowed(place(intents(*_consumers(apps)), clusters))
+    before = _allowed(place_applications(intents(*_consumers(apps)), clusters))
     apps[0][1][0].append(more)
-    after = _allowed(place(intents(*_consumers(apps)), clusters))
+    after = _allowed(place_applications(intents(*_consumers(apps)), clusters))
     assert all(names <= before[app] for app, names in after.items())
 
 
 @settings(max_examples=50, deadline=None)
 @given(_CLUSTERS, _APPS)
 def test_either_form_denotes_the_set_that_is_left(stated: Any, apps: Any) -> None:
-    found = place(intents(*_consumers(apps)), fleet(**_clusters(stated)))
+    found = place_applications(intents(*_consumers(apps)), fleet(**_clusters(stated)))
     names = found.fleet.clusters
-    read = partitions.candidates(found.candidates(), names)
+    read = partitions.parse_candidates(found.candidates(), names)
     for each in found.partitions:
         count, candidates = read[each.app]
         assert count == each.count
         assert (candidates.mask() == each.combined.allowed).all()
         for form, on in (("allow", True), ("deny", False)):
             told = [name for name, left in zip(names, each.combined.allowed, strict=True) if left == on]
-            again = partitions.candidates({each.app: {form: told}}, names)[each.app][1]
+            again = partitions.parse_candidates({each.app: {form: told}}, names)[each.app][1]
             assert (again.mask() == each.combined.allowed).all()
 
 
@@ -106,12 +106,14 @@ def test_either_form_denotes_the_set_that_is_left(stated: Any, apps: Any) -> Non
 @given(_CLUSTERS, _APPS, st.randoms(use_true_random=False))
 def test_no_order_changes_the_answer(stated: Any, apps: Any, rng: random.Random) -> None:
     clusters, consumers = _clusters(stated), _consumers(apps)
-    expected = place(intents(*consumers), fleet(**clusters))
+    expected = place_applications(intents(*consumers), fleet(**clusters))
     names = list(clusters)
     rng.shuffle(names)
     rng.shuffle(consumers)
     shuffled = {name: rng.sample(clusters[name], len(clusters[name])) for name in names}
-    found = place(intents(*consumers), of_records({name: (nodes, ()) for name, nodes in shuffled.items()}))
+    found = place_applications(
+        intents(*consumers), fleet_from_records({name: (nodes, ()) for name, nodes in shuffled.items()})
+    )
     assert found.candidates() == expected.candidates()
     assert found.scores() == expected.scores()
     assert sorted(map(str, found.unsatisfied)) == sorted(map(str, expected.unsatisfied))
@@ -125,25 +127,25 @@ def _brute(nodes: Sequence[Node], consumers: Sequence[Consumer], wishes: bool = 
     for each in consumers:
         chosen = [(each, need) for need in each.requirements if need.mandatory or wishes]
         try:
-            wanted = needs(chosen)
+            wanted = merge_requirements(chosen)
         except Contradiction:
             return False
         able = frozenset(
             number for number, n in enumerate(nodes)
             if all(n.labels.get(key) == value for key, value in wanted.labels.items())
         )  # fmt: skip
-        items += [(wanted.total(), able)] * (each.replicas if chosen else 0)
-    return fits(free, items)
+        items += [(wanted.total_requests(), able)] * (each.replicas if chosen else 0)
+    return fits_by_brute_force(free, items)
 
 
 @settings(max_examples=80, deadline=None)
 @given(st.lists(_NODES, min_size=1, max_size=4), st.lists(_CONSUMER, min_size=1, max_size=3))
 def test_the_packing_agrees_with_trying_everything(stated: Any, wanted: Any) -> None:
     consumers = _consumers([(0, each) for each in wanted])
-    found = place(intents(*consumers), fleet(A=_nodes(stated)))
+    found = place_applications(intents(*consumers), fleet(A=_nodes(stated)))
     [application] = found.applications
-    assert (application.scored.answers[0] == YES) == _brute(_nodes(stated), consumers)
-    if application.scored.answers[0] == YES:
+    assert (application.scored.verdicts[0] == YES) == _brute(_nodes(stated), consumers)
+    if application.scored.verdicts[0] == YES:
         everything = sum(need.weight for each in consumers for need in each.requirements if not need.mandatory)
         assert (application.scored.scores[0] == everything) == _brute(_nodes(stated), consumers, wishes=True)
 
@@ -152,7 +154,7 @@ def test_the_packing_agrees_with_trying_everything(stated: Any, wanted: Any) -> 
 @given(_CLUSTERS, _APPS)
 def test_applications_on_a_shared_cluster_fit_there_together(stated: Any, apps: Any) -> None:
     clusters, consumers = _clusters(stated), _consumers(apps)
-    found = place(intents(*consumers), fleet(**clusters))
+    found = place_applications(intents(*consumers), fleet(**clusters))
     if found.unsatisfied:
         return
     for number, name in enumerate(found.fleet.clusters):
@@ -171,10 +173,10 @@ def test_larger_packings_are_never_wrong_and_undecided_only_beyond_the_exact_siz
         parts = np.diff(np.concatenate(([0], cuts, [8000])))
         nodes.append(node(f"n{number}", cpu=8))
         things += [int(each) for each in parts if each]
-    clusters = of_records({"A": (nodes, ())})
+    clusters = fleet_from_records({"A": (nodes, ())})
     everywhere = np.ones(len(nodes), dtype=np.bool_)
-    wanted = [Thing(1, {"cpu": amount}, everywhere) for amount in things]
+    wanted = [PackItem(1, {"cpu": amount}, everywhere) for amount in things]
     [answer] = pack(clusters, wanted).tolist()
     assert answer == YES or (answer == UNDECIDED and 2 ** len(wanted) > 1024)
-    one_more = [*wanted, Thing(1, {"cpu": 1}, everywhere)]
+    one_more = [*wanted, PackItem(1, {"cpu": 1}, everywhere)]
     assert pack(clusters, one_more).tolist() == [NO]

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from itertools import product
 
 from rules.regions.events import Event, Outcome
-from rules.regions.machine import TABLE, row_of, step
+from rules.regions.machine import TRANSITIONS, find_transition, step
 from rules.regions.model import Mark, Region, State
 from tests.support.regions import (
-    NOON,
+    START_MS,
     BecameHealthy,
     BecameUnhealthy,
     BlockingCheckpointDone,
@@ -19,8 +19,8 @@ from tests.support.regions import (
     OperatorReset,
     ResetDone,
     ResetTimeout,
-    driven,
-    periodic,
+    operator_driven_region,
+    periodic_region,
     with_status,
 )
 
@@ -32,7 +32,7 @@ TIMER = 3
 def regions() -> Iterator[Region]:
     """Every state, health, must-reset, two marks and both ends of the attempts."""
     marks = list(product(Mark, Mark))
-    for base in (periodic(), driven(Src=True, Mid=False)):
+    for base in (periodic_region(), operator_driven_region(Src=True, Mid=False)):
         for state, (one, two), healthy, must, attempt in product(State, marks, (True, False), (True, False), (1, 5)):
             yield with_status(
                 base,
@@ -68,7 +68,9 @@ def events() -> Iterator[Event]:
 @functools.cache
 def tried() -> list[tuple[Region, Event, Outcome]]:
     """What every event does to every region."""
-    return [(region, event, step(region, event, NOON)) for region, event in product(list(regions()), list(events()))]
+    return [
+        (region, event, step(region, event, START_MS)) for region, event in product(list(regions()), list(events()))
+    ]
 
 
 def test_sequence_ids_never_go_back_and_completed_is_below_current() -> None:
@@ -86,7 +88,7 @@ def test_what_is_ignored_changes_nothing_and_asks_for_nothing() -> None:
     assert ignored
     for region, _, outcome in ignored:
         assert outcome.region is region
-        assert (outcome.notification, outcome.timer, outcome.clear_board) == (None, None, False)
+        assert (outcome.notification, outcome.timer, outcome.clear_notifications) == (None, None, False)
 
 
 def test_a_wrong_id_a_stranger_and_a_stale_timer_are_ignored() -> None:
@@ -138,62 +140,64 @@ def test_a_blocking_report_never_takes_a_checkpoint_back() -> None:
 def test_a_report_that_comes_twice_counts_once() -> None:
     for _, event, outcome in tried():
         if isinstance(event, CheckpointDone | BlockingCheckpointDone | ResetDone) and not outcome.ignored:
-            assert step(outcome.region, event, NOON + 1).ignored, event
+            assert step(outcome.region, event, START_MS + 1).ignored, event
 
 
 def test_each_row_leads_only_where_it_says_and_tells_only_what_it_says() -> None:
-    reached: dict[int, set[State]] = {number: set() for number in range(len(TABLE))}
-    told: dict[int, set[str]] = {number: set() for number in range(len(TABLE))}
+    reached: dict[int, set[State]] = {number: set() for number in range(len(TRANSITIONS))}
+    told: dict[int, set[str]] = {number: set() for number in range(len(TRANSITIONS))}
     for region, event, outcome in tried():
-        row = row_of(region, event)
+        row = find_transition(region, event)
         if row is not None:
-            number = TABLE.index(row)
+            number = TRANSITIONS.index(row)
             if row.next:
                 reached[number].add(outcome.region.status.state)
             else:
                 assert outcome.region.status.state is region.status.state, row
             if outcome.notification is not None:
                 told[number].add(outcome.notification.type)
-    for number, row in enumerate(TABLE):
+    for number, row in enumerate(TRANSITIONS):
         assert reached[number] == set(row.next), row
-        assert told[number] == {kind for kind, _ in row.action.tells}, row
+        assert told[number] == {kind for kind, _ in row.action.notifications}, row
 
 
 def test_exhausted_with_force_and_unknown_health_waits_for_health_to_come() -> None:
     base = with_status(
-        periodic(), state=State.MAXIMUM_RESET_ATTEMPTS_REACHED, region_healthy=True, current_reset_attempt=5
+        periodic_region(), state=State.MAXIMUM_RESET_ATTEMPTS_REACHED, region_healthy=True, current_reset_attempt=5
     )
-    waiting = step(base, OperatorReset("person", True, None), NOON).region
+    waiting = step(base, OperatorReset("person", True, None), START_MS).region
     assert (waiting.status.state, waiting.status.region_healthy) == (State.UNHEALTHY, False)
     assert waiting.status.current_max_reset_attempts == 10
-    again = step(waiting, BecameHealthy(clean=True), NOON)
+    again = step(waiting, BecameHealthy(clean=True), START_MS)
     assert again.region.status.state is State.RESETTING
     assert again.notification == ("triggerReset", "seqId=0;resetAttempt=5")
 
 
 def test_the_last_report_blocking_leaves_the_checkpoint_pending() -> None:
-    region = with_status(periodic(), state=State.DRAINING, pe_to_completion={0: Mark.CHECKPOINT_DONE, 1: Mark.NONE})
-    outcome = step(region, BlockingCheckpointDone(1, 1), NOON)
+    region = with_status(
+        periodic_region(), state=State.DRAINING, pe_to_completion={0: Mark.CHECKPOINT_DONE, 1: Mark.NONE}
+    )
+    outcome = step(region, BlockingCheckpointDone(1, 1), START_MS)
     assert outcome.region.status.state is State.CHECKPOINT_PENDING
     assert outcome.notification == ("resumeSubmission", "seqId=2;retId=0;pendCkpt=1")
 
 
 def test_a_mean_looks_back_ten_drains_and_is_cut_to_milliseconds() -> None:
-    region = with_status(periodic(pes=(0,)), state=State.PROCESSING, region_healthy=True)
+    region = with_status(periodic_region(pes=(0,)), state=State.PROCESSING, region_healthy=True)
     durations = [1000 + 7 * number for number in range(13)]
     for number, milliseconds in enumerate(durations, start=1):
-        region = step(region, DrainPeriod(region.status.current_timer_seq_id), NOON).region
-        region = step(region, CheckpointDone(0, number), NOON + milliseconds).region
+        region = step(region, DrainPeriod(region.status.current_timer_seq_id), START_MS).region
+        region = step(region, CheckpointDone(0, number), START_MS + milliseconds).region
     status = region.status
     assert status.avg_drain_time.samples == tuple(durations[-10:])
     assert status.avg_drain_time_metric == sum(durations[-10:]) // 10
     assert [(span.seq_id, span.started_at, span.milliseconds) for span in status.recent_drains] == [
-        (number, NOON, milliseconds) for number, milliseconds in list(enumerate(durations, start=1))[-10:]
+        (number, START_MS, milliseconds) for number, milliseconds in list(enumerate(durations, start=1))[-10:]
     ]
 
 
 def test_a_clock_that_was_put_back_gives_no_negative_time() -> None:
-    region = with_status(periodic(pes=(0,)), state=State.PROCESSING, region_healthy=True)
-    region = step(region, DrainPeriod(0), NOON).region
-    region = step(region, CheckpointDone(0, 1), NOON - 5000).region
+    region = with_status(periodic_region(pes=(0,)), state=State.PROCESSING, region_healthy=True)
+    region = step(region, DrainPeriod(0), START_MS).region
+    region = step(region, CheckpointDone(0, 1), START_MS - 5000).region
     assert region.status.avg_drain_time_metric == 0

@@ -4,11 +4,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from rules.regions.events import Event, Notification, Outcome, Timer, over, read
+from rules.regions.events import Event, Notification, Outcome, Timer, parse_notification, timeout_event
 from rules.regions.machine import step
-from rules.regions.model import Mark, Region, RegionStatus, State, restarted
+from rules.regions.model import Mark, Region, RegionStatus, State, restart_region
 from tests.support.regions import (
-    NOON,
+    START_MS,
     BecameHealthy,
     BecameUnhealthy,
     BlockingCheckpointDone,
@@ -16,8 +16,8 @@ from tests.support.regions import (
     OperatorDrain,
     OperatorReset,
     ResetDone,
-    driven,
-    periodic,
+    operator_driven_region,
+    periodic_region,
 )
 
 PES = st.integers(0, 3)  # 3 is a stranger
@@ -29,10 +29,12 @@ class Life(RuleBasedStateMachine):
     @initialize(operator_driven=st.booleans(), limit=st.integers(1, 3))
     def begin(self, operator_driven: bool, limit: int) -> None:
         self.region: Region = (
-            driven(Src=True) if operator_driven else periodic((0, 1, 2), max_consecutive_reset_attempts=limit)
+            operator_driven_region(Src=True)
+            if operator_driven
+            else periodic_region((0, 1, 2), max_consecutive_reset_attempts=limit)
         )
         self.timer: Timer | None = None
-        self.now = NOON
+        self.now = START_MS
         self.restarted = False
         self.triggered: list[int] = []
         self.completed: list[int] = []
@@ -59,7 +61,7 @@ class Life(RuleBasedStateMachine):
         return outcome
 
     def told(self, notification: Notification, before: RegionStatus) -> None:
-        numbers = read(notification)
+        numbers = parse_notification(notification)
         if notification.type == "triggerDrain":
             self.triggered.append(numbers["seqId"])
         if notification.type == "triggerReset":
@@ -108,11 +110,11 @@ class Life(RuleBasedStateMachine):
     def time_is_over(self) -> None:
         timer, self.timer = self.timer, None
         assert timer is not None
-        self.play(over(timer))
+        self.play(timeout_event(timer))
 
     @rule()
     def controller_restarts(self) -> None:
-        self.region, self.timer, self.restarted = restarted(self.region), None, True
+        self.region, self.timer, self.restarted = restart_region(self.region), None, True
 
     @rule()
     def a_drain_or_reset_left_alone_ends(self) -> None:

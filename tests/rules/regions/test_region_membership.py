@@ -6,16 +6,16 @@ import pytest
 from msgspec.structs import replace
 
 from rules.regions.events import Event
-from rules.regions.machine import respecified, step
+from rules.regions.machine import step, update_spec
 from rules.regions.model import Mark, Region, RegionStatus, State
 from tests.support.regions import (
-    NOON,
+    START_MS,
     BecameHealthy,
     BlockingCheckpointDone,
     CheckpointDone,
     DrainPeriod,
     ResetDone,
-    periodic,
+    periodic_region,
     with_status,
 )
 
@@ -23,19 +23,19 @@ from tests.support.regions import (
 def played(region: Region, *events: Event) -> Region:
     """What becomes of a region; all happens in one moment, so that only the events count."""
     for event in events:
-        region = step(region, event, NOON).region
+        region = step(region, event, START_MS).region
     return region
 
 
 def draining(*pes: int) -> Region:
-    region = played(periodic(pes=pes), BecameHealthy(clean=True), DrainPeriod(0))
+    region = played(periodic_region(pes=pes), BecameHealthy(clean=True), DrainPeriod(0))
     assert region.status.state is State.DRAINING
     return region
 
 
 def left(region: Region, pes: tuple[int, ...]) -> RegionStatus:
     """The region's status after only *pes* are left and what follows from it has happened."""
-    found, again = respecified(region, replace(region.spec, pes_in_region=pes))
+    found, again = update_spec(region, replace(region.spec, pes_in_region=pes))
     return played(found, *([again] if again is not None else [])).status
 
 
@@ -61,7 +61,9 @@ def test_a_drain_goes_on_as_if_one_that_left_had_never_been_in_the_region(leaver
 
 
 def test_a_reset_does_not_wait_for_one_that_left() -> None:
-    region = played(periodic(pes=(0, 1, 2)), BecameHealthy(clean=False), ResetDone(0, 0, 0), ResetDone(2, 0, 0))
+    region = played(
+        periodic_region(pes=(0, 1, 2)), BecameHealthy(clean=False), ResetDone(0, 0, 0), ResetDone(2, 0, 0)
+    )
     assert region.status.state is State.RESETTING
     found = left(region, (0, 2))
     assert (found.state, found.last_completed_reset, found.current_seq_id) == (State.PROCESSING, 0, 2)
@@ -70,7 +72,7 @@ def test_a_reset_does_not_wait_for_one_that_left() -> None:
 
 def test_one_that_comes_is_waited_for() -> None:
     region = played(draining(0, 1), CheckpointDone(0, 1))
-    found, again = respecified(region, replace(region.spec, pes_in_region=(0, 5)))
+    found, again = update_spec(region, replace(region.spec, pes_in_region=(0, 5)))
     assert again is None
     assert found.status.pe_to_completion == {0: Mark.CHECKPOINT_DONE, 5: Mark.NONE}
     assert played(found, CheckpointDone(5, 1)).status.last_completed_seq_id == 1
@@ -78,7 +80,7 @@ def test_one_that_comes_is_waited_for() -> None:
 
 @pytest.mark.parametrize("state", [State.STARTED, State.PROCESSING, State.UNHEALTHY])
 def test_where_nothing_is_awaited_nothing_follows(state: State) -> None:
-    region = with_status(periodic(), state=state, pe_to_completion={0: Mark.NONE, 1: Mark.CHECKPOINT_DONE})
-    found, again = respecified(region, replace(region.spec, pes_in_region=(1, 2)))
+    region = with_status(periodic_region(), state=state, pe_to_completion={0: Mark.NONE, 1: Mark.CHECKPOINT_DONE})
+    found, again = update_spec(region, replace(region.spec, pes_in_region=(1, 2)))
     assert again is None
     assert found.status.pe_to_completion == {1: Mark.CHECKPOINT_DONE, 2: Mark.NONE}

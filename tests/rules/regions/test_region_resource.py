@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from pipeline.errors import BadInput
-from rules.regions.events import Notification, read
-from rules.regions.model import State, initial, restarted
-from rules.regions.resource import region_of, spec_of, wire
-from tests.support.regions import BecameHealthy, CheckpointDone, Played, periodic
+from rules.regions.events import Notification, parse_notification
+from rules.regions.model import State, create_region, restart_region
+from rules.regions.resource import parse_region, parse_region_spec, to_wire_format
+from tests.support.regions import BecameHealthy, CheckpointDone, RegionDriver, periodic_region
 
 SPEC: dict[str, Any] = {
     "regionIndex": 3,
@@ -20,7 +20,7 @@ SPEC: dict[str, Any] = {
 
 
 def test_the_dynamic_part_has_the_names_of_the_resource() -> None:
-    assert wire(initial(spec_of(SPEC, "x")).status) == {
+    assert to_wire_format(create_region(parse_region_spec(SPEC, "x")).status) == {
         "state": "STARTED",
         "peToCompletion": {"2": "None", "7": "None"},
         "regionHealthy": False,
@@ -50,19 +50,19 @@ def test_the_dynamic_part_has_the_names_of_the_resource() -> None:
 
 
 def test_a_region_survives_the_wire() -> None:
-    play = Played(periodic())
+    play = RegionDriver(periodic_region())
     play(BecameHealthy(clean=True))
-    play.over()
+    play.expire_timer()
     play(CheckpointDone(0, 1))
     play(CheckpointDone(1, 1))
     body = msgspec.json.decode(
-        msgspec.json.encode({"spec": wire(play.region.spec), "status": wire(play.region.status)})
+        msgspec.json.encode({"spec": to_wire_format(play.region.spec), "status": to_wire_format(play.region.status)})
     )
-    assert region_of(body, "x") == (play.region, True)
+    assert parse_region(body, "x") == (play.region, True)
 
 
 def test_a_resource_without_a_status_is_new() -> None:
-    region, run_before = region_of({"spec": SPEC}, "x")
+    region, run_before = parse_region({"spec": SPEC}, "x")
     assert not run_before
     assert region.status.state is State.STARTED
     assert region.spec.pes_in_region == (2, 7)
@@ -84,7 +84,7 @@ def test_a_resource_without_a_status_is_new() -> None:
 )
 def test_what_is_wrong_is_one_line_that_names_the_field(change: dict[str, Any], said: str) -> None:
     with pytest.raises(BadInput) as error:
-        spec_of({**SPEC, **change}, "job.yaml: spec")
+        parse_region_spec({**SPEC, **change}, "job.yaml: spec")
     assert str(error.value).startswith(said)
     assert "\n" not in str(error.value)
 
@@ -101,29 +101,29 @@ def test_what_is_wrong_is_one_line_that_names_the_field(change: dict[str, Any], 
     ],
 )
 def test_a_status_that_no_operator_wrote_is_one_line(change: dict[str, Any], said: str) -> None:
-    status = wire(initial(spec_of(SPEC, "x")).status)
-    assert region_of({"spec": SPEC, "status": status}, "x")[1]
+    status = to_wire_format(create_region(parse_region_spec(SPEC, "x")).status)
+    assert parse_region({"spec": SPEC, "status": status}, "x")[1]
     with pytest.raises(BadInput) as error:
-        region_of({"spec": SPEC, "status": status | change}, "x")
+        parse_region({"spec": SPEC, "status": status | change}, "x")
     assert str(error.value).startswith(said)
 
 
 def test_a_missing_field_is_named() -> None:
     with pytest.raises(BadInput, match=r"job\.yaml: spec\.trigger: "):
-        spec_of({key: value for key, value in SPEC.items() if key != "trigger"}, "job.yaml: spec")
+        parse_region_spec({key: value for key, value in SPEC.items() if key != "trigger"}, "job.yaml: spec")
 
 
 def test_a_restart_that_changes_nothing_gives_the_same_region() -> None:
-    region = periodic()
-    assert restarted(region) is region
+    region = periodic_region()
+    assert restart_region(region) is region
 
 
 def test_a_message_is_read_by_its_keys() -> None:
-    assert read(Notification("resumeSubmission", "seqId=7;retId=3;pendCkpt=0")) == {
+    assert parse_notification(Notification("resumeSubmission", "seqId=7;retId=3;pendCkpt=0")) == {
         "seqId": 7,
         "retId": 3,
         "pendCkpt": 0,
     }
     for odd in ("", "seqId", "seqId=x", "seqId=1;"):
         with pytest.raises(ValueError, match="message"):
-            read(Notification("drained", odd))
+            parse_notification(Notification("drained", odd))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rules.regions.machine import TABLE
+from rules.regions.machine import TRANSITIONS
 from rules.regions.model import State
 from tools.docgen.region_transitions import markdown
 
@@ -69,12 +69,12 @@ def test_the_table_is_the_one_that_was_asked_for() -> None:
         pytest.skip(f"the page with the table is not at {PAGE} (set COLOCATION_SHARED)")
     asked = {key: change for key, change in _asked_for(PAGE.read_text(encoding="utf-8")).items() if any(change)}
     runs: dict[tuple[State, str], Change] = defaultdict(lambda: (set(), set(), set()))
-    for row in TABLE:
+    for row in TRANSITIONS:
         for state in row.states:
             change = runs[state, row.event.__name__]
             change[0].update(set(row.next) - {state})
-            change[1].update(row.action.tells)
-            change[2].update(kind.value for kind in row.action.starts)
+            change[1].update(row.action.notifications)
+            change[2].update(kind.value for kind in row.action.timers)
     runs = {key: change for key, change in runs.items() if any(change)}
     # MAX with force and health: the attempts were raised just before, so that its R cannot fail.
     asked[State.MAXIMUM_RESET_ATTEMPTS_REACHED, "OperatorReset"][1].discard(("resetFailed", "seqId=<last>"))

@@ -3,9 +3,9 @@
 import json
 from datetime import UTC, datetime
 
-from jobs.metrics.cluster import disks
-from pipeline.collectors.base import text
-from pipeline.collectors.disks import decode
+from jobs.metrics.cluster import disk_metrics
+from pipeline.collectors.base import canonical_json
+from pipeline.collectors.disks import parse_list_item
 from tests.support.metrics import key, samples
 from tests.support.snapshots import snapshot
 
@@ -37,7 +37,7 @@ KNOWN = snapshot(
 
 
 def test_drives_volumes_capacity_and_reservations_are_summed() -> None:
-    found = samples(disks(KNOWN, 100))
+    found = samples(disk_metrics(KNOWN, 100))
     assert found[key("drives", cluster="c1", type="HDD", health="GOOD")] == 2
     assert found[key("drives", cluster="c1", type="HDD", health="BAD")] == 1
     assert found[key("disk_volumes", cluster="c1", storage_class="HDD")] == 1
@@ -47,7 +47,7 @@ def test_drives_volumes_capacity_and_reservations_are_summed() -> None:
 
 
 def test_the_busiest_drives_alone_are_shown() -> None:
-    found = samples(disks(KNOWN, 2))
+    found = samples(disk_metrics(KNOWN, 2))
     busy = {dict(labels)["device"]: value for (name, labels), value in found.items() if name.endswith("busy_ratio")}
     assert busy == {"sdb": 0.9, "sdc": 0.5}
 
@@ -55,10 +55,14 @@ def test_the_busiest_drives_alone_are_shown() -> None:
 def test_fields_are_those_that_the_collector_writes() -> None:
     raw = {"apiVersion": "csi-baremetal.dell.com/v1", "metadata": {"name": "d1"},
            "spec": {"UUID": "d1", "NodeId": "n1", "Type": "SSD", "Health": "GOOD", "Size": 7}}  # fmt: skip
-    record = decode("Drive", json.dumps(raw).encode())
+    record = parse_list_item("Drive", json.dumps(raw).encode())
     assert record is not None
     known = snapshot(
         AT,
-        {"disks": [{"cluster": "c1", "kind": "Drive", "namespace": "", "name": "d1", "document": text(record)}]},
+        {
+            "disks": [
+                {"cluster": "c1", "kind": "Drive", "namespace": "", "name": "d1", "document": canonical_json(record)}
+            ]
+        },
     )
-    assert samples(disks(known, 1))[key("drives", cluster="c1", type="SSD", health="GOOD")] == 1
+    assert samples(disk_metrics(known, 1))[key("drives", cluster="c1", type="SSD", health="GOOD")] == 1

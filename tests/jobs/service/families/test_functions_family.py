@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from jobs.metrics.model import functions
+from jobs.metrics.model import function_metrics
 from tests.support.metrics import samples
 from tests.support.snapshots import snapshot
 
@@ -28,7 +28,7 @@ KNOWN = snapshot(
 
 
 def test_the_most_active_functions_alone_are_shown() -> None:
-    found = samples(functions(KNOWN, 2))
+    found = samples(function_metrics(KNOWN, 2))
     shown = {name for (metric, labels) in found for key, name in labels if key == "function"}
     assert shown == {"guest/a", "guest/b"}
     of_b = {"cluster": "c1", "function": "guest/b"}
@@ -44,7 +44,7 @@ def test_the_most_active_functions_alone_are_shown() -> None:
 def test_latency_is_told_by_node_type_in_seconds() -> None:
     latency = {
         labels: value
-        for (metric, labels), value in samples(functions(KNOWN, 3)).items()
+        for (metric, labels), value in samples(function_metrics(KNOWN, 3)).items()
         if metric == "colocation_function_latency_seconds" and ("function", "guest/c") in labels
     }
     by = {(dict(labels)["node_type"], dict(labels)["quantile"]): value for labels, value in latency.items()}

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from jobs.metrics.cluster import nodes
+from jobs.metrics.cluster import node_metrics
 from tests.support.metrics import key, samples
 from tests.support.snapshots import snapshot
 
@@ -25,7 +25,7 @@ def test_nodes_are_counted_by_type_and_state_and_their_activations_summed() -> N
             ],
         },
     )
-    found = samples(nodes(known))
+    found = samples(node_metrics(known))
     assert found[key("nodes", cluster="c1", node_type="t1", state="ready")] == 2
     assert found[key("nodes", cluster="c1", node_type="t1", state="unschedulable")] == 1
     assert found[key("nodes", cluster="c1", node_type="t2", state="not_ready")] == 2

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from jobs.metrics.model import pairs
+from jobs.metrics.model import pair_metrics
 from tests.support.metrics import key, samples
 from tests.support.snapshots import snapshot
 
@@ -13,7 +13,7 @@ def test_a_pair_has_its_interval_probability_and_overlaps() -> None:
     row = {"cluster": "c1", "victim": "v", "aggressor": "a", "node_type": "", "status": "observed", "slowdown": 0.5,
            "low": 0.25, "high": 0.75, "probability": 0.99, "effective_overlaps": 41.5}  # fmt: skip
     weak = row | {"aggressor": "b", "slowdown": 0.01}
-    found = samples(pairs(snapshot(AT, {"pairs": [weak, row]}), 1))
+    found = samples(pair_metrics(snapshot(AT, {"pairs": [weak, row]}), 1))
     labels = {"cluster": "c1", "victim": "v", "aggressor": "a", "node_type": "", "status": "observed"}
     assert found == {
         key("pair_slowdown_ratio", **labels): 0.5,

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import httpx
 
-from featurestore.store.control import Control
+from featurestore.store.control import ControlStore
 from jobs.metrics import counters
-from jobs.metrics.counters import Tally
-from jobs.metrics.webhook import refusals
+from jobs.metrics.counters import ServerCounters
+from jobs.metrics.webhook import refusal_metrics
 from tests.support.metrics import key, samples
-from tests.support.service import Fakes, running
+from tests.support.service import FakeBackend, serve_parts
 
 JOB = {
     "job": "ex",
@@ -21,15 +21,15 @@ NODE = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}, "spec": 
 
 def test_what_http_refuses_is_counted_by_part_and_cause(tmp_path: Path) -> None:
     control = tmp_path / "c.sqlite"
-    Control(control)
-    fakes = Fakes(control=control)
-    with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+    ControlStore(control)
+    fakes = FakeBackend(control=control)
+    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
         assert client.post("/v2/projects", json={"metadata": {"name": "p"}}).status_code == 201
         assert client.post("/v2/projects", json={"metadata": {"name": "p"}}).status_code == 409
         assert client.post("/v2/projects", content=b"[]").status_code == 422
         assert client.get("/v2/projects/nowhere").status_code == 404
         assert client.post("/v1/host-constraints", json={"job": JOB, "nodes": [NODE]}).status_code == 422
-    counted = samples(refusals(fakes.tally.refusals))
+    counted = samples(refusal_metrics(fakes.counters.refusals))
     assert counted == {
         key("refusals_total", part="hpa", cause="taken"): 1,
         key("refusals_total", part="hpa", cause="unreadable"): 1,
@@ -38,10 +38,10 @@ def test_what_http_refuses_is_counted_by_part_and_cause(tmp_path: Path) -> None:
 
 
 def test_processes_add_up_and_a_new_one_goes_on_counting(tmp_path: Path) -> None:
-    one, other = Tally(), Tally()
-    one.turned_down("hpa", "taken")
-    other.turned_down("hpa", "taken")
-    other.turned_down("disks", "waits")
+    one, other = ServerCounters(), ServerCounters()
+    one.record_refusal("hpa", "taken")
+    other.record_refusal("hpa", "taken")
+    other.record_refusal("disks", "waits")
     counters.write(other, tmp_path / "serving-1.json")
     whole = counters.total([one, counters.read(tmp_path / "serving-1.json")])
     assert dict(whole.refusals) == {("hpa", "taken"): 2, ("disks", "waits"): 1}

@@ -11,22 +11,22 @@ import jsonpatch
 import msgspec
 import pytest
 
-from featurestore.store.control import Control
-from jobs.hpa.store import Intents, Watched
-from jobs.metrics.counters import Tally
-from jobs.server.state.assumed_pods import Reservations
-from jobs.server.state.loader import Current
-from jobs.server.webhook.advisor import Desk
-from jobs.server.webhook.handler import Admission, Decided
+from featurestore.store.control import ControlStore
+from jobs.hpa.store import IntentStore, IntentWatcher
+from jobs.metrics.counters import ServerCounters
+from jobs.server.state.assumed_pods import AssumedPods
+from jobs.server.state.loader import ServingState
+from jobs.server.webhook.advisor import Advisor
+from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from pipeline.records import Node
-from rules.hpa.plugin import tops
+from rules.hpa.plugin import candidate_owners
 from rules.view.policy import Policy
 from rules.view.view import View
-from tests.support import manifests
+from tests.support import pod_validation
 from tests.support.intents import allocatable, label, meta
-from tests.support.service import encoded
+from tests.support.scenarios import NOW, Scenario, node
+from tests.support.service import encode_json
 from tests.support.service import review as reviewed
-from tests.support.worlds import NOW, World, node
 
 GPU = "nvidia.com/gpu"
 PARENTS = {
@@ -45,8 +45,8 @@ class Fixed:
 
     cluster = "c1"
 
-    def __init__(self, world: World) -> None:
-        self.current: Current[View] = Current(world.snapshot(), world.view(), NOW, 0)
+    def __init__(self, world: Scenario) -> None:
+        self.current: ServingState[View] = ServingState(world.snapshot(), world.view(), NOW, 0)
 
     def view_of(self, cluster: str) -> View:
         return self.current.view
@@ -56,14 +56,14 @@ class Served:
     """A desk over stored intents and a small cluster; `admit` gives the pod as it comes out of admission."""
 
     def __init__(self, path: Path, nodes: Sequence[Node], mode: str = "prefer") -> None:
-        self.watched = Watched(path, lambda: "c1")
-        self.intents = Intents(Control(path), self.watched.refresh)
-        self.tally = Tally()
-        self.kept: list[Decided] = []
+        self.watched = IntentWatcher(path, lambda: "c1")
+        self.intents = IntentStore(ControlStore(path), self.watched.refresh)
+        self.tally = ServerCounters()
+        self.kept: list[AdmissionResult] = []
         policy = replace(Policy(excluded_namespaces=("kube-system",)), mode=mode)  # type: ignore[arg-type]
-        state: Any = Fixed(World(list(nodes)))
-        self.desk = Desk(state, policy, Reservations(), intents=lambda: self.watched.current)
-        self.admission = Admission(self.desk.decide, self._keep, self.tally, lambda: NOW)
+        state: Any = Fixed(Scenario(list(nodes)))
+        self.desk = Advisor(state, policy, AssumedPods(), intents=lambda: self.watched.current)
+        self.admission = AdmissionHandler(self.desk.decide, self._keep, self.tally, lambda: NOW)
         for name, body in (
             ("project", meta("p1")),
             ("composite_app", meta("ca1", compositeAppVersion="v1")),
@@ -72,7 +72,7 @@ class Served:
         ):
             self.intents.create(name, PARENTS, body)
 
-    def _keep(self, decided: Decided) -> bool:
+    def _keep(self, decided: AdmissionResult) -> bool:
         self.kept.append(decided)
         return True
 
@@ -83,16 +83,16 @@ class Served:
             self.intents.create("requirement", PARENTS, meta(f"r{number}", **spec))
 
     def admit(self, pod: dict[str, Any], namespace: str = "default") -> dict[str, Any]:
-        answer = json.loads(self.admission.answer(encoded(reviewed(pod, namespace=namespace))))["response"]
+        answer = json.loads(self.admission.respond(encode_json(reviewed(pod, namespace=namespace))))["response"]
         assert answer["allowed"] is True
         if "patch" not in answer:
             return pod
         changed: dict[str, Any] = jsonpatch.apply_patch(pod, json.loads(base64.b64decode(answer["patch"])))
-        manifests.check(changed)
+        pod_validation.assert_valid_pod(changed)
         return changed
 
     def document(self) -> Any:
-        return json.loads(msgspec.json.encode(self.kept[-1].record().document))
+        return json.loads(msgspec.json.encode(self.kept[-1].to_record().document))
 
 
 def a_pod(owner: str = "web-6d4cf56db6", kind: str = "ReplicaSet", **spec: Any) -> dict[str, Any]:
@@ -166,7 +166,7 @@ def test_a_conflict_leaves_the_pod_unchanged_allowed_counted_and_recorded(served
     pod = a_pod(nodeSelector={"fast": "no"})
     assert served.admit(pod) == pod
     assert served.tally.decisions == {("prefer", "unchanged", "hpa_conflict"): 1}
-    kept, told = served.kept[0].kept, served.document()
+    kept, told = served.kept[0].decision, served.document()
     assert (kept.outcome, told["cause"]) == ("unchanged", "hpa_conflict")
     assert "nodeSelector fast is 'no' and has to be 'yes'" in told["hpa"]["conflict"]
     assert "nodeSelector fast" in told["reasons"][0]["sentence"]
@@ -204,10 +204,10 @@ def test_a_pod_is_a_consumer_by_its_top_owner_namespace_and_container(
 
 
 def test_the_top_owner_is_found_by_the_template_hash_first() -> None:
-    assert list(tops(("ReplicaSet", "web-abc"), "", {"pod-template-hash": "abc"})) == [
+    assert list(candidate_owners(("ReplicaSet", "web-abc"), "", {"pod-template-hash": "abc"})) == [
         ("Deployment", "web"), ("ReplicaSet", "web-abc"),
     ]  # fmt: skip
-    assert list(tops(("", ""), "alone", {})) == [("Pod", "alone")]
+    assert list(candidate_owners(("", ""), "alone", {})) == [("Pod", "alone")]
 
 
 def test_a_group_that_names_other_clusters_is_none_of_ours(served: Served) -> None:
@@ -219,7 +219,7 @@ def test_a_group_that_names_other_clusters_is_none_of_ours(served: Served) -> No
 
 
 def test_a_store_that_is_not_there_is_not_made_by_looking(tmp_path: Path) -> None:
-    watched = Watched(tmp_path / "none.sqlite", lambda: "c1")
+    watched = IntentWatcher(tmp_path / "none.sqlite", lambda: "c1")
     watched.refresh()
     assert not watched.current.consumers
     assert not (tmp_path / "none.sqlite").exists()

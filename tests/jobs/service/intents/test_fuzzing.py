@@ -15,8 +15,8 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from tests.support.intents import allocatable, meta, parents
-from tests.support.service import Fakes, running
+from tests.support.intents import allocatable, create_parents, meta
+from tests.support.service import FakeBackend, serve_parts
 
 #: What path parameters are replaced by, so that most requests reach what lies behind the lookup of their parents.
 _EXISTING = {
@@ -28,9 +28,9 @@ _CHECKS = [not_a_server_error, status_code_conformance, content_type_conformance
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    fakes = Fakes(control=tmp_path_factory.mktemp("fuzz") / "control.sqlite")
-    with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:
-        parents(client)
+    fakes = FakeBackend(control=tmp_path_factory.mktemp("fuzz") / "control.sqlite")
+    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+        create_parents(client)
         yield url
 
 

@@ -10,11 +10,11 @@ import httpx
 import pytest
 
 from featurestore.store import control
-from featurestore.store.control import Control
+from featurestore.store.control import ControlStore
 from jobs.hpa import files
 from rules.hpa import model
-from tests.support.intents import GROUP, allocatable, example_documents, label, meta, parents, post_example
-from tests.support.service import Fakes, running
+from tests.support.intents import GROUP, allocatable, create_parents, example_documents, label, meta, post_example
+from tests.support.service import FakeBackend, serve_parts
 
 P = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1/hpa-intents"
 CONSUMERS = f"{P}/i1/hpa-resource-consumers"
@@ -26,17 +26,17 @@ CONSUMER = meta(
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Client, Control]]:
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Client, ControlStore]]:
     path = tmp_path_factory.mktemp("control") / "control.sqlite"
-    with running(Fakes(control=path).parts()) as url, httpx.Client(base_url=url) as client:
-        yield client, Control(path)
+    with serve_parts(FakeBackend(control=path).parts()) as url, httpx.Client(base_url=url) as client:
+        yield client, ControlStore(path)
 
 
 @pytest.fixture
-def client(served: tuple[httpx.Client, Control]) -> httpx.Client:
+def client(served: tuple[httpx.Client, ControlStore]) -> httpx.Client:
     client, control = served
     control.write(lambda con: con.execute("DELETE FROM resources"))
-    parents(client)
+    create_parents(client)
     return client
 
 
@@ -268,8 +268,8 @@ def test_published_spellings_come_out_as_one(intent: httpx.Client) -> None:
 
 @pytest.mark.parametrize("version", ["/v2", ""])
 def test_the_usage_example_is_posted_as_it_is_written(tmp_path: Path, version: str) -> None:
-    fakes = Fakes(control=tmp_path / "control.sqlite")
-    with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+    fakes = FakeBackend(control=tmp_path / "control.sqlite")
+    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
         post_example(client, version)
         shown = client.get(f"{GROUP.removeprefix('/v2')}/hpa-intents").json()
         assert shown == client.get(f"{GROUP}/hpa-intents").json()
@@ -278,11 +278,11 @@ def test_the_usage_example_is_posted_as_it_is_written(tmp_path: Path, version: s
             "analytics": ["ai-model", "logger"], "fwall": ["api-server", "core-fwall"],
         }  # fmt: skip
         # What is stored is what the same documents say in files, so that both are placed and applied alike.
-        kept = Control(tmp_path / "control.sqlite").read(lambda con: control.below(con, ""))
+        kept = ControlStore(tmp_path / "control.sqlite").read(lambda con: control.list_descendants(con, ""))
         written = tmp_path / "intents.yaml"
         written.write_text("---\n".join(example_documents()))
-        stored = model.intents((item.path, item.body) for item in kept)
-        assert stored == files.read([written]).intents
+        stored = model.build_intents((item.path, item.body) for item in kept)
+        assert stored == files.read_intents([written]).intents
         app = f"{GROUP.rpartition('/deployment')[0]}/apps/fwall"
         _refused(client.delete(app), 409, "hpa-intents/fwall-hpa-intent is for it")
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import httpx
 
-from tests.support.advised import node_row, placement_row
-from tests.support.intents import allocatable, meta, parents
-from tests.support.service import AT, Fakes, running
+from tests.support.intents import allocatable, create_parents, meta
+from tests.support.sample_snapshot import node_row, placement_row
+from tests.support.service import AT, FakeBackend, serve_parts
 from tests.support.snapshots import snapshot
 
 GROUP = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1"
@@ -34,9 +34,11 @@ def test_a_group_is_placed_by_what_the_snapshot_last_saw(tmp_path: Path) -> None
     ]
     holds = {**placement_row("q", "n1", "f", "c6"), "cpu_request_cores": 0.0, "other_requests": json.dumps(gpu)}
     rows = {"nodes": nodes, "placements": [placement_row("p", "n1", "f", "c2"), holds]}
-    fakes = Fakes(snapshot(AT, rows, clusters=("c1", "c2", "c3", "c5", "c6")), control=tmp_path / "control.sqlite")
-    with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:
-        parents(client)
+    fakes = FakeBackend(
+        snapshot(AT, rows, clusters=("c1", "c2", "c3", "c5", "c6")), control=tmp_path / "control.sqlite"
+    )
+    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+        create_parents(client)
         client.post("/v2/clusters", json={"metadata": {"name": "c4"}})
         assert client.get(f"{GROUP}/hpa-placement").json() == {"candidates": {}, "scores": {}, "unsatisfied": []}
         below = f"{GROUP}/hpa-intents/i1/hpa-resource-consumers"

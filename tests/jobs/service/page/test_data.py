@@ -13,8 +13,8 @@ import pytest
 
 from featurestore.snapshot import Snapshot
 from jobs.runtime import status
-from pipeline.errors import BadInput, Temporary
-from tests.support.service import AT, Fakes, decided, encoded, review, running
+from pipeline.errors import BadInput, TemporaryError
+from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_parts
 from tests.support.snapshots import snapshot
 
 NODES = [
@@ -67,7 +67,10 @@ KNOWN = snapshot(
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[httpx.Client]:
-    with running(replace(Fakes(KNOWN).parts(), configured=("c0",))) as url, httpx.Client(base_url=url) as client:
+    with (
+        serve_parts(replace(FakeBackend(KNOWN).parts(), configured=("c0",))) as url,
+        httpx.Client(base_url=url) as client,
+    ):
         yield client
 
 
@@ -95,15 +98,15 @@ def test_sources_tell_the_snapshot_and_each_source_with_the_age_of_what_is_known
 
 
 def test_a_snapshot_is_stale_only_beyond_what_the_settings_allow() -> None:
-    with running(replace(Fakes(KNOWN).parts(), stale_after=timedelta(days=36500))) as url:
+    with serve_parts(replace(FakeBackend(KNOWN).parts(), stale_after=timedelta(days=36500))) as url:
         assert httpx.get(f"{url}/v1/sources").json()["stale"] is False
 
 
 def test_a_source_is_told_as_the_supervisor_saw_it_last(tmp_path: Path) -> None:
     later = AT.timestamp() + 60
     seen = status.SourceHealth("c1", "nodes", later, later, "ok", "", 0, None, 8, 2)
-    status.write(status.Status(written=later, health=[seen]), tmp_path / status.FILE)
-    with running(Fakes(KNOWN, tmp_path).parts()) as url:
+    status.write_status(status.Status(written=later, health=[seen]), tmp_path / status.STATUS_FILE)
+    with serve_parts(FakeBackend(KNOWN, tmp_path).parts()) as url:
         nodes, usage = httpx.get(f"{url}/v1/sources").json()["items"]
     assert (nodes["outcome"], nodes["last_success"], nodes["rows_total"]) == ("ok", "2026-03-01T12:01:00Z", 8)
     assert usage["outcome"] == "ok"
@@ -171,8 +174,8 @@ def test_a_small_heat_map_holds_the_strongest_and_counts_the_others(client: http
 
 
 def test_a_heat_map_is_that_of_the_snapshot_that_answers_now() -> None:
-    fakes = Fakes(snapshot(AT, {"pairs": [_pair("a", "b", 0.3)]}))
-    with running(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+    fakes = FakeBackend(snapshot(AT, {"pairs": [_pair("a", "b", 0.3)]}))
+    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
         assert [cell["slowdown"] for cell in _json(client, "/v1/heat-map")["cells"]] == [0.3]
         fakes.snapshot = snapshot(AT, {"pairs": [_pair("a", "b", 0.4)]}, version="v2")
         told = _json(client, "/v1/heat-map")
@@ -211,7 +214,7 @@ def test_a_wrong_parameter_is_a_problem_that_names_it(client: httpx.Client, path
 
 
 def test_without_anything_learned_there_is_an_empty_page_of_everything() -> None:
-    with running(Fakes().parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_parts(FakeBackend().parts()) as url, httpx.Client(base_url=url) as client:
         assert _json(client, "/v1/loads")["items"] == []
         assert _json(client, "/v1/heat-map")["cells"] == []
         assert _json(client, "/v1/sources")["items"] == []
@@ -227,10 +230,13 @@ def test_evidence_is_what_explains_the_pair_and_its_failures_are_problems() -> N
         if victim == "nobody":
             raise BadInput("function 'nobody': no such function")
         if victim == "busy":
-            raise Temporary("store", "busy", "colocation.duckdb: in use by another process")
+            raise TemporaryError("store", "busy", "colocation.duckdb: in use by another process")
         return [{"victim": victim, "meaning": "told"}]
 
-    with running(replace(Fakes(KNOWN).parts(), explain=explain)) as url, httpx.Client(base_url=url) as client:
+    with (
+        serve_parts(replace(FakeBackend(KNOWN).parts(), explain=explain)) as url,
+        httpx.Client(base_url=url) as client,
+    ):
         given = {"victim": "a/<b>", "aggressor": "c", "cluster": "c1", "node_type": "t"}
         told = client.get("/v1/evidence", params=given).json()
         assert told == {"snapshot": "v1", "total": 1, "items": [{"victim": "a/<b>", "meaning": "told"}]}
@@ -243,14 +249,14 @@ def test_evidence_is_what_explains_the_pair_and_its_failures_are_problems() -> N
 
 
 def test_a_decision_just_made_is_answered_whole_and_a_stored_one_from_the_store() -> None:
-    fakes = Fakes()
+    fakes = FakeBackend()
     row = {"decision": "old", "at": AT, "document": msgspec.Raw(b'{"reasons":[]}')}
-    fakes.deciding = lambda request: decided(request, mode="require")
+    fakes.decide_with = lambda request: make_decision(request, mode="require")
     with (
-        running(replace(fakes.parts(), stored=lambda name: row if name == "old" else None)) as url,
+        serve_parts(replace(fakes.parts(), stored=lambda name: row if name == "old" else None)) as url,
         httpx.Client(base_url=url) as client,
     ):
-        client.post("/mutate", content=encoded(review(uid="new")))
+        client.post("/mutate", content=encode_json(review(uid="new")))
         told = _json(client, "/v1/decisions/new")
         assert (told["decision"], told["mode"], told["namespace"]) == ("new", "require", "team")
         assert told["document"] == {"why": "a test"}
@@ -262,7 +268,7 @@ def test_a_decision_just_made_is_answered_whole_and_a_stored_one_from_the_store(
 
 
 def test_a_decision_just_made_tells_what_became_of_it_once_the_store_knows() -> None:
-    fakes = Fakes()
+    fakes = FakeBackend()
     rows: dict[str, Any] = {}
 
     def stored(name: str) -> Any:
@@ -270,8 +276,8 @@ def test_a_decision_just_made_tells_what_became_of_it_once_the_store_knows() -> 
             raise rows[name]
         return rows.get(name)
 
-    with running(replace(fakes.parts(), stored=stored)) as url, httpx.Client(base_url=url) as client:
-        client.post("/mutate", content=encoded(review(uid="new")))
+    with serve_parts(replace(fakes.parts(), stored=stored)) as url, httpx.Client(base_url=url) as client:
+        client.post("/mutate", content=encode_json(review(uid="new")))
         assert _json(client, "/v1/decisions/new")["node"] is None
         rows["new"] = {"decision": "new", "node": "n1", "followed": True, "document": msgspec.Raw(b"{}")}
         told = _json(client, "/v1/decisions/new")
@@ -280,6 +286,6 @@ def test_a_decision_just_made_tells_what_became_of_it_once_the_store_knows() -> 
         assert _json(client, "/v1/decisions/new")["decision"] == "new", (
             "this process made it: the store is not needed"
         )
-        rows["other"] = rows["new"] = Temporary("store", "busy", "in use by another process")
+        rows["other"] = rows["new"] = TemporaryError("store", "busy", "in use by another process")
         assert _json(client, "/v1/decisions/new")["decision"] == "new"
         assert client.get("/v1/decisions/other").status_code == 503

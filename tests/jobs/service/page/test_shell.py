@@ -9,14 +9,14 @@ import httpx
 import pytest
 
 from jobs.server.auth import Token
-from tests.support.service import Fakes, running
+from tests.support.service import FakeBackend, serve_parts
 
 FILES = {each.name: each for each in resources.files("jobs.server.api").joinpath("static").iterdir()}
 
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[httpx.Client]:
-    with running(Fakes().parts(Token("secret-token", None))) as url, httpx.Client(base_url=url) as client:
+    with serve_parts(FakeBackend().parts(Token("secret-token", None))) as url, httpx.Client(base_url=url) as client:
         yield client
 
 

@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from featurestore.co_runners import number
+from featurestore.co_runners import hash_function
 from featurestore.snapshot import TABLES, Snapshot
-from pipeline.objects import pod_of, workflow_of
+from pipeline.objects import pod_from_mapping, workflow_from_mapping
 from pipeline.records import Node, Pod, Taint
-from rules.framework.request import Request, from_pod
+from rules.framework.request import Request, build_request
 from rules.recommend import Recommendation, recommend
 from rules.view.policy import Mode, Policy
-from rules.view.view import Reservation, View, prepare
+from rules.view.view import AssumedPod, View, load_view
 
 NOW = datetime(2024, 5, 6, 12, 0, tzinfo=UTC)
 GIB = 2.0**30
@@ -50,7 +50,7 @@ def node(
     )
 
 
-def running(
+def running_pod(
     function: str,
     where: str,
     number: int = 0,
@@ -78,24 +78,26 @@ def running(
 
 
 @dataclass
-class World:
+class Scenario:
     """What a snapshot and the live cluster ``c1`` hold."""
 
     nodes: list[Node]
     pods: list[Pod] = field(default_factory=list)
     slowdowns: dict[tuple[str, str], float | Mapping[str, Any]] = field(default_factory=dict)
     medians: dict[tuple[str, str], float] = field(default_factory=dict)  # (function, node type or node, or "") -> ms
-    alone: dict[tuple[str, str], float] = field(default_factory=dict)  # (function, node type) -> ms, of the fit
-    beside: dict[tuple[str, str, tuple[str, ...]], float] = field(default_factory=dict)  # and company -> ms
+    baselines: dict[tuple[str, str], float] = field(default_factory=dict)  # (function, node type) -> ms, of the fit
+    co_runner_medians: dict[tuple[str, str, tuple[str, ...]], float] = field(
+        default_factory=dict
+    )  # and company -> ms
     profiles: dict[str, str] = field(default_factory=dict)  # function -> dominant resource
-    busy: dict[tuple[str, str], float] = field(default_factory=dict)  # (node, function) -> mean running
-    lasted: dict[tuple[str, str], float] = field(default_factory=dict)  # (node, function) -> mean pods
+    concurrency: dict[tuple[str, str], float] = field(default_factory=dict)  # (node, function) -> mean running
+    mean_pods: dict[tuple[str, str], float] = field(default_factory=dict)  # (node, function) -> mean pods
     load: dict[str, float] = field(default_factory=dict)  # node -> used fraction of CPU
     workflows: list[Mapping[str, Any]] = field(default_factory=list)
     services: dict[tuple[str, str], Mapping[str, str]] = field(default_factory=dict)
-    scopes: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # namespace -> its labels
-    known: tuple[str, ...] = ()  # functions with a record and nothing else of note
-    reservations: tuple[Reservation, ...] = ()
+    namespace_labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # namespace -> its labels
+    functions: tuple[str, ...] = ()  # functions with a record and nothing else of note
+    assumed_pods: tuple[AssumedPod, ...] = ()
     age: timedelta = timedelta(minutes=5)
 
     def snapshot(self) -> Snapshot:
@@ -104,10 +106,10 @@ class World:
                  p50_ms=self.medians.get((name, "")))
             | ({"dominant": self.profiles[name]} | _levels(self.profiles[name]) if name in self.profiles else {})
             for name in {
-                *self.known,
+                *self.functions,
                 *self.profiles,
                 *(name for name, _ in self.medians),
-                *(name for name, _, _ in self.beside),
+                *(name for name, _, _ in self.co_runner_medians),
             }
         ]  # fmt: skip
         names = {each.name for each in self.nodes}
@@ -121,12 +123,12 @@ class World:
             ],
             "base_times": [
                 _row("base_times", function=name, node_type=kind, base_ms=alone)
-                for (name, kind), alone in self.alone.items()
+                for (name, kind), alone in self.baselines.items()
             ],
             "company": [
                 _row("company", function=name, node_type="" if where in names else where,
-                     node=where if where in names else "", company=_company(company), activations=100, p50_ms=p50)
-                for (name, where, company), p50 in self.beside.items()
+                     node=where if where in names else "", company=_co_runner_hash(company), activations=100, p50_ms=p50)
+                for (name, where, company), p50 in self.co_runner_medians.items()
             ],
             "pairs": [
                 _pair(victim, aggressor, given if isinstance(given, Mapping) else {"slowdown": given})
@@ -134,12 +136,12 @@ class World:
             ],
             "placements": [_placement(each) for each in self.pods],
             "busyness": [
-                _row("busyness", node=where, function=name, running=mean, pods=self.lasted.get((where, name)))
-                for (where, name), mean in self.busy.items()
+                _row("busyness", node=where, function=name, running=mean, pods=self.mean_pods.get((where, name)))
+                for (where, name), mean in self.concurrency.items()
             ],
             "workflows": [
                 _row("workflows", namespace=read.namespace, workflow=read.name, document=_json(read))
-                for read in map(workflow_of, self.workflows)
+                for read in map(workflow_from_mapping, self.workflows)
             ],
             "health": [],
         }  # fmt: skip
@@ -170,14 +172,16 @@ class World:
         )
 
     def view(self) -> View:
-        return prepare(
-            self.snapshot(), "c1", NOW, nodes=self.nodes, pods=self.pods, reservations=self.reservations,
-            services=self.services, scopes=self.scopes,
+        return load_view(
+            self.snapshot(), "c1", NOW, nodes=self.nodes, pods=self.pods, assumed_pods=self.assumed_pods,
+            services=self.services, namespace_labels=self.namespace_labels,
         )  # fmt: skip
 
     def request(self, pod: Mapping[str, Any], policy: Policy, view: View | None = None) -> Request:
         namespace = (pod.get("metadata") or {}).get("namespace") or "ow"
-        return from_pod(pod, pod_of(pod), view or self.view(), namespace=namespace, cluster="c1", policy=policy)
+        return build_request(
+            pod, pod_from_mapping(pod), view or self.view(), namespace=namespace, cluster="c1", policy=policy
+        )
 
     def advise(self, pod: Mapping[str, Any], mode: Mode = "prefer", **limits: Any) -> Recommendation:
         policy = replace(Policy(mode=mode), **limits)
@@ -185,9 +189,9 @@ class World:
         return recommend(self.request(pod, policy, view), view, policy, decision="d1")
 
 
-def _company(functions: tuple[str, ...]) -> int:
+def _co_runner_hash(functions: tuple[str, ...]) -> int:
     """The sum of the functions' numbers as a signed 64-bit integer."""
-    return (sum(map(number, functions)) + 2**63) % 2**64 - 2**63
+    return (sum(map(hash_function, functions)) + 2**63) % 2**64 - 2**63
 
 
 def _placement(each: Pod) -> dict[str, Any]:
@@ -243,13 +247,13 @@ def pod(function: str = "", **given: Any) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-def of_workflow(action: str, workflow: str = "w", **given: Any) -> dict[str, Any]:
+def workflow_pod(action: str, workflow: str = "w", **given: Any) -> dict[str, Any]:
     """A pod manifest of *action* of *workflow*, as annotations say it."""
     annotations = {"workflow": workflow, "colocation.internal/action": action, **given.pop("annotations", {})}
     return pod(annotations=annotations, **given)
 
 
-def flow(*actions: Mapping[str, Any], name: str = "w", **annotations: str) -> dict[str, Any]:
+def make_workflow(*actions: Mapping[str, Any], name: str = "w", **annotations: str) -> dict[str, Any]:
     """A Workflow object of *actions*."""
     return {
         "apiVersion": "wp5.physics-faas.eu/v1alpha1",
@@ -259,11 +263,11 @@ def flow(*actions: Mapping[str, Any], name: str = "w", **annotations: str) -> di
     }
 
 
-def critical(name: str, **given: Any) -> dict[str, Any]:
+def critical_action(name: str, **given: Any) -> dict[str, Any]:
     """An action with goal Performance and importance High."""
     return {"name": name, "annotations": {"optimizationGoal": "Performance", "importance": "High"}, **given}
 
 
-def names(recommendation: Recommendation) -> list[str]:
+def ranked_names(recommendation: Recommendation) -> list[str]:
     """The ranked nodes' names, best first."""
     return [each.name for each in recommendation.nodes]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 
-class Authority:
+class CertificateAuthority:
     """A CA in *directory*; skips the test where openssl is not installed."""
 
     def __init__(self, directory: Path, name: str = "test-ca") -> None:

@@ -12,7 +12,7 @@ _VALUE = re.compile(r"(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?")
 _OPERATORS = {"In": True, "NotIn": True, "Exists": False, "DoesNotExist": False, "Gt": True, "Lt": True}
 
 
-def check(pod: Mapping[str, Any]) -> None:
+def assert_valid_pod(pod: Mapping[str, Any]) -> None:
     """Raise AssertionError, or the validator's error, where the API server would reject *pod*."""
     whole = {"apiVersion": "v1", "kind": "Pod", **pod}
     kubernetes_validate.validate(whole, "1.31", strict=True)

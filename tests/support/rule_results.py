@@ -8,8 +8,8 @@ from rules.framework.candidates import Candidates
 
 
 @dataclass
-class Opinion:
+class FakeRuleResult:
     rule: str
     candidates: Candidates | None = None
     scores: np.ndarray | None = None
-    firm: bool = True
+    hard: bool = True

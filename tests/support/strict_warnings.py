@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def silent() -> Iterator[None]:
+def warnings_as_errors() -> Iterator[None]:
     """A warning is an error, but of sockets and files that other tests left: the garbage collector may run here."""
     with warnings.catch_warnings():
         warnings.simplefilter("error")

@@ -5,18 +5,18 @@ import numpy as np
 from benchmarks.simulation.cluster import Records
 from benchmarks.simulation.design_matrices import designs
 
-NODES, SPAN = 4, 2 * 86400.0
+NODES, SPAN_S = 4, 2 * 86400.0
 
 
-def one_by_one(draw, took, pause):
+def sequential_activations(draw, took, pause):
     """Return starts and ends of runs on one node, each after the one before and a *pause*; *took* gives each time."""
-    many = int(2 * SPAN / sum(pause))
+    many = int(2 * SPAN_S / sum(pause))
     took, pauses = took(many), draw.uniform(*pause, many)
     start = np.cumsum(pauses + np.append(0.0, took[:-1]))
-    return start[start < SPAN], (start + took)[start < SPAN]
+    return start[start < SPAN_S], (start + took)[start < SPAN_S]
 
 
-def evidence(runs):
+def build_designs(runs):
     """Return the designs of functions that ran so: *runs* are function, node, starts and ends."""
     function = np.concatenate([np.full(len(start), f) for f, _, start, _ in runs])
     node = np.concatenate([np.full(len(start), n) for _, n, start, _ in runs])
@@ -29,7 +29,7 @@ def evidence(runs):
     return designs(records, np.zeros(NODES, np.int64), function.max() + 1)
 
 
-def slowed(start, work, begun, ended, by):
+def slowed_durations(start, work, begun, ended, by):
     """Return how long *work* takes that begins at *start* and makes progress at 1 / *by* while others run."""
     found = np.empty(len(start))
     for k, (now, left) in enumerate(zip(start, work, strict=True)):

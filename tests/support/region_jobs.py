@@ -39,7 +39,7 @@ def free_ports() -> tuple[int, int]:
     return first, first + 1
 
 
-class Job:
+class JobFixture:
     """One job in a namespace; *regions* are regions of its file, PEs belong to those that name them."""
 
     def __init__(
@@ -65,7 +65,7 @@ class Job:
 
     def apply(self) -> list[str]:
         """Apply the file as the command does; return what became of each object."""
-        return [each.outcome for each in apply.apply(self.client, apply.read(self.file), self.namespace)]
+        return [each.outcome for each in apply.apply_job(self.client, apply.read_job_file(self.file), self.namespace)]
 
     def send(
         self, method: str, path: str, body: Mapping[str, Any] | None = None, kind: str = "application/json"
@@ -74,10 +74,10 @@ class Job:
         return json.loads(self.client.send(method, path, encoded, kind))
 
     def element_path(self, pe: int) -> str:
-        return f"{resources.elements(self.namespace)}/{self.name}-{pe}"
+        return f"{resources.pes_path(self.namespace)}/{self.name}-{pe}"
 
     def pod_path(self, pe: int) -> str:
-        return f"{resources.pods(self.namespace)}/{self.name}-{pe}-{self.launches[pe]}"
+        return f"{resources.pods_path(self.namespace)}/{self.name}-{pe}-{self.launches[pe]}"
 
     def run_pes(self) -> None:
         """Create all processing elements with running pods, connected."""
@@ -88,14 +88,14 @@ class Job:
                 "consistentRegionIndices": [r["regionIndex"] for r in self.regions if pe in r["pesInRegion"]],
                 "launchCount": 1,
             }
-            labels = {resources.JOB: self.name, resources.REGION: "true"}
+            labels = {resources.JOB_LABEL: self.name, resources.REGION_LABEL: "true"}
             body = {
                 "apiVersion": API_VERSION,
                 "kind": "ProcessingElement",
                 "metadata": {"name": f"{self.name}-{pe}", "labels": labels},
                 "spec": spec,
             }
-            self.send("POST", resources.elements(self.namespace), body)
+            self.send("POST", resources.pes_path(self.namespace), body)
             self.run_pod(pe)
             self.connect(pe, "Full")
 
@@ -105,10 +105,10 @@ class Job:
         labels = {
             "app": "streams",
             "svc": "pe",
-            resources.JOB: self.name,
-            resources.REGION: "true",
-            resources.ELEMENT: f"{self.name}-{pe}",
-            resources.LAUNCH: str(self.launches[pe]),
+            resources.JOB_LABEL: self.name,
+            resources.REGION_LABEL: "true",
+            resources.PE_LABEL: f"{self.name}-{pe}",
+            resources.LAUNCH_COUNT_LABEL: str(self.launches[pe]),
         }
         reference = {
             "apiVersion": API_VERSION,
@@ -126,7 +126,7 @@ class Job:
             },
             "spec": {"containers": [{"name": "pe", "image": "pe"}], "nodeName": "nowhere"},
         }
-        self.send("POST", resources.pods(self.namespace), body)
+        self.send("POST", resources.pods_path(self.namespace), body)
         self.phase(pe, phase)
 
     def phase(self, pe: int, phase: str) -> None:
@@ -146,7 +146,7 @@ class Job:
     def resource(self, region: int = 0) -> dict[str, Any]:
         """One region's resource."""
         found: dict[str, Any] = self.send(
-            "GET", f"{resources.regions(self.namespace)}/{resources.region_name(self.name, region)}"
+            "GET", f"{resources.regions_path(self.namespace)}/{resources.region_name(self.name, region)}"
         )
         return found
 
@@ -156,7 +156,7 @@ class Job:
 
     def has_started(self) -> bool:
         """Whether an operator has noted in its resource that it runs."""
-        path = f"{resources.operators(self.namespace)}/{resources.operator_name(self.name)}"
+        path = f"{resources.operators_path(self.namespace)}/{resources.operator_name(self.name)}"
         return (self.send("GET", path).get("status") or {}).get("hasStarted") is True
 
     def wait(self, region: int = 0, seconds: float = 20.0, **wanted: object) -> dict[str, Any]:
@@ -175,11 +175,11 @@ class Job:
         return last
 
 
-class Writes:
+class StatusRecorder:
     """All statuses that were written of a job's regions, and a kill in the middle of a write's answer."""
 
-    def __init__(self, api: KubeApi, job: Job) -> None:
-        prefix = f"{resources.regions(job.namespace)}/{job.name}-cr"
+    def __init__(self, api: KubeApi, job: JobFixture) -> None:
+        prefix = f"{resources.regions_path(job.namespace)}/{job.name}-cr"
         self.statuses: dict[int, list[dict[str, Any]]] = {each["regionIndex"]: [] for each in job.regions}
         self.killed = False
         self._kill: Callable[[], None] | None = None
@@ -200,11 +200,11 @@ class Writes:
 
         api.write = kept  # type: ignore[method-assign]
 
-    def at_a_write(self, after: int, kill: Callable[[], None]) -> None:
+    def kill_during_write(self, after: int, kill: Callable[[], None]) -> None:
         """Call *kill* when the write after *after* others was done and not answered yet."""
         self.killed, self._after, self._kill = False, after, kill
 
-    def faults(self, checkpoints: Mapping[int, list[set[int]]]) -> list[str]:
+    def violations(self, checkpoints: Mapping[int, list[set[int]]]) -> list[str]:
         """What must never be: an id drained twice or going back, a checkpoint completed that a PE has not taken."""
         found = []
         for index, statuses in self.statuses.items():

@@ -32,7 +32,7 @@ def placement_row(pod: str, node: str, function: str, cluster: str = "c1") -> di
     }  # fmt: skip
 
 
-def learned(
+def make_sample_snapshot(
     *,
     cluster: str = "c1",
     version: str = "v1",

@@ -11,19 +11,19 @@ from rules.hosts.model import Job, Pe, Pool
 from rules.hosts.nodes import HostNode
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
-Chosen = Mapping[str, tuple[str, ...]]
+PoolMembers = Mapping[str, tuple[str, ...]]
 Placement = tuple[str, ...]
 
 
-def placements(job: Job, nodes: Sequence[HostNode], chosen: Chosen | None = None) -> Iterator[Placement]:
+def valid_placements(job: Job, nodes: Sequence[HostNode], chosen: PoolMembers | None = None) -> Iterator[Placement]:
     """Yield the ways to give a node to every PE that meet *job*, with any choice of pools or the *chosen* one."""
-    for choice in [chosen] if chosen is not None else _choices(job, nodes):
-        for where in product(*(_allowed(job, nodes, choice, pe) for pe in job.pes)):
-            if _meets(job, choice, where):
+    for choice in [chosen] if chosen is not None else _pool_choices(job, nodes):
+        for where in product(*(_allowed_nodes(job, nodes, choice, pe) for pe in job.pes)):
+            if _satisfies(job, choice, where):
                 yield where
 
 
-def _choices(job: Job, nodes: Sequence[HostNode]) -> Iterator[Chosen]:
+def _pool_choices(job: Job, nodes: Sequence[HostNode]) -> Iterator[PoolMembers]:
     for pool in job.pools.values():
         known = [host for host in pool.hosts if any(node.node.name == host for node in nodes)]
         if known != list(dict.fromkeys(pool.hosts)) or len(known) != len(pool.hosts):
@@ -32,7 +32,7 @@ def _choices(job: Job, nodes: Sequence[HostNode]) -> Iterator[Chosen]:
             return
     sized = [pool for pool in job.pools.values() if pool.size is not None]
     clean = [each.node for each in nodes if each.node.ready and not each.node.taints]
-    options = [permutations([n.name for n in clean if _tagged(n.labels, pool)], pool.size) for pool in sized]
+    options = [permutations([n.name for n in clean if _has_tags(n.labels, pool)], pool.size) for pool in sized]
     for choice in product(*options):
         clash = any(
             (one.exclusive or other.exclusive) and set(mine) & set(theirs)
@@ -43,13 +43,13 @@ def _choices(job: Job, nodes: Sequence[HostNode]) -> Iterator[Chosen]:
             yield {pool.name: mine for pool, mine in zip(sized, choice, strict=True)}
 
 
-def _tagged(labels: Mapping[str, str], pool: Pool) -> bool:
+def _has_tags(labels: Mapping[str, str], pool: Pool) -> bool:
     if len(pool.tags) == 1:
         return labels.get("streams.ibm.com/hostpool") == pool.tags[0]
     return all(f"streams.ibm.com/hostpool.{tag}" in labels for tag in pool.tags)
 
 
-def _allowed(job: Job, nodes: Sequence[HostNode], chosen: Chosen, pe: Pe) -> list[str]:
+def _allowed_nodes(job: Job, nodes: Sequence[HostNode], chosen: PoolMembers, pe: Pe) -> list[str]:
     """The nodes that one PE could be on, whatever the others do."""
     found = {each.node.name for each in nodes if each.node.ready and not each.node.taints}
     for operator in pe.operators:
@@ -64,11 +64,11 @@ def _allowed(job: Job, nodes: Sequence[HostNode], chosen: Chosen, pe: Pe) -> lis
             elif host.index is not None:
                 found &= {ordered[host.index]} if host.index < len(ordered) else set()
             else:
-                found &= set(ordered) or {each.node.name for each in nodes if _tagged(each.node.labels, pool)}
+                found &= set(ordered) or {each.node.name for each in nodes if _has_tags(each.node.labels, pool)}
     return sorted(found)
 
 
-def _meets(job: Job, chosen: Chosen, where: Placement) -> bool:
+def _satisfies(job: Job, chosen: PoolMembers, where: Placement) -> bool:
     """Whether PEs that are each where they could be go together."""
     group = _groups(job.pes)
     for at, (pe, name) in enumerate(zip(job.pes, where, strict=True)):
@@ -95,7 +95,7 @@ def _groups(pes: Sequence[Pe]) -> list[int]:
     return number
 
 
-def schedulable(pods: Sequence[Mapping[str, Any]], nodes: Sequence[HostNode]) -> set[Placement]:
+def schedulable_placements(pods: Sequence[Mapping[str, Any]], nodes: Sequence[HostNode]) -> set[Placement]:
     """Every placement in which a scheduler can end that binds *pods* one by one, in whatever order they start."""
     start: tuple[str, ...] = ("",) * len(pods)
     seen, open_ = {start}, [start]
@@ -106,13 +106,13 @@ def schedulable(pods: Sequence[Mapping[str, Any]], nodes: Sequence[HostNode]) ->
                 continue
             for node in nodes:
                 after = (*state[:number], node.node.name, *state[number + 1 :])
-                if after not in seen and _binds(pods, number, pod, node, state):
+                if after not in seen and _can_bind(pods, number, pod, node, state):
                     seen.add(after)
                     open_.append(after)
     return {state for state in seen if all(state)}
 
 
-def _binds(pods: Sequence[Any], number: int, pod: Mapping[str, Any], node: HostNode, state: Placement) -> bool:
+def _can_bind(pods: Sequence[Any], number: int, pod: Mapping[str, Any], node: HostNode, state: Placement) -> bool:
     spec = pod["spec"]
     if spec.get("nodeName"):
         return bool(spec["nodeName"] == node.node.name)  # the scheduler is not asked
@@ -129,12 +129,12 @@ def _binds(pods: Sequence[Any], number: int, pod: Mapping[str, Any], node: HostN
         anywhere = any(all(_selects(term, other) for term in together) for other, _ in others)
         if anywhere or not all(_selects(term, pod) for term in together):
             return False
-    if any(_selects(term, other) for term in _apart(pod) for other in here):
+    if any(_selects(term, other) for term in _anti_affinity_terms(pod) for other in here):
         return False
-    return not any(_selects(term, pod) for other in here for term in _apart(other))
+    return not any(_selects(term, pod) for other in here for term in _anti_affinity_terms(other))
 
 
-def _apart(pod: Mapping[str, Any]) -> list[Any]:
+def _anti_affinity_terms(pod: Mapping[str, Any]) -> list[Any]:
     found: list[Any] = pod["spec"].get("affinity", {}).get("podAntiAffinity", {}).get(REQUIRED, [])
     return found
 
@@ -145,17 +145,19 @@ def _tolerated(spec: Mapping[str, Any], taint: Any) -> bool:
 
 
 def _selects(term: Mapping[str, Any], pod: Mapping[str, Any]) -> bool:
-    return all(_holds(each, pod["metadata"]["labels"]) for each in term["labelSelector"]["matchExpressions"])
+    return all(
+        _expression_matches(each, pod["metadata"]["labels"]) for each in term["labelSelector"]["matchExpressions"]
+    )
 
 
 def _node_matches(term: Mapping[str, Any], node: HostNode) -> bool:
     named = {"metadata.name": node.node.name}
-    return all(_holds(each, node.node.labels) for each in term.get("matchExpressions", [])) and all(
-        _holds(each, named) for each in term.get("matchFields", [])
+    return all(_expression_matches(each, node.node.labels) for each in term.get("matchExpressions", [])) and all(
+        _expression_matches(each, named) for each in term.get("matchFields", [])
     )
 
 
-def _holds(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
+def _expression_matches(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
     value = labels.get(expression["key"])
     return {
         "In": value in expression.get("values", []),

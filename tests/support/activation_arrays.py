@@ -3,15 +3,15 @@
 import numpy as np
 import pyarrow as pa
 
-from featurestore.features.activations import Runs
+from featurestore.features.activations import Activations
 
 NAMES, NODES, TYPES = (pa.array([f"{each}{number}" for number in range(10)]) for each in "fnt")
 
 
-def runs_of(start, end, function, node, version=("v",), evidence=True):
+def make_activations(start, end, function, node, version=("v",), evidence=True):
     """Runs in order of start."""
     n = len(start)
-    return Runs(
+    return Activations(
         functions=NAMES,
         nodes=NODES,
         node_types=TYPES,

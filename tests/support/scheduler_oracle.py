@@ -9,7 +9,7 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
-def holds(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
+def matches_expression(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
     """Whether one requirement on labels is met, by the documentation of each operator."""
     key, values = expression["key"], expression.get("values") or []
     match expression["operator"]:
@@ -33,7 +33,9 @@ def term_admits(term: Mapping[str, Any], node: Node) -> bool:
     if not expressions and not fields:
         return False
     named = {"metadata.name": node.name}
-    return all(holds(each, node.labels) for each in expressions) and all(holds(each, named) for each in fields)
+    return all(matches_expression(each, node.labels) for each in expressions) and all(
+        matches_expression(each, named) for each in fields
+    )
 
 
 def admits(affinity: Mapping[str, Any], node: Node) -> bool:
@@ -51,10 +53,12 @@ def node_weight(affinity: Mapping[str, Any], node: Node) -> int:
 def selects(term: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
     selector = term["labelSelector"]
     plain = all(labels.get(key) == value for key, value in (selector.get("matchLabels") or {}).items())
-    return plain and all(holds(each, labels) for each in selector.get("matchExpressions") or [])
+    return plain and all(matches_expression(each, labels) for each in selector.get("matchExpressions") or [])
 
 
-def beside(term: Mapping[str, Any], node: Node, nodes: Sequence[Node], pods: Iterable[Pod], namespace: str) -> int:
+def count_matching_pods(
+    term: Mapping[str, Any], node: Node, nodes: Sequence[Node], pods: Iterable[Pod], namespace: str
+) -> int:
     """How many pods that *term* speaks of run in *node*'s topology domain."""
     key = term["topologyKey"]
     if key not in node.labels:
@@ -75,17 +79,17 @@ def may_run(pod: Mapping[str, Any], node: Node, nodes: Sequence[Node], pods: Seq
     if not admits(affinity, node):
         return False
     for term in (affinity.get("podAntiAffinity") or {}).get(REQUIRED) or []:
-        if beside(term, node, nodes, pods, namespace):
+        if count_matching_pods(term, node, nodes, pods, namespace):
             return False
     terms = (affinity.get("podAffinity") or {}).get(REQUIRED) or []
-    if all(beside(term, node, nodes, pods, namespace) for term in terms):
+    if all(count_matching_pods(term, node, nodes, pods, namespace) for term in terms):
         return True
     # The first pod of a group: nothing matches anywhere, and it matches its own terms.
     anywhere = any(selects(term, each.labels) for term in terms for each in pods)
     return not anywhere and all(selects(term, labels) and term["topologyKey"] in node.labels for term in terms)
 
 
-def speaks_of(term: Mapping[str, Any], labels: Mapping[str, str], there: str, namespace: str) -> bool:
+def term_matches_pod(term: Mapping[str, Any], labels: Mapping[str, str], there: str, namespace: str) -> bool:
     """Whether *term* of a pod in *namespace* speaks of a pod with *labels* that is *there*."""
     selector = term.get("namespaceSelector")
     named = term.get("namespaces") or []
@@ -100,7 +104,7 @@ def same_domain(one: Node, other: Node, key: str) -> bool:
     return key in one.labels and one.labels[key] == other.labels.get(key)
 
 
-def lets_in(
+def pod_rules_admit(
     pod: Mapping[str, Any], node: Node, nodes: Sequence[Node], running: Sequence[tuple[Mapping[str, Any], Node]]
 ) -> bool:
     """Whether rules about other pods let *pod* onto *node*: its own and those of *running*, by the documentation."""
@@ -111,14 +115,16 @@ def lets_in(
         return found
 
     def met(term: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
-        return speaks_of(term, other["metadata"].get("labels") or {}, other["metadata"]["namespace"], namespace)
+        return term_matches_pod(
+            term, other["metadata"].get("labels") or {}, other["metadata"]["namespace"], namespace
+        )
 
     for term in required(pod, "podAntiAffinity"):
         if any(met(term, other) and same_domain(node, where, term["topologyKey"]) for other, where in running):
             return False
     for other, where in running:
         for term in required(other, "podAntiAffinity"):
-            told = speaks_of(term, labels, namespace, other["metadata"]["namespace"])
+            told = term_matches_pod(term, labels, namespace, other["metadata"]["namespace"])
             if told and same_domain(node, where, term["topologyKey"]):
                 return False
     wanted = required(pod, "podAffinity")
@@ -128,10 +134,12 @@ def lets_in(
             return False
     elif any(not any(same_domain(node, where, term["topologyKey"]) for where in meeting) for term in wanted):
         return False
-    return all(evenly(each, pod, node, nodes, running) for each in pod["spec"].get("topologySpreadConstraints") or [])
+    return all(
+        spread_admits(each, pod, node, nodes, running) for each in pod["spec"].get("topologySpreadConstraints") or []
+    )
 
 
-def evenly(
+def spread_admits(
     constraint: Mapping[str, Any],
     pod: Mapping[str, Any],
     node: Node,
@@ -161,12 +169,14 @@ def evenly(
     return counts.get(node.labels[key], 0) + itself - fewest <= constraint["maxSkew"]
 
 
-def preference(pod: Mapping[str, Any], node: Node, nodes: Sequence[Node], pods: Sequence[Pod]) -> int:
+def preference_score(pod: Mapping[str, Any], node: Node, nodes: Sequence[Node], pods: Sequence[Pod]) -> int:
     """Node weights and pod weights together, as the terms state them."""
     affinity = pod["spec"].get("affinity") or {}
     namespace = pod["metadata"].get("namespace", "")
     total = node_weight(affinity, node)
     for kind, sign in (("podAffinity", 1), ("podAntiAffinity", -1)):
         for term in (affinity.get(kind) or {}).get(PREFERRED) or []:
-            total += sign * term["weight"] * beside(term["podAffinityTerm"], node, nodes, pods, namespace)
+            total += (
+                sign * term["weight"] * count_matching_pods(term["podAffinityTerm"], node, nodes, pods, namespace)
+            )
     return total

@@ -5,7 +5,7 @@ import numpy as np
 from featurestore.model.types import VictimDesign
 
 
-def design(execution, exposure, *, victim=0, start=None, cold=None, node=None, node_type=None, **more):
+def make_design(execution, exposure, *, victim=0, start=None, cold=None, node=None, node_type=None, **more):
     """Return the design of runs with *execution* [n] seconds and dense *exposure* [n, F]; one run a second."""
     execution, exposure = np.asarray(execution, float), np.asarray(exposure, float)
     n, functions = exposure.shape
@@ -28,13 +28,13 @@ def design(execution, exposure, *, victim=0, start=None, cold=None, node=None, n
     )
 
 
-def stretched(exposure, slowdown):
+def slowdown_factor(exposure, slowdown):
     """Return time over undisturbed time [n]: each neighbour slows the progress while it is there."""
     exposure, slowdown = np.asarray(exposure, float), np.asarray(slowdown, float)
     return 1 + (exposure * slowdown / (1 + slowdown * np.maximum(0, 1 - exposure))).sum(axis=1)
 
 
-def beside(draw, n, functions, share=0.3):
+def random_exposures(draw, n, functions, share=0.3):
     """Return random exposures [n, functions]: mostly none, else a part of the run or all of it."""
     part = np.minimum(draw.uniform(0.1, 1.4, (n, functions)), 1.0)
     return np.where(draw.random((n, functions)) < share, part, 0.0)
