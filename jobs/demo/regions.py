@@ -102,7 +102,7 @@ def play() -> Played:
         try:
             messenger.start()
             consuming.start()
-            inbox.put_watch_event(RegionsListed([memory.region("demo-cr0")], frozenset({"demo-cr0"})))
+            inbox.put_watch_event(RegionsListed([memory.read_region("demo-cr0")], frozenset({"demo-cr0"})))
             inbox.put_recheck(0)
             return runner.run(played())
         finally:

@@ -10,7 +10,6 @@ from threading import Lock
 from pipeline.records import Pod
 from rules.view.policy import Policy
 from rules.view.running_pods import AssumedPod, pick_expected_node
-from rules.view.view import AssumedPod
 
 
 class AssumedPods:
