@@ -10,7 +10,7 @@ from jobs.doctor import checks, sources
 from jobs.doctor.finding import Finding
 from jobs.server.api import replication
 from pipeline.errors import BadInput
-from tests.jobs.test_doctor import NOW
+from tests.jobs.doctor.test_checks import NOW
 from tests.support.certificate import make_certificate
 from tests.support.otlp import run_otlp_receiver
 from tests.support.web import Asked, Reply, answering
