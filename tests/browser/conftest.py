@@ -1,4 +1,4 @@
-"""One browser, and one demo that serves, for all tests here."""
+"""Fixtures that share one browser and one running demo among the browser tests."""
 
 from collections.abc import Iterator
 
@@ -10,11 +10,11 @@ from tests.support.browser import launch_browser
 from tests.support.served_demo import Demo, enrich, send_sample_requests, serve_demo
 
 
-# Of a module: while it lives, its thread has a running event loop, which tests of others do not expect.
+# Module scope: Playwright keeps an event loop running in this thread, which would break other tests.
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Browser]:
-    with launch_browser() as found:
-        yield found
+    with launch_browser() as instance:
+        yield instance
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-"""The page in a real browser where not all is well: names that are markup, tokens, failures, large clusters."""
+"""Check the web UI in a real browser with hostile names, tokens, server failures and large clusters."""
 
 import threading
 import time
@@ -33,7 +33,7 @@ def pair(victim: str, aggressor: str, slowdown: float = 0.5, cluster: str = "c1"
             "activations": 9}  # fmt: skip
 
 
-def placed(function: str, on: str, cluster: str = "c1") -> dict[str, Any]:
+def placement(function: str, on: str, cluster: str = "c1") -> dict[str, Any]:
     return {"cluster": cluster, "uid": function + on, "namespace": "ns", "pod": "p", "node": on, "function": function,
             "phase": "Running"}  # fmt: skip
 
@@ -44,7 +44,7 @@ def health(source: str, reason: str = "") -> dict[str, Any]:
             "rows_total": 1, "errors_total": 0}  # fmt: skip
 
 
-def told(*, explained: Mapping[str, Any]) -> dict[str, Any]:
+def explanation(*, explained: Mapping[str, Any]) -> dict[str, Any]:
     base = {
             "status": "observed", "slowdown": 0.5, "low": 0.1, "high": 0.9, "probability": 0.99, "window_start": None,
             "window_end": None, "model": {}, "estimate": {"slowdown": None}, "controls": {}, "placebo": None,
@@ -54,33 +54,33 @@ def told(*, explained: Mapping[str, Any]) -> dict[str, Any]:
     return {**base, **explained}
 
 
-def test_names_that_are_markup_are_shown_as_they_are_and_never_run(chromium: Browser) -> None:
-    fakes = FakeBackend(snapshot(AT, {
-        "nodes": [node(HOSTILE)], "placements": [placed(HOSTILE, HOSTILE)], "pairs": [pair(HOSTILE, HOSTILE)],
+def test_markup_in_names_is_escaped(chromium: Browser) -> None:
+    backend = FakeBackend(snapshot(AT, {
+        "nodes": [node(HOSTILE)], "placements": [placement(HOSTILE, HOSTILE)], "pairs": [pair(HOSTILE, HOSTILE)],
         "health": [health(HOSTILE, HOSTILE)],
     }))  # fmt: skip
     row = {
            "decision": HOSTILE.replace("/", ""), "at": AT, "satisfiable": True, "cluster": "c1",
            **dict.fromkeys(("namespace", "pod", "function", "mode", "outcome", "node", "snapshot"), HOSTILE),
     }  # fmt: skip
-    said = {"rule": HOSTILE, "sentence": HOSTILE, "evidence": None}
-    answer = {"decision": HOSTILE, "snapshot": HOSTILE, "mode": HOSTILE, "satisfiable": True, "outcome": HOSTILE,
+    reason = {"rule": HOSTILE, "sentence": HOSTILE, "evidence": None}
+    recommendation = {"decision": HOSTILE, "snapshot": HOSTILE, "mode": HOSTILE, "satisfiable": True, "outcome": HOSTILE,
               "affinity": {HOSTILE: HOSTILE}, "patch": [{"value": HOSTILE}], "left_out": [HOSTILE],
-              "nodes": [{"name": HOSTILE, "score": 1.0, "reasons": [HOSTILE]}], "reasons": [said]}  # fmt: skip
-    explained = told(explained={
+              "nodes": [{"name": HOSTILE, "score": 1.0, "reasons": [HOSTILE]}], "reasons": [reason]}  # fmt: skip
+    explained = explanation(explained={
         "victim": HOSTILE, "aggressor": HOSTILE, "meaning": HOSTILE, "missing": [HOSTILE],
         "model": {"model": HOSTILE}, "controls": {HOSTILE: 0.1}, "base_ms": {HOSTILE: 1.0},
         "placebo": {"meaning": HOSTILE}, "naive": {"meaning": HOSTILE}, "other_direction": pair(HOSTILE, HOSTILE),
     })  # fmt: skip
     parts = replace(
-        fakes.parts(),
+        backend.parts(),
         history=lambda filters, limit: [row],
-        stored=lambda name: {**row, "document": answer},
-        recommend=lambda request: answer,
+        stored=lambda name: {**row, "document": recommendation},
+        recommend=lambda request: recommendation,
         explain=lambda *_: [explained],
     )
-    with serve_parts(parts) as url, open_tab(chromium, url) as seen:
-        page = seen.page
+    with serve_parts(parts) as url, open_tab(chromium, url) as tab:
+        page = tab.page
         page.locator("#map button").first.click()
         expect(page.locator("#evidence .meaning")).to_have_text(f"{HOSTILE}.")
         page.locator("#decision-rows button").click()
@@ -92,18 +92,18 @@ def test_names_that_are_markup_are_shown_as_they_are_and_never_run(chromium: Bro
         assert page.locator("#sources th").inner_text() == HOSTILE
         assert page.evaluate("window.taken") is None
         assert page.locator("body img, body script").count() == 0
-        assert (seen.errors, seen.external_requests) == ([], [])
+        assert (tab.errors, tab.external_requests) == ([], [])
 
 
 @pytest.fixture
-def guarded(chromium: Browser) -> Iterator[BrowserTab]:
-    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
-    with serve_parts(fakes.parts(Token(TOKEN, None))) as url, open_tab(chromium, url) as seen:
-        yield seen
+def tab_with_token(chromium: Browser) -> Iterator[BrowserTab]:
+    backend = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
+    with serve_parts(backend.parts(Token(TOKEN, None))) as url, open_tab(chromium, url) as tab:
+        yield tab
 
 
-def test_the_page_asks_for_the_token_and_keeps_it_in_the_tab_alone(guarded: BrowserTab) -> None:
-    page = guarded.page
+def test_token_is_requested_and_stored_only_in_session(tab_with_token: BrowserTab) -> None:
+    page = tab_with_token.page
     expect(page.locator("#sign-in")).to_be_visible()
     expect(page.locator("#token")).to_be_focused()
     expect(page.locator("#main")).to_be_hidden()
@@ -116,7 +116,7 @@ def test_the_page_asks_for_the_token_and_keeps_it_in_the_tab_alone(guarded: Brow
     expect(page.locator("#sign-in")).to_be_hidden()
     expect(page.locator("#problem")).to_be_hidden()
     assert page.input_value("#token") == ""
-    assert not any(TOKEN in url for url in [page.url, *guarded.requests])
+    assert not any(TOKEN in url for url in [page.url, *tab_with_token.requests])
     assert page.evaluate("[localStorage.length, document.cookie, sessionStorage.length]") == [0, "", 1]
     page.reload()
     expect(page.locator("#node-rows th")).to_have_text("n1")
@@ -126,27 +126,27 @@ def test_the_page_asks_for_the_token_and_keeps_it_in_the_tab_alone(guarded: Brow
     assert page.evaluate("sessionStorage.length") == 0
 
 
-def test_a_service_that_is_gone_is_said_and_what_was_known_stays(chromium: Browser) -> None:
-    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
-    with serve_parts(fakes.parts()) as url:
+def test_unreachable_service_shows_error_and_keeps_data(chromium: Browser) -> None:
+    backend = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
+    with serve_parts(backend.parts()) as url:
         visit = open_tab(chromium, url)
-        seen = visit.__enter__()
-        expect(seen.page.locator("#map td button")).to_have_count(1)
+        tab = visit.__enter__()
+        expect(tab.page.locator("#map td button")).to_have_count(1)
     try:
-        seen.page.click("#refresh")
-        expect(seen.page.locator("#problem")).to_have_text(
+        tab.page.click("#refresh")
+        expect(tab.page.locator("#problem")).to_have_text(
             "The service cannot be reached; what is shown is what was last known."
         )
-        assert seen.page.get_attribute("#problem", "role") == "alert"
-        expect(seen.page.locator("#node-rows th")).to_have_text("n1")
+        assert tab.page.get_attribute("#problem", "role") == "alert"
+        expect(tab.page.locator("#node-rows th")).to_have_text("n1")
     finally:
         visit.__exit__(None, None, None)
 
 
-def test_failures_of_single_parts_are_sentences(chromium: Browser) -> None:
-    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("b", "a")]}))
+def test_section_failures_show_messages(chromium: Browser) -> None:
+    backend = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("b", "a")]}))
 
-    def explain(known: object, victim: str, *_: object) -> list[Any]:
+    def explain(current: object, victim: str, *_: object) -> list[Any]:
         if victim == "a":
             raise TemporaryError("store", "busy", "colocation.duckdb: in use by another process")
         raise BadInput("function 'b': no such function")
@@ -155,10 +155,10 @@ def test_failures_of_single_parts_are_sentences(chromium: Browser) -> None:
         raise RuntimeError("secret")
 
     with (
-        serve_parts(replace(fakes.parts(), explain=explain, history=broken)) as url,
-        open_tab(chromium, url) as seen,
+        serve_parts(replace(backend.parts(), explain=explain, history=broken)) as url,
+        open_tab(chromium, url) as tab,
     ):
-        page = seen.page
+        page = tab.page
         expect(page.locator("#problem")).to_have_text("an internal error was logged.")
         expect(page.locator("#node-rows th")).to_have_text("n1")
         page.get_by_role("button", name="a beside b:").click()
@@ -168,16 +168,16 @@ def test_failures_of_single_parts_are_sentences(chromium: Browser) -> None:
         expect(page.locator("#evidence-body")).to_have_text("function 'b': no such function.")
 
 
-def test_a_large_cluster_is_shown_in_part_and_searched(chromium: Browser) -> None:
+def test_large_cluster_is_paginated_and_searchable(chromium: Browser) -> None:
     names = [f"ns/f{number:03d}" for number in range(120)]
-    known = snapshot(AT, {
+    current = snapshot(AT, {
         "nodes": [node(f"node-{number:03d}", used=number / 100) for number in range(300)],
-        "placements": [placed(name, "node-299") for name in names],
+        "placements": [placement(name, "node-299") for name in names],
         "pairs": [pair(victim, aggressor, (row + column) / 100) for row, victim in enumerate(names)
                   for column, aggressor in enumerate(names)],
     })  # fmt: skip
-    with serve_parts(FakeBackend(known).parts()) as url, open_tab(chromium, url) as seen:
-        page = seen.page
+    with serve_parts(FakeBackend(current).parts()) as url, open_tab(chromium, url) as tab:
+        page = tab.page
         expect(page.locator("#nodes-count")).to_have_text("The 50 busiest of 300 nodes.")
         assert page.locator("#node-rows th").first.inner_text() == "node-299"
         expect(page.locator("#node-rows tr")).to_have_count(50)
@@ -197,48 +197,48 @@ def test_a_large_cluster_is_shown_in_part_and_searched(chromium: Browser) -> Non
         expect(page.locator("#node-rows tr")).to_have_count(1)
         page.fill("#nodes-search", "nowhere")
         expect(page.locator("#nodes-count")).to_have_text("0 nodes that match “nowhere”, the busiest first.")
-        assert seen.errors == []
+        assert tab.errors == []
 
 
-def test_of_several_clusters_one_is_looked_at(chromium: Browser) -> None:
+def test_cluster_selector(chromium: Browser) -> None:
     rows = {"nodes": [node("east-1", "east"), node("west-1", "west")],
             "pairs": [pair("a", "b", cluster="east"), pair("x", "y", cluster="west")]}  # fmt: skip
     with (
         serve_parts(FakeBackend(snapshot(AT, rows, clusters=("east", "west"))).parts()) as url,
-        open_tab(chromium, url) as seen,
+        open_tab(chromium, url) as tab,
     ):
-        page = seen.page
+        page = tab.page
         expect(page.locator("#node-rows th")).to_have_text("east-1")
         page.select_option("#cluster", "west")
         expect(page.locator("#node-rows th")).to_have_text("west-1")
         expect(page.locator("#map tbody th")).to_have_text("x")
-        # Another choice while an answer is on its way is not lost.
+        # A selection made while a request is in flight must not be lost.
         waiting: list[Route] = []
         page.route("**/v1/decisions?*", lambda route: waiting.append(route))
         page.evaluate("document.getElementById('refresh').click()")
-        waited(page, waiting)
+        wait_for_request(page, waiting)
         page.select_option("#cluster", "east")
-        page.unroute("**/v1/decisions?*")  # lets go of what waits
+        page.unroute("**/v1/decisions?*")  # Releases the intercepted request.
         expect(page.locator("#node-rows th")).to_have_text("east-1")
 
 
-def waited(page: Page, waiting: list[Route]) -> None:
-    """Wait until a request waits."""
+def wait_for_request(page: Page, waiting: list[Route]) -> None:
+    """Wait until a request has been intercepted."""
     until = time.monotonic() + TIMEOUT_MS / 1000
     while not waiting:
         assert time.monotonic() < until
         page.wait_for_timeout(20)
 
 
-def test_an_answer_that_comes_late_does_not_undo_a_newer_one(chromium: Browser) -> None:
-    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1"), node("n2")]}))
-    with serve_parts(fakes.parts()) as url, open_tab(chromium, url) as seen:
-        page, waiting = seen.page, list[Route]()
+def test_late_response_does_not_replace_newer_one(chromium: Browser) -> None:
+    backend = FakeBackend(snapshot(AT, {"nodes": [node("n1"), node("n2")]}))
+    with serve_parts(backend.parts()) as url, open_tab(chromium, url) as tab:
+        page, waiting = tab.page, list[Route]()
         page.uncheck("#repeat")
         expect(page.locator("#node-rows th")).to_have_count(2)
         page.route("**/v1/loads?*search=n2*", lambda route: waiting.append(route))
         page.fill("#nodes-search", "n2")
-        waited(page, waiting)
+        wait_for_request(page, waiting)
         page.fill("#nodes-search", "n1")
         expect(page.locator("#nodes-count")).to_contain_text("“n1”")
         with page.expect_response("**/v1/loads?*search=n2*"):
@@ -247,63 +247,63 @@ def test_an_answer_that_comes_late_does_not_undo_a_newer_one(chromium: Browser) 
         assert page.locator("#node-rows th").all_inner_texts() == ["n1"]
 
 
-def test_what_is_refreshed_keeps_the_focus_on_the_same_pair(chromium: Browser) -> None:
-    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("c", "d", 0.2)]}))
-    with serve_parts(fakes.parts()) as url, open_tab(chromium, url) as seen:
-        page = seen.page
+def test_refresh_keeps_focus_on_same_pair(chromium: Browser) -> None:
+    backend = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("c", "d", 0.2)]}))
+    with serve_parts(backend.parts()) as url, open_tab(chromium, url) as tab:
+        page = tab.page
         page.locator("#map button").first.focus()
         page.keyboard.press("Control+End")
-        assert seen.focused().startswith("c beside d: 20% longer")
+        assert tab.focused().startswith("c beside d: 20% longer")
         later = datetime(2026, 3, 1, 13, tzinfo=UTC)
-        fakes.snapshot = snapshot(later, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("c", "d", 0.9)]})
+        backend.snapshot = snapshot(later, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("c", "d", 0.9)]})
         page.evaluate("document.getElementById('refresh').click()")
         expect(page.locator("#map tbody th").first).to_have_text("c")
-        assert seen.focused().startswith("c beside d: 90% longer")
+        assert tab.focused().startswith("c beside d: 90% longer")
         assert page.locator("#map button[tabindex='0']").count() == 1
 
 
-def test_it_refreshes_itself_as_long_as_it_is_let(chromium: Browser) -> None:
-    fakes = FakeBackend(snapshot(AT, {"nodes": [node("n1")]}))
-    with serve_parts(fakes.parts()) as url, open_tab(chromium, url, clock=True) as seen:
-        page = seen.page
+def test_auto_refresh_can_be_disabled(chromium: Browser) -> None:
+    backend = FakeBackend(snapshot(AT, {"nodes": [node("n1")]}))
+    with serve_parts(backend.parts()) as url, open_tab(chromium, url, clock=True) as tab:
+        page = tab.page
         name = page.locator("#node-rows th")
         expect(name).to_have_text("n1")
-        fakes.snapshot = snapshot(AT, {"nodes": [node("n2")]}, version="v2")
+        backend.snapshot = snapshot(AT, {"nodes": [node("n2")]}, version="v2")
         page.clock.fast_forward(15_000)
         expect(name).to_have_text("n2")
         page.uncheck("#repeat")
-        fakes.snapshot = snapshot(AT, {"nodes": [node("n3")]}, version="v3")
-        before = sum("/v1/sources" in url for url in seen.requests)
+        backend.snapshot = snapshot(AT, {"nodes": [node("n3")]}, version="v3")
+        before = sum("/v1/sources" in url for url in tab.requests)
         page.clock.fast_forward(60_000)
         page.click("#refresh")
         expect(name).to_have_text("n3")
-        assert sum("/v1/sources" in url for url in seen.requests) == before + 1
+        assert sum("/v1/sources" in url for url in tab.requests) == before + 1
 
 
-def test_a_service_that_does_not_answer_in_time_is_said(chromium: Browser) -> None:
-    fakes, answered = FakeBackend(snapshot(AT, {"nodes": [node("n1")]})), threading.Event()
+def test_request_timeout_shows_error(chromium: Browser) -> None:
+    backend, released = FakeBackend(snapshot(AT, {"nodes": [node("n1")]})), threading.Event()
 
     def stuck(filters: object, limit: int) -> list[dict[str, object]]:
-        answered.wait(TIMEOUT_MS / 1000)
+        released.wait(TIMEOUT_MS / 1000)
         return []
 
-    with serve_parts(replace(fakes.parts(), history=stuck)) as url, open_tab(chromium, url, clock=True) as seen:
+    with serve_parts(replace(backend.parts(), history=stuck)) as url, open_tab(chromium, url, clock=True) as tab:
         try:
-            expect(seen.page.locator("#node-rows th")).to_have_text("n1")
-            seen.page.clock.fast_forward(30_000)
-            expect(seen.page.locator("#problem")).to_have_text("The service did not answer within 30 s.")
+            expect(tab.page.locator("#node-rows th")).to_have_text("n1")
+            tab.page.clock.fast_forward(30_000)
+            expect(tab.page.locator("#problem")).to_have_text("The service did not answer within 30 s.")
         finally:
-            answered.set()
-        seen.page.click("#refresh")
-        expect(seen.page.locator("#problem")).to_be_hidden()
+            released.set()
+        tab.page.click("#refresh")
+        expect(tab.page.locator("#problem")).to_be_hidden()
 
 
-def test_with_nothing_learned_the_page_says_so(chromium: Browser) -> None:
-    with serve_parts(FakeBackend().parts()) as url, open_tab(chromium, url) as seen:
-        page = seen.page
+def test_empty_state(chromium: Browser) -> None:
+    with serve_parts(FakeBackend().parts()) as url, open_tab(chromium, url) as tab:
+        page = tab.page
         expect(page.locator("#pairs-count")).to_have_text("Nothing has been learned of any pair yet.")
         expect(page.locator("#nodes-count")).to_have_text("0 nodes, the busiest first.")
         expect(page.locator("#decisions-count")).to_have_text("0 decisions.")
         expect(page.locator("#snapshot")).to_contain_text("stale: only stated needs are advised")
-        assert seen.violations() == []
-        assert seen.errors == []
+        assert tab.violations() == []
+        assert tab.errors == []

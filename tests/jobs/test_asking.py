@@ -1,4 +1,4 @@
-"""Rules held to a deadline: who misses it is left out, counted and named, and costs nobody else."""
+"""Tests for running rules under a deadline."""
 
 from collections import Counter
 from dataclasses import replace
@@ -17,12 +17,12 @@ from rules.view.policy import Policy
 from tests.support.scenarios import Scenario, node, pod, running_pod
 
 
-def said(name: str) -> Advice:
+def advice(name: str) -> Advice:
     return Advice(name)
 
 
 class Clock:
-    """Stands still until it is moved."""
+    """A clock that only the test advances."""
 
     now = 0.0
 
@@ -30,97 +30,97 @@ class Clock:
         return self.now
 
 
-def test_rules_run_side_by_side():
-    """Each waits for the other: in turn neither would ever answer."""
+def test_threaded_rules_run_concurrently():
+    """Each rule waits for the other, so running them sequentially would fail."""
     first, second = Event(), Event()
 
     def one() -> Advice:
         first.set()
         assert second.wait(20)
-        return said("one")
+        return advice("one")
 
     def other() -> Advice:
         second.set()
         assert first.wait(20)
-        return said("other")
+        return advice("other")
 
-    asked = ThreadedRunner()({"one": one, "other": other})
-    assert list(asked.advices) == ["one", "other"]
-    assert asked.skipped == {}
+    result = ThreadedRunner()({"one": one, "other": other})
+    assert list(result.advices) == ["one", "other"]
+    assert result.skipped == {}
 
 
-def test_a_rule_that_misses_its_deadline_is_left_out_and_told():
-    told: Counter[tuple[str, str]] = Counter()
+def test_late_rule_is_skipped_and_reported():
+    skipped: Counter[tuple[str, str]] = Counter()
     never = Event()
     try:
-        asked = ThreadedRunner(lambda *what: told.update([what]), seconds=0.05)(
-            {"slow": lambda: said(str(never.wait(20))), "quick": lambda: said("quick")}
+        result = ThreadedRunner(lambda *args: skipped.update([args]), seconds=0.05)(
+            {"slow": lambda: advice(str(never.wait(20))), "quick": lambda: advice("quick")}
         )
     finally:
         never.set()
-    assert list(asked.advices) == ["quick"]
-    assert asked.skipped == {"slow": "deadline"}
-    assert told == {("slow", "deadline"): 1}
+    assert list(result.advices) == ["quick"]
+    assert result.skipped == {"slow": "deadline"}
+    assert skipped == {("slow", "deadline"): 1}
 
 
-def test_rules_that_never_end_leave_room_for_no_more_than_so_many():
+def test_hanging_rules_use_a_bounded_number_of_threads():
     never = Event()
-    beside = ThreadedRunner(seconds=0.05)
+    runner = ThreadedRunner(seconds=0.05)
 
     def hangs() -> Advice:
         never.wait(20)
-        return said("")
+        return advice("")
 
     try:
         for _ in range(3):
-            assert len(beside({f"r{number}": hangs for number in range(30)}).skipped) == 30
-        assert beside({"quick": lambda: said("quick")}).skipped == {"quick": "deadline"}
+            assert len(runner({f"r{number}": hangs for number in range(30)}).skipped) == 30
+        assert runner({"quick": lambda: advice("quick")}).skipped == {"quick": "deadline"}
     finally:
         never.set()
 
 
-def test_an_error_costs_only_the_rule_that_made_it():
-    told: Counter[tuple[str, str]] = Counter()
-    calls: RuleCalls = {"fastest": lambda: said("x" * (1 // 0)), "unknown": lambda: said("unknown")}
+def test_failing_rule_does_not_affect_others():
+    skipped: Counter[tuple[str, str]] = Counter()
+    calls: RuleCalls = {"fastest": lambda: advice("x" * (1 // 0)), "unknown": lambda: advice("unknown")}
     for ask in (
-        ThreadedRunner(lambda *what: told.update([what])),
-        SequentialRunner(lambda *what: told.update([what])),
+        ThreadedRunner(lambda *args: skipped.update([args])),
+        SequentialRunner(lambda *args: skipped.update([args])),
     ):
-        asked = ask(calls)
-        assert list(asked.advices) == ["unknown"]
-        assert asked.skipped == {"fastest": "error"}
-    assert told == {("fastest", "error"): 2}
+        result = ask(calls)
+        assert list(result.advices) == ["unknown"]
+        assert result.skipped == {"fastest": "error"}
+    assert skipped == {("fastest", "error"): 2}
 
 
-def test_a_bad_input_is_told_to_whoever_asked():
-    def refuses() -> Advice:
+def test_bad_input_is_raised_to_caller():
+    def rejects() -> Advice:
         raise BadInput("spec: odd")
 
     with pytest.raises(BadInput, match="spec: odd"):
-        ThreadedRunner()({"own": refuses})
+        ThreadedRunner()({"own": rejects})
 
 
-def test_in_turn_what_a_pod_needs_is_asked_even_when_time_is_up():
-    clock, told = Clock(), []
+def test_mandatory_rules_run_after_deadline():
+    clock, skipped = Clock(), []
 
     def hardware() -> Advice:
         clock.now = 1.0
-        return said("hardware")
+        return advice("hardware")
 
-    calls = {"hardware": hardware, "workflow": lambda: said("workflow"), "fastest": lambda: said("fastest")}
-    asked = SequentialRunner(lambda *what: told.append(what), seconds=0.5, clock=clock)(calls)
-    assert list(asked.advices) == ["hardware", "workflow"]
-    assert asked.skipped == {"fastest": "deadline"}
-    assert told == [("fastest", "deadline")]
+    calls = {"hardware": hardware, "workflow": lambda: advice("workflow"), "fastest": lambda: advice("fastest")}
+    result = SequentialRunner(lambda *args: skipped.append(args), seconds=0.5, clock=clock)(calls)
+    assert list(result.advices) == ["hardware", "workflow"]
+    assert result.skipped == {"fastest": "deadline"}
+    assert skipped == [("fastest", "deadline")]
 
 
-def test_in_turn_an_error_in_what_a_pod_needs_is_one_of_the_whole_answer():
+def test_error_in_mandatory_rule_is_raised():
     with pytest.raises(ZeroDivisionError):
-        SequentialRunner(lambda *_: None)({"hardware": lambda: said("x" * (1 // 0))})
+        SequentialRunner(lambda *_: None)({"hardware": lambda: advice("x" * (1 // 0))})
 
 
-def test_an_answer_names_the_rules_that_it_does_without():
-    """Without interference B, the least loaded, is best; the answer says what it does not know."""
+def test_recommendation_names_skipped_rules():
+    """Without the interference rule, the least loaded node B ranks first."""
     world = Scenario(
         [node("A"), node("B")],
         pods=[running_pod("batch", "B")],
@@ -137,10 +137,10 @@ def test_an_answer_names_the_rules_that_it_does_without():
     manifest = pod("hello")
     request = build_request(manifest, pod_from_mapping(manifest), view, namespace="ow", cluster="c1", policy=Policy())
     request = replace(request, mode="prefer")
-    whole = recommend(request, view, Policy(), decision="d")
-    assert [each.name for each in whole.nodes] == ["A", "B"]
-    assert whole.left_out == ()
-    lacking = recommend(request, view, Policy(), decision="d", runner=late)
-    assert [each.name for each in lacking.nodes] == ["B", "A"]
-    assert lacking.left_out == ("interference",)
-    assert any("interference missed its deadline" in reason.sentence for reason in lacking.reasons)
+    complete = recommend(request, view, Policy(), decision="d")
+    assert [item.name for item in complete.nodes] == ["A", "B"]
+    assert complete.left_out == ()
+    partial = recommend(request, view, Policy(), decision="d", runner=late)
+    assert [item.name for item in partial.nodes] == ["B", "A"]
+    assert partial.left_out == ("interference",)
+    assert any("interference missed its deadline" in reason.sentence for reason in partial.reasons)

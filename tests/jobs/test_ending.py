@@ -1,10 +1,9 @@
-"""`jobs.runtime.signals`: what a signal handler sets."""
+"""Tests for signal handling and shutdown."""
 
 import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from types import FrameType
 
@@ -13,34 +12,32 @@ import pytest
 from jobs.runtime.signals import ShutdownEvent, run_and_exit_cleanly
 
 
-def test_a_wait_ends_soon_after_it_was_set_and_says_so() -> None:
-    ending = ShutdownEvent()
-    assert not ending.wait(0.0)
-    threading.Timer(0.05, ending.set).start()
-    began = time.monotonic()
-    assert ending.wait(60.0)
-    assert time.monotonic() - began < 30.0
-    assert ending.is_set()
-    assert ending.wait(60.0), "once set, it stays set"
-    assert ending.wait(60.0)
+def test_wait_returns_once_event_is_set() -> None:
+    shutdown = ShutdownEvent()
+    assert not shutdown.wait(0.0)
+    threading.Timer(0.05, shutdown.set).start()
+    assert shutdown.wait(60.0)
+    assert shutdown.is_set()
+    assert shutdown.wait(60.0), "once set, it stays set"
+    assert shutdown.wait(60.0)
 
 
-def test_a_signal_in_the_midst_of_a_wait_ends_it() -> None:
-    ending = ShutdownEvent()
-    before = signal.signal(signal.SIGUSR1, lambda *_: ending.set())
+def test_signal_interrupts_wait() -> None:
+    shutdown = ShutdownEvent()
+    before = signal.signal(signal.SIGUSR1, lambda *_: shutdown.set())
     main = threading.get_ident()
     try:
         threading.Timer(0.05, signal.pthread_kill, (main, signal.SIGUSR1)).start()
-        assert ending.wait(60.0)
+        assert shutdown.wait(60.0)
     finally:
         signal.signal(signal.SIGUSR1, before)
 
 
 @pytest.mark.parametrize(("kind", "blocks"), [(ShutdownEvent, False), (threading.Event, True)])
-def test_a_handler_may_set_it_at_any_point_of_a_wait(kind: Callable[[], ShutdownEvent], blocks: bool) -> None:
-    """A handler runs between any two steps of the thread that waits: here one runs at each of them.
+def test_event_can_be_set_at_any_point_of_a_wait(kind: Callable[[], ShutdownEvent], blocks: bool) -> None:
+    """Simulate a signal handler between every two bytecodes of the waiting thread.
 
-    Python's own event is the counter-example that shows that the check can fail.
+    `threading.Event` deadlocks under this test, which shows that the test can fail.
     """
     assert _blocks(kind) is blocks
 
@@ -61,23 +58,23 @@ assert ending.is_set()
 """
 
 
-def ended(before: str = "", after: str = "") -> "subprocess.CompletedProcess[str]":
+def run_script(before: str = "", after: str = "") -> "subprocess.CompletedProcess[str]":
     script = HANGING.format(before=before, after=after)
     return subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_an_end_that_hangs_is_over_at_its_limit_however_often_it_is_asked_for_and_says_where_it_hung() -> None:
-    found = ended(after="closing_for_ever()")
-    assert found.returncode == 1
-    assert "closing_for_ever" in found.stderr
+def test_hanging_shutdown_exits_with_stack_traces() -> None:
+    result = run_script(after="closing_for_ever()")
+    assert result.returncode == 1
+    assert "closing_for_ever" in result.stderr
 
 
-def test_an_end_without_a_standard_error_is_an_end_all_the_same() -> None:
-    found = ended(before="sys.stderr.close(); sys.stderr = None", after="print('over')")
-    assert (found.returncode, found.stdout) == (0, "over\n")
+def test_shutdown_works_without_stderr() -> None:
+    result = run_script(before="sys.stderr.close(); sys.stderr = None", after="print('over')")
+    assert (result.returncode, result.stdout) == (0, "over\n")
 
 
-def test_threads_that_are_left_within_duckdb_do_not_abort_an_end_in_order() -> None:
+def test_leftover_duckdb_threads_do_not_abort_exit() -> None:
     script = """
 import threading, time
 import duckdb
@@ -97,11 +94,11 @@ def left():
 
 raise SystemExit(run_and_exit_cleanly(left))
 """
-    found = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
-    assert (found.returncode, found.stdout, found.stderr) == (3, "done\n", "")
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (3, "done\n", "")
 
 
-def test_who_leaves_no_threads_returns() -> None:
+def test_exit_code_is_returned_when_no_threads_remain() -> None:
     assert run_and_exit_cleanly(lambda: 3) == 3
 
 

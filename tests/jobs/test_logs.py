@@ -1,4 +1,4 @@
-"""Logging follows standard error, whatever it was when logging was set up."""
+"""Tests for the logging configuration."""
 
 import io
 import json
@@ -11,7 +11,7 @@ import structlog
 from jobs.runtime import logs
 
 
-def test_lines_go_to_the_standard_error_of_their_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logs_follow_replaced_stderr(monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = io.StringIO(), io.StringIO()
     monkeypatch.setattr(sys, "stderr", first)
     try:
@@ -22,51 +22,51 @@ def test_lines_go_to_the_standard_error_of_their_moment(monkeypatch: pytest.Monk
         log.warning("said", count=1)
     finally:
         structlog.reset_defaults()
-    said = json.loads(second.getvalue())
-    assert (said["event"], said["count"], said["level"]) == ("said", 1, "warning")
+    entry = json.loads(second.getvalue())
+    assert (entry["event"], entry["count"], entry["level"]) == ("said", 1, "warning")
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_an_error_is_told_without_what_its_frames_held(form: logs.LogFormat, monkeypatch: pytest.MonkeyPatch) -> None:
-    said = io.StringIO()
-    monkeypatch.setattr(sys, "stderr", said)
+def test_tracebacks_omit_local_variables(form: logs.LogFormat, monkeypatch: pytest.MonkeyPatch) -> None:
+    output = io.StringIO()
+    monkeypatch.setattr(sys, "stderr", output)
 
     def failing(token: str) -> None:
         raise RuntimeError(f"no answer within {len(token)} s")
 
     try:
         logs.configure(log_format=form)
-        for each in (structlog.get_logger("ours"), logging.getLogger("theirs")):
+        for logger in (structlog.get_logger("ours"), logging.getLogger("theirs")):
             try:
                 failing("".join(["se", "cret"]))
             except RuntimeError:
-                each.error("failed", exc_info=True)
+                logger.error("failed", exc_info=True)
     finally:
         structlog.reset_defaults()
-    lines = said.getvalue()
+    lines = output.getvalue()
     assert lines.count("no answer within 6 s") == 2
     assert "secret" not in lines
     assert all(json.loads(line) for line in lines.splitlines()) if form == "json" else "[error" in lines
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_names_that_a_terminal_would_obey_are_shown(form: logs.LogFormat, monkeypatch: pytest.MonkeyPatch) -> None:
-    said = io.StringIO()
-    monkeypatch.setattr(sys, "stderr", said)
-    odd = "a\x1b[31m\x9b1m\x7f"
+def test_control_characters_are_escaped(form: logs.LogFormat, monkeypatch: pytest.MonkeyPatch) -> None:
+    output = io.StringIO()
+    monkeypatch.setattr(sys, "stderr", output)
+    hostile = "a\x1b[31m\x9b1m\x7f"
     try:
         logs.configure(log_format=form)
-        for each in (structlog.get_logger("ours"), logging.getLogger("theirs")):
-            each.warning(f"of {odd}")
+        for logger in (structlog.get_logger("ours"), logging.getLogger("theirs")):
+            logger.warning(f"of {hostile}")
             try:
-                raise RuntimeError(odd)
+                raise RuntimeError(hostile)
             except RuntimeError:
-                each.error("failed", exc_info=True)
-        structlog.get_logger("ours").info("named", pod=odd)
+                logger.error("failed", exc_info=True)
+        structlog.get_logger("ours").info("named", pod=hostile)
     finally:
         structlog.reset_defaults()
-    assert said.getvalue().count("[31m") >= 5
+    assert output.getvalue().count("[31m") >= 5
     if form == "console":
-        assert said.getvalue().replace("\n", "").isprintable()
+        assert output.getvalue().replace("\n", "").isprintable()
     else:
-        assert "\x1b" not in said.getvalue()
+        assert "\x1b" not in output.getvalue()

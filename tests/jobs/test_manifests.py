@@ -1,4 +1,4 @@
-"""Pods out of manifest files, the real ones among them."""
+"""Tests for extracting pods from manifest files."""
 
 from pathlib import Path
 
@@ -19,7 +19,9 @@ spec:
 
 
 def read(text: str) -> list[tuple[str, str, str]]:
-    return [(each.kind, each.namespace, each.name) for each in read_manifests(Path("given.yaml"), text)]
+    return [
+        (manifest.kind, manifest.namespace, manifest.name) for manifest in read_manifests(Path("given.yaml"), text)
+    ]
 
 
 def test_a_template_without_metadata_has_its_workloads_name_and_namespace() -> None:
@@ -33,12 +35,12 @@ def test_every_document_and_every_item_of_a_list_is_read() -> None:
 
 
 def test_the_pods_of_a_daemonset_are_owned_by_it() -> None:
-    [found] = read_manifests(Path("given.yaml"), DEPLOYMENT.replace("Deployment", "DaemonSet"))
-    assert found.pod["metadata"]["ownerReferences"][0]["kind"] == "DaemonSet"
+    [manifest] = read_manifests(Path("given.yaml"), DEPLOYMENT.replace("Deployment", "DaemonSet"))
+    assert manifest.pod["metadata"]["ownerReferences"][0]["kind"] == "DaemonSet"
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("", "empty"),
         ("- a\n- b\n", "a list"),
@@ -50,26 +52,26 @@ def test_the_pods_of_a_daemonset_are_owned_by_it() -> None:
         ("a: &a [*a]\nkind: *b\n", "not YAML"),
     ],
 )
-def test_what_is_no_pod_is_one_line_that_names_the_file(text: str, said: str) -> None:
+def test_invalid_manifest_gives_one_line_error_with_file_name(text: str, message: str) -> None:
     with pytest.raises(BadInput) as caught:
         list(read_manifests(Path("given.yaml"), text))
     assert "given.yaml" in str(caught.value)
-    assert said in str(caught.value)
+    assert message in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
 def test_the_real_cronjob_without_template_metadata_is_a_pod(real: Path) -> None:
-    [found] = read_manifests(real / "cronjob_no_template_metadata.yaml")
-    assert found.kind == "CronJob"
-    assert found.path == ("spec", "jobTemplate", "spec", "template")
-    assert found.name
+    [manifest] = read_manifests(real / "cronjob_no_template_metadata.yaml")
+    assert manifest.kind == "CronJob"
+    assert manifest.path == ("spec", "jobTemplate", "spec", "template")
+    assert manifest.name
 
 
-def test_every_real_file_is_read_or_refused_in_one_line(real: Path) -> None:
+def test_real_files_are_read_or_rejected_with_one_line(real: Path) -> None:
     kinds = {}
     for file in sorted(real.iterdir()):
         try:
-            kinds[file.name] = [found.kind for found in read_manifests(file)]
+            kinds[file.name] = [manifest.kind for manifest in read_manifests(file)]
         except BadInput as error:
             assert "\n" not in str(error)
             assert file.name in str(error)

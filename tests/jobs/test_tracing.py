@@ -1,4 +1,4 @@
-"""Traces of what runs: sent to whoever takes them, held back by nobody, and nothing at all unless asked for."""
+"""Tests for OpenTelemetry tracing."""
 
 import subprocess
 import sys
@@ -23,31 +23,31 @@ NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
 @pytest.fixture(autouse=True)
-def ended() -> Iterator[None]:
+def close_tracing() -> Iterator[None]:
     yield
     tracing.close()
 
 
 @pytest.fixture
 def receiver() -> Iterator[Receiver]:
-    with run_otlp_receiver() as found:
-        yield found
+    with run_otlp_receiver() as result:
+        yield result
 
 
-def one(receiver: Receiver, name: str) -> ReceivedSpan:
-    [found] = [each for each in receiver.spans if each.name == name]
-    return found
+def find_span(receiver: Receiver, name: str) -> ReceivedSpan:
+    [result] = [item for item in receiver.spans if item.name == name]
+    return result
 
 
-def test_a_span_arrives_with_its_attributes_its_times_and_its_process(receiver: Receiver) -> None:
+def test_span_is_exported_with_attributes_and_times(receiver: Receiver) -> None:
     headers = {"X-Tenant": SecretStr("the-tenants-secret")}
     before = time.time_ns()
     with (
         tracing.session(TraceSettings(endpoint=f"{receiver.url}/", headers=headers), "learn"),
-        tracing.span("work", {"cluster": "c1"}) as tell,
+        tracing.span("work", {"cluster": "c1"}) as set_attributes,
     ):
-        tell({"rows": 7, "share": 0.5, "full": True})
-    span = one(receiver, "work")
+        set_attributes({"rows": 7, "share": 0.5, "full": True})
+    span = find_span(receiver, "work")
     assert span.attributes == {"cluster": "c1", "rows": 7, "share": 0.5, "full": True}
     assert before <= span.start_ns <= span.end_ns <= time.time_ns()
     assert (span.resource["service.name"], span.resource["colocation.part"]) == ("colocation-advisor", "learn")
@@ -56,48 +56,58 @@ def test_a_span_arrives_with_its_attributes_its_times_and_its_process(receiver: 
     assert b"secret" not in b"".join(receiver.bodies)
 
 
-def test_what_fails_is_told_by_its_class_and_not_by_what_it_says(receiver: Receiver) -> None:
+def test_error_is_recorded_by_class_name_only(receiver: Receiver) -> None:
     with (
         pytest.raises(ValueError, match="pass"),
         tracing.session(TraceSettings(endpoint=receiver.url), "learn"),
         tracing.span("work", {}),
     ):
         raise ValueError("pass-word")
-    span = one(receiver, "work")
+    span = find_span(receiver, "work")
     assert (span.failed, span.attributes) == (True, {"error.type": "ValueError"})
     assert b"pass-word" not in b"".join(receiver.bodies)
 
 
-def test_none_of_the_traces_is_kept_at_a_ratio_of_nothing(receiver: Receiver) -> None:
+def test_ratio_zero_exports_nothing(receiver: Receiver) -> None:
     with tracing.session(TraceSettings(endpoint=receiver.url, ratio=0), "learn"), tracing.span("work", {}):
         pass
     assert receiver.spans == []
 
 
-def test_learning_and_taking_up_what_was_learned_are_spans(receiver: Receiver, tmp_path: Path) -> None:
+def test_training_and_snapshot_reload_are_traced(receiver: Receiver, tmp_path: Path) -> None:
     settings = Settings(store=StoreSettings(path=tmp_path / "h.duckdb", snapshot=tmp_path / "snapshot"))
     with tracing.session(TraceSettings(endpoint=receiver.url), "learn"):
-        found = trainer.run_training(settings, "c1", now=lambda: NOW)
-    told = one(receiver, "learn").attributes
-    assert (told["cluster"], told["full"], told["activations"], told["model"]) == ("c1", False, 0, found.model)
+        result = trainer.run_training(settings, "c1", now=lambda: NOW)
+    attributes = find_span(receiver, "learn").attributes
+    assert (attributes["cluster"], attributes["full"], attributes["activations"], attributes["model"]) == (
+        "c1",
+        False,
+        0,
+        result.model,
+    )
 
     with tracing.session(TraceSettings(endpoint=receiver.url), "serve"):
         StateLoader(settings.store.snapshot, "c1", lambda snapshot, cluster, at: None)
-    assert one(receiver, "snapshot swap").attributes == {"snapshot": found.snapshot}
+    assert find_span(receiver, "snapshot swap").attributes == {"snapshot": result.snapshot}
 
 
 def test_a_command_sends_a_span_of_each_source(receiver: Receiver, tmp_path: Path) -> None:
-    with town(tmp_path, records=10) as place:
-        with (place.home / "colocate.toml").open("a") as settings:
+    with town(tmp_path, records=10) as cluster:
+        with (cluster.home / "colocate.toml").open("a") as settings:
             settings.write(f'\n[trace]\nendpoint = "{receiver.url}"\n')
-        done = place.colocate("collect", "nodes", "activations")
+        done = cluster.colocate("collect", "nodes", "activations")
     assert done.returncode == 0, done.stderr
-    told = one(receiver, "collect activations").attributes
-    assert (told["outcome"], told["rows"], told["refused"], told["reason"]) == ("ok", 10, 0, "")
-    assert one(receiver, "collect nodes").resource["colocation.part"] == "collect"
+    attributes = find_span(receiver, "collect activations").attributes
+    assert (attributes["outcome"], attributes["rows"], attributes["refused"], attributes["reason"]) == (
+        "ok",
+        10,
+        0,
+        "",
+    )
+    assert find_span(receiver, "collect nodes").resource["colocation.part"] == "collect"
 
 
-def test_a_receiver_that_takes_nothing_costs_its_time_limit_at_most(receiver: Receiver) -> None:
+def test_unavailable_receiver_does_not_fail_the_job(receiver: Receiver) -> None:
     receiver.unavailable = True
     settings = TraceSettings(endpoint=receiver.url, timeout=timedelta(seconds=0.5))
     with tracing.session(settings, "learn"), tracing.span("work", {}):
@@ -105,7 +115,7 @@ def test_a_receiver_that_takes_nothing_costs_its_time_limit_at_most(receiver: Re
     assert receiver.spans == []
 
 
-def test_nothing_is_imported_unless_it_is_asked_for() -> None:
+def test_opentelemetry_is_not_imported_when_disabled() -> None:
     program = (
         "import sys\nfrom jobs import collect, tracing\nfrom jobs.config import TraceSettings\n"
         "from jobs.server import app, middleware\n"
@@ -119,9 +129,9 @@ def test_nothing_is_imported_unless_it_is_asked_for() -> None:
     assert (done.returncode, done.stdout) == (0, "[]\n"), done.stderr
 
 
-@pytest.mark.parametrize("words", [["collect"], ["learn"], ["serve"]], ids=" ".join)
-def test_a_missing_extra_is_one_line(
-    words: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+@pytest.mark.parametrize("arguments", [["collect"], ["learn"], ["serve"]], ids=" ".join)
+def test_missing_extra_gives_one_line_error(
+    arguments: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
     for name in [name for name in sys.modules if name.startswith("opentelemetry.exporter")]:
@@ -129,14 +139,15 @@ def test_a_missing_extra_is_one_line(
     monkeypatch.setitem(sys.modules, "opentelemetry.exporter", None)
     monkeypatch.setenv("COLOCATE_TRACE__ENDPOINT", "http://127.0.0.1:9")
     monkeypatch.setenv("COLOCATE_CLUSTERS", '[{"name": "c1", "prometheus": {"url": "http://127.0.0.1:9"}}]')
-    assert main(words) == 2
-    said = capsys.readouterr()
+    assert main(arguments) == 2
+    output = capsys.readouterr()
     assert (
-        said.err.strip() == "colocate: trace.endpoint: needs the extra otel (in a checkout: pip install -e '.[otel]')"
+        output.err.strip()
+        == "colocate: trace.endpoint: needs the extra otel (in a checkout: pip install -e '.[otel]')"
     )
     assert list(tmp_path.iterdir()) == []
 
 
-def test_certificates_that_are_not_there_are_one_line(tmp_path: Path) -> None:
+def test_missing_ca_file_is_bad_input(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match=r"trace\.ca_file: .*nowhere: no such file"):
         tracing.check_settings(TraceSettings(endpoint="https://127.0.0.1:9", ca_file=tmp_path / "nowhere"))

@@ -1,4 +1,4 @@
-"""A real Chromium that reaches nothing but this machine."""
+"""Helpers for driving a Chromium that can reach only this machine."""
 
 import shutil
 from collections.abc import Iterator
@@ -13,10 +13,10 @@ from playwright.sync_api import Browser, ConsoleMessage, Page, Request, expect, 
 
 _CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 
-#: Marks a test that needs a browser; skipped, with the reason, where there is none.
+#: Skips a test if no browser is installed.
 needs_chromium = pytest.mark.skipif(_CHROMIUM is None, reason="not installed: chromium")
 
-#: How long a busy machine may take for what a person would see at once, in milliseconds.
+#: Generous timeout, so that a busy machine does not fail tests.
 TIMEOUT_MS = 90_000.0
 TIME_ZONE = "Europe/Berlin"
 
@@ -25,7 +25,7 @@ expect.set_options(timeout=TIMEOUT_MS)
 
 @dataclass
 class BrowserTab:
-    """A page, what it asked for, and what went wrong in it."""
+    """A page with the requests that it made and the errors that it logged."""
 
     page: Page
     requests: list[str] = field(default_factory=list)
@@ -33,30 +33,34 @@ class BrowserTab:
 
     @property
     def external_requests(self) -> list[str]:
-        """Requests that were not for this machine."""
+        """URLs of requests to other hosts."""
         return [url for url in self.requests if urlsplit(url).hostname not in ("127.0.0.1", "localhost")]
 
     def texts(self, selector: str) -> list[list[str]]:
-        """Return the text of each cell of each row that *selector* finds, as it is seen, in single blanks."""
+        """Return the visible text of each cell in the matching rows, with whitespace collapsed."""
         script = "rows => rows.map(row => [...row.children].map(cell => cell.innerText.replace(/\\s+/g, ' ').trim()))"
-        found: list[list[str]] = self.page.eval_on_selector_all(selector, script)
-        return found
+        result: list[list[str]] = self.page.eval_on_selector_all(selector, script)
+        return result
 
     def focused(self) -> str:
-        """Return the label, or else the id or text, of what has the focus."""
+        """Return the label, ID or text of the focused element."""
         script = "(e => e.getAttribute('aria-label') || e.id || e.innerText)(document.activeElement)"
         return str(self.page.evaluate(script)).strip()
 
     def violations(self, *rules: str) -> list[str]:
-        """Return what an accessibility check, or these *rules* of it, has against the page as it is now."""
-        found = Axe().run(self.page, options={"runOnly": list(rules)} if rules else None).response
-        assert {rule["id"] for rule in found["passes"]} >= set(rules or ["color-contrast"])  # it did look
-        return [f"{each['id']}: {[node['target'] for node in each['nodes']]}" for each in found["violations"]]
+        """Run an accessibility check, optionally limited to some rules, and return the violations."""
+        result = Axe().run(self.page, options={"runOnly": list(rules)} if rules else None).response
+        # Proves that the check ran.
+        assert {rule["id"] for rule in result["passes"]} >= set(rules or ["color-contrast"])
+        return [
+            f"{violation['id']}: {[node['target'] for node in violation['nodes']]}"
+            for violation in result["violations"]
+        ]
 
 
 @contextmanager
 def launch_browser() -> Iterator[Browser]:
-    """Start the browser; names of other machines lead nowhere."""
+    """Start Chromium with DNS resolution disabled for all other hosts."""
     arguments = ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--disable-background-networking",
                  "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"]  # fmt: skip
     with sync_playwright() as playwright:
@@ -69,25 +73,25 @@ def launch_browser() -> Iterator[Browser]:
 
 @contextmanager
 def open_tab(chromium: Browser, url: str, *, clock: bool = False, **options: Any) -> Iterator[BrowserTab]:
-    """Open *url* in a profile of its own, with *options* of its context; with *clock* time can be put forward."""
+    """Open a URL in a new browser context. With `clock`, the test can advance the page's time."""
     context = chromium.new_context(**{"timezone_id": TIME_ZONE, "locale": "en-GB", **options})
     context.set_default_timeout(TIMEOUT_MS)
     try:
-        seen = BrowserTab(context.new_page())
+        tab = BrowserTab(context.new_page())
 
-        def asked(request: Request) -> None:
-            seen.requests.append(request.url)
+        def on_request(request: Request) -> None:
+            tab.requests.append(request.url)
 
-        def said(message: ConsoleMessage) -> None:
+        def on_console(message: ConsoleMessage) -> None:
             if message.type == "error":
-                seen.errors.append(message.text)
+                tab.errors.append(message.text)
 
-        seen.page.on("request", asked)
-        seen.page.on("console", said)
-        seen.page.on("pageerror", lambda error: seen.errors.append(str(error)))
+        tab.page.on("request", on_request)
+        tab.page.on("console", on_console)
+        tab.page.on("pageerror", lambda error: tab.errors.append(str(error)))
         if clock:
-            seen.page.clock.install()
-        seen.page.goto(url)
-        yield seen
+            tab.page.clock.install()
+        tab.page.goto(url)
+        yield tab
     finally:
         context.close()

@@ -1,4 +1,4 @@
-"""A certificate authority for tests: signs certificates for 127.0.0.1 and for clients, with openssl."""
+"""A certificate authority for tests that signs server and client certificates with openssl."""
 
 import shutil
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 
 class CertificateAuthority:
-    """A CA in *directory*; skips the test where openssl is not installed."""
+    """A CA that stores its files in a directory. Skips the test if openssl is not installed."""
 
     def __init__(self, directory: Path, name: str = "test-ca") -> None:
         if shutil.which("openssl") is None:
@@ -22,7 +22,7 @@ class CertificateAuthority:
         )  # fmt: skip
 
     def issue(self, name: str) -> tuple[Path, Path]:
-        """Return certificate and key of *name*, good for a server on 127.0.0.1 and for a client."""
+        """Return a certificate and key that are valid for a server on 127.0.0.1 and for a client."""
         certificate, key = self.directory / f"{name}.crt", self.directory / f"{name}.key"
         request, extension = self.directory / f"{name}.csr", self.directory / f"{name}.ext"
         extension.write_text("subjectAltName=IP:127.0.0.1,DNS:localhost\nextendedKeyUsage=serverAuth,clientAuth\n")

@@ -1,4 +1,4 @@
-"""A receiver of OpenTelemetry traces: OTLP over HTTP as its protocol buffers define it, on a loopback port."""
+"""A fake OpenTelemetry collector that receives OTLP over HTTP on a loopback port."""
 
 import gzip
 from collections.abc import Iterator, Mapping
@@ -16,7 +16,7 @@ from opentelemetry.proto.common.v1.common_pb2 import AnyValue, KeyValue
 
 @dataclass(frozen=True)
 class ReceivedSpan:
-    """One span: ids in hexadecimal, times in nanoseconds, *about* the attributes of its process."""
+    """One span, with hexadecimal IDs and the resource attributes of its process."""
 
     name: str
     trace: str
@@ -30,7 +30,7 @@ class ReceivedSpan:
 
 @dataclass
 class Receiver:
-    """What has arrived; *refusing* answers 503 instead of taking it."""
+    """The requests and spans received so far. Responds with 503 while `unavailable` is set."""
 
     url: str = ""
     unavailable: bool = False
@@ -39,7 +39,7 @@ class Receiver:
     bodies: list[bytes] = field(default_factory=list)
 
     def receive(self, path: str, headers: Mapping[str, str], body: bytes) -> int:
-        """Decode one request, and return the status of the answer."""
+        """Decode one request and return the response status."""
         if self.unavailable:
             return 503
         if path != "/v1/traces" or headers["content-type"] != "application/x-protobuf":
@@ -47,27 +47,27 @@ class Receiver:
         plain = gzip.decompress(body) if headers.get("content-encoding") == "gzip" else body
         self.headers.append(headers)
         self.bodies.append(plain)
-        for of in ExportTraceServiceRequest.FromString(plain).resource_spans:
-            about = _mapping(of.resource.attributes)
+        for resource_spans in ExportTraceServiceRequest.FromString(plain).resource_spans:
+            resource = _mapping(resource_spans.resource.attributes)
             self.spans += [
                 ReceivedSpan(
-                    each.name,
-                    each.trace_id.hex(),
-                    each.parent_span_id.hex(),
-                    each.start_time_unix_nano,
-                    each.end_time_unix_nano,
-                    each.status.code == 2,
-                    _mapping(each.attributes),
-                    about,
+                    item.name,
+                    item.trace_id.hex(),
+                    item.parent_span_id.hex(),
+                    item.start_time_unix_nano,
+                    item.end_time_unix_nano,
+                    item.status.code == 2,
+                    _mapping(item.attributes),
+                    resource,
                 )
-                for scope in of.scope_spans
-                for each in scope.spans
+                for scope in resource_spans.scope_spans
+                for item in scope.spans
             ]
         return 200
 
 
 def _mapping(pairs: "Iterator[KeyValue] | object") -> dict[str, object]:
-    return {each.key: _value(each.value) for each in pairs}  # type: ignore[attr-defined]
+    return {item.key: _value(item.value) for item in pairs}  # type: ignore[attr-defined]
 
 
 def _value(value: AnyValue) -> object:
@@ -76,22 +76,22 @@ def _value(value: AnyValue) -> object:
 
 @contextmanager
 def run_otlp_receiver() -> Iterator[Receiver]:
-    """Take traces until the block ends."""
+    """Receive traces for the duration of the context."""
     receiver = Receiver()
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
             status = receiver.receive(self.path, {k.lower(): v for k, v in self.headers.items()}, body)
-            answer = ExportTraceServiceResponse().SerializeToString()
+            response = ExportTraceServiceResponse().SerializeToString()
             self.send_response(status)
             self.send_header("Content-Type", "application/x-protobuf")
-            self.send_header("Content-Length", str(len(answer)))
+            self.send_header("Content-Length", str(len(response)))
             self.end_headers()
-            self.wfile.write(answer)
+            self.wfile.write(response)
 
         def log_message(self, format: str, *args: object) -> None:
-            """Say nothing."""
+            """Suppress the access log."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         thread = Thread(target=server.serve_forever, args=(0.05,), daemon=True)

@@ -1,5 +1,4 @@
-"""``colocate demo --serve`` as a process, with things beside the recording that it has none of: disks, regions, pods
-that were decided about, and requests that are refused."""
+"""Run ``colocate demo --serve`` and add data that the recording lacks: disks, regions, decisions and errors."""
 
 import itertools
 import json
@@ -29,12 +28,12 @@ from tests.support.processes import terminate_process
 from tests.support.service import encode_json, review, wait_until
 
 DEMO_TIMEOUT_S = 240.0
-#: Decisions are made up for so many of the recorded pods.
+#: Number of recorded pods that get a synthetic decision.
 _DECISION_COUNT = 40
 
 
 class Demo(NamedTuple):
-    """A demo that serves at *url* from *directory*; *said* is its output so far."""
+    """A running demo server."""
 
     url: str
     directory: Path
@@ -42,23 +41,23 @@ class Demo(NamedTuple):
 
     @property
     def output(self) -> str:
-        """What it printed."""
-        return (self.directory / "said").read_text(encoding="utf-8")
+        """The standard output so far."""
+        return (self.directory / "stdout").read_text(encoding="utf-8")
 
     @property
     def store(self) -> Store:
-        """Its history."""
+        """The demo's store."""
         return Store(self.directory / "colocation.duckdb")
 
 
 @contextmanager
 def serve_demo(directory: Path, **environment: str) -> Iterator[Demo]:
-    """Run the command until it serves, and end it as a person would."""
+    """Start the demo, wait until it is ready, and stop it when the context ends."""
     command = [sys.executable, "-m", "jobs.cli", "demo", "--serve", "--port", "0", "--directory", str(directory)]
     directory.mkdir(parents=True, exist_ok=True)
     log = directory / "log"
-    with (directory / "said").open("wb") as said, log.open("wb") as errors:
-        process = subprocess.Popen(command, stdout=said, stderr=errors, env={**os.environ, **environment})
+    with (directory / "stdout").open("wb") as stdout, log.open("wb") as errors:
+        process = subprocess.Popen(command, stdout=stdout, stderr=errors, env={**os.environ, **environment})
     try:
         wait_until(lambda: _port(log) is not None or process.poll() is not None, DEMO_TIMEOUT_S)
         port = _port(log)
@@ -85,7 +84,7 @@ def _ready(url: str) -> bool:
 
 
 def enrich(demo: Demo) -> None:
-    """Give the history of *demo* disks, regions, decisions with outcomes and a source that fails; publish it."""
+    """Add disks, regions, decisions with outcomes and a failed source to the demo, and publish a snapshot."""
     store = demo.store
     [[at]] = store.read(lambda con: con.execute("SELECT max(finished) FROM runs").fetchall())
     at = at.astimezone(UTC) + timedelta(seconds=1)
@@ -93,19 +92,19 @@ def enrich(demo: Demo) -> None:
         ingest(store, CLUSTER, batch, collected=at, overlap=timedelta(0), source=source, started=at)
     _store_decisions(demo, at)
 
-    def rest(con: Any) -> None:
+    def add_failure_and_drive_usage(con: Any) -> None:
         failed = queries.JobRun(CLUSTER, "workflows", at, at, 0, 3, "failed", "timeout", "")
         queries.record_run(con, failed)
         con.execute("INSERT INTO usage VALUES (?, 'drive', 'worker-1', 'sda', 'busy_ratio', ?, 0.5)", [CLUSTER, at])
 
-    store.write(rest)
+    store.write(add_failure_and_drive_usage)
     snapshot_file.write_snapshot(
         store.read(lambda con: snapshot_builder.build_snapshot(con, at)), demo.directory / "colocation.snapshot"
     )
 
 
 def _store_decisions(demo: Demo, at: datetime) -> None:
-    """Every second of the oldest pods went where it was advised to go."""
+    """Store decisions for the oldest pods. Every second pod followed the advice."""
     query = "SELECT namespace, pod, node, function, started FROM placements ORDER BY started, uid LIMIT ?"
     rows = demo.store.read(lambda con: con.execute(query, [_DECISION_COUNT]).fetchall())
     spool = Spool(demo.directory / "elsewhere")
@@ -119,7 +118,7 @@ def _store_decisions(demo: Demo, at: datetime) -> None:
         )  # fmt: skip
     spool.close()
     assert flush_spool(demo.store, demo.directory / "elsewhere").rows == len(rows)
-    # As a learning run two hours later does: of older decisions it looks only at those with a pod.
+    # Join outcomes as a training run two hours later would.
     demo.store.write(lambda con: decisions.update_outcomes(con, rows[0][4].astimezone(UTC) + timedelta(hours=2)))
 
 
@@ -143,8 +142,8 @@ def _regions() -> list[dict[str, Any]]:
 
 
 def _lister(items: list[dict[str, Any]]) -> Any:
-    found = tuple(msgspec.Raw(json.dumps(item).encode()) for item in items)
-    return lambda path, **_: Listing(found, "1")
+    raw_items = tuple(msgspec.Raw(json.dumps(item).encode()) for item in items)
+    return lambda path, **_: Listing(raw_items, "1")
 
 
 def _disks(at: datetime) -> Any:
@@ -158,8 +157,8 @@ def _disks(at: datetime) -> Any:
         *pod_with_volume(pod("user"), "d1"),
     ]
     by_kind: dict[str, list[dict[str, Any]]] = {}
-    for each in objects:
-        by_kind.setdefault(each["kind"], []).append(each)
+    for item in objects:
+        by_kind.setdefault(item["kind"], []).append(item)
     kinds = {path: kind for kind, path in disks.PATHS.items()}
 
     def listed(path: str, **_: str) -> Listing:
@@ -173,7 +172,7 @@ _UIDS = itertools.count()
 
 
 def send_sample_requests(client: httpx.Client) -> None:
-    """Ask for what is granted and what is refused, of every part that counts it."""
+    """Send valid and invalid requests, so that every request counter has a sample."""
     created: Mapping[str, Any] = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {}}
     for _ in range(3):
         client.post("/mutate", content=encode_json(review(created, uid=f"shown-{next(_UIDS)}"))).raise_for_status()

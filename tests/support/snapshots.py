@@ -1,4 +1,4 @@
-"""Small snapshots made of rows, and files of them that are changed."""
+"""Helpers for building small snapshots and for tampering with snapshot files."""
 
 import json
 import zlib
@@ -12,7 +12,7 @@ from featurestore.snapshot import TABLES, Snapshot
 
 
 def table(name: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
-    """Table *name* with *rows*; columns that a row does not give are null."""
+    """Build a snapshot table from rows. Missing columns are null."""
     schema = TABLES[name]
     return pa.Table.from_pylist([{field: row.get(field) for field in schema.names} for row in rows], schema)
 
@@ -25,22 +25,22 @@ def snapshot(
     clusters: Sequence[str] = ("c1",),
     attribution: Mapping[str, Mapping[str, float]] | None = None,
 ) -> Snapshot:
-    """A snapshot of *rows* by table."""
+    """Build a snapshot from rows, keyed by table name."""
     tables = {name: table(name, rows.get(name, ())) for name in TABLES}
     return Snapshot(version, created, tuple(clusters), {"c1": "m1"}, attribution or {}, tables)
 
 
 def read_header(content: bytes) -> tuple[dict[str, Any], int]:
-    """The header of the file *content*, and where that which follows it begins."""
+    """Return the header of a snapshot file and the offset of its body."""
     length = int.from_bytes(content[8:16], "little")
     return json.loads(content[24 : 24 + length]), -(-(24 + length) // 64) * 64
 
 
 def with_valid_checksums(content: bytes, **changes: Any) -> bytes:
-    """The file *content*, changed behind its header, with *changes* to that and with checksums that are right."""
-    said, start = read_header(content)
+    """Apply changes to the header of a modified snapshot file and recompute its checksums."""
+    header, start = read_header(content)
     body = content[start:]
-    encoded = json.dumps(said | {"size": len(body), "checksum": zlib.crc32(body)} | changes).encode()
+    encoded = json.dumps(header | {"size": len(body), "checksum": zlib.crc32(body)} | changes).encode()
     numbers = (len(encoded), zlib.crc32(encoded))
     first = content[:8] + b"".join(number.to_bytes(8, "little") for number in numbers) + encoded
     return first + bytes(-len(first) % 64) + body

@@ -1,4 +1,4 @@
-"""Who may ask what: bearer token, client certificate, loopback."""
+"""Tests for bearer tokens, client certificates and the listen address."""
 
 import ssl
 from collections.abc import Iterator
@@ -27,15 +27,15 @@ def with_token() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("route", PROTECTED, ids=lambda route: route.path)
-def test_every_route_but_health_asks_for_the_token(with_token: str, route: object) -> None:
+def test_protected_routes_require_token(with_token: str, route: object) -> None:
     assert isinstance(route, type(ROUTES[0]))
-    answer = httpx.request(route.method, with_token + route.path, content=b"{}" if route.method == "POST" else None)
-    assert answer.status_code == 401
-    assert answer.headers["www-authenticate"] == "Bearer"
-    assert answer.headers["content-type"] == "application/problem+json"
+    response = httpx.request(route.method, with_token + route.path, content=b"{}" if route.method == "POST" else None)
+    assert response.status_code == 401
+    assert response.headers["www-authenticate"] == "Bearer"
+    assert response.headers["content-type"] == "application/problem+json"
 
 
-def test_the_token_opens(with_token: str) -> None:
+def test_valid_token_is_accepted(with_token: str) -> None:
     headers = {"Authorization": "Bearer secret-token"}
     assert httpx.get(with_token + "/v1/nodes", headers=headers).status_code == 200
     assert httpx.post(with_token + "/mutate", content=encode_json(review()), headers=headers).status_code == 200
@@ -44,16 +44,16 @@ def test_the_token_opens(with_token: str) -> None:
 @pytest.mark.parametrize(
     "header", ["Bearer wrong", "Bearer", "Basic secret-token", "secret-token", "Bearer secret-token2"]
 )
-def test_anything_else_does_not(with_token: str, header: str) -> None:
+def test_invalid_authorization_is_rejected(with_token: str, header: str) -> None:
     assert httpx.get(with_token + "/metrics", headers={"Authorization": header}).status_code == 401
 
 
-def test_health_is_open(with_token: str) -> None:
+def test_probes_are_public(with_token: str) -> None:
     assert httpx.get(with_token + "/healthz").text == "ok\n"
     assert httpx.get(with_token + "/readyz").json()["status"] == "ready"
 
 
-def test_a_token_file_is_read_again_and_an_emptied_one_locks_nobody_out_or_in(tmp_path: Path) -> None:
+def test_token_file_is_reloaded_unless_empty(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("first\n")
     token = Token(None, file)
@@ -68,7 +68,7 @@ def test_a_token_file_is_read_again_and_an_emptied_one_locks_nobody_out_or_in(tm
     assert not token.matches(b"Bearer ")
 
 
-def test_a_token_file_without_token_is_bad_input(tmp_path: Path) -> None:
+def test_empty_token_file_is_bad_input(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("  \n")
     with pytest.raises(BadInput, match=r"serve\.token_file: .*token: holds no token"):
@@ -87,7 +87,7 @@ def _client(authority: CertificateAuthority, certificate: tuple[Path, Path] | No
     return httpx.Client(verify=context)
 
 
-def test_a_client_certificate_stands_for_the_token_at_the_webhook_alone(authority: CertificateAuthority) -> None:
+def test_client_certificate_replaces_token_only_for_webhook(authority: CertificateAuthority) -> None:
     server, caller = authority.issue("server"), authority.issue("caller")
     tls = ReloadingContext.from_files(*server, authority.certificate)
     with serve_parts(FakeBackend().parts(Token("t0ken", None), client_ca=True), tls) as url:
@@ -100,7 +100,7 @@ def test_a_client_certificate_stands_for_the_token_at_the_webhook_alone(authorit
             assert client.get(url + "/healthz").status_code == 200
 
 
-def test_with_a_client_ca_alone_everything_but_health_asks_for_a_certificate(authority: CertificateAuthority) -> None:
+def test_client_ca_without_token_requires_certificate(authority: CertificateAuthority) -> None:
     server, caller = authority.issue("server"), authority.issue("caller")
     with serve_parts(
         FakeBackend().parts(client_ca=True), ReloadingContext.from_files(*server, authority.certificate)
@@ -112,7 +112,7 @@ def test_with_a_client_ca_alone_everything_but_health_asks_for_a_certificate(aut
             assert client.get(url + "/readyz").status_code == 200
 
 
-def test_a_certificate_of_another_authority_is_refused(authority: CertificateAuthority, tmp_path: Path) -> None:
+def test_certificate_from_other_ca_is_rejected(authority: CertificateAuthority, tmp_path: Path) -> None:
     stranger = CertificateAuthority(tmp_path / "other", "other-ca").issue("stranger")
     tls = ReloadingContext.from_files(*authority.issue("server"), authority.certificate)
     with (
@@ -124,7 +124,7 @@ def test_a_certificate_of_another_authority_is_refused(authority: CertificateAut
 
 
 @pytest.mark.parametrize(
-    ("given", "message"),
+    ("settings", "message"),
     [
         ({"host": "0.0.0.0"}, r"serve\.host: 0\.0\.0\.0 can be reached from elsewhere"),
         ({"host": "node-7.example.org"}, r"serve\.host"),
@@ -135,13 +135,13 @@ def test_a_certificate_of_another_authority_is_refused(authority: CertificateAut
         ({"host": "0.0.0.0", "tls_cert": "a", "tls_key": "b"}, r"serve\.host"),
     ],
 )
-def test_settings_that_would_answer_strangers_are_refused(given: dict[str, str], message: str) -> None:
+def test_unsafe_or_conflicting_settings_are_rejected(settings: dict[str, str], message: str) -> None:
     with pytest.raises(BadInput, match=message):
-        listener.check_listen_settings(ServeSettings.model_validate(given))
+        listener.check_listen_settings(ServeSettings.model_validate(settings))
 
 
 @pytest.mark.parametrize(
-    "given",
+    "settings",
     [
         {},
         {"host": "127.0.0.1"},
@@ -151,8 +151,8 @@ def test_settings_that_would_answer_strangers_are_refused(given: dict[str, str],
         {"host": "0.0.0.0", "tls_cert": "a", "tls_key": "b", "client_ca": "c"},
     ],
 )
-def test_guarded_or_local_settings_are_accepted(given: dict[str, str]) -> None:
-    listener.check_listen_settings(ServeSettings.model_validate(given))
+def test_authenticated_or_loopback_settings_are_accepted(settings: dict[str, str]) -> None:
+    listener.check_listen_settings(ServeSettings.model_validate(settings))
 
 
 def test_without_token_or_client_ca_the_server_listens_on_loopback() -> None:
@@ -160,7 +160,7 @@ def test_without_token_or_client_ca_the_server_listens_on_loopback() -> None:
         assert socket.getsockname()[0] == "127.0.0.1"
 
 
-def test_with_a_token_it_listens_everywhere() -> None:
+def test_server_with_token_listens_on_all_interfaces() -> None:
     with listener.bind_socket(ServeSettings.model_validate({"port": 0, "token": "x"})) as socket:
         assert socket.getsockname()[0] in ("::", "0.0.0.0")
 
@@ -171,15 +171,15 @@ def test_the_default_port_depends_on_tls() -> None:
     assert listener.listen_port(ServeSettings(port=9000)) == 9000
 
 
-def test_a_taken_port_is_one_line() -> None:
+def test_port_in_use_gives_one_line_error() -> None:
     with listener.bind_socket(ServeSettings(port=0)) as socket:
-        taken = socket.getsockname()[1]
-        with pytest.raises(BadInput, match=rf"serve\.port: 127\.0\.0\.1:{taken} is in use") as error:
-            listener.bind_socket(ServeSettings(port=taken))
+        port = socket.getsockname()[1]
+        with pytest.raises(BadInput, match=rf"serve\.port: 127\.0\.0\.1:{port} is in use") as error:
+            listener.bind_socket(ServeSettings(port=port))
     assert "\n" not in str(error.value)
 
 
-def test_an_open_webhook_is_open_alone() -> None:
+def test_open_admission_opens_only_the_webhook() -> None:
     with serve_parts(replace(FakeBackend().parts(Token("t0ken", None)), open_admission=True)) as url:
         assert httpx.post(url + "/mutate", content=encode_json(review())).status_code == 200
         assert httpx.get(url + "/v1/nodes").status_code == 401

@@ -1,4 +1,4 @@
-"""Stream jobs over HTTP, and what the webhook gives to their pods."""
+"""Tests for submitting stream jobs over HTTP and for admitting their pods."""
 
 import base64
 import json
@@ -43,8 +43,8 @@ def client(tmp_path: Path) -> Iterator[httpx.Client]:
     settings = {"store": store, "advice": {"mode": "prefer"}, "clusters": [{"name": "c1"}]}
     process = Worker(Settings.model_validate(settings), None, 0)
     process.start()
-    with serve_app(process.app) as url, httpx.Client(base_url=url) as found:
-        yield found
+    with serve_app(process.app) as url, httpx.Client(base_url=url) as http_client:
+        yield http_client
     process.close()
 
 
@@ -53,7 +53,7 @@ def _post(client: httpx.Client, **more: Any) -> httpx.Response:
 
 
 def _admitted(client: httpx.Client, pe: str, **metadata: Any) -> dict[str, Any]:
-    """The pod of *pe* as it comes out of admission."""
+    """Return the pod of a PE after the webhook has patched it."""
     labels = {"streams.ibm.com/job": "ex", "streams.ibm.com/pe": pe}
     pod = {
         "apiVersion": "v1",
@@ -61,20 +61,20 @@ def _admitted(client: httpx.Client, pe: str, **metadata: Any) -> dict[str, Any]:
         "metadata": {"name": "p", "labels": labels, **metadata},
         "spec": {"containers": [{"name": "c", "image": "x"}]},
     }
-    answer = client.post("/mutate", json=review(pod)).json()["response"]
-    assert answer["allowed"] is True
-    patch = json.loads(base64.b64decode(answer["patch"])) if "patch" in answer else []
-    found: dict[str, Any] = jsonpatch.apply_patch(pod, patch)
-    return found
+    response = client.post("/mutate", json=review(pod)).json()["response"]
+    assert response["allowed"] is True
+    patch = json.loads(base64.b64decode(response["patch"])) if "patch" in response else []
+    patched: dict[str, Any] = jsonpatch.apply_patch(pod, patch)
+    return patched
 
 
-def test_a_submitted_job_is_answered_and_its_pods_are_advised(client: httpx.Client) -> None:
-    answer = _post(client)
-    assert answer.status_code == 200, answer.text
-    shown = answer.json()
-    assert [each["pe"] for each in shown["pods"]] == [0, 1, 2]
-    assert [(each["name"], each["taints"][0]["value"]) for each in shown["nodes"]] == [("a", "ex")]
-    assert (shown["stored"], shown["nodesChanged"]) == (True, 0)
+def test_pods_of_submitted_job_are_patched(client: httpx.Client) -> None:
+    response = _post(client)
+    assert response.status_code == 200, response.text
+    result = response.json()
+    assert [item["pe"] for item in result["pods"]] == [0, 1, 2]
+    assert [(item["name"], item["taints"][0]["value"]) for item in result["nodes"]] == [("a", "ex")]
+    assert (result["stored"], result["nodesChanged"]) == (True, 0)
     key = f"streams.ibm.com/hostcolocation.{TOGETHER}"
     wait_until(lambda: key in _admitted(client, "ex-0")["metadata"]["labels"])
 
@@ -85,10 +85,10 @@ def test_a_submitted_job_is_answered_and_its_pods_are_advised(client: httpx.Clie
     assert named["spec"]["nodeName"] == "b"
     assert named["metadata"]["labels"][f"streams.ibm.com/hostexlocation.{APART}"] == "apart"
     pooled = _admitted(client, "ex-2")
-    wanted = shown["pods"][2]["manifest"]["spec"]
-    assert pooled["spec"]["tolerations"] == wanted["tolerations"]
+    expected = result["pods"][2]["manifest"]["spec"]
+    assert pooled["spec"]["tolerations"] == expected["tolerations"]
     terms = pooled["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
-    assert terms == wanted["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
+    assert terms == expected["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
 
     assert "nodeName" not in _admitted(client, "ex-7")["spec"], "no such PE"
     assert client.request("DELETE", "/v1/host-constraints/ex").status_code == 200
@@ -101,20 +101,20 @@ def test_a_dry_run_stores_nothing(client: httpx.Client) -> None:
     assert client.request("DELETE", "/v1/host-constraints/ex").status_code == 404
 
 
-def test_a_refusal_is_a_problem_document_with_every_conflict(client: httpx.Client) -> None:
+def test_unplaceable_job_reports_every_conflict(client: httpx.Client) -> None:
     both = 'hostColocation("t"), hostExlocation("x")'
     pes = [{"id": at, "operators": [{"name": f"Op{at}", "placement": both}]} for at in range(2)]
     pes.append({"id": 2, "operators": [{"name": "Far", "placement": 'host("nowhere")'}]})
-    answer = client.post("/v1/host-constraints", json={"job": {"job": "no", "pes": pes}, "nodes": NODES})
-    assert answer.status_code == 422
-    assert answer.headers["content-type"] == "application/problem+json"
-    refused = answer.json()["refused"]
-    assert {each["conflict"] for each in refused} == {"colocated-and-exlocated", "no-such-node"}
+    response = client.post("/v1/host-constraints", json={"job": {"job": "no", "pes": pes}, "nodes": NODES})
+    assert response.status_code == 422
+    assert response.headers["content-type"] == "application/problem+json"
+    conflicts = response.json()["refused"]
+    assert {item["conflict"] for item in conflicts} == {"colocated-and-exlocated", "no-such-node"}
     assert client.request("DELETE", "/v1/host-constraints/no").status_code == 404
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
+    ("body", "message"),
     [
         ({"job": {"job": "x"}, "nodes": []}, "pes"),
         ({"job": "x", "pes": [{"id": 0, "operators": [{"name": "A", "placement": "host("}]}]}, "line 1, column 6"),
@@ -123,7 +123,7 @@ def test_a_refusal_is_a_problem_document_with_every_conflict(client: httpx.Clien
         ({"job": JOB, "nodes": [], "dryrun": True}, "dryrun"),
     ],
 )
-def test_what_cannot_be_read_is_one_line_that_names_the_place(client: httpx.Client, body: Any, said: str) -> None:
-    answer = client.post("/v1/host-constraints", json=body)
-    assert answer.status_code == 400
-    assert said in answer.json()["detail"]
+def test_invalid_request_is_400_with_location(client: httpx.Client, body: Any, message: str) -> None:
+    response = client.post("/v1/host-constraints", json=body)
+    assert response.status_code == 400
+    assert message in response.json()["detail"]

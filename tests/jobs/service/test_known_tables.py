@@ -1,4 +1,4 @@
-"""GET /v1/...: columns, filters, order, paging, and no bare NaN."""
+"""Tests for the table endpoints: columns, filters, order, paging and errors."""
 
 import csv
 import io
@@ -37,44 +37,44 @@ NODES = [
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[httpx.Client]:
-    known = snapshot(AT, {"pairs": PAIRS, "functions": FUNCTIONS, "nodes": NODES}, clusters=("c1", "c2"))
+    current = snapshot(AT, {"pairs": PAIRS, "functions": FUNCTIONS, "nodes": NODES}, clusters=("c1", "c2"))
     with (
-        serve_parts(replace(FakeBackend(known).parts(), configured=("c0",))) as url,
+        serve_parts(replace(FakeBackend(current).parts(), configured=("c0",))) as url,
         httpx.Client(base_url=url) as client,
     ):
         yield client
 
 
-def _rows(answer: httpx.Response) -> list[dict[str, str]]:
-    assert answer.headers["content-type"].startswith("text/csv")
-    return list(csv.DictReader(io.StringIO(answer.text)))
+def _rows(response: httpx.Response) -> list[dict[str, str]]:
+    assert response.headers["content-type"].startswith("text/csv")
+    return list(csv.DictReader(io.StringIO(response.text)))
 
 
-def test_interference_as_csv_has_the_agreed_columns_and_the_cluster_last(client: httpx.Client) -> None:
-    answer = client.get("/v1/interference?format=csv")
-    assert answer.text.splitlines()[0] == (
+def test_interference_csv_columns(client: httpx.Client) -> None:
+    response = client.get("/v1/interference?format=csv")
+    assert response.text.splitlines()[0] == (
         "victim,aggressor,node_type,status,slowdown,low,high,probability,effective_overlaps,activations,"
         "window_start,window_end,cluster"
     )
-    strongest = _rows(answer)[0]
+    strongest = _rows(response)[0]
     assert (strongest["victim"], strongest["slowdown"], strongest["cluster"]) == ("a", "0.25", "c1")
     assert strongest["window_end"] == "2026-03-01T00:00:00Z"
 
 
-def test_numbers_that_are_not_finite_are_null_and_empty(client: httpx.Client) -> None:
+def test_non_finite_numbers_are_null_or_empty(client: httpx.Client) -> None:
     def refuse(constant: str) -> None:
         raise AssertionError(f"bare {constant}")
 
-    answer = client.get("/v1/interference?victim=b")
-    [row] = json.loads(answer.text, parse_constant=refuse)["items"]
+    response = client.get("/v1/interference?victim=b")
+    [row] = json.loads(response.text, parse_constant=refuse)["items"]
     assert (row["slowdown"], row["low"], row["high"], row["effective_overlaps"]) == (None, None, None, 3.0)
     [row] = _rows(client.get("/v1/interference?victim=b&format=csv"))
     assert (row["slowdown"], row["low"], row["high"]) == ("", "", "")
 
 
-def test_filters_narrow_and_add_up(client: httpx.Client) -> None:
-    answer = client.get("/v1/interference?victim=a&cluster=c2").json()
-    assert (answer["total"], [row["aggressor"] for row in answer["items"]]) == (1, ["c"])
+def test_filters_are_combined(client: httpx.Client) -> None:
+    response = client.get("/v1/interference?victim=a&cluster=c2").json()
+    assert (response["total"], [row["aggressor"] for row in response["items"]]) == (1, ["c"])
     assert client.get("/v1/interference?status=shared_cause").json()["items"] == []
 
 
@@ -83,39 +83,37 @@ def test_filters_narrow_and_add_up(client: httpx.Client) -> None:
     [
         ("min_slowdown=0.25", ["b", "c"]),
         ("min_slowdown=0.26", ["c"]),
-        ("min_slowdown=-1", ["b", "c"]),  # one that is not known is not at least anything
+        ("min_slowdown=-1", ["b", "c"]),  # An unknown slowdown never matches.
         ("min_probability=0.99", ["b", "c"]),
         ("min_probability=1", ["c"]),
         ("min_probability=.9&min_slowdown=.2&cluster=c1", ["b"]),
     ],
 )
-def test_pairs_of_at_least_a_slowdown_and_a_probability(
-    client: httpx.Client, query: str, aggressors: list[str]
-) -> None:
+def test_minimum_filters(client: httpx.Client, query: str, aggressors: list[str]) -> None:
     rows = client.get(f"/v1/interference?{query}").json()["items"]
     assert [row["aggressor"] for row in rows] == aggressors
 
 
-def test_functions_are_over_all_node_types_unless_one_is_asked_for(client: httpx.Client) -> None:
-    answer = client.get("/v1/functions?format=csv")
-    assert answer.text.splitlines()[0] == (
+def test_functions_default_to_all_node_types(client: httpx.Client) -> None:
+    response = client.get("/v1/functions?format=csv")
+    assert response.text.splitlines()[0] == (
         "function,dominant,cpu,memory,network,disk,source,activations,p50_ms,p95_ms,cluster"
     )
-    assert [row["activations"] for row in _rows(answer)] == ["10"]
+    assert [row["activations"] for row in _rows(response)] == ["10"]
     assert [row["p50_ms"] for row in client.get("/v1/functions?node_type=t1").json()["items"]] == [11.0]
 
 
-def test_nodes_come_in_order_and_in_pages(client: httpx.Client) -> None:
-    whole = client.get("/v1/nodes").json()
-    assert [row["node"] for row in whole["items"]] == ["n1", "n2", "n3"]
-    assert whole["snapshot"] == "v1"
+def test_nodes_are_sorted_and_paged(client: httpx.Client) -> None:
+    unpaged = client.get("/v1/nodes").json()
+    assert [row["node"] for row in unpaged["items"]] == ["n1", "n2", "n3"]
+    assert unpaged["snapshot"] == "v1"
     page = client.get("/v1/nodes?limit=1&offset=1").json()
     assert (page["total"], [row["node"] for row in page["items"]]) == (3, ["n2"])
     assert [row["schedulable"] for row in _rows(client.get("/v1/nodes?format=csv"))] == ["true", "false", "true"]
 
 
 @pytest.mark.parametrize(
-    ("query", "named"),
+    ("query", "parameter"),
     [
         ("colour=red", "colour"),
         ("format=xml", "format"),
@@ -128,17 +126,15 @@ def test_nodes_come_in_order_and_in_pages(client: httpx.Client) -> None:
     ],
 )
 @pytest.mark.parametrize("path", ["/v1/functions", "/v1/decisions"])
-def test_a_wrong_parameter_is_a_problem_that_names_it(
-    client: httpx.Client, path: str, query: str, named: str
-) -> None:
-    answer = client.get(f"{path}?{query}")
-    assert answer.status_code == 400
-    assert answer.headers["content-type"] == "application/problem+json"
-    assert answer.json()["detail"].startswith(f"{named}: ")
+def test_invalid_parameter_is_400(client: httpx.Client, path: str, query: str, parameter: str) -> None:
+    response = client.get(f"{path}?{query}")
+    assert response.status_code == 400
+    assert response.headers["content-type"] == "application/problem+json"
+    assert response.json()["detail"].startswith(f"{parameter}: ")
 
 
 @pytest.mark.parametrize(
-    ("path", "said"),
+    ("path", "message"),
     [
         ("interference?status=seen", "status: 'seen' is not one of observed, predicted, unknown, shared_cause"),
         ("functions?dominant=gpu", "dominant: 'gpu' is not one of cpu, memory, network, disk, mixed"),
@@ -160,15 +156,13 @@ def test_a_wrong_parameter_is_a_problem_that_names_it(
         ),
     ],
 )  # fmt: skip
-def test_a_word_that_can_match_nothing_is_a_problem_with_those_that_can(
-    client: httpx.Client, path: str, said: str
-) -> None:
-    answer = client.get(f"/v1/{path}")
-    assert (answer.status_code, answer.json().get("detail")) == (400, said)
+def test_invalid_value_error_lists_valid_values(client: httpx.Client, path: str, message: str) -> None:
+    response = client.get(f"/v1/{path}")
+    assert (response.status_code, response.json().get("detail")) == (400, message)
 
 
 @pytest.mark.parametrize(
-    ("path", "named"),
+    ("path", "parameter"),
     [
         ("v1/functions?limit=1&limit=2", "limit"),
         ("v1/interference?status=observed&status=unknown", "status"),
@@ -182,27 +176,25 @@ def test_a_word_that_can_match_nothing_is_a_problem_with_those_that_can(
         ("v2/projects/p/composite-apps/a/1/deployment-intent-groups/g/hpa-intents?intent=a&intent=b", "intent"),
     ],
 )
-def test_a_parameter_that_stands_twice_is_a_problem_that_names_it(
-    client: httpx.Client, path: str, named: str
-) -> None:
-    answer = client.get(f"/{path}")
-    assert (answer.status_code, answer.json().get("detail")) == (400, f"{named}: stands twice")
+def test_repeated_parameter_is_400(client: httpx.Client, path: str, parameter: str) -> None:
+    response = client.get(f"/{path}")
+    assert (response.status_code, response.json().get("detail")) == (400, f"{parameter}: stands twice")
 
 
-def test_a_parameter_beside_a_pod_stands_once(client: httpx.Client) -> None:
-    answer = client.post("/v1/recommendations?mode=prefer&mode=require", json={"kind": "Pod", "spec": {}})
-    assert (answer.status_code, answer.json().get("detail")) == (400, "mode: stands twice")
+def test_repeated_recommendation_parameter_is_400(client: httpx.Client) -> None:
+    response = client.post("/v1/recommendations?mode=prefer&mode=require", json={"kind": "Pod", "spec": {}})
+    assert (response.status_code, response.json().get("detail")) == (400, "mode: stands twice")
 
 
-def test_a_cluster_that_is_configured_and_not_learned_yet_has_no_rows(client: httpx.Client) -> None:
+def test_configured_cluster_without_data_has_no_rows(client: httpx.Client) -> None:
     for name in ("functions", "interference", "nodes", "regions", "decisions"):
         assert client.get(f"/v1/{name}?cluster=c0").json()["total"] == 0
 
 
-def test_decisions_of_a_cluster_that_is_gone_are_listed() -> None:
-    fakes = FakeBackend(snapshot(AT, {}, clusters=("c2",)))
-    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
-        client.post("/mutate", content=encode_json(review(uid="u")))  # decided for c1
+def test_decisions_of_removed_cluster_are_listed() -> None:
+    backend = FakeBackend(snapshot(AT, {}, clusters=("c2",)))
+    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
+        client.post("/mutate", content=encode_json(review(uid="u")))  # The fake decision is for cluster c1.
         assert client.get("/v1/decisions?cluster=c1").json()["total"] == 1
         assert client.get("/v1/decisions?cluster=c3").json()["detail"].endswith("there are c2")
 
@@ -215,16 +207,16 @@ def test_an_unknown_path_and_method_are_problems(client: httpx.Client) -> None:
     wrong = client.delete("/v1/nodes")
     assert (wrong.status_code, wrong.headers["content-type"]) == (405, "application/problem+json")
     assert wrong.json()["detail"] == "DELETE /v1/nodes: no such method of this path; there are GET, HEAD"
-    several = client.patch("/v2/projects/p1")  # a route each
+    several = client.patch("/v2/projects/p1")  # Each method has its own handler.
     assert (several.status_code, several.headers["allow"]) == (405, "DELETE, GET, HEAD, PUT")
 
 
-def test_decisions_just_made_are_listed_the_newest_first_and_filtered() -> None:
-    fakes = FakeBackend()
-    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+def test_recent_decisions_are_sorted_and_filtered() -> None:
+    backend = FakeBackend()
+    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
         for number, mode in enumerate(["observe", "prefer", "prefer"]):
-            moment = datetime(2026, 3, 1, 12, number, tzinfo=UTC)
-            fakes.decide_with = lambda request, m=mode, at=moment: make_decision(request, mode=m, at=at)  # type: ignore[misc]
+            timestamp = datetime(2026, 3, 1, 12, number, tzinfo=UTC)
+            backend.decide_with = lambda request, m=mode, at=timestamp: make_decision(request, mode=m, at=at)  # type: ignore[misc]
             client.post("/mutate", content=encode_json(review(uid=f"u-{number}")))
         items = client.get("/v1/decisions").json()["items"]
         assert [row["decision"] for row in items] == ["u-2", "u-1", "u-0"]
@@ -233,14 +225,14 @@ def test_decisions_just_made_are_listed_the_newest_first_and_filtered() -> None:
         assert [row["decision"] for row in filtered] == ["u-0"]
 
 
-def test_an_internal_error_is_a_problem_without_its_text() -> None:
-    fakes = FakeBackend()
+def test_internal_error_text_is_not_exposed() -> None:
+    backend = FakeBackend()
 
     def broken(filters: object, limit: int) -> list[dict[str, object]]:
         raise RuntimeError("password=hunter2")
 
-    fakes.history = broken  # type: ignore[assignment,method-assign]
-    with serve_parts(fakes.parts()) as url:
-        answer = httpx.get(url + "/v1/decisions")
-    assert (answer.status_code, answer.headers["content-type"]) == (500, "application/problem+json")
-    assert "hunter2" not in answer.text
+    backend.history = broken  # type: ignore[assignment,method-assign]
+    with serve_parts(backend.parts()) as url:
+        response = httpx.get(url + "/v1/decisions")
+    assert (response.status_code, response.headers["content-type"]) == (500, "application/problem+json")
+    assert "hunter2" not in response.text

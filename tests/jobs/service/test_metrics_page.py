@@ -1,4 +1,4 @@
-"""/metrics: parses, says what happened, and adds up over serving processes."""
+"""Tests for the ``/metrics`` output."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -37,7 +37,7 @@ PAIRS = [
         [(0.1, "observed"), (0.9, "observed"), (0.5, "predicted"), (9.0, "unknown"), (float("nan"), "observed")]
     )
 ]  # fmt: skip
-KNOWN = snapshot(
+SNAPSHOT = snapshot(
     AT,
     {"health": HEALTH, "nodes": NODES, "pairs": PAIRS},
     attribution={"c1": {"exact": 90.0, "ambiguous": 10.0, "skew_max_ms": 300.0, "skew_median_ms": 20.0}},
@@ -48,7 +48,7 @@ def _samples(page: bytes | str) -> Samples:
     text = page.decode() if isinstance(page, bytes) else page
     families = list(text_string_to_metric_families(text))
     names = [family.name for family in families]
-    assert len(names) == len(set(names)), "a family stands in two places"
+    assert len(names) == len(set(names)), "a family appears twice"
     for family in families:
         assert family.name.startswith("colocation_")
         assert family.documentation
@@ -57,11 +57,11 @@ def _samples(page: bytes | str) -> Samples:
 
 def _metrics(directory: Path | None = None, pairs: int = 100) -> MetricsExporter:
     metrics = MetricsExporter(ServerCounters(), directory, 0, pairs)
-    metrics.update_snapshot(KNOWN)
+    metrics.update_snapshot(SNAPSHOT)
     return metrics
 
 
-def test_a_snapshot_after_the_first_is_rendered_with_rests_and_the_former_stands_until_then() -> None:
+def test_reload_is_throttled_and_old_metrics_stay_until_done() -> None:
     pauses: list[float] = []
     shown: list[bytes] = []
 
@@ -70,84 +70,84 @@ def test_a_snapshot_after_the_first_is_rendered_with_rests_and_the_former_stands
         shown.append(metrics.render())
 
     metrics = MetricsExporter(ServerCounters(), None, 0, 100, pause)
-    metrics.update_snapshot(KNOWN)
+    metrics.update_snapshot(SNAPSHOT)
     assert not pauses
-    metrics.update_snapshot(replace(KNOWN, version="v2"))
+    metrics.update_snapshot(replace(SNAPSHOT, version="v2"))
     assert len(pauses) > 5
     assert all(b'version="v1"' in page and b'version="v2"' not in page for page in shown)
     assert b'version="v2"' in metrics.render()
     assert _samples(metrics.render())[key("pairs", cluster="c1", status="observed")] == 3
 
 
-def test_sources_show_success_attempts_rows_errors_and_why_they_fail() -> None:
-    found = _samples(_metrics().render())
+def test_source_metrics() -> None:
+    values = _samples(_metrics().render())
     usage = {"cluster": "c1", "source": "usage"}
-    assert found[key("source_last_success_timestamp_seconds", **usage)] == AT.timestamp()
-    assert found[key("source_last_attempt_timestamp_seconds", **usage)] == AT.timestamp() + 300
-    assert found[key("source_rows_total", **usage)] == 1200
-    assert found[key("source_errors_total", **usage)] == 4
-    assert found[key("source_refused", **usage)] == 3
-    assert found[key("source_failing", **usage, reason="timeout")] == 1
-    assert found[key("source_lag_seconds", **usage)] > 0
-    assert key("source_lag_seconds", cluster="c1", source="nodes") not in found
-    assert not [key for key in found if key[0].endswith("source_failing") and ("source", "nodes") in key[1]]
+    assert values[key("source_last_success_timestamp_seconds", **usage)] == AT.timestamp()
+    assert values[key("source_last_attempt_timestamp_seconds", **usage)] == AT.timestamp() + 300
+    assert values[key("source_rows_total", **usage)] == 1200
+    assert values[key("source_errors_total", **usage)] == 4
+    assert values[key("source_refused", **usage)] == 3
+    assert values[key("source_failing", **usage, reason="timeout")] == 1
+    assert values[key("source_lag_seconds", **usage)] > 0
+    assert key("source_lag_seconds", cluster="c1", source="nodes") not in values
+    assert not [key for key in values if key[0].endswith("source_failing") and ("source", "nodes") in key[1]]
 
 
-def test_nodes_have_their_use_and_no_sample_where_it_is_not_known() -> None:
-    found = _samples(_metrics().render())
-    assert found[key("node_cpu_used_cores", cluster="c1", node="n1")] == 2.0
-    assert found[key("node_cpu_allocatable_cores", cluster="c1", node="n2")] == 4.0
-    assert key("node_memory_used_bytes", cluster="c1", node="n1") not in found
-    assert key("node_cpu_used_cores", cluster="c1", node="n2") not in found
+def test_unmeasured_node_usage_has_no_sample() -> None:
+    values = _samples(_metrics().render())
+    assert values[key("node_cpu_used_cores", cluster="c1", node="n1")] == 2.0
+    assert values[key("node_cpu_allocatable_cores", cluster="c1", node="n2")] == 4.0
+    assert key("node_memory_used_bytes", cluster="c1", node="n1") not in values
+    assert key("node_cpu_used_cores", cluster="c1", node="n2") not in values
 
 
-def test_only_the_strongest_known_pairs_are_shown_and_their_names_escaped() -> None:
-    found = _samples(_metrics(pairs=2).render())
-    pairs = {key: value for key, value in found.items() if key[0] == "colocation_pair_slowdown_ratio"}
+def test_only_strongest_pairs_are_exported_with_escaped_names() -> None:
+    values = _samples(_metrics(pairs=2).render())
+    pairs = {key: value for key, value in values.items() if key[0] == "colocation_pair_slowdown_ratio"}
     assert sorted(pairs.values()) == [0.5, 0.9]
     assert all(("aggressor", 'a"\n\\') in labels for _, labels in pairs)
-    assert found[key("pairs", cluster="c1", status="observed")] == 3
+    assert values[key("pairs", cluster="c1", status="observed")] == 3
 
 
 def test_attribution_is_counted_by_method() -> None:
-    found = _samples(_metrics().render())
-    assert found[key("attributed_activations", cluster="c1", method="exact")] == 90
-    assert found[key("attribution_skew_seconds", cluster="c1")] == 0.3
-    assert sum(value for name, value in found.items() if "attributed_activations" in str(name)) == 100
+    values = _samples(_metrics().render())
+    assert values[key("attributed_activations", cluster="c1", method="exact")] == 90
+    assert values[key("attribution_skew_seconds", cluster="c1")] == 0.3
+    assert sum(value for name, value in values.items() if "attributed_activations" in str(name)) == 100
 
 
-def test_the_most_drifting_functions_and_the_distance_of_the_fold_are_shown() -> None:
+def test_drift_and_checkpoint_distance() -> None:
     drift = {"guest/a": 0.5, "guest/b": -4.5, "guest/c": 1.5}
     metrics = MetricsExporter(ServerCounters(), None, 0, 2)
-    metrics.update_snapshot(replace(KNOWN, learning={"c1": {"drift": drift, "distance": {"largest": 1.25}}}))
-    found = _samples(metrics.render())
-    assert found[key("function_drift", cluster="c1", function="guest/b")] == -4.5
-    assert found[key("function_drift", cluster="c1", function="guest/c")] == 1.5
-    assert key("function_drift", cluster="c1", function="guest/a") not in found
-    assert found[key("learning_distance", cluster="c1", of="largest")] == 1.25
+    metrics.update_snapshot(replace(SNAPSHOT, learning={"c1": {"drift": drift, "distance": {"largest": 1.25}}}))
+    values = _samples(metrics.render())
+    assert values[key("function_drift", cluster="c1", function="guest/b")] == -4.5
+    assert values[key("function_drift", cluster="c1", function="guest/c")] == 1.5
+    assert key("function_drift", cluster="c1", function="guest/a") not in values
+    assert values[key("learning_distance", cluster="c1", of="largest")] == 1.25
 
 
-def test_the_snapshot_says_its_version_age_and_failures() -> None:
+def test_snapshot_version_age_and_failures() -> None:
     metrics = _metrics()
     metrics.loads = lambda: pipeline.SnapshotLoadStatus(AT, 3, 2, unreadable=True)
-    found = _samples(metrics.render())
-    assert found[key("snapshot_info", version="v1")] == 1
-    assert found[key("snapshot_created_timestamp_seconds")] == AT.timestamp()
-    assert found[key("snapshot_age_seconds")] > 0
-    assert (found[key("snapshot_loads_total")], found[key("snapshot_load_failures_total")]) == (3, 2)
-    assert found[key("snapshot_failing")] == 1
+    values = _samples(metrics.render())
+    assert values[key("snapshot_info", version="v1")] == 1
+    assert values[key("snapshot_created_timestamp_seconds")] == AT.timestamp()
+    assert values[key("snapshot_age_seconds")] > 0
+    assert (values[key("snapshot_loads_total")], values[key("snapshot_load_failures_total")]) == (3, 2)
+    assert values[key("snapshot_failing")] == 1
 
 
-def test_what_cannot_be_read_has_no_age() -> None:
+def test_unreadable_snapshot_has_no_age() -> None:
     metrics = _metrics()
     metrics.loads = lambda: pipeline.SnapshotLoadStatus(None, 0, 1, unreadable=True)
-    found = _samples(metrics.render())
-    assert key("snapshot_age_seconds") not in found
-    assert key("snapshot_created_timestamp_seconds") not in found
-    assert found[key("snapshot_failing")] == 1
+    values = _samples(metrics.render())
+    assert key("snapshot_age_seconds") not in values
+    assert key("snapshot_created_timestamp_seconds") not in values
+    assert values[key("snapshot_failing")] == 1
 
 
-def test_watches_show_how_stale_they_are_once_they_listed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_staleness_starts_after_first_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.time", lambda: 1000.0)
     metrics = MetricsExporter(ServerCounters(), tmp_path, 0, 3)
     metrics.watches = lambda: [
@@ -157,49 +157,49 @@ def test_watches_show_how_stale_they_are_once_they_listed(tmp_path: Path, monkey
     status.write_status(
         Status(watches=[WatchStatus("c1", "nodes", 990.0, 1, waiting=7)]), tmp_path / status.STATUS_FILE
     )
-    found = _samples(metrics.render())
+    values = _samples(metrics.render())
     nodes = {"cluster": "c1", "resource": "nodes"}
-    assert found[key("watch_staleness_seconds", **nodes, use="answers")] == 1.5
-    assert found[key("watch_staleness_seconds", **nodes, use="history")] == 10
-    assert key("watch_staleness_seconds", cluster="c1", resource="pods", use="answers") not in found
-    assert found[key("watch_lists_total", **nodes, use="answers")] == 2
-    assert found[key("watch_waiting", **nodes, use="history")] == 7
+    assert values[key("watch_staleness_seconds", **nodes, use="answers")] == 1.5
+    assert values[key("watch_staleness_seconds", **nodes, use="history")] == 10
+    assert key("watch_staleness_seconds", cluster="c1", resource="pods", use="answers") not in values
+    assert values[key("watch_lists_total", **nodes, use="answers")] == 2
+    assert values[key("watch_waiting", **nodes, use="history")] == 7
 
 
-def test_what_the_supervisor_saw_last_counts_where_it_is_newer(tmp_path: Path) -> None:
+def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
     newer = SourceHealth("c1", "usage", AT.timestamp() + 600, AT.timestamp() + 600, "ok", "", 0, None, 1500, 4)
     older = SourceHealth("c1", "nodes", 0.0, 1.0, "failed", "timeout", 0, None, 0, 9)
     job = JobStatus(
         runs={"ok": 2, "timeout": 1}, missed=1, overrun=4, running=True, last_start=5.0, last_success=6.0,
         last_seconds=7.0,
     )  # fmt: skip
-    told = Status(1.0, {"usage": job}, [newer, older], restarts=2, decisions_flushed=11, flush_errors=1)
-    status.write_status(told, tmp_path / status.STATUS_FILE)
-    found = _samples(_metrics(tmp_path).render())
-    assert found[key("source_rows_total", cluster="c1", source="usage")] == 1500
-    assert key("source_failing", cluster="c1", source="usage", reason="timeout") not in found
-    assert found[key("source_errors_total", cluster="c1", source="nodes")] == 0
-    assert found[key("job_runs_total", task="usage", outcome="ok")] == 2
-    assert found[key("job_runs_total", task="usage", outcome="timeout")] == 1
-    assert found[key("job_missed_total", task="usage")] == 1
-    assert found[key("job_overrun_total", task="usage")] == 4
-    assert found[key("job_running", task="usage")] == 1
-    assert found[key("serving_restarts_total")] == 2
-    assert found[key("decisions_flushed_total")] == 11
+    supervisor_status = Status(1.0, {"usage": job}, [newer, older], restarts=2, decisions_flushed=11, flush_errors=1)
+    status.write_status(supervisor_status, tmp_path / status.STATUS_FILE)
+    values = _samples(_metrics(tmp_path).render())
+    assert values[key("source_rows_total", cluster="c1", source="usage")] == 1500
+    assert key("source_failing", cluster="c1", source="usage", reason="timeout") not in values
+    assert values[key("source_errors_total", cluster="c1", source="nodes")] == 0
+    assert values[key("job_runs_total", task="usage", outcome="ok")] == 2
+    assert values[key("job_runs_total", task="usage", outcome="timeout")] == 1
+    assert values[key("job_missed_total", task="usage")] == 1
+    assert values[key("job_overrun_total", task="usage")] == 4
+    assert values[key("job_running", task="usage")] == 1
+    assert values[key("serving_restarts_total")] == 2
+    assert values[key("decisions_flushed_total")] == 11
 
 
-def test_reviews_are_counted_by_what_became_of_them() -> None:
-    fakes = FakeBackend()
-    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+def test_reviews_are_counted_by_outcome() -> None:
+    backend = FakeBackend()
+    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
         client.post("/mutate", content=encode_json(review()))
         client.post("/mutate", content=encode_json(review(namespace=1)))
-        answer = client.get("/metrics")
-    assert answer.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
-    found = _samples(answer.text)
-    assert found[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 1
-    assert found[key("webhook_errors_total", cause="malformed_review")] == 1
-    assert found[key("webhook_duration_seconds_count")] == 2
-    assert found[key("webhook_duration_seconds_bucket", le="+Inf")] == 2
+        response = client.get("/metrics")
+    assert response.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
+    values = _samples(response.text)
+    assert values[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 1
+    assert values[key("webhook_errors_total", cause="malformed_review")] == 1
+    assert values[key("webhook_duration_seconds_count")] == 2
+    assert values[key("webhook_duration_seconds_bucket", le="+Inf")] == 2
 
 
 def test_any_process_answers_for_all_and_a_new_one_goes_on_counting(tmp_path: Path) -> None:
@@ -217,15 +217,15 @@ def test_any_process_answers_for_all_and_a_new_one_goes_on_counting(tmp_path: Pa
     metrics._tally.record_skipped_rule("fastest", "deadline")
     metrics._tally.record_rejection("not_json")
     metrics.publish()
-    found = _samples(metrics.render())
-    assert found[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 4
-    assert found[key("decisions_dropped_total")] == 5
-    assert found[key("rules_left_out_total", rule="fastest", cause="deadline")] == 2
-    assert found[key("webhook_rejected_total", cause="not_json")] == 2
-    assert found[key("webhook_duration_seconds_bucket", le="0.005")] == 3
-    assert found[key("webhook_duration_seconds_bucket", le="2.0")] == 3
-    assert found[key("webhook_duration_seconds_bucket", le="+Inf")] == 4
-    assert found[key("webhook_duration_seconds_sum")] == pytest.approx(9.012)
+    values = _samples(metrics.render())
+    assert values[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 4
+    assert values[key("decisions_dropped_total")] == 5
+    assert values[key("rules_left_out_total", rule="fastest", cause="deadline")] == 2
+    assert values[key("webhook_rejected_total", cause="not_json")] == 2
+    assert values[key("webhook_duration_seconds_bucket", le="0.005")] == 3
+    assert values[key("webhook_duration_seconds_bucket", le="2.0")] == 3
+    assert values[key("webhook_duration_seconds_bucket", le="+Inf")] == 4
+    assert values[key("webhook_duration_seconds_sum")] == pytest.approx(9.012)
     successor = counters.read(tmp_path / "serving-1.json")
     successor.record_decision("prefer", "patched", "none")
     counters.write(successor, tmp_path / "serving-1.json")
@@ -236,8 +236,8 @@ def test_any_process_answers_for_all_and_a_new_one_goes_on_counting(tmp_path: Pa
 def test_a_damaged_file_of_another_process_costs_only_itself(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "serving-1.json").write_bytes(content)
     (tmp_path / status.STATUS_FILE).write_bytes(content)
-    found = _samples(_metrics(tmp_path).render())
-    assert found[key("webhook_duration_seconds_count")] == 0
+    values = _samples(_metrics(tmp_path).render())
+    assert values[key("webhook_duration_seconds_count")] == 0
 
 
 @pytest.mark.parametrize(
@@ -250,17 +250,17 @@ def test_a_bucket_holds_what_took_at_most_its_bound(seconds: float, bucket: int)
 
 
 @pytest.mark.parametrize("reason", ["", "chosen", "worse"])
-def test_the_page_says_why_the_newest_model_does_not_answer(reason: str) -> None:
+def test_reason_for_unpromoted_model(reason: str) -> None:
     outcome = "partial" if reason == "worse" else "ok"
     health = [SourceHealth("c1", "learn", 1.0, 1.0, outcome, reason, 0, None, 1, 0)]
     metrics = [sample for family in source_metrics(health, 2.0) for sample in family.samples]
-    held = {
+    by_reason = {
         sample.labels["reason"]: sample.value for sample in metrics if sample.name == "colocation_model_held_back"
     }
-    assert held == {each: float(each == reason) for each in ("chosen", "worse")}
+    assert by_reason == {item: float(item == reason) for item in ("chosen", "worse")}
 
 
-def test_families_of_many_nodes_and_functions_stand_together_with_all_their_samples() -> None:
+def test_chunked_families_are_complete_and_contiguous() -> None:
     nodes = [{"cluster": "c1", "node": f"n{number}", "cpu_cores": float(number)} for number in range(701)]
     names = [f"f{number}" for number in range(301)]
     functions = [{"cluster": "c1", "function": name, "node_type": "", "activations": 1} for name in names]
@@ -270,9 +270,9 @@ def test_families_of_many_nodes_and_functions_stand_together_with_all_their_samp
         for kind in ("big", "small")
     ]
     many = snapshot(AT, {"nodes": nodes, "functions": functions, "latencies": latencies})
-    found = _samples(render_families(snapshot_families(many, 1000)))
-    cores = {label: value for label, value in found.items() if label[0] == "colocation_node_cpu_allocatable_cores"}
+    values = _samples(render_families(snapshot_families(many, 1000)))
+    cores = {label: value for label, value in values.items() if label[0] == "colocation_node_cpu_allocatable_cores"}
     assert sorted(cores.values()) == [float(number) for number in range(701)]
     assert len(set(cores)) == 701
-    seconds = [value for label, value in found.items() if label[0] == "colocation_function_latency_seconds"]
+    seconds = [value for label, value in values.items() if label[0] == "colocation_function_latency_seconds"]
     assert sorted(seconds) == [0.002] * 602 + [0.003] * 602

@@ -1,4 +1,4 @@
-"""What became of a decision, joined in the store, as ``GET /v1/decisions`` tells it."""
+"""Check that ``GET /v1/decisions`` includes the outcomes that the store joined to decisions."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from tests.support.service import FakeBackend, serve_parts
 from tests.support.stores import NOON, minutes
 
 
-def test_the_node_the_runs_and_the_median_of_a_decision(tmp_path: Path) -> None:
+def test_decision_includes_node_activations_and_median(tmp_path: Path) -> None:
     settings = Settings(store=StoreSettings(path=tmp_path / "s.duckdb", spool=tmp_path / "spool"))
     store, spool = Store(settings.store.path), Spool(settings.store.spool)
     ranked = {"nodes": [{"name": "n1", "score": 90.0}, {"name": "n2", "score": 80.0}]}
@@ -43,11 +43,13 @@ def test_the_node_the_runs_and_the_median_of_a_decision(tmp_path: Path) -> None:
         )
     )
     assert store.write(lambda con: decisions.update_outcomes(con, NOON + minutes(60))) == 1
-    fakes = FakeBackend()
-    fakes.history = DecisionLog(settings).read  # type: ignore[method-assign,assignment]
-    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+    backend = FakeBackend()
+    backend.history = DecisionLog(settings).read  # type: ignore[method-assign,assignment]
+    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
         items = {row["decision"]: row for row in client.get("/v1/decisions").json()["items"]}
-        one = client.get("/v1/decisions", params={"function": "guest/hello", "limit": 1}).json()["items"]
-    told = {name: [row[key] for key in ("node", "followed", "activations", "p50_ms")] for name, row in items.items()}
-    assert told == {"d1": ["n1", True, 3, 30.0], "d2": [None, None, None, None]}
-    assert len(one) == 1
+        limited = client.get("/v1/decisions", params={"function": "guest/hello", "limit": 1}).json()["items"]
+    outcomes = {
+        name: [row[key] for key in ("node", "followed", "activations", "p50_ms")] for name, row in items.items()
+    }
+    assert outcomes == {"d1": ["n1", True, 3, 30.0], "d2": [None, None, None, None]}
+    assert len(limited) == 1

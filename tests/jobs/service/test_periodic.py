@@ -1,4 +1,4 @@
-"""Background work goes on beside the answers, and behind them."""
+"""Tests for periodic background tasks."""
 
 import os
 import sys
@@ -9,13 +9,13 @@ import pytest
 from jobs.runtime.periodic import PeriodicTask
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a thread has no nice value of its own")
-def test_background_threads_give_way_to_those_that_answer():
-    seen: list[int] = []
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has per-thread nice values")
+def test_background_thread_has_lower_priority():
+    priorities: list[int] = []
     worked = threading.Event()
 
     def work() -> None:
-        seen.append(os.getpriority(os.PRIO_PROCESS, 0))
+        priorities.append(os.getpriority(os.PRIO_PROCESS, 0))
         worked.set()
 
     before = os.getpriority(os.PRIO_PROCESS, 0)
@@ -23,5 +23,5 @@ def test_background_threads_give_way_to_those_that_answer():
     thread.start()
     assert worked.wait(30)
     thread.close()
-    assert seen[0] == min(before + 5, 19)
+    assert priorities[0] == min(before + 5, 19)
     assert os.getpriority(os.PRIO_PROCESS, 0) == before

@@ -1,4 +1,4 @@
-"""POST /v1/recommendations: a Pod, or {"pod", "cluster", "mode"}; JSON or YAML."""
+"""Tests for the request formats of ``POST /v1/recommendations``."""
 
 from collections.abc import Iterator
 
@@ -28,34 +28,34 @@ def test_a_bare_pod_may_have_any_fields(client: httpx.Client) -> None:
     assert client.post("/v1/recommendations", json=pod).json() == {"pod": pod, "cluster": None, "mode": None}
 
 
-def test_cluster_and_mode_can_be_given(client: httpx.Client) -> None:
-    given = {"pod": POD, "cluster": "c2", "mode": "require"}
-    assert client.post("/v1/recommendations", json=given).json() == given
+def test_cluster_and_mode_in_body(client: httpx.Client) -> None:
+    body = {"pod": POD, "cluster": "c2", "mode": "require"}
+    assert client.post("/v1/recommendations", json=body).json() == body
 
 
-def test_they_can_be_given_beside_a_pod_that_is_sent_as_it_is(client: httpx.Client) -> None:
-    answer = client.post("/v1/recommendations?cluster=c2&mode=require", content=YAML_POD)
-    assert answer.json() == {"pod": POD, "cluster": "c2", "mode": "require"}
-    around = client.post("/v1/recommendations?mode=observe", json={"pod": POD, "mode": "require"})
-    assert around.json() == {"pod": POD, "cluster": None, "mode": "require"}
+def test_cluster_and_mode_in_query(client: httpx.Client) -> None:
+    response = client.post("/v1/recommendations?cluster=c2&mode=require", content=YAML_POD)
+    assert response.json() == {"pod": POD, "cluster": "c2", "mode": "require"}
+    wrapped = client.post("/v1/recommendations?mode=observe", json={"pod": POD, "mode": "require"})
+    assert wrapped.json() == {"pod": POD, "cluster": None, "mode": "require"}
 
 
 @pytest.mark.parametrize(
-    ("query", "said"),
+    ("query", "message"),
     [("mode=shout", "mode: 'shout' is not one of observe, prefer, require"), ("pod=x", "pod: no such parameter")],
 )
-def test_a_wrong_parameter_is_a_problem_that_names_it(client: httpx.Client, query: str, said: str) -> None:
-    answer = client.post(f"/v1/recommendations?{query}", content=YAML_POD)
-    assert (answer.status_code, answer.json()["detail"][: len(said)]) == (400, said)
+def test_invalid_parameter_is_400(client: httpx.Client, query: str, message: str) -> None:
+    response = client.post(f"/v1/recommendations?{query}", content=YAML_POD)
+    assert (response.status_code, response.json()["detail"][: len(message)]) == (400, message)
 
 
-def test_times_in_yaml_stay_text(client: httpx.Client) -> None:
-    answer = client.post("/v1/recommendations", content=YAML_POD.replace("name: p", "name: p\n  at: 2026-03-01"))
-    assert answer.json()["pod"]["metadata"]["at"] == "2026-03-01"
+def test_yaml_timestamps_stay_strings(client: httpx.Client) -> None:
+    response = client.post("/v1/recommendations", content=YAML_POD.replace("name: p", "name: p\n  at: 2026-03-01"))
+    assert response.json()["pod"]["metadata"]["at"] == "2026-03-01"
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
+    ("body", "message"),
     [
         (b"", "expected one object"),
         (b"[1]", "expected one object"),
@@ -64,7 +64,7 @@ def test_times_in_yaml_stay_text(client: httpx.Client) -> None:
         (b"\xff\xfe\xff", "neither JSON nor YAML"),
         (b"1: 2", "the key 1 is no text"),
         (b"a: " + b"x" * 1_048_574, "body: YAML longer than 1048576 bytes; send JSON"),
-        (b"a: " + b"x" * 1_048_573, "no Pod"),  # just not too long
+        (b"a: " + b"x" * 1_048_573, "no Pod"),  # Exactly at the limit.
         (b"[1]", "expected one object"),
         (b"a: &x [1]\nb: *x", "aliases are not accepted"),
         (b"kind: Pod\n---\nkind: Pod\n", "neither JSON nor YAML"),
@@ -85,8 +85,8 @@ def test_times_in_yaml_stay_text(client: httpx.Client) -> None:
         (b'{"pod": {"metadata": {"name": "p"}}}', "spec is missing"),
     ],
 )
-def test_another_body_is_a_problem_that_says_why(client: httpx.Client, body: bytes, said: str) -> None:
-    answer = client.post("/v1/recommendations", content=body)
-    assert answer.status_code == 400
-    assert answer.headers["content-type"] == "application/problem+json"
-    assert said in answer.json()["detail"]
+def test_invalid_body_is_400(client: httpx.Client, body: bytes, message: str) -> None:
+    response = client.post("/v1/recommendations", content=body)
+    assert response.status_code == 400
+    assert response.headers["content-type"] == "application/problem+json"
+    assert message in response.json()["detail"]

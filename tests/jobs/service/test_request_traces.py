@@ -1,4 +1,4 @@
-"""Spans of requests: one each, under the request's id; the webhook's under the uid of its review."""
+"""Tests for the spans of HTTP requests."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -12,41 +12,41 @@ from jobs.server.auth import Token
 from tests.support.otlp import ReceivedSpan, Receiver, run_otlp_receiver
 from tests.support.service import FakeBackend, encode_json, review, serve_parts, wait_until
 
-OURS = {"Authorization": "Bearer secret-token"}
+AUTHORIZATION = {"Authorization": "Bearer secret-token"}
 
 
 @pytest.fixture
 def receiver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Receiver]:
-    monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "20")  # ms; a span ends after its answer was taken
-    with run_otlp_receiver() as found:
-        yield found
+    monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "20")  # Milliseconds. A span ends after its response is sent.
+    with run_otlp_receiver() as running:
+        yield running
 
 
 @pytest.fixture
-def fakes() -> FakeBackend:
+def backend() -> FakeBackend:
     return FakeBackend()
 
 
 @pytest.fixture
-def url(receiver: Receiver, fakes: FakeBackend) -> Iterator[str]:
+def url(receiver: Receiver, backend: FakeBackend) -> Iterator[str]:
     tracing.start(TraceSettings(endpoint=receiver.url), "serve")
     try:
-        with serve_parts(fakes.parts(Token("secret-token", None))) as found:
-            yield found
+        with serve_parts(backend.parts(Token("secret-token", None))) as base_url:
+            yield base_url
     finally:
         tracing.close()
 
 
-def only(receiver: Receiver) -> ReceivedSpan:
+def only_span(receiver: Receiver) -> ReceivedSpan:
     wait_until(lambda: receiver.spans)
     [span] = receiver.spans
     return span
 
 
-def test_an_admission_is_a_span_under_the_uid_of_its_review(url: str, receiver: Receiver, fakes: FakeBackend) -> None:
+def test_admission_span_has_review_uid(url: str, receiver: Receiver, backend: FakeBackend) -> None:
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": [{"env": "hidden"}]}}
-    assert httpx.post(f"{url}/mutate", content=encode_json(review(pod)), headers=OURS).status_code == 200
-    span = only(receiver)
+    assert httpx.post(f"{url}/mutate", content=encode_json(review(pod)), headers=AUTHORIZATION).status_code == 200
+    span = only_span(receiver)
     assert span.name == "POST /mutate"
     assert span.attributes == {
         "http.request.method": "POST",
@@ -67,26 +67,28 @@ def test_an_admission_is_a_span_under_the_uid_of_its_review(url: str, receiver: 
     assert b"hidden" not in sent
 
 
-def test_an_admission_that_fails_open_is_marked(url: str, receiver: Receiver, fakes: FakeBackend) -> None:
+def test_failed_admission_span_is_marked(url: str, receiver: Receiver, backend: FakeBackend) -> None:
     def broken(*_: object) -> object:
-        raise RuntimeError("what it held")
+        raise RuntimeError("sensitive text")
 
-    fakes.decide_with = broken  # type: ignore[assignment]
-    answer = httpx.post(f"{url}/mutate", content=encode_json(review()), headers=OURS)
-    assert answer.json()["response"]["allowed"] is True
-    span = only(receiver)
+    backend.decide_with = broken  # type: ignore[assignment]
+    response = httpx.post(f"{url}/mutate", content=encode_json(review()), headers=AUTHORIZATION)
+    assert response.json()["response"]["allowed"] is True
+    span = only_span(receiver)
     assert (span.failed, span.attributes["error.type"], span.attributes["request.id"]) == (
         True,
         "RuntimeError",
         "u-1",
     )
-    assert b"what it held" not in b"".join(receiver.bodies)
+    assert b"sensitive text" not in b"".join(receiver.bodies)
 
 
-def test_any_other_request_is_a_span_under_the_id_that_is_answered(url: str, receiver: Receiver) -> None:
-    answer = httpx.get(f"{url}/v1/nodes", headers={**OURS, "X-Request-Id": "mine"}, params={"cluster": "c1"})
-    span = only(receiver)
-    assert (span.name, span.attributes["request.id"]) == ("GET /v1/nodes", answer.headers["x-request-id"])
+def test_api_span_has_request_id(url: str, receiver: Receiver) -> None:
+    response = httpx.get(
+        f"{url}/v1/nodes", headers={**AUTHORIZATION, "X-Request-Id": "mine"}, params={"cluster": "c1"}
+    )
+    span = only_span(receiver)
+    assert (span.name, span.attributes["request.id"]) == ("GET /v1/nodes", response.headers["x-request-id"])
     assert span.attributes["request.id"] == "mine"
     assert span.attributes["http.response.status_code"] == 200
 
@@ -99,43 +101,41 @@ def test_any_other_request_is_a_span_under_the_id_that_is_answered(url: str, rec
         ("/nowhere/at/all", "GET"),
     ],
 )
-def test_spans_are_named_by_routes_of_which_there_are_few(
-    path: str, name: str | None, url: str, receiver: Receiver
-) -> None:
-    httpx.get(url + path, headers=OURS)
-    found = only(receiver).name
-    assert found == name if name is not None else found.startswith("GET /v2/projects/{")
+def test_span_name_is_route_template(path: str, name: str | None, url: str, receiver: Receiver) -> None:
+    httpx.get(url + path, headers=AUTHORIZATION)
+    span_name = only_span(receiver).name
+    assert span_name == name if name is not None else span_name.startswith("GET /v2/projects/{")
 
 
-def test_a_refused_request_is_a_span_too(url: str, receiver: Receiver) -> None:
+def test_unauthorized_request_is_traced(url: str, receiver: Receiver) -> None:
     assert httpx.get(f"{url}/v1/nodes").status_code == 401
-    span = only(receiver)
+    span = only_span(receiver)
     assert (span.attributes["http.response.status_code"], span.failed) == (401, False)
 
 
-def test_a_span_belongs_to_the_trace_of_its_caller(url: str, receiver: Receiver) -> None:
+def test_span_joins_callers_trace(url: str, receiver: Receiver) -> None:
     trace, parent = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
-    httpx.get(f"{url}/v1/nodes", headers={**OURS, "traceparent": f"00-{trace}-{parent}-01"})
-    span = only(receiver)
+    httpx.get(f"{url}/v1/nodes", headers={**AUTHORIZATION, "traceparent": f"00-{trace}-{parent}-01"})
+    span = only_span(receiver)
     assert (span.trace, span.parent) == (trace, parent)
 
 
 @pytest.mark.parametrize("path", ["/healthz", "/readyz", "/metrics", "/", "/page/page.css"])
-def test_probes_scrapes_and_files_make_no_spans(path: str, url: str, receiver: Receiver) -> None:
-    assert httpx.get(url + path, headers=OURS).status_code == 200
-    httpx.get(f"{url}/v1/nodes", headers=OURS)
-    assert only(receiver).name == "GET /v1/nodes"
+def test_probes_metrics_and_static_files_are_not_traced(path: str, url: str, receiver: Receiver) -> None:
+    assert httpx.get(url + path, headers=AUTHORIZATION).status_code == 200
+    httpx.get(f"{url}/v1/nodes", headers=AUTHORIZATION)
+    assert only_span(receiver).name == "GET /v1/nodes"
 
 
-def test_a_fault_of_ours_is_marked(receiver: Receiver, fakes: FakeBackend) -> None:
+def test_internal_error_span_is_marked(receiver: Receiver, backend: FakeBackend) -> None:
     def broken(*_: object) -> object:
-        raise RuntimeError("what it held")
+        raise RuntimeError("sensitive text")
 
     with (
         tracing.session(TraceSettings(endpoint=receiver.url), "serve"),
-        serve_parts(replace(fakes.parts(), recommend=broken)) as url,
+        serve_parts(replace(backend.parts(), recommend=broken)) as url,
     ):
-        answer = httpx.post(f"{url}/v1/recommendations", json={"kind": "Pod", "spec": {"containers": []}})
-    assert answer.status_code == 500
-    span = only(receiver)
+        response = httpx.post(f"{url}/v1/recommendations", json={"kind": "Pod", "spec": {"containers": []}})
+    assert response.status_code == 500
+    span = only_span(receiver)
     assert (span.failed, span.attributes["http.response.status_code"]) == (True, 500)

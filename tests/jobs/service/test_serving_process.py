@@ -1,4 +1,4 @@
-"""One whole serving process with the real rules: snapshot, live cluster, webhook, recommendations."""
+"""End-to-end tests of one worker with the real rules, snapshot and cluster watches."""
 
 import base64
 import json
@@ -54,22 +54,24 @@ def _publish(directory: Path, version: str = "v1", busy: str = "a") -> None:
     )
 
 
-def test_a_snapshot_that_cannot_be_read_is_not_ready_and_answers_stated_needs_alone(tmp_path: Path) -> None:
+def test_unreadable_snapshot_is_not_ready_and_applies_only_declared_needs(tmp_path: Path) -> None:
     _publish(tmp_path)
     os.truncate(tmp_path / "snapshot", 1000)
     process = Worker(_settings(tmp_path), None, 0)
     process.start()
     try:
         with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
-            answer = client.get("/readyz")
-            told = {"status": "unreadable", "snapshot": "unreadable", "live": False}
-            assert (answer.status_code, answer.json()) == (503, told)
+            response = client.get("/readyz")
+            expected = {"status": "unreadable", "snapshot": "unreadable", "live": False}
+            assert (response.status_code, response.json()) == (503, expected)
             assert client.get("/healthz").status_code == 200
             sources = client.get("/v1/sources").json()
             assert (sources["created"], sources["age_s"], sources["stale"]) == (None, None, True)
-            said = client.post("/v1/recommendations", json=_pod()).json()
-            assert "the snapshot cannot be read: stated needs only" in [one["sentence"] for one in said["reasons"]]
-            assert all("affinity" not in each["path"] for each in said["patch"])
+            recommendation = client.post("/v1/recommendations", json=_pod()).json()
+            assert "the snapshot cannot be read: stated needs only" in [
+                reason["sentence"] for reason in recommendation["reasons"]
+            ]
+            assert all("affinity" not in item["path"] for item in recommendation["patch"])
             _publish(tmp_path)
             wait_until(lambda: client.get("/readyz").json()["status"] == "ready")
             os.truncate(tmp_path / "snapshot", 1000)
@@ -96,7 +98,7 @@ def client(process: Worker) -> Iterator[httpx.Client]:
 
 
 def _mutated(client: httpx.Client, pod: dict[str, Any], **changes: Any) -> Patched:
-    """The pod as the API server would make it of the answer."""
+    """Send a pod to the webhook and return it with the patch applied."""
     response = client.post("/mutate", content=encode_json(review(pod, namespace="default", **changes))).json()[
         "response"
     ]
@@ -106,44 +108,44 @@ def _mutated(client: httpx.Client, pod: dict[str, Any], **changes: Any) -> Patch
     return patched
 
 
-def _best(client: httpx.Client) -> str:
+def _best_node(client: httpx.Client) -> str:
     name: str = client.post("/v1/recommendations", json=_pod()).json()["nodes"][0]["name"]
     return name
 
 
-def test_a_pod_is_steered_away_from_what_slows_it_and_stays_valid(client: httpx.Client) -> None:
+def test_pod_avoids_its_aggressor_and_stays_valid(client: httpx.Client) -> None:
     patched = _mutated(client, _pod())
     kubernetes_validate.validate(patched, "1.31", strict=True)
     affinity = patched["spec"]["affinity"]
     assert "requiredDuringSchedulingIgnoredDuringExecution" not in affinity.get("podAntiAffinity", {})
     terms = affinity["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
     assert "Model_training" in json.dumps(terms)
-    assert _best(client) == "b"
+    assert _best_node(client) == "b"
 
 
-def _by_files(directory: Path, named: str | None) -> Settings:
-    """Settings that name no cluster, or only the one that is served."""
+def _settings_without_clusters(directory: Path, named: str | None) -> Settings:
+    """Return settings with no configured clusters and an optional ``serve.cluster``."""
     return Settings.model_validate(_settings(directory).model_dump() | {"clusters": [], "serve": {"cluster": named}})
 
 
 @pytest.mark.parametrize(
-    ("known", "named", "warned"),
+    ("clusters", "selected", "warned"),
     [(("c1",), None, []), (("c1", "c2"), None, ["c1, c2"]), (("c1", "c2"), "c1", []), (("c1", "default"), None, [])],
 )
-def test_a_cluster_that_nobody_named_is_asked_for(
-    tmp_path: Path, known: tuple[str, ...], named: str | None, warned: list[str]
+def test_warns_when_no_cluster_is_selected(
+    tmp_path: Path, clusters: tuple[str, ...], selected: str | None, warned: list[str]
 ) -> None:
     snapshot_file.write_snapshot(
-        replace(make_sample_snapshot(version="v1", nodes=[node_row("a")]), clusters=known), tmp_path / "snapshot"
+        replace(make_sample_snapshot(version="v1", nodes=[node_row("a")]), clusters=clusters), tmp_path / "snapshot"
     )
-    with capture_logs() as said:
-        Worker(_by_files(tmp_path, named), None, 0)
-    assert [each["known"] for each in said if "serve.cluster" in each["event"]] == warned
+    with capture_logs() as logs:
+        Worker(_settings_without_clusters(tmp_path, selected), None, 0)
+    assert [item["known"] for item in logs if "serve.cluster" in item["event"]] == warned
 
 
-def test_pods_are_advised_from_the_only_cluster_that_is_known_once_it_is(tmp_path: Path) -> None:
-    """The history came from files, and was learned after serving had begun; a second leaves open which is meant."""
-    process = Worker(_by_files(tmp_path, None), None, 0)
+def test_only_cluster_in_snapshot_is_selected_automatically(tmp_path: Path) -> None:
+    """Imported history appears after startup. A second cluster then makes the choice ambiguous."""
+    process = Worker(_settings_without_clusters(tmp_path, None), None, 0)
     process.start()
     try:
         with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
@@ -153,9 +155,9 @@ def test_pods_are_advised_from_the_only_cluster_that_is_known_once_it_is(tmp_pat
             assert process.state.cluster == "c1"
             affinity = _mutated(client, _pod(), uid="u-2")["spec"]["affinity"]
             assert "Model_training" in json.dumps(affinity["podAntiAffinity"])
-            assert _best(client) == "b"
-            kept = [each.decision.cluster for each in process.spool.recent]
-            assert sorted(kept) == ["c1", "default"]
+            assert _best_node(client) == "b"
+            clusters = [item.decision.cluster for item in process.spool.recent]
+            assert sorted(clusters) == ["c1", "default"]
 
             both = replace(make_sample_snapshot(version="v2", nodes=[node_row("a")]), clusters=("c1", "c2"))
             snapshot_file.write_snapshot(both, tmp_path / "snapshot")
@@ -165,13 +167,13 @@ def test_pods_are_advised_from_the_only_cluster_that_is_known_once_it_is(tmp_pat
         process.close()
 
 
-def test_asked_about_its_own_result_the_webhook_changes_nothing(client: httpx.Client) -> None:
+def test_webhook_is_idempotent(client: httpx.Client) -> None:
     patched = _mutated(client, _pod())
     assert patched != _pod()
     assert _mutated(client, patched, uid="u-2") == patched
 
 
-def test_a_real_review_gets_a_patch_that_applies_or_none(client: httpx.Client, real: Path) -> None:
+def test_patch_for_real_review_applies(client: httpx.Client, real: Path) -> None:
     body = (real / "admission_v1_pod_named.json").read_bytes()
     response = client.post("/mutate", content=body).json()["response"]
     assert response["uid"] == "1299d386-525b-4032-98ae-1949f69f9cfc"
@@ -182,14 +184,14 @@ def test_a_real_review_gets_a_patch_that_applies_or_none(client: httpx.Client, r
     assert patched["metadata"]["labels"]["env"] == "test"
 
 
-def test_a_pod_that_cannot_be_read_is_admitted_and_counted(client: httpx.Client) -> None:
+def test_malformed_pod_is_admitted_and_counted(client: httpx.Client) -> None:
     pod = _pod()
     pod["spec"]["containers"][0]["resources"]["requests"]["memory"] = "16g"
     assert _mutated(client, pod) == pod
     assert 'colocation_webhook_errors_total{cause="bad_input"} 1.0' in client.get("/metrics").text
 
 
-def test_a_mistyped_mode_is_counted_and_kept_with_the_decision(client: httpx.Client, tmp_path: Path) -> None:
+def test_invalid_mode_is_counted_and_recorded(client: httpx.Client, tmp_path: Path) -> None:
     pod = _pod()
     pod["metadata"]["annotations"] = {"colocation.internal/mode": "requrie"}
     assert _mutated(client, pod) != pod
@@ -197,11 +199,11 @@ def test_a_mistyped_mode_is_counted_and_kept_with_the_decision(client: httpx.Cli
     assert counted in client.get("/metrics").text
     [row] = client.get("/v1/decisions").json()["items"]
     reasons = client.get(f"/v1/decisions/{row['decision']}").json()["document"]["reasons"]
-    [said] = [each["sentence"] for each in reasons if each["rule"] == "unknown_value"]
-    assert "'requrie' is none of observe, prefer, require" in said
+    [sentence] = [item["sentence"] for item in reasons if item["rule"] == "unknown_value"]
+    assert "'requrie' is none of observe, prefer, require" in sentence
 
 
-def test_observing_decides_and_records_but_changes_nothing(tmp_path: Path) -> None:
+def test_observe_mode_records_without_patching(tmp_path: Path) -> None:
     _publish(tmp_path)
     process = Worker(_settings(tmp_path, mode="observe"), None, 0)
     process.start()
@@ -221,34 +223,34 @@ def test_observing_decides_and_records_but_changes_nothing(tmp_path: Path) -> No
     assert json.loads(document)["nodes"][0]["name"] == "b"
 
 
-def test_a_new_snapshot_turns_the_advice(client: httpx.Client, tmp_path: Path) -> None:
-    assert _best(client) == "b"
+def test_new_snapshot_changes_recommendation(client: httpx.Client, tmp_path: Path) -> None:
+    assert _best_node(client) == "b"
     _publish(tmp_path, "v2", busy="b")
     wait_until(lambda: client.get("/readyz").json()["snapshot"] == "v2")
-    assert _best(client) == "a"
+    assert _best_node(client) == "a"
 
 
 def test_a_recommendation_over_http_has_the_documented_fields(client: httpx.Client) -> None:
-    answer = client.post("/v1/recommendations", json={"pod": _pod(), "cluster": "c1", "mode": "prefer"}).json()
+    response = client.post("/v1/recommendations", json={"pod": _pod(), "cluster": "c1", "mode": "prefer"}).json()
     assert {"decision", "snapshot", "mode", "satisfiable", "affinity", "patch", "nodes", "hpa", "hosts", "disks",
-            "reasons"} <= set(answer)  # fmt: skip
-    assert (answer["mode"], answer["snapshot"], answer["satisfiable"]) == ("prefer", "v1", True)
-    assert {node["name"] for node in answer["nodes"]} == {"a", "b"}
-    evidence = next(reason["evidence"] for reason in answer["reasons"] if reason["rule"] == "interference")
+            "reasons"} <= set(response)  # fmt: skip
+    assert (response["mode"], response["snapshot"], response["satisfiable"]) == ("prefer", "v1", True)
+    assert {node["name"] for node in response["nodes"]} == {"a", "b"}
+    evidence = next(reason["evidence"] for reason in response["reasons"] if reason["rule"] == "interference")
     assert (evidence["victim"], evidence["aggressor"], evidence["slowdown"]) == ("guest/hello", AGGRESSOR, 0.8)
 
 
-def test_a_cluster_that_is_not_known_and_a_pod_that_is_none_are_problems(client: httpx.Client) -> None:
+def test_unknown_cluster_and_invalid_pod_are_400(client: httpx.Client) -> None:
     unknown = client.post("/v1/recommendations", json={"pod": _pod(), "cluster": "c9"})
     assert (unknown.status_code, unknown.json()["detail"]) == (400, "cluster: 'c9' is not known here; there are c1")
-    odd = _pod()
-    odd["spec"]["containers"] = "none"
-    answer = client.post("/v1/recommendations", json=odd)
-    assert (answer.status_code, answer.headers["content-type"]) == (400, "application/problem+json")
+    invalid = _pod()
+    invalid["spec"]["containers"] = "none"
+    response = client.post("/v1/recommendations", json=invalid)
+    assert (response.status_code, response.headers["content-type"]) == (400, "application/problem+json")
 
 
-def test_the_live_cluster_counts_and_not_the_snapshots_last_look(tmp_path: Path) -> None:
-    """The snapshot saw Model_training on a; since then it went to b."""
+def test_live_cluster_overrides_snapshot(tmp_path: Path) -> None:
+    """The snapshot has Model_training on node a, but it has since moved to node b."""
     _publish(tmp_path)
     amounts = {"cpu": "8", "memory": "32Gi", "pods": "110"}
     ready = {"type": "Ready", "status": "True"}
@@ -267,24 +269,24 @@ def test_the_live_cluster_counts_and_not_the_snapshots_last_look(tmp_path: Path)
             with serve_app(process.app) as url, httpx.Client(base_url=url) as client:
                 wait_until(lambda: client.get("/readyz").json()["live"])
                 _train_on(server, "b", "ADDED")
-                wait_until(lambda: _best(client) == "a")
+                wait_until(lambda: _best_node(client) == "a")
                 _train_on(server, "b", "DELETED")
                 _train_on(server, "a", "ADDED")
-                wait_until(lambda: _best(client) == "b")
-                asking = _pod()
-                asking["metadata"]["annotations"] = {"workflow": "late"}
-                assert _needs(client, asking) is None
+                wait_until(lambda: _best_node(client) == "b")
+                workflow_pod = _pod()
+                workflow_pod["metadata"]["annotations"] = {"workflow": "late"}
+                assert _required_terms(client, workflow_pod) is None
                 actions = [{"name": "hello", "extraResources": {"rack": "r1"}}]
                 late = {"metadata": {"name": "late", "namespace": "default"}, "spec": {"actions": actions}}
                 server.event(workflows, "ADDED", late)
                 rack = {"key": "rack", "operator": "In", "values": ["r1"]}
-                wait_until(lambda: _needs(client, asking) == [{"matchExpressions": [rack]}])
+                wait_until(lambda: _required_terms(client, workflow_pod) == [{"matchExpressions": [rack]}])
         finally:
             process.close()
 
 
-def _needs(client: httpx.Client, pod: dict[str, Any]) -> Any:
-    """What the webhook requires of the nodes of *pod*."""
+def _required_terms(client: httpx.Client, pod: dict[str, Any]) -> Any:
+    """Return the required node affinity terms that the webhook adds to a pod."""
     affinity = (_mutated(client, pod)["spec"].get("affinity") or {}).get("nodeAffinity") or {}
     return (affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or {}).get("nodeSelectorTerms")
 
@@ -297,7 +299,7 @@ def _train_on(server: KubeServer, node: str, kind: str) -> None:
     server.event("/api/v1/pods", kind, pod)
 
 
-def test_a_decided_pod_counts_until_it_is_seen_but_not_after_a_dry_run(process: Worker, client: httpx.Client) -> None:
+def test_admitted_pod_is_assumed_unless_dry_run(process: Worker, client: httpx.Client) -> None:
     _mutated(client, _pod(), dryRun=True)
     assert process.reservations.current() == []
     _mutated(client, _pod(), uid="d-1")
@@ -306,7 +308,7 @@ def test_a_decided_pod_counts_until_it_is_seen_but_not_after_a_dry_run(process: 
     assert reservation.requests["cpu"] == pytest.approx(0.1)
 
 
-def test_which_cluster_is_admitted_has_to_be_clear() -> None:
+def test_served_cluster_must_be_unambiguous() -> None:
     def of(names: list[str], serve: dict[str, str] | None = None) -> Settings:
         return Settings.model_validate({"clusters": [{"name": name} for name in names], "serve": serve or {}})
 

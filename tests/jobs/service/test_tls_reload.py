@@ -1,4 +1,4 @@
-"""Certificates that are renewed on disk while the server runs."""
+"""Tests for reloading TLS files while the server runs."""
 
 import shutil
 import socket
@@ -15,7 +15,7 @@ from tests.support.service import FakeBackend, encode_json, review, serve_parts
 
 
 def _subject(url: str, authority: CertificateAuthority) -> str:
-    """The common name of the certificate that the server at *url* shows."""
+    """Return the common name of the server's certificate."""
     parsed = httpx.URL(url)
     context = ssl.create_default_context(cafile=str(authority.certificate))
     with (
@@ -32,7 +32,7 @@ def _copy(pair: tuple[Path, Path], to: tuple[Path, Path]) -> None:
         shutil.copyfile(source, target)
 
 
-def test_a_renewed_certificate_is_shown_to_new_connections_and_old_ones_go_on(tmp_path: Path) -> None:
+def test_new_connections_use_renewed_certificate(tmp_path: Path) -> None:
     authority = CertificateAuthority(tmp_path / "ca")
     mounted = (tmp_path / "tls.crt", tmp_path / "tls.key")
     _copy(authority.issue("before"), mounted)
@@ -48,7 +48,7 @@ def test_a_renewed_certificate_is_shown_to_new_connections_and_old_ones_go_on(tm
         assert kept_alive.get(url + "/healthz").status_code == 200
 
 
-def test_a_half_written_renewal_leaves_the_former_certificate(tmp_path: Path) -> None:
+def test_incomplete_renewal_keeps_previous_certificate(tmp_path: Path) -> None:
     authority = CertificateAuthority(tmp_path / "ca")
     mounted = (tmp_path / "tls.crt", tmp_path / "tls.key")
     _copy(authority.issue("before"), mounted)
@@ -63,7 +63,7 @@ def test_a_half_written_renewal_leaves_the_former_certificate(tmp_path: Path) ->
         assert _subject(url, authority) == "after"
 
 
-def test_a_secret_mounted_as_a_link_is_seen_when_the_link_is_swapped(tmp_path: Path) -> None:
+def test_symlink_swap_is_detected(tmp_path: Path) -> None:
     authority = CertificateAuthority(tmp_path / "ca")
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
@@ -80,7 +80,7 @@ def test_a_secret_mounted_as_a_link_is_seen_when_the_link_is_swapped(tmp_path: P
         assert _subject(url, authority) == "two"
 
 
-def test_a_client_ca_that_was_replaced_is_trusted_no_more(tmp_path: Path) -> None:
+def test_replaced_client_ca_is_no_longer_trusted(tmp_path: Path) -> None:
     old, new = CertificateAuthority(tmp_path / "old", "old-ca"), CertificateAuthority(tmp_path / "new", "new-ca")
     ca = tmp_path / "client-ca.crt"
     shutil.copyfile(old.certificate, ca)
@@ -96,7 +96,7 @@ def test_a_client_ca_that_was_replaced_is_trusted_no_more(tmp_path: Path) -> Non
             client.post(url + "/mutate", content=encode_json(review()))
 
 
-def test_files_that_cannot_be_used_are_one_line(tmp_path: Path) -> None:
+def test_unusable_files_give_one_line_error(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match=r"serve\.tls_cert.*missing\.crt") as error:
         ReloadingContext.from_files(tmp_path / "missing.crt", tmp_path / "missing.key", None)
     assert "\n" not in str(error.value)

@@ -1,4 +1,4 @@
-"""The disks' family: sums by class over what was listed, and the busiest drives alone."""
+"""Tests for the disk metrics."""
 
 import json
 from datetime import UTC, datetime
@@ -21,7 +21,7 @@ RECORDS = [
     ("AvailableCapacityReservation", {"name": "r1", "namespace": "x", "status": "REQUESTED"}),
     ("Pod", {"name": "p", "namespace": "x"}),
 ]  # fmt: skip
-KNOWN = snapshot(
+SNAPSHOT = snapshot(
     AT,
     {
         "disks": [
@@ -37,27 +37,27 @@ KNOWN = snapshot(
 
 
 def test_drives_volumes_capacity_and_reservations_are_summed() -> None:
-    found = samples(disk_metrics(KNOWN, 100))
-    assert found[key("drives", cluster="c1", type="HDD", health="GOOD")] == 2
-    assert found[key("drives", cluster="c1", type="HDD", health="BAD")] == 1
-    assert found[key("disk_volumes", cluster="c1", storage_class="HDD")] == 1
-    assert found[key("disk_volumes_bytes", cluster="c1", storage_class="HDD")] == 60
-    assert found[key("disk_free_bytes", cluster="c1", storage_class="HDD")] == 42
-    assert found[key("disk_reservations", cluster="c1", status="REQUESTED")] == 1
+    values = samples(disk_metrics(SNAPSHOT, 100))
+    assert values[key("drives", cluster="c1", type="HDD", health="GOOD")] == 2
+    assert values[key("drives", cluster="c1", type="HDD", health="BAD")] == 1
+    assert values[key("disk_volumes", cluster="c1", storage_class="HDD")] == 1
+    assert values[key("disk_volumes_bytes", cluster="c1", storage_class="HDD")] == 60
+    assert values[key("disk_free_bytes", cluster="c1", storage_class="HDD")] == 42
+    assert values[key("disk_reservations", cluster="c1", status="REQUESTED")] == 1
 
 
-def test_the_busiest_drives_alone_are_shown() -> None:
-    found = samples(disk_metrics(KNOWN, 2))
-    busy = {dict(labels)["device"]: value for (name, labels), value in found.items() if name.endswith("busy_ratio")}
+def test_only_busiest_drives_are_exported() -> None:
+    values = samples(disk_metrics(SNAPSHOT, 2))
+    busy = {dict(labels)["device"]: value for (name, labels), value in values.items() if name.endswith("busy_ratio")}
     assert busy == {"sdb": 0.9, "sdc": 0.5}
 
 
-def test_fields_are_those_that_the_collector_writes() -> None:
+def test_metrics_read_the_fields_that_the_collector_writes() -> None:
     raw = {"apiVersion": "csi-baremetal.dell.com/v1", "metadata": {"name": "d1"},
            "spec": {"UUID": "d1", "NodeId": "n1", "Type": "SSD", "Health": "GOOD", "Size": 7}}  # fmt: skip
     record = parse_list_item("Drive", json.dumps(raw).encode())
     assert record is not None
-    known = snapshot(
+    current = snapshot(
         AT,
         {
             "disks": [
@@ -65,4 +65,4 @@ def test_fields_are_those_that_the_collector_writes() -> None:
             ]
         },
     )
-    assert samples(disk_metrics(known, 1))[key("drives", cluster="c1", type="SSD", health="GOOD")] == 1
+    assert samples(disk_metrics(current, 1))[key("drives", cluster="c1", type="SSD", health="GOOD")] == 1

@@ -1,4 +1,4 @@
-"""The nodes' family: states are counted by type, and what runs on a node is summed over functions."""
+"""Tests for the node metrics."""
 
 from datetime import UTC, datetime
 
@@ -12,7 +12,7 @@ AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
 def test_nodes_are_counted_by_type_and_state_and_their_activations_summed() -> None:
     rows = [("n1", "t1", True, True), ("n2", "t1", True, True), ("n3", "t1", True, False), ("n4", "t2", False, True),
             ("n5", "t2", False, False)]  # fmt: skip
-    known = snapshot(
+    current = snapshot(
         AT,
         {
             "nodes": [
@@ -25,9 +25,9 @@ def test_nodes_are_counted_by_type_and_state_and_their_activations_summed() -> N
             ],
         },
     )
-    found = samples(node_metrics(known))
-    assert found[key("nodes", cluster="c1", node_type="t1", state="ready")] == 2
-    assert found[key("nodes", cluster="c1", node_type="t1", state="unschedulable")] == 1
-    assert found[key("nodes", cluster="c1", node_type="t2", state="not_ready")] == 2
-    assert found[key("node_running_activations", cluster="c1", node="n1")] == 1.75
-    assert key("node_running_activations", cluster="c1", node="n2") not in found
+    values = samples(node_metrics(current))
+    assert values[key("nodes", cluster="c1", node_type="t1", state="ready")] == 2
+    assert values[key("nodes", cluster="c1", node_type="t1", state="unschedulable")] == 1
+    assert values[key("nodes", cluster="c1", node_type="t2", state="not_ready")] == 2
+    assert values[key("node_running_activations", cluster="c1", node="n1")] == 1.75
+    assert key("node_running_activations", cluster="c1", node="n2") not in values

@@ -1,4 +1,4 @@
-"""The pairs' family: the evidence of the strongest pairs stands under the same labels as their slowdown."""
+"""Tests for the interference pair metrics."""
 
 from datetime import UTC, datetime
 
@@ -13,9 +13,9 @@ def test_a_pair_has_its_interval_probability_and_overlaps() -> None:
     row = {"cluster": "c1", "victim": "v", "aggressor": "a", "node_type": "", "status": "observed", "slowdown": 0.5,
            "low": 0.25, "high": 0.75, "probability": 0.99, "effective_overlaps": 41.5}  # fmt: skip
     weak = row | {"aggressor": "b", "slowdown": 0.01}
-    found = samples(pair_metrics(snapshot(AT, {"pairs": [weak, row]}), 1))
+    values = samples(pair_metrics(snapshot(AT, {"pairs": [weak, row]}), 1))
     labels = {"cluster": "c1", "victim": "v", "aggressor": "a", "node_type": "", "status": "observed"}
-    assert found == {
+    assert values == {
         key("pair_slowdown_ratio", **labels): 0.5,
         key("pair_slowdown_low_ratio", **labels): 0.25,
         key("pair_slowdown_high_ratio", **labels): 0.75,

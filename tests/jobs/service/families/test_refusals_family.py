@@ -1,4 +1,4 @@
-"""Refusals: counted where they happen, over all serving processes, by part and cause."""
+"""Tests for the metric that counts rejected feature requests."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ JOB = {
 NODE = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"}, "spec": {}, "status": {}}
 
 
-def test_what_http_refuses_is_counted_by_part_and_cause(tmp_path: Path) -> None:
+def test_rejected_requests_are_counted_by_feature_and_cause(tmp_path: Path) -> None:
     control = tmp_path / "c.sqlite"
     ControlStore(control)
     fakes = FakeBackend(control=control)

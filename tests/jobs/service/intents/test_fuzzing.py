@@ -1,4 +1,4 @@
-"""The intent API against its own description: whatever is sent, no answer is an error of ours or undescribed."""
+"""Fuzz the intent API and check every response against the OpenAPI document."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -18,7 +18,7 @@ from schemathesis.specs.openapi.checks import (
 from tests.support.intents import allocatable, create_parents, meta
 from tests.support.service import FakeBackend, serve_parts
 
-#: What path parameters are replaced by, so that most requests reach what lies behind the lookup of their parents.
+#: Path parameters that name existing items, so that most requests get past the parent lookup.
 _EXISTING = {
     "project": "p1", "composite_app": "ca1", "version": "v1", "group": "dig1", "intent": "i1", "consumer": "c1",
     "requirement": "r1", "app": "a1", "cluster": "edge",
@@ -27,15 +27,15 @@ _CHECKS = [not_a_server_error, status_code_conformance, content_type_conformance
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    fakes = FakeBackend(control=tmp_path_factory.mktemp("fuzz") / "control.sqlite")
-    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+def url_with_parents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    backend = FakeBackend(control=tmp_path_factory.mktemp("fuzz") / "control.sqlite")
+    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
         create_parents(client)
         yield url
 
 
 def _restore(url: str) -> None:
-    """Make sure that there is one item of each level, whatever was deleted."""
+    """Recreate one item on each level if it was deleted."""
     group = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1"
     consumers = f"{group}/hpa-intents/i1/hpa-resource-consumers"
     bodies: dict[str, Any] = {
@@ -51,13 +51,13 @@ def _restore(url: str) -> None:
             assert client.post(path, json=body).status_code in (201, 409)
 
 
-def test_no_request_finds_an_error_of_ours(served: str) -> None:
-    document = httpx.get(f"{served}/openapi.json").json()
-    document["paths"] = {path: each for path, each in document["paths"].items() if path.startswith("/v2/")}
+def test_generated_requests_conform_to_openapi(url_with_parents: str) -> None:
+    document = httpx.get(f"{url_with_parents}/openapi.json").json()
+    document["paths"] = {path: item for path, item in document["paths"].items() if path.startswith("/v2/")}
     schema = schemathesis.openapi.from_dict(document)
     operations = [result.ok() for result in schema.get_all_operations()]
     assert len(operations) == 41
-    _restore(served)
+    _restore(url_with_parents)
     reached: set[int] = set()
 
     @settings(
@@ -68,11 +68,11 @@ def test_no_request_finds_an_error_of_ours(served: str) -> None:
     def attempt(case: Any, odds: int) -> None:
         if odds:
             case.path_parameters = {name: _EXISTING[name] for name in case.path_parameters or {}}
-        answer = case.call(base_url=served)
-        case.validate_response(answer, checks=_CHECKS)
-        reached.add(answer.status_code)
-        if case.method == "DELETE" and answer.status_code == 204:
-            _restore(served)
+        response = case.call(base_url=url_with_parents)
+        case.validate_response(response, checks=_CHECKS)
+        reached.add(response.status_code)
+        if case.method == "DELETE" and response.status_code == 204:
+            _restore(url_with_parents)
 
     attempt()
     assert {200, 201, 400, 404, 409} <= reached, reached

@@ -1,4 +1,4 @@
-"""The intent API through HTTP: the worked REST cases, one test each, and what else the interface promises."""
+"""Tests for the intent API over HTTP, including the worked REST cases 22.1 to 22.18."""
 
 import json
 from collections.abc import Iterator
@@ -16,9 +16,9 @@ from rules.hpa import model
 from tests.support.intents import GROUP, allocatable, create_parents, example_documents, label, meta, post_example
 from tests.support.service import FakeBackend, serve_parts
 
-P = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1/hpa-intents"
-CONSUMERS = f"{P}/i1/hpa-resource-consumers"
-NEEDS = f"{CONSUMERS}/c1/resource-requirements"
+INTENTS = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1/hpa-intents"
+CONSUMERS = f"{INTENTS}/i1/hpa-resource-consumers"
+REQUIREMENTS = f"{CONSUMERS}/c1/resource-requirements"
 INTENT = meta("i1", appName="fwall")
 CONSUMER = meta(
     "c1", consumer={"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "core", "container-name": "c"}
@@ -41,14 +41,14 @@ def client(served: tuple[httpx.Client, ControlStore]) -> httpx.Client:
 
 
 def _post(client: httpx.Client, path: str, body: object, status: int = 201) -> Any:
-    answer = client.post(path, json=body)
-    assert answer.status_code == status, answer.text
-    return answer.json()
+    response = client.post(path, json=body)
+    assert response.status_code == status, response.text
+    return response.json()
 
 
 @pytest.fixture
 def intent(client: httpx.Client) -> httpx.Client:
-    _post(client, P, INTENT)
+    _post(client, INTENTS, INTENT)
     return client
 
 
@@ -58,50 +58,50 @@ def consumer(intent: httpx.Client) -> httpx.Client:
     return intent
 
 
-def _refused(answer: httpx.Response, status: int, said: str) -> None:
-    assert answer.status_code == status, answer.text
-    assert answer.headers["content-type"] == "application/problem+json"
-    assert answer.json()["status"] == status
-    assert said in answer.json()["detail"]
+def _assert_problem(response: httpx.Response, status: int, message: str) -> None:
+    assert response.status_code == status, response.text
+    assert response.headers["content-type"] == "application/problem+json"
+    assert response.json()["status"] == status
+    assert message in response.json()["detail"]
 
 
 def test_case_22_1_an_empty_list(client: httpx.Client) -> None:
-    answer = client.get(P)
-    assert (answer.status_code, answer.text) == (200, "[]")
+    response = client.get(INTENTS)
+    assert (response.status_code, response.text) == (200, "[]")
 
 
 def test_case_22_2_a_valid_intent_is_created(client: httpx.Client) -> None:
-    answer = client.post(P, json=INTENT)
-    assert (answer.status_code, answer.headers["content-type"]) == (201, "application/json")
-    assert answer.json() == INTENT
+    response = client.post(INTENTS, json=INTENT)
+    assert (response.status_code, response.headers["content-type"]) == (201, "application/json")
+    assert response.json() == INTENT
 
 
-def test_case_22_3_the_same_again_is_refused(intent: httpx.Client) -> None:
-    _refused(intent.post(P, json=INTENT), 409, "hpa-intents/i1: exists already")
+def test_case_22_3_duplicate_is_rejected(intent: httpx.Client) -> None:
+    _assert_problem(intent.post(INTENTS, json=INTENT), 409, "hpa-intents/i1: exists already")
 
 
-def test_case_22_4_an_empty_body_is_refused(client: httpx.Client) -> None:
-    _refused(client.post(P), 400, "body: empty")
+def test_case_22_4_empty_body_is_rejected(client: httpx.Client) -> None:
+    _assert_problem(client.post(INTENTS), 400, "body: empty")
 
 
 @pytest.mark.parametrize(
-    ("path", "content", "said"),
+    ("path", "content", "message"),
     [
-        (P, "{", "neither JSON nor YAML"),
-        (P, "[1]", "expected one object"),
-        (NEEDS, json.dumps(meta("r", **allocatable("cpu", True))), "spec.requests"),
-        (NEEDS, json.dumps(meta("r", **allocatable("cpu", "four"))), "'four'"),
-        (NEEDS, json.dumps(meta("r", allocatable="yes", name="cpu", requests=1)), "spec.allocatable"),
-        (P, '{"metadata": {"name": 1}, "spec": {"appName": "a"}}', "metadata.name"),
-        (P, '{"metadata": "i1", "spec": {"appName": "a"}}', "metadata"),
+        (INTENTS, "{", "neither JSON nor YAML"),
+        (INTENTS, "[1]", "expected one object"),
+        (REQUIREMENTS, json.dumps(meta("r", **allocatable("cpu", True))), "spec.requests"),
+        (REQUIREMENTS, json.dumps(meta("r", **allocatable("cpu", "four"))), "'four'"),
+        (REQUIREMENTS, json.dumps(meta("r", allocatable="yes", name="cpu", requests=1)), "spec.allocatable"),
+        (INTENTS, '{"metadata": {"name": 1}, "spec": {"appName": "a"}}', "metadata.name"),
+        (INTENTS, '{"metadata": "i1", "spec": {"appName": "a"}}', "metadata"),
     ],
 )
-def test_case_22_5_what_cannot_be_decoded(consumer: httpx.Client, path: str, content: str, said: str) -> None:
-    _refused(consumer.post(path, content=content), 422, said)
+def test_case_22_5_undecodable_body_is_422(consumer: httpx.Client, path: str, content: str, message: str) -> None:
+    _assert_problem(consumer.post(path, content=content), 422, message)
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
+    ("body", "message"),
     [
         (meta("-bad", appName="a"), "metadata.name"),
         (meta("n" * 129, appName="a"), "metadata.name"),
@@ -115,54 +115,56 @@ def test_case_22_5_what_cannot_be_decoded(consumer: httpx.Client, path: str, con
         (meta("i1", appName="a", app="b"), "spec.app: differs"),
     ],
 )
-def test_case_22_6_a_violation_names_its_field(client: httpx.Client, body: object, said: str) -> None:
-    _refused(client.post(P, json=body), 400, said)
-    assert client.get(P).json() == []
+def test_case_22_6_a_violation_names_its_field(client: httpx.Client, body: object, message: str) -> None:
+    _assert_problem(client.post(INTENTS, json=body), 400, message)
+    assert client.get(INTENTS).json() == []
 
 
-def test_case_22_6_a_name_of_128_characters_is_none(client: httpx.Client) -> None:
-    _post(client, P, meta("n" * 128, appName="a"))
+def test_case_22_6_name_of_128_characters_is_valid(client: httpx.Client) -> None:
+    _post(client, INTENTS, meta("n" * 128, appName="a"))
 
 
-@pytest.mark.parametrize("path", [P.replace("p1", "p2"), P.replace("dig1", "dig2"), f"{P}/i9/hpa-resource-consumers"])
+@pytest.mark.parametrize(
+    "path", [INTENTS.replace("p1", "p2"), INTENTS.replace("dig1", "dig2"), f"{INTENTS}/i9/hpa-resource-consumers"]
+)
 def test_case_22_7_an_unknown_parent(client: httpx.Client, path: str) -> None:
-    _refused(client.post(path, json=CONSUMER if "i9" in path else INTENT), 404, "does not exist")
-    _refused(client.get(path), 404, "does not exist")
+    _assert_problem(client.post(path, json=CONSUMER if "i9" in path else INTENT), 404, "does not exist")
+    _assert_problem(client.get(path), 404, "does not exist")
 
 
-def test_case_22_8_a_name_that_is_not_the_paths(intent: httpx.Client) -> None:
-    _refused(intent.put(f"{P}/i1", json=meta("i2", appName="fwall")), 400, "metadata.name: i2 is not i1")
+def test_case_22_8_body_name_must_match_path(intent: httpx.Client) -> None:
+    _assert_problem(intent.put(f"{INTENTS}/i1", json=meta("i2", appName="fwall")), 400, "metadata.name: i2 is not i1")
 
 
 def test_case_22_9_an_intent_without_consumers_is_replaced(intent: httpx.Client) -> None:
-    assert intent.put(f"{P}/i1", json=meta("i1", appName="other")).status_code == 200
-    assert intent.get(f"{P}/i1").json() == meta("i1", appName="other", resourceConsumers=[])
+    assert intent.put(f"{INTENTS}/i1", json=meta("i1", appName="other")).status_code == 200
+    assert intent.get(f"{INTENTS}/i1").json() == meta("i1", appName="other", resourceConsumers=[])
 
 
 def test_case_22_10_an_intent_with_a_consumer_is_not_replaced(consumer: httpx.Client) -> None:
-    _refused(consumer.put(f"{P}/i1", json=meta("i1", appName="other")), 409, "hpa-resource-consumers/c1")
-    assert consumer.get(f"{P}/i1").json()["spec"]["appName"] == "fwall"
+    _assert_problem(consumer.put(f"{INTENTS}/i1", json=meta("i1", appName="other")), 409, "hpa-resource-consumers/c1")
+    assert consumer.get(f"{INTENTS}/i1").json()["spec"]["appName"] == "fwall"
 
 
-def test_case_22_11_what_is_not_there_is_not_replaced(client: httpx.Client) -> None:
-    _refused(client.put(f"{P}/i1", json=INTENT), 404, "hpa-intents/i1: does not exist")
-    assert client.get(P).json() == []
+def test_case_22_11_missing_item_cannot_be_replaced(client: httpx.Client) -> None:
+    _assert_problem(client.put(f"{INTENTS}/i1", json=INTENT), 404, "hpa-intents/i1: does not exist")
+    assert client.get(INTENTS).json() == []
 
 
 def test_case_22_12_an_intent_with_a_consumer_is_not_deleted(consumer: httpx.Client) -> None:
-    _refused(consumer.delete(f"{P}/i1"), 409, "hpa-resource-consumers/c1")
+    _assert_problem(consumer.delete(f"{INTENTS}/i1"), 409, "hpa-resource-consumers/c1")
     assert consumer.get(f"{CONSUMERS}/c1").status_code == 200
 
 
 def test_case_22_13_an_allocatable_resource_needs_a_container(intent: httpx.Client) -> None:
     _post(intent, CONSUMERS, meta("c1", consumer={"kind": "Deployment", "name": "core"}))
-    _refused(intent.post(NEEDS, json=meta("r", **allocatable("cpu", 1))), 400, "container-name")
-    _post(intent, NEEDS, meta("r", **label("gpu", "true")))
-    _refused(intent.put(f"{NEEDS}/r", json=meta("r", **allocatable("cpu", 1))), 400, "container-name")
+    _assert_problem(intent.post(REQUIREMENTS, json=meta("r", **allocatable("cpu", 1))), 400, "container-name")
+    _post(intent, REQUIREMENTS, meta("r", **label("gpu", "true")))
+    _assert_problem(intent.put(f"{REQUIREMENTS}/r", json=meta("r", **allocatable("cpu", 1))), 400, "container-name")
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         (allocatable("cpu", 1, value="x"), "spec.value"),
         (allocatable("cpu", 1, key="cpu"), "spec.key"),
@@ -175,41 +177,41 @@ def test_case_22_13_an_allocatable_resource_needs_a_container(intent: httpx.Clie
         ({"name": "cpu", "requests": 1}, "spec.allocatable: missing"),
     ],
 )
-def test_case_22_14_each_kind_has_its_own_fields(consumer: httpx.Client, spec: dict[str, Any], said: str) -> None:
-    _refused(consumer.post(NEEDS, json=meta("r", **spec)), 400, said)
+def test_case_22_14_each_kind_has_its_own_fields(consumer: httpx.Client, spec: dict[str, Any], message: str) -> None:
+    _assert_problem(consumer.post(REQUIREMENTS, json=meta("r", **spec)), 400, message)
 
 
-def test_case_22_15_everything_is_deleted_from_below(consumer: httpx.Client) -> None:
-    _post(consumer, NEEDS, meta("r", **allocatable("cpu", 1)))
-    _refused(consumer.delete(f"{CONSUMERS}/c1"), 409, "resource-requirements/r")
-    _refused(consumer.put(f"{CONSUMERS}/c1", json=CONSUMER), 409, "resource-requirements/r")
-    for path in (f"{NEEDS}/r", f"{CONSUMERS}/c1", f"{P}/i1"):
-        answer = consumer.delete(path)
-        assert (answer.status_code, answer.content) == (204, b"")
-    for path in (f"{NEEDS}/r", f"{CONSUMERS}/c1", f"{P}/i1"):
+def test_case_22_15_children_must_be_deleted_first(consumer: httpx.Client) -> None:
+    _post(consumer, REQUIREMENTS, meta("r", **allocatable("cpu", 1)))
+    _assert_problem(consumer.delete(f"{CONSUMERS}/c1"), 409, "resource-requirements/r")
+    _assert_problem(consumer.put(f"{CONSUMERS}/c1", json=CONSUMER), 409, "resource-requirements/r")
+    for path in (f"{REQUIREMENTS}/r", f"{CONSUMERS}/c1", f"{INTENTS}/i1"):
+        response = consumer.delete(path)
+        assert (response.status_code, response.content) == (204, b"")
+    for path in (f"{REQUIREMENTS}/r", f"{CONSUMERS}/c1", f"{INTENTS}/i1"):
         assert consumer.get(path).status_code == 404
         assert consumer.delete(path).status_code == 404
 
 
-def test_case_22_16_a_collection_is_asked_for_one_item(consumer: httpx.Client) -> None:
-    assert consumer.get(P, params={"intent": "i1"}).json() == consumer.get(f"{P}/i1").json()
+def test_case_22_16_query_parameter_selects_one_item(consumer: httpx.Client) -> None:
+    assert consumer.get(INTENTS, params={"intent": "i1"}).json() == consumer.get(f"{INTENTS}/i1").json()
     assert consumer.get(CONSUMERS, params={"consumer": "c1"}).json() == CONSUMER
-    _refused(consumer.get(P, params={"intent": "zzz"}), 404, "hpa-intents/zzz")
+    _assert_problem(consumer.get(INTENTS, params={"intent": "zzz"}), 404, "hpa-intents/zzz")
 
 
 def test_case_22_17_two_intents_for_one_application(intent: httpx.Client) -> None:
-    _post(intent, P, meta("i2", appName="fwall"))
-    assert [each["metadata"]["name"] for each in intent.get(P).json()] == ["i1", "i2"]
+    _post(intent, INTENTS, meta("i2", appName="fwall"))
+    assert [item["metadata"]["name"] for item in intent.get(INTENTS).json()] == ["i1", "i2"]
 
 
-def test_case_22_18_names_are_unique_below_one_parent_only(consumer: httpx.Client) -> None:
+def test_case_22_18_names_are_unique_per_parent(consumer: httpx.Client) -> None:
     _post(consumer, CONSUMERS, {**CONSUMER, "metadata": {"name": "c2"}})
-    for each in ("c1", "c2"):
-        _post(consumer, f"{CONSUMERS}/{each}/resource-requirements", meta("r", **allocatable("cpu", 1)))
+    for item in ("c1", "c2"):
+        _post(consumer, f"{CONSUMERS}/{item}/resource-requirements", meta("r", **allocatable("cpu", 1)))
 
 
 @pytest.mark.parametrize(
-    ("spec", "status", "said"),
+    ("spec", "status", "message"),
     [
         (allocatable("cpu", "0.0005"), 400, "less than 1 millicore"),  # case 4
         (allocatable("cpu", 1.0005), 400, "no whole number of millicores"),
@@ -235,15 +237,15 @@ def test_case_22_18_names_are_unique_below_one_parent_only(consumer: httpx.Clien
         (allocatable("cpu", 2**70), 400, "more than any node has"),
     ],
 )
-def test_amounts_units_and_weights_that_are_refused(
-    consumer: httpx.Client, spec: dict[str, Any], status: int, said: str
+def test_invalid_amounts_units_and_weights_are_rejected(
+    consumer: httpx.Client, spec: dict[str, Any], status: int, message: str
 ) -> None:
-    _refused(consumer.post(NEEDS, json=meta("r", **spec)), status, said)
-    assert consumer.get(NEEDS).json() == []
+    _assert_problem(consumer.post(REQUIREMENTS, json=meta("r", **spec)), status, message)
+    assert consumer.get(REQUIREMENTS).json() == []
 
 
-def test_published_spellings_come_out_as_one(intent: httpx.Client) -> None:
-    """The field names of EMCO 21.03 and of its later form, beside the canonical ones."""
+def test_alternative_field_names_are_normalized(intent: httpx.Client) -> None:
+    """The field names of EMCO 21.03 and of later versions are accepted too."""
     flat = meta(
         "c1", **{"api-version": "v1", "kind": "Deployment", "replicas": 2, "name": "d", "container-name": "c"}
     )
@@ -255,45 +257,45 @@ def test_published_spellings_come_out_as_one(intent: httpx.Client) -> None:
     nested = meta(
         "r1", allocatable=True, mandatory=True, weight=1, resource={"name": "cpu", "requests": 4, "limits": 4}
     )
-    assert _post(intent, NEEDS, nested)["spec"] == {
+    assert _post(intent, REQUIREMENTS, nested)["spec"] == {
         "allocatable": True, "mandatory": True, "weight": 1, "name": "cpu", "requests": 4, "limits": 4,
     }  # fmt: skip
     keyed = meta("r2", allocatable=False, resource={"key": "feature.node.kubernetes.io/intel_qat", "value": "true"})
-    assert _post(intent, NEEDS, keyed)["spec"] == {
+    assert _post(intent, REQUIREMENTS, keyed)["spec"] == {
         "allocatable": False, "name": "feature.node.kubernetes.io/intel_qat", "value": "true",
     }  # fmt: skip
     for spelling in ("app", "app-name"):
-        assert _post(intent, P, meta(spelling, **{spelling: "fwall"}))["spec"] == {"appName": "fwall"}
+        assert _post(intent, INTENTS, meta(spelling, **{spelling: "fwall"}))["spec"] == {"appName": "fwall"}
 
 
 @pytest.mark.parametrize("version", ["/v2", ""])
-def test_the_usage_example_is_posted_as_it_is_written(tmp_path: Path, version: str) -> None:
-    fakes = FakeBackend(control=tmp_path / "control.sqlite")
-    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+def test_usage_example_is_accepted(tmp_path: Path, version: str) -> None:
+    backend = FakeBackend(control=tmp_path / "control.sqlite")
+    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
         post_example(client, version)
         shown = client.get(f"{GROUP.removeprefix('/v2')}/hpa-intents").json()
         assert shown == client.get(f"{GROUP}/hpa-intents").json()
-        by_app = {each["spec"]["appName"]: each["spec"]["resourceConsumers"] for each in shown}
-        assert {app: [each["metadata"]["name"] for each in found] for app, found in by_app.items()} == {
+        by_app = {item["spec"]["appName"]: item["spec"]["resourceConsumers"] for item in shown}
+        assert {app: [item["metadata"]["name"] for item in consumers] for app, consumers in by_app.items()} == {
             "analytics": ["ai-model", "logger"], "fwall": ["api-server", "core-fwall"],
         }  # fmt: skip
-        # What is stored is what the same documents say in files, so that both are placed and applied alike.
-        kept = ControlStore(tmp_path / "control.sqlite").read(lambda con: control.list_descendants(con, ""))
+        # The API and the file reader must produce the same intents from the same documents.
+        items = ControlStore(tmp_path / "control.sqlite").read(lambda con: control.list_descendants(con, ""))
         written = tmp_path / "intents.yaml"
         written.write_text("---\n".join(example_documents()))
-        stored = model.build_intents((item.path, item.body) for item in kept)
+        stored = model.build_intents((item.path, item.body) for item in items)
         assert stored == files.read_intents([written]).intents
         app = f"{GROUP.rpartition('/deployment')[0]}/apps/fwall"
-        _refused(client.delete(app), 409, "hpa-intents/fwall-hpa-intent is for it")
+        _assert_problem(client.delete(app), 409, "hpa-intents/fwall-hpa-intent is for it")
 
 
-def test_groups_say_where_their_applications_go(client: httpx.Client) -> None:
-    groups = P.rpartition("/dig1")[0]
+def test_group_placement_is_validated(client: httpx.Client) -> None:
+    groups = INTENTS.rpartition("/dig1")[0]
     body = meta("dig2", placement={"anyOf": ["c", "a"]}, compositeProfile="kept")
     assert _post(client, groups, body) == body
     for wrong in ({"anyOf": []}, {}, {"anyOf": ["a"], "allOf": ["a"]}, {"anyOf": ["a", "a"]}, {"oneOf": ["a"]}):
-        _refused(client.post(groups, json=meta("dig3", placement=wrong)), 400, "spec.placement")
-    _refused(client.post(groups, json=meta("dig3", placement={"anyOf": "a"})), 422, "spec.placement.anyOf")
+        _assert_problem(client.post(groups, json=meta("dig3", placement=wrong)), 400, "spec.placement")
+    _assert_problem(client.post(groups, json=meta("dig3", placement={"anyOf": "a"})), 422, "spec.placement.anyOf")
 
 
 def test_clusters_are_created_and_listed(client: httpx.Client) -> None:
@@ -303,19 +305,19 @@ def test_clusters_are_created_and_listed(client: httpx.Client) -> None:
     assert client.delete("/clusters/edge").status_code == 204
 
 
-def test_of_writers_at_once_one_wins_and_no_child_is_orphaned(intent: httpx.Client) -> None:
-    """Twelve clients create one consumer, and others delete its parent, all at once."""
+def test_concurrent_writes_leave_no_orphans(intent: httpx.Client) -> None:
+    """Twelve clients create the same consumer while four delete its parent."""
 
     def create(_: int) -> int:
         return httpx.post(f"{intent.base_url}{CONSUMERS}", json=CONSUMER).status_code
 
     def delete(_: int) -> int:
-        return httpx.delete(f"{intent.base_url}{P}/i1").status_code
+        return httpx.delete(f"{intent.base_url}{INTENTS}/i1").status_code
 
     with ThreadPoolExecutor(16) as pool:
         created, deleted = pool.map(create, range(12)), pool.map(delete, range(4))
-        made, gone = sorted(created), sorted(deleted)
-    assert set(made) <= {201, 404, 409} and made.count(201) <= 1
-    assert set(gone) <= {204, 404, 409} and gone.count(204) <= 1
-    assert made.count(201) + gone.count(204) == 1
-    assert intent.get(CONSUMERS).status_code == (200 if made.count(201) else 404)
+        create_statuses, delete_statuses = sorted(created), sorted(deleted)
+    assert set(create_statuses) <= {201, 404, 409} and create_statuses.count(201) <= 1
+    assert set(delete_statuses) <= {204, 404, 409} and delete_statuses.count(204) <= 1
+    assert create_statuses.count(201) + delete_statuses.count(204) == 1
+    assert intent.get(CONSUMERS).status_code == (200 if create_statuses.count(201) else 404)

@@ -1,4 +1,4 @@
-"""What the page is made of: health, loads, the heat map, evidence, one decision."""
+"""Tests for the JSON endpoints behind the web UI."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -58,7 +58,7 @@ HEALTH = [
      "outcome": "failed", "reason": "timeout", "rows": 0, "refused": 0, "watermark": None, "rows_total": 7,
      "errors_total": 2},
 ]  # fmt: skip
-KNOWN = snapshot(
+SNAPSHOT = snapshot(
     AT,
     {"nodes": NODES, "placements": PODS, "busyness": BUSY, "pairs": PAIRS, "health": HEALTH},
     clusters=("c1", "c2"),
@@ -68,64 +68,64 @@ KNOWN = snapshot(
 @pytest.fixture(scope="module")
 def client() -> Iterator[httpx.Client]:
     with (
-        serve_parts(replace(FakeBackend(KNOWN).parts(), configured=("c0",))) as url,
+        serve_parts(replace(FakeBackend(SNAPSHOT).parts(), configured=("c0",))) as url,
         httpx.Client(base_url=url) as client,
     ):
         yield client
 
 
 def _json(client: httpx.Client, path: str) -> dict[str, Any]:
-    answer = client.get(path)
-    assert answer.status_code == 200, answer.text
-    found: dict[str, Any] = answer.json()
-    return found
+    response = client.get(path)
+    assert response.status_code == 200, response.text
+    body: dict[str, Any] = response.json()
+    return body
 
 
-def test_sources_tell_the_snapshot_and_each_source_with_the_age_of_what_is_known(client: httpx.Client) -> None:
+def test_sources_report_snapshot_and_data_age(client: httpx.Client) -> None:
     before = datetime.now(UTC)
-    told = _json(client, "/v1/sources")
-    assert (told["snapshot"], told["clusters"], told["models"]) == ("v1", ["c1", "c2"], {"c1": "m1"})
-    assert told["created"] == "2026-03-01T12:00:00Z"
-    assert told["age_s"] == pytest.approx((before - AT).total_seconds(), abs=60)
-    assert (told["stale"], told["stale_after_s"]) == (True, 3600.0)
-    nodes, usage = told["items"]
+    body = _json(client, "/v1/sources")
+    assert (body["snapshot"], body["clusters"], body["models"]) == ("v1", ["c1", "c2"], {"c1": "m1"})
+    assert body["created"] == "2026-03-01T12:00:00Z"
+    assert body["age_s"] == pytest.approx((before - AT).total_seconds(), abs=60)
+    assert (body["stale"], body["stale_after_s"]) == (True, 3600.0)
+    nodes, usage = body["items"]
     assert (nodes["source"], nodes["outcome"], nodes["reason"], nodes["errors_total"]) == (
         "nodes", "failed", "timeout", 2
     )  # fmt: skip
-    assert nodes["staleness_s"] == pytest.approx(told["age_s"] + 3600, abs=60)  # it keeps no watermark
+    assert nodes["staleness_s"] == pytest.approx(body["age_s"] + 3600, abs=60)  # This source has no watermark.
     assert (usage["watermark"], usage["refused"]) == ("2026-03-01T11:55:00Z", 1)
-    assert usage["staleness_s"] == pytest.approx(told["age_s"] + 300, abs=60)
+    assert usage["staleness_s"] == pytest.approx(body["age_s"] + 300, abs=60)
 
 
-def test_a_snapshot_is_stale_only_beyond_what_the_settings_allow() -> None:
-    with serve_parts(replace(FakeBackend(KNOWN).parts(), stale_after=timedelta(days=36500))) as url:
+def test_staleness_follows_the_setting() -> None:
+    with serve_parts(replace(FakeBackend(SNAPSHOT).parts(), stale_after=timedelta(days=36500))) as url:
         assert httpx.get(f"{url}/v1/sources").json()["stale"] is False
 
 
-def test_a_source_is_told_as_the_supervisor_saw_it_last(tmp_path: Path) -> None:
+def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
     later = AT.timestamp() + 60
-    seen = status.SourceHealth("c1", "nodes", later, later, "ok", "", 0, None, 8, 2)
-    status.write_status(status.Status(written=later, health=[seen]), tmp_path / status.STATUS_FILE)
-    with serve_parts(FakeBackend(KNOWN, tmp_path).parts()) as url:
+    health = status.SourceHealth("c1", "nodes", later, later, "ok", "", 0, None, 8, 2)
+    status.write_status(status.Status(written=later, health=[health]), tmp_path / status.STATUS_FILE)
+    with serve_parts(FakeBackend(SNAPSHOT, tmp_path).parts()) as url:
         nodes, usage = httpx.get(f"{url}/v1/sources").json()["items"]
     assert (nodes["outcome"], nodes["last_success"], nodes["rows_total"]) == ("ok", "2026-03-01T12:01:00Z", 8)
     assert usage["outcome"] == "ok"
 
 
-def test_nodes_come_busiest_first_by_the_larger_share_and_unmeasured_ones_last(client: httpx.Client) -> None:
-    told = _json(client, "/v1/loads")
-    assert told["total"] == 4
-    assert [(row["cluster"], row["node"]) for row in told["items"]] == [
+def test_nodes_are_sorted_by_load_with_unmeasured_last(client: httpx.Client) -> None:
+    body = _json(client, "/v1/loads")
+    assert body["total"] == 4
+    assert [(row["cluster"], row["node"]) for row in body["items"]] == [
         ("c1", "full"), ("c2", "idle"), ("c1", "idle"), ("c1", "dark"),
     ]  # fmt: skip
-    full, other, idle, dark = told["items"]
+    full, other, idle, dark = body["items"]
     assert (full["cpu_ratio"], full["memory_ratio"], full["schedulable"]) == (0.25, 0.9, False)
-    assert (other["cpu_ratio"], other["memory_ratio"]) == (None, 0.5)  # it has no cores to share
+    assert (other["cpu_ratio"], other["memory_ratio"]) == (None, 0.5)  # The node has zero cores.
     assert (idle["cpu_ratio"], idle["memory_ratio"]) == (0.1, 0.2)
     assert (dark["cpu_ratio"], dark["memory_ratio"], dark["used_at"]) == (None, None, None)
 
 
-def test_a_node_tells_its_pods_and_functions(client: httpx.Client) -> None:
+def test_node_lists_its_pods_and_functions(client: httpx.Client) -> None:
     rows = {(row["cluster"], row["node"]): row for row in _json(client, "/v1/loads")["items"]}
     idle = rows["c1", "idle"]
     assert idle["pods_now"] == 5
@@ -135,7 +135,7 @@ def test_a_node_tells_its_pods_and_functions(client: httpx.Client) -> None:
         {"function": "g/gone", "pods": 0, "running": 4.0},
     ]
     assert idle["functions_total"] == 3
-    assert [each["function"] for each in rows["c2", "idle"]["functions"]] == ["g/z"]
+    assert [item["function"] for item in rows["c2", "idle"]["functions"]] == ["g/z"]
     assert (rows["c1", "dark"]["pods_now"], rows["c1", "dark"]["functions"]) == (0, [])
 
 
@@ -151,44 +151,44 @@ def test_a_node_tells_its_pods_and_functions(client: httpx.Client) -> None:
         ("limit=1&offset=2&cluster=c1", ["dark"]),
     ],
 )
-def test_nodes_are_found_by_their_name_and_by_functions(client: httpx.Client, query: str, nodes: list[str]) -> None:
+def test_nodes_can_be_searched_by_name_and_function(client: httpx.Client, query: str, nodes: list[str]) -> None:
     assert [row["node"] for row in _json(client, f"/v1/loads?{query}")["items"]] == nodes
 
 
-def test_the_heat_map_orders_by_what_is_told_and_shows_pairs_over_all_node_types(client: httpx.Client) -> None:
-    told = _json(client, "/v1/heat-map?cluster=c1")
-    assert told["victims"] == ["a", "d", "b", "c"]  # of c nothing is told, whatever number stands there
-    assert told["aggressors"] == ["c", "b", "a"]
-    cells = {(cell["victim"], cell["aggressor"]): cell for cell in told["cells"]}
-    assert len(cells) == len(told["cells"]) == 6
+def test_heat_map_is_sorted_by_estimated_slowdown(client: httpx.Client) -> None:
+    body = _json(client, "/v1/heat-map?cluster=c1")
+    assert body["victims"] == ["a", "d", "b", "c"]  # The status of c's pair is unknown, so its value is ignored.
+    assert body["aggressors"] == ["c", "b", "a"]
+    cells = {(cell["victim"], cell["aggressor"]): cell for cell in body["cells"]}
+    assert len(cells) == len(body["cells"]) == 6
     assert cells["a", "b"]["slowdown"] == 0.3
     assert cells["b", "c"]["slowdown"] is None
     assert cells["d", "a"]["status"] == "shared_cause"
 
 
-def test_a_small_heat_map_holds_the_strongest_and_counts_the_others(client: httpx.Client) -> None:
-    told = _json(client, "/v1/heat-map?cluster=c1&size=1")
-    assert (told["victims"], told["aggressors"]) == (["a"], ["c"])
-    assert (told["victims_total"], told["aggressors_total"]) == (4, 3)
-    assert [cell["slowdown"] for cell in told["cells"]] == [0.9]
+def test_heat_map_size_keeps_strongest_pairs(client: httpx.Client) -> None:
+    body = _json(client, "/v1/heat-map?cluster=c1&size=1")
+    assert (body["victims"], body["aggressors"]) == (["a"], ["c"])
+    assert (body["victims_total"], body["aggressors_total"]) == (4, 3)
+    assert [cell["slowdown"] for cell in body["cells"]] == [0.9]
 
 
-def test_a_heat_map_is_that_of_the_snapshot_that_answers_now() -> None:
-    fakes = FakeBackend(snapshot(AT, {"pairs": [_pair("a", "b", 0.3)]}))
-    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+def test_heat_map_follows_current_snapshot() -> None:
+    backend = FakeBackend(snapshot(AT, {"pairs": [_pair("a", "b", 0.3)]}))
+    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
         assert [cell["slowdown"] for cell in _json(client, "/v1/heat-map")["cells"]] == [0.3]
-        fakes.snapshot = snapshot(AT, {"pairs": [_pair("a", "b", 0.4)]}, version="v2")
-        told = _json(client, "/v1/heat-map")
-    assert (told["snapshot"], [cell["slowdown"] for cell in told["cells"]]) == ("v2", [0.4])
+        backend.snapshot = snapshot(AT, {"pairs": [_pair("a", "b", 0.4)]}, version="v2")
+        body = _json(client, "/v1/heat-map")
+    assert (body["snapshot"], [cell["slowdown"] for cell in body["cells"]]) == ("v2", [0.4])
 
 
-def test_a_heat_map_of_what_is_searched_for_holds_its_pairs(client: httpx.Client) -> None:
-    told = _json(client, "/v1/heat-map?cluster=c1&search=D")
-    assert (told["victims"], told["aggressors"], len(told["cells"])) == (["d"], ["a"], 1)
+def test_heat_map_search(client: httpx.Client) -> None:
+    body = _json(client, "/v1/heat-map?cluster=c1&search=D")
+    assert (body["victims"], body["aggressors"], len(body["cells"])) == (["d"], ["a"], 1)
 
 
 @pytest.mark.parametrize(
-    ("path", "said"),
+    ("path", "message"),
     [
         ("/v1/heat-map", "cluster: say which of c1, c2"),
         *(
@@ -207,26 +207,26 @@ def test_a_heat_map_of_what_is_searched_for_holds_its_pairs(client: httpx.Client
         ("/v1/evidence?victim=a", "aggressor: needed"),
     ],
 )
-def test_a_wrong_parameter_is_a_problem_that_names_it(client: httpx.Client, path: str, said: str) -> None:
-    answer = client.get(path)
-    assert (answer.status_code, answer.headers["content-type"]) == (400, "application/problem+json")
-    assert answer.json()["detail"].startswith(said)
+def test_invalid_parameter_is_400(client: httpx.Client, path: str, message: str) -> None:
+    response = client.get(path)
+    assert (response.status_code, response.headers["content-type"]) == (400, "application/problem+json")
+    assert response.json()["detail"].startswith(message)
 
 
-def test_without_anything_learned_there_is_an_empty_page_of_everything() -> None:
+def test_empty_snapshot_gives_empty_responses() -> None:
     with serve_parts(FakeBackend().parts()) as url, httpx.Client(base_url=url) as client:
         assert _json(client, "/v1/loads")["items"] == []
         assert _json(client, "/v1/heat-map")["cells"] == []
         assert _json(client, "/v1/sources")["items"] == []
 
 
-def test_evidence_is_what_explains_the_pair_and_its_failures_are_problems() -> None:
-    asked: list[tuple[Any, ...]] = []
+def test_evidence_returns_explanation_or_problem() -> None:
+    calls: list[tuple[Any, ...]] = []
 
     def explain(
-        known: Snapshot, victim: str, aggressor: str, cluster: str | None, node_type: str | None
+        current: Snapshot, victim: str, aggressor: str, cluster: str | None, node_type: str | None
     ) -> Sequence[Mapping[str, Any]]:
-        asked.append((known.version, victim, aggressor, cluster, node_type))
+        calls.append((current.version, victim, aggressor, cluster, node_type))
         if victim == "nobody":
             raise BadInput("function 'nobody': no such function")
         if victim == "busy":
@@ -234,32 +234,32 @@ def test_evidence_is_what_explains_the_pair_and_its_failures_are_problems() -> N
         return [{"victim": victim, "meaning": "told"}]
 
     with (
-        serve_parts(replace(FakeBackend(KNOWN).parts(), explain=explain)) as url,
+        serve_parts(replace(FakeBackend(SNAPSHOT).parts(), explain=explain)) as url,
         httpx.Client(base_url=url) as client,
     ):
-        given = {"victim": "a/<b>", "aggressor": "c", "cluster": "c1", "node_type": "t"}
-        told = client.get("/v1/evidence", params=given).json()
-        assert told == {"snapshot": "v1", "total": 1, "items": [{"victim": "a/<b>", "meaning": "told"}]}
+        parameters = {"victim": "a/<b>", "aggressor": "c", "cluster": "c1", "node_type": "t"}
+        body = client.get("/v1/evidence", params=parameters).json()
+        assert body == {"snapshot": "v1", "total": 1, "items": [{"victim": "a/<b>", "meaning": "told"}]}
         unknown = client.get("/v1/evidence?victim=nobody&aggressor=c")
         assert (unknown.status_code, unknown.json()["detail"]) == (400, "function 'nobody': no such function")
         busy = client.get("/v1/evidence?victim=busy&aggressor=c")
         assert (busy.status_code, busy.headers["content-type"]) == (503, "application/problem+json")
         assert busy.json()["detail"] == "colocation.duckdb: in use by another process"
-    assert asked[0] == ("v1", "a/<b>", "c", "c1", "t")
+    assert calls[0] == ("v1", "a/<b>", "c", "c1", "t")
 
 
-def test_a_decision_just_made_is_answered_whole_and_a_stored_one_from_the_store() -> None:
-    fakes = FakeBackend()
+def test_decision_comes_from_memory_or_store() -> None:
+    backend = FakeBackend()
     row = {"decision": "old", "at": AT, "document": msgspec.Raw(b'{"reasons":[]}')}
-    fakes.decide_with = lambda request: make_decision(request, mode="require")
+    backend.decide_with = lambda request: make_decision(request, mode="require")
     with (
-        serve_parts(replace(fakes.parts(), stored=lambda name: row if name == "old" else None)) as url,
+        serve_parts(replace(backend.parts(), stored=lambda name: row if name == "old" else None)) as url,
         httpx.Client(base_url=url) as client,
     ):
         client.post("/mutate", content=encode_json(review(uid="new")))
-        told = _json(client, "/v1/decisions/new")
-        assert (told["decision"], told["mode"], told["namespace"]) == ("new", "require", "team")
-        assert told["document"] == {"why": "a test"}
+        body = _json(client, "/v1/decisions/new")
+        assert (body["decision"], body["mode"], body["namespace"]) == ("new", "require", "team")
+        assert body["document"] == {"why": "a test"}
         assert client.get("/v1/decisions/old").text == json.dumps(
             {"decision": "old", "at": "2026-03-01T12:00:00Z", "document": {"reasons": []}}, separators=(",", ":")
         )
@@ -267,8 +267,8 @@ def test_a_decision_just_made_is_answered_whole_and_a_stored_one_from_the_store(
         assert (missing.status_code, missing.json()["detail"]) == (404, "decision 'none': not known here")
 
 
-def test_a_decision_just_made_tells_what_became_of_it_once_the_store_knows() -> None:
-    fakes = FakeBackend()
+def test_stored_outcome_is_added_to_recent_decision() -> None:
+    backend = FakeBackend()
     rows: dict[str, Any] = {}
 
     def stored(name: str) -> Any:
@@ -276,16 +276,14 @@ def test_a_decision_just_made_tells_what_became_of_it_once_the_store_knows() -> 
             raise rows[name]
         return rows.get(name)
 
-    with serve_parts(replace(fakes.parts(), stored=stored)) as url, httpx.Client(base_url=url) as client:
+    with serve_parts(replace(backend.parts(), stored=stored)) as url, httpx.Client(base_url=url) as client:
         client.post("/mutate", content=encode_json(review(uid="new")))
         assert _json(client, "/v1/decisions/new")["node"] is None
         rows["new"] = {"decision": "new", "node": "n1", "followed": True, "document": msgspec.Raw(b"{}")}
-        told = _json(client, "/v1/decisions/new")
-        assert (told["node"], told["followed"]) == ("n1", True)
+        body = _json(client, "/v1/decisions/new")
+        assert (body["node"], body["followed"]) == ("n1", True)
         rows["new"] = BadInput("store.duckdb: not a DuckDB database")
-        assert _json(client, "/v1/decisions/new")["decision"] == "new", (
-            "this process made it: the store is not needed"
-        )
+        assert _json(client, "/v1/decisions/new")["decision"] == "new", "a recent decision does not need the store"
         rows["other"] = rows["new"] = TemporaryError("store", "busy", "in use by another process")
         assert _json(client, "/v1/decisions/new")["decision"] == "new"
         assert client.get("/v1/decisions/other").status_code == 503

@@ -1,4 +1,4 @@
-"""The page's files: open, cacheable, and allowed to reach nothing but the service itself."""
+"""Tests for serving the web UI's static files."""
 
 import re
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ import pytest
 from jobs.server.auth import Token
 from tests.support.service import FakeBackend, serve_parts
 
-FILES = {each.name: each for each in resources.files("jobs.server.api").joinpath("static").iterdir()}
+FILES = {item.name: item for item in resources.files("jobs.server.api").joinpath("static").iterdir()}
 
 
 @pytest.fixture(scope="module")
@@ -20,11 +20,11 @@ def client() -> Iterator[httpx.Client]:
         yield client
 
 
-def test_the_page_and_every_file_of_it_need_no_token(client: httpx.Client) -> None:
+def test_static_files_need_no_token(client: httpx.Client) -> None:
     assert client.get("/").text == FILES["index.html"].read_text()
     for name, file in FILES.items():
-        answer = client.get(f"/page/{name}")
-        assert (answer.status_code, answer.content) == (200, file.read_bytes()), name
+        response = client.get(f"/page/{name}")
+        assert (response.status_code, response.content) == (200, file.read_bytes()), name
     assert client.get("/v1/sources").status_code == 401
 
 
@@ -33,19 +33,19 @@ def test_the_page_and_every_file_of_it_need_no_token(client: httpx.Client) -> No
     [("/", "text/html"), ("/page/page.css", "text/css"), ("/page/main.js", "text/javascript"),
      ("/page/icon.svg", "image/svg+xml")],
 )  # fmt: skip
-def test_files_have_their_types_and_a_policy_that_allows_the_service_alone(
+def test_files_have_media_types_and_strict_content_security_policy(
     client: httpx.Client, path: str, media: str
 ) -> None:
     headers = client.get(path).headers
     assert headers["content-type"].split(";")[0] == media
     assert headers["x-content-type-options"] == "nosniff"
-    policy = dict(each.strip().split(" ", 1) for each in headers["content-security-policy"].split(";"))
+    policy = dict(item.strip().split(" ", 1) for item in headers["content-security-policy"].split(";"))
     assert policy["default-src"] == "'none'"
     assert {policy[kind] for kind in ("script-src", "style-src", "img-src", "connect-src")} == {"'self'"}
     assert policy["frame-ancestors"] == "'none'"
 
 
-def test_what_is_known_is_not_sent_again(client: httpx.Client) -> None:
+def test_matching_etag_gives_304(client: httpx.Client) -> None:
     first = client.get("/page/main.js")
     tag = first.headers["etag"]
     again = client.get("/page/main.js", headers={"If-None-Match": f'"other", W/{tag}'})
@@ -56,13 +56,13 @@ def test_what_is_known_is_not_sent_again(client: httpx.Client) -> None:
 
 
 @pytest.mark.parametrize("name", ["nothing.js", "__init__.py", "%2e%2e%2fshell.py", "..%2f..%2fauth.py"])
-def test_no_other_file_is_answered(client: httpx.Client, name: str) -> None:
-    answer = client.get(f"/page/{name}")
-    assert answer.status_code == 404
-    assert "import" not in answer.text
+def test_other_files_are_not_served(client: httpx.Client, name: str) -> None:
+    response = client.get(f"/page/{name}")
+    assert response.status_code == 404
+    assert "import" not in response.text
 
 
-def test_the_page_refers_to_its_own_files_alone_and_makes_no_markup_of_texts() -> None:
+def test_ui_has_no_external_references_or_html_injection() -> None:
     for name, file in FILES.items():
         text = file.read_text()
         assert not re.search(r"https?://(?!www\.w3\.org/2000/svg)", text), name
@@ -71,16 +71,16 @@ def test_the_page_refers_to_its_own_files_alone_and_makes_no_markup_of_texts() -
         )
     page = FILES["index.html"].read_text()
     assert not re.search(r"<style|\sstyle=|\son[a-z]+=|<script(?![^>]*\ssrc=)", page)
-    named = set(re.findall(r'(?:href|src)="page/([^"]+)"', page))
+    referenced = set(re.findall(r'(?:href|src)="page/([^"]+)"', page))
     modules = {
         module for name, file in FILES.items() for module in re.findall(r'from "\./([^"]+)"', file.read_text())
     }
-    assert named | modules | {"index.html"} == set(FILES)
+    assert referenced | modules | {"index.html"} == set(FILES)
 
 
-def test_the_pictures_of_the_page_are_those_that_are_shown_and_small(repository: Path) -> None:
+def test_documentation_pictures_are_used_and_small(repository: Path) -> None:
     texts = [repository / "README.md", *(repository / "docs").glob("*.md")]
-    named = {name for text in texts for name in re.findall(r"\bpictures/([\w.-]+)", text.read_text())}
-    found = {each.name: each.stat().st_size for each in (repository / "docs" / "pictures").iterdir()}
-    assert named == set(found)
-    assert max(found.values()) < 200_000
+    referenced = {name for text in texts for name in re.findall(r"\bpictures/([\w.-]+)", text.read_text())}
+    sizes = {item.name: item.stat().st_size for item in (repository / "docs" / "pictures").iterdir()}
+    assert referenced == set(sizes)
+    assert max(sizes.values()) < 200_000
