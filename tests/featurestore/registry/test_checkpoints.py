@@ -33,7 +33,7 @@ LATER = UNTIL + dt.timedelta(hours=1)
 KILLED = """
 import os, sys
 from featurestore.store.database import Store
-from tests.jobs.test_saving_in_parts import again, in_small_parts
+from tests.featurestore.registry.test_checkpoints import again, in_small_parts
 whole, left = Store.write, int(sys.argv[2])
 def write(self, work, prepared=None):
     global left
@@ -50,7 +50,7 @@ with in_small_parts(sys.argv[3] == "ahead"):
 #: Learns in full, in parts as small as below and bodies ahead, once its standard input is closed.
 AT_ONCE = """
 import sys
-from tests.jobs.test_saving_in_parts import again, in_small_parts
+from tests.featurestore.registry.test_checkpoints import again, in_small_parts
 print("ready", flush=True)
 sys.stdin.read()
 with in_small_parts(ahead=True):

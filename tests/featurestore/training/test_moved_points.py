@@ -13,7 +13,7 @@ from featurestore.registry import checkpoints
 from featurestore.store import windows
 from featurestore.training import plan, verify
 from jobs.config import LearnSettings
-from tests.jobs.test_learning_over_time import ingest_placements, made, pairs, reasons, step
+from tests.featurestore.training.test_increments import ingest_placements, made, pairs, reasons, step
 from tests.support.history import BEGIN, TIME, simulate_history
 
 #: In hours: the first full fit, of a day, and increments that close a day each.

@@ -20,7 +20,7 @@ from jobs import learn
 from jobs.config import Settings, StoreSettings
 from jobs.export.parquet import export_parquet
 from tests.spark.conftest import Cluster
-from tests.spark.power import Part, WorkerKiller
+from tests.spark.worker_killer import Part, WorkerKiller
 from tests.support.history import BEGIN, ingest_history, simulate_history
 
 HOUR = dt.timedelta(hours=1)

@@ -9,7 +9,7 @@ from featurestore.store.database import Store
 from jobs.cli import main
 from jobs.cli.common import BAD, DONE
 from jobs.export.parquet import export_parquet
-from tests.spark.test_learning_on_spark import assert_same
+from tests.spark.test_same_result import assert_same
 from tests.spark.webhdfs import serve_directory
 from tests.support.history import ingest_history, simulate_history
 
