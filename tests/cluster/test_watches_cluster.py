@@ -1,4 +1,4 @@
-"""The supervisor's watches against a real API server."""
+"""Tests of the supervisor's watches against a real API server."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,7 +16,7 @@ from tests.support.cluster import PODS, Cluster, wait_for
 pytestmark = pytest.mark.cluster
 
 
-def test_a_short_life_and_a_changed_node_are_in_the_history_of_a_supervisor(
+def test_supervisor_records_short_lived_pod_and_node_change(
     kubeconfig: Path, cluster: Cluster, tmp_path: Path
 ) -> None:
     settings = Settings(
@@ -26,7 +26,7 @@ def test_a_short_life_and_a_changed_node_are_in_the_history_of_a_supervisor(
     store = Store(settings.store.path)
     ever = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
 
-    def life(pod: str) -> dict[str, Any]:
+    def placement(pod: str) -> dict[str, Any]:
         rows = store.read(lambda con: queries.read_placements(con, "c1", *ever)).to_pylist()
         return next((row for row in rows if row["pod"] == pod), {})
 
@@ -41,16 +41,16 @@ def test_a_short_life_and_a_changed_node_are_in_the_history_of_a_supervisor(
         wait_for(lambda: bool(specs(node)))
         pod = cluster.pod("brief", {"nodeSelector": {"kubernetes.io/hostname": node}})
         assert cluster.wait_bound(pod) == node
-        wait_for(lambda: life(pod).get("node") == node)
+        wait_for(lambda: placement(pod).get("node") == node)
         path = f"{PODS}/{pod}"
         labels = {"openwhisk/namespace": "guest", "openwhisk/action": "hello"}
         cluster.call("PATCH", path, {"metadata": {"labels": labels}}, "application/merge-patch+json")
-        wait_for(lambda: life(pod)["function"] == "guest/hello")
+        wait_for(lambda: placement(pod)["function"] == "guest/hello")
         cluster.call("DELETE", f"{path}?gracePeriodSeconds=0")
-        wait_for(lambda: life(pod)["ended"] is not None)
+        wait_for(lambda: placement(pod)["ended"] is not None)
         cluster.ready(node, False)
         wait_for(lambda: specs(node)[-1] == (False, True))
     finally:
         watches.close()
-    seen = life(pod)
+    seen = placement(pod)
     assert seen["started"] <= seen["function_from"] <= seen["ended"]

@@ -1,4 +1,4 @@
-"""Sources that settings switch off are neither collected nor scheduled; of what nobody has nothing is asked."""
+"""Tests of which sources are collected and scheduled."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -15,18 +15,22 @@ ALL = {"nodes", "workflows", "placements", "disks", "regions"}
 
 
 @pytest.mark.parametrize(
-    ("off", "gone"),
+    ("off", "disabled"),
     [({}, set()), ({"disks": {"collect": False}}, {"disks"}), ({"regions": {"follow": False}}, {"regions"})],
 )
-def test_what_is_switched_off_is_left_out(off: dict[str, object], gone: set[str], tmp_path: Path) -> None:
+def test_disabled_source_is_not_collected_or_scheduled(
+    off: dict[str, object], disabled: set[str], tmp_path: Path
+) -> None:
     settings = Settings.model_validate({"clusters": [{"name": "c1", "kubernetes": {}}], **off})
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=1))
-    assert {source.name for source in wiring.configured_sources(settings, settings.clusters[0], store)} == ALL - gone
+    assert {
+        source.name for source in wiring.configured_sources(settings, settings.clusters[0], store)
+    } == ALL - disabled
     scheduled = {job.name for job in plan_jobs(settings, None)}
-    assert scheduled == ALL - gone - {"regions"} | {"learn"}  # regions are followed by the supervisor itself
+    assert scheduled == ALL - disabled - {"regions"} | {"learn"}  # the supervisor watches regions instead
 
 
-def test_however_long_the_last_collection_is_past_drives_that_nobody_has_take_one_step(tmp_path: Path) -> None:
+def test_cluster_without_drives_skips_drive_usage_in_one_step(tmp_path: Path) -> None:
     prometheus = {"url": "http://127.0.0.1:9"}
     settings = Settings.model_validate(
         {
@@ -44,9 +48,13 @@ def test_however_long_the_last_collection_is_past_drives_that_nobody_has_take_on
     store = Counting(tmp_path / "s.duckdb", timedelta(seconds=1))
     store.write(lambda con: queries.advance_watermark(con, "c1", "usage", "drive", now - timedelta(days=30)))
     writes.clear()
-    found = collect.run(settings, now=lambda: now, store=store)
-    assert [(each.scope, each.outcome) for each in found] == [("node", "failed"), ("pod", "failed"), ("drive", "ok")]
-    assert found[-1].message == "not asked: the cluster has no drive that is known"
-    assert all("not asked" not in each.message for each in found[:-1])
+    results = collect.run(settings, now=lambda: now, store=store)
+    assert [(result.scope, result.outcome) for result in results] == [
+        ("node", "failed"),
+        ("pod", "failed"),
+        ("drive", "ok"),
+    ]
+    assert results[-1].message == "not asked: the cluster has no drive that is known"
+    assert all("not asked" not in result.message for result in results[:-1])
     assert store.read(lambda con: queries.read_watermark(con, "c1", "usage", "drive")) == now
-    assert len(writes) == 2, "one for the watermark, one for what is told of the three"
+    assert len(writes) == 2, "one for the watermark, one for the job run"

@@ -1,4 +1,4 @@
-"""What is said of a file that is taken and may not be meant so, and of one that is another form than expected."""
+"""Tests of import warnings, and of the errors for files in an unsupported format."""
 
 import datetime as dt
 
@@ -12,12 +12,12 @@ from pipeline.errors import BadInput
 
 HEAD = "activation_id,function,start,end"
 TIMES = "1767571200001,1767571202201"
-NAMELESS = "runs are of a function without a namespace, such as f: they are kept as given"
-NODELESS = "no run names its node (column node)"
+NO_NAMESPACE = "activations have a function name without a namespace, such as f;"
+NO_NODE = "no activation has a node"
 
 
 @pytest.fixture
-def bring(tmp_path):
+def run_import(tmp_path):
     def call(text, name="a.csv", *others):
         file = tmp_path / name
         file.write_text(text)
@@ -31,53 +31,57 @@ def bring(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("head", "runs", "said"),
+    ("head", "runs", "message"),
     [
-        (f"{HEAD},node", [f"a,f,{TIMES},n1", f"b,g,{TIMES},n1", f"c,ns/f,{TIMES},n1"], [f"2 {NAMELESS}"]),
-        (HEAD, [f"a,ns/f,{TIMES}"], [NODELESS]),
-        (f"{HEAD},node", [f"a,ns/f,{TIMES},"], [NODELESS]),
+        (f"{HEAD},node", [f"a,f,{TIMES},n1", f"b,g,{TIMES},n1", f"c,ns/f,{TIMES},n1"], [f"2 {NO_NAMESPACE}"]),
+        (HEAD, [f"a,ns/f,{TIMES}"], [NO_NODE]),
+        (f"{HEAD},node", [f"a,ns/f,{TIMES},"], [NO_NODE]),
         (f"{HEAD},node", [f"a,ns/f,{TIMES},", f"b,ns/f,{TIMES},n1"], []),
         (f"{HEAD},pod", [f"a,ns/f,{TIMES},p1"], []),
         (
             f"{HEAD},node",
             ["a,ns/f,0001-01-01T00:00:00Z,0001-01-01T00:00:01Z,n1"],
-            ["its last run began at 0001-01-01T00:00:00Z;"],
+            ["the latest start is 0001-01-01T00:00:00Z;"],
         ),
     ],
 )
-def test_what_is_taken_and_may_not_be_meant_so_is_noted(bring, tmp_path, head, runs, said):
-    outcome = bring("\n".join([head, *runs, ""]))
+def test_warns_about_suspicious_data(run_import, tmp_path, head, runs, message):
+    outcome = run_import("\n".join([head, *runs, ""]))
     assert outcome.rows == len(runs)
-    assert len(outcome.notes) == len(said)
-    for note, start in zip(outcome.notes, said, strict=True):
+    assert len(outcome.notes) == len(message)
+    for note, start in zip(outcome.notes, message, strict=True):
         assert note.startswith(f"{tmp_path}/a.csv: {start}")
 
 
-def test_files_without_a_node_beside_others_with_one_are_as_an_export_has_them(bring, tmp_path):
+def test_node_warning_considers_all_files(run_import, tmp_path):
     for name in ("b", "c"):
         (tmp_path / f"{name}.csv").write_text(f"{HEAD}\n{name},ns/f,{TIMES}\n")
-    with_one = bring(f"{HEAD},node\na,ns/f,{TIMES},n1\n", "a.csv", tmp_path / "b.csv")
+    with_one = run_import(f"{HEAD},node\na,ns/f,{TIMES},n1\n", "a.csv", tmp_path / "b.csv")
     assert (with_one.rows, with_one.notes) == (2, ())
-    [note] = bring(f"{HEAD}\nd,ns/f,{TIMES}\n", "d.csv", tmp_path / "c.csv").notes
-    assert note.startswith(f"{tmp_path}/d.csv and 1 more: {NODELESS}")
+    [note] = run_import(f"{HEAD}\nd,ns/f,{TIMES}\n", "d.csv", tmp_path / "c.csv").notes
+    assert note.startswith(f"{tmp_path}/d.csv and 1 more: {NO_NODE}")
 
 
 @pytest.mark.parametrize(
-    ("text", "name", "said"),
+    ("text", "name", "message"),
     [
         (
             "activation_id;function;start;end\n",
             "a.csv",
-            "a.csv: seems to be separated by semicolons: values are to be",
+            "a.csv: values appear to be separated by semicolons",
         ),
-        ("activation_id\tfunction\tstart\tend\n", "a.csv", "a.csv: seems to be separated by tabs: values are to be"),
-        ("plain text; no table\n", "a.csv", "a.csv: neither JSON nor a table: begins with 'plain text; no table'"),
-        ("activation_id\n", "a.csv", "a.csv: neither JSON nor a table: begins with 'activation_id'"),
-        ("plain text\n", "a.csv", "a.csv: neither JSON nor a table: begins with 'plain text'"),
+        ("activation_id\tfunction\tstart\tend\n", "a.csv", "a.csv: values appear to be separated by tabs"),
+        (
+            "plain text; no table\n",
+            "a.csv",
+            "a.csv: not a JSON, CSV or Parquet file; it begins with 'plain text; no table'",
+        ),
+        ("activation_id\n", "a.csv", "a.csv: not a JSON, CSV or Parquet file; it begins with 'activation_id'"),
+        ("plain text\n", "a.csv", "a.csv: not a JSON, CSV or Parquet file; it begins with 'plain text'"),
         (
             '{"activation_id": "a", "function": "ns/f", "start": 1, "end": 2}\n' * 2,
             "a.json",
-            "nothing in it has an activationId; expected are OpenWhisk's own, or a CSV or Parquet table with activ",
+            "(no object has an activationId); expected OpenWhisk records, or a CSV or Parquet table with activ",
         ),
         (
             f"{HEAD},kind\na,ns/f,{TIMES},x\nb,ns/f,{TIMES},{'x' * 3_000_000}\n",
@@ -86,20 +90,20 @@ def test_files_without_a_node_beside_others_with_one_are_as_an_export_has_them(b
         ),
     ],
 )
-def test_a_file_of_another_form_is_refused_with_what_is_expected(bring, text, name, said):
-    with pytest.raises(BadInput) as told:
-        bring(text, name)
-    assert said in str(told.value)
+def test_unsupported_format_error_names_expected_format(run_import, text, name, message):
+    with pytest.raises(BadInput) as caught:
+        run_import(text, name)
+    assert message in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("many", "said"), [(10, "c8, c9\n"), (11, "c8, c9 and 1 more\n"), (1_300, "c8, c9 and 1,290 more\n")]
+    ("many", "message"), [(10, "c8, c9\n"), (11, "c8, c9 and 1 more\n"), (1_300, "c8, c9 and 1,290 more\n")]
 )
-def test_ten_columns_that_are_left_out_are_named(tmp_path, monkeypatch, capsys, many, said):
+def test_lists_at_most_ten_ignored_columns(tmp_path, monkeypatch, capsys, many, message):
     file = tmp_path / "a.csv"
     names, values = ",".join(f"c{number}" for number in range(many)), ",".join("1" * many)
     file.write_text(f"{HEAD},node,{names}\na,ns/f,{TIMES},n1,{values}\n")
     monkeypatch.setenv("COLOCATE_STORE__PATH", str(tmp_path / "s.duckdb"))
     assert main(["import", "activations", str(file), "--cluster", "c1"]) == 0
     first = "columns not known and left out: c0, c1, c2, c3, c4, c5, c6, c7,"
-    assert capsys.readouterr().err.endswith(f"{first} {said}")
+    assert capsys.readouterr().err.endswith(f"{first} {message}")

@@ -1,4 +1,4 @@
-"""What a person hands to a command: files, pipes and devices, with and without an end; closed standard streams."""
+"""Tests of reading files, pipes, devices and standard input."""
 
 import os
 import subprocess
@@ -21,17 +21,17 @@ def pipe(tmp_path: Path) -> Path:
     return tmp_path / "pipe"
 
 
-def test_the_text_of_a_file_is_taken_without_its_byte_order_mark(tmp_path: Path) -> None:
+def test_strips_byte_order_mark(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes("\ufeffé\n".encode())
     assert files.read_text(tmp_path / "f") == "é\n"
 
 
-def test_lines_end_alike_however_they_were_ended(tmp_path: Path) -> None:
+def test_normalizes_line_endings(tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"a\r\nb\rc\n\r\n")
     assert files.read_text(tmp_path / "f") == "a\nb\nc\n\n"
 
 
-def test_a_directory_is_refused_and_left_closed(tmp_path: Path) -> None:
+def test_rejects_directory_without_leaking_descriptors(tmp_path: Path) -> None:
     before = len(list(Path("/dev/fd").iterdir()))
     for _ in range(3):
         with pytest.raises(BadInput, match=f"^{tmp_path}: Is a directory$"):
@@ -39,55 +39,57 @@ def test_a_directory_is_refused_and_left_closed(tmp_path: Path) -> None:
     assert len(list(Path("/dev/fd").iterdir())) == before
 
 
-def test_standard_input_that_does_not_wait_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waits_for_non_blocking_stdin(monkeypatch: pytest.MonkeyPatch) -> None:
     reading, writing = os.pipe()
     os.set_blocking(reading, False)
     with os.fdopen(reading) as end:
         monkeypatch.setattr("sys.stdin", end)
-        found: list[str] = []
-        reader = threading.Thread(target=lambda: found.append(files.read_stdin()))
+        texts: list[str] = []
+        reader = threading.Thread(target=lambda: texts.append(files.read_stdin()))
         reader.start()
         for piece in (b"in ", b"pieces"):
             reader.join(0.2)
             os.write(writing, piece)
         os.close(writing)
         reader.join(20.0)
-    assert found == ["in pieces"]
+    assert texts == ["in pieces"]
 
 
 @pytest.mark.parametrize(
     ("content", "why"),
-    [(b"\xff", "not UTF-8 text"), (b"x" * 11, "more than 10 bytes"), (None, "No such file or directory")],
+    [
+        (b"\xff", "not UTF-8 text"),
+        (b"x" * 11, "input exceeds the limit of 10 bytes"),
+        (None, "No such file or directory"),
+    ],
 )
-def test_a_file_that_cannot_be_taken_is_named(tmp_path: Path, content: bytes | None, why: str) -> None:
+def test_read_error_names_the_file(tmp_path: Path, content: bytes | None, why: str) -> None:
     if content is not None:
         (tmp_path / "f").write_bytes(content)
     with pytest.raises(BadInput, match=f"^{tmp_path}/f: {why}$"):
         files.read_text(tmp_path / "f", 10)
 
 
-def test_a_device_without_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limits_endless_device(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "MAX_STREAM_BYTES", 1 << 21)
-    with pytest.raises(BadInput, match=r"^/dev/zero: more than 2,097,152 bytes$"):
+    with pytest.raises(BadInput, match=r"^/dev/zero: input exceeds the limit of 2,097,152 bytes$"):
         files.read_text(Path("/dev/zero"))
     assert files.read_text(Path("/dev/null")) == ""
 
 
-def test_a_pipe_that_nobody_writes_into_is_not_waited_for(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pipe_without_writer_times_out(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "PIPE_TIMEOUT_S", 0.05)
-    with pytest.raises(BadInput, match=f"^{pipe}: is a pipe that nobody writes into$"):
+    with pytest.raises(BadInput, match=f"^{pipe}: no process is writing to this pipe$"):
         files.read_text(pipe)
 
 
-def test_settings_out_of_such_a_pipe_are_refused_and_not_waited_for(
-    pipe: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_settings_pipe_without_writer_times_out(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "PIPE_TIMEOUT_S", 0.05)
-    with pytest.raises(BadInput, match=f"^{pipe}: is a pipe that nobody writes into$"):
+    with pytest.raises(BadInput, match=f"^{pipe}: no process is writing to this pipe$"):
         load_settings(pipe)
 
 
-def test_who_writes_into_a_pipe_may_come_late_and_is_waited_for(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waits_for_late_pipe_writer(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "PIPE_TIMEOUT_S", 20.0)
     writer = threading.Thread(target=lambda: pipe.write_text("a" * 100_000))
     writer.start()
@@ -97,21 +99,21 @@ def test_who_writes_into_a_pipe_may_come_late_and_is_waited_for(pipe: Path, monk
         writer.join()
 
 
-def test_the_other_end_of_a_pipe_may_be_silent_for_long(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connected_pipe_writer_has_no_timeout(pipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "PIPE_TIMEOUT_S", 0.05)
-    held = os.open(pipe, os.O_RDWR)
-    found: list[str] = []
-    reader = threading.Thread(target=lambda: found.append(files.read_text(pipe)))
+    descriptor = os.open(pipe, os.O_RDWR)
+    texts: list[str] = []
+    reader = threading.Thread(target=lambda: texts.append(files.read_text(pipe)))
     reader.start()
     reader.join(0.5)
     assert reader.is_alive()
-    os.write(held, b"late")
-    os.close(held)
+    os.write(descriptor, b"late")
+    os.close(descriptor)
     reader.join(20.0)
-    assert found == ["late"]
+    assert texts == ["late"]
 
 
-def test_a_pipe_into_which_nothing_came_is_empty() -> None:
+def test_closed_pipe_reads_as_empty() -> None:
     ends = os.pipe()
     os.close(ends[1])
     assert files.read_text(Path(f"/dev/fd/{ends[0]}")) == ""
@@ -135,7 +137,7 @@ def _run(directory: Path, arguments: str) -> "subprocess.CompletedProcess[str]":
         (f"recommend -f <(cat {POD}) -o patch >/dev/null", 0, "answering from nothing"),
     ],
 )
-def test_standard_streams_may_be_closed(tmp_path: Path, arguments: str, code: int, last: str) -> None:
+def test_command_handles_closed_standard_streams(tmp_path: Path, arguments: str, code: int, last: str) -> None:
     done = _run(tmp_path, arguments)
     assert done.returncode == code
     assert done.stderr.strip().endswith(last)

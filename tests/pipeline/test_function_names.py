@@ -1,4 +1,4 @@
-"""Pod names and the functions they speak of."""
+"""Tests of identifying functions from OpenWhisk pod names."""
 
 import re
 from pathlib import Path
@@ -17,13 +17,13 @@ KNOWN = (
 
 
 def oracle(prefix: str, number: int, function: str) -> str:
-    """The invoker's own rule, said once more."""
+    """Build a pod name with an independent implementation of the invoker's rule."""
     namespace, action = function.split("/", 1)
     tail = "-".join(re.sub("[^a-zA-Z0-9]", "", part).lower() for part in (namespace, action))
     return f"{prefix}-{number}-{tail}"[:63].rstrip("-")
 
 
-def test_letters_and_digits_are_kept_in_lower_case() -> None:
+def test_mangle_keeps_lowercase_letters_and_digits() -> None:
     assert mangle("Model_training") == mangle("model-training") == "modeltraining"
     assert mangle("a@b.c d/e") == "abcde"
 
@@ -44,23 +44,23 @@ def test_letters_and_digits_are_kept_in_lower_case() -> None:
         ("", None),
     ],
 )
-def test_a_pod_name_names_a_known_function(pod: str, function: str | None) -> None:
+def test_identifies_function_from_pod_name(pod: str, function: str | None) -> None:
     assert FunctionIndex(KNOWN).function_for_pod(pod) == function
 
 
-def test_two_functions_that_come_out_alike_are_not_guessed() -> None:
+def test_ambiguous_name_identifies_no_function() -> None:
     index = FunctionIndex(["guest/Model_training", "guest/model-training"])
     pod = "wskowdev-invoker-00-19-guest-modeltraining"
     assert index.function_for_pod(pod) is None
     assert index.candidates(pod) == {"guest/Model_training", "guest/model-training"}
 
 
-def test_prewarm_pods_have_no_function_even_where_one_would_fit() -> None:
+def test_prewarm_pod_has_no_function() -> None:
     assert FunctionIndex(["prewarm/nodejs14"]).function_for_pod("w-invoker-00-7-prewarm-nodejs14") is None
 
 
 @pytest.mark.parametrize("length", range(1, 60))
-def test_a_cut_name_still_fits_its_function(length: int) -> None:
+def test_name_truncated_in_action_matches(length: int) -> None:
     function = f"guest/{'Ab-' * length}"
     pod = oracle("wskowdev-invoker-00", 12, function)
     assert len(pod) <= MAX_POD_NAME_LENGTH
@@ -68,7 +68,7 @@ def test_a_cut_name_still_fits_its_function(length: int) -> None:
 
 
 @pytest.mark.parametrize("length", range(30, 50))
-def test_a_name_may_be_cut_inside_its_namespace(length: int) -> None:
+def test_name_truncated_in_namespace_matches(length: int) -> None:
     function = f"{'n' * length}/action"
     assert (
         FunctionIndex([function, "guest/action"]).function_for_pod(oracle("wskowdev-invoker-00", 7, function))
@@ -76,14 +76,14 @@ def test_a_name_may_be_cut_inside_its_namespace(length: int) -> None:
     )
 
 
-def test_a_cut_name_that_fits_two_functions_is_not_guessed() -> None:
+def test_ambiguous_truncated_name_identifies_no_function() -> None:
     functions = [f"guest/{'a' * 60}{end}" for end in ("x", "y")]
     pod = oracle("wskowdev-invoker-00", 7, functions[0])
     assert FunctionIndex(functions).function_for_pod(pod) is None
     assert FunctionIndex(functions[:1]).function_for_pod(pod) == functions[0]
 
 
-def test_a_label_without_the_package_names_the_one_action_it_fits() -> None:
+def test_label_without_package_matches_unique_action() -> None:
     index = FunctionIndex(["guest/tools/resize", "guest/hello", "guest/a/twice", "guest/b/twice"])
     assert index.function_for_labels("guest", "resize") == "guest/tools/resize"
     assert index.function_for_labels("guest", "hello") == "guest/hello"
@@ -96,15 +96,15 @@ def test_real_pod_names(real: Path) -> None:
         line.split()[0] for line in (real / "ow_action_pod_names.txt").read_text().splitlines() if line[0] != "#"
     ]
     index = FunctionIndex([*KNOWN, "whisk.system/nameNode15"])
-    found = [index.function_for_pod(name) for name in names]
-    assert found == [
+    functions = [index.function_for_pod(name) for name in names]
+    assert functions == [
         None, None, "guest/Model_training", "guest/video-processing", "whisk.system/invokerHealthTestAction0", None,
         None, "whisk.system/nameNode15", "default/tiles2", None,
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize("parts", [1, 2, 3, 6])
-def test_an_index_that_grew_knows_what_one_made_at_once_does(parts: int) -> None:
+def test_extended_index_equals_index_built_at_once(parts: int) -> None:
     functions = [
         *("guest/hello", "guest/Hello", "guest/tools/resize", "guest/a/twice", "guest/b/twice", "guest/twice"),
         *("plain", f"guest/{'long' * 15}x", f"guest/{'long' * 15}y", f"guest/pack/{'long' * 15}z", "Other/hello"),
@@ -113,10 +113,12 @@ def test_an_index_that_grew_knows_what_one_made_at_once_does(parts: int) -> None
     for first in range(parts):
         grown = grown.extended([*functions[first::parts], functions[0]])
     whole = FunctionIndex(functions)
-    called = [oracle("w-invoker-00", number, each) for number, each in enumerate(functions) if "/" in each]
-    for pod in [*called, "w-invoker-00-1-guest-resize", "w-invoker-00-1-guest-toolsresize", "w-1-guest-none", "x"]:
+    pod_names = [
+        oracle("w-invoker-00", number, function) for number, function in enumerate(functions) if "/" in function
+    ]
+    for pod in [*pod_names, "w-invoker-00-1-guest-resize", "w-invoker-00-1-guest-toolsresize", "w-1-guest-none", "x"]:
         assert grown.candidates(pod) == whole.candidates(pod)
-    assert whole.candidates(called[0]) == {"guest/hello", "guest/Hello"}
+    assert whole.candidates(pod_names[0]) == {"guest/hello", "guest/Hello"}
     for action in ("hello", "resize", "twice", "none", "a/twice"):
         assert grown.function_for_labels("guest", action) == whole.function_for_labels("guest", action)
     assert whole.function_for_labels("guest", "resize") == "guest/tools/resize"

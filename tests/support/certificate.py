@@ -1,4 +1,4 @@
-"""A self-signed certificate for 127.0.0.1, made by openssl."""
+"""A self-signed test certificate for 127.0.0.1."""
 
 import shutil
 import subprocess

@@ -1,7 +1,7 @@
-"""A command in a process of its own that is forked from one which has everything loaded.
+"""Running of CLI commands in processes forked from a preloaded server.
 
-Loading takes a process two seconds and its work often less; where a test is about processes (killed, at once, in
-another time zone) and not about how one begins, the forked one is the same.
+Importing the application takes about two seconds. Forking avoids that cost in tests that need separate processes, for
+example to kill one or to change its time zone.
 """
 
 import multiprocessing
@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 CONTEXT = multiprocessing.get_context("forkserver")
-#: What the process that forks has loaded; it is started by whoever asks first, and serves all tests of a worker.
+#: Modules that the fork server imports. One server is shared by all tests of a pytest worker.
 PRELOADED_MODULES = (
     "jobs.cli.main",
     "jobs.collect",
@@ -22,12 +22,12 @@ PRELOADED_MODULES = (
 
 
 def configure_preload() -> None:
-    """Say what is loaded, where nothing is yet."""
+    """Set the modules to preload. This has no effect once the fork server is running."""
     CONTEXT.set_forkserver_preload(list(PRELOADED_MODULES))
 
 
 class ForkedCommand:
-    """A command with *arguments* that began in *home* with just *environment*."""
+    """A running command with the working directory `home` and exactly the variables in `environment`."""
 
     def __init__(self, home: Path, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         configure_preload()
@@ -37,18 +37,18 @@ class ForkedCommand:
 
     @property
     def returncode(self) -> int | None:
-        """How it ended, negative by a signal; None while it runs."""
+        """The exit code, negative after a signal, or None while the command is running."""
         return self._process.exitcode
 
     def communicate(self, timeout: float = 120.0) -> tuple[str, str]:
-        """Wait for the end; return what was written to standard output and standard error."""
+        """Wait for the command to exit, and return its standard output and standard error."""
         self._process.join(timeout)
         assert not self._process.is_alive(), f"still running after {timeout} s"
         out, err = (file.read_text() if file.exists() else "" for file in self._files)
         return out, err
 
     def kill(self) -> None:
-        """End it as ``kill -9`` does."""
+        """Send SIGKILL to the command."""
         self._process.kill()
 
 

@@ -1,4 +1,4 @@
-"""A disk that is full, without one."""
+"""Simulation of a full disk."""
 
 import resource
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def limit_file_size(size: int) -> Iterator[None]:
-    """What a full disk does to a file that grows, without one; Python ignores the signal that comes with it."""
+    """Make writes beyond `size` bytes fail within the block. Python ignores the SIGXFSZ signal."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
     try:

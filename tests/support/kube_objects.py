@@ -1,11 +1,11 @@
-"""Nodes and pods of about the size that a real API server sends them in."""
+"""Node and Pod objects of a realistic size."""
 
 import json
 from typing import Any
 
 
 def node(name: str, **labels: str) -> dict[str, Any]:
-    """A node as a small cluster has them, of about the size that a real one is sent in."""
+    """Build a typical Node object."""
     amount = {"cpu": "8", "memory": "32886640Ki", "pods": "110", "ephemeral-storage": "101430960Ki"}
     kinds = ("MemoryPressure", "DiskPressure", "PIDPressure", "Ready")
     return {
@@ -56,7 +56,7 @@ def node(name: str, **labels: str) -> dict[str, Any]:
 
 
 def pod(name: str, node_name: str = "", namespace: str = "openwhisk", **labels: str) -> dict[str, Any]:
-    """A running pod with managed fields, as a real list has them."""
+    """Build a typical Pod object, including managed fields. It is running if it has a node."""
     amount = {"cpu": "100m", "memory": "256Mi"}
     return {
         "metadata": {
@@ -122,6 +122,6 @@ def pod(name: str, node_name: str = "", namespace: str = "openwhisk", **labels: 
 
 
 def encode_many(make: Any, count: int, *arguments: str) -> list[bytes]:
-    """*count* objects, encoded once and told apart by their names: ``@`` in every text becomes the number."""
+    """Encode `count` copies of an object, replacing each ``@`` with the number of the copy."""
     body = json.dumps(make(*arguments)).encode()
     return [body.replace(b"@", b"%d" % number) for number in range(count)]

@@ -1,4 +1,4 @@
-"""History written by a test, in OpenMetrics, for a real Prometheus to load."""
+"""Synthetic metric histories in the OpenMetrics format, for loading into a real Prometheus."""
 
 import re
 from collections.abc import Callable
@@ -6,18 +6,18 @@ from pathlib import Path
 
 
 class MetricHistory:
-    """Series sampled every *every* seconds in [since, until], each given as a function of seconds since *since*."""
+    """Series sampled at a fixed interval in [since, until]. Each is a function of the seconds since `since`."""
 
     def __init__(self, since: int, until: int, every: int = 30) -> None:
         self.since, self.until, self.every = since, until, every
         self._families: dict[str, list[str]] = {}
 
     def add(self, name: str, value: Callable[[float], float | None], **labels: str) -> None:
-        """Add a series; a time for which *value* is None has no sample."""
+        """Add a series. Times for which `value` returns None have no sample."""
         self.add_raw(name, value, ",".join(f'{label}="{text}"' for label, text in labels.items()))
 
     def add_raw(self, name: str, value: Callable[[float], float | None], inner: str) -> None:
-        """Add a series whose labels are written as they stand between the braces."""
+        """Add a series whose labels are already formatted, without the braces."""
         lines = self._families.setdefault(name, [])
         for time in range(self.since, self.until + 1, self.every):
             sample = value(time - self.since)
@@ -25,11 +25,11 @@ class MetricHistory:
                 lines.append(f"{name}{{{inner}}} {_number(sample)} {time}")
 
     def add_page(self, text: str, value: Callable[[str, float], Callable[[float], float | None]]) -> None:
-        """Add every series of a scraped page; *value* makes of name and number what it was over time."""
+        """Add every series of a scrape. `value` maps a name and a scraped value to a function of time."""
         for line in text.splitlines():
-            found = re.fullmatch(r"(\w+)(?:\{(.*)\})? (\S+)", line)
-            if found:
-                self.add_raw(found[1], value(found[1], float(found[3])), found[2] or "")
+            match = re.fullmatch(r"(\w+)(?:\{(.*)\})? (\S+)", line)
+            if match:
+                self.add_raw(match[1], value(match[1], float(match[3])), match[2] or "")
 
     def write(self, path: Path) -> Path:
         """Write the file and return its path."""
@@ -48,5 +48,5 @@ def _number(value: float) -> str:
 
 
 def linear_counter(rate: float, start: float = 1000.0) -> Callable[[float], float]:
-    """A counter that grows by *rate* a second."""
+    """Return a counter that increases by `rate` per second."""
     return lambda seconds: start + rate * seconds

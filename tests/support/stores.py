@@ -1,4 +1,4 @@
-"""What tests of the store share: a time, activation records, batches of rows."""
+"""Helpers for store tests: a reference time, activation records and batch ingestion."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -14,7 +14,7 @@ from pipeline.records import Batch, Rejection
 from pipeline.schemas import TABLES
 from tests.support.activations import activation
 
-#: The time that tests count from.
+#: Reference time of the tests.
 NOON = datetime(2025, 6, 1, 12, tzinfo=UTC)
 NOON_MS = 1_748_779_200_000
 OVERLAP = timedelta(minutes=10)
@@ -25,33 +25,33 @@ def minutes(count: float) -> timedelta:
 
 
 def record(number: int, **changed: Any) -> dict[str, Any]:
-    """One run of guest/hello, started *number* seconds after noon, with *changed* fields; None leaves a field out."""
-    whole = activation(number, NOON_MS + number * 1000) | changed
-    return {name: value for name, value in whole.items() if value is not None}
+    """Build an activation of guest/hello that starts `number` seconds after noon. None removes a field."""
+    fields = activation(number, NOON_MS + number * 1000) | changed
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def write_page(path: Path, records: Iterable[object]) -> Path:
-    """Write *records* as one page."""
+    """Write records to a file as a JSON array."""
     path.write_text(json.dumps(list(records)), encoding="utf-8")
     return path
 
 
-def rows(table: str, *given: Mapping[str, object]) -> pa.Table:
-    """Rows of a batch's table; columns that are not given are null."""
-    return pa.Table.from_pylist([dict(row) for row in given], schema=TABLES[table])
+def rows(table: str, *values: Mapping[str, object]) -> pa.Table:
+    """Build the rows of a batch. Unspecified columns are null."""
+    return pa.Table.from_pylist([dict(row) for row in values], schema=TABLES[table])
 
 
 def put(
     store: Store,
     table: str,
-    *given: Mapping[str, object],
+    *values: Mapping[str, object],
     at: datetime = NOON,
-    whole: bool = True,
+    fields: bool = True,
     refused: tuple[Rejection, ...] = (),
     watermark: datetime | None = None,
 ) -> IngestResult:
-    """Ingest rows of *table* for cluster ``east``."""
-    batch = Batch(table, rows=rows(table, *given), complete=whole, rejected=refused, watermark=watermark)
+    """Ingest rows into a table for the cluster ``east``."""
+    batch = Batch(table, rows=rows(table, *values), complete=fields, rejected=refused, watermark=watermark)
     return ingest(store, "east", batch, collected=at, overlap=OVERLAP)
 
 
@@ -62,12 +62,12 @@ def put_pages(store: Store, *files: Path, watermark: datetime | None = None, sco
 
 
 def activations(store: Store, cluster: str, since: datetime, until: datetime) -> pa.Table:
-    """Return all that is stored of the activations of *cluster* that started in [since, until), in order."""
+    """Return the stored activations that started in [since, until), in order."""
     query = 'FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ? ORDER BY "start", activation_id'
-    found = store.read(lambda con: con.sql(query, params=[cluster, since, until]).to_arrow_table())
-    return found.drop_columns(["cluster", "collected"])
+    table = store.read(lambda con: con.sql(query, params=[cluster, since, until]).to_arrow_table())
+    return table.drop_columns(["cluster", "collected"])
 
 
 def select(store: Store, query: str) -> list[tuple[Any, ...]]:
-    """Return the rows of *query*."""
+    """Run a query and return its rows."""
     return store.read(lambda con: con.execute(query).fetchall())

@@ -1,4 +1,4 @@
-"""What activations used, written again and again: new rows come, others are replaced, the same stay."""
+"""Tests of repeatedly writing the resource usage of activations."""
 
 from datetime import timedelta
 from pathlib import Path
@@ -12,8 +12,8 @@ from featurestore.store.database import Store
 from tests.support.stores import NOON, select
 
 
-def used(*numbers: int, cpu: float = 1.0) -> pa.Table:
-    """One activation for each number, which is its id and when it started; numbers in tens share a start."""
+def usage_rows(*numbers: int, cpu: float = 1.0) -> pa.Table:
+    """Build one row per number, which is the activation ID. Each group of ten numbers shares a start time."""
     rows = [
         {
             "activation_id": str(number),
@@ -27,7 +27,7 @@ def used(*numbers: int, cpu: float = 1.0) -> pa.Table:
 
 
 @pytest.mark.parametrize("part", [1, 7, 1000])
-def test_new_rows_come_others_are_replaced_and_the_same_stay(
+def test_inserts_new_rows_and_replaces_changed_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:
     monkeypatch.setattr(activations, "USAGE_ROWS_PER_TRANSACTION", part)
@@ -35,17 +35,17 @@ def test_new_rows_come_others_are_replaced_and_the_same_stay(
 
     def write(rows: pa.Table, cluster: str = "east") -> int:
         return sum(
-            store.write(lambda con, some=some: activations.write_resource_usage(con, cluster, some))
-            for some in activations.split_resource_usage(rows)
+            store.write(lambda con, chunk=chunk: activations.write_resource_usage(con, cluster, chunk))
+            for chunk in activations.split_resource_usage(rows)
         )
 
-    assert write(used()) == 0
-    assert write(used(*range(40))) == 40
-    assert write(used(*range(40))) == 0, "nothing new"
-    assert write(used(*range(35, 50))) == 10, "five are known"
-    assert write(used(3, 41, 60, cpu=2.0)) == 3, "two say something else"
-    assert write(used(3), "west") == 1, "of another cluster"
-    found = select(store, "SELECT cluster, activation_id::INT, cpu_seconds FROM activation_use")
+    assert write(usage_rows()) == 0
+    assert write(usage_rows(*range(40))) == 40
+    assert write(usage_rows(*range(40))) == 0, "nothing new"
+    assert write(usage_rows(*range(35, 50))) == 10, "five are already stored"
+    assert write(usage_rows(3, 41, 60, cpu=2.0)) == 3, "two changed and one is new"
+    assert write(usage_rows(3), "west") == 1, "of another cluster"
+    stored = select(store, "SELECT cluster, activation_id::INT, cpu_seconds FROM activation_use")
     changed = {3: 2.0, 41: 2.0, 60: 2.0}
     expected = [("east", number, changed.get(number, 1.0)) for number in [*range(50), 60]]
-    assert sorted(found) == sorted([*expected, ("west", 3, 1.0)])
+    assert sorted(stored) == sorted([*expected, ("west", 3, 1.0)])

@@ -1,4 +1,4 @@
-"""Ingestion by several processes at once, and by processes that are killed."""
+"""Tests of ingestion by concurrent processes and by processes that are killed."""
 
 import multiprocessing
 from pathlib import Path
@@ -12,19 +12,19 @@ from pipeline.records import Batch
 from tests.support.forked import CONTEXT
 from tests.support.stores import NOON, OVERLAP, minutes, put, put_pages, record, rows, select, write_page
 
-#: As many as are asked for of every collection.
+#: Number of times that the ingesting process is killed.
 KILLS = 20
 
 
-def test_twenty_kills_lose_nothing_double_nothing_and_leave_no_half_batch(tmp_path: Path) -> None:
+def test_kills_cause_no_lost_duplicate_or_partial_batches(tmp_path: Path) -> None:
     after = kill_repeatedly(tmp_path, KILLS, seed=20)
     assert (after.kills, after.lost, after.halves, after.doubles) == (KILLS, 0, 0, 0)
     assert after.batches >= 1
     assert not list(tmp_path.glob("killed.duckdb.*.new"))
 
 
-def test_looking_for_losses_finds_them(tmp_path: Path) -> None:
-    """The check above is able to fail."""
+def test_consistency_check_detects_damage(tmp_path: Path) -> None:
+    """Verify that the check used by the previous test can fail."""
     store = Store(tmp_path / "s.duckdb")
     for number in range(3):
         files = tuple(pages(tmp_path / f"{number}", RECORDS, page=1000, seed=number))
@@ -34,17 +34,21 @@ def test_looking_for_losses_finds_them(tmp_path: Path) -> None:
     store.write(lambda con: con.execute("DELETE FROM activations WHERE cluster = 'batch0'"))
     store.write(lambda con: con.execute("INSERT INTO activations FROM activations WHERE cluster = 'batch1' LIMIT 7"))
     store.write(lambda con: con.execute("DELETE FROM activations WHERE cluster = 'batch2' AND function LIKE '%07'"))
-    found = look(store, 3)
-    assert (found.lost, found.halves, found.doubles) == (1, 2, 7)  # a mark without rows, and a batch of too few
+    result = look(store, 3)
+    assert (result.lost, result.halves, result.doubles) == (
+        1,
+        2,
+        7,
+    )  # the emptied batch counts as lost and as partial
 
 
-def _collect(path: Path, files: list[Path], barrier: "multiprocessing.synchronize.Barrier", mine: int) -> None:
+def _collect(path: Path, files: list[Path], barrier: "multiprocessing.synchronize.Barrier", worker: int) -> None:
     store = Store(path)
     barrier.wait(60)
-    put_pages(store, *files, watermark=NOON + minutes(mine), scope="guest")
+    put_pages(store, *files, watermark=NOON + minutes(worker), scope="guest")
     for value in range(5):
         sample = {"scope": "node", "namespace": "", "name": "n1", "metric": "cpu_cores", "at": NOON, "value": 1.0}
-        put(store, "usage", sample, sample | {"name": f"n{mine}-{value}"})
+        put(store, "usage", sample, sample | {"name": f"n{worker}-{value}"})
     pod = {
         "uid": "p",
         "namespace": "",
@@ -59,14 +63,16 @@ def _collect(path: Path, files: list[Path], barrier: "multiprocessing.synchroniz
         put(store, "placements", pod | {"at": NOON + minutes(minute)}, whole=False)
 
 
-def test_four_at_once_lose_nothing_and_add_nothing_twice(tmp_path: Path) -> None:
-    path = tmp_path / "s.duckdb"  # made by whichever process is first
+def test_concurrent_writers_lose_and_duplicate_nothing(tmp_path: Path) -> None:
+    path = tmp_path / "s.duckdb"  # created by the first process
     shared = write_page(tmp_path / "shared.json", [record(number) for number in range(500)])
     barrier = CONTEXT.Barrier(4)
     children = []
-    for mine in range(4):
-        own = write_page(tmp_path / f"own-{mine}.json", [record(1000 * (mine + 1) + number) for number in range(100)])
-        children.append(CONTEXT.Process(target=_collect, args=(path, [shared, own], barrier, mine)))
+    for worker in range(4):
+        private = write_page(
+            tmp_path / f"own-{worker}.json", [record(1000 * (worker + 1) + number) for number in range(100)]
+        )
+        children.append(CONTEXT.Process(target=_collect, args=(path, [shared, private], barrier, worker)))
     for child in children:
         child.start()
     for child in children:
@@ -76,16 +82,16 @@ def test_four_at_once_lose_nothing_and_add_nothing_twice(tmp_path: Path) -> None
     expected = {f"{n:032x}" for n in range(500)} | {
         f"{1000 * (m + 1) + n:032x}" for m in range(4) for n in range(100)
     }
-    found = [text for (text,) in select(store, "SELECT activation_id FROM activations")]
-    assert len(found) == len(expected)
-    assert set(found) == expected
+    result = [text for (text,) in select(store, "SELECT activation_id FROM activations")]
+    assert len(result) == len(expected)
+    assert set(result) == expected
     assert len(select(store, "SELECT DISTINCT ON (name) name FROM usage")) == 21
     assert len(select(store, "FROM usage")) == 21
     assert select(store, "SELECT uid, last_seen FROM placements") == [("p", NOON + minutes(2))]
     assert store.read(lambda con: queries.read_watermark(con, "east", "activations", "guest")) == NOON + minutes(3)
 
 
-def test_a_reader_beside_writers_sees_whole_batches(tmp_path: Path) -> None:
+def test_concurrent_reader_sees_only_complete_batches(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     batch = Batch(
         "activations",

@@ -1,4 +1,4 @@
-"""The control store copied for replicas: all of it, in one piece, or not at all."""
+"""Tests of dumping and restoring the control store."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,7 +22,7 @@ def writer(tmp_path: Path) -> ControlStore:
     return store
 
 
-def _everything(store: ControlStore) -> tuple[object, ...]:
+def _contents(store: ControlStore) -> tuple[object, ...]:
     return store.read(
         lambda con: (
             control.count_changes(con),
@@ -32,42 +32,40 @@ def _everything(store: ControlStore) -> tuple[object, ...]:
     )
 
 
-def test_a_copy_holds_the_same_items_documents_and_count_of_changes(writer: ControlStore, tmp_path: Path) -> None:
+def test_restore_reproduces_all_contents(writer: ControlStore, tmp_path: Path) -> None:
     replica = ControlStore(tmp_path / "replica.sqlite")
     replica.write(lambda con: control.add_item(con, "", "projects", "projects/old", {}, AT))
     control.restore_control_store(replica, control.dump_control_store(writer))
-    assert _everything(replica) == _everything(writer)
+    assert _contents(replica) == _contents(writer)
     assert control.dump_control_store(replica) == control.dump_control_store(writer)
 
 
-def test_a_store_that_is_not_there_is_copied_as_an_empty_one_and_not_made(
-    writer: ControlStore, tmp_path: Path
-) -> None:
+def test_missing_store_is_dumped_as_empty(writer: ControlStore, tmp_path: Path) -> None:
     absent = ControlStore(tmp_path / "absent.sqlite")
     control.restore_control_store(writer, control.dump_control_store(absent))
-    assert _everything(writer) == (0, [], [])
+    assert _contents(writer) == (0, [], [])
     assert not absent.path.exists()
 
 
 @pytest.mark.parametrize("content", [b"", b"[", b"{}", b"[2,[],[],[[1]]]", b"\xff"])
-def test_what_is_no_copy_is_refused_and_changes_nothing(writer: ControlStore, content: bytes) -> None:
-    before = _everything(writer)
+def test_malformed_dump_changes_nothing(writer: ControlStore, content: bytes) -> None:
+    before = _contents(writer)
     with pytest.raises(BadInput, match="cannot be read"):
         control.restore_control_store(writer, content)
-    assert _everything(writer) == before
+    assert _contents(writer) == before
 
 
-def test_a_copy_of_another_version_is_refused(writer: ControlStore) -> None:
+def test_rejects_dump_of_another_schema(writer: ControlStore) -> None:
     schema, *rest = msgspec.json.decode(control.dump_control_store(writer))
-    with pytest.raises(BadInput, match=f"of schema {schema + 1}, this version knows {schema}"):
+    with pytest.raises(BadInput, match=f"has schema {schema + 1}, but this version requires {schema}"):
         control.restore_control_store(writer, msgspec.json.encode([schema + 1, *rest]))
 
 
-def test_a_child_without_its_parent_is_refused_whole(writer: ControlStore) -> None:
-    before = _everything(writer)
+def test_dump_with_orphaned_item_changes_nothing(writer: ControlStore) -> None:
+    before = _contents(writer)
     schema, settings, _, resources = msgspec.json.decode(control.dump_control_store(writer))
     orphans = [row for row in resources if row[0] != "projects/p1"]
     assert len(orphans) == 1
     with pytest.raises(PermanentError, match="FOREIGN KEY"):
         control.restore_control_store(writer, msgspec.json.encode([schema, settings, [], orphans]))
-    assert _everything(writer) == before
+    assert _contents(writer) == before

@@ -1,4 +1,4 @@
-"""The control store: many small writers, revisions, and one line for a file that is none."""
+"""Tests of the SQLite control store: documents, revisions, concurrency and invalid files."""
 
 import sqlite3
 import threading
@@ -18,7 +18,7 @@ def store(tmp_path: Path) -> ControlStore:
     return ControlStore(tmp_path / "c.sqlite")
 
 
-def test_documents_are_put_read_listed_and_deleted(store: ControlStore) -> None:
+def test_put_get_list_and_delete_documents(store: ControlStore) -> None:
     for name in ("b", "a"):
         store.write(
             lambda con, name=name: control.put_document(con, "intent", name, {"n": [1, None, "\u00e9"]}, NOON)
@@ -34,24 +34,24 @@ def test_documents_are_put_read_listed_and_deleted(store: ControlStore) -> None:
     assert store.read(lambda con: control.get_document(con, "intent", "a")) is None
 
 
-def test_a_document_changed_meanwhile_is_a_conflict(store: ControlStore) -> None:
+def test_stale_revision_raises_conflict(store: ControlStore) -> None:
     first = store.write(lambda con: control.put_document(con, "intent", "a", 1, NOON, expected=0))
     store.write(lambda con: control.put_document(con, "intent", "a", 2, NOON, expected=first))
-    with pytest.raises(RevisionConflictError, match=r"intent a: changed meanwhile \(revision 2, not 1\)"):
+    with pytest.raises(RevisionConflictError, match=r"intent a: modified concurrently \(revision 2, expected 1\)"):
         store.write(lambda con: control.put_document(con, "intent", "a", 3, NOON, expected=first))
-    found = store.read(lambda con: control.get_document(con, "intent", "a"))
-    assert found is not None
-    assert (found.body, found.revision) == (2, 2)
+    document = store.read(lambda con: control.get_document(con, "intent", "a"))
+    assert document is not None
+    assert (document.body, document.revision) == (2, 2)
 
 
-def test_settings_are_written_over(store: ControlStore) -> None:
+def test_setting_is_overwritten(store: ControlStore) -> None:
     assert store.read(lambda con: control.get_setting(con, "mode")) is None
     for value in ("observe", "prefer"):
         store.write(lambda con, value=value: control.set_setting(con, "mode", value))
     assert store.read(lambda con: control.get_setting(con, "mode")) == "prefer"
 
 
-def test_nothing_of_a_failed_transaction_stays(store: ControlStore) -> None:
+def test_failed_transaction_is_rolled_back(store: ControlStore) -> None:
     def fail(con: sqlite3.Connection) -> None:
         control.set_setting(con, "mode", "require")
         raise KeyError("stop")
@@ -61,24 +61,24 @@ def test_nothing_of_a_failed_transaction_stays(store: ControlStore) -> None:
     assert store.read(lambda con: control.get_setting(con, "mode")) is None
 
 
-def test_many_writers_at_once_lose_nothing(tmp_path: Path) -> None:
-    path = tmp_path / "c.sqlite"  # made by whichever is first
+def test_concurrent_writers_lose_no_updates(tmp_path: Path) -> None:
+    path = tmp_path / "c.sqlite"  # created by the first thread
 
     def count() -> None:
         for _ in range(10):
             ControlStore(path).write(add)
 
     def add(con: sqlite3.Connection) -> None:
-        known = control.get_document(con, "job", "counter")
-        control.put_document(con, "job", "counter", (known.body if known else 0) + 1, NOON)
+        current = control.get_document(con, "job", "counter")
+        control.put_document(con, "job", "counter", (current.body if current else 0) + 1, NOON)
 
     threads = [threading.Thread(target=count) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    found = ControlStore(path).read(lambda con: control.get_document(con, "job", "counter"))
-    assert found == Document("job", "counter", 80, NOON, 80)
+    document = ControlStore(path).read(lambda con: control.get_document(con, "job", "counter"))
+    assert document == Document("job", "counter", 80, NOON, 80)
 
 
 def test_readers_do_not_wait_for_a_writer(store: ControlStore) -> None:
@@ -91,7 +91,7 @@ def test_readers_do_not_wait_for_a_writer(store: ControlStore) -> None:
     assert store.write(write) == "observe"
 
 
-def test_a_writer_that_waits_too_long_says_so(store: ControlStore) -> None:
+def test_writer_times_out_on_locked_file(store: ControlStore) -> None:
     impatient = ControlStore(store.path, timedelta(seconds=0.1))
 
     def write(con: sqlite3.Connection) -> None:
@@ -101,22 +101,22 @@ def test_a_writer_that_waits_too_long_says_so(store: ControlStore) -> None:
     store.write(write)
 
 
-def test_a_file_that_is_no_control_store_is_named_in_one_line(tmp_path: Path) -> None:
+def test_invalid_path_error_names_the_file(tmp_path: Path) -> None:
     text = tmp_path / "notes.txt"
     text.write_text("hello " * 1000)
-    places = {
+    cases = {
         text: "not an SQLite database",
         tmp_path: "is a directory, not an SQLite file",
-        tmp_path / "nowhere" / "c": f"no such directory as {tmp_path / 'nowhere'}",
+        tmp_path / "nowhere" / "c": f"directory {tmp_path / 'nowhere'} does not exist",
         Path("/proc/c.sqlite"): "cannot be opened for writing",
     }
-    for path, reason in places.items():
+    for path, reason in cases.items():
         with pytest.raises(BadInput) as caught:
             ControlStore(path).read(lambda con: None)
         assert str(caught.value) == f"{path}: {reason}"
 
 
-def test_a_newer_schema_is_refused(store: ControlStore) -> None:
+def test_rejects_newer_schema(store: ControlStore) -> None:
     store.write(lambda con: None)
     with sqlite3.connect(store.path) as con:
         con.execute("PRAGMA user_version = 9001")
@@ -124,7 +124,7 @@ def test_a_newer_schema_is_refused(store: ControlStore) -> None:
         store.read(lambda con: None)
 
 
-def test_the_newest_schema_is_made_once(store: ControlStore) -> None:
+def test_new_file_has_latest_schema_and_wal_mode(store: ControlStore) -> None:
     for _ in range(2):
         [version] = store.read(lambda con: con.execute("PRAGMA user_version").fetchone())
         assert version == migrations.latest_version("control")

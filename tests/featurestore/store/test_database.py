@@ -1,4 +1,4 @@
-"""The store's helper: who may open the file, what is refused in one line, and what a transaction leaves behind."""
+"""Tests of `Store`: locking, transactions, migrations and errors for invalid files."""
 
 import os
 import subprocess
@@ -32,8 +32,8 @@ con.close()
 
 
 @contextmanager
-def held(path: Path, how: str = "write") -> Iterator[subprocess.Popen[str]]:
-    """Another process that has the file open until its input ends."""
+def locked_by_other_process(path: Path, how: str = "write") -> Iterator[subprocess.Popen[str]]:
+    """Keep the file open in another process until the block exits."""
     command = [sys.executable, "-c", _HOLD, str(path), how]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as other:
         assert other.stdout is not None
@@ -45,16 +45,16 @@ def held(path: Path, how: str = "write") -> Iterator[subprocess.Popen[str]]:
             other.stdin.close()
 
 
-def remember(text: str) -> database.Callable[[duckdb.DuckDBPyConnection], object]:
+def insert_marker(text: str) -> database.Callable[[duckdb.DuckDBPyConnection], object]:
     return lambda con: con.execute("INSERT INTO watermarks VALUES ('c', ?, '', now())", [text])
 
 
-def remembered(store: Store) -> list[str]:
+def read_markers(store: Store) -> list[str]:
     rows = store.read(lambda con: con.execute("SELECT source FROM watermarks ORDER BY source").fetchall())
     return [source for (source,) in rows]
 
 
-def test_a_new_file_has_the_newest_schema_and_every_migration_once(tmp_path: Path) -> None:
+def test_new_file_applies_every_migration_once(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     applied = store.read(lambda con: con.execute("SELECT version FROM schema_version ORDER BY version").fetchall())
     assert applied == [(number,) for number in range(1, migrations.latest_version() + 1)]
@@ -62,90 +62,90 @@ def test_a_new_file_has_the_newest_schema_and_every_migration_once(tmp_path: Pat
     assert sorted(path.name for path in tmp_path.iterdir()) == ["s.duckdb"]
 
 
-def test_between_the_calls_of_a_session_the_file_is_free_for_another_process(tmp_path: Path) -> None:
+def test_session_releases_file_between_calls(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb", deadline=timedelta(seconds=0.2))
     with store.session() as session:
-        session.write(remember("one"))
-        with held(store.path), pytest.raises(TemporaryError):
+        session.write(insert_marker("one"))
+        with locked_by_other_process(store.path), pytest.raises(TemporaryError):
             session.read(lambda con: None)
-        store.write(remember("two"))
+        store.write(insert_marker("two"))
         with pytest.raises(KeyError):
             session.write(lambda con: {}["stop"])
-        assert remembered(session) == ["one", "two"]
-        session.write(remember("three"))
-    assert remembered(store) == ["one", "three", "two"]
+        assert read_markers(session) == ["one", "two"]
+        session.write(insert_marker("three"))
+    assert read_markers(store) == ["one", "three", "two"]
 
 
-def test_nothing_of_a_failed_transaction_stays(tmp_path: Path) -> None:
+def test_failed_transaction_is_rolled_back(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
-    store.write(remember("kept"))
+    store.write(insert_marker("kept"))
 
     def fail(con: duckdb.DuckDBPyConnection) -> None:
-        remember("gone")(con)
+        insert_marker("gone")(con)
         raise KeyError("stop")
 
     with pytest.raises(KeyError):
         store.write(fail)
-    assert remembered(store) == ["kept"]
+    assert read_markers(store) == ["kept"]
 
 
-def test_a_statement_that_is_wrong_does_not_spoil_the_next_transaction(tmp_path: Path) -> None:
+def test_sql_error_does_not_affect_next_transaction(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     with pytest.raises(duckdb.CatalogException):
         store.write(lambda con: con.execute("SELECT * FROM nowhere"))
-    store.write(remember("after"))
-    assert remembered(store) == ["after"]
+    store.write(insert_marker("after"))
+    assert read_markers(store) == ["after"]
 
 
-def test_reading_cannot_write(tmp_path: Path) -> None:
+def test_read_transaction_cannot_write(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     with pytest.raises(duckdb.InvalidInputException, match="read-only"):
-        store.read(remember("never"))
+        store.read(insert_marker("never"))
 
 
-def test_waits_for_another_process_and_then_goes_on(tmp_path: Path) -> None:
+def test_waits_for_lock_of_another_process(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=30))
-    store.write(remember("first"))
-    with held(store.path) as other:
+    store.write(insert_marker("first"))
+    with locked_by_other_process(store.path) as other:
         done: list[str] = []
-        thread = threading.Thread(target=lambda: done.append(str(store.write(remember("second")))))
+        thread = threading.Thread(target=lambda: done.append(str(store.write(insert_marker("second")))))
         thread.start()
         time.sleep(0.1)
         assert not done
         assert other.stdin is not None
         other.stdin.close()
         thread.join(30)
-    assert remembered(store) == ["first", "second"]
+    assert read_markers(store) == ["first", "second"]
 
 
 @pytest.mark.parametrize(("how", "action"), [("write", "read"), ("write", "write"), ("read", "write")])
-def test_after_the_deadline_one_line_says_who_is_waited_for(tmp_path: Path, how: str, action: str) -> None:
+def test_times_out_on_locked_file(tmp_path: Path, how: str, action: str) -> None:
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=0.2))
-    store.write(remember("first"))
-    with held(store.path, how), pytest.raises(TemporaryError) as caught:
+    store.write(insert_marker("first"))
+    with locked_by_other_process(store.path, how), pytest.raises(TemporaryError) as caught:
         getattr(store, action)(lambda con: None)
-    assert str(caught.value) == f"{store.path}: held by another process for longer than 0.2 s"
+    assert str(caught.value) == f"{store.path}: locked by another process for longer than 0.2 s"
     assert caught.value.reason == "locked"
 
 
-def test_readers_in_several_processes_do_not_wait_for_each_other(tmp_path: Path) -> None:
+def test_readers_do_not_block_each_other(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=0.2))
-    store.write(remember("first"))
-    with held(store.path, "read"):
-        assert remembered(store) == ["first"]
+    store.write(insert_marker("first"))
+    with locked_by_other_process(store.path, "read"):
+        assert read_markers(store) == ["first"]
 
 
-def test_threads_take_turns_with_one_file_under_two_names(tmp_path: Path) -> None:
+def test_threads_are_serialized_across_symlinks(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(lambda con: con.execute("CREATE TABLE counter AS SELECT 0 AS n"))
     (tmp_path / "link").symlink_to(tmp_path)
     other = Store(tmp_path / "link" / "s.duckdb")
 
-    def count(mine: Store) -> None:
+    def count(handle: Store) -> None:
         for _ in range(5):
-            mine.write(lambda con: con.execute("UPDATE counter SET n = n + 1"))
+            handle.write(lambda con: con.execute("UPDATE counter SET n = n + 1"))
 
-    threads = [threading.Thread(target=count, args=(mine,)) for mine in (store, other, store, other)]
+    threads = [threading.Thread(target=count, args=(handle,)) for handle in (store, other, store, other)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -153,14 +153,14 @@ def test_threads_take_turns_with_one_file_under_two_names(tmp_path: Path) -> Non
     assert store.read(lambda con: con.execute("SELECT n FROM counter").fetchall()) == [(20,)]
 
 
-def test_holding_the_file_long_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logs_slow_transaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "MAX_LOCK_TIME", timedelta(0))
     with capture_logs() as logs:
-        Store(tmp_path / "s.duckdb").write(remember("x"))
-    assert [entry["event"] for entry in logs] == ["store held long"]
+        Store(tmp_path / "s.duckdb").write(insert_marker("x"))
+    assert [entry["event"] for entry in logs] == ["slow store transaction"]
 
 
-def one_line(error: pytest.ExceptionInfo[BadInput], path: Path) -> str:
+def error_detail(error: pytest.ExceptionInfo[BadInput], path: Path) -> str:
     text = str(error.value)
     assert "\n" not in text
     assert text.startswith(f"{path}: ")
@@ -168,29 +168,29 @@ def one_line(error: pytest.ExceptionInfo[BadInput], path: Path) -> str:
 
 
 @pytest.mark.parametrize("action", ["read", "write"])
-def test_a_file_that_is_no_database_is_named(tmp_path: Path, action: str) -> None:
+def test_rejects_non_database_file(tmp_path: Path, action: str) -> None:
     path = tmp_path / "notes.txt"
     path.write_text("hello " * 5000)
     with pytest.raises(BadInput) as caught:
         getattr(Store(path), action)(lambda con: None)
-    assert one_line(caught, path) == "not a DuckDB database"
+    assert error_detail(caught, path) == "not a DuckDB database"
 
 
-@pytest.mark.parametrize("left", [1, 5000, 0.5])
-def test_a_truncated_file_is_named(tmp_path: Path, left: float) -> None:
+@pytest.mark.parametrize("remaining", [1, 5000, 0.5])
+def test_rejects_truncated_file(tmp_path: Path, remaining: float) -> None:
     path = tmp_path / "s.duckdb"
     Store(path).write(
         lambda con: con.execute("CREATE TABLE big AS SELECT range AS n, range::VARCHAR t FROM range(9999)")
     )
     size = path.stat().st_size
-    os.truncate(path, int(left * size) if isinstance(left, float) else left)
+    os.truncate(path, int(remaining * size) if isinstance(remaining, float) else remaining)
     with pytest.raises(BadInput) as caught:
         Store(path).read(lambda con: con.execute("SELECT sum(n) FROM big").fetchall())
-    assert "database" in one_line(caught, path)
+    assert "database" in error_detail(caught, path)
 
 
 @pytest.mark.parametrize("action", ["read", "write"])
-def test_a_damaged_block_is_told_as_a_damaged_database(tmp_path: Path, action: str) -> None:
+def test_bad_checksum_raises_corrupt_file_error(tmp_path: Path, action: str) -> None:
     path = tmp_path / "s.duckdb"
     Store(path).write(lambda con: con.execute("CREATE TABLE big AS SELECT uuid()::VARCHAR AS t FROM range(99999)"))
     with path.open("r+b") as file:
@@ -198,12 +198,12 @@ def test_a_damaged_block_is_told_as_a_damaged_database(tmp_path: Path, action: s
         file.write(b"\xff" * (path.stat().st_size // 2))
     with pytest.raises(CorruptFileError) as caught:
         getattr(Store(path), action)(lambda con: con.execute("SELECT max(t) FROM big").fetchall())
-    assert one_line(caught, path).startswith("a damaged DuckDB database (Corrupt database file: ")
+    assert error_detail(caught, path).startswith("corrupt DuckDB database (Corrupt database file: ")
 
 
 @pytest.mark.parametrize("action", ["read", "write"])
 @pytest.mark.parametrize(
-    "made",
+    "statement",
     [
         "CREATE TABLE invoices (a INTEGER)",
         "CREATE TABLE activations (a INTEGER)",
@@ -213,51 +213,51 @@ def test_a_damaged_block_is_told_as_a_damaged_database(tmp_path: Path, action: s
         "CREATE TABLE schema_version AS SELECT '1.2' AS version, now() AS applied",
     ],
 )
-def test_a_database_of_somebody_else_is_refused_and_left_as_it_is(tmp_path: Path, made: str, action: str) -> None:
+def test_foreign_database_is_rejected_and_unchanged(tmp_path: Path, statement: str, action: str) -> None:
     path = tmp_path / "other.duckdb"
     with duckdb.connect(str(path)) as con:
-        con.execute(made)
+        con.execute(statement)
     before = path.read_bytes()
     with pytest.raises(BadInput) as caught:
         getattr(Store(path), action)(lambda con: None)
-    assert one_line(caught, path) == "a DuckDB file, but no store of this product"
+    assert error_detail(caught, path) == "this DuckDB file is not a Co-location Advisor store"
     assert path.read_bytes() == before
-    assert sorted(each.name for each in tmp_path.iterdir()) == ["other.duckdb"]
+    assert sorted(entry.name for entry in tmp_path.iterdir()) == ["other.duckdb"]
 
 
-def test_a_database_without_tables_becomes_a_store(tmp_path: Path) -> None:
+def test_empty_database_becomes_store(tmp_path: Path) -> None:
     path = tmp_path / "s.duckdb"
     duckdb.connect(str(path)).close()
     store = Store(path)
-    assert remembered(store) == []
-    store.write(remember("first"))
-    assert remembered(store) == ["first"]
+    assert read_markers(store) == []
+    store.write(insert_marker("first"))
+    assert read_markers(store) == ["first"]
 
 
 @pytest.mark.parametrize("rows", [20, 400_000])
-def test_a_full_disk_is_one_line_and_costs_nothing_that_was_committed(tmp_path: Path, rows: int) -> None:
+def test_full_disk_preserves_committed_data(tmp_path: Path, rows: int) -> None:
     store = Store(tmp_path / "s.duckdb")
-    store.write(remember("first"))
+    store.write(insert_marker("first"))
     with pytest.raises(PermanentError) as caught, limit_file_size(512 if rows == 20 else store.path.stat().st_size):
         store.write(
             lambda con: con.execute("CREATE TABLE big AS SELECT uuid()::VARCHAR t FROM range(?)", [rows]).fetchall()
         )
     assert "\n" not in str(caught.value)
     assert str(store.path) in str(caught.value)
-    store.write(remember("second"))
-    assert remembered(store) == ["first", "second"]
+    store.write(insert_marker("second"))
+    assert read_markers(store) == ["first", "second"]
 
 
-def test_a_disk_that_has_room_for_the_log_alone_is_told_with_its_cause(tmp_path: Path) -> None:
-    """The transaction is committed, and the file cannot take it in when it is closed."""
+def test_failed_checkpoint_reports_cause(tmp_path: Path) -> None:
+    """The transaction commits to the write-ahead log, and the checkpoint fails when the file is closed."""
     store = Store(tmp_path / "s.duckdb")
-    store.write(remember("first"))
+    store.write(insert_marker("first"))
     with pytest.raises(PermanentError, match=r"during DETACH failed.*File too large"), limit_file_size(1 << 20):
         store.write(lambda con: con.execute("CREATE TABLE big AS SELECT random() FROM range(100000)").fetchall())
     assert select(store, "SELECT count(*) FROM big") == [(100_000,)]
 
 
-def test_a_full_disk_or_memory_while_preparing_is_one_line(tmp_path: Path) -> None:
+def test_staging_reports_exhausted_memory_and_disk(tmp_path: Path) -> None:
     sorting = "CREATE TEMP TABLE big AS SELECT uuid()::VARCHAR t FROM range(1000000) ORDER BY t"
     with pytest.raises(PermanentError) as caught, staging_connection() as con:
         con.execute("SET memory_limit = '20MB'")
@@ -275,43 +275,43 @@ def test_a_full_disk_or_memory_while_preparing_is_one_line(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("action", ["read", "write"])
-def test_a_directory_is_no_store(tmp_path: Path, action: str) -> None:
+def test_rejects_directory(tmp_path: Path, action: str) -> None:
     with pytest.raises(BadInput) as caught:
         getattr(Store(tmp_path), action)(lambda con: None)
-    assert one_line(caught, tmp_path) == "is a directory, not a DuckDB file"
+    assert error_detail(caught, tmp_path) == "is a directory, not a DuckDB file"
 
 
 @pytest.mark.parametrize("action", ["read", "write"])
-def test_a_pipe_is_no_store_and_nobody_waits_for_it(tmp_path: Path, action: str) -> None:
+def test_rejects_pipe_without_blocking(tmp_path: Path, action: str) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(BadInput, match=f"{tmp_path}/pipe: is a pipe or a device, not a DuckDB file"):
         getattr(Store(tmp_path / "pipe"), action)(lambda con: None)
 
 
-def test_a_missing_directory_is_named(tmp_path: Path) -> None:
+def test_reports_missing_directory(tmp_path: Path) -> None:
     path = tmp_path / "nowhere" / "s.duckdb"
     with pytest.raises(BadInput) as caught:
         Store(path).write(lambda con: None)
-    assert one_line(caught, path) == f"no such directory as {path.parent}"
+    assert error_detail(caught, path) == f"directory {path.parent} does not exist"
 
 
-def test_a_directory_that_cannot_be_written_is_said() -> None:
+def test_reports_unwritable_directory() -> None:
     path = Path("/proc/s.duckdb")  # not even root may create a file there
     with pytest.raises(BadInput) as caught:
         Store(path).write(lambda con: None)
-    assert "cannot be opened for writing" in one_line(caught, path)
+    assert "cannot be opened for writing" in error_detail(caught, path)
 
 
-def test_a_newer_schema_is_refused(tmp_path: Path) -> None:
+def test_rejects_newer_schema(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(lambda con: con.execute("INSERT INTO schema_version VALUES (9001, now())"))
     for action in (store.read, store.write):
         with pytest.raises(BadInput) as caught:
             action(lambda con: None)
-        assert "written by a newer version (schema 9001" in one_line(caught, store.path)
+        assert "written by a newer version (schema 9001" in error_detail(caught, store.path)
 
 
-def test_an_older_schema_is_brought_up_to_date_with_its_rows(tmp_path: Path) -> None:
+def test_migration_preserves_rows(tmp_path: Path) -> None:
     path = tmp_path / "old.duckdb"
     with duckdb.connect(str(path)) as con:
         con.execute("CREATE TABLE schema_version (version INTEGER NOT NULL, applied TIMESTAMPTZ NOT NULL)")
@@ -319,17 +319,17 @@ def test_an_older_schema_is_brought_up_to_date_with_its_rows(tmp_path: Path) -> 
         con.execute("INSERT INTO schema_version VALUES (1, now())")
         con.execute("INSERT INTO watermarks VALUES ('c', 'old', '', now())")
     store = Store(path)
-    assert remembered(store) == ["old"]
+    assert read_markers(store) == ["old"]
     assert store.read(migrations.current_version) == migrations.latest_version()
     assert store.read(lambda con: con.execute("SELECT count(*) FROM pairs").fetchall()) == [(0,)]
 
 
-def test_a_migration_that_fails_leaves_the_older_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_migration_is_rolled_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(tmp_path / "s.duckdb")
-    store.write(remember("kept"))
-    known = migrations.load_scripts()
+    store.write(insert_marker("kept"))
+    scripts = migrations.load_scripts()
     number = migrations.latest_version() + 1
-    wrong = (*known, (number, "CREATE TABLE half (a INTEGER)"), (number + 1, "CREATE TABLE half (b INTEGER)"))
+    wrong = (*scripts, (number, "CREATE TABLE half (a INTEGER)"), (number + 1, "CREATE TABLE half (b INTEGER)"))
     monkeypatch.setattr(migrations, "load_scripts", lambda folder="": wrong)
     with pytest.raises(duckdb.CatalogException):
         store.write(lambda con: None)
@@ -337,12 +337,12 @@ def test_a_migration_that_fails_leaves_the_older_version(tmp_path: Path, monkeyp
     assert store.read(migrations.current_version) == number - 1
     tables = store.read(lambda con: con.execute("SELECT table_name FROM duckdb_tables()").fetchall())
     assert ("half",) not in tables
-    assert remembered(store) == ["kept"]
+    assert read_markers(store) == ["kept"]
 
 
-def test_a_log_left_by_a_killed_writer_is_read(tmp_path: Path) -> None:
+def test_replays_log_of_killed_writer(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
-    store.write(remember("before"))
+    store.write(insert_marker("before"))
     script = (
         "import duckdb, os, sys\n"
         "con = duckdb.connect(sys.argv[1])\n"
@@ -352,21 +352,19 @@ def test_a_log_left_by_a_killed_writer_is_read(tmp_path: Path) -> None:
     killed = subprocess.run([sys.executable, "-c", script, str(store.path)], check=False)
     assert killed.returncode == -9
     assert Path(f"{store.path}.wal").exists()
-    assert remembered(store) == ["before", "killed"]
+    assert read_markers(store) == ["before", "killed"]
 
 
-def test_after_each_of_many_parts_the_file_is_free_for_a_moment(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Who asks for it again at once keeps those waiting who ask ten times a second."""
+def test_write_each_pauses_between_transactions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the pause, a writer would starve processes that poll for the lock."""
     store = Store(tmp_path / "s.duckdb")
     write, times = Store.write, list[float]()
 
     def timed(self: Store, work: Callable[[duckdb.DuckDBPyConnection], object]) -> object:
         times.append(time.monotonic())
-        found = write(self, work)
+        result = write(self, work)
         times.append(time.monotonic())
-        return found
+        return result
 
     monkeypatch.setattr(Store, "write", timed)
     store.write_each(
@@ -379,7 +377,7 @@ def test_after_each_of_many_parts_the_file_is_free_for_a_moment(
     )
 
 
-def test_one_thread_writes_and_then_as_many_as_before() -> None:
+def test_single_threaded_restores_thread_count() -> None:
     def threads() -> object:
         return con.execute("SELECT current_setting('threads')").fetchall()
 

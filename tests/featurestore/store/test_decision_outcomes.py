@@ -1,4 +1,4 @@
-"""Decisions meet their pods and runs in one join; what has no pod stays without."""
+"""Tests of matching decisions to their pods and activations."""
 
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -23,19 +23,19 @@ def store(tmp_path: Path) -> Store:
     return Store(tmp_path / "s.duckdb")
 
 
-def decide(store: Store, tmp_path: Path, *made: tuple[str, str, float], nodes: Any = NODES) -> None:
-    """(decision, pod, minutes after noon) each."""
+def decide(store: Store, tmp_path: Path, *specs: tuple[str, str, float], nodes: Any = NODES) -> None:
+    """Store decisions, each specified as (ID, pod name, minutes after noon)."""
     spool = Spool(tmp_path / "spool")
     spool.append(
         Decision(name, NOON + minutes(at), "east", "apps", pod, "guest/hello", "prefer", "v1", True, "patched",
                  {"nodes": nodes})
-        for name, pod, at in made
+        for name, pod, at in specs
     )  # fmt: skip
     spool.close()
     store_spool.flush_spool(store, tmp_path / "spool")
 
 
-def place(
+def add_placement(
     store: Store, uid: str, pod: str, node: str, at: float, ended: float | None = None, function: str = "guest/hello"
 ) -> None:
     end = None if ended is None else NOON + minutes(ended)
@@ -49,7 +49,7 @@ def place(
     )
 
 
-def ran(store: Store, number: int, node: str, pod: str | None, at: float, latency: float) -> None:
+def add_activation(store: Store, number: int, node: str, pod: str | None, at: float, latency: float) -> None:
     row = ["east", f"a{number}", NOON + minutes(at), "guest/hello", node, pod, latency]
     store.write(
         lambda con: con.execute(
@@ -60,7 +60,7 @@ def ran(store: Store, number: int, node: str, pod: str | None, at: float, latenc
     )
 
 
-def follow(store: Store, at: float = 60) -> int:
+def update(store: Store, at: float = 60) -> int:
     moment: datetime = NOON + minutes(at)
     return store.write(lambda con: decisions.update_outcomes(con, moment))
 
@@ -69,15 +69,15 @@ def outcomes(store: Store, *columns: str) -> list[tuple[Any, ...]]:
     return select(store, f"SELECT {', '.join(columns)} FROM decision_outcomes ORDER BY decision")
 
 
-def test_the_node_the_runs_and_the_usual_median(store: Store, tmp_path: Path) -> None:
+def test_outcome_has_node_latency_and_usual_latency(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0), ("d2", "hello-2", 1))
-    place(store, "u1", "hello-1", "n2", 0.1)
-    place(store, "u2", "hello-2", "n3", 1.1, ended=30)
+    add_placement(store, "u1", "hello-1", "n2", 0.1)
+    add_placement(store, "u2", "hello-2", "n3", 1.1, ended=30)
     for number, (node, pod, at, latency) in enumerate(
         [("n2", "hello-1", 5, 10.0), ("n2", "hello-1", 6, 30.0), ("n2", "hello-1", 7, 20.0),
          ("n3", "hello-2", 8, 50.0), ("n3", "hello-2", 31, 999.0), ("n1", "hello-9", 9, 999.0)]
     ):  # fmt: skip
-        ran(store, number, node, pod, at, latency)
+        add_activation(store, number, node, pod, at, latency)
     profile = {"function": "guest/hello", "node_type": "", "activations": 9, "p50_ms": 25.0}
     schema = models.TABLES["functions"]
     table = pa.Table.from_pylist(
@@ -86,87 +86,87 @@ def test_the_node_the_runs_and_the_usual_median(store: Store, tmp_path: Path) ->
         pa.schema([field for field in schema if field.name != "cluster"]),
     )  # fmt: skip
     store.write(lambda con: models.save_model(con, models.Model("m", "east", NOON), {"functions": table}))
-    assert follow(store) == 2
+    assert update(store) == 2
     # d2's pod had ended before its last run; n2 is ranked as high as n1, n3 is not.
     assert outcomes(store, "decision", "uid", "node", "followed", "activations", "p50_ms", "usual_ms") == [
         ("d1", "u1", "n2", True, 3, 20.0, 25.0),
         ("d2", "u2", "n3", False, 1, 50.0, 25.0),
     ]
-    shown = store.read(lambda con: store_spool.list_decisions(con, limit=9).to_pylist())
-    assert [(row["decision"], row["node"], row["followed"], row["p50_ms"]) for row in shown] == [
+    listed = store.read(lambda con: store_spool.list_decisions(con, limit=9).to_pylist())
+    assert [(row["decision"], row["node"], row["followed"], row["p50_ms"]) for row in listed] == [
         ("d2", "n3", False, 50.0), ("d1", "n2", True, 20.0),
     ]  # fmt: skip
 
 
-def test_what_has_no_pod_stays_without(store: Store, tmp_path: Path) -> None:
+def test_decision_without_matching_pod_has_no_outcome(store: Store, tmp_path: Path) -> None:
     # Never created; named after admission; started before; too long after; in another namespace.
     decide(
         store, tmp_path, ("d1", "gone", 0), ("d2", "", 0), ("d3", "early", 30), ("d4", "late", 0), ("d5", "far", 0)
     )
-    place(store, "u3", "early", "n1", 20)
-    place(store, "u4", "late", "n1", 25 * 60)
-    place(store, "u5", "far", "n1", 1)
+    add_placement(store, "u3", "early", "n1", 20)
+    add_placement(store, "u4", "late", "n1", 25 * 60)
+    add_placement(store, "u5", "far", "n1", 1)
     store.write(lambda con: con.execute("UPDATE placements SET namespace = 'other' WHERE pod = 'far'"))
-    assert follow(store) == 0
+    assert update(store) == 0
     assert outcomes(store, "decision") == []
-    shown = store.read(lambda con: store_spool.list_decisions(con, limit=9).to_pylist())
-    assert len(shown) == 5
-    assert {row["node"] for row in shown} == {None}
+    listed = store.read(lambda con: store_spool.list_decisions(con, limit=9).to_pylist())
+    assert len(listed) == 5
+    assert {row["node"] for row in listed} == {None}
 
 
-def test_a_name_that_is_used_again_parts_its_pods_among_its_decisions(store: Store, tmp_path: Path) -> None:
+def test_reused_pod_name_matches_each_decision_separately(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0), ("d2", "hello-1", 10))
-    place(store, "u1", "hello-1", "n1", 0.1, ended=9)
-    place(store, "u2", "hello-1", "n3", 10.1)
-    ran(store, 1, "n1", "hello-1", 5, 10.0)
-    ran(store, 2, "n3", "hello-1", 15, 40.0)
-    assert follow(store) == 2
+    add_placement(store, "u1", "hello-1", "n1", 0.1, ended=9)
+    add_placement(store, "u2", "hello-1", "n3", 10.1)
+    add_activation(store, 1, "n1", "hello-1", 5, 10.0)
+    add_activation(store, 2, "n3", "hello-1", 15, 40.0)
+    assert update(store) == 2
     assert outcomes(store, "decision", "uid", "activations", "p50_ms") == [
         ("d1", "u1", 1, 10.0),
         ("d2", "u2", 1, 40.0),
     ]
 
 
-def test_a_run_of_no_certain_pod_counts_once_for_the_pod_started_last(store: Store, tmp_path: Path) -> None:
+def test_activation_without_pod_counts_for_latest_pod(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0), ("d2", "hello-2", 1))
-    place(store, "u1", "hello-1", "n1", 0.1)
-    place(store, "u2", "hello-2", "n1", 1.1)
-    ran(store, 1, "n1", None, 0.5, 10.0)
-    ran(store, 2, "n1", None, 5, 40.0)
-    assert follow(store) == 2
+    add_placement(store, "u1", "hello-1", "n1", 0.1)
+    add_placement(store, "u2", "hello-2", "n1", 1.1)
+    add_activation(store, 1, "n1", None, 0.5, 10.0)
+    add_activation(store, 2, "n1", None, 5, 40.0)
+    assert update(store) == 2
     assert outcomes(store, "decision", "activations", "p50_ms") == [("d1", 1, 10.0), ("d2", 1, 40.0)]
 
 
-def test_more_becomes_known_later_and_then_no_more(store: Store, tmp_path: Path) -> None:
+def test_outcome_is_updated_until_pod_has_ended(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0))
-    assert follow(store, at=1) == 0
-    place(store, "u1", "hello-1", "n1", 0.1)
-    ran(store, 1, "n1", "hello-1", 0.5, 10.0)
-    assert follow(store, at=2) == 1
-    ran(store, 2, "n1", "hello-1", 3, 30.0)
-    assert follow(store, at=4) == 1
+    assert update(store, at=1) == 0
+    add_placement(store, "u1", "hello-1", "n1", 0.1)
+    add_activation(store, 1, "n1", "hello-1", 0.5, 10.0)
+    assert update(store, at=2) == 1
+    add_activation(store, 2, "n1", "hello-1", 3, 30.0)
+    assert update(store, at=4) == 1
     assert outcomes(store, "activations", "p50_ms", "ended") == [(2, 20.0, None)]
     store.write(lambda con: con.execute("UPDATE placements SET ended = ?", [NOON + minutes(10)]))
-    assert follow(store, at=75) == 1  # its end is news, and longer than an hour ago
-    assert follow(store, at=76) == 0
+    assert update(store, at=75) == 1  # the end is recorded now, and is more than an hour old
+    assert update(store, at=76) == 0
     assert select(store, "SELECT count(*) FROM decision_outcomes") == [(1,)]
 
 
-def test_a_list_cut_among_the_best_cannot_say_whether_it_was_followed(store: Store, tmp_path: Path) -> None:
+def test_followed_is_unknown_for_truncated_ranking(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0), nodes=NODES[:2])
-    place(store, "u1", "hello-1", "n3", 0.1)
+    add_placement(store, "u1", "hello-1", "n3", 0.1)
     decide(store, tmp_path, ("d2", "hello-2", 0), nodes=[])
-    place(store, "u2", "hello-2", "n1", 0.1)
-    assert follow(store) == 2
+    add_placement(store, "u2", "hello-2", "n1", 0.1)
+    assert update(store) == 2
     assert outcomes(store, "decision", "followed") == [("d1", None), ("d2", None)]
 
 
-def test_outcomes_are_kept_as_long_as_decisions(store: Store, tmp_path: Path) -> None:
+def test_outcomes_expire_with_decisions(store: Store, tmp_path: Path) -> None:
     decide(store, tmp_path, ("d1", "hello-1", 0), ("d2", "hello-2", 60))
-    place(store, "u1", "hello-1", "n1", 0.1)
-    place(store, "u2", "hello-2", "n1", 60.1)
-    assert follow(store, at=61) == 2
-    spans = queries.Retention(decisions=timedelta(days=1))
-    gone = store.write(lambda con: queries.apply_retention(con, NOON + timedelta(days=1, minutes=30), spans))
-    assert (gone["decisions"], gone["decision_outcomes"]) == (1, 1)
+    add_placement(store, "u1", "hello-1", "n1", 0.1)
+    add_placement(store, "u2", "hello-2", "n1", 60.1)
+    assert update(store, at=61) == 2
+    retention = queries.Retention(decisions=timedelta(days=1))
+    deleted = store.write(lambda con: queries.apply_retention(con, NOON + timedelta(days=1, minutes=30), retention))
+    assert (deleted["decisions"], deleted["decision_outcomes"]) == (1, 1)
     assert outcomes(store, "decision") == [("d2",)]

@@ -1,4 +1,4 @@
-"""What became of decisions, summed up: medians worked out by hand from the rows."""
+"""Tests of the decision outcome summary against hand-calculated medians."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,23 +18,23 @@ ROWS = [
 ]
 
 
-def test_pods_are_counted_and_their_run_times_compared_by_mode_and_whether_they_followed(tmp_path: Path) -> None:
+def test_summary_groups_by_mode_and_compliance(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
 
     def fill(con: object) -> None:
-        for number, (mode, went, p50, usual) in enumerate(ROWS):
+        for number, (mode, was_followed, p50, usual) in enumerate(ROWS):
             con.execute(  # type: ignore[attr-defined]
                 "INSERT INTO decisions VALUES (?, ?, 'c1', 'ns', 'p', 'f', ?, 'v', true, 'patched', '{}')",
                 [str(number), AT, mode],
             )
             con.execute(  # type: ignore[attr-defined]
                 "INSERT INTO decision_outcomes VALUES ('c1', ?, ?, 'u', 'n1', ?, NULL, ?, 5, ?, ?, ?)",
-                [str(number), AT, AT, went, p50, usual, AT],
+                [str(number), AT, AT, was_followed, p50, usual, AT],
             )
 
     store.write(fill)
-    found = store.read(decisions.summarize_outcomes).to_pylist()
-    assert found == [
+    summary = store.read(decisions.summarize_outcomes).to_pylist()
+    assert summary == [
         {"cluster": "c1", "mode": "observe", "followed": "unknown", "pods": 1, "latency_ratio": None},
         {"cluster": "c1", "mode": "prefer", "followed": "no", "pods": 1, "latency_ratio": 1.5},
         {"cluster": "c1", "mode": "prefer", "followed": "yes", "pods": 4, "latency_ratio": 1.0},

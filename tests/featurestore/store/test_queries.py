@@ -1,4 +1,4 @@
-"""What is read from the store: windows, watermarks, health, retention."""
+"""Tests of store queries: windows, watermarks, source health and retention."""
 
 from pathlib import Path
 
@@ -17,34 +17,34 @@ def store(tmp_path: Path) -> Store:
     return Store(tmp_path / "s.duckdb")
 
 
-def test_a_window_of_activations_is_half_open_and_in_order(store: Store, tmp_path: Path) -> None:
+def test_activation_window_is_half_open_and_sorted(store: Store, tmp_path: Path) -> None:
     put_pages(store, write_page(tmp_path / "p.json", [record(number) for number in (60, 0, 59, 30)]))
-    found = windows.read_window(store, "east", Window(NOON, NOON + minutes(1)))["activations"]
-    assert [int(text, 16) for text in found["activation_id"].to_pylist()] == [0, 30, 59]
+    result = windows.read_window(store, "east", Window(NOON, NOON + minutes(1)))["activations"]
+    assert [int(text, 16) for text in result["activation_id"].to_pylist()] == [0, 30, 59]
     assert windows.read_window(store, "west", Window(NOON, NOON + minutes(1)))["activations"].num_rows == 0
 
 
-def test_a_window_in_slices_is_the_window_in_one_piece(store: Store, tmp_path: Path) -> None:
+def test_sliced_read_equals_single_read(store: Store, tmp_path: Path) -> None:
     names = [f"{second * 7919 % 10007:05d}" for second in range(600)]
     records = [
         record(second // 3, activationId=name, annotations=[{"key": "path", "value": f"guest/f{second % 7}"}])
         for second, name in enumerate(names)
-    ]  # three at a time, their ids in no order
+    ]  # three per start time, with unordered IDs
     put_pages(store, write_page(tmp_path / "p.json", records[::-1]))
     span = Window(NOON - minutes(1), NOON + minutes(60))
     whole = windows.read_window(store, "east", span)["activations"]
     sliced = windows.read_window(store, "east", span, 50)["activations"]
-    assert sliced["function"].num_chunks == 4  # 180 runs a minute
+    assert sliced["function"].num_chunks == 4  # 180 activations per minute
     assert sliced.to_pylist() == whole.to_pylist()
-    wanted = sorted((second // 3, name, f"guest/f{second % 7}") for second, name in enumerate(names))
+    expected = sorted((second // 3, name, f"guest/f{second % 7}") for second, name in enumerate(names))
     began = [round((start - NOON).total_seconds()) for start in sliced["start"].to_pylist()]
-    found = zip(began, sliced["activation_id"].to_pylist(), sliced["function"].to_pylist(), strict=True)
-    assert list(found) == wanted
+    result = zip(began, sliced["activation_id"].to_pylist(), sliced["function"].to_pylist(), strict=True)
+    assert list(result) == expected
 
 
-def test_a_window_of_placements_holds_every_life_that_overlaps_it(store: Store) -> None:
+def test_placement_window_includes_overlapping_pods(store: Store) -> None:
     pod = {"namespace": "", "pod": "", "node": "n", "named": False, "phase": "Running", "labels": "", "at": NOON}
-    lives = {
+    lifetimes = {
         "before": (0, 10),
         "into": (0, 11),
         "inside": (12, 13),
@@ -57,14 +57,14 @@ def test_a_window_of_placements_holds_every_life_that_overlaps_it(store: Store) 
         "placements",
         *(
             pod | {"uid": uid, "started": NOON + minutes(a), "ended": None if b is None else NOON + minutes(b)}
-            for uid, (a, b) in lives.items()
+            for uid, (a, b) in lifetimes.items()
         ),
     )
-    found = store.read(lambda con: queries.read_placements(con, "east", NOON + minutes(10), NOON + minutes(20)))
-    assert sorted(found["uid"].to_pylist()) == ["inside", "into", "open", "out of"]
+    result = store.read(lambda con: queries.read_placements(con, "east", NOON + minutes(10), NOON + minutes(20)))
+    assert sorted(result["uid"].to_pylist()) == ["inside", "into", "open", "out of"]
 
 
-def test_watermarks_never_go_back(store: Store) -> None:
+def test_watermark_never_moves_backwards(store: Store) -> None:
     def move(at: int) -> object:
         return store.write(lambda con: queries.advance_watermark(con, "east", "usage", "node", NOON + minutes(at)))
 
@@ -76,8 +76,8 @@ def test_watermarks_never_go_back(store: Store) -> None:
     assert len(select(store, "FROM watermarks")) == 1
 
 
-def test_health_of_each_source(store: Store) -> None:
-    def tell(con: queries.DuckDBPyConnection) -> None:
+def test_source_health_summarizes_job_runs(store: Store) -> None:
+    def fill(con: queries.DuckDBPyConnection) -> None:
         for started, rows, outcome, reason in (
             (0, 7, "ok", ""),
             (5, 2, "partial", "refused"),
@@ -89,7 +89,7 @@ def test_health_of_each_source(store: Store) -> None:
         queries.advance_watermark(con, "east", "usage", "pod", NOON + minutes(3))
         queries.advance_watermark(con, "east", "nodes", "", NOON)
 
-    store.write(tell)
+    store.write(fill)
     nodes, usage = store.read(queries.read_source_health).to_pylist()
     assert usage == {
         "cluster": "east",
@@ -112,7 +112,7 @@ def test_health_of_each_source(store: Store) -> None:
     )
 
 
-def test_what_is_older_than_it_is_kept_goes(store: Store, tmp_path: Path) -> None:
+def test_retention_deletes_expired_rows(store: Store, tmp_path: Path) -> None:
     put_pages(store, write_page(tmp_path / "p.json", [record(0), record(60)]))
     sample = {"scope": "node", "namespace": "", "name": "n", "metric": "m", "value": 1.0}
     put(store, "usage", sample | {"at": NOON}, sample | {"at": NOON + minutes(1)})
@@ -127,23 +127,31 @@ def test_what_is_older_than_it_is_kept_goes(store: Store, tmp_path: Path) -> Non
         "started": NOON,
     }
     put(store, "placements", pod | {"uid": "ended", "ended": NOON}, pod | {"uid": "alive"})
-    keep = Retention(*[minutes(60)] * 4)
-    gone = store.write(lambda con: queries.apply_retention(con, NOON + minutes(60.5), keep))
-    assert {table: count for table, count in gone.items() if count} == {"activations": 1, "usage": 1, "placements": 1}
+    retention = Retention(*[minutes(60)] * 4)
+    deleted = store.write(lambda con: queries.apply_retention(con, NOON + minutes(60.5), retention))
+    assert {table: count for table, count in deleted.items() if count} == {
+        "activations": 1,
+        "usage": 1,
+        "placements": 1,
+    }
     assert [int(text, 16) for (text,) in select(store, "SELECT activation_id FROM activations")] == [60]
     assert select(store, "SELECT uid FROM placements") == [("alive",)]
 
 
-def test_an_old_history_that_is_imported_is_kept_as_long_from_its_import_on(store: Store, tmp_path: Path) -> None:
+def test_retention_of_imports_counts_from_import_time(store: Store, tmp_path: Path) -> None:
     files = (write_page(tmp_path / "p.json", [record(0), record(60)]),)
-    brought = NOON + minutes(600)
-    ingest(store, "east", Batch("activations", files=files), collected=brought, overlap=minutes(10))
-    keep = Retention(*[minutes(60)] * 4)
-    assert store.write(lambda con: queries.apply_retention(con, brought + minutes(59), keep))["activations"] == 0
-    assert store.write(lambda con: queries.apply_retention(con, brought + minutes(61), keep))["activations"] == 2
+    imported = NOON + minutes(600)
+    ingest(store, "east", Batch("activations", files=files), collected=imported, overlap=minutes(10))
+    retention = Retention(*[minutes(60)] * 4)
+    assert (
+        store.write(lambda con: queries.apply_retention(con, imported + minutes(59), retention))["activations"] == 0
+    )
+    assert (
+        store.write(lambda con: queries.apply_retention(con, imported + minutes(61), retention))["activations"] == 2
+    )
 
 
-def test_functions_are_what_ran_in_pods(store: Store, tmp_path: Path) -> None:
+def test_list_functions_excludes_composites(store: Store, tmp_path: Path) -> None:
     sequence = record(2, name="chain", annotations=[{"key": "kind", "value": "sequence"}])
     put_pages(
         store,

@@ -1,4 +1,4 @@
-"""The runs of the hold-out: the newest of those that touch a block that is set aside."""
+"""Tests of reading hold-out activations from the store."""
 
 from datetime import UTC, datetime
 
@@ -12,7 +12,7 @@ from featurestore.store import windows
 from featurestore.store.database import Store
 from pipeline.records import Window
 
-#: The window begins in the middle of a block, and runs begin before it.
+#: The window starts in the middle of a block, and some activations start before it.
 SINCE, UNTIL = 480_000 * HOLDOUT_BLOCK_US + HOLDOUT_BLOCK_US // 2, 480_060 * HOLDOUT_BLOCK_US
 START = np.arange(SINCE - HOLDOUT_BLOCK_US, UNTIL, HOLDOUT_BLOCK_US // 50) + 7
 END = START + HOLDOUT_BLOCK_US // 5
@@ -24,21 +24,21 @@ def store(tmp_path_factory):
     def fill(con):
         ids = [str(number) for number in range(len(START))]
         times = {"start": pa.array(START).cast(TIME), "end": pa.array(END).cast(TIME)}
-        con.register("given", pa.table({"activation_id": ids, "node": NODES, **times}))
-        con.execute("INSERT INTO activation_use BY NAME SELECT 'c' AS cluster, 'f' AS function, * FROM given")
+        con.register("fixture", pa.table({"activation_id": ids, "node": NODES, **times}))
+        con.execute("INSERT INTO activation_use BY NAME SELECT 'c' AS cluster, 'f' AS function, * FROM fixture")
         con.execute(
             "INSERT INTO activations BY NAME"
             " SELECT 'c' AS cluster, 'f' AS function, '' AS version, '' AS kind, false AS composite,"
-            " 0 AS status_code, '' AS caused_by, now() AS collected, * FROM given"
+            " 0 AS status_code, '' AS caused_by, now() AS collected, * FROM fixture"
         )
 
-    found = Store(tmp_path_factory.mktemp("heldout") / "history.duckdb")
-    found.write(fill)
-    return found
+    store_ = Store(tmp_path_factory.mktemp("heldout") / "history.duckdb")
+    store_.write(fill)
+    return store_
 
 
-@pytest.mark.parametrize("most", [1, 7, 8, 50, 170, 10_000])
-def test_the_newest_are_copied_however_few_are_asked_for(store, most):
+@pytest.mark.parametrize("max_rows", [1, 7, 8, 50, 170, 10_000])
+def test_returns_newest_holdout_activations(store, max_rows):
     touching = {
         (int(at[row] // HOLDOUT_BLOCK_US), int(START[row]))
         for at in (START, END)
@@ -48,6 +48,6 @@ def test_the_newest_are_copied_however_few_are_asked_for(store, most):
     }
     assert 170 < len(touching) < 10_000
     span = Window(*(datetime.fromtimestamp(at / 1e6, UTC) for at in (SINCE, UNTIL)))
-    found = store.read(lambda con: windows.read_holdout(con, "c", span, most))
-    copied = zip(found["hour"].to_pylist(), to_micros(found["start"]).tolist(), strict=True)
-    assert list(copied) == sorted(touching, reverse=True)[:most]
+    table = store.read(lambda con: windows.read_holdout(con, "c", span, max_rows))
+    copied = zip(table["hour"].to_pylist(), to_micros(table["start"]).tolist(), strict=True)
+    assert list(copied) == sorted(touching, reverse=True)[:max_rows]

@@ -1,4 +1,4 @@
-"""Consistent regions in the store: the last state of each, and every drain and reset once."""
+"""Tests of storing consistent regions and their drains and resets."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -16,8 +16,8 @@ from tests.pipeline.test_regions_collector import STATUS, listing, resource
 AT = datetime(2026, 3, 1, tzinfo=UTC)
 
 
-def bring(store: Store, at: datetime, *things: Any, cluster: str = "c1") -> IngestResult:
-    batch = regions.collect(listing(*things), at)
+def collect_and_ingest(store: Store, at: datetime, *resources: Any, cluster: str = "c1") -> IngestResult:
+    batch = regions.collect(listing(*resources), at)
     return ingest(store, cluster, batch, collected=at, overlap=timedelta(0))
 
 
@@ -31,32 +31,34 @@ def spans(store: Store) -> list[tuple[str, int, datetime, datetime]]:
     return store.read(lambda con: con.execute(query).fetchall())
 
 
-def test_the_last_list_stands_and_what_is_gone_goes(tmp_path: Path) -> None:
+def test_latest_list_replaces_regions(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
-    assert bring(store, AT, resource(0, STATUS), resource(1, STATUS)).rows == 4
+    assert collect_and_ingest(store, AT, resource(0, STATUS), resource(1, STATUS)).rows == 4
     assert states(store) == [("c1", "j", 0, "DRAINING"), ("c1", "j", 1, "DRAINING")]
-    bring(store, AT, resource(0), cluster="c2")
-    bring(store, AT + timedelta(minutes=1), resource(0, STATUS | {"state": "PROCESSING"}))
+    collect_and_ingest(store, AT, resource(0), cluster="c2")
+    collect_and_ingest(store, AT + timedelta(minutes=1), resource(0, STATUS | {"state": "PROCESSING"}))
     assert states(store) == [("c1", "j", 0, "PROCESSING"), ("c2", "j", 0, "STARTED")]
 
 
-def test_the_same_list_again_adds_nothing_and_an_older_one_changes_no_state(tmp_path: Path) -> None:
+def test_repeated_or_older_list_changes_nothing(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
-    bring(store, AT, resource(0, STATUS))
-    assert bring(store, AT, resource(0, STATUS)).rows == 0
-    assert bring(store, AT - timedelta(minutes=1), resource(0, STATUS | {"state": "PROCESSING"})).rows == 0
+    collect_and_ingest(store, AT, resource(0, STATUS))
+    assert collect_and_ingest(store, AT, resource(0, STATUS)).rows == 0
+    assert (
+        collect_and_ingest(store, AT - timedelta(minutes=1), resource(0, STATUS | {"state": "PROCESSING"})).rows == 0
+    )
     assert states(store) == [("c1", "j", 0, "DRAINING")]
 
 
-def test_each_drain_and_reset_is_kept_once_with_its_times(tmp_path: Path) -> None:
+def test_each_drain_and_reset_is_stored_once(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
-    bring(store, AT, resource(0, STATUS))
+    collect_and_ingest(store, AT, resource(0, STATUS))
     more = {
         "recentDrains": [*STATUS["recentDrains"], {"seqId": 8, "startedAt": 1772323210000, "milliseconds": 1500}],
         "recentResets": [{"seqId": 8, "startedAt": 1772323220000, "milliseconds": 250}],
     }
     for _ in range(2):
-        bring(store, AT + timedelta(minutes=1), resource(0, STATUS | more))
+        collect_and_ingest(store, AT + timedelta(minutes=1), resource(0, STATUS | more))
     began = datetime(2026, 3, 1, tzinfo=UTC)
     assert spans(store) == [
         ("drain", 7, began - timedelta(seconds=1), began),
@@ -65,23 +67,23 @@ def test_each_drain_and_reset_is_kept_once_with_its_times(tmp_path: Path) -> Non
     ]
 
 
-def test_a_region_that_could_not_be_read_is_not_gone(tmp_path: Path) -> None:
+def test_malformed_region_is_not_deleted(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
-    bring(store, AT, resource(0, STATUS), resource(1, STATUS))
+    collect_and_ingest(store, AT, resource(0, STATUS), resource(1, STATUS))
     batch = regions.collect(listing(resource(0, STATUS)), AT + timedelta(minutes=1))
     from dataclasses import replace
 
-    spared = replace(batch, rejected=(Rejection("streamscrs/streams/j-cr1", "odd"),))
-    ingest(store, "c1", spared, collected=AT + timedelta(minutes=1), overlap=timedelta(0))
+    with_rejection = replace(batch, rejected=(Rejection("streamscrs/streams/j-cr1", "odd"),))
+    ingest(store, "c1", with_rejection, collected=AT + timedelta(minutes=1), overlap=timedelta(0))
     assert len(states(store)) == 2
 
 
-def test_the_snapshot_holds_them_and_old_drains_are_deleted(tmp_path: Path) -> None:
+def test_snapshot_includes_regions_and_retention_deletes_drains(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
-    bring(store, AT, resource(0, STATUS))
-    known = store.read(lambda con: snapshot_builder.build_snapshot(con, AT))
-    [row] = known["regions"].to_pylist()
+    collect_and_ingest(store, AT, resource(0, STATUS))
+    snapshot = store.read(lambda con: snapshot_builder.build_snapshot(con, AT))
+    [row] = snapshot["regions"].to_pylist()
     assert (row["cluster"], row["stream_job"], row["average_drain_ms"], row["pes"]) == ("c1", "j", 1200, 2)
     retention = queries.Retention(activations=timedelta(days=1))
-    gone = store.write(lambda con: queries.apply_retention(con, AT + timedelta(days=2), retention))
-    assert gone["region_spans"] == 1
+    deleted = store.write(lambda con: queries.apply_retention(con, AT + timedelta(days=2), retention))
+    assert deleted["region_spans"] == 1

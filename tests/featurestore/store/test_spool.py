@@ -1,4 +1,4 @@
-"""Decisions reach the store exactly once, whoever dies on the way."""
+"""Tests that spooled decisions reach the store exactly once, even after crashes."""
 
 import json
 import os
@@ -47,7 +47,7 @@ def stored(store: Store) -> list[str]:
     return sorted(name for (name,) in select(store, "SELECT decision FROM decisions"))
 
 
-def test_decisions_arrive_with_all_they_hold(store: Store, directory: Path) -> None:
+def test_flush_stores_all_fields(store: Store, directory: Path) -> None:
     spool = Spool(directory)
     spool.append([decision(1)])
     spool.close()
@@ -61,7 +61,7 @@ def test_decisions_arrive_with_all_they_hold(store: Store, directory: Path) -> N
     assert list(directory.iterdir()) == []
 
 
-def test_what_is_still_written_to_is_left_until_it_is_handed_over(store: Store, directory: Path) -> None:
+def test_flush_skips_open_file(store: Store, directory: Path) -> None:
     spool = Spool(directory, seconds=1000)
     spool.append([decision(1)])
     assert store_spool.flush_spool(store, directory) == FlushResult()
@@ -73,19 +73,19 @@ def test_what_is_still_written_to_is_left_until_it_is_handed_over(store: Store, 
     assert stored(store) == ["d1", "d2"]
 
 
-def test_a_file_is_handed_over_by_age_and_by_size(store: Store, directory: Path) -> None:
+def test_file_rotates_by_age_and_by_size(store: Store, directory: Path) -> None:
     Spool(directory, seconds=0).append([decision(1)])
     Spool(directory, seconds=1000, size=10).append([decision(2)])
     assert store_spool.flush_spool(store, directory) == FlushResult(rows=2)
 
 
-def test_killed_between_insert_and_removal_nothing_comes_twice(
+def test_interrupted_flush_creates_no_duplicates(
     store: Store, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spool = Spool(directory)
     spool.append([decision(1), decision(2)])
     spool.close()
-    assert stored(store) == []  # making the store removes a file too
+    assert stored(store) == []  # create the store now, because creation also calls unlink
 
     def die(self: Path, missing_ok: bool = False) -> None:
         raise KeyboardInterrupt
@@ -100,7 +100,7 @@ def test_killed_between_insert_and_removal_nothing_comes_twice(
     assert list(directory.iterdir()) == []
 
 
-def test_files_of_a_killed_process_are_taken_over(store: Store, directory: Path, repository: Path) -> None:
+def test_flush_adopts_files_of_killed_process(store: Store, directory: Path, repository: Path) -> None:
     script = """
 import os, sys
 from pathlib import Path
@@ -122,7 +122,7 @@ os.kill(os.getpid(), 9)
     assert stored(store) == ["d1", "d2"]
 
 
-def test_lines_that_are_no_decision_cost_only_themselves(store: Store, directory: Path) -> None:
+def test_flush_skips_invalid_lines(store: Store, directory: Path) -> None:
     spool = Spool(directory)
     spool.append([decision(1)])
     spool.close()
@@ -135,7 +135,7 @@ def test_lines_that_are_no_decision_cost_only_themselves(store: Store, directory
     assert stored(store) == ["d1"]
 
 
-def test_a_spool_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_unwritable_directory_error_names_it(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.touch()
     with pytest.raises(BadInput) as caught:
@@ -143,15 +143,15 @@ def test_a_spool_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     assert str(caught.value).startswith(f"{blocked}: cannot be written")
 
 
-def test_recent_decisions_are_the_newest_that_fit(store: Store, directory: Path) -> None:
+def test_list_decisions_filters_and_returns_newest(store: Store, directory: Path) -> None:
     spool = Spool(directory)
     spool.append([decision(1), decision(2, "west"), decision(3), decision(4)])
     spool.close()
     store_spool.flush_spool(store, directory)
 
-    def recent(**given: str) -> list[str]:
-        found = store.read(lambda con: store_spool.list_decisions(con, limit=2, **given))
-        return [str(name) for name in found["decision"].to_pylist()]
+    def recent(**filters: str) -> list[str]:
+        result = store.read(lambda con: store_spool.list_decisions(con, limit=2, **filters))
+        return [str(name) for name in result["decision"].to_pylist()]
 
     assert recent() == ["d4", "d3"]
     assert recent(cluster="west") == ["d2"]
@@ -159,13 +159,13 @@ def test_recent_decisions_are_the_newest_that_fit(store: Store, directory: Path)
     assert recent(function="guest/other") == []
 
 
-def test_one_decision_is_found_with_its_document_and_no_other_is(store: Store, directory: Path) -> None:
+def test_get_decision_matches_exact_id(store: Store, directory: Path) -> None:
     spool = Spool(directory)
     spool.append([decision(1), decision(2, "west")])
     spool.close()
     store_spool.flush_spool(store, directory)
-    found = store.read(lambda con: store_spool.get_decision(con, "d2"))
-    assert found is not None
-    assert (found["decision"], found["cluster"], found["node"]) == ("d2", "west", None)
-    assert json.loads(found["document"]) == json.loads(msgspec.json.encode(decision(2).document))
+    result = store.read(lambda con: store_spool.get_decision(con, "d2"))
+    assert result is not None
+    assert (result["decision"], result["cluster"], result["node"]) == ("d2", "west", None)
+    assert json.loads(result["document"]) == json.loads(msgspec.json.encode(decision(2).document))
     assert store.read(lambda con: store_spool.get_decision(con, "d")) is None

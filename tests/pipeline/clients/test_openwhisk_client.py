@@ -1,4 +1,4 @@
-"""The OpenWhisk client: nothing lost however records lie and arrive, every fault one line, no key ever shown."""
+"""Tests of the OpenWhisk client: pagination, retries, errors and key handling."""
 
 import json
 import tempfile
@@ -43,8 +43,8 @@ def connect(url: str, **options) -> OpenWhiskClient:
     most=st.sampled_from([1, 2, 3, 200]),
     window=st.tuples(st.integers(0, 3), st.integers(3, 8)),
 )
-def test_no_record_that_was_there_at_the_start_is_ever_lost(starts, late, page, most, window):
-    """Late records land among others of their millisecond: ids are thousandths apart, theirs lie between."""
+def test_pagination_loses_no_record_while_others_arrive(starts, late, page, max_limit, window):
+    """Initial IDs are 1,000 apart, so late records can sort between them within one millisecond."""
     since, until = window
     first = [activation((number + 5) * 1000, start) for number, start in enumerate(starts)]
     arrivals = [
@@ -52,37 +52,37 @@ def test_no_record_that_was_there_at_the_start_is_ever_lost(starts, late, page, 
         for number, (requests, start, place) in enumerate(late)
     ]
     with (
-        StandIn(first, KEYS, late=arrivals, max_limit=most) as server,
+        StandIn(first, KEYS, late=arrivals, max_limit=max_limit) as server,
         connect(server.url, page=page) as client,
         tempfile.TemporaryDirectory() as spool,
     ):
         seen = set(ids(Path(spool), client, since, until))
-    there = {(number + 5) * 1000 for number, start in enumerate(starts) if since <= start < until}
-    came = {
+    initial = {(number + 5) * 1000 for number, start in enumerate(starts) if since <= start < until}
+    arrived = {
         (place + 5) * 1000 + number + 1 for number, (_, start, place) in enumerate(late) if since <= start < until
     }
-    assert there <= seen <= there | came
+    assert initial <= seen <= initial | arrived
 
 
-def test_a_page_that_is_one_millisecond_is_passed_by_skipping(tmp_path):
+def test_uses_offset_within_one_millisecond(tmp_path):
     records = [activation(number, 1000) for number in range(450)] + [activation(999, 999), activation(1001, 1001)]
     with StandIn(records, KEYS) as server, connect(server.url) as client:
-        found = ids(tmp_path, client, 999, 1002)
-    assert set(found) == {*range(450), 999, 1001}
-    assert found[0] == 1001
+        downloaded = ids(tmp_path, client, 999, 1002)
+    assert set(downloaded) == {*range(450), 999, 1001}
+    assert downloaded[0] == 1001
 
 
-def test_a_short_page_is_not_taken_for_the_last():
-    """A server that gives less than it was asked for, without a word."""
+def test_short_page_does_not_end_pagination():
+    """The server silently returns fewer records than requested."""
     with StandIn([activation(n, n) for n in range(40)], KEYS) as server:
 
-        def stingy(request: Asked) -> Reply:
+        def truncate(request: Asked) -> Reply:
             parameters = {**request.query, "limit": str(min(int(request.query["limit"]), 7))}
             target = request.path + "?" + "&".join(f"{name}={value}" for name, value in parameters.items())
             status, body = server.answer(target, request.headers["authorization"])
             return Reply(body, status)
 
-        with answering(stingy) as url, connect(url) as client, tempfile.TemporaryDirectory() as spool:
+        with answering(truncate) as url, connect(url) as client, tempfile.TemporaryDirectory() as spool:
             assert set(ids(Path(spool), client, 0, 100)) == set(range(40))
 
 
@@ -92,27 +92,27 @@ def test_the_window_is_half_open_to_the_microsecond(tmp_path):
         assert set(ids(tmp_path, client, 2.001, 6.001)) == {3, 4, 5, 6}
         assert ids(tmp_path, client, 6, 6) == []
         assert client.count(at(3), at(6)) == 3
-    assert all(asked["docs"] == "true" for asked in server.asked if "docs" in asked)
+    assert all(request["docs"] == "true" for request in server.asked if "docs" in request)
 
 
-def test_a_limit_that_is_refused_is_halved_and_stays_so(tmp_path):
+def test_halves_rejected_page_size(tmp_path):
     with StandIn([activation(1, 5)], KEYS, max_limit=60) as server, connect(server.url, page=200) as client:
         assert ids(tmp_path, client, 0, 10) == [1]
-        assert [asked["limit"] for asked in server.asked][:4] == ["200", "100", "50", "50"]
+        assert [request["limit"] for request in server.asked][:4] == ["200", "100", "50", "50"]
 
 
-def test_what_is_refused_even_at_one_is_an_error_with_the_server_s_words(tmp_path):
+def test_persistent_400_includes_server_message(tmp_path):
     refusal = Reply('{"error":"since is\\nodd","code":"1"}', 400)
     with answering(lambda _: refusal) as url, connect(url) as client, pytest.raises(PermanentError) as caught:
         list(client(at(0), at(1), tmp_path))
     assert str(caught.value).endswith("status 400: since is odd")
 
 
-def test_namespaces_are_encoded_and_underscore_is_the_key_s_own(tmp_path):
+def test_encodes_namespace_and_supports_default(tmp_path):
     name = "a b@c/d.e"
     with StandIn([activation(7, 5, namespace=name)], {name: KEY.value}) as server:
-        for asked in (name, "_"):
-            with OpenWhiskClient(server.url, asked, KEY) as client:
+        for request in (name, "_"):
+            with OpenWhiskClient(server.url, request, KEY) as client:
                 assert ids(tmp_path, client, 0, 10) == [7]
 
 
@@ -128,7 +128,7 @@ FAULTS: list[tuple[list[Fault | None], type[SourceError], str]] = [
 
 
 @pytest.mark.parametrize(("faults", "kind", "reason"), FAULTS, ids=[f"{f[2]}-{len(f[0])}" for f in FAULTS])
-def test_each_fault_is_one_line_that_names_namespace_and_url_but_no_key(faults, kind, reason, tmp_path):
+def test_error_names_namespace_and_url_but_not_key(faults, kind, reason, tmp_path):
     waits: list[float] = []
     with StandIn([activation(n, n) for n in range(5)], KEYS, faults=faults) as server:
         client = OpenWhiskClient(
@@ -146,7 +146,7 @@ def test_each_fault_is_one_line_that_names_namespace_and_url_but_no_key(faults, 
     assert waits == sorted(waits) and all(wait > 0 for wait in waits)
 
 
-def test_a_server_that_only_trickles_is_a_timeout(tmp_path):
+def test_slow_response_times_out(tmp_path):
     with (
         answering(lambda _: Reply("[]" + " " * 100, trickle=0.1)) as url,
         connect(url, timeout=timedelta(milliseconds=300)) as client,
@@ -157,17 +157,17 @@ def test_a_server_that_only_trickles_is_a_timeout(tmp_path):
 
 
 @pytest.mark.parametrize("fault", ["error", "busy", "half"])
-def test_what_passes_is_survived(fault, tmp_path):
+def test_retries_temporary_faults(fault, tmp_path):
     server = StandIn([activation(n, n) for n in range(5)], KEYS, faults=[fault, None, fault])
     with server, connect(server.url, page=2) as client:
         assert set(ids(tmp_path, client, 0, 9)) == set(range(5))
 
 
-def test_a_server_is_waited_for_as_long_as_it_asks_within_reason(tmp_path):
+def test_honors_retry_after_up_to_limit(tmp_path):
     waits: list[float] = []
-    patience = iter(["3", "3000"])
+    delays = iter(["3", "3000"])
     with (
-        answering(lambda _: Reply("", 503, {"Retry-After": next(patience)})) as url,
+        answering(lambda _: Reply("", 503, {"Retry-After": next(delays)})) as url,
         OpenWhiskClient(url, "guest", KEY, sleep=waits.append) as client,
         pytest.raises(TemporaryError) as caught,
     ):
@@ -177,29 +177,29 @@ def test_a_server_is_waited_for_as_long_as_it_asks_within_reason(tmp_path):
     assert caught.value.delay == 3000
 
 
-def test_where_nobody_listens_it_is_said_at_once():
+def test_does_not_retry_refused_connection():
     waits: list[float] = []
     with (
         OpenWhiskClient("http://127.0.0.1:9", "guest", KEY, sleep=waits.append) as client,
-        pytest.raises(TemporaryError, match="namespace guest: no connection") as caught,
+        pytest.raises(TemporaryError, match="namespace guest: cannot connect") as caught,
     ):
         client.count(at(0), at(1))
     assert (caught.value.reason, waits) == ("connection", [])
 
 
-def test_where_connecting_takes_too_long_it_is_not_tried_again(monkeypatch):
+def test_does_not_retry_connect_timeout(monkeypatch):
     def silent(*_: object, **__: object) -> None:
         raise httpx.ConnectTimeout("")
 
     waits: list[float] = []
     with OpenWhiskClient("http://127.0.0.1:9", "guest", KEY, sleep=waits.append) as client:
         monkeypatch.setattr(client._http, "stream", silent)
-        with pytest.raises(TemporaryError, match="no connection in time") as caught:
+        with pytest.raises(TemporaryError, match="connection timed out") as caught:
             client.count(at(0), at(1))
     assert (caught.value.reason, waits) == ("connection", [])
 
 
-def test_another_s_key_and_a_wrong_one_are_refused_by_where_they_came_from(tmp_path, monkeypatch):
+def test_rejected_key_error_names_its_origin(tmp_path, monkeypatch):
     monkeypatch.setenv("OTHER_KEY", "someone:s3cret")
     for keys, status in (({"other": "someone:s3cret"}, "403"), ({}, "401")):
         with StandIn([], keys) as server:
@@ -224,19 +224,21 @@ def test_another_s_key_and_a_wrong_one_are_refused_by_where_they_came_from(tmp_p
         ("[" * 100_000 + "]" * 100_000, "not_openwhisk"),
     ],
 )
-def test_what_is_no_page_is_said_to_be_none(body, reason, tmp_path):
+def test_rejects_invalid_page(body, reason, tmp_path):
     with answering(lambda _: Reply(body)) as url, connect(url) as client, pytest.raises(SourceError) as caught:
         list(client(at(0), at(10), tmp_path))
     assert caught.value.reason == reason
 
 
-def test_a_record_with_an_odd_start_costs_only_itself(tmp_path):
-    odd = {**activation(2, 3), "start": "yesterday"}
+def test_malformed_start_does_not_break_pagination(tmp_path):
+    malformed = {**activation(2, 3), "start": "yesterday"}
 
     def reply(request: Asked) -> Reply:
         upto, skip = int(request.query["upto"]), int(request.query["skip"])
         page = [
-            record for record in (activation(1, 7), odd, activation(3, 2)) if record is odd or record["start"] <= upto
+            record
+            for record in (activation(1, 7), malformed, activation(3, 2))
+            if record is malformed or record["start"] <= upto
         ]
         return Reply(json.dumps(page[skip:] if upto >= 2 else []))
 
@@ -266,7 +268,7 @@ REAL = (
 
 
 @pytest.mark.parametrize("name", REAL)
-def test_published_records_pass_stand_in_client_and_collector_unchanged(name, real, tmp_path):
+def test_real_records_are_downloaded_unchanged(name, real, tmp_path):
     record = json.loads((real / name).read_text())
     namespace = record["namespace"]
     others = [activation(n, record["start"] + n % 3, namespace=namespace) for n in range(7)]
@@ -276,21 +278,21 @@ def test_published_records_pass_stand_in_client_and_collector_unchanged(name, re
         OpenWhiskClient(server.url, namespace, KEY, page=2) as client,
     ):
         batch = activations.collect(client, window, tmp_path, scope=namespace)
-    found = read_back(batch.files)
+    downloaded = read_back(batch.files)
     expected = [record, *(other for other in others if other["start"] < record["start"] + 2)]
-    assert all(one in expected for one in found)
-    assert all(one in found for one in expected)
+    assert all(entry in expected for entry in downloaded)
+    assert all(entry in downloaded for entry in expected)
     assert (batch.table, batch.scope, batch.watermark) == ("activations", namespace, window.until)
     assert len(set(batch.files)) == len(batch.files)
 
 
-def test_a_failure_midway_gives_no_batch(tmp_path):
+def test_failed_page_fails_whole_batch(tmp_path):
     server = StandIn([activation(n, n) for n in range(5)], KEYS, faults=[None, *["error"] * MAX_ATTEMPTS])
     with server, connect(server.url, page=2) as client, pytest.raises(TemporaryError):
         activations.collect(client, Window(at(0), at(9)), tmp_path)
 
 
-def test_keys_come_from_the_settings_a_file_or_the_environment_and_do_not_show(tmp_path, monkeypatch):
+def test_reads_key_from_settings_file_or_environment(tmp_path, monkeypatch):
     file = tmp_path / "key"
     file.write_text("a:b:c\n")
     monkeypatch.setenv("THE_KEY", " a:b:c ")
@@ -305,7 +307,7 @@ def test_keys_come_from_the_settings_a_file_or_the_environment_and_do_not_show(t
         assert "nocolon" not in str(caught.value)
 
 
-def test_a_certificate_is_verified_unless_a_ca_or_insecure_says_otherwise(tmp_path):
+def test_verifies_certificate_by_default(tmp_path):
     certificate = make_certificate(tmp_path)
     with answering(lambda _: Reply('{"activations": 4}'), certificate) as url:
         with connect(url) as client, pytest.raises(PermanentError) as caught:
@@ -318,7 +320,7 @@ def test_a_certificate_is_verified_unless_a_ca_or_insecure_says_otherwise(tmp_pa
         connect("https://host", ca_file=certificate[1])
 
 
-def test_a_url_s_credentials_are_not_shown_and_a_redirect_is_not_followed():
+def test_redirect_error_hides_url_credentials():
     with (
         answering(lambda _: Reply("", 302, {"Location": "https://elsewhere.invalid/"})) as url,
         connect(url.replace("http://", "http://me:s3cret@") + "/") as client,

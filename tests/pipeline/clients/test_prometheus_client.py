@@ -1,4 +1,4 @@
-"""The Prometheus client against answers that are right, odd, broken and hostile."""
+"""Tests of the Prometheus client: range splitting, parsing, errors and authentication."""
 
 import json
 import math
@@ -30,7 +30,7 @@ def matrix(*result: dict[str, Any]) -> str:
     return json.dumps({"status": "success", "data": {"resultType": "matrix", "result": list(result)}})
 
 
-def ask(reply: Callable[[Asked], Reply], **options: Any) -> list[Series]:
+def run_query(reply: Callable[[Asked], Reply], **options: Any) -> list[Series]:
     with answering(reply) as url:
         client = PrometheusClient(url, **options)
         try:
@@ -40,20 +40,20 @@ def ask(reply: Callable[[Asked], Reply], **options: Any) -> list[Series]:
 
 
 def points(since: float, until: float, step: int) -> list[list[float]]:
-    """All times that the windows' own end points, first and last included, ask a server for."""
+    """Return the evaluation times of each request that a range is split into."""
     return [
         [start.timestamp() + k * step for k in range(int((end - start).total_seconds()) // step + 1)]
         for start, end in split_range(at(since), at(until), timedelta(seconds=step))
     ]
 
 
-def test_exactly_11000_points_are_one_request_and_one_more_makes_a_second():
+def test_splits_range_above_11000_points():
     assert [len(part) for part in points(0, 10_999 * 300, 300)] == [11_000]
     assert [len(part) for part in points(0, 11_000 * 300, 300)] == [11_000, 1]
 
 
 @given(st.integers(-10_000, 2_000_000_000), st.integers(0, 90_000), st.sampled_from([1, 7, 15, 60]))
-def test_split_windows_hold_each_aligned_time_once_and_none_outside(since, length, step):
+def test_split_ranges_cover_each_step_once(since, length, step):
     expected = [time for time in range(since, since + length + 1) if time % step == 0]
     parts = points(since, since + length, step)
     assert [time for part in parts for time in part] == expected
@@ -61,78 +61,78 @@ def test_split_windows_hold_each_aligned_time_once_and_none_outside(since, lengt
 
 
 @pytest.mark.parametrize("step", [timedelta(0), timedelta(seconds=-5), timedelta(milliseconds=1500)])
-def test_a_step_that_the_library_would_round_is_refused(step):
+def test_rejects_non_positive_or_fractional_step(step):
     with pytest.raises(BadInput, match=r"schedule\.step"):
         list(split_range(T0, T0 + STEP, step))
 
 
-def test_every_part_of_a_long_window_keeps_the_step_and_joins_without_a_seam():
-    asked: list[tuple[int, int, str]] = []
+def test_long_range_is_joined_without_gaps():
+    requests: list[tuple[int, int, str]] = []
 
     def reply(request: Asked) -> Reply:
         start, end, step = int(request.query["start"]), int(request.query["end"]), request.query["step"]
-        asked.append((start, end, step))
+        requests.append((start, end, step))
         values = [[time, str(time)] for time in range(start, end + 1, int(step))]
         return Reply(matrix({"metric": {"__name__": "t"}, "values": values}))
 
     with answering(reply) as url:
         [series] = PrometheusClient(url)("t", at(10), at(25_000), timedelta(seconds=1))
-    assert [step for _, _, step in asked] == ["1", "1", "1"]
+    assert [step for _, _, step in requests] == ["1", "1", "1"]
     assert series.times.tolist() == list(range(10, 25_001))
     assert series.values.tolist() == list(range(10, 25_001))
 
 
 def test_nan_and_infinities_are_numbers_not_strings():
     values = [[0, "NaN"], [300, "+Inf"], [600, "-Inf"], [900, "1.5e3"]]
-    [series] = ask(lambda _: Reply(matrix({"metric": {}, "values": values})))
+    [series] = run_query(lambda _: Reply(matrix({"metric": {}, "values": values})))
     assert math.isnan(series.values[0])
     assert series.values[1:].tolist() == [math.inf, -math.inf, 1500.0]
 
 
-def test_replicas_become_one_series_in_which_a_finite_value_wins():
+def test_merges_replicas_preferring_finite_values():
     a = {"metric": {"pod": "p", "replica": "a"}, "values": [[0, "1"], [300, "NaN"], [600, "3"]]}
     b = {"metric": {"pod": "p", "replica": "b"}, "values": [[300, "2"], [600, "30"], [900, "4"]]}
     other = {"metric": {"pod": "q"}, "values": [[0, "9"]]}
     for order in ([a, b, other], [other, b, a]):
-        first, second = ask(lambda _, order=order: Reply(matrix(*order)))
+        first, second = run_query(lambda _, order=order: Reply(matrix(*order)))
         assert (first.labels, second.labels) == ({"pod": "p"}, {"pod": "q"})
         assert first.times.tolist() == [0, 300, 600, 900]
         assert first.values.tolist() == [1, 2, 3, 4]
 
 
-def test_which_labels_are_a_replica_s_can_be_said():
+def test_replica_labels_are_configurable():
     a, b = ({"metric": {"pod": "p", "site": site}, "values": [[0, "1"]]} for site in "ab")
-    assert len(ask(lambda _: Reply(matrix(a, b)))) == 2
-    assert len(ask(lambda _: Reply(matrix(a, b)), replica_labels=("site",))) == 1
+    assert len(run_query(lambda _: Reply(matrix(a, b)))) == 2
+    assert len(run_query(lambda _: Reply(matrix(a, b)), replica_labels=("site",))) == 1
 
 
-def test_a_real_answer_is_read_whole(real):
+def test_parses_real_response(real):
     """Checked against the standard library's reading of the same file."""
     text = (real / "prom_range_up_redhat_2019.json").read_text()
     raw = json.loads(text)
-    series = ask(lambda _: Reply(f'{{"status":"success","data":{{"resultType":"matrix","result":{text}}}}}'))
+    series = run_query(lambda _: Reply(f'{{"status":"success","data":{{"resultType":"matrix","result":{text}}}}}'))
     assert len(series) == len(raw) == 9
-    expected = {json.dumps(one["metric"], sort_keys=True): one["values"] for one in raw}
-    for one in series:
-        values = expected[json.dumps(dict(one.labels), sort_keys=True)]
-        assert one.times.tolist() == [time for time, _ in values]
-        assert one.values.tolist() == [float(value) for _, value in values]
+    expected = {json.dumps(entry["metric"], sort_keys=True): entry["values"] for entry in raw}
+    for entry in series:
+        values = expected[json.dumps(dict(entry.labels), sort_keys=True)]
+        assert entry.times.tolist() == [time for time, _ in values]
+        assert entry.values.tolist() == [float(value) for _, value in values]
 
 
-def test_a_native_histogram_is_noted_and_costs_only_itself(real):
+def test_skips_native_histogram(real):
     text = (real / "prom_query_native_histogram_vector.json").read_text()
-    answer = json.loads(text)
-    answer["data"]["result"].append({"metric": {"job": "y"}, "value": [1641889530.123, "2"]})
-    with answering(lambda _: Reply(json.dumps(answer))) as url:
+    response = json.loads(text)
+    response["data"]["result"].append({"metric": {"job": "y"}, "value": [1641889530.123, "2"]})
+    with answering(lambda _: Reply(json.dumps(response))) as url:
         client = PrometheusClient(url)
         [plain] = client.instant("request_duration_seconds", T0)
         assert (plain.labels, plain.values.tolist()) == ({"job": "y"}, [2.0])
-        [noted] = client.pop_rejections()
-        assert noted.what == 'request_duration_seconds{job="x"}'
+        [rejection] = client.pop_rejections()
+        assert rejection.what == 'request_duration_seconds{job="x"}'
         assert client.pop_rejections() == ()
 
 
-def test_a_scalar_answer_is_one_series_without_labels():
+def test_scalar_becomes_series_without_labels():
     body = '{"status":"success","data":{"resultType":"scalar","result":[1767225600,"3"]}}'
     with answering(lambda _: Reply(body)) as url:
         [series] = PrometheusClient(url).instant("scalar(x)")
@@ -164,7 +164,7 @@ FAULTS = [
 
 
 @pytest.mark.parametrize(("fault", "kind", "reason"), FAULTS, ids=[f"{n}-{f[2]}" for n, f in enumerate(FAULTS)])
-def test_each_fault_is_one_line_with_the_url_and_without_a_secret(fault, kind, reason):
+def test_error_names_url_but_no_secret(fault, kind, reason):
     with answering(lambda _: fault) as url:
         client = PrometheusClient(
             url.replace("http://", "http://me:hunter2@"), headers={"X-Key": "s3cret"}, timeout=timedelta(seconds=1)
@@ -178,12 +178,12 @@ def test_each_fault_is_one_line_with_the_url_and_without_a_secret(fault, kind, r
     assert not any(secret in str(error) for secret in ("hunter2", "s3cret", "secret"))
 
 
-def test_what_the_server_says_about_a_query_is_passed_on():
+def test_error_includes_server_message():
     with pytest.raises(PermanentError, match="parse error: x"):
-        ask(lambda _: Reply('{"status":"error","error":"parse\\nerror: x"}', 400))
+        run_query(lambda _: Reply('{"status":"error","error":"parse\\nerror: x"}', 400))
 
 
-def test_no_server_is_temporary():
+def test_unreachable_server_is_temporary_error():
     with answering(lambda _: Reply(EMPTY)) as url:
         pass
     with pytest.raises(TemporaryError) as caught:
@@ -191,10 +191,10 @@ def test_no_server_is_temporary():
     assert caught.value.reason == "connection"
 
 
-def test_a_fault_is_asked_once_not_retried_behind_one_s_back():
+def test_does_not_retry():
     count = []
     with pytest.raises(TemporaryError):
-        ask(lambda _: count.append(1) or Reply("x", 503))
+        run_query(lambda _: count.append(1) or Reply("x", 503))
     assert len(count) == 1
 
 
@@ -205,12 +205,12 @@ def test_basic_login_bearer_token_and_headers_are_sent():
         seen.append(request.headers.get("authorization", "none"))
         return Reply(EMPTY)
 
-    ask(reply)
-    ask(reply, username="me", password="a:b")
-    ask(reply, token="t0")
+    run_query(reply)
+    run_query(reply, username="me", password="a:b")
+    run_query(reply, token="t0")
     assert seen == ["none", "Basic bWU6YTpi", "Bearer t0"]
     tenant = {"X-Scope-OrgID": "t1"}
-    ask(lambda request: Reply(EMPTY, 200 if request.headers["x-scope-orgid"] == "t1" else 401), headers=tenant)
+    run_query(lambda request: Reply(EMPTY, 200 if request.headers["x-scope-orgid"] == "t1" else 401), headers=tenant)
 
 
 def test_netrc_does_not_replace_the_token(tmp_path, monkeypatch):
@@ -224,7 +224,7 @@ def test_netrc_does_not_replace_the_token(tmp_path, monkeypatch):
         seen.append(request.headers["authorization"])
         return Reply(EMPTY)
 
-    ask(reply, token="t0")
+    run_query(reply, token="t0")
     assert seen == ["Bearer t0"]
 
 
@@ -242,22 +242,22 @@ def test_a_token_file_is_read_again_for_each_request(tmp_path: Path):
             file.write_text(token)
             client.instant("up")
         file.unlink()
-        with pytest.raises(PermanentError, match=f"{file}: no readable bearer token"):
+        with pytest.raises(PermanentError, match=f"{file}: cannot read the bearer token"):
             client.instant("up")
     assert seen == ["Bearer one", "Bearer two"]
 
 
-@pytest.mark.parametrize("held", ["hunter2\nhunter2\n", "hunter2\x07", "hunter2ж"])
-def test_a_token_file_that_holds_no_token_is_named_and_not_shown(tmp_path: Path, held: str):
+@pytest.mark.parametrize("content", ["hunter2\nhunter2\n", "hunter2\x07", "hunter2ж"])
+def test_invalid_token_error_hides_content(tmp_path: Path, content: str):
     file = tmp_path / "token"
-    file.write_text(held)
+    file.write_text(content)
     with answering(lambda _: Reply(EMPTY)) as url, pytest.raises(PermanentError) as caught:
         PrometheusClient(url, token_file=file).instant("up")
-    assert str(caught.value) == f"{file}: not one line of plain characters"
+    assert str(caught.value) == f"{file}: the token must be one line of printable ASCII characters"
     assert caught.value.reason == "token"
 
 
-def test_a_certificate_is_verified_unless_a_ca_or_insecure_says_otherwise(tmp_path: Path):
+def test_verifies_certificate_by_default(tmp_path: Path):
     certificate = make_certificate(tmp_path)
     with answering(lambda _: Reply(EMPTY), certificate) as url:
         with pytest.raises(PermanentError, match="ca_file") as caught:
@@ -267,7 +267,7 @@ def test_a_certificate_is_verified_unless_a_ca_or_insecure_says_otherwise(tmp_pa
         assert PrometheusClient(url, insecure=True).instant("up") == []
 
 
-def test_a_wrong_argument_is_named_without_its_secret(tmp_path):
+def test_invalid_argument_error_hides_secret(tmp_path):
     with pytest.raises(BadInput, match=r"^prometheus\.url: ") as caught:
         PrometheusClient("ftp://me:hunter2@host")
     assert "hunter2" not in str(caught.value)

@@ -1,4 +1,4 @@
-"""Merging of replicas, against a reading of the rule by brute force."""
+"""Property tests of merging replica series, against a brute-force reference."""
 
 import math
 
@@ -24,13 +24,13 @@ def series(pod: str, replica: str, samples: dict[int, float]) -> Series:
 
 
 @given(PIECES)
-def test_each_time_stands_once_with_a_finite_value_of_the_first_replica_that_has_one(pieces):
+def test_each_time_has_finite_value_of_first_replica(pieces):
     merged = merge_replicas([series(*piece) for piece in pieces], ["replica"])
-    assert [one.labels["pod"] for one in merged] == sorted({pod for pod, _, _ in pieces})
-    for one in merged:
-        offered = [(replica, samples) for pod, replica, samples in pieces if pod == one.labels["pod"]]
-        assert one.times.tolist() == sorted({time for _, samples in offered for time in samples})
-        for time, value in zip(one.times.tolist(), one.values.tolist(), strict=True):
+    assert [result.labels["pod"] for result in merged] == sorted({pod for pod, _, _ in pieces})
+    for result in merged:
+        offered = [(replica, samples) for pod, replica, samples in pieces if pod == result.labels["pod"]]
+        assert result.times.tolist() == sorted({time for _, samples in offered for time in samples})
+        for time, value in zip(result.times.tolist(), result.values.tolist(), strict=True):
             here = [(replica, samples[time]) for replica, samples in offered if time in samples]
             finite = sorted(pair for pair in here if math.isfinite(pair[1]))
             if not finite:
@@ -45,9 +45,9 @@ ONE_EACH = st.lists(
 
 
 @given(ONE_EACH.flatmap(lambda pieces: st.tuples(st.just(pieces), st.permutations(pieces))))
-def test_the_order_of_an_answer_does_not_matter(orders):
+def test_result_does_not_depend_on_input_order(orders):
     first, second = ([series(*piece) for piece in pieces] for pieces in orders)
-    for one, other in zip(merge_replicas(first, ["replica"]), merge_replicas(second, ["replica"]), strict=True):
-        assert one.labels == other.labels
-        assert np.array_equal(one.times, other.times)
-        assert np.array_equal(one.values, other.values, equal_nan=True)
+    for result, other in zip(merge_replicas(first, ["replica"]), merge_replicas(second, ["replica"]), strict=True):
+        assert result.labels == other.labels
+        assert np.array_equal(result.times, other.times)
+        assert np.array_equal(result.values, other.values, equal_nan=True)

@@ -1,4 +1,4 @@
-"""List, then watch: what is handed on, and what happens when either fails."""
+"""Tests of the list-then-watch loop: events, relisting and backoff."""
 
 import json
 import threading
@@ -19,13 +19,13 @@ from tests.support.kube_server import KubeServer, serving, status
 NODES = "/api/v1/nodes"
 
 
-class View:
-    """The names that a follower of the watcher holds, and everything that it was told."""
+class Recorder:
+    """Records the watcher's callbacks and the resulting set of object names."""
 
     def __init__(self) -> None:
         self.names: set[str] = set()
         self.replaced: list[set[str]] = []
-        self.told: list[tuple[str, str]] = []
+        self.events: list[tuple[str, str]] = []
         self.errors: list[str] = []
         self.fail_on = ""
 
@@ -38,7 +38,7 @@ class View:
         if name == self.fail_on:
             self.fail_on = ""
             raise KeyError("s3cret")
-        self.told.append((kind, name))
+        self.events.append((kind, name))
         (self.names.discard if kind == "DELETED" else self.names.add)(name)
 
     def error(self, error: Exception) -> None:
@@ -56,51 +56,51 @@ def server() -> Iterator[KubeServer]:
 
 
 @pytest.fixture
-def view() -> View:
-    return View()
+def recorder() -> Recorder:
+    return Recorder()
 
 
 @pytest.fixture
-def watcher(server: KubeServer, view: View, tmp_path: Path) -> Iterator[Watcher]:
+def watcher(server: KubeServer, recorder: Recorder, tmp_path: Path) -> Iterator[Watcher]:
     client = KubernetesClient(kubeconfig=server.kubeconfig(tmp_path), page=1, timeout=timedelta(seconds=5))
-    made = Watcher(
+    instance = Watcher(
         client,
         NODES,
-        on_replace=view.replace,
-        on_event=view.event,
-        on_error=view.error,
+        on_replace=recorder.replace,
+        on_event=recorder.event,
+        on_error=recorder.error,
         backoff=(0.01, 0.05),
         seconds=20,
     )
-    thread = made.start()
-    yield made
-    made.stop()
+    thread = instance.start()
+    yield instance
+    instance.stop()
     thread.join(10)
     assert not thread.is_alive(), "stop() must end the loop"
 
 
 def until(condition: Callable[[], bool]) -> None:
-    """Wait for *condition*, at most a generous while."""
+    """Wait until a condition is true."""
     end = time.monotonic() + 20
     while not condition():
         assert time.monotonic() < end, "did not happen"
         time.sleep(0.005)
 
 
-def test_a_list_then_events(server: KubeServer, view: View, watcher: Watcher) -> None:
+def test_lists_then_dispatches_events(server: KubeServer, recorder: Recorder, watcher: Watcher) -> None:
     assert watcher.synced.wait(20)
-    assert view.replaced == [{"a", "b"}]
+    assert recorder.replaced == [{"a", "b"}]
     server.event(NODES, "ADDED", node("c"))
     server.event(NODES, "BOOKMARK", {"kind": "Node", "metadata": {"name": "no object"}})
     server.event(NODES, "MODIFIED", node("a"))
     server.event(NODES, "DELETED", node("b"))
-    until(lambda: len(view.told) == 3)
-    assert view.told == [("ADDED", "c"), ("MODIFIED", "a"), ("DELETED", "b")]
-    assert view.names == {"a", "c"}
-    assert (view.errors, watcher.failures) == ([], 0)
+    until(lambda: len(recorder.events) == 3)
+    assert recorder.events == [("ADDED", "c"), ("MODIFIED", "a"), ("DELETED", "b")]
+    assert recorder.names == {"a", "c"}
+    assert (recorder.errors, watcher.failures) == ([], 0)
 
 
-def test_a_quiet_end_goes_on_from_the_last_version(server: KubeServer, view: View, watcher: Watcher) -> None:
+def test_resumes_from_last_version(server: KubeServer, recorder: Recorder, watcher: Watcher) -> None:
     def watched() -> list[str]:
         return [query["resourceVersion"] for _, query in server.requests if "watch" in query]
 
@@ -112,56 +112,59 @@ def test_a_quiet_end_goes_on_from_the_last_version(server: KubeServer, view: Vie
     until(lambda: len(watched()) > 1)
     assert set(watched()) == {"1000", str(last)}, "a bookmark moves the version on"
     server.event(NODES, "ADDED", node("d"))
-    until(lambda: len(view.told) == 2)
-    assert len(view.replaced) == 1, "nothing was missed, so nothing is listed anew"
-    assert view.told == [("ADDED", "c"), ("ADDED", "d")]
+    until(lambda: len(recorder.events) == 2)
+    assert len(recorder.replaced) == 1, "nothing was missed, so no relist is needed"
+    assert recorder.events == [("ADDED", "c"), ("ADDED", "d")]
 
 
-def test_a_forgotten_version_lists_anew_and_replaces(server: KubeServer, view: View, watcher: Watcher) -> None:
+def test_relists_after_version_expires(server: KubeServer, recorder: Recorder, watcher: Watcher) -> None:
     until(lambda: any("watch" in query for _, query in server.requests))
     server.event(NODES, "ADDED", node("c"))
-    until(lambda: "c" in view.names)
+    until(lambda: "c" in recorder.names)
     server.put(NODES, [node("b"), node("z")])
     server.version, server.oldest = 5000, 5000
     server.end_watches()
-    until(lambda: len(view.replaced) == 2)
-    assert view.names == {"b", "z"}
-    assert view.errors == ["gone"]
+    until(lambda: len(recorder.replaced) == 2)
+    assert recorder.names == {"b", "z"}
+    assert recorder.errors == ["gone"]
     server.event(NODES, "ADDED", node("y"))
-    until(lambda: "y" in view.names)
+    until(lambda: "y" in recorder.names)
     assert [query["resourceVersion"] for _, query in server.requests if "watch" in query][-1] == "5000"
 
 
-def test_a_failing_list_is_tried_again_and_half_a_list_never_replaces(
-    server: KubeServer, view: View, tmp_path: Path
-) -> None:
+def test_retries_failed_list_without_partial_replace(server: KubeServer, recorder: Recorder, tmp_path: Path) -> None:
     server.script = [status(500), None, "half", (200, b"<html>", "text/html"), None, status(403)]
     client = KubernetesClient(kubeconfig=server.kubeconfig(tmp_path), page=1, timeout=timedelta(seconds=5))
     watcher = Watcher(
-        client, NODES, on_replace=view.replace, on_event=view.event, on_error=view.error, backoff=(0.01, 0.02)
+        client,
+        NODES,
+        on_replace=recorder.replace,
+        on_event=recorder.event,
+        on_error=recorder.error,
+        backoff=(0.01, 0.02),
     )
     assert watcher.staleness() == float("inf")
     thread = watcher.start()
     until(watcher.synced.is_set)
     watcher.stop()
     thread.join(10)
-    assert view.errors == ["status_500", "half_page", "not_json", "status_403"]
-    assert view.replaced == [{"a", "b"}]
+    assert recorder.errors == ["status_500", "half_page", "not_json", "status_403"]
+    assert recorder.replaced == [{"a", "b"}]
 
 
-def test_a_handler_that_raises_gets_a_new_list(server: KubeServer, view: View, watcher: Watcher) -> None:
+def test_relists_after_callback_raises(server: KubeServer, recorder: Recorder, watcher: Watcher) -> None:
     until(lambda: any("watch" in query for _, query in server.requests))
-    view.fail_on = "c"
+    recorder.fail_on = "c"
     server.event(NODES, "ADDED", node("c"))
-    until(lambda: len(view.replaced) == 2)
-    assert view.errors == ["KeyError"]
-    assert watcher.last_error == "KeyError", "a foreign message may hold anything"
+    until(lambda: len(recorder.replaced) == 2)
+    assert recorder.errors == ["KeyError"]
+    assert watcher.last_error == "KeyError", "the message of an arbitrary exception may contain secrets"
 
 
-def test_staleness_counts_from_the_last_proof_of_life(server: KubeServer, view: View, tmp_path: Path) -> None:
+def test_staleness_counts_from_last_contact(server: KubeServer, recorder: Recorder, tmp_path: Path) -> None:
     now = [100.0]
     client = KubernetesClient(kubeconfig=server.kubeconfig(tmp_path), timeout=timedelta(seconds=5))
-    watcher = Watcher(client, NODES, on_replace=view.replace, on_event=view.event, clock=lambda: now[0])
+    watcher = Watcher(client, NODES, on_replace=recorder.replace, on_event=recorder.event, clock=lambda: now[0])
     thread = watcher.start()
     assert watcher.synced.wait(20)
     now[0] = 130.0
@@ -172,8 +175,8 @@ def test_staleness_counts_from_the_last_proof_of_life(server: KubeServer, view: 
     thread.join(10)
 
 
-class Waits(threading.Event):
-    """A stop event that notes how long it was waited for, and sets itself after some waits."""
+class RecordingStop(threading.Event):
+    """A stop event that records the timeouts passed to `wait`, and sets itself after a number of calls."""
 
     def __init__(self, after: int) -> None:
         super().__init__()
@@ -190,16 +193,16 @@ class Waits(threading.Event):
 @pytest.mark.parametrize(
     ("jitter", "expected"), [(1.0, [1, 2, 4, 8, 10, 10]), (0.0, [0.5, 1, 2, 4, 5, 5])], ids=["longest", "shortest"]
 )
-def test_pauses_grow_to_their_limit(
-    server: KubeServer, view: View, tmp_path: Path, jitter: float, expected: list[float]
+def test_backoff_grows_to_maximum(
+    server: KubeServer, recorder: Recorder, tmp_path: Path, jitter: float, expected: list[float]
 ) -> None:
     server.script = [(403, b"", "text/plain")] * 6
-    stop = Waits(6)
+    stop = RecordingStop(6)
     Watcher(
         KubernetesClient(kubeconfig=server.kubeconfig(tmp_path), timeout=timedelta(seconds=5)),
         NODES,
-        on_replace=view.replace,
-        on_event=view.event,
+        on_replace=recorder.replace,
+        on_event=recorder.event,
         backoff=(1.0, 10.0),
         stop=stop,
         jitter=lambda: jitter,
@@ -207,37 +210,37 @@ def test_pauses_grow_to_their_limit(
     assert stop.waits == expected
 
 
-def test_a_server_that_asks_for_patience_gets_it(server: KubeServer, view: View, tmp_path: Path) -> None:
-    class Patient:
+def test_honors_retry_after(server: KubeServer, recorder: Recorder, tmp_path: Path) -> None:
+    class BusySource:
         def list(self, path: str, **_: str) -> object:
             raise TemporaryError("kubernetes", "status_429", "busy", delay=7.0)
 
-    stop = Waits(1)
+    stop = RecordingStop(1)
     Watcher(
-        Patient(),  # type: ignore[arg-type]
+        BusySource(),  # type: ignore[arg-type]
         NODES,
-        on_replace=view.replace,
-        on_event=view.event,
+        on_replace=recorder.replace,
+        on_event=recorder.event,
         backoff=(0.1, 60.0),
         stop=stop,
     ).run()
     assert stop.waits == [7.0]
 
 
-def test_watches_that_end_at_once_do_not_spin(server: KubeServer, view: View, tmp_path: Path) -> None:
+def test_backs_off_when_watch_ends_immediately(server: KubeServer, recorder: Recorder, tmp_path: Path) -> None:
     empty = (200, b"", "application/json")
     server.script = [None, *[empty] * 3]
-    stop = Waits(3)
+    stop = RecordingStop(3)
     Watcher(
         KubernetesClient(kubeconfig=server.kubeconfig(tmp_path), timeout=timedelta(seconds=5)),
         NODES,
-        on_replace=view.replace,
-        on_event=view.event,
-        on_error=view.error,
+        on_replace=recorder.replace,
+        on_event=recorder.event,
+        on_error=recorder.error,
         backoff=(1.0, 10.0),
         stop=stop,
         jitter=lambda: 1.0,
     ).run()
-    assert view.errors == ["watch_ended"] * 3
+    assert recorder.errors == ["watch_ended"] * 3
     assert stop.waits == [1, 2, 4]
-    assert len(view.replaced) == 1
+    assert len(recorder.replaced) == 1

@@ -1,4 +1,4 @@
-"""Usage of single drives, asked of a real Prometheus over a history whose every rate is known."""
+"""Tests of the drive usage collector against a real Prometheus with known rates."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -17,7 +17,7 @@ T0 = 1_700_000_100
 AT = datetime.fromtimestamp(T0 + 300, UTC)
 WINDOW = Window(AT - timedelta(minutes=1), AT + timedelta(seconds=1))
 
-#: Growth a second of each counter of the drive sdc.
+#: Per-second rate of each counter of the drive sdc.
 RATES = {
     "node_disk_io_time_seconds_total": 0.75,
     "node_disk_reads_completed_total": 40,
@@ -29,19 +29,19 @@ RATES = {
 }
 
 
-def test_every_drive_comes_out_once_by_node_and_device(tmp_path):
-    past = MetricHistory(T0, T0 + 300)
+def test_collects_each_drive_once(tmp_path):
+    history = MetricHistory(T0, T0 + 300)
     for replica in ("a", "b"):
         labels = {"instance": "10.0.0.1:9100", "replica": replica}
         for counter, rate in RATES.items():
-            past.add(counter, linear_counter(rate), **labels, device="sdc")
-            past.add(counter, linear_counter(rate), **labels, device="sdc1")
-            past.add(counter, linear_counter(0), **labels, device="sdd")
-    with start_prometheus(past.write(tmp_path / "drives.txt")) as url:
+            history.add(counter, linear_counter(rate), **labels, device="sdc")
+            history.add(counter, linear_counter(rate), **labels, device="sdc1")
+            history.add(counter, linear_counter(0), **labels, device="sdd")
+    with start_prometheus(history.write(tmp_path / "drives.txt")) as url:
         client = PrometheusClient(url)
         batch = node_usage.collect_drive_usage(client, WINDOW, addresses={"10.0.0.1": "n1"})
         client.close()
-    found = {
+    actual = {
         (row["namespace"], row["name"], row["metric"]): row["value"]
         for row in batch.rows.to_pylist()
         if row["at"] == AT
@@ -55,9 +55,9 @@ def test_every_drive_comes_out_once_by_node_and_device(tmp_path):
         ("n1", "sdc", "latency_s"): 2.5 / 50,
     }
     idle = {("n1", "sdd", metric): 0.0 for metric in METRICS["drive"] if metric != "latency_s"}
-    assert found == pytest.approx(expected | idle, rel=1e-9)
+    assert actual == pytest.approx(expected | idle, rel=1e-9)
     assert set(batch.rows["scope"].to_pylist()) == {"drive"} and batch.failures == ()
 
 
-def test_the_metrics_are_those_of_the_agreement():
+def test_queries_match_schema_metrics():
     assert tuple(node_usage.DRIVE_QUERIES) == METRICS["drive"]

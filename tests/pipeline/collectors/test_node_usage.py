@@ -1,4 +1,4 @@
-"""Usage of nodes, asked of a real Prometheus over a history whose every rate is known."""
+"""Tests of the node usage collector against a real Prometheus with known rates."""
 
 import math
 from datetime import UTC, datetime, timedelta
@@ -29,7 +29,7 @@ ADDRESSES = {"10.0.0.1": "n1", "n1.internal": "n1", "fd00::2": "n2", "10.0.0.3":
 
 
 def history(path: Path) -> Path:
-    past = MetricHistory(T0, T0 + 300)
+    metrics = MetricHistory(T0, T0 + 300)
     # n1: named by its address; two processors; scraped by two replicas
     for replica in ("a", "b"):
         labels = {"instance": "10.0.0.1:9100", "replica": replica}
@@ -41,39 +41,39 @@ def history(path: Path) -> Path:
                 ("iowait", 0.0625),
                 ("steal", 0.03125),
             ):
-                past.add(CPU, linear_counter(rate), **labels, cpu=cpu, mode=mode)
-        past.add(TOTAL, lambda _: 8e9, **labels)
-        past.add(AVAILABLE, lambda s: 5e9 + (s - 150) * 1000, **labels)
+                metrics.add(CPU, linear_counter(rate), **labels, cpu=cpu, mode=mode)
+        metrics.add(TOTAL, lambda _: 8e9, **labels)
+        metrics.add(AVAILABLE, lambda s: 5e9 + (s - 150) * 1000, **labels)
         for device, rate in (("eth0", 1000), ("eth1", 24), ("lo", 9000), ("veth1a2b", 500), ("cni0", 500),
                              ("bond0", 1024), ("eth0.100", 1000), ("docker0", 3), ("eni0a1b2c", 8)):  # fmt: skip
-            past.add("node_network_receive_bytes_total", linear_counter(rate), **labels, device=device)
-            past.add("node_network_transmit_bytes_total", linear_counter(2 * rate), **labels, device=device)
+            metrics.add("node_network_receive_bytes_total", linear_counter(rate), **labels, device=device)
+            metrics.add("node_network_transmit_bytes_total", linear_counter(2 * rate), **labels, device=device)
         for device, rate in (("sda", 4096), ("sda1", 4096), ("dm-0", 4096), ("nvme0n1", 8192), ("nvme0n1p1", 8192),
                              ("md0", 12288), ("loop0", 1), ("sr0", 1), ("mmcblk0", 16)):  # fmt: skip
-            past.add("node_disk_read_bytes_total", linear_counter(rate), **labels, device=device)
-            past.add("node_disk_written_bytes_total", linear_counter(rate / 2), **labels, device=device)
+            metrics.add("node_disk_read_bytes_total", linear_counter(rate), **labels, device=device)
+            metrics.add("node_disk_written_bytes_total", linear_counter(rate / 2), **labels, device=device)
         for name, rate in (("cpu", 0.25), ("memory", 0.125), ("io", 0.5)):
-            past.add(f"node_pressure_{name}_waiting_seconds_total", linear_counter(rate), **labels)
-            past.add(f"node_pressure_{name}_stalled_seconds_total", linear_counter(rate / 2), **labels)
+            metrics.add(f"node_pressure_{name}_waiting_seconds_total", linear_counter(rate), **labels)
+            metrics.add(f"node_pressure_{name}_stalled_seconds_total", linear_counter(rate / 2), **labels)
         for device, speed in (("eth0", 1.25e9), ("eth1", 1.25e8), ("eth2", -1.25e5), ("bond0", 1.375e9)):
-            past.add("node_network_speed_bytes", lambda _, speed=speed: speed, **labels, device=device)
-    # n2: an IPv6 address, a kernel without MemAvailable, and a counter that begins again after 150 s
+            metrics.add("node_network_speed_bytes", lambda _, speed=speed: speed, **labels, device=device)
+    # n2: an IPv6 address, a kernel without MemAvailable, and a counter that resets after 150 s
     labels = {"instance": "[fd00::2]:9100"}
-    past.add(CPU, lambda s: (5000 if s < 150 else -150) + s, **labels, cpu="0", mode="user")
-    past.add(TOTAL, lambda _: 4e9, **labels)
+    metrics.add(CPU, lambda s: (5000 if s < 150 else -150) + s, **labels, cpu="0", mode="user")
+    metrics.add(TOTAL, lambda _: 4e9, **labels)
     for name, amount in (("MemFree", 1e9), ("Buffers", 2.5e8), ("Cached", 7.5e8)):
-        past.add(f"node_memory_{name}_bytes", lambda _, amount=amount: amount, **labels)
+        metrics.add(f"node_memory_{name}_bytes", lambda _, amount=amount: amount, **labels)
     # n3: named by labels of either kind, by two jobs
-    past.add(CPU, linear_counter(0.75), node="n3", instance="exporter-x7:9100", cpu="0", mode="user", job="one")
-    past.add(
+    metrics.add(CPU, linear_counter(0.75), node="n3", instance="exporter-x7:9100", cpu="0", mode="user", job="one")
+    metrics.add(
         CPU, linear_counter(0.75), kubernetes_node="n3", instance="10.9.9.9:9100", cpu="0", mode="user", job="two"
     )
-    # n4: no number
-    past.add(TOTAL, lambda _: math.nan, instance="10.0.0.4:9100")
-    past.add(AVAILABLE, lambda _: 1.0, instance="10.0.0.4:9100")
+    # n4: NaN
+    metrics.add(TOTAL, lambda _: math.nan, instance="10.0.0.4:9100")
+    metrics.add(AVAILABLE, lambda _: 1.0, instance="10.0.0.4:9100")
     # a machine outside the cluster
-    past.add(CPU, linear_counter(0.5), instance="10.7.7.7:9100", cpu="0", mode="user")
-    return past.write(path)
+    metrics.add(CPU, linear_counter(0.5), instance="10.7.7.7:9100", cpu="0", mode="user")
+    return metrics.write(path)
 
 
 #: By hand from the rates above.
@@ -103,12 +103,12 @@ def server(tmp_path_factory):
 
 
 def values(batch: Batch) -> dict[tuple[str, str], float]:
-    found = {(row["name"], row["metric"]): row["value"] for row in batch.rows.to_pylist() if row["at"] == AT}
-    assert len(found) == batch.rows.num_rows, "a key stands twice"
-    return found
+    actual = {(row["name"], row["metric"]): row["value"] for row in batch.rows.to_pylist() if row["at"] == AT}
+    assert len(actual) == batch.rows.num_rows, "duplicate key"
+    return actual
 
 
-def test_every_node_comes_out_once_with_the_rates_that_went_in(server):
+def test_collects_each_node_once_with_expected_rates(server):
     batch = node_usage.collect_node_usage(server, WINDOW, addresses=ADDRESSES)
     assert values(batch) == pytest.approx(EXPECTED, rel=1e-9)
     assert set(batch.rows["scope"].to_pylist()) == {"node"}
@@ -118,27 +118,27 @@ def test_every_node_comes_out_once_with_the_rates_that_went_in(server):
     assert node_usage.collect_node_usage(server, WINDOW, addresses=ADDRESSES).rows.equals(batch.rows)
 
 
-def test_without_known_nodes_the_address_is_the_name(server):
-    found = values(node_usage.collect_node_usage(server, WINDOW))
-    cpu = {name: value for (name, metric), value in found.items() if metric == "cpu_cores"}
+def test_uses_address_as_name_without_known_nodes(server):
+    actual = values(node_usage.collect_node_usage(server, WINDOW))
+    cpu = {name: value for (name, metric), value in actual.items() if metric == "cpu_cores"}
     assert cpu == pytest.approx({"10.0.0.1": 0.75, "fd00::2": 0.9, "n3": 0.75, "10.7.7.7": 0.5})
 
 
-def test_the_labels_that_name_a_node_can_be_said(server):
-    found = values(node_usage.collect_node_usage(server, WINDOW, node_labels=("instance",)))
-    assert found["exporter-x7", "cpu_cores"] == pytest.approx(0.75)
+def test_node_labels_are_configurable(server):
+    actual = values(node_usage.collect_node_usage(server, WINDOW, node_labels=("instance",)))
+    assert actual["exporter-x7", "cpu_cores"] == pytest.approx(0.75)
     with pytest.raises(BadInput, match="node_label"):
         node_usage.collect_node_usage(server, WINDOW, node_labels=("a) or (b",))
 
 
-def test_nodes_that_no_series_names_are_a_failure(server):
+def test_reports_failure_if_no_series_matches_a_node(server):
     batch = node_usage.collect_node_usage(server, WINDOW, addresses={"192.168.0.1": "elsewhere"})
     assert batch.rows.num_rows == 0
     assert [failure.reason for failure in batch.failures] == ["empty", "empty"]
-    assert len(batch.rejected) == 5, "one for each name that is no node's"
+    assert len(batch.rejected) == 5, "one per unknown name"
 
 
-def test_a_server_out_of_reach_from_the_start_is_an_error():
+def test_raises_if_first_query_cannot_connect():
     def query(*_: object) -> list[Series]:
         raise TemporaryError("prometheus", "connection", "no connection")
 
@@ -146,15 +146,15 @@ def test_a_server_out_of_reach_from_the_start_is_an_error():
         node_usage.collect_node_usage(query, WINDOW)
 
 
-def test_the_published_page_of_node_exporter_gives_its_devices_once(real, tmp_path):
-    """Counters grow by a thousandth of their value a second; sums by hand from the page's rows."""
-    past = MetricHistory(T0, T0 + 300, every=60)
-    past.add_page(
+def test_real_exporter_output_counts_devices_once(real, tmp_path):
+    """Counters grow by a thousandth of their value per second. The sums are calculated by hand."""
+    metrics = MetricHistory(T0, T0 + 300, every=60)
+    metrics.add_page(
         (real / "node_exporter_e2e.txt").read_text(),
         lambda name, value: linear_counter(value / 1000 if name.endswith("_total") else 0, value),
     )
-    with start_prometheus(past.write(tmp_path / "page.txt")) as url:
-        # a page has no instance: that label comes with a scrape
+    with start_prometheus(metrics.write(tmp_path / "page.txt")) as url:
+        # the instance label is normally added by the scrape
         naming = {f"node.{name}": metric.promql for name, metric in node_usage.NODE_QUERIES.items()}
         labelled = {
             name: f'label_replace({promql}, "instance", "n1:9100", "", "")' for name, promql in naming.items()
@@ -162,18 +162,18 @@ def test_the_published_page_of_node_exporter_gives_its_devices_once(real, tmp_pa
         batch = node_usage.collect_node_usage(
             PrometheusClient(url), WINDOW, queries=labelled, addresses={"10.0.0.1": "n1"}
         )
-    found = values(batch)
+    actual = values(batch)
     # mmcblk0, nvme0n1, sda, sdb, sdc and vda; neither dm-0..5 nor mmcblk0p1..2 nor sr0
-    assert found["n1", "disk_read_bytes_per_s"] == pytest.approx(
+    assert actual["n1", "disk_read_bytes_per_s"] == pytest.approx(
         (798720 + 2377714176 + 513713216512 + 4944782848 + 848782848 + 16727491584) / 1000
     )
-    assert found["n1", "disk_write_bytes_per_s"] == pytest.approx(
+    assert actual["n1", "disk_write_bytes_per_s"] == pytest.approx(
         (0 + 20199236096 + 258916880384 + 1010127360 + 88527360 + 109382369280) / 1000
     )
-    assert found["n1", "cpu_pressure"] == pytest.approx(14.036781 / 1000)
-    assert found["n1", "network_speed_bytes_per_s"] == 1.25e8
+    assert actual["n1", "cpu_pressure"] == pytest.approx(14.036781 / 1000)
+    assert actual["n1", "network_speed_bytes_per_s"] == 1.25e8
     free, buffers, cached = (real_gauge(real, name) for name in ("MemFree", "Buffers", "Cached"))
-    assert found["n1", "memory_bytes"] == 3831959552 - (free + buffers + cached)
+    assert actual["n1", "memory_bytes"] == 3831959552 - (free + buffers + cached)
 
 
 def real_gauge(real: Path, name: str) -> float:
@@ -183,12 +183,12 @@ def real_gauge(real: Path, name: str) -> float:
     raise LookupError(name)
 
 
-def test_a_server_out_of_reach_is_asked_once_and_what_came_before_is_kept():
-    asked: list[str] = []
+def test_timeout_stops_queries_and_keeps_earlier_rows():
+    queries: list[str] = []
 
     def query(promql: str, *_: object) -> list[Series]:
-        asked.append(promql)
-        if len(asked) > 1:
+        queries.append(promql)
+        if len(queries) > 1:
             raise TemporaryError("prometheus", "timeout", "no answer in time")
         return [Series({"instance": "n1:9100"}, np.array([AT.timestamp()]), np.array([2.0]))]
 
@@ -196,13 +196,13 @@ def test_a_server_out_of_reach_is_asked_once_and_what_came_before_is_kept():
     assert values(batch) == {("n1", "cpu_cores"): 2.0}
     assert [failure.reason for failure in batch.failures] == ["timeout"]
     assert batch.watermark is None, "the same window is to be read again"
-    assert len(asked) == 2
+    assert len(queries) == 2
 
 
-def test_the_table_has_a_query_for_each_metric_and_no_other():
+def test_queries_match_schema_metrics():
     assert tuple(node_usage.NODE_QUERIES) == METRICS["node"]
 
 
-def test_a_query_for_no_metric_is_named():
+def test_rejects_query_for_unknown_metric():
     with pytest.raises(BadInput, match=r"prometheus\.queries\.cpu_cores"):
         node_usage.collect_node_usage(lambda *_: [], WINDOW, queries={"cpu_cores": "up"})

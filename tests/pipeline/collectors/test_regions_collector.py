@@ -1,4 +1,4 @@
-"""The collector of consistent regions."""
+"""Tests of the consistent region collector."""
 
 import json
 from datetime import UTC, datetime
@@ -37,12 +37,12 @@ def resource(index: int = 0, status: dict[str, Any] | None = None, **spec: Any) 
     }
 
 
-def listing(*things: Any) -> Any:
-    items = tuple(msgspec.Raw(json.dumps(thing).encode()) for thing in things)
+def listing(*resources: Any) -> Any:
+    items = tuple(msgspec.Raw(json.dumps(document).encode()) for document in resources)
     return lambda path, **_: Listing(items, "1")
 
 
-def test_a_region_becomes_a_row_with_its_last_drains() -> None:
+def test_row_includes_state_and_recent_drains() -> None:
     batch = regions.collect(listing(resource(status=STATUS)), AT)
     assert batch.rows is not None
     [row] = batch.rows.to_pylist()
@@ -60,22 +60,22 @@ def test_a_region_becomes_a_row_with_its_last_drains() -> None:
     assert json.loads(row["spans"]) == [{"kind": "drain", "seq": 7, "started": 1772323199000, "milliseconds": 1000}]
 
 
-def test_a_region_without_a_status_has_just_been_made() -> None:
+def test_missing_status_uses_defaults() -> None:
     rows = regions.collect(listing(resource()), AT).rows
     assert rows is not None
     [row] = rows.to_pylist()
     assert (row["state"], row["current_seq_id"], row["last_completed_drain"]) == ("STARTED", 1, -1)
 
 
-def test_an_odd_region_costs_only_itself() -> None:
-    odd = resource(1)
-    odd["spec"]["regionIndex"] = "one"
-    batch = regions.collect(listing(resource(), odd), AT)
+def test_skips_malformed_region() -> None:
+    malformed = resource(1)
+    malformed["spec"]["regionIndex"] = "one"
+    batch = regions.collect(listing(resource(), malformed), AT)
     assert batch.rows is not None and batch.rows.num_rows == 1
     assert [refusal.what for refusal in batch.rejected] == ["streamscrs/streams/j-cr1"]
 
 
-def test_a_cluster_without_the_kind_has_none() -> None:
+def test_missing_resource_gives_empty_table() -> None:
     def missing(path: str, **_: Any) -> Listing:
         raise PermanentError("kubernetes", "status_404", "not found")
 

@@ -1,4 +1,4 @@
-"""Objects of the storage driver, claims and pods to records; samples as the API server gives them."""
+"""Tests of parsing csi-baremetal resources, claims and pod volumes."""
 
 import json
 
@@ -14,7 +14,7 @@ def sample(directory, name):
     return parse_disk_object(json.loads((directory / name).read_text()))
 
 
-def test_capacities_of_a_group_a_raw_drive_and_one_that_is_used_up(csi_baremetal):
+def test_parses_group_raw_and_exhausted_capacities(csi_baremetal):
     lvg, raw, used = (sample(csi_baremetal, f"ac_{kind}.json") for kind in ("lvg", "raw", "used_up"))
     assert isinstance(lvg, Capacity)
     assert (lvg.storage_class, lvg.size) == ("HDDLVG", 3990045589504)
@@ -22,8 +22,8 @@ def test_capacities_of_a_group_a_raw_drive_and_one_that_is_used_up(csi_baremetal
     assert (used.storage_class, used.size) == ("SSD", 0)
 
 
-def test_the_group_made_of_a_drive_has_the_size_that_planning_expects(csi_baremetal):
-    """A new group on the raw drive has the size of the sample's group, which has the drive's size less metadata."""
+def test_volume_group_size_matches_planner(csi_baremetal):
+    """The size of a volume group is the size of its drive minus the LVM metadata."""
     group, drive = sample(csi_baremetal, "lvg.json"), sample(csi_baremetal, "drive.json")
     assert isinstance(group, VolumeGroup) and isinstance(drive, Drive)
     assert usable_size(drive.size, "HDD", shared=True) == group.size == 4000783007744
@@ -34,18 +34,18 @@ def test_the_group_made_of_a_drive_has_the_size_that_planning_expects(csi_bareme
 
 
 @pytest.mark.parametrize("name", ["acr_today.json", "acr_proposed.json"])
-def test_reservations_today_and_as_proposed(csi_baremetal, name):
-    found = sample(csi_baremetal, name)
-    assert isinstance(found, Reservation)
-    assert (found.name, found.namespace, found.status) == ("default-web-0", "default", "RESERVED")
-    assert [(each.request.name, each.request.size) for each in found.requests] == [
+def test_parses_current_and_proposed_reservations(csi_baremetal, name):
+    record = sample(csi_baremetal, name)
+    assert isinstance(record, Reservation)
+    assert (record.name, record.namespace, record.status) == ("default-web-0", "default", "RESERVED")
+    assert [(item.request.name, item.request.size) for item in record.requests] == [
         ("www-1-web-0", 2**30),
         ("www-2-web-0", 2**30),
     ]
-    assert found.requests[0].capacities == ("0d1e2f30-4a5b-4c6d-8e7f-901a2b3c4d52",)
+    assert record.requests[0].capacities == ("0d1e2f30-4a5b-4c6d-8e7f-901a2b3c4d52",)
 
 
-def test_a_node_is_known_to_the_driver_by_label_annotation_registration_or_uid():
+def test_driver_node_id_from_label_annotation_or_csinode():
     key = "nodes.csi-baremetal.dell.com/uuid"
     labelled = parse_disk_object({"kind": "Node", "metadata": {"name": "a", "uid": "u", "labels": {key: "x"}}})
     annotated = parse_disk_object({"kind": "Node", "metadata": {"name": "a", "uid": "u", "annotations": {key: "y"}}})
@@ -54,34 +54,37 @@ def test_a_node_is_known_to_the_driver_by_label_annotation_registration_or_uid()
     assert [labelled, annotated, registered] == [CsiNode("a", "x", "u"), CsiNode("a", "y", "u"), CsiNode("a", "z")]
 
 
-def test_a_pod_mounts_claims_and_ephemeral_ones_by_its_own_name():
+def test_pod_claims_include_ephemeral_volumes():
     template = {"spec": {"storageClassName": "s", "resources": {"requests": {"storage": "1.5Gi"}}}}
     volumes = [
         {"name": "a", "persistentVolumeClaim": {"claimName": "data"}},
         {"name": "b", "emptyDir": {}},
         {"name": "c", "ephemeral": {"volumeClaimTemplate": template}},
     ]
-    found = parse_disk_object({"kind": "Pod", "metadata": {"name": "p"}, "spec": {"volumes": volumes}})
-    assert isinstance(found, DiskPod)
-    assert found.claims == ("data", "p-c")
-    assert [(each.name, each.storage_class, each.size) for each in found.templates] == [("p-c", "s", 1610612736)]
+    record = parse_disk_object({"kind": "Pod", "metadata": {"name": "p"}, "spec": {"volumes": volumes}})
+    assert isinstance(record, DiskPod)
+    assert record.claims == ("data", "p-c")
+    assert [(item.name, item.storage_class, item.size) for item in record.templates] == [("p-c", "s", 1610612736)]
 
 
-def test_kinds_that_say_nothing_of_disks_are_none():
+def test_unrelated_kind_returns_none():
     assert parse_disk_object({"kind": "ConfigMap", "metadata": {"name": "x"}}) is None
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("document", "message"),
     [
-        ([1], "a list where a Kubernetes object should be"),
+        ([1], "expected a Kubernetes object, got a list"),
         ({"kind": "Drive", "metadata": {}}, "Drive without a name: metadata.name is missing"),
-        ({"kind": "Drive", "metadata": {"name": "d"}, "spec": {"Size": "big"}}, "Drive d: Size is no whole number"),
+        (
+            {"kind": "Drive", "metadata": {"name": "d"}, "spec": {"Size": "big"}},
+            "Drive d: Size must be a whole number",
+        ),
         ({"kind": "Drive", "metadata": {"name": "d"}, "spec": 5}, "Drive d"),
-        ({"kind": "Volume", "metadata": {"name": "v"}, "spec": {"Owners": "me"}}, "Volume v: Owners is no list"),
+        ({"kind": "Volume", "metadata": {"name": "v"}, "spec": {"Owners": "me"}}, "Volume v: Owners must be a list"),
         (
             {"kind": "Pod", "metadata": {"name": "p", "annotations": {"a": True}}, "spec": {}},
-            "Pod p: annotations: a is no text; put it in quotes",
+            "Pod p: annotations: a must be a string; put it in quotes",
         ),
         (
             {
@@ -89,11 +92,11 @@ def test_kinds_that_say_nothing_of_disks_are_none():
                 "metadata": {"name": "c"},
                 "spec": {"resources": {"requests": {"storage": "x"}}},
             },
-            "PersistentVolumeClaim c: resources.requests.storage: 'x' is no quantity",
+            "PersistentVolumeClaim c: resources.requests.storage: 'x' is not a quantity",
         ),
     ],
 )
-def test_what_cannot_be_read_names_the_object_and_the_field(given, said):
+def test_error_names_object_and_field(document, message):
     with pytest.raises(BadInput) as raised:
-        parse_disk_object(given)
-    assert said in str(raised.value)
+        parse_disk_object(document)
+    assert message in str(raised.value)

@@ -1,4 +1,4 @@
-"""Pods and nodes from the wire: tolerant reading, scheduler arithmetic, hardware types."""
+"""Tests of parsing pods and nodes: missing fields, effective requests and node types."""
 
 import copy
 import hashlib
@@ -37,12 +37,12 @@ class TestRequests:
         pod = pod_with(containers=[container({"cpu": "500m", "memory": "1Gi"}), container({"cpu": "1"})])
         assert pod.requests == {"cpu": 1.5, "memory": GI}
 
-    def test_a_limit_stands_for_a_missing_request(self) -> None:
+    def test_limit_is_default_request(self) -> None:
         pod = pod_with(containers=[container({"cpu": "1"}, {"cpu": "2", "memory": "1Gi"})])
         assert pod.requests == {"cpu": 1.0, "memory": GI}
         assert pod.limits == {"cpu": 2.0, "memory": GI}
 
-    def test_the_largest_init_container_counts_where_it_is_more(self) -> None:
+    def test_largest_init_container_counts(self) -> None:
         # Kubernetes documentation, "Resource sharing within containers": the higher of both, for each resource.
         pod = pod_with(
             containers=[container({"cpu": "1", "memory": "1Gi"})],
@@ -50,8 +50,8 @@ class TestRequests:
         )
         assert pod.requests == {"cpu": 3.0, "memory": GI}
 
-    def test_sidecars_run_on_beside_the_containers(self) -> None:
-        # Enhancement 753's example: sidecars before an init container run beside it, later ones do not.
+    def test_sidecars_add_to_containers(self) -> None:
+        # Example from KEP-753: only the sidecars that precede an init container add to it.
         pod = pod_with(
             containers=[container({"cpu": "1"})],
             initContainers=[
@@ -74,18 +74,18 @@ class TestRequests:
         assert pod.requests == {"cpu": 1.25, "memory": 120 * 2.0**20}
         assert pod.limits == {"cpu": 1.25}
 
-    def test_requests_of_the_whole_pod_win(self) -> None:
+    def test_pod_level_requests_override(self) -> None:
         pod = pod_with(containers=[container({"cpu": "1", "memory": "1Gi"})], resources={"requests": {"cpu": "4"}})
         assert pod.requests == {"cpu": 4.0, "memory": GI}
 
-    def test_one_unlimited_container_unlimits_the_pod(self) -> None:
+    def test_unlimited_container_removes_pod_limit(self) -> None:
         pod = pod_with(containers=[container(limits={"cpu": "1", "memory": "1Gi"}), container(limits={"cpu": "1"})])
         assert pod.limits == {"cpu": 2.0}
 
     def test_extended_resources_count(self) -> None:
         assert pod_with(containers=[container(limits={"nvidia.com/gpu": 2})]).requests == {"nvidia.com/gpu": 2.0}
 
-    def test_an_odd_quantity_names_pod_and_field(self) -> None:
+    def test_invalid_quantity_error_names_pod_and_field(self) -> None:
         with pytest.raises(BadInput, match=r"ns/p: spec\.containers\[c\]\.resources\.requests\.memory: '16g'"):
             pod_with(containers=[container({"memory": "16g"})])
 
@@ -103,18 +103,18 @@ class TestPod:
             assert (pod.requests, pod.labels, pod.node, pod.tolerations) == ({}, {}, "", ())
             assert (pod.phase, pod.created) == ("Pending", objects.EPOCH)
 
-    def test_a_generated_name_stands_for_a_missing_one(self) -> None:
+    def test_name_defaults_to_generate_name(self) -> None:
         assert objects.pod_from_mapping({"metadata": {"generateName": "web-"}}).name == "web-"
 
     def test_terminal_pods_end_with_their_last_container(self) -> None:
         finished = ["2026-01-01T00:00:10Z", "2026-01-01T00:00:30Z", "2026-01-01T00:00:20Z"]
-        states = [{"state": {"terminated": {"finishedAt": each}}} for each in finished]
-        given = {"metadata": {"name": "p"}, "status": {"phase": "Succeeded", "containerStatuses": states}}
-        pod = objects.pod_from_mapping(given)
+        states = [{"state": {"terminated": {"finishedAt": entry}}} for entry in finished]
+        document = {"metadata": {"name": "p"}, "status": {"phase": "Succeeded", "containerStatuses": states}}
+        pod = objects.pod_from_mapping(document)
         assert pod.ended == datetime(2026, 1, 1, 0, 0, 30, tzinfo=UTC)
         assert pod.terminal
-        given["status"] = {**given["status"], "phase": "Running"}
-        assert objects.pod_from_mapping(given).ended is None
+        document["status"] = {**document["status"], "phase": "Running"}
+        assert objects.pod_from_mapping(document).ended is None
 
     def test_an_evicted_pod_ends_with_its_last_condition(self) -> None:
         conditions = [{"type": "Ready", "lastTransitionTime": "2026-01-01T00:00:05Z"}]
@@ -139,30 +139,33 @@ class TestPod:
         assert pod.started is not None
         assert pod.started.tzinfo is UTC
 
-    def test_a_time_that_its_zone_takes_out_of_the_calendar_is_one_all_the_same(self) -> None:
+    def test_handles_offset_at_start_of_calendar(self) -> None:
         pod = objects.pod_from_mapping({"metadata": {"name": "p", "creationTimestamp": "0001-01-01T00:00:00+01:00"}})
         assert pod.created == datetime(1, 1, 1, tzinfo=UTC)
 
-    def test_raw_and_mapping_give_the_same(self) -> None:
-        given = a_pod("p", "n1")
-        assert objects.parse_pod(msgspec.json.encode(given)) == objects.pod_from_mapping(given)
+    def test_json_and_mapping_give_same_pod(self) -> None:
+        document = a_pod("p", "n1")
+        assert objects.parse_pod(msgspec.json.encode(document)) == objects.pod_from_mapping(document)
 
     @pytest.mark.parametrize(
-        ("given", "field"),
+        ("document", "field"),
         [
             ({"metadata": {"name": "p", "labels": {"a": 1}}}, "metadata.labels"),
             ({"metadata": {"name": "p"}, "spec": {"containers": {}}}, "spec.containers"),
             ({"metadata": {"name": "p", "creationTimestamp": "yesterday"}}, "metadata.creationTimestamp"),
         ],
     )
-    def test_what_is_no_pod_is_refused_with_name_and_field(self, given: dict[str, Any], field: str) -> None:
-        for read in (lambda: objects.pod_from_mapping(given), lambda: objects.parse_pod(json.dumps(given).encode())):
+    def test_malformed_pod_error_names_field(self, document: dict[str, Any], field: str) -> None:
+        for read in (
+            lambda: objects.pod_from_mapping(document),
+            lambda: objects.parse_pod(json.dumps(document).encode()),
+        ):
             with pytest.raises(BadInput, match=f"pod p: .*{field}") as caught:
                 read()
             assert "\n" not in str(caught.value)
 
     @pytest.mark.parametrize("raw", [b"", b"null", b"[]", b"{", b"\xff\xfe", b'{"metadata": 3}'])
-    def test_other_bytes_are_refused_in_one_line(self, raw: bytes) -> None:
+    def test_rejects_non_object_json(self, raw: bytes) -> None:
         for read in (objects.parse_pod, objects.parse_node, objects.parse_workflow):
             with pytest.raises(BadInput) as caught:
                 read(raw)
@@ -170,14 +173,14 @@ class TestPod:
 
 
 class TestNode:
-    def test_the_facts(self) -> None:
-        given = a_node("n1", **{"disktype": "ssd", "colocation.internal/network-bandwidth": "10G"})
-        given["spec"]["unschedulable"] = True
-        given["spec"]["taints"] = [
+    def test_parses_all_fields(self) -> None:
+        document = a_node("n1", **{"disktype": "ssd", "colocation.internal/network-bandwidth": "10G"})
+        document["spec"]["unschedulable"] = True
+        document["spec"]["taints"] = [
             {"key": "dedicated", "effect": "NoSchedule", "value": "db"},
             {"key": "x", "effect": "NoExecute"},
         ]
-        node = objects.parse_node(msgspec.json.encode(given))
+        node = objects.parse_node(msgspec.json.encode(document))
         assert (node.name, node.uid, node.disk_type) == ("n1", "uid-n1", "ssd")
         assert node.network_bytes_per_s == 1.25e9
         assert node.taints == (Taint("dedicated", "NoSchedule", "db"), Taint("x", "NoExecute"))
@@ -185,23 +188,23 @@ class TestNode:
         assert (node.capacity["cpu"], node.allocatable["cpu"]) == (8.0, 7.8)
         assert node.addresses == {"InternalIP": "10.0.0.1", "Hostname": "n1"}
         assert node.conditions["Ready"] == "True"
-        assert objects.node_from_mapping(given) == node
+        assert objects.node_from_mapping(document) == node
 
-    def test_labels_to_read_are_a_choice(self) -> None:
+    def test_labels_are_configurable(self) -> None:
         node = objects.node_from_mapping(
             a_node("n", disk="nvme", speed="8k"), bandwidth_label="speed", disk_label="disk"
         )
         assert (node.disk_type, node.network_bytes_per_s) == ("nvme", 1000.0)
 
-    def test_without_allocatable_all_of_the_capacity_is(self) -> None:
-        given = a_node("n")
-        del given["status"]["allocatable"]
-        assert objects.node_from_mapping(given).allocatable["memory"] == 32886640 * 1024.0
+    def test_allocatable_defaults_to_capacity(self) -> None:
+        document = a_node("n")
+        del document["status"]["allocatable"]
+        assert objects.node_from_mapping(document).allocatable["memory"] == 32886640 * 1024.0
 
     def test_gpus_of_every_vendor(self) -> None:
-        given = a_node("n", **{"amd.com/gpu.product-name": "MI250"})
-        given["status"]["allocatable"] |= {"nvidia.com/gpu": "2", "amd.com/gpu": "1", "example.com/gpus": "7"}
-        node = objects.node_from_mapping(given)
+        document = a_node("n", **{"amd.com/gpu.product-name": "MI250"})
+        document["status"]["allocatable"] |= {"nvidia.com/gpu": "2", "amd.com/gpu": "1", "example.com/gpus": "7"}
+        node = objects.node_from_mapping(document)
         assert (node.gpu_count, node.gpu_model) == (3, "MI250")
 
     @pytest.mark.parametrize(
@@ -214,14 +217,14 @@ class TestNode:
             (("spec", "taints"), [{"key": "a"}], "taints"),
         ],
     )
-    def test_an_odd_node_is_refused_with_its_field(self, path: tuple[str, ...], value: object, field: str) -> None:
-        given = a_node("n1")
-        place = given
+    def test_malformed_node_error_names_field(self, path: tuple[str, ...], value: object, field: str) -> None:
+        document = a_node("n1")
+        section = document
         for part in path[:-1]:
-            place = place[part]
-        place[path[-1]] = value
+            section = section[part]
+        section[path[-1]] = value
         with pytest.raises(BadInput, match=field) as caught:
-            objects.node_from_mapping(given)
+            objects.node_from_mapping(document)
         assert "\n" not in str(caught.value)
 
 
@@ -229,23 +232,23 @@ class TestNodeType:
     BASE: dict[str, Any] = a_node("n1", **{"node.kubernetes.io/instance-type": "m5.2xlarge", "disktype": "ssd"})
 
     def changed(self, *path: str, to: object) -> str:
-        given = copy.deepcopy(self.BASE)
-        place = given
+        document = copy.deepcopy(self.BASE)
+        section = document
         for part in path[:-1]:
-            place = place[part]
-        place[path[-1]] = to
-        return objects.node_from_mapping(given).node_type
+            section = section[part]
+        section[path[-1]] = to
+        return objects.node_from_mapping(document).node_type
 
-    def test_it_is_short_hex_and_says_the_same_in_every_run(self) -> None:
-        found = objects.node_from_mapping(self.BASE).node_type
-        assert len(found) == 10
-        assert int(found, 16) >= 0
+    def test_node_type_is_stable_hash(self) -> None:
+        result = objects.node_from_mapping(self.BASE).node_type
+        assert len(result) == 10
+        assert int(result, 16) >= 0
         # An independent calculation: sha256 over the facts in the documented order.
         facts = (
             '{"architecture":"amd64","cpu":"8","disk":"ssd","gpu":"0 ","instance":"m5.2xlarge",'
             f'"memory":"{32 * 2.0**30:g}"' + "}"
         )
-        assert found == hashlib.sha256(facts.encode()).hexdigest()[:10]
+        assert result == hashlib.sha256(facts.encode()).hexdigest()[:10]
 
     @pytest.mark.parametrize(
         ("path", "value"),
@@ -257,7 +260,7 @@ class TestNodeType:
             (("status", "nodeInfo", "kernelVersion"), "6.8.0"),
             (("status", "nodeInfo", "kubeletVersion"), "v1.31.2"),
             (("status", "allocatable", "cpu"), "7"),
-            (("status", "capacity", "memory"), "32700000Ki"),  # firmware kept a little more
+            (("status", "capacity", "memory"), "32700000Ki"),  # firmware reserved slightly more
             (("status", "capacity", "memory"), "32Gi"),
             (("status", "capacity", "cpu"), "8000m"),
             (("status", "conditions"), None),
@@ -288,11 +291,11 @@ class TestNodeType:
         labels = {f"feature.node.kubernetes.io/cpu-model.{name}": name for name in ("vendor_id", "family", "id")}
         labels |= self.BASE["metadata"]["labels"]
         pairs = list(labels.items())
-        given = copy.deepcopy(self.BASE)
-        given["metadata"]["labels"] = dict([pairs[i] for i in order] + pairs[8:])
+        document = copy.deepcopy(self.BASE)
+        document["metadata"]["labels"] = dict([pairs[i] for i in order] + pairs[8:])
         first = copy.deepcopy(self.BASE)
         first["metadata"]["labels"] = labels
-        assert objects.node_from_mapping(given).node_type == objects.node_from_mapping(first).node_type
+        assert objects.node_from_mapping(document).node_type == objects.node_from_mapping(first).node_type
 
 
 class TestRealObjects:
@@ -301,9 +304,9 @@ class TestRealObjects:
     @staticmethod
     def items(path: Path) -> list[dict[str, Any]]:
         text = path.read_text()
-        found = json.loads(text) if path.suffix == ".json" else list(yaml.safe_load_all(text))
-        documents = found if isinstance(found, list) else [found]
-        return [item for each in documents for item in each.get("items", [each])]
+        result = json.loads(text) if path.suffix == ".json" else list(yaml.safe_load_all(text))
+        documents = result if isinstance(result, list) else [result]
+        return [item for entry in documents for item in entry.get("items", [entry])]
 
     @pytest.mark.parametrize(
         ("name", "count", "types"),
@@ -369,8 +372,8 @@ class TestRealObjects:
         assert pod.created.tzinfo is UTC
 
 
-def test_reading_a_pod_imports_nothing_any_more() -> None:
-    """The official client takes a quarter of a second to import: at the start, never under an admission."""
+def test_parsing_a_pod_triggers_no_imports() -> None:
+    """A lazy import would delay the first admission request."""
     program = (
         "import json, sys\nfrom pipeline import objects\nbefore = set(sys.modules)\n"
         "pod = objects.parse_pod(sys.stdin.buffer.read())\n"

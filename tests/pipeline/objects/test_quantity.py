@@ -1,4 +1,4 @@
-"""One reader of quantities: the legal forms, the illegal ones, and errors that name the field."""
+"""Tests of parsing Kubernetes quantities."""
 
 import pytest
 from hypothesis import given
@@ -32,7 +32,7 @@ from pipeline.objects.quantity import parse_amount
         (0.25, 0.25),
     ],
 )
-def test_legal_forms_give_base_units(text: object, amount: float) -> None:
+def test_valid_quantity_is_in_base_units(text: object, amount: float) -> None:
     assert parse_amount("cpu", text) == pytest.approx(amount, rel=1e-15, abs=0)
 
 
@@ -42,13 +42,13 @@ def test_legal_forms_give_base_units(text: object, amount: float) -> None:
      "1ki", "1mi", "1_000", "0x10", "1e999", "e6", "Gi", ".", "1,5", "١", None, True, [], float("nan"), float("inf"),
      -1, 10**400],
 )  # fmt: skip
-def test_illegal_forms_are_refused_with_the_field(text: object) -> None:
+def test_invalid_quantity_error_names_field(text: object) -> None:
     with pytest.raises(BadInput, match=r"status\.capacity\.memory") as caught:
         parse_amount("status.capacity.memory", text)
     assert "\n" not in str(caught.value)
 
 
-def test_the_error_stays_short_and_is_not_remembered_for_another_field() -> None:
+def test_error_is_short_and_not_cached() -> None:
     for field in ("a", "b"):
         with pytest.raises(BadInput, match=f"^{field}: ") as caught:
             parse_amount(field, "9" * 400 + "x")
@@ -56,5 +56,5 @@ def test_the_error_stays_short_and_is_not_remembered_for_another_field() -> None
 
 
 @given(st.integers(0, 10**12), st.sampled_from([("", 1), ("k", 10**3), ("M", 10**6), ("Ki", 2**10), ("Mi", 2**20)]))
-def test_integers_with_suffix_are_the_product(number: int, suffix: tuple[str, int]) -> None:
+def test_suffix_multiplies_integer(number: int, suffix: tuple[str, int]) -> None:
     assert parse_amount("memory", f"{number}{suffix[0]}") == float(number * suffix[1])

@@ -1,4 +1,4 @@
-"""Workflow objects in the indented and in the flat form, to one normal form."""
+"""Tests of parsing workflows in the indented and the flat form."""
 
 import json
 from typing import Any
@@ -129,23 +129,23 @@ FIRST = Action(
 )
 
 
-def facts(found: Workflow) -> tuple[object, ...]:
-    return found.namespace, found.name, found.id, found.cluster, found.execution, found.native, found.platform
+def facts(parsed: Workflow) -> tuple[object, ...]:
+    return parsed.namespace, parsed.name, parsed.id, parsed.cluster, parsed.execution, parsed.native, parsed.platform
 
 
 @pytest.mark.parametrize("text", [INDENTED, FLAT], ids=["indented", "flat"])
-def test_both_forms_say_the_same(text: str) -> None:
-    [found] = parse_workflow_yaml(text, "w.yaml")
-    assert facts(found) == ("shop", "pair", "77aa", "cluster1", "NativeSequence", True, "openWhisk")
-    assert found.order == ("a1", "b2")
-    first, second = found.actions
+def test_indented_and_flat_forms_are_equivalent(text: str) -> None:
+    [parsed] = parse_workflow_yaml(text, "w.yaml")
+    assert facts(parsed) == ("shop", "pair", "77aa", "cluster1", "NativeSequence", True, "openWhisk")
+    assert parsed.order == ("a1", "b2")
+    first, second = parsed.actions
     assert {name: getattr(first, name) for name in FIRST.__struct_fields__ if name != "annotations"} == {
         name: getattr(FIRST, name) for name in FIRST.__struct_fields__ if name != "annotations"
     }
     assert second == Action(name="second", id="b2", memory_limit=256 * MIB)
 
 
-def test_an_api_server_sorts_keys_and_nothing_is_lost() -> None:
+def test_flat_form_does_not_depend_on_key_order() -> None:
     [flat] = parse_workflow_yaml(FLAT, "w.yaml")
     from_api = {
         "metadata": {"name": "pair", "namespace": "shop"},
@@ -163,13 +163,13 @@ def test_an_api_server_sorts_keys_and_nothing_is_lost() -> None:
     assert parse_workflow(json.dumps(from_api).encode()).actions[0] == flat.actions[0]
 
 
-def test_a_fully_flat_action_takes_bare_numbers_for_both_sides() -> None:
-    given = {
+def test_flat_amount_applies_to_requests_and_limits() -> None:
+    document = {
         "name": "w",
         "metadata": None,
         "actions": [{"name": "a", "limits": None, "requests": None, "memory": 64}],
     }
-    [action] = workflow_from_mapping(given).actions
+    [action] = workflow_from_mapping(document).actions
     assert (action.memory_request, action.memory_limit, action.cpu_request) == (64 * MIB, 64 * MIB, None)
 
 
@@ -177,11 +177,11 @@ def test_a_fully_flat_action_takes_bare_numbers_for_both_sides() -> None:
     ("memory", "amount"), [(128, 128 * MIB), ("128", 128 * MIB), ("128Mi", 128 * MIB), ("1G", 1e9), (0.5, MIB / 2)]
 )
 def test_bare_memory_is_in_megabytes(memory: object, amount: float) -> None:
-    given = {
+    document = {
         "metadata": {"name": "w"},
         "spec": {"actions": [{"name": "a", "resources": {"limits": {"memory": memory}}}]},
     }
-    assert workflow_from_mapping(given).actions[0].memory_limit == amount
+    assert workflow_from_mapping(document).actions[0].memory_limit == amount
 
 
 def test_relations_and_services_are_kept() -> None:
@@ -190,21 +190,21 @@ def test_relations_and_services_are_kept() -> None:
         "annotations": {"together": ["b"], "apart": "c", "usesService": "redis, db"},
         "preferredResources": {"diskType": "nvme"},
     }
-    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
-    assert found.annotations == {"together": ["b"], "apart": "c", "usesService": "redis, db"}
-    assert found.uses_service == ("redis", "db")
-    assert found.preferred_resources == {"diskType": "nvme"}
+    [parsed] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    assert parsed.annotations == {"together": ["b"], "apart": "c", "usesService": "redis, db"}
+    assert parsed.uses_service == ("redis", "db")
+    assert parsed.preferred_resources == {"diskType": "nvme"}
 
 
-def test_preferred_resources_may_stand_among_the_extra_ones() -> None:
+def test_preferred_resources_can_be_nested_in_extra_resources() -> None:
     extra = {"gpu": True, "preferredResources": {"diskType": "ssd", "dms": "keydb"}}
     action = {"name": "a", "extraResources": extra, "preferredResources": {"diskType": "nvme"}}
-    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
-    assert found.extra_resources == {"gpu": True}
-    assert found.preferred_resources == {"diskType": "nvme", "dms": "keydb"}
+    [parsed] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    assert parsed.extra_resources == {"gpu": True}
+    assert parsed.preferred_resources == {"diskType": "nvme", "dms": "keydb"}
 
 
-def test_what_is_spelled_otherwise_is_no_hardware_where_the_indentation_was_lost() -> None:
+def test_alternative_spellings_are_not_extra_resources() -> None:
     action = {
         "name": "a",
         "annotations": None,
@@ -217,15 +217,15 @@ def test_what_is_spelled_otherwise_is_no_hardware_where_the_indentation_was_lost
         "performanceProfile": None,
         "memory": "low",
     }
-    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
-    assert (found.optimization_goal, found.importance, found.uses_service) == ("performance", "high", ("db",))
-    assert found.annotations == {"anti-affinity": "b"}
-    assert found.extra_resources == {"gpu": True}
-    assert found.performance_profile == {"memory": "low"}
+    [parsed] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    assert (parsed.optimization_goal, parsed.importance, parsed.uses_service) == ("performance", "high", ("db",))
+    assert parsed.annotations == {"anti-affinity": "b"}
+    assert parsed.extra_resources == {"gpu": True}
+    assert parsed.performance_profile == {"memory": "low"}
 
 
 @pytest.mark.parametrize(
-    ("beside", "under", "importance"),
+    ("siblings", "children", "importance"),
     [
         ({"importance": "low"}, {"Importance": "high"}, "high"),
         ({}, {"importance": None, "Importance": "high"}, "high"),
@@ -234,15 +234,13 @@ def test_what_is_spelled_otherwise_is_no_hardware_where_the_indentation_was_lost
         ({}, {"importance": None}, ""),
     ],
 )
-def test_what_stands_under_its_heading_comes_first_however_it_is_spelled(
-    beside: dict[str, Any], under: dict[str, Any], importance: str
-) -> None:
-    action = {"name": "a", **beside, "annotations": under}
-    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
-    assert found.importance == importance
+def test_nested_value_overrides_sibling(siblings: dict[str, Any], children: dict[str, Any], importance: str) -> None:
+    action = {"name": "a", **siblings, "annotations": children}
+    [parsed] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    assert parsed.importance == importance
 
 
-def test_strangers_beside_a_filled_heading_are_left_alone() -> None:
+def test_siblings_of_non_empty_heading_are_ignored() -> None:
     action = {
         "name": "a",
         "extraResources": {"gpu": True},
@@ -250,9 +248,9 @@ def test_strangers_beside_a_filled_heading_are_left_alone() -> None:
         "limitsNote": "x",
         "disk": "low",
     }
-    [found] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
-    assert found.extra_resources == {"gpu": True}
-    assert found.performance_profile == {"cpu": "high"}
+    [parsed] = workflow_from_mapping({"metadata": {"name": "w"}, "spec": {"actions": [action]}}).actions
+    assert parsed.extra_resources == {"gpu": True}
+    assert parsed.performance_profile == {"cpu": "high"}
 
 
 @pytest.mark.parametrize(
@@ -267,21 +265,21 @@ def test_strangers_beside_a_filled_heading_are_left_alone() -> None:
         ({"annotations": []}, "annotations"),
     ],
 )
-def test_what_cannot_be_read_names_workflow_and_field(change: dict[str, Any], field: str) -> None:
-    given = {"metadata": {"name": "pair"}, "spec": {"actions": [{"name": "a", **change}]}}
+def test_error_names_workflow_and_field(change: dict[str, Any], field: str) -> None:
+    document = {"metadata": {"name": "pair"}, "spec": {"actions": [{"name": "a", **change}]}}
     with pytest.raises(BadInput, match=f"workflow pair: .*{field}") as caught:
-        workflow_from_mapping(given)
+        workflow_from_mapping(document)
     assert "\n" not in str(caught.value)
 
 
-def test_a_key_given_twice_is_refused_with_its_line() -> None:
+def test_duplicate_key_error_names_line() -> None:
     text = INDENTED.replace("      id: b2\n", "      id: b2\n      id: b3\n")
-    with pytest.raises(BadInput, match=r"w\.yaml: line \d+: key id stands twice"):
+    with pytest.raises(BadInput, match=r"w\.yaml: line \d+: duplicate key id"):
         list(parse_workflow_yaml(text, "w.yaml"))
 
 
 @pytest.mark.parametrize("text", ["a: [", "\t- x: 1", "just words", "- 1"])
-def test_no_yaml_is_one_line_with_the_file(text: str) -> None:
+def test_invalid_yaml_error_names_file(text: str) -> None:
     with pytest.raises(BadInput, match=r"^w\.yaml: ") as caught:
         list(parse_workflow_yaml(text, "w.yaml"))
     assert "\n" not in str(caught.value)
@@ -290,16 +288,16 @@ def test_no_yaml_is_one_line_with_the_file(text: str) -> None:
 def test_lists_and_several_documents() -> None:
     one = yaml.safe_load(INDENTED)
     text = yaml.safe_dump_all([{"kind": "WorkflowList", "items": [one, one]}, None, one])
-    assert [found.name for found in parse_workflow_yaml(text, "w.yaml")] == ["pair"] * 3
+    assert [parsed.name for parsed in parse_workflow_yaml(text, "w.yaml")] == ["pair"] * 3
 
 
-def test_the_published_sample_is_read_as_it_stands(real: Any) -> None:
+def test_parses_published_sample(real: Any) -> None:
     seed = (real.parent.parent / "seeds" / "co-location.md").read_text()
     block = seed.split("```yaml\n", 1)[1].split("```", 1)[0]
     text = "\n".join(line.removeprefix("    ") for line in block.splitlines())
-    [found] = parse_workflow_yaml(text, "sample")
-    hello, world = found.actions
-    assert facts(found)[:4] == ("physics-namespace", "hello-sequence", "19fe4293742e0b2c", "cluster1")
+    [parsed] = parse_workflow_yaml(text, "sample")
+    hello, world = parsed.actions
+    assert facts(parsed)[:4] == ("physics-namespace", "hello-sequence", "19fe4293742e0b2c", "cluster1")
     assert (hello.extra_resources, hello.importance) == ({"gpu": True, "diskType": "ssd"}, "high")
     assert hello.performance_profile == {"cpu": "medium", "memory": "low", "networkTransmitted": "low"}
     assert (hello.cpu_request, hello.memory_limit, world.memory_limit) == (1.0, 128 * MIB, 256 * MIB)

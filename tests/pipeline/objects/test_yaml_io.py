@@ -1,4 +1,4 @@
-"""Single values of YAML: text where Kubernetes reads text, and one line where a tag does not allow them."""
+"""Tests that all YAML loaders parse scalars as Kubernetes does and reject hostile input."""
 
 from pathlib import Path
 from typing import Any
@@ -10,17 +10,17 @@ from jobs.server.api import recommendations
 from pipeline.errors import BadInput
 from pipeline.objects import yaml_io
 
-#: Each way that YAML comes in.
+#: Every entry point for YAML.
 READERS = {
-    "file": lambda given: yaml_io.parse_documents(Path("f"), given)[0],
-    "body": lambda given: recommendations.parse_object(given.encode()),
-    "resource": lambda given: next(yaml_io.parse_flattened_yaml(given, "f")),
+    "file": lambda source: yaml_io.parse_documents(Path("f"), source)[0],
+    "body": lambda source: recommendations.parse_object(source.encode()),
+    "resource": lambda source: next(yaml_io.parse_flattened_yaml(source, "f")),
 }
 
 
 @pytest.mark.parametrize("reader", READERS)
 @pytest.mark.parametrize(
-    ("written", "meant"),
+    ("literal", "expected"),
     [
         ("1:30:00", "1:30:00"), ("-190:20:30", "-190:20:30"), ("1:2.5", "1:2.5"),
         ("1:" * 300 + "1.5", "1:" * 300 + "1.5"),
@@ -31,8 +31,8 @@ READERS = {
         ("1.2.3", "1.2.3"), ("1-2", "1-2"), ("+", "+"), (".", "."), ("1Gi", "1Gi"), ("500m", "500m"),
     ],
 )  # fmt: skip
-def test_numbers_are_those_that_kubernetes_reads(reader: str, written: str, meant: Any) -> None:
-    assert READERS[reader](f"a: {written}") == {"a": meant}
+def test_parses_numbers_like_kubernetes(reader: str, literal: str, expected: Any) -> None:
+    assert READERS[reader](f"a: {literal}") == {"a": expected}
 
 
 @pytest.mark.parametrize("reader", READERS)
@@ -40,30 +40,30 @@ def test_numbers_are_those_that_kubernetes_reads(reader: str, written: str, mean
     "value",
     ["!!int ''", "!!int 1:2", "!!int x", "!!float '1:1.5'", "!!float ''", "!!bool x", "!!timestamp x", "!!binary é"],
 )
-def test_a_value_that_its_tag_does_not_allow_is_refused_in_one_line(reader: str, value: str) -> None:
+def test_rejects_value_that_contradicts_its_tag(reader: str, value: str) -> None:
     with pytest.raises(BadInput, match=r"^[^\n]+$"):
         READERS[reader](f"b: 1\na: {value}")
 
 
 @pytest.mark.parametrize("value", ["!!int ''", "!!bool x", "!!float x", "!!timestamp x"])
-def test_a_manifest_with_such_a_value_is_refused_and_named(tmp_path: Path, value: str) -> None:
+def test_invalid_tag_error_names_manifest(tmp_path: Path, value: str) -> None:
     (tmp_path / "m.yaml").write_text(f"a: {value}")
     with pytest.raises(BadInput, match=rf"^{tmp_path}/m.yaml[^\n]*: not YAML or JSON: [^\n]+$"):
         files.read_manifests(tmp_path / "m.yaml")
 
 
 @pytest.mark.parametrize("reader", ["file", "body"])
-def test_names_of_tags_are_counted_before_they_are_read(reader: str) -> None:
+def test_limits_tag_directives(reader: str) -> None:
     few, many = ("".join(f"%TAG !e{n}! tag:x,{n}:\n" for n in range(count)) + "---\na: 1" for count in (100, 101))
     assert READERS[reader](few) == {"a": 1}
-    with pytest.raises(BadInput, match=r"more than 100 %TAG$"):
+    with pytest.raises(BadInput, match=r"more than 100 %TAG directives$"):
         READERS[reader](many)
 
 
-def test_a_resource_nested_too_deep_is_refused_in_one_line() -> None:
+def test_rejects_deep_nesting() -> None:
     with pytest.raises(BadInput, match=r"^f: [^\n]+$"):
         next(yaml_io.parse_flattened_yaml("a: " + "[" * 5000, "f"))
 
 
-def test_lost_indentation_is_looked_for_below_any_number_of_empty_lines() -> None:
+def test_repairs_indentation_across_blank_lines() -> None:
     assert yaml_io.repair_indentation("- name: x\n\n\n      kind: y") == "-     name: x\n\n\n      kind: y"
