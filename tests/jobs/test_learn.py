@@ -28,7 +28,7 @@ from pipeline.records import Batch, Window
 from pipeline.schemas import TABLES
 from rules.plugins.no_history import has_history
 from rules.view.view import load_view
-from tests.pipeline.test_regions_collector import STATUS, listing, resource
+from tests.pipeline.collectors.test_regions_collector import STATUS, listing, resource
 from tests.support.history import BEGIN, TIME, ingest_history, simulate_history
 
 NOW = BEGIN + dt.timedelta(hours=36)

@@ -12,7 +12,7 @@ from featurestore.store.abridged import Common, names
 from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
 from featurestore.store.spool import FlushResult, Spool
-from tests.featurestore.store.test_decisions_spool import decision
+from tests.featurestore.store.test_spool import decision
 from tests.support.stores import select
 
 LONG = {"nodes": [f"n{number}" for number in range(500)]}

@@ -11,7 +11,7 @@ from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult, ingest
 from pipeline.collectors import regions
 from pipeline.records import Rejection
-from tests.pipeline.test_regions_collector import STATUS, listing, resource
+from tests.pipeline.collectors.test_regions_collector import STATUS, listing, resource
 
 AT = datetime(2026, 3, 1, tzinfo=UTC)
 

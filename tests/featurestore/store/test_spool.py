@@ -106,7 +106,7 @@ import os, sys
 from pathlib import Path
 from featurestore.store.spool import Spool
 sys.path.insert(0, "tests/featurestore/store")
-from test_decisions_spool import decision
+from test_spool import decision
 spool = Spool(Path(sys.argv[1]), seconds=1000)
 spool.append([decision(1), decision(2)])
 with spool._path.open("ab") as torn:

@@ -9,7 +9,7 @@ from featurestore.store import spool
 from featurestore.store.database import Store
 from featurestore.store.spool import FlushResult, ReceiveResult, Spool
 from pipeline.errors import BadInput, TemporaryError
-from tests.featurestore.store.test_decisions_spool import decision
+from tests.featurestore.store.test_spool import decision
 
 LINES = [msgspec.json.encode(decision(number)) + b"\n" for number in range(5)]
 

@@ -15,7 +15,7 @@ from jobs.metrics import counters
 from jobs.metrics.exposition import MetricsExporter
 from jobs.regions import poller, resources
 from jobs.regions.poller import RegionPoller
-from tests.pipeline.test_regions_collector import STATUS, resource
+from tests.pipeline.collectors.test_regions_collector import STATUS, resource
 from tests.support.kube_api import KubeApi, serving
 from tests.support.region_jobs import wait_for
 from tests.support.service import AT, FakeBackend, serve_parts

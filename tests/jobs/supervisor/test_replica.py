@@ -25,7 +25,7 @@ from jobs.server.api import replication
 from jobs.server.main import Worker
 from jobs.server.state.loader import StateLoader
 from jobs.supervisor.replica import Replica
-from tests.featurestore.store.test_decisions_spool import decision
+from tests.featurestore.store.test_spool import decision
 from tests.support.processes import is_alive
 from tests.support.sample_snapshot import AGGRESSOR, LABELS, make_sample_snapshot, node_row, placement_row
 from tests.support.service import AT, encode_json, review, serve_app, wait_until

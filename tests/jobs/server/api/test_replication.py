@@ -21,7 +21,7 @@ from jobs.server.api.replication import REPLICATION, Replication
 from jobs.server.app import Parts
 from jobs.server.auth import Token
 from pipeline.errors import BadInput
-from tests.featurestore.store.test_decisions_spool import decision
+from tests.featurestore.store.test_spool import decision
 from tests.support.service import AT, FakeBackend, encode_json, review, serve_parts
 from tests.support.snapshots import snapshot
 
