@@ -1,9 +1,7 @@
-"""One collection: every source of every cluster, each on its own, so that a dead one costs only itself.
+"""The collection job, which queries every configured source and writes the results to the store.
 
-Safe to run at any time, any number at once: what is already known is not added again, and the watermark of a source
-moves in the same transaction as its rows.
-
-Directories for pages on their way into the store; what killed collections left behind is cleared away.
+Sources are collected independently, so a failing source does not affect the others. The job is idempotent and can run
+concurrently with itself, because each watermark advances in the same transaction as its rows.
 """
 
 import fcntl
@@ -33,52 +31,59 @@ _LOCK_FILE = "lock"
 
 
 def prepare_spool(spool: Path) -> None:
-    """Make *spool* and clear away what dead processes left in it; `BadInput` where it cannot be used."""
+    """Create the spool directory and delete page directories left by crashed processes.
+
+    Raises:
+        BadInput: If the directory cannot be created.
+    """
     try:
         spool.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
-    for left in spool.glob(f"{_PAGE_DIRECTORY_PREFIX}*"):
+    for leftover in spool.glob(f"{_PAGE_DIRECTORY_PREFIX}*"):
         try:
-            with (left / _LOCK_FILE).open("w") as lock:
+            with (leftover / _LOCK_FILE).open("w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(left, ignore_errors=True)
-        except OSError:  # in use, or gone meanwhile
+                shutil.rmtree(leftover, ignore_errors=True)
+        except OSError:  # still in use, or already deleted
             continue
 
 
 @contextmanager
 def page_directory(spool: Path, name: str) -> Iterator[Path]:
-    """Make a directory in *spool* that goes when the block is left; where the process dies in it, by `prepare`.
+    """Yield a locked temporary directory for downloaded pages. After a crash, `prepare_spool` deletes it.
 
-    Raises `BadInput` naming *spool* where none can be made.
+    Raises:
+        BadInput: If the directory cannot be created.
     """
     try:
-        made = Path(tempfile.mkdtemp(prefix=f".{name}-", dir=spool))
-        lock = (made / _LOCK_FILE).open("w")
-        fcntl.flock(lock, fcntl.LOCK_EX)  # the system gives it back when this process ends, however it does
-        made = made.rename(
-            spool / f"{_PAGE_DIRECTORY_PREFIX}{made.name[1:]}"
-        )  # only what is locked has the name of what is cleared
+        directory = Path(tempfile.mkdtemp(prefix=f".{name}-", dir=spool))
+        lock = (directory / _LOCK_FILE).open("w")
+        fcntl.flock(lock, fcntl.LOCK_EX)  # released by the kernel when this process exits
+        directory = directory.rename(
+            spool / f"{_PAGE_DIRECTORY_PREFIX}{directory.name[1:]}"
+        )  # clean-up sees it only once it is locked
     except OSError as error:
         raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
     with lock:
         try:
-            yield made
+            yield directory
         finally:
-            shutil.rmtree(made, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 _log = structlog.get_logger(__name__)
 
-#: Sources collected at once; they wait for others' servers most of the time.
+#: Sources mostly wait for remote servers, so several are collected in parallel.
 _MAX_CONCURRENT_SOURCES = 8
 
 
 @dataclass(frozen=True, slots=True)
 class CollectionResult:
-    """How one source's collection ended: *outcome* is ok, partial or failed; *message* one line, "" when
-    ok and all was usable and asked for."""
+    """The result of collecting one source. `outcome` is ok, partial or failed.
+
+    `message` describes the first failure or rejection, or why the source was skipped. Otherwise it is empty.
+    """
 
     cluster: str
     source: str
@@ -101,54 +106,66 @@ def run(
     store: Store | None = None,
     progress: Callable[[CollectionResult], None] = lambda _: None,
 ) -> list[CollectionResult]:
-    """Collect the sources named in *only* (default all) of *clusters* (default all), up to *now*.
+    """Collect the selected sources and record the job runs in the store.
 
-    Raises `BadInput` for a name that is none, where nothing is configured, and where the store cannot be used;
-    what a source does wrong is in its outcome and in the store's ``runs``.
+    Args:
+        settings: Application settings.
+        now: Returns the current time, up to which data is collected.
+        only: Source names. Defaults to all.
+        clusters: Cluster names. Defaults to all.
+        store: Store to write to. Defaults to the configured store.
+        progress: Called with the result of each source.
+
+    Returns:
+        One result per source and scope. Failures of a source are reported here and are not raised.
+
+    Raises:
+        BadInput: If a name is unknown, nothing is configured, or the store is unusable.
     """
     for name in only:
         if name not in SOURCES:
-            raise BadInput(f"source {name!r}: not one of {', '.join(SOURCES)}")
-    chosen = _select_clusters(settings, clusters)
-    held = store or Store(settings.store.path, settings.store.deadline)
-    held.read(lambda con: None)  # a file that cannot be used is said once, before any source is asked
+            raise BadInput(f"source {name!r}: must be one of {', '.join(SOURCES)}")
+    selected = _select_clusters(settings, clusters)
+    store = store or Store(settings.store.path, settings.store.deadline)
+    store.read(lambda con: None)  # report an unusable store once, before querying any source
     prepare_spool(settings.store.spool)
     work = [
         (cluster, source)
-        for cluster in chosen
-        for source in configured_sources(settings, cluster, held)
+        for cluster in selected
+        for source in configured_sources(settings, cluster, store)
         if not only or source.name in only
     ]
     if only and not work:
-        raise BadInput(f"clusters: none of {', '.join(only)} is configured")
+        raise BadInput(f"clusters: no cluster is configured to collect {', '.join(only)}")
     with ThreadPoolExecutor(_MAX_CONCURRENT_SOURCES) as pool:
 
-        def one(item: tuple[ClusterSettings, Source]) -> CollectionResult:
-            outcome = _collect_traced(settings, item[0].name, item[1], held, now)
+        def collect_one(item: tuple[ClusterSettings, Source]) -> CollectionResult:
+            outcome = _collect_traced(settings, item[0].name, item[1], store, now)
             progress(outcome)
             return outcome
 
         started = now()
-        outcomes = list(pool.map(one, work))
-    _record_runs(held, outcomes, started, now())
-    spool.flush_spool(held, settings.store.spool)  # also where no supervisor does
+        outcomes = list(pool.map(collect_one, work))
+    _record_runs(store, outcomes, started, now())
+    spool.flush_spool(store, settings.store.spool)  # in case no supervisor is running
     return outcomes
 
 
 def exit_code(outcomes: Sequence[CollectionResult]) -> int:
-    """0 where everything was collected, else 3: some of the work failed and the rest was done."""
+    """Return 0 if every source succeeded, and 3 (partial failure) otherwise."""
     return 0 if all(outcome.outcome == "ok" for outcome in outcomes) else 3
 
 
 def plan_windows(
-    known: datetime | None, now: datetime, first: timedelta, overlap: timedelta, slice_: timedelta
+    watermark: datetime | None, now: datetime, first: timedelta, overlap: timedelta, slice_: timedelta
 ) -> Iterator[Window]:
-    """Cut [*known* - *overlap*, *now*) into windows of *slice_* at most, oldest first.
+    """Split the time from `watermark` minus `overlap` until `now` into windows of at most `slice_`.
 
-    Each window is one transaction with its own watermark, so that a collection that dies goes on where it was. A
-    *known* after *now* (a clock was put back) gives one window of the overlap.
+    Without a watermark, the windows cover the period `first` before `now`. Each window is committed with its own
+    watermark, so an interrupted collection resumes where it stopped. A watermark in the future, which occurs after
+    the clock is set back, is treated as `now`.
     """
-    since = now - first if known is None else min(known, now) - overlap
+    since = now - first if watermark is None else min(watermark, now) - overlap
     while since < now:
         until = min(since + slice_, now)
         yield Window(since, until)
@@ -157,22 +174,22 @@ def plan_windows(
 
 def _select_clusters(settings: Settings, names: Sequence[str]) -> list[ClusterSettings]:
     if not settings.clusters:
-        raise BadInput("clusters: none is configured; name one in colocate.toml as [[clusters]]")
-    known = {cluster.name: cluster for cluster in settings.clusters}
+        raise BadInput("no cluster is configured; add a [[clusters]] section to colocate.toml")
+    by_name = {cluster.name: cluster for cluster in settings.clusters}
     for name in names:
-        if name not in known:
-            raise BadInput(f"cluster {name!r}: not configured; there are {', '.join(known)}")
-    return [known[name] for name in names] if names else list(settings.clusters)
+        if name not in by_name:
+            raise BadInput(f"cluster {name!r}: not configured; the configured clusters are {', '.join(by_name)}")
+    return [by_name[name] for name in names] if names else list(settings.clusters)
 
 
 def _collect_traced(
     settings: Settings, cluster: str, source: Source, store: Store, now: Callable[[], datetime]
 ) -> CollectionResult:
-    about = {"cluster": cluster, "source": source.name, "scope": source.scope}
-    with tracing.span(f"collect {source.name}", about) as tell:
+    attributes = {"cluster": cluster, "source": source.name, "scope": source.scope}
+    with tracing.span(f"collect {source.name}", attributes) as set_attributes:
         outcome = _collect_source(settings, cluster, source, store, now)
         counts = {"rows": outcome.rows, "duplicates": outcome.duplicates, "refused": outcome.refused}
-        tell({**counts, "outcome": outcome.outcome, "reason": outcome.reason})
+        set_attributes({**counts, "outcome": outcome.outcome, "reason": outcome.reason})
         return outcome
 
 
@@ -180,14 +197,14 @@ def _collect_source(
     settings: Settings, cluster: str, source: Source, store: Store, now: Callable[[], datetime]
 ) -> CollectionResult:
     started = now()
-    told = _SourceReport(source.skip_reason)
+    report = _SourceReport(source.skip_reason)
     try:
         with page_directory(settings.store.spool, source.name) as spool, source.open_collector() as collector:
-            windows_ = list(_windows_to_collect(settings, cluster, source, store, started))
-            for window in windows_:
+            windows = list(_windows_to_collect(settings, cluster, source, store, started))
+            for window in windows:
                 batch = collector(window, spool)
-                told.add_batch(batch, last=window is windows_[-1])
-                told.add_ingested(
+                report.add_batch(batch, last=window is windows[-1])
+                report.add_ingested(
                     ingest.ingest(
                         store,
                         cluster,
@@ -200,32 +217,40 @@ def _collect_source(
                 for path in batch.files:
                     path.unlink(missing_ok=True)
                 if batch.failures and batch.watermark is None:
-                    break  # the next collection goes on from here, so that nothing is skipped
+                    break  # the next collection resumes here, so no window is skipped
     except SourceError as error:
-        told.add_failure(error.reason, str(error))
+        report.add_failure(error.reason, str(error))
     except ColocationError as error:
-        told.add_failure("input", str(error))
-    except OSError as error:  # what the network does is a SourceError
-        told.add_failure("spool", f"{error.filename or settings.store.spool}: {error.strerror}")
-    except Exception as error:  # a fault of ours in one source must not cost the others their collection
+        report.add_failure("input", str(error))
+    except OSError as error:  # network failures are raised as SourceError
+        report.add_failure("spool", f"{error.filename or settings.store.spool}: {error.strerror}")
+    except Exception as error:  # a bug in one collector must not stop the others
         _log.exception("collector failed", cluster=cluster, source=source.name)
-        told.add_failure("internal", f"{type(error).__name__} in collector {source.name}")
+        report.add_failure("internal", f"{type(error).__name__} in collector {source.name}")
     return CollectionResult(
-        cluster, source.name, source.scope, told.rows, told.duplicates, told.refused, told.outcome, told.reason,
-        told.message, (now() - started).total_seconds(),
-    )  # fmt: skip
+        cluster,
+        source.name,
+        source.scope,
+        report.rows,
+        report.duplicates,
+        report.refused,
+        report.outcome,
+        report.reason,
+        report.message,
+        (now() - started).total_seconds(),
+    )
 
 
 class _SourceReport:
-    """What is to be said of one source's collection, window after window."""
+    """Accumulates the counts and the outcome of one source over its windows."""
 
     def __init__(self, idle: str) -> None:
         self.rows = self.duplicates = self.refused = 0
         self.outcome, self.reason, self.message = "ok", "", idle
 
     def add_batch(self, batch: Batch, *, last: bool) -> None:
-        # A server that is younger than the history that is asked for has nothing to say of its first windows.
-        failures = [each for each in batch.failures if last or each.reason != "empty"]
+        # Early windows may predate the server's data, so an empty result counts only in the last window.
+        failures = [failure for failure in batch.failures if last or failure.reason != "empty"]
         self.refused += len(batch.rejected)
         if failures:
             self.outcome, self.reason, self.message = "partial", failures[0].reason, str(failures[0])
@@ -242,21 +267,23 @@ class _SourceReport:
 
 
 def _record_runs(store: Store, outcomes: Sequence[CollectionResult], started: datetime, finished: datetime) -> None:
-    """Record one run a source: failed where all of it failed, partial where some did."""
+    """Record one job run per source: failed if all its scopes failed, and partial if some did."""
     by_source: dict[tuple[str, str], list[CollectionResult]] = {}
     for outcome in outcomes:
         by_source.setdefault((outcome.cluster, outcome.source), []).append(outcome)
     runs = []
     for (cluster, source), parts in by_source.items():
-        bad = [part for part in parts if part.outcome != "ok"]
-        whole = "ok" if not bad else "failed" if all(part.outcome == "failed" for part in parts) else "partial"
+        unsuccessful = [part for part in parts if part.outcome != "ok"]
+        status = (
+            "ok" if not unsuccessful else "failed" if all(part.outcome == "failed" for part in parts) else "partial"
+        )
         rows, refused = sum(part.rows for part in parts), sum(part.refused for part in parts)
-        reason, message = (bad[0].reason, bad[0].message) if bad else ("", "")
-        runs.append(queries.JobRun(cluster, source, started, finished, rows, refused, whole, reason, message))
+        reason, message = (unsuccessful[0].reason, unsuccessful[0].message) if unsuccessful else ("", "")
+        runs.append(queries.JobRun(cluster, source, started, finished, rows, refused, status, reason, message))
 
     def record(con: DuckDBPyConnection) -> None:
-        for run_ in runs:
-            queries.record_run(con, run_)
+        for job_run in runs:
+            queries.record_run(con, job_run)
 
     if runs:
         store.write(record)
@@ -269,10 +296,10 @@ def _windows_to_collect(
         yield Window(now, now)
         return
     schedule = settings.schedule
-    known = store.read(lambda con: queries.read_watermark(con, cluster, source.name, source.scope))
-    yield from plan_windows(known, now, schedule.first_window, schedule.overlap, source.slice)
+    watermark = store.read(lambda con: queries.read_watermark(con, cluster, source.name, source.scope))
+    yield from plan_windows(watermark, now, schedule.first_window, schedule.overlap, source.slice)
 
 
 def utc_now() -> datetime:
-    """Return the time, aware, in UTC: what commands hand in as *now*."""
+    """Return the current time in UTC."""
     return datetime.now(UTC)

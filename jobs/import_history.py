@@ -1,9 +1,6 @@
-"""``colocate import``: history from files into the store, all of the files or none.
+"""The ``colocate import`` and ``colocate forget`` commands, which add and remove a cluster's history.
 
-Every file is read and checked before anything is written; an error is one line that names the file and the line,
-record or column.
-
-``colocate forget``: a cluster whose history came from files, or that is gone, is forgotten.
+An import validates all files before it writes anything, so one invalid file leaves the store unchanged.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,9 +31,16 @@ _NODE_LIST_KINDS = ("List", "NodeList")
 
 @dataclass(frozen=True, slots=True)
 class ImportResult:
-    """What an import brought: *rows* new or changed, *duplicates* known before, *refused* records or objects that
-    cannot be used (the first of them in *refusals*), columns that were *ignored*, and *notes* of what is taken as it
-    is and may not be meant so."""
+    """The result of an import.
+
+    Attributes:
+        rows: Rows inserted or updated.
+        duplicates: Rows that were already stored.
+        refused: Number of invalid records or objects.
+        refusals: The first few invalid records or objects.
+        ignored: Names of unknown columns.
+        notes: Warnings about data that was imported but looks wrong.
+    """
 
     kind: str
     cluster: str
@@ -65,62 +69,71 @@ def import_files(
     store: Store | None = None,
     progress: Callable[[int, int], None] = lambda done, of: None,
 ) -> ImportResult:
-    """Import *files* of *kind* (a key of `KINDS`) into the history of *cluster*; importing again adds nothing.
+    """Import files into a cluster's history. Importing the same files again changes nothing.
 
-    *progress* is told of how many steps how many are done: each file that is read, and that all is written.
-    Raises `BadInput` naming the file and what is wrong with it; then nothing was written.
+    Args:
+        settings: Application settings.
+        kind: A key of `IMPORT_KINDS`.
+        files: Files to import.
+        cluster: Cluster that the history belongs to.
+        now: Returns the current time.
+        store: Store to write to. Defaults to the configured store.
+        progress: Called with the completed and total steps: one per file, and one for writing.
+
+    Raises:
+        BadInput: If a file is invalid. Nothing is written in that case.
     """
     if kind not in IMPORT_KINDS:
-        raise BadInput(f"import {kind!r}: not one of {', '.join(IMPORT_KINDS)}")
+        raise BadInput(f"import {kind!r}: must be one of {', '.join(IMPORT_KINDS)}")
     if not cluster:
-        raise BadInput("--cluster: missing; imported history belongs to a cluster")
+        raise BadInput("--cluster is required; name the cluster that the history belongs to")
     wiring.validate_cluster_name(cluster)
     if not files:
-        raise BadInput(f"import {kind}: no file given")
+        raise BadInput(f"import {kind}: specify at least one file")
     for file in files:
         if not file.is_file():
-            known = (
-                "is a directory; name the files in it"
+            problem = (
+                "is a directory; specify the files in it"
                 if file.is_dir()
-                else "is no regular file"
+                else "is not a regular file"
                 if file.exists()
                 else "no such file"
             )
-            raise BadInput(f"{file}: {known}")
+            raise BadInput(f"{file}: {problem}")
     at = now()
     steps, done = len(files) + 1, count(1)
     parsed = IMPORT_KINDS[kind](files, at, lambda _: progress(next(done), steps))
-    held = store or Store(settings.store.path, settings.store.deadline)
-    written = [
-        ingest(held, cluster, batch, collected=at, overlap=settings.schedule.overlap, source=IMPORT_SOURCE)
+    store = store or Store(settings.store.path, settings.store.deadline)
+    results = [
+        ingest(store, cluster, batch, collected=at, overlap=settings.schedule.overlap, source=IMPORT_SOURCE)
         for batch in parsed.batches
     ]
     progress(steps, steps)
-    own = tuple(refusal for batch in parsed.batches for refusal in batch.rejected)
-    told = tuple(
+    parse_rejections = tuple(refusal for batch in parsed.batches for refusal in batch.rejected)
+    store_rejections = tuple(
         refusal
-        for batch, each in zip(parsed.batches, written, strict=True)
-        if each.rejected
+        for batch, result in zip(parsed.batches, results, strict=True)
+        if result.rejected
         for refusal in _find_rejected_records(batch)
     )
     return ImportResult(
         kind,
         cluster,
-        sum(each.rows for each in written),
-        sum(each.duplicates for each in written),
-        sum(each.rejected for each in written) + len(own),
-        (own + told)[:5],
+        sum(result.rows for result in results),
+        sum(result.duplicates for result in results),
+        sum(result.rejected for result in results) + len(parse_rejections),
+        (parse_rejections + store_rejections)[:5],
         parsed.ignored,
-        (*parsed.notes, *_conflict_notes(sum(each.conflicts for each in written))),
+        (*parsed.notes, *_conflict_notes(sum(result.conflicts for result in results))),
     )
 
 
 def _conflict_notes(count: int) -> Iterator[str]:
     if count:
-        known, stay = ("activation is", "stays as it is") if count == 1 else ("activations are", "stay as they are")
+        subject = "activation is" if count == 1 else "activations are"
         yield (
-            f"{count:,} {known} known with another start, end, function, status or node, and {stay}"
-            " (colocate forget removes a cluster's history)"
+            f"{count:,} {subject} already stored with a different start, end, function, status or node; the stored"
+            " values were kept (to replace them, run colocate forget and import again)"
         )
 
 
@@ -130,40 +143,42 @@ def _find_rejected_records(batch: Batch) -> tuple[Rejection, ...]:
 
 
 def _parse_activations(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
-    """OpenWhisk records (an array, or a record a line) and tables with the documented columns; both may be mixed."""
-    records, read, notes = list[Path](), list[tuple[pa.Table, tuple[str, ...]]](), list[str]()
+    """Parse any mix of OpenWhisk JSON files and CSV or Parquet tables."""
+    records, imported, notes = list[Path](), list[tuple[pa.Table, tuple[str, ...]]](), list[str]()
     for file in files:
         if openwhisk_json.looks_like_json(file):
             last = openwhisk_json.validate_records(file)
             records.append(file)
         else:
-            read.append(tables.read_activations(file))
-            rows = read[-1][0]
+            imported.append(tables.read_activations(file))
+            rows = imported[-1][0]
             last = pc.max(rows["start"].cast(pa.int64())).as_py()
             notes += [f"{file}: {note}" for note in sanity_checks.check_activations(rows)]
         notes += [f"{file}: {note}" for note in sanity_checks.check_time_unit(last)]
         done(file)
     notes += sanity_checks.check_node_columns(
-        [file for file in files if file not in records], [rows for rows, _ in read]
+        [file for file in files if file not in records], [rows for rows, _ in imported]
     )
     batches = [Batch("activations", files=tuple(records))] if records else []
-    if read:
-        batches.append(Batch("activations", rows=pa.concat_tables([rows for rows, _ in read])))
-    return _Parsed(tuple(batches), _ignored_columns(read), tuple(notes))
+    if imported:
+        batches.append(Batch("activations", rows=pa.concat_tables([rows for rows, _ in imported])))
+    return _Parsed(tuple(batches), _ignored_columns(imported), tuple(notes))
 
 
 def _parse_profiles(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
-    read = []
+    imported = []
     for file in files:
-        read.append(tables.read_profiles(file))
+        imported.append(tables.read_profiles(file))
         done(file)
-    return _Parsed((Batch("profiles", rows=pa.concat_tables([rows for rows, _ in read])),), _ignored_columns(read))
+    return _Parsed(
+        (Batch("profiles", rows=pa.concat_tables([rows for rows, _ in imported])),), _ignored_columns(imported)
+    )
 
 
 def _parse_nodes(files: Sequence[Path], at: datetime, done: Callable[[Path], None]) -> _Parsed:
-    """Kubernetes nodes in any written form; an odd one costs only itself, a file without any good one is refused.
+    """Parse Node objects, skipping malformed ones. A file without a valid node is an error.
 
-    The files are not taken for the whole cluster: other nodes that are known stay.
+    The batch is not a complete list, so stored nodes that are missing from the files are kept.
     """
     rows: dict[str, tuple[object, ...]] = {}
     refused: list[Rejection] = []
@@ -171,13 +186,13 @@ def _parse_nodes(files: Sequence[Path], at: datetime, done: Callable[[Path], Non
         good, bad = dict[str, tuple[object, ...]](), list[Rejection]()
         for number, mapping in enumerate(_read_node_objects(file), 1):
             try:
-                found = nodes.node_row(node_from_mapping(mapping), at)
+                row = nodes.node_row(node_from_mapping(mapping), at)
             except BadInput as error:
                 bad.append(Rejection(f"{file}, object {number}", str(error)))
             else:
-                good[str(found[0])] = found
+                good[str(row[0])] = row
         if not good:
-            raise BadInput(f"{bad[0].what}: {bad[0].why}" if bad else f"{file}: holds no node")
+            raise BadInput(f"{bad[0].what}: {bad[0].why}" if bad else f"{file}: contains no nodes")
         rows |= good
         refused += bad
         done(file)
@@ -186,7 +201,7 @@ def _parse_nodes(files: Sequence[Path], at: datetime, done: Callable[[Path], Non
     )
 
 
-#: One line a kind of history that files may hold.
+#: Parser for each kind of import.
 IMPORT_KINDS: Mapping[str, Callable[[Sequence[Path], datetime, Callable[[Path], None]], _Parsed]] = {
     "activations": _parse_activations,
     "profiles": _parse_profiles,
@@ -194,40 +209,40 @@ IMPORT_KINDS: Mapping[str, Callable[[Sequence[Path], datetime, Callable[[Path], 
 }
 
 
-def _ignored_columns(read: Sequence[tuple[pa.Table, tuple[str, ...]]]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(name for _, names in read for name in names))
+def _ignored_columns(tables: Sequence[tuple[pa.Table, tuple[str, ...]]]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(name for _, names in tables for name in names))
 
 
 def _read_node_objects(file: Path) -> Iterator[Mapping[str, Any]]:
-    """Yield the node objects of every document of *file*: a list is opened, another kind refused."""
+    """Yield the nodes in a file's documents and lists. A document of another kind is an error."""
     for document in yaml_io.read_documents(file):
         if not isinstance(document, Mapping):
-            raise BadInput(f"{file}: holds no Kubernetes object")
+            raise BadInput(f"{file}: does not contain a Kubernetes object")
         kind = document.get("kind")
         if kind in _NODE_LIST_KINDS or (kind is None and isinstance(document.get("items"), list)):
             items = document.get("items")
             if not isinstance(items, list):
-                raise BadInput(f"{file}: items: is no list")
+                raise BadInput(f"{file}: items must be a list")
             for item in items:
                 if isinstance(item, Mapping) and item.get("kind") in (None, "Node") and not _is_pod(item):
                     yield item
         elif kind == "Node" or (kind is None and not _is_pod(document)):
             yield document
         elif kind is None:
-            raise BadInput(f"{file}: a pod, and no node")
+            raise BadInput(f"{file}: expected a node, got a pod")
         else:
-            raise BadInput(f"{file}: kind {kind}: is no Node")
+            raise BadInput(f"{file}: expected kind Node, got kind {kind}")
 
 
 def _is_pod(item: Mapping[str, Any]) -> bool:
-    """Whether an object that does not say its kind is a pod, which has a name as a node has."""
+    """Return whether an object without a ``kind`` is a pod, which would otherwise parse as a node."""
     spec = item.get("spec")
     return isinstance(spec, Mapping) and "containers" in spec
 
 
 @dataclass(frozen=True, slots=True)
 class PurgedTable:
-    """How many *rows* of a *table* are gone."""
+    """The number of rows deleted from one table."""
 
     table: str
     rows: int
@@ -241,18 +256,24 @@ def forget_cluster(
     now: Callable[[], datetime],
     progress: Callable[[int, int], None] = lambda done, of: None,
 ) -> list[PurgedTable]:
-    """Delete all that is stored of *cluster*, and publish a snapshot without it; return what is gone by table.
+    """Delete all stored data of a cluster and publish a snapshot without it.
 
-    Raises `BadInput` for a cluster that is configured, which the next collection would bring back, or not known.
+    Returns:
+        The number of rows deleted from each table that had any.
+
+    Raises:
+        BadInput: If the cluster is still configured or is not in the store.
     """
     path = settings.store.path
-    if any(each.name == cluster for each in settings.clusters):
-        raise BadInput(f"cluster {cluster!r}: is configured; take it out of [[clusters]] first, or it comes back")
+    if any(configured.name == cluster for configured in settings.clusters):
+        raise BadInput(
+            f"cluster {cluster!r}: still configured; remove it from [[clusters]] first, or it will be collected again"
+        )
     store = Store(path, settings.store.deadline)
-    known = store.read(queries.list_stored_clusters) if path.exists() else []
-    if cluster not in known:
-        raise BadInput(f"cluster {cluster!r}: nothing is stored of it; there are {', '.join(known) or 'none'}")
-    with store.session() as held:
-        gone = queries.purge_cluster(held, cluster, progress)
-        publish_snapshot(settings, held, now())
-    return [PurgedTable(table, rows, cluster) for table, rows in gone.items()]
+    stored = store.read(queries.list_stored_clusters) if path.exists() else []
+    if cluster not in stored:
+        raise BadInput(f"cluster {cluster!r}: not found in the store; stored clusters: {', '.join(stored) or 'none'}")
+    with store.session() as session:
+        deleted = queries.purge_cluster(session, cluster, progress)
+        publish_snapshot(settings, session, now())
+    return [PurgedTable(table, rows, cluster) for table, rows in deleted.items()]

@@ -1,4 +1,4 @@
-"""What comes in: clients of the sources, and the collectors that turn their answers into records.
+"""Data collection: clients for the data sources, object parsers, collectors and file importers.
 
-Nothing here knows what the records are used for: this package imports none of the others.
+This is the lowest layer. It does not import `featurestore`, `rules` or `jobs`.
 """

@@ -1,7 +1,6 @@
-"""What csi-baremetal's objects, claims and classes say, as plain frozen records; sizes in bytes.
+"""Immutable records for csi-baremetal objects, persistent volume claims and storage classes.
 
-Group ``csi-baremetal.dell.com/v1``, whose fields are left out on the wire where they are zero. *csi_node* is the
-driver's own identity of a node, not the Kubernetes name.
+Sizes are in bytes. `csi_node` is the driver's ID of a node, which differs from the Kubernetes node name.
 """
 
 from collections.abc import Mapping
@@ -11,14 +10,14 @@ import msgspec
 
 #: The provisioner whose volumes are planned.
 DRIVER: Final = "csi-baremetal"
-#: The label that claims, drives and capacities of one storage group share.
+#: Label shared by the claims, drives and capacities of one storage group.
 STORAGE_GROUP: Final = "drive.csi-baremetal.dell.com/storage-group"
 
 Labels = Mapping[str, str]
 
 
 class Capacity(msgspec.Struct, frozen=True):
-    """An AvailableCapacity: what is free on one drive. *location* is the drive, or its volume group."""
+    """An AvailableCapacity: the free space on one drive. `location` is the drive or its volume group."""
 
     name: str
     csi_node: str
@@ -30,7 +29,7 @@ class Capacity(msgspec.Struct, frozen=True):
 
 
 class CapacityRequest(msgspec.Struct, frozen=True):
-    """One volume that is asked for; *name* is its claim's."""
+    """A request for one volume, named after its claim."""
 
     name: str
     storage_class: str
@@ -39,14 +38,14 @@ class CapacityRequest(msgspec.Struct, frozen=True):
 
 
 class ReservedRequest(msgspec.Struct, frozen=True):
-    """A request of a reservation with the capacities that are held for it, about one a node."""
+    """One request of a reservation and the capacities reserved for it, typically one per node."""
 
     request: CapacityRequest
     capacities: tuple[str, ...] = ()
 
 
 class Reservation(msgspec.Struct, frozen=True):
-    """An AvailableCapacityReservation of one pod; *status* is REQUESTED, RESERVED, REJECTED or CANCELLED."""
+    """A pod's AvailableCapacityReservation. The status is REQUESTED, RESERVED, REJECTED or CANCELLED."""
 
     name: str
     namespace: str
@@ -57,7 +56,7 @@ class Reservation(msgspec.Struct, frozen=True):
 
 
 class Drive(msgspec.Struct, frozen=True):
-    """A physical drive; *path* is its device on the node."""
+    """A physical drive. `path` is its device path on the node."""
 
     uuid: str
     csi_node: str
@@ -71,7 +70,7 @@ class Drive(msgspec.Struct, frozen=True):
 
 
 class Volume(msgspec.Struct, frozen=True):
-    """A volume on a drive or in a group; *owners* are names of pods that have it published."""
+    """A volume on a drive or in a volume group. `owners` are the names of the pods that mount it."""
 
     name: str
     namespace: str
@@ -83,7 +82,7 @@ class Volume(msgspec.Struct, frozen=True):
 
 
 class VolumeGroup(msgspec.Struct, frozen=True):
-    """A LogicalVolumeGroup; the first of *drives* is the one it lies on."""
+    """A LogicalVolumeGroup. It is located on the first of its `drives`."""
 
     name: str
     csi_node: str
@@ -92,7 +91,7 @@ class VolumeGroup(msgspec.Struct, frozen=True):
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """A PersistentVolumeClaim; *volume* is "" until it is bound, *storage_class* None where it states none."""
+    """A PersistentVolumeClaim. `volume` is empty until it is bound, and `storage_class` is None if unset."""
 
     name: str
     namespace: str
@@ -104,7 +103,7 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class StorageClass(msgspec.Struct, frozen=True):
-    """A StorageClass; *media* is its parameter ``storageType`` as it is written."""
+    """A StorageClass. `media` is the value of its ``storageType`` parameter."""
 
     name: str
     provisioner: str
@@ -112,10 +111,11 @@ class StorageClass(msgspec.Struct, frozen=True):
 
 
 class DiskPod(msgspec.Struct, frozen=True):
-    """What of a pod matters to disks.
+    """The fields of a pod that disk planning needs.
 
-    *claims* are the names of the claims that it mounts; *templates* those of its ephemeral volumes, which stand for
-    claims of the name ``pod-volume`` that may not exist yet. *function* is "" where it is none's.
+    Attributes:
+        claims: Names of the claims that the pod mounts.
+        templates: Claims of its ephemeral volumes, named ``<pod>-<volume>``. They may not exist yet.
     """
 
     name: str
@@ -130,7 +130,7 @@ class DiskPod(msgspec.Struct, frozen=True):
 
 
 class CsiNode(msgspec.Struct, frozen=True):
-    """A Kubernetes node and the identity that the driver knows it by; *uid* stands in where nothing states it."""
+    """A Kubernetes node and its driver ID. The `uid` is the fallback if no driver ID is known."""
 
     name: str
     csi_node: str

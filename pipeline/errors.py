@@ -1,31 +1,32 @@
-"""The errors that a person or the scheduler has to act on; each is one line that names the culprit.
+"""Exceptions that are reported to the user as one line, without a traceback.
 
-A message never holds a secret: clients name a URL without its credentials and a key by where it was read from.
+Messages never contain secrets: they show URLs without credentials, and identify a key by its origin.
 """
 
 import msgspec
 
-#: What decoding a foreign text as JSON can raise; deep nesting is no JSON that anybody meant.
+#: Exceptions that decoding untrusted JSON can raise. Very deep nesting causes `RecursionError`.
 JSON_ERRORS: tuple[type[Exception], ...] = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 class ColocationError(Exception):
-    """The root of all errors that are reported as one line, without a traceback."""
+    """Base class of all errors that are reported without a traceback."""
 
 
 class BadInput(ColocationError):
-    """What a person gave is wrong: the message names the field and the file (exit code 2)."""
+    """Invalid user input or configuration (exit code 2). The message names the file and the field."""
 
 
 class CorruptFileError(BadInput):
-    """A file that this product wrote is broken."""
+    """A file written by this application is corrupt."""
 
 
 class SourceError(ColocationError):
-    """A source did not give what was asked.
+    """A request to a data source failed.
 
-    *source* says which (``kubernetes``, ``prometheus``, ``openwhisk``); *reason* is a short stable word for the
-    metric (``timeout``, ``status_500``, ``not_json``, ``empty``...).
+    Attributes:
+        source: Name of the source, such as ``kubernetes``, ``prometheus`` or ``openwhisk``.
+        reason: Stable error code that is used as a metric label, such as ``timeout`` or ``status_500``.
     """
 
     def __init__(self, source: str, reason: str, message: str) -> None:
@@ -35,7 +36,7 @@ class SourceError(ColocationError):
 
 
 class TemporaryError(SourceError):
-    """The same request may succeed later, not before *delay* seconds have passed."""
+    """A failure that a retry may resolve, after waiting at least `delay` seconds."""
 
     def __init__(self, source: str, reason: str, message: str, delay: float = 1.0) -> None:
         super().__init__(source, reason, message)
@@ -43,4 +44,4 @@ class TemporaryError(SourceError):
 
 
 class PermanentError(SourceError):
-    """The same request will fail again until a person changes something (a key, a URL, a query)."""
+    """A failure that persists until the user changes something, such as a key, a URL or a query."""

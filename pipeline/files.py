@@ -1,4 +1,4 @@
-"""What a person hands to a command as text: a file, a pipe that somebody writes into, or standard input; bounded."""
+"""File helpers: bounded reading of user input, and atomic writes."""
 
 import os
 import select
@@ -10,30 +10,35 @@ from typing import Final
 
 from pipeline.errors import BadInput
 
-#: What comes from where there may be no end, such as a device, has at most so many bytes; a file has its end.
+#: Size limit for pipes and devices, which may never end. Regular files have no default limit.
 MAX_STREAM_BYTES: Final = 256 << 20
-#: Seconds that somebody has to open the other end of a pipe.
+#: Seconds to wait for a writer to open a named pipe.
 PIPE_TIMEOUT_S: Final = 5.0
 
 
 def read_text(file: Path, max_bytes: int | None = None) -> str:
-    """Return the text of *file*, a byte order mark left out, lines ended by LF; raises `BadInput` naming it.
+    """Read a file, pipe or device as UTF-8, removing a byte order mark and normalising line endings.
 
-    *most* bounds the bytes of a file as well.
+    Args:
+        file: Path to read.
+        max_bytes: Size limit. By default, only pipes and devices are limited, to `MAX_STREAM_BYTES`.
+
+    Raises:
+        BadInput: If the input is unreadable, too large or not UTF-8.
     """
     try:
-        with FileIO(str(file), opener=lambda path, flags: os.open(path, flags | os.O_NONBLOCK)) as opened:
-            kind = os.fstat(opened.fileno()).st_mode
-            first = _read_first_byte(file, opened) if stat.S_ISFIFO(kind) else b""
-            os.set_blocking(opened.fileno(), True)
-            bound = max_bytes if max_bytes is not None or stat.S_ISREG(kind) else MAX_STREAM_BYTES
-            return _decode(str(file), _read_all(str(file), opened, bound, first))
+        with FileIO(str(file), opener=lambda path, flags: os.open(path, flags | os.O_NONBLOCK)) as stream:
+            mode = os.fstat(stream.fileno()).st_mode
+            first = _read_first_byte(file, stream) if stat.S_ISFIFO(mode) else b""
+            os.set_blocking(stream.fileno(), True)
+            limit = max_bytes if max_bytes is not None or stat.S_ISREG(mode) else MAX_STREAM_BYTES
+            return _decode(str(file), _read_all(str(file), stream, limit, first))
     except OSError as error:
         raise BadInput(f"{file}: {error.strerror}") from None
 
 
 def read_stdin() -> str:
-    """Read standard input as `text` reads a file."""
+    """Read standard input in the same way as `read_text` reads a file."""
     try:
         return _decode(
             "standard input", _read_all("standard input", FileIO(sys.stdin.fileno(), closefd=False), MAX_STREAM_BYTES)
@@ -43,34 +48,34 @@ def read_stdin() -> str:
 
 
 def require_regular_file(file: Path) -> Path:
-    """Return *file*, which is read several times; raises `BadInput` where it is a pipe or a device."""
+    """Return the path, or raise `BadInput` if it is a pipe or device, which cannot be read twice."""
     if file.exists() and not (file.is_file() or file.is_dir()):
-        raise BadInput(f"{file}: is a pipe or a device, not a file")
+        raise BadInput(f"{file}: expected a regular file, not a pipe or a device")
     return file
 
 
 def _read_first_byte(file: Path, pipe: FileIO) -> bytes:
-    """Return the first byte of *pipe*, or none; who has the other end open may take as long as it likes for it."""
+    """Read at most one byte. The timeout applies only while no writer has the pipe open."""
     poll = select.poll()
     poll.register(pipe, select.POLLIN)
-    said = poll.poll(PIPE_TIMEOUT_S * 1000)
+    events = poll.poll(PIPE_TIMEOUT_S * 1000)
     first = pipe.read(1)
-    if first == b"" and not said:  # whoever came and went would have been told of
-        raise BadInput(f"{file}: is a pipe that nobody writes into")
+    if first == b"" and not events:  # poll also reports a writer that has opened and closed the pipe
+        raise BadInput(f"{file}: no process is writing to this pipe")
     return first or b""
 
 
-def _read_all(name: str, opened: FileIO, most: int | None, first: bytes = b"") -> bytes:
-    pieces, size = [first], len(first)
-    while (piece := opened.read(1 << 20)) != b"":
-        if piece is None:  # whoever shares standard input may have made it one that does not wait
-            select.select([opened], [], [])
+def _read_all(name: str, stream: FileIO, limit: int | None, first: bytes = b"") -> bytes:
+    chunks, size = [first], len(first)
+    while (chunk := stream.read(1 << 20)) != b"":
+        if chunk is None:  # another process may have made standard input non-blocking
+            select.select([stream], [], [])
             continue
-        pieces.append(piece)
-        size += len(piece)
-        if most is not None and size > most:
-            raise BadInput(f"{name}: more than {most:,} bytes")
-    return b"".join(pieces)
+        chunks.append(chunk)
+        size += len(chunk)
+        if limit is not None and size > limit:
+            raise BadInput(f"{name}: input exceeds the limit of {limit:,} bytes")
+    return b"".join(chunks)
 
 
 def _decode(name: str, content: bytes) -> str:

@@ -1,4 +1,4 @@
-"""The callables that a collector is handed; a client provides them, a test replays them."""
+"""Interfaces through which collectors query data sources. Clients implement them, and tests replace them."""
 
 from collections.abc import Iterator
 from datetime import datetime, timedelta
@@ -9,24 +9,28 @@ from pipeline.records import Listing, Series
 
 
 class ListObjects(Protocol):
-    """List every object under an API path, all pages of one consistent answer.
+    """Interface for listing Kubernetes objects."""
 
-    Raises `pipeline.errors.SourceError`; never returns half a list.
-    """
-
-    def __call__(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing: ...
+    def __call__(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
+        """List all objects under an API path, or raise `SourceError`. Never returns a partial list."""
+        ...
 
 
 class RangeQuery(Protocol):
-    """Evaluate PromQL at every step of [since, until]; long windows are split, no sample lost or doubled."""
+    """Interface for Prometheus range queries."""
 
-    def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]: ...
+    def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
+        """Evaluate a PromQL expression at every step in [since, until]."""
+        ...
 
 
 class ActivationPages(Protocol):
-    """Spool the full activation records that started in [since, until), one JSON array a file, newest page first.
+    """Interface for downloading OpenWhisk activation records."""
 
-    A record may stand in two pages; it is never missing. The files belong to the caller.
-    """
+    def __call__(self, since: datetime, until: datetime, spool: Path) -> Iterator[Path]:
+        """Write the records that started in [since, until) to files in `spool`, newest page first.
 
-    def __call__(self, since: datetime, until: datetime, spool: Path) -> Iterator[Path]: ...
+        Each file contains one JSON array. A record may appear in two pages, but none is missed. The caller must
+        delete the files.
+        """
+        ...

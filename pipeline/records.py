@@ -1,9 +1,7 @@
-"""The records that leave the pipeline: plain frozen values, times in UTC, quantities in base units.
+"""Immutable records produced by the pipeline. Times are in UTC and quantities in base units.
 
-Few-per-cluster things (nodes, pods, workflows) are structs; what comes in millions (usage, activations) travels as
-columns, a `Batch`.
-
-Where each kind of Kubernetes object keeps the template of its pods.
+Nodes, pods and workflows are structs. High-volume data (usage samples and activations) is passed as columns in a
+`Batch`.
 """
 
 from collections.abc import Mapping
@@ -23,7 +21,7 @@ Labels = Mapping[str, str]
 
 
 class Taint(msgspec.Struct, frozen=True, gc=False):
-    """A node taint; *effect* is NoSchedule, PreferNoSchedule or NoExecute."""
+    """A node taint. The effect is NoSchedule, PreferNoSchedule or NoExecute."""
 
     key: str
     effect: str
@@ -31,11 +29,13 @@ class Taint(msgspec.Struct, frozen=True, gc=False):
 
 
 class Node(msgspec.Struct, frozen=True):
-    """One node's specification and condition at one time.
+    """A node's specification and conditions at one point in time.
 
-    Amounts are base units (cores, bytes, bytes/s). *allocatable* and *capacity* hold every resource by its
-    Kubernetes name, extended ones too. *node_type* is a stable hash of the hardware-describing facts. *kernel* is the
-    release of the operating system's kernel, None where the node does not say.
+    Attributes:
+        node_type: Stable hash of the properties that describe the hardware.
+        capacity: Amount of each resource, including extended resources, in cores, bytes or items.
+        allocatable: Amount of each resource that is available to pods, in the same units.
+        kernel: Operating system kernel release, or None if the node does not report it.
     """
 
     name: str
@@ -57,7 +57,7 @@ class Node(msgspec.Struct, frozen=True):
 
 
 class Requirement(msgspec.Struct, frozen=True, gc=False):
-    """One requirement of a label selector; *operator* is In, NotIn, Exists or DoesNotExist."""
+    """One requirement of a label selector. The operator is In, NotIn, Exists or DoesNotExist."""
 
     key: str
     operator: str
@@ -65,10 +65,13 @@ class Requirement(msgspec.Struct, frozen=True, gc=False):
 
 
 class PodSelection(msgspec.Struct, frozen=True, gc=False):
-    """The pods that one required (anti-)affinity term speaks of, and the domains in which they are looked for.
+    """The pods and the topology key of a required pod affinity or anti-affinity term.
 
-    *requirements* None select no pod, none at all select every one. The pods are those of *namespaces*, and of the
-    namespaces whose labels meet *namespace_requirements* (None: of no others).
+    Attributes:
+        requirements: Label requirements. None selects no pods, and an empty tuple selects all pods.
+        topology_key: Node label that defines the topology domains.
+        namespaces: Namespaces in which to look for pods.
+        namespace_requirements: Label requirements that select additional namespaces, or None for no others.
     """
 
     requirements: tuple[Requirement, ...] | None
@@ -78,10 +81,11 @@ class PodSelection(msgspec.Struct, frozen=True, gc=False):
 
 
 class SpreadConstraint(msgspec.Struct, frozen=True, gc=False):
-    """A topology spread constraint that the scheduler has to keep; the pods are those of the pod's own namespace.
+    """A required topology spread constraint over the pods in the pod's namespace.
 
-    Domains are those of nodes that the pod's node rules admit (*honors_affinity*) and whose taints it tolerates
-    (*honors_taints*).
+    Attributes:
+        honors_affinity: Count only nodes that match the pod's node affinity and node selector.
+        honors_taints: Count only nodes whose taints the pod tolerates.
     """
 
     requirements: tuple[Requirement, ...] | None
@@ -93,12 +97,16 @@ class SpreadConstraint(msgspec.Struct, frozen=True, gc=False):
 
 
 class Pod(msgspec.Struct, frozen=True):
-    """One pod as the placement history, the live view and a request need it.
+    """The fields of a pod that placement history and recommendations need.
 
-    *requests* is what the scheduler counts: the sum over containers or an init container's larger need, plus
-    overhead. *node* is "" while unbound. *started* is the kubelet's start time, else None; *ended* is when a
-    terminal pod's last container finished, else None. *beside* and *apart* are its required affinity and
-    anti-affinity to other pods.
+    Attributes:
+        node: Node name, or an empty string if the pod is not bound yet.
+        requests: Effective requests as the scheduler computes them, including init containers and overhead.
+        started: Start time reported by the kubelet, if any.
+        ended: Time at which the last container of a terminated pod finished, otherwise None.
+        affinity: Required pod affinity terms.
+        anti_affinity: Required pod anti-affinity terms.
+        spread: Required topology spread constraints.
     """
 
     namespace: str
@@ -123,16 +131,20 @@ class Pod(msgspec.Struct, frozen=True):
 
     @property
     def terminal(self) -> bool:
-        """Whether the pod has finished and holds no capacity any more."""
+        """Whether the pod has terminated and no longer uses node capacity."""
         return self.phase in ("Succeeded", "Failed")
 
 
 class Action(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """One function of a workflow as its designer described it.
+    """One function of a workflow, as declared by the workflow's author.
 
-    Amounts are base units (cores, bytes). *optimization_goal*, *importance* and the levels of *performance_profile*
-    (``low``, ``medium``, ``high``) are lower case. *extra_resources* are needed, *preferred_resources* wished for;
-    both by node label name or short name (``gpu``, ``diskType``). *annotations* are kept as they came.
+    CPU is in cores and memory in bytes. The optimisation goal, the importance and the profile levels are lower case.
+
+    Attributes:
+        extra_resources: Required hardware, by node label or short name (``gpu``, ``diskType``).
+        preferred_resources: Preferred hardware, with the same keys.
+        performance_profile: Level of use (``low``, ``medium`` or ``high``) of each resource.
+        annotations: The action's annotations, unchanged.
     """
 
     name: str
@@ -153,9 +165,12 @@ class Action(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
 
 
 class Workflow(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """A workflow object: its actions, and *order*, the action ids in the order of execution.
+    """A workflow object and its actions.
 
-    *cluster* is "" where the workflow does not say. *annotations* are the object's own, kept as they came.
+    Attributes:
+        cluster: Target cluster, or an empty string if the workflow names none.
+        order: Action IDs in execution order.
+        annotations: The object's annotations, unchanged.
     """
 
     namespace: str
@@ -172,7 +187,10 @@ class Workflow(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """One Prometheus series: float64 arrays of equal length, times in epoch seconds ascending; NaN kept."""
+    """A Prometheus time series.
+
+    `times` (epoch seconds, ascending) and `values` have the same length. Values may be NaN.
+    """
 
     labels: Labels
     times: npt.NDArray[np.float64]
@@ -181,7 +199,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """A whole Kubernetes list: its items as raw JSON, the version to watch from."""
+    """A complete Kubernetes list: the raw JSON items and the resource version to start a watch from."""
 
     items: tuple[msgspec.Raw, ...]
     resource_version: str
@@ -189,7 +207,7 @@ class Listing:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """The half-open time [since, until) that a collection covers, both aware UTC."""
+    """The half-open time interval [since, until), in UTC."""
 
     since: datetime
     until: datetime
@@ -197,7 +215,7 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """One object, series or record that could not be used; the others of its answer were."""
+    """An object, series or record that was skipped (`what`), and the reason (`why`)."""
 
     what: str
     why: str
@@ -205,12 +223,17 @@ class Rejection:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What one collection brought for one table: columns in Arrow, or files of JSON records for DuckDB to read.
+    """The data that one collection produced for one table.
 
-    *watermark* is the time up to which the source is now known, if the collection moved it. *whole* says that rows of
-    ``nodes``, ``placements`` or ``workflows`` are the whole list, so that what it lacks is gone; watches bring
-    batches that are not. *failures* is what the source failed to give although the rest of this batch came: the run
-    is partial.
+    Attributes:
+        table: Table name, a key of `pipeline.schemas.TABLES`.
+        rows: The data as an Arrow table.
+        files: The data as files of JSON records, which DuckDB reads directly.
+        rejected: Items that could not be parsed.
+        watermark: Time up to which the source has now been collected, or None to leave the watermark unchanged.
+        scope: Part of the source that the watermark applies to, such as an OpenWhisk namespace.
+        failures: Requests that failed while the rest succeeded. They make the job run partial.
+        complete: Whether the rows are a full list, so that missing objects were deleted. False for watch events.
     """
 
     table: str
@@ -223,7 +246,7 @@ class Batch:
     complete: bool = True
 
 
-#: Path from the object to the template; the pod's own specification stands under ``spec`` of that.
+#: Path to the pod template for each workload kind. The pod specification is under ``spec`` in the template.
 POD_TEMPLATE_PATHS: Final[Mapping[str, tuple[str, ...]]] = {
     "Deployment": ("spec", "template"),
     "StatefulSet": ("spec", "template"),

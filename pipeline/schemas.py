@@ -1,22 +1,22 @@
-"""The columns of every batch that a collector may bring: the agreement between the pipeline and the store.
+"""Arrow schemas of the batches that collectors and importers pass to the store.
 
-Times are microseconds in UTC; JSON columns hold objects or arrays as text.
+Timestamps have microsecond resolution and are in UTC. JSON objects and arrays are stored as strings.
 """
 
 from collections.abc import Mapping
 
 import pyarrow as pa
 
-#: Times as every table has them.
+#: Timestamp type of all tables.
 TIME = pa.timestamp("us", tz="UTC")
 
 
 def make_schema(**fields: pa.DataType) -> pa.Schema:
-    """Return the schema of *fields*, in their order."""
+    """Build a schema from column names and types, in argument order."""
     return pa.schema([pa.field(name, kind) for name, kind in fields.items()])
 
 
-#: One row a node of the whole list at *at*; nodes that are missing are gone.
+#: One row per node, as listed at time `at`.
 NODES = make_schema(
     node=pa.string(),
     uid=pa.string(),
@@ -40,15 +40,15 @@ NODES = make_schema(
     kernel=pa.string(),
 )
 
-#: One row a sample; *scope* is ``node`` or ``pod``; finite values only.
+#: One row per finite sample. `scope` is a key of `METRICS`.
 USAGE = make_schema(
     scope=pa.string(), namespace=pa.string(), name=pa.string(), metric=pa.string(), at=TIME, value=pa.float64()
 )
 
-#: One row a pod that has a node, of the whole list at *at*; pods that are missing are gone.
-#: *started* is the kubelet's start, else creation. *ended* is null while the pod is not terminal.
-#: *function* is set where the label (or an unambiguous name) says so; *named* tells that the name already did.
-#: *function_from* is when a watch saw the label come; null where it is to be bounded by what was seen before.
+#: One row per bound pod, as listed at time `at`. `started` is the kubelet's start time, or else the creation time.
+#: `ended` is null until the pod terminates. `function` comes from the labels or from an unambiguous pod name, and
+#: `named` is true if the name alone identifies it. `function_from` is the time at which a watch saw the function
+#: label appear. If it is null, the store derives it from earlier observations.
 PLACEMENTS = make_schema(
     uid=pa.string(),
     namespace=pa.string(),
@@ -69,14 +69,14 @@ PLACEMENTS = make_schema(
     function_from=TIME,
 )
 
-#: One row a workflow object of the whole list.
+#: One row per workflow object.
 WORKFLOWS = make_schema(namespace=pa.string(), workflow=pa.string(), document=pa.string())
 
-#: One row an object about disks of the whole list: the record of `pipeline.disk_records` as JSON.
+#: One row per storage object. `document` is a record of `pipeline.disk_records` as JSON.
 DISKS = make_schema(kind=pa.string(), namespace=pa.string(), name=pa.string(), document=pa.string())
 
-#: One row a consistent region of the whole list; *members* a JSON array of PEs, *spans* of the drains and resets that
-#: it completed last: {kind, seq, started (epoch ms), milliseconds}.
+#: One row per consistent region. `members` is a JSON array of PE IDs. `spans` is a JSON array of the most recent
+#: drains and resets, each with the keys kind, seq, started (epoch milliseconds) and milliseconds.
 REGIONS = make_schema(
     namespace=pa.string(),
     name=pa.string(),
@@ -100,7 +100,7 @@ REGIONS = make_schema(
     spans=pa.string(),
 )
 
-#: One row an imported activation; what an OpenWhisk page gives the store extracts itself.
+#: One row per imported activation. The store extracts the same columns from OpenWhisk's JSON records.
 ACTIVATIONS = make_schema(
     activation_id=pa.string(),
     function=pa.string(),
@@ -122,7 +122,7 @@ ACTIVATIONS = make_schema(
     node_type=pa.string(),
 )
 
-#: One row a declared or imported profile of a function on a node type ('' = every type); per second busy.
+#: One row per declared function profile and node type ('' means all types). Values are per second of execution.
 PROFILES = make_schema(
     function=pa.string(),
     node_type=pa.string(),
@@ -132,7 +132,7 @@ PROFILES = make_schema(
     disk_bytes_per_s=pa.float64(),
 )
 
-#: By the name of the batch's table.
+#: Schemas by `Batch.table`.
 TABLES: Mapping[str, pa.Schema] = {
     "nodes": NODES,
     "usage": USAGE,
@@ -144,7 +144,7 @@ TABLES: Mapping[str, pa.Schema] = {
     "disks": DISKS,
 }
 
-#: Names of usage metrics, by scope; units: cores, bytes, bytes per second, fractions of time.
+#: Usage metric names by scope. Units are cores, bytes, bytes per second or fractions of time.
 METRICS: Mapping[str, tuple[str, ...]] = {
     "node": (
         "cpu_cores",

@@ -1,8 +1,8 @@
-"""Times as sentences tell them."""
+"""Timestamp formatting for messages."""
 
 from datetime import datetime
 
 
 def format_minute(at: datetime) -> str:
-    """Return *at* to the minute, without its zone; years of before 1000 have four digits in dates alone."""
+    """Format a timestamp as ``YYYY-MM-DD HH:MM``, without a time zone."""
     return f"{at.date()} {at:%H:%M}"

@@ -1,4 +1,4 @@
--- What was learned. A model is one learning run; the promoted one answers.
+-- Training results. Each training run produces a model; the promoted model is the active one.
 
 CREATE TABLE models (
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, created TIMESTAMPTZ NOT NULL,
@@ -7,7 +7,7 @@ CREATE TABLE models (
     metrics VARCHAR NOT NULL                                         -- JSON: counts, attribution, errors, drift
 );
 
-CREATE TABLE pairs (                 -- slowdown .25 = 25 % longer beside one always-running aggressor
+CREATE TABLE pairs (                 -- slowdown 0.25 = 25 % slower next to one continuously running aggressor
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL,
     victim VARCHAR NOT NULL, aggressor VARCHAR NOT NULL, node_type VARCHAR NOT NULL,   -- '' = all node types
     status VARCHAR NOT NULL,                                         -- observed | predicted | unknown | shared_cause
@@ -24,7 +24,7 @@ CREATE TABLE function_profiles (     -- node_type '' = all node types together
     activations BIGINT NOT NULL, p50_ms DOUBLE, p95_ms DOUBLE
 );
 
-CREATE TABLE latencies (             -- undisturbed or not: what was answered, init excluded; node '' = whole type
+CREATE TABLE latencies (             -- observed latency without initialisation; node '' = all nodes of the type
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, function VARCHAR NOT NULL, node_type VARCHAR NOT NULL,
     node VARCHAR NOT NULL, activations BIGINT NOT NULL, p50_ms DOUBLE NOT NULL, p95_ms DOUBLE NOT NULL
 );

@@ -1,4 +1,4 @@
-CREATE TABLE busyness (              -- mean number of activations running at once, over the model's last hour
+CREATE TABLE busyness (              -- mean concurrency during the last hour of the model's window
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL,
     node VARCHAR NOT NULL, function VARCHAR NOT NULL, running DOUBLE NOT NULL
 );

@@ -1,4 +1,4 @@
--- What was last listed about disks: drives, what is free on them, volumes, claims, and the pods that use them.
+-- The latest list of storage objects: drives, free capacity, volumes, claims and the pods that use them.
 
 CREATE TABLE disks (
     cluster VARCHAR NOT NULL, kind VARCHAR NOT NULL, namespace VARCHAR NOT NULL, name VARCHAR NOT NULL,

@@ -1,6 +1,6 @@
--- Medians of a function's answers by the company that it had: see featurestore/co_runners.py for the number of a company.
+-- Median latency of each function by co-runner set. The column `company` is a hash of that set.
 
-CREATE TABLE company (               -- node '' = whole type; company 0 = nobody
+CREATE TABLE company (               -- node '' = all nodes of the type; company 0 = no co-runners
     model VARCHAR NOT NULL, cluster VARCHAR NOT NULL, function VARCHAR NOT NULL, node_type VARCHAR NOT NULL,
     node VARCHAR NOT NULL, company BIGINT NOT NULL, activations BIGINT NOT NULL, p50_ms DOUBLE NOT NULL
 );

@@ -1,3 +1,3 @@
--- What pods request beside cpu and memory, as {resource: amount}; NULL: nothing, or not listed since.
+-- Requests other than cpu and memory, as JSON {resource: amount}. NULL: none, or not listed since this migration.
 
 ALTER TABLE placements ADD COLUMN other_requests VARCHAR;

@@ -1,3 +1,3 @@
--- The release of the kernel that a node runs (status.nodeInfo.kernelVersion); NULL: not said, or not listed since.
+-- The node's kernel release (status.nodeInfo.kernelVersion). NULL: not reported, or not listed since this migration.
 
 ALTER TABLE node_specs ADD COLUMN kernel VARCHAR;

@@ -1,1 +1,4 @@
-"""The stores: what happened (DuckDB), what was asked for (SQLite), what is published (the snapshot file)."""
+"""Persistent storage: the DuckDB store for collected history and the SQLite control store for user requests.
+
+Functions that take a connection are meant to run inside `Store.read` or `Store.write`.
+"""

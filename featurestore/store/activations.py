@@ -1,20 +1,15 @@
-"""Activation records made into columns by DuckDB's own JSON reader, away from the store's file.
+"""Staging of activation records, and storage of each activation's resource usage.
 
-What the records hold, and habits of the original that the columns get right:
+DuckDB's JSON reader converts OpenWhisk records to columns as follows:
 
-* the function is the annotation ``path``, else ``namespace/name``;
-* the status code is ``response.statusCode``, else a short listing's own ``statusCode``, else what the status text or
-  ``success`` says, else -1. A result with an ``error`` beside a recorded 0 is an application error, 1: such a run is
-  no evidence of how long a good one takes;
-* sequences and conductors have no container, triggers neither: ``composite``. A trigger is what has no end (0 or
-  none) and neither kind nor limits; it is kept, without an end and without a duration;
-* a run is ended at its time limit, so an ``end`` long past that (twice the limit and a minute) is not believed and
-  the run is kept without one;
-* the invokers' health actions are noise and left out.
-
-What activations used, in the store: rows are added, and changed where more is known by now.
-
-Each function takes the connection that `Store.read` or `Store.write` hands to its work.
+* The function is the ``path`` annotation, or else ``namespace/name``.
+* The status code comes from ``response.statusCode``, the top-level ``statusCode``, the status text or
+  ``success``, in that order, and defaults to -1. A result that contains an ``error`` turns code 0 into 1.
+* Sequences, conductors and triggers have no container and are marked as composite. A trigger is a record
+  without an end, a kind or limits.
+* OpenWhisk stops an activation at its timeout. An end later than twice the timeout plus one minute is
+  implausible and is stored as null.
+* The invokers' health check actions are skipped.
 """
 
 import json
@@ -35,19 +30,18 @@ from featurestore.store.queries import query_arrow
 from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.records import Rejection
 
-#: Verdict on a record that is understood but no workload.
+#: Verdict for a valid record that is not a workload.
 HEALTH_CHECK_VERDICT = "health action"
 
-#: So many refused records are told one by one.
+#: Maximum number of rejected records that are reported individually.
 _MAX_REPORTED_REJECTIONS = 5
 
-# The reader's own limit of one record, raised where one is longer; it takes a multiple of that in memory.
+# Default record size limit of the JSON reader, whose memory use is a multiple of it. Raised only when needed.
 _MAX_RECORD_BYTES = 16 << 20
 
 _BOM = b"\xef\xbb\xbf"
 
-# ignore_errors: a field of a wrong kind becomes null and the record is judged by what is left of it; text that is no
-# JSON is an error all the same.
+# With ignore_errors, a field of the wrong type becomes null and validation handles it. Invalid JSON still fails.
 _READ_RECORDS = """
 SELECT * FROM read_json(?, columns = {
     activationId: 'VARCHAR', namespace: 'VARCHAR', name: 'VARCHAR', version: 'VARCHAR',
@@ -58,13 +52,13 @@ SELECT * FROM read_json(?, columns = {
 }, format = ?, maximum_object_size = ?, ignore_errors = true, hive_partitioning = false, compression = 'none')
 """
 
-# Years 1 to 9999 are what a datetime holds.
+# Timestamps are limited to the years 1 to 9999, the range of `datetime`.
 _EXTRACT_FIELDS = """
 WITH listed AS (
     SELECT *, list_transform(annotations, lambda a: a."key") AS k,
         list_transform(annotations, lambda a: a."value") AS v
     FROM records
-), noted AS (
+), annotated AS (
     SELECT * EXCLUDE (annotations, k, v), v[list_position(k, 'path')] AS path, v[list_position(k, 'kind')] AS kind,
         v[list_position(k, 'limits')] AS limits, v[list_position(k, 'causedBy')] AS caused_by,
         v[list_position(k, 'initTime')] AS init, v[list_position(k, 'waitTime')] AS wait,
@@ -74,7 +68,7 @@ WITH listed AS (
 ), limited AS (
     SELECT *, CASE WHEN json_valid(limits)
         THEN json_extract_string(limits, ['$.memory', '$.timeout', '$.concurrency']) END AS l
-    FROM noted
+    FROM annotated
 )
 SELECT activationId AS activation_id, coalesce(path, namespace || '/' || nullif(name, '')) AS function, version, kind,
     CASE WHEN "start" BETWEEN -62135596800000 AND 253402300799999 THEN "start" * 1000 END AS start_us,
@@ -100,14 +94,14 @@ FROM limited
 _SELECT_IMPORTED = """
 SELECT activation_id, function, version, kind, epoch_us("start") AS start_us, epoch_us("end") AS end_us, duration_ms,
     init_ms, wait_ms, status_code, memory_mb, timeout_ms, concurrency, composite, caused_by, node, pod, node_type
-FROM given
+FROM imported
 """
 
-# No limit is longer than the years that there are, and none is no time at all.
+# A timeout that is not positive, or is longer than the whole calendar, is treated as unknown.
 _VALIDATE = """
 WITH facts AS (
     SELECT * REPLACE (CASE WHEN timeout_ms BETWEEN 1 AND 315537897600000 THEN timeout_ms END AS timeout_ms)
-    FROM told
+    FROM extracted
 )
 SELECT activation_id, function, coalesce(version, '') AS version, coalesce(kind, '') AS kind,
     make_timestamptz(start_us) AS "start",
@@ -119,13 +113,13 @@ SELECT activation_id, function, coalesce(version, '') AS version, coalesce(kind,
     memory_mb, timeout_ms, concurrency, coalesce(composite, false) AS composite,
     coalesce(caused_by, '') AS caused_by, node, pod, node_type,
     CASE
-        WHEN coalesce(activation_id, '') = '' THEN 'no activation id'
-        WHEN coalesce(function, '') = '' THEN 'no name'
+        WHEN coalesce(activation_id, '') = '' THEN 'missing activation id'
+        WHEN coalesce(function, '') = '' THEN 'missing function name'
         WHEN regexp_matches(concat_ws('', activation_id, function, node, pod, node_type),
-            '[[:cntrl:]\\x{80}-\\x{9f}]') THEN 'a name with control characters'
-        WHEN start_us IS NULL THEN 'start is no time'
-        WHEN end_us < start_us THEN 'end is no time after start'
-        WHEN duration_ms < 0 OR NOT isfinite(duration_ms) THEN 'duration is no length of time'
+            '[[:cntrl:]\\x{80}-\\x{9f}]') THEN 'a name contains control characters'
+        WHEN start_us IS NULL THEN 'invalid start time'
+        WHEN end_us < start_us THEN 'end time is invalid or before the start'
+        WHEN duration_ms < 0 OR NOT isfinite(duration_ms) THEN 'invalid duration'
         WHEN starts_with(function, 'whisk.system/invokerHealthTestAction') THEN 'health action'
     END AS verdict
 FROM facts
@@ -133,63 +127,68 @@ FROM facts
 
 
 def _staging_query(records: str) -> str:
-    return f"WITH records AS ({records}), told AS ({_EXTRACT_FIELDS}) SELECT * FROM ({_VALIDATE})"
+    return f"WITH records AS ({records}), extracted AS ({_EXTRACT_FIELDS}) SELECT * FROM ({_VALIDATE})"
 
 
 def stage_files(con: DuckDBPyConnection, files: Sequence[Path]) -> None:
-    """Read *files* into the temporary table ``staged``, in their order.
+    """Load files of OpenWhisk records into the temporary table ``staged``, in order.
 
-    A file is an array of records, a record a line, or one record. The columns are those of
-    `pipeline.schemas.ACTIVATIONS` and ``verdict``: null, `NOISE`, or why the record is refused.
-    Raises `BadInput` naming a file that holds no records at all, such as half a page.
+    A file contains an array of records, one record per line, or a single record. The table has the columns of
+    `pipeline.schemas.ACTIVATIONS` plus ``verdict``, which is null for a valid record, `HEALTH_CHECK_VERDICT`, or the
+    reason for rejection.
+
+    Raises:
+        BadInput: If a file cannot be split into records, for example because it is truncated.
     """
     create = f"CREATE OR REPLACE TEMP TABLE staged AS {_staging_query(_READ_RECORDS)}"
     try:
         form = "newline_delimited" if all(map(_is_json_lines, files)) else "array"
         con.execute(create, [[_escape_glob(file) for file in files], form, _MAX_RECORD_BYTES])
     except duckdb.InvalidInputException:
-        # One text the reader cannot take, such as half a surrogate, must cost only its own record.
-        with tempfile.TemporaryDirectory() as aside:
-            lines = Path(aside) / "records.json"
-            refused, longest = _salvage(con, files, lines)
+        # One unreadable string, such as an unpaired surrogate, must not cause the other records to be lost.
+        with tempfile.TemporaryDirectory() as directory:
+            lines = Path(directory) / "records.json"
+            rejected, longest = _salvage(con, files, lines)
             con.execute(create, [[_escape_glob(lines)], "newline_delimited", max(_MAX_RECORD_BYTES, longest)])
-        if refused:
+        if rejected:
             con.execute(
-                "INSERT INTO staged (verdict, composite) SELECT 'no JSON that can be kept', false FROM range(?)",
-                [refused],
+                "INSERT INTO staged (verdict, composite) SELECT 'invalid JSON', false FROM range(?)",
+                [rejected],
             )
 
 
 def stage_rows(con: DuckDBPyConnection, rows: pa.Table) -> None:
-    """Take *rows* (`pipeline.schemas.ACTIVATIONS`) into ``staged`` as `stage_files` does."""
-    con.register("given", rows)
+    """Load a table with the schema `pipeline.schemas.ACTIVATIONS` into ``staged``. See `stage_files`."""
+    con.register("imported", rows)
     con.execute(
-        f"CREATE OR REPLACE TEMP TABLE staged AS WITH told AS ({_SELECT_IMPORTED}) SELECT * FROM ({_VALIDATE})"
+        f"CREATE OR REPLACE TEMP TABLE staged AS WITH extracted AS ({_SELECT_IMPORTED}) SELECT * FROM ({_VALIDATE})"
     )
-    con.unregister("given")
+    con.unregister("imported")
 
 
 def find_rejections(con: DuckDBPyConnection, files: Sequence[Path]) -> tuple[Rejection, ...]:
-    """Return the first records of *files* that are refused: each is read again, since to keep with every record where
-    it came from would cost all of them."""
-    found: list[Rejection] = []
+    """Return the first few rejected records, with their file names.
+
+    The files are staged again one at a time, because tracking the origin of every record would slow down ingestion.
+    """
+    rejections: list[Rejection] = []
     for file in files:
         stage_files(con, [file])
-        asked = (
+        query = (
             "SELECT rowid + 1, activation_id, verdict FROM staged WHERE verdict IS NOT NULL AND verdict <> ?"
             " ORDER BY rowid LIMIT ?"
         )
         for number, name, why in con.execute(
-            asked, [HEALTH_CHECK_VERDICT, _MAX_REPORTED_REJECTIONS - len(found)]
+            query, [HEALTH_CHECK_VERDICT, _MAX_REPORTED_REJECTIONS - len(rejections)]
         ).fetchall():
-            found.append(Rejection(f"{file}, {f'activation {name[:60]}' if name else f'record {number}'}", why))
-        if len(found) == _MAX_REPORTED_REJECTIONS:
+            rejections.append(Rejection(f"{file}, {f'activation {name[:60]}' if name else f'record {number}'}", why))
+        if len(rejections) == _MAX_REPORTED_REJECTIONS:
             break
-    return tuple(found)
+    return tuple(rejections)
 
 
 def _escape_glob(file: Path) -> str:
-    """Return the name of *file* as the reader takes it, which would look for others by some signs in it."""
+    """Escape the characters that DuckDB would interpret as a glob pattern."""
     return re.sub(r"[*?[]", r"[\g<0>]", str(file))
 
 
@@ -202,11 +201,12 @@ def _is_json_lines(file: Path) -> bool:
 
 
 def _salvage(con: DuckDBPyConnection, files: Sequence[Path], lines: Path) -> tuple[int, int]:
-    """Write every record of *files* that is JSON to *lines*, one a line.
+    """Copy the records that are valid JSON to the file `lines`, one per line.
 
-    Return how many were not, and the bytes of the longest line.
+    Returns:
+        The number of invalid records, and the length of the longest line in bytes.
     """
-    refused = longest = 0
+    rejected = longest = 0
     with lines.open("w", encoding="utf-8") as out:
         for file in files:
             texts = [text.encode("utf-8", "backslashreplace").decode() for text in _split_records(file)]
@@ -214,34 +214,33 @@ def _salvage(con: DuckDBPyConnection, files: Sequence[Path], lines: Path) -> tup
                 "SELECT list_transform(?::VARCHAR[], lambda t: json_valid(t))", [texts]
             ).fetchall()
             out.writelines(f"{text}\n" for text, good in zip(texts, valid, strict=True) if good)
-            refused += valid.count(False)
+            rejected += valid.count(False)
             longest = max(longest, *(len(text.encode()) + 1 for text in texts), 0)
-    return refused, longest
+    return rejected, longest
 
 
 def _split_records(file: Path) -> Iterable[str]:
-    """Take *file* apart into its records, each on one line; bytes that are no UTF-8 become text that is no JSON."""
+    """Split a file into single-line records. Invalid UTF-8 makes only the affected record invalid."""
     text = file.read_bytes().removeprefix(_BOM).decode("utf-8", "surrogateescape")
     if not text.strip():
         return []
     try:
-        whole = json.loads(text)
+        document = json.loads(text)
     except (ValueError, RecursionError) as error:
         if text.lstrip().startswith("{"):
-            return [line for line in text.split("\n") if line.strip()]  # a string may hold other line ends
-        raise BadInput(f"{file}: no array of activation records: {error}") from None
-    return [json.dumps(record) for record in (whole if isinstance(whole, list) else [whole])]
+            return [line for line in text.split("\n") if line.strip()]  # not splitlines: strings may contain U+2028
+        raise BadInput(f"{file}: not an array of activation records: {error}") from None
+    return [json.dumps(record) for record in (document if isinstance(document, list) else [document])]
 
 
-#: Rows that one transaction writes at most: a whole row group of DuckDB, which is compressed as it comes; of less all
-#: is compressed again with each transaction.
+#: Maximum rows per transaction: one full DuckDB row group. A partial group is recompressed by each transaction.
 USAGE_ROWS_PER_TRANSACTION = 122_880
 
 _USAGE_COLUMNS = ", ".join(f'"{name}"' for name in RESOURCE_USAGE.names)
 
 
 def split_resource_usage(rows: pa.Table) -> list[pa.Table]:
-    """Return *rows* (`used.USE`) as parts that are written one at a time; at least one, which may be empty."""
+    """Split resource usage rows into one or more tables that fit in one transaction each."""
     return [
         rows.slice(at, USAGE_ROWS_PER_TRANSACTION)
         for at in range(0, max(1, rows.num_rows), USAGE_ROWS_PER_TRANSACTION)
@@ -249,51 +248,60 @@ def split_resource_usage(rows: pa.Table) -> list[pa.Table]:
 
 
 def write_resource_usage(con: DuckDBPyConnection, cluster: str, rows: pa.Table) -> int:
-    """Write *rows* (`used.USE`); return how many were new or said something else than before."""
+    """Insert or replace the resource usage of activations, and return the number of changed rows."""
     if rows.num_rows == 0:
         return 0
-    span = pc.min_max(rows["start"]).as_py()  # as values, so that blocks of other times are not even read
+    span = pc.min_max(rows["start"]).as_py()  # literal bounds let DuckDB skip other row groups
     con.register("measured", rows)
-    kept = _delete_changed_usage(con, cluster, span) if _has_usage_in(con, cluster, span) else False
-    left = "ANTI JOIN (SELECT activation_id FROM known WHERE same) AS kept USING (activation_id)" if kept else ""
+    has_unchanged = _delete_changed_usage(con, cluster, span) if _has_usage_in(con, cluster, span) else False
+    skip_unchanged = (
+        "ANTI JOIN (SELECT activation_id FROM stored WHERE same) AS unchanged USING (activation_id)"
+        if has_unchanged
+        else ""
+    )
     row = con.execute(
         f"""
         INSERT INTO activation_use (cluster, {_USAGE_COLUMNS})
-        SELECT $cluster, {_USAGE_COLUMNS} FROM measured {left}
+        SELECT $cluster, {_USAGE_COLUMNS} FROM measured {skip_unchanged}
         """,
         {"cluster": cluster},
     ).fetchone()
-    con.execute("DROP TABLE IF EXISTS known")
+    con.execute("DROP TABLE IF EXISTS stored")
     con.unregister("measured")
     return int(row[0]) if row is not None else 0
 
 
 def _has_usage_in(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
-    """Return whether anything is known of the time of *span*: most rows are new, and of new times."""
+    """Return whether any row is stored in the time range. Usually none is, and comparison can be skipped."""
     query = 'SELECT 1 FROM activation_use WHERE cluster = $cluster AND "start" BETWEEN $min AND $max LIMIT 1'
     return bool(con.execute(query, {"cluster": cluster, **span}).fetchall())
 
 
 def _delete_changed_usage(con: DuckDBPyConnection, cluster: str, span: Mapping[str, datetime]) -> bool:
-    """Delete what is known otherwise than ``measured`` says; list in ``known`` what is the same, and return whether
-    any is."""
+    """Delete stored rows that differ from ``measured``, and return whether any identical rows remain.
+
+    The temporary table ``stored`` lists the matching rows for the caller.
+    """
     con.execute(
         f"""
-        CREATE OR REPLACE TEMP TABLE known AS
-        SELECT u.rowid AS place, u.activation_id, ({_qualified_usage_columns("u")}) IS NOT DISTINCT FROM ({_qualified_usage_columns("measured")}) AS same
+        CREATE OR REPLACE TEMP TABLE stored AS
+        SELECT u.rowid AS place, u.activation_id,
+            ({_qualified_usage_columns("u")}) IS NOT DISTINCT FROM ({_qualified_usage_columns("measured")}) AS same
         FROM activation_use AS u, measured WHERE u.cluster = $cluster AND u."start" BETWEEN $min AND $max
             AND u.activation_id = measured.activation_id
         """,
         {"cluster": cluster, **span},
     )
-    [[same, others]] = con.execute("SELECT count(*) FILTER (same), count(*) FILTER (NOT same) FROM known").fetchall()
-    if others:
-        con.execute("DELETE FROM activation_use USING known WHERE NOT same AND activation_use.rowid = known.place")
+    [[same, changed]] = con.execute(
+        "SELECT count(*) FILTER (same), count(*) FILTER (NOT same) FROM stored"
+    ).fetchall()
+    if changed:
+        con.execute("DELETE FROM activation_use USING stored WHERE NOT same AND activation_use.rowid = stored.place")
     return bool(same)
 
 
 def earliest_end_collected_since(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime | None:
-    """Return the earliest end of the activations that were collected at *since* or later; None where none was."""
+    """Return the earliest end of the activations collected at or after `since`, or None."""
     row = con.execute(
         'SELECT min(coalesce("end", "start")) FROM activations WHERE cluster = ? AND collected >= ?', [cluster, since]
     ).fetchone()
@@ -303,7 +311,7 @@ def earliest_end_collected_since(con: DuckDBPyConnection, cluster: str, since: d
 def read_function_intervals(
     con: DuckDBPyConnection, cluster: str, function: str, since: datetime, limit: int = 500_000
 ) -> pa.Table:
-    """Copy when and where *function* ran since then, on certain nodes, the last *limit* runs: node, start, end."""
+    """Return the node, start and end of a function's most recent activations on known nodes."""
     return query_arrow(
         con,
         """

@@ -1,13 +1,8 @@
-"""The control store: what was asked for, by many small writers, in SQLite with a write-ahead log.
+"""The control store: an SQLite database for settings, documents and a resource tree that users submit.
 
-The same shape of helper as `featurestore.store.database`: open, one transaction, close.
-
-Items of a tree in the control store: each has a path, and exists under its parent alone.
-
-Functions of one connection, for `Control.write` and `Control.read`: whoever checks and changes in one of these does
-both in one transaction, so that of two writers the later one sees what the earlier one did.
-
-The control store as one document, for replicas that only read it: every row, as it stands.
+It uses a write-ahead log, because it has many small concurrent writers. The functions that take a connection run
+inside `ControlStore.read` or `ControlStore.write`, so a check and the change that depends on it share one
+transaction. Replicas receive a copy through `dump_control_store` and `restore_control_store`.
 """
 
 import json
@@ -33,13 +28,15 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class RevisionConflictError(ColocationError):
-    """A document was changed by somebody else since it was read."""
+    """A document was modified by another writer after it was read."""
 
 
 class ControlStore:
-    """The SQLite file at *path*, which is created and migrated when it is first used.
+    """An SQLite file, which is created and migrated on first use. Instances can be shared between threads.
 
-    *deadline* is how long to wait while others write. Holds nothing between calls; may be shared by threads.
+    Args:
+        path: Path of the file.
+        deadline: How long to wait for other writers.
     """
 
     def __init__(self, path: Path, deadline: timedelta = timedelta(seconds=10)) -> None:
@@ -47,14 +44,16 @@ class ControlStore:
         self.deadline = deadline
 
     def write(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Do *work* in one transaction and return what it returns; on any exception nothing of it stays.
+        """Run a function in one transaction and return its result. Any exception rolls the transaction back.
 
-        Raises `BadInput` where the file is no control store and `Temporary` when the deadline passes.
+        Raises:
+            BadInput: If the file is not a valid control store.
+            TemporaryError: If the file is still locked when the deadline passes.
         """
         return self._transact(work, "BEGIN IMMEDIATE")
 
     def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        """Do *work* on one consistent state, beside writers; otherwise as `write`."""
+        """Run a function on a consistent snapshot without blocking writers. Raises like `write`."""
         return self._transact(work, "BEGIN")
 
     def _transact(self, work: Callable[[sqlite3.Connection], T], begin: str) -> T:
@@ -98,17 +97,19 @@ class ControlStore:
         return con
 
     def _migrate(self, con: sqlite3.Connection) -> None:
-        newest = migrations.latest_version(_MIGRATIONS_FOLDER)
-        [at] = con.execute("PRAGMA user_version").fetchone()
-        if at == newest:
+        latest = migrations.latest_version(_MIGRATIONS_FOLDER)
+        [version] = con.execute("PRAGMA user_version").fetchone()
+        if version == latest:
             return
         con.execute("BEGIN IMMEDIATE")
         try:
-            [at] = con.execute("PRAGMA user_version").fetchone()  # another process may have been faster
-            if at > newest:
-                raise BadInput(f"{self.path}: written by a newer version (schema {at}, this one knows {newest})")
+            [version] = con.execute("PRAGMA user_version").fetchone()  # another process may have migrated it
+            if version > latest:
+                raise BadInput(
+                    f"{self.path}: written by a newer version (schema {version}, supported up to {latest})"
+                )
             for number, script in migrations.load_scripts(_MIGRATIONS_FOLDER):
-                if number > at:
+                if number > version:
                     for statement in _split_statements(script):
                         con.execute(statement)
                     con.execute(f"PRAGMA user_version = {number:d}")
@@ -122,12 +123,12 @@ class ControlStore:
         if self.path.is_dir():
             return BadInput(f"{self.path}: is a directory, not an SQLite file")
         if not self.path.parent.is_dir():
-            return BadInput(f"{self.path}: no such directory as {self.path.parent}")
+            return BadInput(f"{self.path}: directory {self.path.parent} does not exist")
         text = str(error)
         if "not a database" in text:
             return BadInput(f"{self.path}: not an SQLite database")
         if "malformed" in text:
-            return BadInput(f"{self.path}: a damaged SQLite database")
+            return BadInput(f"{self.path}: corrupt SQLite database")
         if "unable to open" in text or "readonly" in text:
             return BadInput(f"{self.path}: cannot be opened for writing")
         return PermanentError("control", "io", f"{self.path}: {text}")
@@ -138,7 +139,7 @@ def _is_busy(error: sqlite3.OperationalError) -> bool:
 
 
 def _split_statements(script: str) -> Iterator[str]:
-    """Split *script* where a statement is complete: executescript would commit the transaction around it."""
+    """Split a script into statements, because `executescript` would commit the enclosing transaction."""
     statement = ""
     for part in script.splitlines(keepends=True):
         statement += part
@@ -149,7 +150,7 @@ def _split_statements(script: str) -> Iterator[str]:
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """One thing that was asked for; *revision* grows by one with each change."""
+    """A stored JSON document. Each update increments its revision."""
 
     kind: str
     name: str
@@ -161,14 +162,17 @@ class Document:
 def put_document(
     con: sqlite3.Connection, kind: str, name: str, body: object, at: datetime, *, expected: int | None = None
 ) -> int:
-    """Write a document and return its new revision.
+    """Create or replace a document and return its new revision.
 
-    *expected* is the revision that was read, 0 for none: raises `Conflict` where it is another by now.
+    Raises:
+        RevisionConflictError: If `expected` is set and differs from the stored revision (0 if there is none).
     """
-    known = get_document(con, kind, name)
-    revision = 0 if known is None else known.revision
+    current = get_document(con, kind, name)
+    revision = 0 if current is None else current.revision
     if expected is not None and expected != revision:
-        raise RevisionConflictError(f"{kind} {name}: changed meanwhile (revision {revision}, not {expected})")
+        raise RevisionConflictError(
+            f"{kind} {name}: modified concurrently (revision {revision}, expected {expected})"
+        )
     con.execute(
         """
         INSERT INTO documents (kind, name, body, updated, revision) VALUES (?, ?, ?, ?, ?)
@@ -181,22 +185,22 @@ def put_document(
 
 
 def get_document(con: sqlite3.Connection, kind: str, name: str) -> Document | None:
-    """Return the document, or None."""
+    """Return a document, or None if it does not exist."""
     return next(_select_documents(con, "WHERE kind = ? AND name = ?", [kind, name]), None)
 
 
 def list_documents(con: sqlite3.Connection, kind: str) -> list[Document]:
-    """Return the documents of *kind*, in order of name."""
+    """Return the documents of a kind, sorted by name."""
     return list(_select_documents(con, "WHERE kind = ? ORDER BY name", [kind]))
 
 
 def delete_document(con: sqlite3.Connection, kind: str, name: str) -> bool:
-    """Remove the document; returns whether there was one."""
+    """Delete a document and return whether it existed."""
     return con.execute("DELETE FROM documents WHERE kind = ? AND name = ?", [kind, name]).rowcount > 0
 
 
 def to_microseconds(at: datetime) -> int:
-    """Return *at* (aware) as the store keeps times."""
+    """Convert a timezone-aware timestamp to epoch microseconds."""
     return (at - _EPOCH) // timedelta(microseconds=1)
 
 
@@ -228,12 +232,12 @@ class ItemNotFoundError(ColocationError):
 
 
 class ItemConflictError(ColocationError):
-    """The item exists already, or something else stands in the way of the change."""
+    """The item already exists, or the change conflicts with another item."""
 
 
 @dataclass(frozen=True, slots=True)
 class TreeItem:
-    """One item: its *path*, and its *body* as plain JSON values."""
+    """An item of the resource tree, with its path and its decoded JSON body."""
 
     path: str
     body: Any
@@ -245,10 +249,15 @@ class TreeItem:
 
 
 def add_item(con: sqlite3.Connection, parent: str, collection: str, path: str, body: object, at: datetime) -> None:
-    """Create an item below *parent* ("" for none); raises `Missing` without the parent, `Taken` where it exists."""
+    """Create an item under `parent`, which is an empty string for a top-level item.
+
+    Raises:
+        ItemNotFoundError: If the parent does not exist.
+        ItemConflictError: If the item already exists.
+    """
     require_item(con, parent)
     if _item_exists(con, path):
-        raise ItemConflictError(f"{path}: exists already")
+        raise ItemConflictError(f"{path}: already exists")
     con.execute(
         "INSERT INTO resources (path, parent, collection, body, updated, revision) VALUES (?, ?, ?, ?, ?, 1)",
         [path, parent or None, collection, json.dumps(body, allow_nan=False), to_microseconds(at)],
@@ -257,7 +266,12 @@ def add_item(con: sqlite3.Connection, parent: str, collection: str, path: str, b
 
 
 def update_item(con: sqlite3.Connection, path: str, body: object, at: datetime, *, childless: bool) -> None:
-    """Replace the body of an item; raises `Missing`, and with *childless* `Taken` where it has children."""
+    """Replace the body of an item.
+
+    Raises:
+        ItemNotFoundError: If the item does not exist.
+        ItemConflictError: If `childless` is set and the item has children.
+    """
     require_item(con, path)
     if childless:
         _require_no_children(con, path)
@@ -269,7 +283,12 @@ def update_item(con: sqlite3.Connection, path: str, body: object, at: datetime, 
 
 
 def delete_item(con: sqlite3.Connection, path: str) -> None:
-    """Delete an item; raises `Missing`, and `Taken` where it has children."""
+    """Delete an item.
+
+    Raises:
+        ItemNotFoundError: If the item does not exist.
+        ItemConflictError: If the item has children.
+    """
     require_item(con, path)
     _require_no_children(con, path)
     con.execute("DELETE FROM resources WHERE path = ?", [path])
@@ -277,34 +296,34 @@ def delete_item(con: sqlite3.Connection, path: str) -> None:
 
 
 def require_item(con: sqlite3.Connection, path: str) -> None:
-    """Raise `Missing` where there is no item at *path*; "" is the root, which is always there."""
+    """Raise `ItemNotFoundError` unless the item exists. The empty path is the root, which always exists."""
     if path and not _item_exists(con, path):
         raise ItemNotFoundError(f"{path}: does not exist")
 
 
 def get_item(con: sqlite3.Connection, path: str) -> TreeItem:
-    """Return one item; raises `Missing`."""
-    found = next(_select_items(con, "path = ?", path), None)
-    if found is None:
+    """Return an item, or raise `ItemNotFoundError`."""
+    item = next(_select_items(con, "path = ?", path), None)
+    if item is None:
         raise ItemNotFoundError(f"{path}: does not exist")
-    return found
+    return item
 
 
 def list_items(con: sqlite3.Connection, collection: str) -> list[TreeItem]:
-    """Return the items of a collection, in order of their names."""
+    """Return the items of a collection, sorted by name."""
     return list(_select_items(con, "collection = ? ORDER BY path", collection))
 
 
 def list_descendants(con: sqlite3.Connection, path: str) -> list[TreeItem]:
-    """Return everything below *path* ("" for everything there is), parents before their children."""
+    """Return all descendants of an item, parents first. The empty path returns the whole tree."""
     if not path:
         return list(_select_items(con, "path > ? ORDER BY path", ""))
-    # "0" is the character that follows "/": a range, which the primary key answers.
+    # "0" follows "/" in ASCII, so this range query can use the primary key.
     return list(_select_items(con, "path > ? AND path < ? ORDER BY path", f"{path}/", f"{path}0"))
 
 
 def count_changes(con: sqlite3.Connection) -> int:
-    """Return a number that grows with every change of any item."""
+    """Return a counter that increases with every change to the resource tree."""
     return int(get_setting(con, _CHANGE_COUNTER_KEY) or 0)
 
 
@@ -319,17 +338,12 @@ def _item_exists(con: sqlite3.Connection, path: str) -> bool:
 def _require_no_children(con: sqlite3.Connection, path: str) -> None:
     child = con.execute("SELECT path FROM resources WHERE parent = ? ORDER BY path LIMIT 1", [path]).fetchone()
     if child is not None:
-        raise ItemConflictError(
-            f"{path}: has {child[0].removeprefix(path)[1:]} below it, which has to be deleted first"
-        )
+        raise ItemConflictError(f"{path}: delete its child {child[0].removeprefix(path)[1:]} first")
 
 
 def _select_items(con: sqlite3.Connection, where: str, *values: str) -> Iterator[TreeItem]:
     for path, body in con.execute(f"SELECT path, body FROM resources WHERE {where}", values):
         yield TreeItem(path, json.loads(body))
-
-
-_FOLDER_COPIED: Final = "control"
 
 
 class _Dump(msgspec.Struct, array_like=True):
@@ -339,7 +353,7 @@ class _Dump(msgspec.Struct, array_like=True):
     resources: list[tuple[str, str | None, str, str, int, int]] = []
 
 
-#: What is copied, in the order in which a parent comes before its children.
+#: Tables and columns of a dump.
 _DUMP_COLUMNS: Final = {
     "settings": "key, value",
     "documents": "kind, name, body, updated, revision",
@@ -348,34 +362,37 @@ _DUMP_COLUMNS: Final = {
 
 
 def dump_control_store(control: ControlStore) -> bytes:
-    """Return all rows as JSON, the same bytes for the same rows; a store that is not there yet has none."""
+    """Serialise all rows as deterministic JSON. A missing file is dumped as empty and is not created."""
     if not control.path.exists():
-        return msgspec.json.encode(_Dump(migrations.latest_version(_FOLDER_COPIED)))
+        return msgspec.json.encode(_Dump(migrations.latest_version(_MIGRATIONS_FOLDER)))
 
     def work(con: sqlite3.Connection) -> bytes:
         rows = (con.execute(f"SELECT {columns} FROM {name} ORDER BY 1, 2") for name, columns in _DUMP_COLUMNS.items())
-        return msgspec.json.encode([migrations.latest_version(_FOLDER_COPIED), *(each.fetchall() for each in rows)])
+        return msgspec.json.encode(
+            [migrations.latest_version(_MIGRATIONS_FOLDER), *(cursor.fetchall() for cursor in rows)]
+        )
 
     return control.read(work)
 
 
 def restore_control_store(control: ControlStore, content: bytes) -> None:
-    """Make the store hold the rows of *content* and no others, in one transaction.
+    """Replace all rows with those of a dump, in one transaction.
 
-    Raises `BadInput` where *content* is no such document or of another version, and as `Control.write` does.
+    Raises:
+        BadInput: If the dump is malformed or has a different schema version.
     """
     try:
         copy = msgspec.json.decode(content, type=_Dump)
     except JSON_ERRORS:
         raise BadInput("the copy of the control store cannot be read") from None
-    if copy.schema != (known := migrations.latest_version(_FOLDER_COPIED)):
-        raise BadInput(f"the copy of the control store is of schema {copy.schema}, this version knows {known}")
+    if copy.schema != (latest := migrations.latest_version(_MIGRATIONS_FOLDER)):
+        raise BadInput(f"the copy of the control store has schema {copy.schema}, but this version requires {latest}")
 
     def work(con: sqlite3.Connection) -> None:
         con.execute("PRAGMA defer_foreign_keys = ON")
         for name, columns in _DUMP_COLUMNS.items():
             con.execute(f"DELETE FROM {name}")
-            places = ", ".join("?" for _ in columns.split(","))
-            con.executemany(f"INSERT INTO {name} ({columns}) VALUES ({places})", getattr(copy, name))
+            placeholders = ", ".join("?" for _ in columns.split(","))
+            con.executemany(f"INSERT INTO {name} ({columns}) VALUES ({placeholders})", getattr(copy, name))
 
     control.write(work)

@@ -1,7 +1,4 @@
-"""What an export reads of the store: whole days of each table of `featurestore.schemas`, in slices.
-
-Each function takes the connection that `Store.read` hands to its work.
-"""
+"""Queries for the Parquet export, which reads each table day by day and in slices."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -17,9 +14,12 @@ from pipeline.records import Window
 
 @dataclass(frozen=True, slots=True)
 class ExportSource:
-    """*days* asks for the days of a cluster's rows (None: the table has none); *read* copies a span of them.
+    """The queries that read one exported table.
 
-    *whole* tables are always written from their first day on: what a row says of its end becomes known later.
+    Attributes:
+        read: Reads a cluster's rows in a time window.
+        time_query: SQL that selects the timestamp of each row, or None if the table is not partitioned by day.
+        always_full: Export all days every time, because the end time of an old row may be filled in later.
     """
 
     read: Callable[[DuckDBPyConnection, str, Window], pa.Table]
@@ -28,7 +28,7 @@ class ExportSource:
 
 
 def _read_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
-    """Copy samples with the node on which the last pod of that name that had started ran."""
+    """Read pod usage samples, adding the node of the most recently started pod with the same name."""
     return queries.query_arrow(
         con,
         """
@@ -62,7 +62,7 @@ def _read_workflows(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.T
     return queries.read_workflows(con, cluster)
 
 
-#: Every table that is exported.
+#: The source of each exported table.
 EXPORT_SOURCES: Mapping[str, ExportSource] = {
     "activations": ExportSource(
         windows.read_activations,
@@ -82,22 +82,22 @@ EXPORT_SOURCES: Mapping[str, ExportSource] = {
 
 
 def read_export_rows(con: DuckDBPyConnection, table: str, cluster: str, span: Window) -> pa.Table:
-    """Copy the rows of *table* that belong to *span*, with the columns of `featurestore.schemas.EXPORT_TABLES`."""
+    """Return the rows of a table in a time window, converted to the export schema."""
     rows = EXPORT_SOURCES[table].read(con, cluster, span)
     return rows.select(EXPORT_TABLES[table].names).cast(EXPORT_TABLES[table])
 
 
 def list_days(con: DuckDBPyConnection, table: str, cluster: str) -> list[date]:
-    """Return the days (UTC) of which *table* has rows, in order; none of a table without days."""
-    asked = EXPORT_SOURCES[table].time_query
-    if asked is None:
+    """Return the UTC days on which a table has rows, in order. The list is empty for unpartitioned tables."""
+    query = EXPORT_SOURCES[table].time_query
+    if query is None:
         return []
-    found = con.execute(f"SELECT DISTINCT moment::DATE FROM ({asked}) AS t(moment) ORDER BY 1", {"cluster": cluster})
-    return [day for (day,) in found.fetchall()]
+    result = con.execute(f"SELECT DISTINCT moment::DATE FROM ({query}) AS t(moment) ORDER BY 1", {"cluster": cluster})
+    return [day for (day,) in result.fetchall()]
 
 
 def split_day(con: DuckDBPyConnection, table: str, cluster: str, day: date) -> list[Window]:
-    """Return the parts of *day* that are each read in a transaction of its own."""
+    """Split a day into windows that can each be read in one short transaction."""
     first = datetime.combine(day, time(), UTC)
     span = Window(first, datetime.max.replace(tzinfo=UTC) if day == date.max else first + timedelta(days=1))
     return windows.split_window(con, table, cluster, span) if table in windows.LARGE_TABLES else [span]

@@ -1,16 +1,11 @@
-"""What a collection brought goes into the store: deduplicated, anti-joined, with its watermark, in one transaction.
+"""Idempotent ingestion of batches into the store.
 
-Everything long (reading JSON, judging, deduplicating) is done in a staging database before the file is opened.
+Parsing, validation and deduplication run in a staging database before the file is locked. A batch is then compared
+with the stored rows in its own time range, so late records are stored regardless of the watermark. The watermark only
+determines where the next collection starts, and it never moves backwards.
 
-Records that come late, even later than the overlap that collections read again, are kept like any other: a batch is
-compared with what is stored in the batch's own range of start times, wherever the watermark stands. The watermark
-only says from where the next collection reads; it never moves back.
-
-What a file says of activations that are known: where they ran is taken up, what contradicts them is not.
-
-A collection reads again what it has read, and the same id has the same start. Who writes files corrects them: a node
-is added, times move. Ids are therefore looked for at any time, once for all of the files, and in a long history
-slice by slice: to look through a hundred million at once held the file for as long as others wait for it.
+Imports are also reconciled with stored activations by ID across all time, because a corrected file may add nodes or
+change timestamps.
 """
 
 import time
@@ -36,12 +31,13 @@ from featurestore.store.database import (
 )
 from pipeline.records import Batch
 
-#: Known activations that one transaction looks through, about; and how many starts of them tell where to cut.
+#: Approximate number of stored activations that one transaction scans, and the rows sampled per slice to find the
+#: slice boundaries. Scanning a long history at once would lock the file for too long.
 RECONCILE_SLICE_ROWS, _SAMPLES_PER_SLICE = 4_000_000, 8
 _ALL_TIME = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
 _IN_SLICE = 'a.cluster = $cluster AND a."start" >= $since AND a."start" < $until'
 
-#: Where an activation ran, which OpenWhisk's own records do not say.
+#: Columns that say where an activation ran. OpenWhisk's records do not include them.
 _PLACEMENT_COLUMNS = ("node", "pod", "node_type")
 _ADDS_PLACEMENT = " OR ".join(f"a.{name} IS NULL AND s.{name} IS NOT NULL" for name in _PLACEMENT_COLUMNS)
 _COMPARED_COLUMNS = ("start", "end", "function", "status_code", *_PLACEMENT_COLUMNS)
@@ -53,41 +49,47 @@ UPDATE activations AS a SET collected = $collected, {_SET_PLACEMENT} FROM staged
 WHERE {_IN_SLICE} AND a.activation_id = s.activation_id AND s.verdict IS NULL AND ({_ADDS_PLACEMENT})
 """
 
-# A file that does not say where a run was contradicts nothing.
+# A missing placement in the file is not a conflict.
 _CONFLICT_CONDITION = " OR ".join(
     f'a."{name}" IS DISTINCT FROM '
     + (f'coalesce(s."{name}", a."{name}")' if name in _PLACEMENT_COLUMNS else f's."{name}"')
     for name in _COMPARED_COLUMNS
 )
 _FIND_CONFLICTS = f"""
-CREATE OR REPLACE TEMP TABLE differ AS SELECT s.rowid AS place, a."start" IS DISTINCT FROM s."start" AS elsewhere
+CREATE OR REPLACE TEMP TABLE conflicts AS SELECT s.rowid AS place, a."start" IS DISTINCT FROM s."start" AS moved
 FROM staged AS s JOIN activations AS a ON a.activation_id = s.activation_id
 WHERE {_IN_SLICE} AND s.verdict IS NULL AND ({_CONFLICT_CONDITION})
 """
 
 
 def reconcile_import(store: Store, staged: DuckDBPyConnection, cluster: str, collected: datetime) -> tuple[int, int]:
-    """Take up where known activations ran from the rows in *staged* (`openwhisk`) that say so, and leave out those
-    that are known at another time; return how many were told more, and how many of the others contradict."""
-    told = differ = 0
+    """Reconcile the activations in the ``staged`` table with stored activations that have the same ID.
+
+    Missing nodes, pods and node types are filled in from the import. Conflicting values never overwrite stored ones.
+    Staged rows that are stored with another start time are dropped, so that they are not inserted twice.
+
+    Returns:
+        The number of stored activations that were updated, and the number of conflicts.
+    """
+    updated = conflicts = 0
     for number, span in enumerate(
         pairwise([_ALL_TIME[0], *store.read(partial(_slice_boundaries, cluster=cluster)), _ALL_TIME[1]])
     ):
         time.sleep(YIELD_DELAY_S if number else 0.0)
-        filled, others = store.write(
+        filled, conflicting = store.write(
             partial(_reconcile_slice, cluster=cluster, collected=collected, span=span), staged
         )
-        told, differ = told + filled, differ + others
-    return told, differ
+        updated, conflicts = updated + filled, conflicts + conflicting
+    return updated, conflicts
 
 
 def _slice_boundaries(con: DuckDBPyConnection, cluster: str) -> list[datetime]:
-    """Return starts, ascending, between which about `SLICE` activations are known."""
+    """Return ascending start times that split the stored activations into slices of similar size."""
     every = max(RECONCILE_SLICE_ROWS // _SAMPLES_PER_SLICE, 1)
     [[last]] = con.execute("SELECT coalesce(max(rowid), 0) FROM activations").fetchall()
-    rows = ", ".join(map(str, range(0, last + 1, every)))  # named one by one, or all others are read as well
-    asked = f'SELECT "start" FROM activations WHERE cluster = ? AND rowid IN ({rows}) ORDER BY 1'
-    starts = con.execute(asked, [cluster]).fetchall()
+    rows = ", ".join(map(str, range(0, last + 1, every)))  # an explicit list avoids a full scan
+    query = f'SELECT "start" FROM activations WHERE cluster = ? AND rowid IN ({rows}) ORDER BY 1'
+    starts = con.execute(query, [cluster]).fetchall()
     return [start for (start,) in starts[:: RECONCILE_SLICE_ROWS // every][1:]]
 
 
@@ -95,33 +97,37 @@ def _reconcile_slice(
     con: DuckDBPyConnection, cluster: str, collected: datetime, span: tuple[datetime, datetime]
 ) -> tuple[int, int]:
     values = {"cluster": cluster, "since": span[0], "until": span[1]}
-    # Mostly none is known, which the ids alone tell.
-    any_known = f"SELECT 1 FROM activations AS a SEMI JOIN staged USING (activation_id) WHERE {_IN_SLICE} LIMIT 1"
-    if not con.execute(any_known, values).fetchall():
+    # Usually no activation is stored yet, which a cheap check of the IDs shows.
+    any_stored = f"SELECT 1 FROM activations AS a SEMI JOIN staged USING (activation_id) WHERE {_IN_SLICE} LIMIT 1"
+    if not con.execute(any_stored, values).fetchall():
         return 0, 0
     filled = execute_counting(con, _FILL_PLACEMENTS, values | {"collected": collected})
     con.execute(_FIND_CONFLICTS, values)
-    con.execute("DELETE FROM staged USING differ WHERE staged.rowid = differ.place AND differ.elsewhere")
-    [[differ]] = con.execute("SELECT count(DISTINCT place) FROM differ").fetchall()
-    return filled, int(differ)
+    con.execute("DELETE FROM staged USING conflicts WHERE staged.rowid = conflicts.place AND conflicts.moved")
+    [[conflicts]] = con.execute("SELECT count(DISTINCT place) FROM conflicts").fetchall()
+    return filled, int(conflicts)
 
 
 _log = structlog.get_logger(__name__)
 
-#: The source of what comes from files.
+#: Source name of data imported from files.
 IMPORT_SOURCE = "import"
 
-#: Activations that one transaction writes at most: whole row groups, as `samples.PART`.
+#: Maximum activations per transaction: two full DuckDB row groups.
 ACTIVATIONS_PER_TRANSACTION = 245_760
 
 
 @dataclass(frozen=True, slots=True)
 class IngestResult:
-    """What became of a batch.
+    """Row counts of an ingestion.
 
-    *rows* are new, changed or gone, *duplicates* known before or given twice, *refused* what the store could not use
-    beside the batch's own refusals, *noise* health actions left out, and *late* those of the new rows that are from
-    before the watermark less the overlap. *differ* counts activations of a file that are known, and otherwise.
+    Attributes:
+        rows: Rows inserted, updated or deleted.
+        duplicates: Rows that were already stored or were repeated in the batch.
+        rejected: Invalid rows, not counting those in `Batch.rejected`.
+        health_checks: Activations of OpenWhisk's health check actions, which are skipped.
+        late: New rows that started before the watermark minus the overlap.
+        conflicts: Imported activations that are already stored with different values.
     """
 
     rows: int = 0
@@ -152,34 +158,45 @@ def ingest(
     source: str = "",
     started: datetime | None = None,
 ) -> IngestResult:
-    """Write *batch* of *cluster*, as it was at *collected*; the same batch again adds nothing.
+    """Write a batch to the store. Ingesting the same batch again changes nothing.
 
-    The watermark of (*source*, default the table's name; ``batch.scope``) moves to ``batch.watermark``, never back,
-    and where *started* is given a run from then to *collected* is recorded, both in the same transaction. Raises
-    `pipeline.errors.BadInput` for a file that holds no records, and as `Store.write` does; then nothing of the batch
-    was written. Only more than `PART` activations or `samples.PART` samples, such as a large cluster has, take
-    several transactions, the last of which moves the watermark; being killed between is mended by the repetition.
+    The rows, the watermark and the job run are written in one transaction. A batch larger than
+    `ACTIVATIONS_PER_TRANSACTION` or `SAMPLES_PER_TRANSACTION` takes several, and only the last one advances the
+    watermark. The next collection therefore completes an interrupted one.
+
+    Args:
+        store: Store to write to.
+        cluster: Cluster that the batch belongs to.
+        batch: Data to write.
+        collected: Time of the collection.
+        overlap: How far before the watermark collections read again. Older rows are counted as late.
+        source: Source name for the watermark and the job run. Defaults to the table name.
+        started: If set, record a job run from this time to `collected`.
+
+    Raises:
+        BadInput: If a file is not a list of records, or the store is invalid.
+        TemporaryError: If the store stays locked.
     """
     source = source or batch.table
 
-    def finish(con: DuckDBPyConnection, written: IngestResult) -> IngestResult:
+    def finish(con: DuckDBPyConnection, result: IngestResult) -> IngestResult:
         if batch.watermark is not None:
             queries.advance_watermark(con, cluster, source, batch.scope, batch.watermark)
         if started is not None:
-            refused = written.rejected + len(batch.rejected)
-            run = queries.JobRun(cluster, source, started, collected, written.rows, refused)
+            rejected = result.rejected + len(batch.rejected)
+            run = queries.JobRun(cluster, source, started, collected, result.rows, rejected)
             queries.record_run(con, run)
-        return written
+        return result
 
     with staging_connection(store.spill_directory) as con:
         *parts, last = _prepare(con, cluster, batch, collected, overlap, source)
-        written = IngestResult()
+        result = IngestResult()
         if source == IMPORT_SOURCE and batch.table == "activations" and (batch.rows is not None or batch.files):
-            told, differ = reconcile_import(store, con, cluster, collected)
-            written = IngestResult(rows=told, duplicates=-told, conflicts=differ)
+            updated, conflicts = reconcile_import(store, con, cluster, collected)
+            result = IngestResult(rows=updated, duplicates=-updated, conflicts=conflicts)
         for part in parts:
-            written += store.write(part, prepared=con)
-        return store.write(lambda con: finish(con, written + last(con)), prepared=con)
+            result += store.write(part, prepared=con)
+        return store.write(lambda con: finish(con, result + last(con)), prepared=con)
 
 
 WriteStep = Callable[[DuckDBPyConnection], IngestResult]
@@ -190,32 +207,32 @@ def _prepare(
 ) -> list[WriteStep]:
     if batch.table == "activations":
         return _prepare_activations(con, cluster, batch, collected, overlap, source)
-    listed, unusable = upserts.stage_batch(con, batch)
-    given = batch.rows.num_rows if batch.rows is not None else 0
+    staged_rows, rejected = upserts.stage_batch(con, batch)
+    total = batch.rows.num_rows if batch.rows is not None else 0
     if batch.table == "usage":
-        return _prepare_usage(con, cluster, IngestResult(duplicates=given - unusable, rejected=unusable))
-    whole = StagedBatch(cluster, _listing_time(batch, collected), batch.complete and batch.rows is not None)
+        return _prepare_usage(con, cluster, IngestResult(duplicates=total - rejected, rejected=rejected))
+    staged = StagedBatch(cluster, _listing_time(batch, collected), batch.complete and batch.rows is not None)
     merge = upserts.MERGES[batch.table]
 
     def work(con: DuckDBPyConnection) -> IngestResult:
-        rows = merge(con, whole) if listed or whole.complete else 0
-        return IngestResult(rows, max(0, given - unusable - rows), unusable)
+        rows = merge(con, staged) if staged_rows or staged.complete else 0
+        return IngestResult(rows, max(0, total - rejected - rows), rejected)
 
     return [work]
 
 
-def _prepare_usage(con: DuckDBPyConnection, cluster: str, seen: IngestResult) -> list[WriteStep]:
+def _prepare_usage(con: DuckDBPyConnection, cluster: str, totals: IngestResult) -> list[WriteStep]:
     def work(con: DuckDBPyConnection, part: upserts.SampleRange) -> IngestResult:
         rows = upserts.merge_samples(con, cluster, part)
         return IngestResult(rows, -rows)
 
     parts: list[WriteStep] = [partial(work, part=part) for part in upserts.split_samples(con)]
     end = parts.pop() if parts else lambda _: IngestResult()
-    return [*parts, lambda con: seen + end(con)]
+    return [*parts, lambda con: totals + end(con)]
 
 
 def _listing_time(batch: Batch, collected: datetime) -> datetime:
-    """Return when the list was made, as its rows say; an empty list at the time of its collection."""
+    """Return the timestamp in the rows of a list, or the collection time if there is none."""
     if batch.rows is None or not batch.rows.num_rows or batch.table not in ("nodes", "placements"):
         return collected
     return cast(datetime, pc.max(batch.rows["at"]).as_py())
@@ -231,18 +248,18 @@ def _prepare_activations(
     else:
         return [lambda _: IngestResult()]
     verdicts = dict(con.execute("SELECT verdict, count(*) FROM staged GROUP BY verdict").fetchall())
-    good, noise = verdicts.pop(None, 0), verdicts.pop(activations.HEALTH_CHECK_VERDICT, 0)
-    if verdicts and source != IMPORT_SOURCE:  # who imports is told of each
-        _log.warning("activation records refused", cluster=cluster, scope=batch.scope, reasons=verdicts)
-    twice = _deduplicate(con)
+    valid, health_checks = verdicts.pop(None, 0), verdicts.pop(activations.HEALTH_CHECK_VERDICT, 0)
+    if verdicts and source != IMPORT_SOURCE:  # the import command reports rejections itself
+        _log.warning("activation records rejected", cluster=cluster, scope=batch.scope, reasons=verdicts)
+    repeated = _deduplicate(con)
 
     def work(con: DuckDBPyConnection, first: datetime | None, last: datetime | None) -> IngestResult:
-        before = queries.read_watermark(con, cluster, source, batch.scope)
+        watermark = queries.read_watermark(con, cluster, source, batch.scope)
         values = {"cluster": cluster, "first": first, "last": last}
         late = 0
-        if before is not None and first is not None and first < before - overlap:
+        if watermark is not None and first is not None and first < watermark - overlap:
             [[late]] = con.execute(
-                f'SELECT count(*) FROM {_NEW_ACTIVATIONS} AND "start" < $edge', values | {"edge": before - overlap}
+                f'SELECT count(*) FROM {_NEW_ACTIVATIONS} AND "start" < $edge', values | {"edge": watermark - overlap}
             ).fetchall()
         with single_threaded(con):
             [[rows]] = con.execute(
@@ -251,21 +268,21 @@ def _prepare_activations(
             ).fetchall()
         return IngestResult(rows=rows, duplicates=-rows, late=late)
 
-    seen = IngestResult(duplicates=good, rejected=sum(verdicts.values()), health_checks=noise)
-    *parts, end = [partial(work, first=first, last=last) for first, last in _split_by_start(con, good - twice)]
-    return [*parts, lambda con: seen + end(con)]
+    totals = IngestResult(duplicates=valid, rejected=sum(verdicts.values()), health_checks=health_checks)
+    *parts, end = [partial(work, first=first, last=last) for first, last in _split_by_start(con, valid - repeated)]
+    return [*parts, lambda con: totals + end(con)]
 
 
-# Only the batch's own range of starts is looked through, which the zone maps of the large table find quickly.
+# Restricting the comparison to the batch's time range lets DuckDB skip most of the table with its zone maps.
 _NEW_ACTIVATIONS = """
 staged ANTI JOIN (
     SELECT activation_id FROM activations WHERE cluster = $cluster AND "start" BETWEEN $first AND $last
-) AS known USING (activation_id) WHERE verdict IS NULL AND "start" BETWEEN $first AND $last
+) AS stored USING (activation_id) WHERE verdict IS NULL AND "start" BETWEEN $first AND $last
 """
 
 
 def _split_by_start(con: DuckDBPyConnection, rows: int) -> list[tuple[datetime | None, datetime | None]]:
-    """Cut the starts in ``staged`` into closed ranges of about `PART` rows, no start in two of them."""
+    """Split the staged start times into disjoint closed ranges that fit in one transaction each."""
     [[first, last]] = con.execute('SELECT min("start"), max("start") FROM staged WHERE verdict IS NULL').fetchall()
     if rows <= ACTIVATIONS_PER_TRANSACTION:
         return [(first, last)]
@@ -282,21 +299,21 @@ def _split_by_start(con: DuckDBPyConnection, rows: int) -> list[tuple[datetime |
 
 
 def _deduplicate(con: DuckDBPyConnection) -> int:
-    """Keep the last of the records in ``staged`` that share an id, and return how many went.
+    """Keep only the last staged record of each ID, and return the number removed.
 
-    Hashes are compared first, since almost always none is there twice.
+    Duplicates are rare, so hashes are compared first.
     """
     con.execute(
         """
-        CREATE OR REPLACE TEMP TABLE twice AS
-        SELECT activation_id, max(rowid) AS kept FROM staged
+        CREATE OR REPLACE TEMP TABLE duplicated AS
+        SELECT activation_id, max(rowid) AS last_row FROM staged
         WHERE verdict IS NULL AND hash(activation_id) IN (
             SELECT hash(activation_id) FROM staged WHERE verdict IS NULL GROUP BY 1 HAVING count(*) > 1
         ) GROUP BY activation_id HAVING count(*) > 1
         """
     )
-    [[gone]] = con.execute(
-        "DELETE FROM staged USING twice"
-        " WHERE staged.activation_id = twice.activation_id AND staged.rowid <> kept AND verdict IS NULL"
+    [[removed]] = con.execute(
+        "DELETE FROM staged USING duplicated"
+        " WHERE staged.activation_id = duplicated.activation_id AND staged.rowid <> last_row AND verdict IS NULL"
     ).fetchall()
-    return int(gone)
+    return int(removed)

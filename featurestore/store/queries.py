@@ -1,11 +1,6 @@
-"""What is read from the store: copies of a window for learning, watermarks, health, and what is kept how long.
+"""Queries and maintenance statements: history, watermarks, job runs, retention, purging and disk objects.
 
-Each function takes the connection that `Store.read` or `Store.write` hands to its work. Copies are Arrow tables with
-times as ``timestamp[us, UTC]``, so that the file is free again before anything long is done with them.
-
-All that is stored of one cluster is deleted, a table at a time: others get the file between.
-
-Objects about disks in the store: kept as they were last listed, and copied out for plans.
+Results are copied to Arrow tables with ``timestamp[us, UTC]`` columns, so they remain valid after the file is closed.
 """
 
 import json
@@ -24,14 +19,15 @@ _FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
 def query_arrow(
     con: DuckDBPyConnection, query: str, values: Sequence[object] | Mapping[str, object] = ()
 ) -> pa.Table:
-    """Return the answer to *query* as a table of its own, independent of the connection."""
+    """Run a query and return the result as an Arrow table that outlives the connection."""
     return con.sql(query, params=dict(values) if isinstance(values, Mapping) else list(values)).to_arrow_table()
 
 
 def read_placements(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> pa.Table:
-    """Copy the lives of pods that overlap [since, until): the table's columns without the cluster.
+    """Return the placements whose lifetime overlaps [since, until).
 
-    *ended* is null where the pod was alive at *last_seen*; *function_from* is from when it is its function's.
+    `ended` is null if the pod was running at `last_seen`. `function_from` is the time from which the pod served its
+    function.
     """
     return query_arrow(
         con,
@@ -46,9 +42,9 @@ def read_placements(con: DuckDBPyConnection, cluster: str, since: datetime, unti
 def read_usage(
     con: DuckDBPyConnection, cluster: str, scope: str, since: datetime, until: datetime, metrics: Sequence[str] = ()
 ) -> pa.Table:
-    """Copy the samples of *scope* (``node`` or ``pod``) in [since, until): namespace, name, metric, at, value.
+    """Return the usage samples of a scope in [since, until), as namespace, name, metric, at and value.
 
-    Units are those of `pipeline.schemas.METRICS`; *metrics* empty means all of them.
+    If `metrics` is empty, all metrics are returned. See `pipeline.schemas.METRICS` for names and units.
     """
     return query_arrow(
         con,
@@ -62,7 +58,7 @@ def read_usage(
 
 
 def read_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Table:
-    """Copy the specifications of nodes that were valid at *since* or later: *valid_to* null is the current one."""
+    """Return the node specifications that were valid at or after `since`. Current ones have a null `valid_to`."""
     return query_arrow(
         con,
         """
@@ -74,30 +70,32 @@ def read_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> pa.Tab
 
 
 def count_newly_typed_nodes(con: DuckDBPyConnection, cluster: str, since: datetime) -> int:
-    """Return of how many nodes the first specification came after *since*, though an activation that names the node,
-    and no type, ran there before: it is taken to have run on that type."""
-    fresh = con.execute(
+    """Count the nodes that were first listed after `since` and have earlier activations without a type.
+
+    Those activations now inherit the node's type, so anything learned from them is out of date.
+    """
+    new_nodes = con.execute(
         "SELECT node FROM node_specs WHERE cluster = ? GROUP BY node HAVING min(valid_from) > ?", [cluster, since]
     ).fetchall()
-    if not fresh:  # all activations of a long history are not looked through for nothing
+    if not new_nodes:  # avoid scanning the activations
         return 0
-    [[found]] = con.execute(
+    [[count]] = con.execute(
         'SELECT count(DISTINCT node) FROM activations WHERE cluster = ? AND node_type IS NULL AND "start" < ?'
         " AND node IN ?",
-        [cluster, since, [node for (node,) in fresh]],
+        [cluster, since, [node for (node,) in new_nodes]],
     ).fetchall()
-    return int(found)
+    return int(count)
 
 
 def read_workflows(con: DuckDBPyConnection, cluster: str) -> pa.Table:
-    """Copy the workflows last listed: namespace, workflow, seen, document (JSON)."""
+    """Return the current workflows, as namespace, workflow, seen and document (JSON)."""
     return query_arrow(
         con, "SELECT * EXCLUDE (cluster) FROM workflows WHERE cluster = ? ORDER BY namespace, workflow", [cluster]
     )
 
 
 def read_declared_profiles(con: DuckDBPyConnection, cluster: str) -> pa.Table:
-    """Copy the declared profiles: `pipeline.schemas.PROFILES` and *seen*."""
+    """Return the declared profiles, with the columns of `pipeline.schemas.PROFILES` and `seen`."""
     return query_arrow(
         con,
         "SELECT * EXCLUDE (cluster) FROM declared_profiles WHERE cluster = ? ORDER BY function, node_type",
@@ -106,23 +104,23 @@ def read_declared_profiles(con: DuckDBPyConnection, cluster: str) -> pa.Table:
 
 
 def list_functions(con: DuckDBPyConnection, cluster: str) -> list[str]:
-    """Return the names of every function that has been seen in *cluster*, in order."""
-    found = con.execute(
+    """Return the sorted names of the functions that have non-composite activations in a cluster."""
+    rows = con.execute(
         "SELECT DISTINCT function FROM activations WHERE cluster = ? AND NOT composite ORDER BY function", [cluster]
     ).fetchall()
-    return [row[0] for row in found]
+    return [row[0] for row in rows]
 
 
 def read_node_addresses(con: DuckDBPyConnection, cluster: str) -> dict[str, str]:
-    """Return the current nodes' names by each of their addresses."""
-    found = con.execute(
+    """Return a mapping from each address of the current nodes to the node name."""
+    rows = con.execute(
         "SELECT node, addresses FROM node_specs WHERE cluster = ? AND valid_to IS NULL ORDER BY node", [cluster]
     ).fetchall()
-    return {address: node for node, text in found for address in json.loads(text).values()}
+    return {address: node for node, text in rows for address in json.loads(text).values()}
 
 
 def read_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str = "") -> datetime | None:
-    """Return up to when *source* is known in *scope*, or None before its first collection."""
+    """Return the time up to which a scope of a source has been collected, or None if it never was."""
     row = con.execute(
         'SELECT max("at") FROM watermarks WHERE cluster = ? AND source = ? AND scope = ?', [cluster, source, scope]
     ).fetchone()
@@ -130,7 +128,7 @@ def read_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: st
 
 
 def oldest_watermark(con: DuckDBPyConnection, cluster: str, source: str) -> datetime | None:
-    """Return up to when *source* is known in all its scopes, or None before its first collection."""
+    """Return the oldest watermark among the scopes of a source, or None if it was never collected."""
     [[at]] = con.execute(
         'SELECT min("at") FROM (SELECT max("at") AS "at" FROM watermarks WHERE cluster = ? AND source = ?'
         " GROUP BY scope)",
@@ -140,11 +138,11 @@ def oldest_watermark(con: DuckDBPyConnection, cluster: str, source: str) -> date
 
 
 def advance_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope: str, at: datetime) -> None:
-    """Move the watermark of *source* in *scope* to *at*, never back."""
-    known = read_watermark(con, cluster, source, scope)
-    if known is None:
+    """Move a watermark forward to `at`. An earlier time is ignored."""
+    current = read_watermark(con, cluster, source, scope)
+    if current is None:
         con.execute("INSERT INTO watermarks VALUES (?, ?, ?, ?)", [cluster, source, scope, at])
-    elif known < at:
+    elif current < at:
         con.execute(
             'UPDATE watermarks SET "at" = ? WHERE cluster = ? AND source = ? AND scope = ?',
             [at, cluster, source, scope],
@@ -153,7 +151,7 @@ def advance_watermark(con: DuckDBPyConnection, cluster: str, source: str, scope:
 
 @dataclass(frozen=True, slots=True)
 class JobRun:
-    """One collection or learning run; *outcome* is ok, partial or failed, *reason* a short word or ''."""
+    """One collection or training run. `outcome` is ok, partial or failed, and `reason` is an error code or empty."""
 
     cluster: str
     source: str
@@ -167,7 +165,7 @@ class JobRun:
 
 
 def record_run(con: DuckDBPyConnection, run: JobRun) -> None:
-    """Remember a run; its message must not hold a secret."""
+    """Store a job run. Its message must not contain secrets."""
     con.execute(
         "INSERT INTO runs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
         [
@@ -185,10 +183,10 @@ def record_run(con: DuckDBPyConnection, run: JobRun) -> None:
 
 
 def read_source_health(con: DuckDBPyConnection) -> pa.Table:
-    """Return one row a cluster and source: the columns of table ``health`` of `featurestore.snapshot.TABLES`.
+    """Return the snapshot's ``health`` table, with one row per cluster and source.
 
-    The watermark is the oldest of the source's scopes; the lag is what has passed since then. Attempt, outcome,
-    rows and refused are those of the last run; the totals are over the runs that are kept.
+    The watermark is the oldest among the source's scopes. The attempt, outcome, rows and refused columns describe the
+    latest run. The totals cover all retained runs.
     """
     return query_arrow(
         con,
@@ -213,7 +211,7 @@ def read_source_health(con: DuckDBPyConnection) -> pa.Table:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """How long what happened is kept; ended placements and closed node specifications go by *placements*."""
+    """Retention periods. `placements` also applies to superseded node specifications."""
 
     usage: timedelta = timedelta(days=30)
     activations: timedelta = timedelta(days=30)
@@ -221,15 +219,15 @@ class Retention:
     decisions: timedelta = timedelta(days=90)
 
 
-#: What is deleted, as table, condition on the last moment that is kept, and the span that applies. An imported
-#: history may be old when it comes: an activation is kept that long after it was brought in, too.
+#: Table, deletion condition and `Retention` field. Imported activations may already be old, so their age counts from
+#: the later of their start and their collection.
 _RETENTION_RULES = (
     ("usage", '"at" < ?', "usage"),
     ("activations", 'greatest("start", collected) < ?', "activations"),
     (
         "activation_use",
-        '"start" < ? AND NOT EXISTS (SELECT 1 FROM activations AS kept WHERE kept.cluster = activation_use.cluster'
-        ' AND kept.activation_id = activation_use.activation_id AND kept."start" = activation_use."start")',
+        '"start" < ? AND NOT EXISTS (SELECT 1 FROM activations AS a WHERE a.cluster = activation_use.cluster'
+        ' AND a.activation_id = activation_use.activation_id AND a."start" = activation_use."start")',
         "activations",
     ),
     ("region_spans", "ended < ?", "activations"),
@@ -242,12 +240,12 @@ _RETENTION_RULES = (
 
 
 def apply_retention(con: DuckDBPyConnection, now: datetime, retention: Retention) -> dict[str, int]:
-    """Delete what is older than *retention* allows at *now*; return the number of rows deleted by table."""
-    gone: dict[str, int] = {}
+    """Delete the rows that are past their retention period, and return the number deleted per table."""
+    deleted: dict[str, int] = {}
     for table, older, span in _RETENTION_RULES:
         row = con.execute(f"DELETE FROM {table} WHERE {older}", [now - getattr(retention, span)]).fetchone()
-        gone[table] = int(row[0]) if row is not None else 0
-    return gone
+        deleted[table] = int(row[0]) if row is not None else 0
+    return deleted
 
 
 _CLUSTER_TABLES = """
@@ -257,7 +255,7 @@ WHERE database_name = current_database() AND column_name = 'cluster' ORDER BY ta
 
 
 def list_stored_clusters(con: DuckDBPyConnection) -> list[str]:
-    """Return the clusters of which anything is stored, sorted."""
+    """Return the sorted names of the clusters that have a row in any table."""
     return [
         cluster
         for (cluster,) in con.execute(
@@ -269,18 +267,26 @@ def list_stored_clusters(con: DuckDBPyConnection) -> list[str]:
 def purge_cluster(
     store: Store, cluster: str, progress: Callable[[int, int], None] = lambda done, of: None
 ) -> dict[str, int]:
-    """Delete all of *cluster*; return how many rows by table, where there were any. A run that is killed is mended by
-    the next. *told* hears of how many tables how many are done."""
-    tables, gone = store.read(_list_cluster_tables), dict[str, int]()
+    """Delete all data of a cluster, using one transaction per table. Repeat the call if it is interrupted.
+
+    Args:
+        store: Store to delete from.
+        cluster: Cluster name.
+        progress: Called with the number of tables processed and the total.
+
+    Returns:
+        The number of rows deleted from each table that had any.
+    """
+    tables, deleted = store.read(_list_cluster_tables), dict[str, int]()
     for done, table in enumerate(tables, 1):
 
         def delete(con: DuckDBPyConnection, table: str = table) -> int:
             return execute_counting(con, f"DELETE FROM {table} WHERE cluster = $cluster", {"cluster": cluster})
 
         if rows := store.write(delete):
-            gone[table] = rows
+            deleted[table] = rows
         progress(done, len(tables))
-    return gone
+    return deleted
 
 
 def _list_cluster_tables(con: DuckDBPyConnection) -> list[str]:
@@ -295,9 +301,9 @@ DISK_KEYS = "kind, namespace, name"
 
 
 def merge_disks(con: DuckDBPyConnection, listed: StagedBatch) -> int:
-    """Keep the objects as they were last listed; a list older than what is stored changes nothing.
+    """Replace a cluster's disk objects with the staged list, and return the number of changes.
 
-    Only the last state matters, so that all rows of the cluster but those that nobody could read are replaced.
+    Objects that could not be parsed are kept. A list that is older than the stored data changes nothing.
     """
     values: dict[str, object] = {"cluster": listed.cluster, "at": listed.at}
     [[newer]] = con.execute("SELECT count(*) FROM disks WHERE cluster = $cluster AND seen > $at", values).fetchall()
@@ -309,7 +315,7 @@ def merge_disks(con: DuckDBPyConnection, listed: StagedBatch) -> int:
         DELETE FROM disks WHERE cluster = $cluster AND NOT EXISTS (
             FROM listed AS l WHERE l.kind = disks.kind AND l.namespace = disks.namespace AND l.name = disks.name
                 AND l.document = disks.document
-        ) AND NOT EXISTS (FROM spared AS s WHERE s.namespace = disks.namespace AND s.name = disks.name)
+        ) AND NOT EXISTS (FROM unparsed AS s WHERE s.namespace = disks.namespace AND s.name = disks.name)
         """,
         {"cluster": listed.cluster},
     )
@@ -319,7 +325,7 @@ def merge_disks(con: DuckDBPyConnection, listed: StagedBatch) -> int:
             con,
             f"""
             INSERT INTO disks SELECT $cluster, {DISK_KEYS}, $at, document FROM listed
-            ANTI JOIN (SELECT {DISK_KEYS} FROM disks WHERE cluster = $cluster) AS known USING ({DISK_KEYS})
+            ANTI JOIN (SELECT {DISK_KEYS} FROM disks WHERE cluster = $cluster) AS stored USING ({DISK_KEYS})
             """,
             values,
         ),
@@ -329,7 +335,7 @@ def merge_disks(con: DuckDBPyConnection, listed: StagedBatch) -> int:
 
 
 def has_drives(con: DuckDBPyConnection, cluster: str) -> bool:
-    """Say whether any drive of *cluster* is known."""
+    """Return whether any drive is stored for a cluster."""
     query = "SELECT count(*) FROM (FROM disks WHERE cluster = ? AND kind = 'Drive' LIMIT 1)"
-    [[found]] = con.execute(query, [cluster]).fetchall()
-    return bool(found)
+    [[count]] = con.execute(query, [cluster]).fetchall()
+    return bool(count)

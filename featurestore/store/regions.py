@@ -1,4 +1,4 @@
-"""Consistent regions in the store: as last listed, and their drains and resets, each kept once."""
+"""Storage of consistent regions: the latest state of each region, and the history of its drains and resets."""
 
 from datetime import datetime
 
@@ -8,17 +8,17 @@ from duckdb import DuckDBPyConnection
 from featurestore.store import queries
 from featurestore.store.database import StagedBatch
 
-#: What makes two rows of a batch the same region.
+#: Key columns of a region.
 REGION_KEYS = "namespace, name"
 
-#: A region's columns besides the cluster and when it was seen, as listed and as stored.
+#: Columns that the staged batch and the table have in common.
 _REGION_COLUMNS = (
     'namespace, name, stream_job, region, "trigger", state, healthy, current_seq_id, last_completed_seq_id,'
     " reset_attempts, max_reset_attempts, average_drain_ms, average_reset_ms, last_consistent_at, last_reset_at,"
     " last_completed_drain, last_completed_reset, pes, members"
 )
 
-#: How the name of a region among functions begins: PREFIX, then namespace/job/index. No namespace holds a colon.
+#: Prefix of a region's function name. It cannot clash with a real function, because namespaces contain no colon.
 REGION_PREFIX = "regions:"
 
 _EXTRACT_SPANS = """
@@ -35,9 +35,9 @@ FROM (
 
 
 def merge_regions(con: DuckDBPyConnection, listed: StagedBatch) -> int:
-    """Put what is ``listed`` in the place of what was, as `featurestore.store.upserts` says; add new spans.
+    """Replace the stored regions with the staged ones, add new spans, and return the number of changes.
 
-    A list older than what is stored changes no state.
+    A list that is older than the stored data adds spans but does not change any region's state.
     """
     cluster = listed.cluster
     values = {"cluster": cluster, "at": listed.at}
@@ -56,33 +56,33 @@ def merge_regions(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     [[newer]] = con.execute("SELECT count(*) FROM regions WHERE cluster = $cluster AND seen > $at", values).fetchall()
     if newer:
         return int(rows)
-    known = f"SELECT {_REGION_COLUMNS} FROM regions WHERE cluster = $cluster"
+    stored = f"SELECT {_REGION_COLUMNS} FROM regions WHERE cluster = $cluster"
     [[changed]] = con.execute(
-        f"SELECT count(*) FROM (SELECT {_REGION_COLUMNS} FROM listed EXCEPT {known})", {"cluster": cluster}
+        f"SELECT count(*) FROM (SELECT {_REGION_COLUMNS} FROM listed EXCEPT {stored})", {"cluster": cluster}
     ).fetchall()
-    kept, of = ("NOT EXISTS", "spared") if listed.complete else ("EXISTS", "listed")
-    gone = f" AND {kept} (FROM {of} AS o WHERE o.namespace = regions.namespace AND o.name = regions.name)"
+    operator, table = ("NOT EXISTS", "unparsed") if listed.complete else ("EXISTS", "listed")
+    condition = f" AND {operator} (FROM {table} AS o WHERE o.namespace = regions.namespace AND o.name = regions.name)"
     [[before]] = con.execute("SELECT count(*) FROM regions WHERE cluster = $cluster", {"cluster": cluster}).fetchall()
-    con.execute(f"DELETE FROM regions WHERE cluster = $cluster{gone}", {"cluster": cluster})
+    con.execute(f"DELETE FROM regions WHERE cluster = $cluster{condition}", {"cluster": cluster})
     con.execute(f"INSERT INTO regions SELECT $cluster, {_REGION_COLUMNS}, $at FROM listed", values)
     [[after]] = con.execute("SELECT count(*) FROM regions WHERE cluster = $cluster", {"cluster": cluster}).fetchall()
     return int(rows) + int(changed) + max(0, int(before) - int(after))
 
 
 def region_function_name(namespace: str, stream_job: str, region: int) -> str:
-    """What a region is called among functions."""
+    """Return the function name under which a region appears in the model."""
     return f"{REGION_PREFIX}{namespace}/{stream_job}/{region}"
 
 
 def read_regions(con: DuckDBPyConnection) -> pa.Table:
-    """The regions of all clusters as last listed."""
+    """Return the latest state of the regions in all clusters."""
     return queries.query_arrow(
         con, f"SELECT cluster, {_REGION_COLUMNS}, seen FROM regions ORDER BY cluster, namespace, name"
     )
 
 
 def has_regions(con: DuckDBPyConnection, cluster: str) -> bool:
-    """Whether *cluster* has any region: only then are there drains to look for."""
+    """Return whether any region is stored for a cluster."""
     return bool(con.execute("SELECT 1 FROM regions WHERE cluster = ? LIMIT 1", [cluster]).fetchall())
 
 
@@ -98,28 +98,28 @@ WITH drains AS (
     FROM placements WHERE cluster = $cluster AND contains(labels, 'streams.ibm.com/pe')
         AND started < $until AND (ended IS NULL OR ended > $since)
 ), places AS (
-    SELECT d.namespace, d.stream_job, d.region, d.seq_id, d.started, d.ended, p.node, count(*) AS held
+    SELECT d.namespace, d.stream_job, d.region, d.seq_id, d.started, d.ended, p.node, count(*) AS pe_count
     FROM drains AS d JOIN pods AS p ON p.namespace = d.namespace AND p.stream_job = d.stream_job
         AND p.started <= d.started AND (p.ended IS NULL OR p.ended >= d.ended) AND list_contains(d.members, p.pe)
     GROUP BY ALL
 )
-SELECT '{REGION_PREFIX}' || namespace || '/' || stream_job || '/' || region || ':' || seq_id || ':' || epoch_ms(started)
-        AS activation_id,
+SELECT '{REGION_PREFIX}' || namespace || '/' || stream_job || '/' || region || ':' || seq_id || ':'
+        || epoch_ms(started) AS activation_id,
     '{REGION_PREFIX}' || namespace || '/' || stream_job || '/' || region AS function, '' AS version,
     started AS "start", ended AS "end", epoch_us(ended - started) / 1000.0 AS duration_ms,
     NULL::DOUBLE AS init_ms, 0::INTEGER AS status_code, NULL::INTEGER AS memory_mb, NULL::BIGINT AS timeout_ms,
     false AS composite, node, NULL::VARCHAR AS pod, NULL::VARCHAR AS node_type
 FROM places QUALIFY row_number() OVER (
-    PARTITION BY namespace, stream_job, region, seq_id, started ORDER BY held DESC, node) = 1
+    PARTITION BY namespace, stream_job, region, seq_id, started ORDER BY pe_count DESC, node) = 1
 ORDER BY "start", activation_id
 """
 
 
 def read_drains(con: DuckDBPyConnection, cluster: str, since: datetime, until: datetime) -> pa.Table:
-    """The drains that began in [since, until), with the columns of `featurestore.store.windows.read_activations`.
+    """Return the drains that started in [since, until), with the columns of `windows.read_activations`.
 
-    Each is a run of its region on the node that held most of its PEs throughout, since the time of a drain is one
-    measurement, wherever the PEs are; a drain whose PEs' pods are not known is left out. The reports do not say which
-    PE was the last: neighbours of the others only add noise, so that effects are rather missed than made up.
+    A drain has a single duration for all its PEs, so it becomes one activation on the node that hosted most of them.
+    Drains whose pods are unknown are omitted. The slowest PE is not reported and may be on another node. That adds
+    noise, which can hide interference but does not create it.
     """
     return queries.query_arrow(con, _DRAINS, {"cluster": cluster, "since": since, "until": until})

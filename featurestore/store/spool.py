@@ -1,13 +1,11 @@
-"""Decisions on their way into the store: spooled as JSON lines by whoever decides, flushed in batches by the writer.
+"""The decision spool: JSON Lines files that buffer decisions until they are flushed to the store.
 
-A process appends to a file of its own, ``*.part``, which it holds locked, and renames it to ``*.jsonl`` when it is
-done with it. A flush inserts what it finds and then removes the file; being killed in between inserts nothing twice,
-since the decisions' ids are compared with those stored.
+Each process appends to its own locked ``*.part`` file and renames it to ``*.jsonl`` when it is complete. A flush
+inserts the completed files and then deletes them. Decisions are deduplicated by ID, so an interrupted flush can be
+repeated.
 
-Decisions handed from one process's spool to another's, by whatever way lies between them: at least once.
-
-Who hands over keeps its file until the other has said that it is safe; who receives has it on disk before it says so.
-What comes twice is known by its id when the store takes it (`featurestore.store.spool.flush_spool`).
+Replicas forward their files to the writer with at-least-once delivery. The sender keeps a file until it is
+acknowledged, and the receiver syncs it to disk before acknowledging.
 """
 
 import contextlib
@@ -35,9 +33,9 @@ from pipeline.errors import BadInput, TemporaryError
 _log = structlog.get_logger(__name__)
 
 
-#: What is told of a decision, and what that is read from.
-_DECISION_COLUMNS = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, followed, activations, p50_ms,
-    usual_ms, snapshot, cluster"""
+#: Columns of a decision listing, and the join that provides them.
+_DECISION_COLUMNS = """decision, "at", namespace, pod, function, mode, outcome, satisfiable, node, followed,
+    activations, p50_ms, usual_ms, snapshot, cluster"""
 _DECISIONS_WITH_OUTCOMES = """decisions LEFT JOIN (
     SELECT cluster, decision, node, followed, activations, p50_ms, usual_ms FROM decision_outcomes
 ) USING (cluster, decision)"""
@@ -51,11 +49,14 @@ _DECODER = msgspec.json.Decoder(RawDecision)
 
 
 class Spool:
-    """Appends decisions to files in *directory*; one owner a spool, any number of spools a directory.
+    """Appends decisions to files in a directory. An instance is not thread-safe, but instances can share a directory.
 
-    A file is handed over after *seconds* or at *size* bytes, whichever is first, or where its decisions come to
-    several times as much in full, and at `close`. What was appended
-    survives the death of the process. Raises `BadInput` naming the directory where it cannot be written.
+    Appended decisions survive a crash of the process.
+
+    Args:
+        directory: Spool directory.
+        seconds: Age at which a file is completed.
+        size: Size in bytes at which a file is completed.
     """
 
     def __init__(self, directory: Path, *, seconds: float = 5.0, size: int = 4 << 20) -> None:
@@ -68,7 +69,7 @@ class Spool:
         self._abridge = Abridging()
 
     def append(self, decisions: Iterable[Decision]) -> None:
-        """Append *decisions*, in one write."""
+        """Append decisions in a single write. Raises `BadInput` if the directory is not writable."""
         lines = b"".join(_ENCODER.encode(self._abridge(decision)) + b"\n" for decision in decisions)
         if lines:
             try:
@@ -81,7 +82,7 @@ class Spool:
         self.rotate(only_due=True)
 
     def rotate(self, *, only_due: bool = False) -> None:
-        """Hand the current file over to the next flush; with *only_due* only where it is old or large enough."""
+        """Complete the current file so that it can be flushed. With `only_due`, only if it is old or large enough."""
         if self._file is None:
             return
         large = self._file.tell() >= self._size or self._abridge.size >= _WHOLE * self._size
@@ -93,7 +94,7 @@ class Spool:
             self._abridge = Abridging()
 
     def close(self) -> None:
-        """Hand over what is left."""
+        """Complete the current file."""
         self.rotate()
 
     def _open(self) -> IO[bytes]:
@@ -107,7 +108,7 @@ class Spool:
 
 @dataclass(frozen=True, slots=True)
 class FlushResult:
-    """What a flush did: *rows* new, *duplicates* stored before, *refused* lines that are no decision."""
+    """The number of new rows, of duplicates and of invalid lines (`refused`) in a flush."""
 
     rows: int = 0
     duplicates: int = 0
@@ -115,27 +116,28 @@ class FlushResult:
 
 
 def flush_spool(store: Store, directory: Path, *, files: int = 256) -> FlushResult:
-    """Move what was handed over in *directory* into the store, at most *files* files at once; any number may flush.
+    """Move the decisions in at most `files` completed spool files to the store.
 
-    Files left behind by a process that died are taken too. Raises as `Store.write` does, and then leaves all files.
+    Files of crashed processes are included, and concurrent flushes are safe. If `Store.write` raises, no file is
+    deleted.
     """
     adopt_orphaned_files(directory)
-    taken = sorted(directory.glob("decisions-*.jsonl"))[:files]
+    paths = sorted(directory.glob("decisions-*.jsonl"))[:files]
     decisions: list[RawDecision] = []
     refused = 0
-    for path in taken:
-        found, bad = _read_spool_file(path)
-        decisions += found
-        refused += bad
-    if not taken:
+    for path in paths:
+        valid, invalid = _read_spool_file(path)
+        decisions += valid
+        refused += invalid
+    if not paths:
         return FlushResult()
     if refused:
-        _log.warning("lines that are no decision", lines=refused)
+        _log.warning("skipped invalid lines in the decision spool", lines=refused)
     unique = {decision.decision: decision for decision in decisions}
     with staging_connection(store.spill_directory) as con:
         con.register("spooled", _to_table(list(unique.values())))
         rows = store.write(_insert_spooled, prepared=con) if unique else 0
-    for path in taken:
+    for path in paths:
         path.unlink(missing_ok=True)
     return FlushResult(rows, len(decisions) - rows, refused)
 
@@ -151,13 +153,12 @@ def list_decisions(
     mode: str | None = None,
     outcome: str | None = None,
 ) -> pa.Table:
-    """Return stored decisions, the newest first, of which each given column has just that value.
+    """Return the newest stored decisions that match all the specified filters.
 
-    Columns: those of the table ``decisions``, the document left out, and of the pod that came of it, where one was
-    seen: its *node*, whether that is one ranked first (*followed*), *activations*, *p50_ms*, the function's
-    *usual_ms*.
+    The result has the columns of the ``decisions`` table except the document. If the pod was found, it also has the
+    outcome: node, followed (whether the node was ranked first), activations, p50_ms and usual_ms.
     """
-    given = {
+    filters = {
         "cluster": cluster,
         "namespace": namespace,
         "pod": pod,
@@ -174,18 +175,18 @@ def list_decisions(
             AND ($mode IS NULL OR mode = $mode) AND ($outcome IS NULL OR outcome = $outcome)
         ORDER BY "at" DESC, decision LIMIT $limit
         """,
-        {**given, "limit": limit},
+        {**filters, "limit": limit},
     )
 
 
 def get_decision(con: DuckDBPyConnection, decision: str) -> dict[str, Any] | None:
-    """Return a stored decision with the columns of `recent` and its *document*, a text of JSON; None for none."""
-    found = query_arrow(
+    """Return a decision with the columns of `list_decisions` and its JSON document, or None."""
+    table = query_arrow(
         con,
         f"SELECT {_DECISION_COLUMNS}, document FROM {_DECISIONS_WITH_OUTCOMES} WHERE decision = $decision",
         {"decision": decision},
     )
-    rows: list[dict[str, Any]] = found.slice(0, 1).to_pylist()
+    rows: list[dict[str, Any]] = table.slice(0, 1).to_pylist()
     return rows[0] if rows else None
 
 
@@ -195,34 +196,34 @@ def _insert_spooled(con: DuckDBPyConnection) -> int:
         INSERT INTO decisions SELECT spooled.* FROM spooled ANTI JOIN (
             SELECT decision FROM decisions
             WHERE "at" BETWEEN (SELECT min("at") FROM spooled) AND (SELECT max("at") FROM spooled)
-        ) AS known USING (decision)
+        ) AS stored USING (decision)
         """
     ).fetchall()
     return int(rows)
 
 
 def adopt_orphaned_files(directory: Path) -> None:
-    """Hand over the files of processes that died: nobody holds their locks any more."""
+    """Complete the files of crashed processes, which are recognised by not being locked."""
     for path in directory.glob("decisions-*.part"):
         with contextlib.suppress(OSError), path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if file.read(1) or time.time() - path.stat().st_mtime > 60:  # a new one is empty before it is locked
+            if file.read(1) or time.time() - path.stat().st_mtime > 60:  # a new file is briefly empty and unlocked
                 path.replace(path.with_suffix(".jsonl"))
 
 
 def _read_spool_file(path: Path) -> tuple[list[RawDecision], int]:
-    found: list[RawDecision] = []
+    decisions: list[RawDecision] = []
     refused = 0
     try:
         content = path.read_bytes()
-    except FileNotFoundError:  # another flush was faster
+    except FileNotFoundError:  # a concurrent flush has deleted it
         return [], 0
     for decision in whole(map(_decode_line, content.splitlines())):
         if decision is None:
             refused += 1
         else:
-            found.append(decision)
-    return found, refused
+            decisions.append(decision)
+    return decisions, refused
 
 
 def in_full(content: bytes) -> Iterator[bytes]:
@@ -233,7 +234,7 @@ def in_full(content: bytes) -> Iterator[bytes]:
 
 
 def is_decision(line: bytes) -> bool:
-    """Whether a flush would take *line*."""
+    """Return whether a line is a valid decision."""
     return _decode_line(line) is not None
 
 
@@ -251,40 +252,44 @@ def _to_table(decisions: list[RawDecision]) -> pa.Table:
     columns: dict[str, pa.Array] = {
         name: pa.array([getattr(decision, name) for decision in decisions], pa.string()) for name in text
     }
-    columns["at"] = pa.array([each.at.astimezone(UTC) for each in decisions], pa.timestamp("us", tz="UTC"))
-    columns["satisfiable"] = pa.array([each.satisfiable for each in decisions], pa.bool_())
-    columns["document"] = pa.array([bytes(each.document).decode() for each in decisions], pa.string())
+    columns["at"] = pa.array([record.at.astimezone(UTC) for record in decisions], pa.timestamp("us", tz="UTC"))
+    columns["satisfiable"] = pa.array([record.satisfiable for record in decisions], pa.bool_())
+    columns["document"] = pa.array([bytes(record.document).decode() for record in decisions], pa.string())
     order = ("decision", "at", "cluster", "namespace", "pod", "function", "mode", "snapshot", "satisfiable")
     return pa.table({name: columns[name] for name in (*order, "outcome", "document")})
 
 
-#: So many files may wait for the store before no more are received.
+#: Forwarded decisions are rejected while this many files are waiting to be flushed.
 _MAX_PENDING_FILES: Final = 4096
 
 
 class ReceiveResult(msgspec.Struct, frozen=True):
-    """What came of a batch: lines *accepted*, and lines *refused* that are no decision."""
+    """The number of forwarded lines that were accepted, and the number that were invalid."""
 
     accepted: int
     refused: int
 
 
 def receive_decisions(directory: Path, content: bytes, *, files: int = _MAX_PENDING_FILES) -> ReceiveResult:
-    """Put the decisions of *content*, a JSON document a line, into the spool in *directory*, synced to its disk.
+    """Write forwarded decisions (JSON Lines) to the spool directory and sync them to disk.
 
-    Raises `Temporary` where *files* files wait there already, and `BadInput` where the directory cannot be written.
+    Raises:
+        TemporaryError: If the directory already contains `files` files.
+        BadInput: If the directory is not writable.
     """
     lines = content.splitlines()
-    kept = [line for line in lines if is_decision(line)]
-    if kept:
+    valid = [line for line in lines if is_decision(line)]
+    if valid:
         try:
             directory.mkdir(parents=True, exist_ok=True)
             if len(os.listdir(directory)) >= files:  # noqa: PTH208
-                raise TemporaryError("spool", "full", f"{directory}: {files} files wait for the store", delay=10.0)
-            _write_spool_file(directory, b"".join(line + b"\n" for line in kept))
+                raise TemporaryError(
+                    "spool", "full", f"{directory}: {files} files are waiting to be flushed to the store", delay=10.0
+                )
+            _write_spool_file(directory, b"".join(line + b"\n" for line in valid))
         except OSError as error:
             raise BadInput(f"{directory}: cannot be written: {error.strerror}") from error
-    return ReceiveResult(len(kept), len(lines) - len(kept))
+    return ReceiveResult(len(valid), len(lines) - len(valid))
 
 
 def _write_spool_file(directory: Path, content: bytes) -> None:
@@ -306,33 +311,27 @@ def _write_spool_file(directory: Path, content: bytes) -> None:
 
 
 def list_ready_files(directory: Path) -> list[Path]:
-    """Return the files of the spool in *directory* that are ready to be handed over, the oldest first.
-
-    Files left behind by a process that died are among them.
-    """
+    """Return the completed spool files, oldest first, including those of crashed processes."""
     adopt_orphaned_files(directory)
     return sorted(directory.glob("decisions-*.jsonl"))
 
 
 def read_batches(path: Path, size: int) -> Iterator[bytes]:
-    """Yield the lines of *path*, in full, in batches of at most *size* bytes; a longer line makes one of its own."""
+    """Yield the lines of a spool file in batches of at most `size` bytes. A longer line is its own batch."""
     batch: list[bytes] = []
-    held = 0
+    batch_bytes = 0
     for line in in_full(path.read_bytes()):
-        if batch and held + len(line) > size:
+        if batch and batch_bytes + len(line) > size:
             yield b"".join(batch)
-            batch, held = [], 0
+            batch, batch_bytes = [], 0
         batch.append(line)
-        held += len(line)
+        batch_bytes += len(line)
     if batch:
         yield b"".join(batch)
 
 
 def trim_spool(directory: Path, max_bytes: int) -> int:
-    """Delete the oldest files that wait in *directory* until the rest takes at most *room* bytes.
-
-    Returns how many decisions are lost with them.
-    """
+    """Delete the oldest completed files until the rest fit in `max_bytes`. Return the number of decisions lost."""
     sizes = [(path, path.stat().st_size) for path in list_ready_files(directory)]
     over = sum(size for _, size in sizes) - max_bytes
     lost = 0

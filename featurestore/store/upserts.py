@@ -1,9 +1,8 @@
-"""How rows about Kubernetes objects and profiles meet what is stored: one merge for each table (usage: `samples`).
+"""Idempotent merges of staged nodes, placements, workflows, profiles and usage samples into their tables.
 
-A merge reads the temporary table ``listed`` (the batch without double keys, the last row kept) and ``spared``
-(objects that the list held and nobody could read: they are not gone), and is idempotent.
-
-Samples of usage meet what is stored, some at a time: a large cluster brings six million in a collection.
+`stage_batch` creates the two temporary tables that the merges read. ``listed`` contains the batch's rows with unique
+keys. ``unparsed`` names the objects that were in the list but could not be parsed, and so must not be treated as
+deleted.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -18,11 +17,10 @@ from featurestore.store.database import Merge, StagedBatch, execute_counting
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 
-#: Samples that one transaction writes at most: two whole row groups of DuckDB, which are
-#: compressed as they come; what is less than one is compressed again with each transaction.
+#: Maximum samples per transaction: two full DuckDB row groups. A partial group is recompressed by each transaction.
 SAMPLES_PER_TRANSACTION = 245_760
 
-#: How they stand in ``listed``: by time, so that of what is stored little is looked through, else as they came.
+#: Samples are staged in time order, so that each range is compared with few stored rows.
 SAMPLE_ORDER = '"at", place'
 
 SAMPLE_KEYS = 'scope, namespace, name, metric, "at"'
@@ -30,7 +28,7 @@ SAMPLE_KEYS = 'scope, namespace, name, metric, "at"'
 
 @dataclass(frozen=True, slots=True)
 class SampleRange:
-    """Rows *first* to *last* of ``listed``, whose times are *since* to *until*, all inclusive."""
+    """An inclusive range of row IDs in ``listed``, and the inclusive time range of those rows."""
 
     first: int
     last: int
@@ -39,27 +37,25 @@ class SampleRange:
 
 
 def split_samples(con: DuckDBPyConnection) -> Iterator[SampleRange]:
-    """Yield the ranges of ``listed``, which is in `ORDER`, that one transaction each takes."""
-    found = con.execute(
+    """Split the staged samples into ranges that fit in one transaction each."""
+    ranges = con.execute(
         """
         SELECT min(rowid), max(rowid), min("at"), max("at") FROM listed
         GROUP BY rowid // ? ORDER BY 1
         """,
         [SAMPLES_PER_TRANSACTION],
     ).fetchall()
-    return (SampleRange(*row) for row in found)
+    return (SampleRange(*row) for row in ranges)
 
 
 def merge_samples(con: DuckDBPyConnection, cluster: str, part: SampleRange) -> int:
-    """Write *part* of ``listed``; a sample that is known with another value takes the new one.
-
-    Return how many are new or have another value.
-    """
+    """Insert or update a range of staged samples, and return the number of changes."""
     rows = {"first": part.first, "last": part.last}
     con.execute(
         """
-        CREATE OR REPLACE TEMP TABLE known AS
-        SELECT u.rowid AS place, part.rowid AS row, part.value AS value, u.value IS DISTINCT FROM part.value AS other
+        CREATE OR REPLACE TEMP TABLE stored AS
+        SELECT u.rowid AS place, part.rowid AS row, part.value AS value,
+            u.value IS DISTINCT FROM part.value AS differs
         FROM usage AS u, listed AS part
         WHERE u.cluster = $cluster AND u."at" BETWEEN $since AND $until AND part.rowid BETWEEN $first AND $last
             AND u."at" = part."at" AND u.scope = part.scope AND u.metric = part.metric
@@ -67,21 +63,23 @@ def merge_samples(con: DuckDBPyConnection, cluster: str, part: SampleRange) -> i
         """,
         {"cluster": cluster, "since": part.since, "until": part.until, **rows},
     )
-    [[others]] = con.execute("SELECT count(*) FROM known WHERE other").fetchall()
-    if others:
-        con.execute("UPDATE usage SET value = known.value FROM known WHERE known.other AND usage.rowid = known.place")
-    return int(others) + execute_counting(
+    [[updated]] = con.execute("SELECT count(*) FROM stored WHERE differs").fetchall()
+    if updated:
+        con.execute(
+            "UPDATE usage SET value = stored.value FROM stored WHERE stored.differs AND usage.rowid = stored.place"
+        )
+    return int(updated) + execute_counting(
         con,
         """
         INSERT INTO usage
         SELECT $cluster, scope, namespace, name, metric, "at", value FROM listed
-        WHERE rowid BETWEEN $first AND $last AND rowid NOT IN (SELECT row FROM known)
+        WHERE rowid BETWEEN $first AND $last AND rowid NOT IN (SELECT row FROM stored)
         """,
         {"cluster": cluster, **rows},
     )
 
 
-#: What makes two rows of a batch the same thing, by table.
+#: Key columns of each table.
 _KEYS: Mapping[str, str] = {
     "nodes": "node",
     "usage": SAMPLE_KEYS,
@@ -94,27 +92,30 @@ _KEYS: Mapping[str, str] = {
 
 
 def stage_batch(con: DuckDBPyConnection, batch: Batch) -> tuple[int, int]:
-    """Put *batch* into ``listed`` and ``spared``; return the number of its rows and of unusable ones.
+    """Load a batch into the temporary tables ``listed`` and ``unparsed``. The last row of each key wins.
 
-    Unusable are usage samples that are no finite number; the others stand in `samples.ORDER`.
+    Returns:
+        The number of staged rows, and the number of usage samples that were dropped because they are not finite.
     """
-    con.register("given", _batch_rows(batch))
+    con.register("batch_rows", _batch_rows(batch))
     keep, order = ("WHERE isfinite(value)", SAMPLE_ORDER) if batch.table == "usage" else ("", "place")
     keys = _KEYS[batch.table]
-    # Almost never is anything there twice, and hashes are compared in no time.
-    [[twice]] = con.execute(f"SELECT count(*) > count(DISTINCT hash({keys})) FROM given {keep}").fetchall()
-    last = f"QUALIFY row_number() OVER (PARTITION BY {keys} ORDER BY place DESC) = 1" if twice else ""
+    # Duplicates are rare, so check for them cheaply with hashes first.
+    [[has_duplicates]] = con.execute(
+        f"SELECT count(*) > count(DISTINCT hash({keys})) FROM batch_rows {keep}"
+    ).fetchall()
+    last = f"QUALIFY row_number() OVER (PARTITION BY {keys} ORDER BY place DESC) = 1" if has_duplicates else ""
     con.execute(
         f"""
         CREATE OR REPLACE TEMP TABLE listed AS
-        SELECT * EXCLUDE (place) FROM (SELECT *, row_number() OVER () AS place FROM given) {keep} {last}
+        SELECT * EXCLUDE (place) FROM (SELECT *, row_number() OVER () AS place FROM batch_rows) {keep} {last}
         ORDER BY {order}
         """
     )
-    [[usable]] = con.execute(f"SELECT count(*) FROM given {keep}").fetchall()
-    con.unregister("given")
+    [[usable]] = con.execute(f"SELECT count(*) FROM batch_rows {keep}").fetchall()
+    con.unregister("batch_rows")
     con.register("names", _split_object_names(refusal.what for refusal in batch.rejected))
-    con.execute("CREATE OR REPLACE TEMP TABLE spared AS SELECT DISTINCT * FROM names")
+    con.execute("CREATE OR REPLACE TEMP TABLE unparsed AS SELECT DISTINCT * FROM names")
     con.unregister("names")
     [[listed]] = con.execute("SELECT count(*) FROM listed").fetchall()
     return listed, (batch.rows.num_rows if batch.rows is not None else 0) - usable
@@ -125,9 +126,9 @@ def _batch_rows(batch: Batch) -> pa.Table:
     return schema.empty_table() if batch.rows is None else batch.rows.select(schema.names).cast(schema)
 
 
-def _split_object_names(what: Iterable[str]) -> pa.Table:
-    """Take apart ``plural/name`` and ``plural/namespace/name``, as collectors name what they refuse."""
-    parts = [one.split("/") for one in what]
+def _split_object_names(labels: Iterable[str]) -> pa.Table:
+    """Split the ``plural/name`` and ``plural/namespace/name`` labels of rejected objects."""
+    parts = [label.split("/") for label in labels]
     pairs = [(part[1] if len(part) > 2 else "", part[-1]) for part in parts]
     return pa.table(
         {"namespace": [pair[0] for pair in pairs], "name": [pair[1] for pair in pairs]},
@@ -142,9 +143,10 @@ _NODE_COLUMNS = (
 
 
 def merge_nodes(con: DuckDBPyConnection, listed: StagedBatch) -> int:
-    """Close the row of each node whose facts changed or that is gone, and open one for what it is now.
+    """Update the node history, and return the number of changes.
 
-    A list that is older than what is stored changes nothing.
+    The current row of a changed or deleted node is closed, and a row is added for a changed or new node. A list that
+    is older than the stored data changes nothing.
     """
     con.execute(
         f"""
@@ -181,7 +183,7 @@ def merge_nodes(con: DuckDBPyConnection, listed: StagedBatch) -> int:
             """
             UPDATE node_specs SET valid_to = $at
             WHERE cluster = $cluster AND valid_to IS NULL AND valid_from < $at
-                AND node NOT IN (SELECT node FROM listed) AND node NOT IN (SELECT name FROM spared)
+                AND node NOT IN (SELECT node FROM listed) AND node NOT IN (SELECT name FROM unparsed)
             """,
             values | {"at": listed.at},
         )
@@ -197,10 +199,10 @@ _LATEST_COLUMNS = (
     " other_requests, labels"
 )
 
-# A pod belongs to one function for life, and the function is remembered when a later list does not show it.
-# function_from: when a watch saw its label come, its start where the name said it from the start, else the last time
-# it was seen without, else its start. ended: as stated for a terminal pod, or for one whose deletion a watch saw; a
-# pod that is seen alive again was not gone.
+# A pod keeps its first known function, even if a later list does not show it. function_from is, in order of
+# preference: the time at which a watch saw the label, the pod's start if its name identifies the function, the last
+# time the pod was seen without the label, or its start. ended comes from the newest observation, so a pod that is
+# seen running again is reopened.
 _MERGE_LIFETIMES = f"""
 CREATE OR REPLACE TEMP TABLE lives AS
 SELECT listed.uid, p.uid IS NULL AS fresh, coalesce(listed."at" >= p.last_seen, true) AS newer,
@@ -227,10 +229,10 @@ _LIFETIME_COLUMNS = f"function, function_from, started, ended, {_LATEST_COLUMNS}
 
 
 def merge_placements(con: DuckDBPyConnection, listed: StagedBatch) -> int:
-    """Write what a list says about the lives of pods, one row a pod.
+    """Update the lifetime of each listed pod, and return the number of changes.
 
-    A pod that a whole list lacks ended by then: *ended* is the time of the list, an upper bound, and *last_seen*
-    keeps the last time it was confirmed.
+    If a complete list lacks a pod, its `ended` is set to the time of the list, which is an upper bound. `last_seen`
+    remains the last time at which the pod was observed.
     """
     values: dict[str, object] = {"cluster": listed.cluster}
     con.execute(_MERGE_LIFETIMES, values)
@@ -265,7 +267,9 @@ def merge_placements(con: DuckDBPyConnection, listed: StagedBatch) -> int:
             """
             UPDATE placements SET ended = greatest($at, started)
             WHERE cluster = $cluster AND ended IS NULL AND last_seen < $at AND uid NOT IN (SELECT uid FROM listed)
-                AND NOT EXISTS (FROM spared AS s WHERE s.namespace = placements.namespace AND s.name = placements.pod)
+                AND NOT EXISTS (
+                    FROM unparsed AS s WHERE s.namespace = placements.namespace AND s.name = placements.pod
+                )
             """,
             values | {"at": listed.at},
         )
@@ -273,7 +277,7 @@ def merge_placements(con: DuckDBPyConnection, listed: StagedBatch) -> int:
 
 
 def merge_workflows(con: DuckDBPyConnection, listed: StagedBatch) -> int:
-    """Keep the workflows as they were last listed; a list older than what is stored changes nothing."""
+    """Store the listed workflows, unless newer ones are stored, and return the number of changes."""
     values: dict[str, object] = {"cluster": listed.cluster, "at": listed.at}
     rows = execute_counting(
         con,
@@ -289,7 +293,7 @@ def merge_workflows(con: DuckDBPyConnection, listed: StagedBatch) -> int:
         """
         INSERT INTO workflows
         SELECT $cluster, namespace, workflow, $at, document FROM listed
-        ANTI JOIN (SELECT namespace, workflow FROM workflows WHERE cluster = $cluster) AS known
+        ANTI JOIN (SELECT namespace, workflow FROM workflows WHERE cluster = $cluster) AS stored
             USING (namespace, workflow)
         WHERE NOT EXISTS (FROM workflows AS w WHERE w.cluster = $cluster AND w.seen > $at)
         """,
@@ -310,7 +314,7 @@ def merge_workflows(con: DuckDBPyConnection, listed: StagedBatch) -> int:
                 AND NOT EXISTS (
                     FROM listed AS l WHERE l.namespace = workflows.namespace AND l.workflow = workflows.workflow
                 ) AND NOT EXISTS (
-                    FROM spared AS s WHERE s.namespace = workflows.namespace AND s.name = workflows.workflow
+                    FROM unparsed AS s WHERE s.namespace = workflows.namespace AND s.name = workflows.workflow
                 )
             """,
             values,
@@ -319,7 +323,7 @@ def merge_workflows(con: DuckDBPyConnection, listed: StagedBatch) -> int:
 
 
 def merge_profiles(con: DuckDBPyConnection, listed: StagedBatch) -> int:
-    """Write declared profiles; the last one given for a function and node type stands."""
+    """Replace the declared profile of each listed function and node type, and return the number of changes."""
     amounts = "cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s"
     con.execute(
         f"""
@@ -344,7 +348,7 @@ def merge_profiles(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     )
 
 
-#: By the name of the batch's table; samples of usage are written in parts.
+#: Merge function by `Batch.table`. Usage samples are merged in ranges by `merge_samples` instead.
 MERGES: Mapping[str, Merge] = {
     "nodes": merge_nodes,
     "placements": merge_placements,

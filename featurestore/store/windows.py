@@ -1,8 +1,6 @@
-"""The window that a learning run looks at, copied out in slices, so that nobody waits long for the file.
+"""Reading of training windows and hold-out activations from the store.
 
-The runs of the hold-out, copied out of the store: what ran in the blocks that no fit sees, and beside them.
-
-Each function takes the connection that `Store.read` or `Store.write` hands to its work.
+Large tables are read in slices, one transaction each, so that other processes never wait long for the file.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -26,21 +24,21 @@ from featurestore.store.queries import query_arrow
 from pipeline.records import Window
 from pipeline.schemas import METRICS
 
-#: The usage of pods that learning looks at.
+#: Pod usage metrics that training reads.
 TRAINING_METRICS = tuple(metric for metric in METRICS["pod"] if metric not in ("cpu_pressure", "io_pressure"))
 
-#: Rows that one read copies.
+#: Approximate number of rows per read transaction.
 ROWS_PER_READ = 250_000
 
 _Reader = Callable[[DuckDBPyConnection, str, Window], pa.Table]
 
-#: No history is older: a window before it, of a century at most, is still within the years that a datetime holds.
+#: Older activations are ignored, so that subtracting a window of up to a century cannot overflow `datetime`.
 EARLIEST_TIME = datetime(200, 1, 1, tzinfo=UTC)
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_COLUMNS: Mapping[str, str] = {"activations": '"start"', "usage": '"at"'}
 
-#: The columns of activations that learning has a use for.
+#: Activation columns that training reads.
 _TRAINING_COLUMNS = (
     'activation_id, function, version, "start", "end", duration_ms, init_ms, status_code, memory_mb, timeout_ms,'
     " composite, node, pod, node_type"
@@ -48,18 +46,17 @@ _TRAINING_COLUMNS = (
 
 
 def newest_activation_start(con: DuckDBPyConnection, cluster: str, now: datetime) -> datetime | None:
-    """Return the newest start up to *now* of an activation of *cluster*, or None where there is none.
+    """Return the latest activation start between `EARLIEST_TIME` and `now`, or None.
 
-    A record of a clock that is years ahead must not hide a history that ended long ago; one that is centuries behind
-    is of no history, as nothing could be told of the time before it.
+    Future timestamps are ignored, so that one record from a wrong clock cannot hide the real history.
     """
-    told = 'SELECT max("start") FROM activations WHERE cluster = ? AND "start" >= ? AND "start" <= ?'
-    row = con.execute(told, [cluster, EARLIEST_TIME, now]).fetchone()
+    query = 'SELECT max("start") FROM activations WHERE cluster = ? AND "start" >= ? AND "start" <= ?'
+    row = con.execute(query, [cluster, EARLIEST_TIME, now]).fetchone()
     return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
 
 
 def oldest_activation_start(con: DuckDBPyConnection, cluster: str) -> datetime | None:
-    """Return the oldest start of an activation of *cluster*, or None where there is none."""
+    """Return the earliest activation start of a cluster, or None."""
     row = con.execute('SELECT min("start") FROM activations WHERE cluster = ?', [cluster]).fetchone()
     return row[0].astimezone(UTC) if row is not None and row[0] is not None else None
 
@@ -67,11 +64,18 @@ def oldest_activation_start(con: DuckDBPyConnection, cluster: str) -> datetime |
 def choose_window(
     con: DuckDBPyConnection, cluster: str, now: datetime, span: timedelta, max_activations: int | None = None
 ) -> Window:
-    """Return the last *span* up to *now*, or up to the newest activation of a history that ended before that.
+    """Choose the training window of a cluster.
 
-    Of a history that comes from files alone it is the last *span* that is there: nothing is collected up to *now*.
-    Where more than *most* activations started in it, it begins later, at the full hour from which on they are no
-    more; the last hour is always in it.
+    The window normally covers the last `span` before `now`. If all activations are older than that, it ends at the
+    newest activation. If the history was only imported, it starts `span` before the newest activation.
+
+    Args:
+        con: Store connection.
+        cluster: Cluster name.
+        now: Current time.
+        span: Length of the window.
+        max_activations: If the window has more activations, it is shortened by whole hours from the start.
+            The last hour is always included.
     """
     last = newest_activation_start(con, cluster, now)
     ended = now if last is None else last + timedelta(seconds=1)
@@ -89,22 +93,25 @@ def choose_window(
 
 
 def count_by_hour(con: DuckDBPyConnection, cluster: str, time: str, span: Window) -> tuple[Ints, Ints]:
-    """Return the hours since the epoch, in order, and how many activations but composites had their *time* ("start",
-    "end") in each within *span*."""
-    found = con.execute(
+    """Count the non-composite activations in each hour of a window, by their ``start`` or ``end`` column.
+
+    Returns:
+        The hours since the epoch that have activations, in ascending order, and the count for each.
+    """
+    rows = con.execute(
         f"""
         SELECT epoch_us("{time}") // 3600000000 AS hour, count(*) AS runs FROM activations
         WHERE cluster = ? AND "{time}" >= ? AND "{time}" < ? AND NOT composite GROUP BY 1 ORDER BY 1
         """,
         [cluster, span.since, span.until],
     ).fetchall()
-    hours, counts = np.array(found, np.int64).reshape(-1, 2).T
+    hours, counts = np.array(rows, np.int64).reshape(-1, 2).T
     return hours, counts
 
 
 @dataclass(frozen=True, slots=True)
 class PartialWindow:
-    """What one transaction copied of *span*: *tables*, and the *slices* in which `rest` reads the others."""
+    """The tables that `begin_window_read` has read, and the slices in which to read the large tables."""
 
     span: Window
     tables: Mapping[str, pa.Table]
@@ -112,18 +119,19 @@ class PartialWindow:
 
     @property
     def estimated_activations(self) -> int:
-        """About how many there are, in whole slices."""
+        """A rough activation count: the number of slices times `ROWS_PER_READ`."""
         return len(self.slices["activations"]) * ROWS_PER_READ
 
 
 def read_window(store: Store, cluster: str, span: Window, part: int = ROWS_PER_READ) -> Mapping[str, pa.Table]:
-    """Copy what learning needs of *span*: activations, placements, nodes, usage (of pods), declared, workflows.
+    """Read the training inputs of a window.
 
-    Drains of consistent regions stand among the activations, as runs of their region.
+    Activations and usage are read in slices of about `part` rows. Rows that are added to a slice after it has been
+    read are not included.
 
-    The large ones are read in slices of about *part* rows, each of its own transaction, and their texts are put into
-    dictionaries when the file is free again; what is one slice each is read in one transaction with all else. Rows
-    that arrive meanwhile in a slice that was read are not seen.
+    Returns:
+        The tables activations (including region drains), placements, nodes, usage (of pods), declared and
+        workflows. Activations are sorted by start time.
     """
     return finish_window_read(store, cluster, store.read(lambda con: begin_window_read(con, cluster, span, part)))
 
@@ -131,40 +139,40 @@ def read_window(store: Store, cluster: str, span: Window, part: int = ROWS_PER_R
 def begin_window_read(
     con: DuckDBPyConnection, cluster: str, span: Window, part: int = ROWS_PER_READ
 ) -> PartialWindow:
-    """Copy of *span* what one transaction should, for those who have other things to read in it too."""
+    """Do the first transaction of `read_window`, for callers that need other reads in the same transaction."""
     cuts = {name: split_window(con, name, cluster, span, part) for name in LARGE_TABLES}
     tables = {
         "placements": queries.read_placements(con, cluster, span.since, span.until),
-        "nodes": queries.read_nodes(con, cluster, span.since),  # runs are on what their node was first known to be
+        "nodes": queries.read_nodes(con, cluster, span.since),  # includes each node's first specification
         "declared": queries.read_declared_profiles(con, cluster),
         "workflows": queries.read_workflows(con, cluster),
     }
-    if all(len(own) == 1 for own in cuts.values()):
+    if all(len(table_slices) == 1 for table_slices in cuts.values()):
         tables |= {name: read(con, cluster, span) for name, read in LARGE_TABLES.items()}
     return PartialWindow(span, tables, cuts)
 
 
-def finish_window_read(store: Store, cluster: str, begun: PartialWindow) -> Mapping[str, pa.Table]:
-    """Return the tables of `copy`: those that were *begun* with, and the large ones slice by slice."""
-    found = dict(begun.tables)
+def finish_window_read(store: Store, cluster: str, partial_window: PartialWindow) -> Mapping[str, pa.Table]:
+    """Read the remaining slices and return the same tables as `read_window`."""
+    tables = dict(partial_window.tables)
     for name, read in LARGE_TABLES.items():
-        if name in found:
-            found[name] = _compact(found[name])
+        if name in tables:
+            tables[name] = _compact(tables[name])
         else:
-            reads = (partial(_read_slice, read, cluster, own) for own in begun.slices[name])
-            found[name] = pa.concat_tables(_read_and_compact(store, reads)).unify_dictionaries()
-    return found
+            reads = (partial(_read_slice, read, cluster, time_slice) for time_slice in partial_window.slices[name])
+            tables[name] = pa.concat_tables(_read_and_compact(store, reads)).unify_dictionaries()
+    return tables
 
 
 def _read_and_compact(store: Store, reads: Iterable[Callable[[DuckDBPyConnection], pa.Table]]) -> list[pa.Table]:
-    """Return the answers to *reads* as `_owned`: they are made so while the next is read, no more than three wait."""
-    found = list[Future[pa.Table]]()
-    with ThreadPoolExecutor(2, "copies") as beside:
+    """Run the reads in order, compacting results in background threads. At most three are pending."""
+    futures = list[Future[pa.Table]]()
+    with ThreadPoolExecutor(2, "copies") as pool:
         for read in reads:
-            found.append(beside.submit(_compact, store.read(read)))
-            if len(found) > 2:
-                found[-3].result()
-        return [each.result() for each in found]
+            futures.append(pool.submit(_compact, store.read(read)))
+            if len(futures) > 2:
+                futures[-3].result()
+        return [future.result() for future in futures]
 
 
 def _read_slice(read: _Reader, cluster: str, span: Window, con: DuckDBPyConnection) -> pa.Table:
@@ -172,28 +180,27 @@ def _read_slice(read: _Reader, cluster: str, span: Window, con: DuckDBPyConnecti
 
 
 def read_activations(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
-    """Copy the runs that started in *span*: activations, and drains of consistent regions as runs of their region.
+    """Return the activations that started in a window, unsorted, including the drains of consistent regions.
 
-    Columns: those of `pipeline.schemas.ACTIVATIONS` that learning has a use for. *end* is null for triggers and where
-    it is not known; *composite* marks sequences, conductors and triggers, which have no pod of their own;
-    *status_code* 0 is the only success, -1 an unknown one. In no particular order: to sort in the file takes longer.
+    `end` is null for triggers and if it is unknown. `composite` marks sequences, conductors and triggers. A
+    `status_code` of 0 means success and -1 means unknown.
     """
-    found = queries.query_arrow(
+    activations = queries.query_arrow(
         con,
         f'SELECT {_TRAINING_COLUMNS} FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?',
         [cluster, span.since, span.until],
     )
     if regions.has_regions(con, cluster):
         drains = regions.read_drains(con, cluster, span.since, span.until)
-        found = pa.concat_tables([found, drains.cast(found.schema)])
-    return found
+        activations = pa.concat_tables([activations, drains.cast(activations.schema)])
+    return activations
 
 
 def _read_pod_usage(con: DuckDBPyConnection, cluster: str, span: Window) -> pa.Table:
     return queries.read_usage(con, cluster, "pod", span.since, span.until, TRAINING_METRICS)
 
 
-#: What may be more than one transaction should copy.
+#: Readers of the tables that may be too large for one transaction.
 LARGE_TABLES: Mapping[str, _Reader] = {
     "activations": read_activations,
     "usage": _read_pod_usage,
@@ -203,7 +210,7 @@ LARGE_TABLES: Mapping[str, _Reader] = {
 def split_window(
     con: DuckDBPyConnection, table: str, cluster: str, span: Window, part: int = ROWS_PER_READ
 ) -> list[Window]:
-    """Cut *span* at full minutes into slices of about *part* rows of *table*; one slice where there are few."""
+    """Split a window at whole minutes into slices that contain about `part` rows of a table."""
     time = _TIME_COLUMNS[table]
     rows = con.execute(
         f"""
@@ -224,9 +231,9 @@ def split_window(
 
 
 def _compact(table: pa.Table) -> pa.Table:
-    """Put texts that recur into dictionaries, and activations in order, in memory of the answer's own.
+    """Dictionary-encode strings, sort activations, and copy the table out of DuckDB's buffers.
 
-    What DuckDB hands over is freed as a whole: one column that is kept would keep the texts of all.
+    DuckDB frees a result only as a whole, so without the copy one retained column would keep all others in memory.
     """
     table = encode_strings(table)
     order = features_activations.chronological_order(table) if "activation_id" in table.schema.names else None
@@ -234,16 +241,16 @@ def _compact(table: pa.Table) -> pa.Table:
 
 
 def list_clusters(con: DuckDBPyConnection) -> list[str]:
-    """Return the clusters of which there is history to learn from, or anything that was imported, sorted."""
+    """Return the sorted names of the clusters that have activations, placements, profiles or nodes."""
     tables = ("activations", "placements", "declared_profiles", "node_specs")
-    found = con.execute(" UNION ".join(f"SELECT cluster FROM {table}" for table in tables) + " ORDER BY 1")
-    return [cluster for (cluster,) in found.fetchall()]
+    result = con.execute(" UNION ".join(f"SELECT cluster FROM {table}" for table in tables) + " ORDER BY 1")
+    return [cluster for (cluster,) in result.fetchall()]
 
 
-#: Runs that are looked at, the newest: more tell nothing more.
+#: Maximum number of hold-out activations to read. The newest are used.
 MAX_HOLDOUT_ROWS = 300_000
 
-#: Blocks and activations from which on a history has evidence to spare: about eight blocks are set aside then.
+#: Minimum history for using a hold-out. At this size, about eight blocks are held out.
 MIN_BLOCKS_FOR_HOLDOUT, MIN_ACTIVATIONS_FOR_HOLDOUT = 8 * HOLDOUT_ONE_IN, 10_000
 
 _HOLDOUT_ACTIVATIONS = """
@@ -259,25 +266,26 @@ SELECT u.node, u.function, u."start", u."end", NULL AS latency_ms, b.hour, false
 FROM activation_use AS u JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."end") // $block
 WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until AND u."end" >= $first
     AND epoch_us(u."start") // $block < epoch_us(u."end") // $block
-ORDER BY hour DESC, "start" DESC LIMIT $most
+ORDER BY hour DESC, "start" DESC LIMIT $limit
 """
 
-# From when on the newest are enough: to look all of a window up among the activations holds the file for seconds.
+# Finds the earliest hour that is needed to reach the row limit. Joining a whole window would lock the file for
+# seconds.
 _HOLDOUT_CUTOFF = """
 SELECT make_timestamptz(max(hour) * $block) FROM (
     SELECT b.hour, sum(count(*)) OVER (ORDER BY b.hour DESC) AS runs
     FROM activation_use AS u JOIN blocks AS b ON b.node = u.node AND b.hour = epoch_us(u."start") // $block
     WHERE u.cluster = $cluster AND u."start" >= $since AND u."start" < $until AND u."end" IS NOT NULL
     GROUP BY b.hour
-) WHERE runs >= $most
+) WHERE runs >= $limit
 """
 
 
 def read_holdout(con: DuckDBPyConnection, cluster: str, span: Window, max_rows: int = MAX_HOLDOUT_ROWS) -> pa.Table:
-    """Copy the runs of *span* that touch a block that is set aside.
+    """Return the newest activations in a window that start or end in a hold-out block (one node for one hour).
 
-    Columns: node, function, start, end, latency_ms, hour, cold, success. *hour* (since the epoch) and node name the
-    block; a run that began before it is no success there.
+    The columns are node, function, start, end, latency_ms, hour (since the epoch), cold and success. An activation
+    that started before the block counts only as a co-runner, so its `success` is false.
     """
     nodes = con.execute("SELECT DISTINCT node FROM activation_use WHERE cluster = ? AND node IS NOT NULL", [cluster])
     names = sorted(name for (name,) in nodes.fetchall())
@@ -289,38 +297,40 @@ def read_holdout(con: DuckDBPyConnection, cluster: str, span: Window, max_rows: 
         "hour": at[chosen] // HOLDOUT_BLOCK_US,
     }
     con.register("blocks", pa.table(blocks))
-    given = {
+    parameters = {
         "cluster": cluster,
         "since": span.since,
         "until": span.until,
         "block": HOLDOUT_BLOCK_US,
-        "most": max_rows,
+        "limit": max_rows,
     }
-    [[first]] = con.execute(_HOLDOUT_CUTOFF, given).fetchall()
-    found = query_arrow(con, _HOLDOUT_ACTIVATIONS, {**given, "first": max(span.since, first or span.since)})
+    [[first]] = con.execute(_HOLDOUT_CUTOFF, parameters).fetchall()
+    activations = query_arrow(
+        con, _HOLDOUT_ACTIVATIONS, {**parameters, "first": max(span.since, first or span.since)}
+    )
     con.unregister("blocks")
-    return found
+    return activations
 
 
 def can_hold_out(con: DuckDBPyConnection, cluster: str, span: Window, *, already_held_out: bool) -> bool:
-    """Return whether so much ran in *span* that a sixteenth of it can be spared.
+    """Return whether a window has enough data to exclude the hold-out blocks from training.
 
-    Where it is set *aside* already, half of that is enough: what is near the limit would change all the time.
+    If a hold-out is already in use, half the minimum is enough. This prevents flapping near the threshold.
     """
-    least = 0.5 if already_held_out else 1.0
-    [[count, hours, named]] = con.execute(
+    factor = 0.5 if already_held_out else 1.0
+    [[count, hours, activation_nodes]] = con.execute(
         """
         SELECT count(*), count(DISTINCT epoch_us("start") // ?), count(DISTINCT node)
         FROM activations WHERE cluster = ? AND "start" >= ? AND "start" < ?
         """,
         [HOLDOUT_BLOCK_US, cluster, span.since, span.until],
     ).fetchall()
-    [[placed]] = con.execute(
+    [[placement_nodes]] = con.execute(
         "SELECT count(DISTINCT node) FROM placements WHERE cluster = ? AND started < ? AND coalesce(ended, ?) > ?",
         [cluster, span.until, span.until, span.since],
     ).fetchall()
-    blocks = hours * max(named, placed)
-    return bool(count >= least * MIN_ACTIVATIONS_FOR_HOLDOUT and blocks >= least * MIN_BLOCKS_FOR_HOLDOUT)
+    blocks = hours * max(activation_nodes, placement_nodes)
+    return bool(count >= factor * MIN_ACTIVATIONS_FOR_HOLDOUT and blocks >= factor * MIN_BLOCKS_FOR_HOLDOUT)
 
 
 def _block_number(at: datetime) -> int:

@@ -1,1 +1,1 @@
-"""The export package."""
+"""Export of the stored history as OpenMetrics or Parquet files."""

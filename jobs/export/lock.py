@@ -1,4 +1,4 @@
-"""One export at a time writes to a directory."""
+"""A lock that allows only one export at a time to write to a directory."""
 
 import fcntl
 import os
@@ -11,19 +11,21 @@ from pipeline.errors import BadInput
 
 @contextmanager
 def lock_export_directory(directory: Path) -> Iterator[None]:
-    """Make *directory* where it is not there, and keep other exports out of it; a killed one keeps nobody out.
+    """Create a directory if needed and lock it. The lock is released even if the process is killed.
 
-    Raises `BadInput` where another export writes there or it is a file, `OSError` where it cannot be made.
+    Raises:
+        BadInput: If the path is a file or another export has the lock.
+        OSError: If the directory cannot be created.
     """
     if directory.exists() and not directory.is_dir():
-        raise BadInput(f"{directory}: a file, where a directory to export to is wanted")
+        raise BadInput(f"{directory}: is a file; specify a directory to export to")
     directory.mkdir(parents=True, exist_ok=True)
-    held = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         try:
-            fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise BadInput(f"{directory}: another export writes there") from None
+            raise BadInput(f"{directory}: another export is writing to this directory") from None
         yield
     finally:
-        os.close(held)
+        os.close(descriptor)

@@ -1,8 +1,7 @@
-"""``colocate export openmetrics``: the stored history in files of a day each, oldest first.
+"""The ``colocate export openmetrics`` command, which writes the history for backfilling Prometheus.
 
-A day a file, since promtool reads a whole file again for each block of two hours that it makes of it; days are cut in
-UTC, as blocks are, so that no two files share one. Days of which nothing is known have none: one run dated years ago
-does not mean a thousand files.
+There is one file per day, because promtool rereads the whole file for each two-hour block that it creates. Days are
+split in UTC, like Prometheus blocks, so no block spans two files. Days without data get no file.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,10 +28,10 @@ from pipeline.errors import BadInput
 
 _DAY_S = 86400
 _SUFFIX = ".openmetrics"
-#: Where the year 9999 ends, which is the last that a day can be of.
+#: End of the year 9999, the last that `datetime` supports.
 _MAX_EPOCH_S = 253_402_300_800.0
 
-#: When anything was known; on a day of which nothing is known there was nobody to tell what lasts.
+#: Selects each day that has data, with its first and last timestamp.
 _DAYS_WITH_DATA = """
 SELECT floor(epoch("at") / $day)::BIGINT AS day, epoch(min("at")), epoch(max("at")) FROM (
     SELECT "at" FROM usage UNION ALL SELECT "end" FROM activations UNION ALL SELECT finished FROM runs
@@ -43,20 +42,20 @@ SELECT floor(epoch("at") / $day)::BIGINT AS day, epoch(min("at")), epoch(max("at
 
 
 class ExportedFile(NamedTuple):
-    """One file and the samples that it holds."""
+    """An exported file and its number of samples."""
 
     path: Path
     samples: int
 
 
-def create_exporters(most: int) -> Sequence[SeriesExporter[Any]]:
-    """Return what is exported, one line a kind; at most *most* pairs and functions."""
+def create_exporters(max_series: int) -> Sequence[SeriesExporter[Any]]:
+    """Create one exporter per group of metrics, limited to `max_series` pairs and functions."""
     return (
         NodeUsageExporter(),
         NodeCapacityExporter(),
         DriveUsageExporter(),
-        LatencyExporter(most),
-        ModelExporter(most),
+        LatencyExporter(max_series),
+        ModelExporter(max_series),
         DecisionExporter(),
         OutcomeExporter(),
         SourceHealthExporter(),
@@ -75,41 +74,50 @@ def export_openmetrics(
     on_file: Callable[[ExportedFile], None] = lambda _: None,
     progress: Callable[[int, int], None] = lambda done, of: None,
 ) -> list[ExportedFile]:
-    """Write the history of *store* to *directory*, what lasts every *step*; return the files.
+    """Write the stored history to one OpenMetrics file per day, and return the files.
 
-    It begins with the day (UTC) of *since*, or of the oldest record, and ends at *until*, or with the newest record.
+    Args:
+        store: Store to read.
+        directory: Output directory.
+        max_series: Maximum number of pairs and of functions to export.
+        step: Interval at which state, such as node capacity, is sampled.
+        since: Start at the UTC day of this time. Defaults to the oldest record.
+        until: End time. Defaults to the newest record.
+        on_file: Called after each file is written.
+        progress: Called with the number of days processed and the total.
 
-    Raises `BadInput` where there is no history, or *directory* cannot be written or is being written by another
-    export. *told* hears of each file, *progress* of how many of how many days are done.
+    Raises:
+        BadInput: If there is no history, or the directory is not writable or is in use by another export.
     """
     if not store.path.exists():
-        raise BadInput(f"{store.path}: no history yet (colocate collect or import brings it)")
-    known = store.read(lambda con: con.execute(_DAYS_WITH_DATA, {"day": _DAY_S}).fetchall())
-    if not known:
+        raise BadInput(f"{store.path}: no history yet; run colocate collect or colocate import first")
+    day_ranges = store.read(lambda con: con.execute(_DAYS_WITH_DATA, {"day": _DAY_S}).fetchall())
+    if not day_ranges:
         raise BadInput(f"{store.path}: the history is empty")
     seconds = step.total_seconds()
-    first, last = known[0][1], min(known[-1][2] + seconds, _MAX_EPOCH_S)
+    first, last = day_ranges[0][1], min(day_ranges[-1][2] + seconds, _MAX_EPOCH_S)
     begin = max(first, since.timestamp()) if since is not None else first
     begin = begin // _DAY_S * _DAY_S
     end = min(last, until.timestamp()) if until is not None else last
-    asked, written = create_exporters(max_series), list[ExportedFile]()
-    days = sorted({day for day, *_ in known} | {int(-(-last // _DAY_S)) - 1})  # what lasts does so into the last step
-    days = [day for day in days if day * _DAY_S < end] if begin < end else []  # none where nothing is to be written
+    exporters, written = create_exporters(max_series), list[ExportedFile]()
+    # state extends into the step after the last record
+    days = sorted({day for day, *_ in day_ranges} | {int(-(-last // _DAY_S)) - 1})
+    days = [day for day in days if day * _DAY_S < end] if begin < end else []  # the requested range may be empty
     try:
-        with lock_export_directory(directory), store.session() as held:
-            for left in directory.glob(f".*{_SUFFIX}"):  # of one that was killed
-                left.unlink(missing_ok=True)
+        with lock_export_directory(directory), store.session() as session:
+            for leftover in directory.glob(f".*{_SUFFIX}"):  # temporary file of a killed export
+                leftover.unlink(missing_ok=True)
             for done, day in enumerate(days):
                 progress(done, len(days))
                 span = _day_span(day, begin, end, seconds)
-                page = OpenMetricsWriter()
-                for part in asked:  # days before *since* count, and are not written
-                    part.add(held.read(partial(part.read, span=span)), span, page)
-                if span.since < begin or not page.samples:
+                writer = OpenMetricsWriter()
+                for exporter in exporters:  # days before `since` update the counters but are not written
+                    exporter.add(session.read(partial(exporter.read, span=span)), span, writer)
+                if span.since < begin or not writer.samples:
                     continue
                 path = directory / f"{datetime.fromtimestamp(day * _DAY_S, UTC).date()}{_SUFFIX}"
-                page.write(path)
-                written.append(ExportedFile(path, page.samples))
+                writer.write(path)
+                written.append(ExportedFile(path, writer.samples))
                 on_file(written[-1])
     except OSError as error:
         raise BadInput(f"{error.filename or directory}: {error.strerror}") from error
@@ -118,7 +126,7 @@ def export_openmetrics(
 
 
 def _day_span(day: int, begin: float, end: float, step: float) -> ExportSpan:
-    """Return *day* (since the epoch) up to *end*; before *begin* there are no steps, for what only counts."""
+    """Return the span of a day (since the epoch), cut off at `end`. Days before `begin` have no steps."""
     since, until = float(day * _DAY_S), min(float((day + 1) * _DAY_S), end)
     if since < begin:
         return ExportSpan(since, until, ())

@@ -1,8 +1,8 @@
-"""``colocate export parquet``: the tables that learning reads, a day of a table at a time.
+"""The ``colocate export parquet`` command, which writes the training inputs as partitioned Parquet files.
 
-A day is copied out of the store in slices into a database of its own, which spills to disk, sorted by node and
-written aside; when all of it is there it is renamed into its place. A run that is killed leaves each day as it was
-or as it is now. Days that the store does not have any more stay where they are.
+Each day of a table is copied into a staging database, sorted, written to a temporary directory and renamed into
+place. An interrupted export therefore never leaves a partial day. Days that are no longer in the store are kept in
+the export.
 """
 
 import os
@@ -27,17 +27,17 @@ from jobs.export.lock import lock_export_directory
 from pipeline.errors import BadInput
 from pipeline.records import Window
 
-#: Where days are written before they are renamed, and what was there is kept until then.
-#: Readers of Parquet leave names out that begin with a dot.
+#: Directories for the partition being written and the partition being replaced. Parquet readers ignore names that
+#: begin with a dot.
 _STAGING_DIRECTORY, _BACKUP_DIRECTORY = ".writing", ".before"
 
 
-#: Tables without days are read as they are.
+#: Window for tables that are not partitioned by day.
 _ALL_TIME = (Window(datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)),)
 
 
 class ExportedPartition(NamedTuple):
-    """One day of a table, or a table without days, and the rows that it holds."""
+    """An exported directory (one day of a table, or an unpartitioned table) and its number of rows."""
 
     path: Path
     rows: int
@@ -51,27 +51,40 @@ def export_parquet(
     since: datetime | None = None,
     on_partition: Callable[[ExportedPartition], None] = lambda _: None,
 ) -> list[ExportedPartition]:
-    """Write the history of *clusters* (none given: of all) to *directory*, and return what was written, in order.
+    """Write the stored history as Parquet files, replacing existing days, and return the partitions.
 
-    Activations and samples begin with the day (UTC) of *since*, or with the oldest. Exporting again replaces each
-    day by what the store has of it now. Raises `BadInput` where there is no history, a cluster is not known, or
-    *directory* cannot be written or is being written by another export. *told* hears of each day.
+    Args:
+        store: Store to read.
+        directory: Output directory.
+        clusters: Cluster names. Defaults to all.
+        since: Export activations and usage from the UTC day of this time. Defaults to the oldest record.
+        on_partition: Called after each partition is written.
+
+    Raises:
+        BadInput: If there is no history, a cluster is unknown, or the directory is not writable or is in use by
+            another export.
     """
     if not store.path.exists():
-        raise BadInput(f"{store.path}: no history yet (colocate collect or import brings it)")
-    known = store.read(windows.list_clusters)
+        raise BadInput(f"{store.path}: no history yet; run colocate collect or colocate import first")
+    stored = store.read(windows.list_clusters)
     for name in clusters:
-        if name not in known:
-            raise BadInput(f"cluster {name!r}: no history of it; there are {', '.join(known) or 'none'}")
-    if not known:
+        if name not in stored:
+            raise BadInput(
+                f"cluster {name!r}: not found in the store; stored clusters: {', '.join(stored) or 'none'}"
+            )
+    if not stored:
         raise BadInput(f"{store.path}: the history is empty")
     written: list[ExportedPartition] = []
     try:
-        with _lock_and_recover(directory), store.session() as held, staging_connection(store.spill_directory) as con:
-            for cluster in clusters or known:
+        with (
+            _lock_and_recover(directory),
+            store.session() as session,
+            staging_connection(store.spill_directory) as con,
+        ):
+            for cluster in clusters or stored:
                 for table in EXPORT_TABLES:
-                    for day in _days_to_export(held, table, cluster, since):
-                        written.append(_export_day(held, con, directory, table, cluster, day))
+                    for day in _days_to_export(session, table, cluster, since):
+                        written.append(_export_day(session, con, directory, table, cluster, day))
                         on_partition(written[-1])
     except OSError as error:
         raise BadInput(f"{error.filename or directory}: {error.strerror}") from error
@@ -82,16 +95,16 @@ def _days_to_export(store: Store, table: str, cluster: str, since: datetime | No
     source = store_export.EXPORT_SOURCES[table]
     if source.time_query is None:
         return [None]
-    found = store.read(lambda con: store_export.list_days(con, table, cluster))
-    return [day for day in found if source.always_full or since is None or day >= since.date()]
+    days = store.read(lambda con: store_export.list_days(con, table, cluster))
+    return [day for day in days if source.always_full or since is None or day >= since.date()]
 
 
 def _export_day(
     store: Store, con: DuckDBPyConnection, directory: Path, table: str, cluster: str, day: date | None
 ) -> ExportedPartition:
-    """Write one *day* of a table, or, where it is None, a table without days."""
-    place = Path(table) / format_partition("cluster", cluster)
-    place = place if day is None else place / format_partition("day", day.isoformat())
+    """Export one day of a table, or the whole table if `day` is None."""
+    relative_path = Path(table) / format_partition("cluster", cluster)
+    relative_path = relative_path if day is None else relative_path / format_partition("day", day.isoformat())
     con.execute("DROP TABLE IF EXISTS exported")
     con.register("empty", EXPORT_TABLES[table].empty_table())
     con.execute("CREATE TEMP TABLE exported AS FROM empty")
@@ -105,39 +118,40 @@ def _export_day(
         )
         con.execute("INSERT INTO exported FROM slice")
         con.unregister("slice")
-    aside = directory / _STAGING_DIRECTORY / "day"
+    temporary = directory / _STAGING_DIRECTORY / "day"
     [[count]] = con.execute("SELECT count(*) FROM exported").fetchall()
     order = ", ".join(f'"{name}"' for name in EXPORT_TABLES[table].names)
-    aside.parent.mkdir(exist_ok=True)
+    temporary.parent.mkdir(exist_ok=True)
     if day is None:
-        aside.mkdir()
-        target, options = aside / "data_0.parquet", ""
+        temporary.mkdir()
+        target, options = temporary / "data_0.parquet", ""
     else:
-        target, options = aside, ", PARTITION_BY (node)"
+        target, options = temporary, ", PARTITION_BY (node)"
     try:
         con.execute(
-            f"COPY (FROM exported ORDER BY {order}) TO {_sql_literal(target)} (FORMAT parquet, COMPRESSION zstd{options})"
+            f"COPY (FROM exported ORDER BY {order}) TO {_sql_literal(target)}"
+            f" (FORMAT parquet, COMPRESSION zstd{options})"
         )
-    except duckdb.IOException as error:  # what is prepared may be what no disk holds: that is told as it is
+    except duckdb.IOException as error:  # errors in the spill directory are reported unchanged
         number = re.search(r'"errno":"(\d+)"', str(error))
         if number is None or str(directory) not in str(error):
             raise
         raise OSError(int(number[1]), os.strerror(int(number[1])), str(directory)) from error
     con.execute("DROP TABLE exported")
-    _replace_partition(directory, place, aside)
-    return ExportedPartition(directory / place, int(count))
+    _replace_partition(directory, relative_path, temporary)
+    return ExportedPartition(directory / relative_path, int(count))
 
 
 @contextmanager
 def _lock_and_recover(directory: Path) -> Iterator[None]:
-    """Keep other exports out of *directory*, and mend what one that was killed has left."""
+    """Lock the directory, and restore partitions that an interrupted export had moved away."""
     with lock_export_directory(directory):
-        before = directory / _BACKUP_DIRECTORY
-        if before.is_dir():
-            for old in before.iterdir():
-                place = directory / unquote(old.name)
-                if not place.exists():
-                    old.rename(place)
+        backup = directory / _BACKUP_DIRECTORY
+        if backup.is_dir():
+            for old in backup.iterdir():
+                relative_path = directory / unquote(old.name)
+                if not relative_path.exists():
+                    old.rename(relative_path)
         _remove_temporary_directories(directory)
         try:
             yield
@@ -151,18 +165,21 @@ def _remove_temporary_directories(directory: Path) -> None:
             shutil.rmtree(directory / name)
 
 
-def _replace_partition(directory: Path, place: Path, made: Path) -> None:
-    """Rename what was *made* to *place*, and what was there before away; a directory cannot be replaced at once, so
-    that it is kept under its own name until then (`_alone` puts it back)."""
-    target = directory / place
+def _replace_partition(directory: Path, relative_path: Path, temporary: Path) -> None:
+    """Move a new partition into place.
+
+    A directory cannot be replaced atomically, so the old one is first moved to the backup directory, where
+    `_lock_and_recover` finds it after a crash.
+    """
+    target = directory / relative_path
     target.parent.mkdir(parents=True, exist_ok=True)
-    before = directory / _BACKUP_DIRECTORY / quote(str(place), safe="")
+    backup = directory / _BACKUP_DIRECTORY / quote(str(relative_path), safe="")
     if target.exists():
-        before.parent.mkdir(exist_ok=True)
-        target.rename(before)
-    made.rename(target)
-    if before.exists():
-        shutil.rmtree(before)
+        backup.parent.mkdir(exist_ok=True)
+        target.rename(backup)
+    temporary.rename(target)
+    if backup.exists():
+        shutil.rmtree(backup)
 
 
 def _sql_literal(path: Path) -> str:

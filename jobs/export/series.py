@@ -1,13 +1,4 @@
-"""Use and size of nodes, and how busy drives were, as they were measured.
-
-What each model that is kept said, for as long as it was the newest; and, before the first, how fast runs were.
-
-Decisions as they added up, and what became of those made until then.
-
-How the sources fared: what was asked and given, run by run.
-
-Drains and resets of consistent regions; the states between them are not stored.
-"""
+"""Exporters that reconstruct the service's metrics from the stored history. Each implements `SeriesExporter`."""
 
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
@@ -36,7 +27,7 @@ _NODE_USAGE_METRICS = {
     "memory_bytes": "colocation_node_memory_used_bytes",
 }
 
-#: One row a series: its times and values as lists.
+#: One row per series, with its times and values as lists.
 _USAGE_SERIES = """
 SELECT cluster, namespace, name, metric, list(epoch("at") ORDER BY "at") AS times,
     list(value ORDER BY "at") AS values
@@ -61,51 +52,57 @@ FROM valid WHERE begin < $until AND until > $since ORDER BY begin, node
 
 
 class NodeUsageExporter:
-    """Adds the measured load of nodes, at the times of the samples."""
+    """Exports the CPU and memory usage of nodes at the original sample times."""
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> pa.Table:
+        """Read the node usage series."""
         return _read_usage_series(con, span, "node", list(_NODE_USAGE_METRICS))
 
-    def add(self, found: pa.Table, span: ExportSpan, page: OpenMetricsWriter) -> None:
+    def add(self, data: pa.Table, span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Add one series per node and resource."""
         families = {family.name: family for family in metrics_cluster.node_usage_metrics(())}
-        for (cluster, _, node, metric), times, values in _iterate_series(found):
-            page.add_series(families[_NODE_USAGE_METRICS[metric]], (cluster, node), times, values)
+        for (cluster, _, node, metric), times, values in _iterate_series(data):
+            writer.add_series(families[_NODE_USAGE_METRICS[metric]], (cluster, node), times, values)
 
 
 class DriveUsageExporter:
-    """Adds how busy drives were, at the times of the samples."""
+    """Exports the busy ratio of drives at the original sample times."""
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> pa.Table:
+        """Read the drive usage series."""
         return _read_usage_series(con, span, "drive", ["busy_ratio"])
 
-    def add(self, found: pa.Table, span: ExportSpan, page: OpenMetricsWriter) -> None:
+    def add(self, data: pa.Table, span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Add one series per drive."""
         family = metrics_cluster.drive_utilization(())
-        for (cluster, node, device, _), times, values in _iterate_series(found):
-            page.add_series(family, (cluster, node, device), times, values)
+        for (cluster, node, device, _), times, values in _iterate_series(data):
+            writer.add_series(family, (cluster, node, device), times, values)
 
 
 class NodeCapacityExporter:
-    """Adds what nodes have, and how many there were of each type and state, at the steps.
+    """Exports each node's allocatable resources, and the node counts by type and state.
 
-    A node that was measured before it was first listed is taken for what it was listed as.
+    If a node has usage samples from before it was first listed, its first specification applies to that time too.
     """
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> _Rows:
+        """Read the node specifications that were valid during the span."""
         return con.execute(_NODE_SPECS, {"since": span.since, "until": span.until}).fetchall()
 
-    def add(self, found: _Rows, span: ExportSpan, page: OpenMetricsWriter) -> None:
-        came: list[Counter[tuple[str, ...]]] = [Counter() for _ in range(len(span.steps) + 1)]
-        for cluster, node, kind, ready, schedulable, cpu, memory, begin, until in found:
+    def add(self, data: _Rows, span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Add the capacities and node counts at each step."""
+        changes: list[Counter[tuple[str, ...]]] = [Counter() for _ in range(len(span.steps) + 1)]
+        for cluster, node, kind, ready, schedulable, cpu, memory, begin, until in data:
             steps = span.step_indices(begin, until)
             size = {"cluster": cluster, "node": node, "cpu_cores": cpu, "memory_bytes": memory}
-            page.add(metrics_cluster.node_usage_metrics([size | _NO_USAGE]), span.steps[steps.start : steps.stop])
+            writer.add(metrics_cluster.node_usage_metrics([size | _NO_USAGE]), span.steps[steps.start : steps.stop])
             key = (cluster, kind, metrics_cluster.node_state({"ready": ready, "schedulable": schedulable}))
-            came[steps.start][key] += 1
-            came[steps.stop][key] -= 1
-        there: Counter[tuple[str, ...]] = Counter()
-        for step, change in zip(span.steps, came, strict=False):
-            there.update(change)
-            page.add([metrics_cluster.node_counts({key: count for key, count in there.items() if count})], [step])
+            changes[steps.start][key] += 1
+            changes[steps.stop][key] -= 1
+        counts: Counter[tuple[str, ...]] = Counter()
+        for step, change in zip(span.steps, changes, strict=False):
+            counts.update(change)
+            writer.add([metrics_cluster.node_counts({key: count for key, count in counts.items() if count})], [step])
 
 
 _NO_USAGE = dict.fromkeys(("cpu_used_cores", "memory_used_bytes"))
@@ -116,9 +113,9 @@ def _read_usage_series(con: DuckDBPyConnection, span: ExportSpan, scope: str, me
     return query_arrow(con, _USAGE_SERIES, values)
 
 
-def _iterate_series(found: pa.Table) -> Iterator[tuple[tuple[str, ...], list[float], list[float]]]:
-    """Yield cluster, namespace, name and metric, the times and the values of each series of `_MEASURED`."""
-    for batch in found.to_batches():
+def _iterate_series(data: pa.Table) -> Iterator[tuple[tuple[str, ...], list[float], list[float]]]:
+    """Yield the labels (cluster, namespace, name, metric), the times and the values of each series."""
+    for batch in data.to_batches():
         times, values = (batch[column].flatten().to_numpy() for column in ("times", "values"))
         begin = 0
         for *labels, length in zip(
@@ -135,30 +132,33 @@ _HOUR_S = 3600.0
 
 
 class ModelExporter:
-    """Adds the pairs, functions and figures of every model at the steps from its creation to that of the next."""
+    """Exports each model's pairs, functions and statistics, from its creation until the next model."""
 
-    def __init__(self, most: int) -> None:
-        self._max_series = most
+    def __init__(self, max_series: int) -> None:
+        self._max_series = max_series
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Sequence[float], Snapshot]]:
+        """Read each model that was active during the span, with the steps that it covers."""
         return [
             (steps, snapshot_builder.build_model_snapshot(con, cluster, model))
             for since, until, model, cluster in _model_periods(con)
             if (steps := span.steps_between(since, until))
         ]
 
-    def add(self, found: list[tuple[Sequence[float], Snapshot]], span: ExportSpan, page: OpenMetricsWriter) -> None:
-        for steps, snapshot in found:
-            page.add(model_families(snapshot, self._max_series), steps)
+    def add(self, data: list[tuple[Sequence[float], Snapshot]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Add each model's metrics at its steps."""
+        for steps, snapshot in data:
+            writer.add(model_families(snapshot, self._max_series), steps)
 
 
 class LatencyExporter:
-    """Adds medians and 95th percentiles of runs, hour by hour, by node type, from before a cluster's first model."""
+    """Exports hourly median and 95th percentile latencies for the time before a cluster's first model."""
 
-    def __init__(self, most: int) -> None:
-        self._max_series = most
+    def __init__(self, max_series: int) -> None:
+        self._max_series = max_series
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
+        """Read the hourly latency quantiles of the most active functions, by node type."""
         return con.execute(
             """
             WITH first AS (SELECT cluster, min(created) AS created FROM models GROUP BY cluster),
@@ -170,26 +170,28 @@ class LatencyExporter:
                 WHERE u.latency_ms > 0 AND u."end" < first.created AND epoch(u."end") >= $since
                     AND epoch(u."end") < $until AND u.node IS NOT NULL
             ), active AS (
-                SELECT cluster, function FROM activation_use GROUP BY ALL ORDER BY count(*) DESC, function LIMIT $most
+                SELECT cluster, function FROM activation_use GROUP BY ALL
+                ORDER BY count(*) DESC, function LIMIT $max_series
             )
             SELECT cluster, function, node_type, hour, epoch(first.created) AS created,
                 quantile_cont(latency_ms, [0.5, 0.95]) AS quantiles
             FROM ran SEMI JOIN active USING (cluster, function) JOIN first USING (cluster)
             GROUP BY ALL ORDER BY hour, cluster, function, node_type
             """,
-            {"since": span.since, "until": span.until, "hour": _HOUR_S, "most": self._max_series},
+            {"since": span.since, "until": span.until, "hour": _HOUR_S, "max_series": self._max_series},
         ).fetchall()
 
-    def add(self, found: list[tuple[Any, ...]], span: ExportSpan, page: OpenMetricsWriter) -> None:
-        for cluster, function, kind, hour, created, (median, high) in found:
+    def add(self, data: list[tuple[Any, ...]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Add each hour's quantiles at the steps in that hour."""
+        for cluster, function, kind, hour, created, (median, high) in data:
             row = {"cluster": cluster, "function": function, "node_type": kind, "p50_ms": median, "p95_ms": high}
             steps = span.steps_between(max(hour, span.since), min(hour + _HOUR_S, created))
-            page.add([model.latency_quantiles([row])], steps)
+            writer.add([model.latency_quantiles([row])], steps)
 
 
 def _model_periods(con: DuckDBPyConnection) -> list[tuple[float, float, str, str]]:
-    """Return from when until when (epoch seconds) each model was the newest that was not held back."""
-    found: list[tuple[float, float, str, str]] = con.execute(
+    """Return the start and end (epoch seconds), ID and cluster of each model that was not rejected."""
+    data: list[tuple[float, float, str, str]] = con.execute(
         """
         SELECT epoch(created), coalesce(epoch(lead(created) OVER (PARTITION BY cluster ORDER BY number)),
             'inf'::DOUBLE), model, cluster
@@ -197,20 +199,20 @@ def _model_periods(con: DuckDBPyConnection) -> list[tuple[float, float, str, str
         ORDER BY cluster, number
         """
     ).fetchall()
-    return found
+    return data
 
 
-_HOUR_DECIDED = 3600
 _HOURS_WITH_OUTCOMES = 'SELECT DISTINCT floor(epoch("at") / 3600) FROM decision_outcomes WHERE epoch("at") < $until'
 
 
 class DecisionExporter:
-    """Adds the number of decisions by mode, outcome and reason, counted from the oldest that is stored."""
+    """Exports cumulative decision counts by mode, outcome and reason."""
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, str, str]] = Counter()
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
+        """Read the decisions in the span."""
         return con.execute(
             """
             SELECT epoch("at"), mode, outcome, coalesce(nullif(json_extract_string(document, '$.cause'), ''), 'none')
@@ -219,33 +221,38 @@ class DecisionExporter:
             {"since": span.since, "until": span.until},
         ).fetchall()
 
-    def add(self, found: list[tuple[Any, ...]], span: ExportSpan, page: OpenMetricsWriter) -> None:
-        span.replay(found, self._count, lambda step: page.add([webhook.decision_counts(self._counts)], [step]))
+    def add(self, data: list[tuple[Any, ...]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Add the running totals at each step."""
+        span.replay(data, self._count, lambda step: writer.add([webhook.decision_counts(self._counts)], [step]))
 
     def _count(self, at: float, mode: str, outcome: str, reason: str) -> None:
         self._counts[mode, outcome, reason] += 1
 
 
 class OutcomeExporter:
-    """Adds, for each hour, what became of the decisions made before it."""
+    """Exports, for each hour, the outcomes of the decisions made before that hour."""
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[float, list[OutcomeStatus]]]:
-        made = {hour for (hour,) in con.execute(_HOURS_WITH_OUTCOMES, {"until": span.until}).fetchall()}
-        found: list[tuple[float, list[OutcomeStatus]]] = []
-        for hour in sorted({step // _HOUR_DECIDED for step in span.steps}):
-            if not found or hour - 1 in made:
-                table = decisions.summarize_outcomes(con, datetime.fromtimestamp(hour * _HOUR_DECIDED, UTC))
-                known = [OutcomeStatus(**row) for row in table.to_pylist()]
+        """Read one outcome summary per hour, reusing the previous one if no decisions were added."""
+        hours_with_decisions = {
+            hour for (hour,) in con.execute(_HOURS_WITH_OUTCOMES, {"until": span.until}).fetchall()
+        }
+        summaries: list[tuple[float, list[OutcomeStatus]]] = []
+        for hour in sorted({step // _HOUR_S for step in span.steps}):
+            if not summaries or hour - 1 in hours_with_decisions:
+                table = decisions.summarize_outcomes(con, datetime.fromtimestamp(hour * _HOUR_S, UTC))
+                summary = [OutcomeStatus(**row) for row in table.to_pylist()]
             else:
-                known = found[-1][1]
-            found.append((hour, known))
-        return found
+                summary = summaries[-1][1]
+            summaries.append((hour, summary))
+        return summaries
 
-    def add(self, found: list[tuple[float, list[OutcomeStatus]]], span: ExportSpan, page: OpenMetricsWriter) -> None:
-        for hour, known in found:
-            page.add(
-                webhook.outcome_metrics(known), span.steps_between(hour * _HOUR_DECIDED, (hour + 1) * _HOUR_DECIDED)
-            )
+    def add(
+        self, summaries: list[tuple[float, list[OutcomeStatus]]], span: ExportSpan, writer: OpenMetricsWriter
+    ) -> None:
+        """Add each hour's summary at the steps in that hour."""
+        for hour, summary in summaries:
+            writer.add(webhook.outcome_metrics(summary), span.steps_between(hour * _HOUR_S, (hour + 1) * _HOUR_S))
 
 
 @dataclass(slots=True)
@@ -260,12 +267,13 @@ class _SourceState:
 
 
 class SourceHealthExporter:
-    """Adds the state of every source at the steps, from the runs until then."""
+    """Exports the health of each data source, derived from the recorded job runs."""
 
     def __init__(self) -> None:
         self._states: dict[tuple[str, str], _SourceState] = {}
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
+        """Read the job runs that finished in the span."""
         return con.execute(
             """
             SELECT epoch(finished), cluster, source, "rows", refused, outcome, reason FROM runs
@@ -274,40 +282,42 @@ class SourceHealthExporter:
             {"since": span.since, "until": span.until},
         ).fetchall()
 
-    def add(self, found: list[tuple[Any, ...]], span: ExportSpan, page: OpenMetricsWriter) -> None:
-        def add(step: float) -> None:
-            page.add(pipeline.source_metrics([self._health(*key) for key in sorted(self._states)], step), [step])
+    def add(self, data: list[tuple[Any, ...]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Add the state of each source at each step."""
 
-        span.replay(found, self._apply_run, add)
+        def add(step: float) -> None:
+            writer.add(pipeline.source_metrics([self._health(*key) for key in sorted(self._states)], step), [step])
+
+        span.replay(data, self._apply_run, add)
 
     def _apply_run(
         self, at: float, cluster: str, source: str, count: int, refused: int, outcome: str, reason: str
     ) -> None:
-        known = self._states.setdefault((cluster, source), _SourceState())
-        known.attempt, known.outcome, known.reason, known.refused = at, outcome, reason, refused
-        known.rows += count
+        state = self._states.setdefault((cluster, source), _SourceState())
+        state.attempt, state.outcome, state.reason, state.refused = at, outcome, reason, refused
+        state.rows += count
         if outcome != "failed":
-            known.success = at
+            state.success = at
         if outcome != "ok":
-            known.errors += 1
+            state.errors += 1
 
     def _health(self, cluster: str, source: str) -> SourceHealth:
-        one = self._states[cluster, source]
+        state = self._states[cluster, source]
         return SourceHealth(
             cluster,
             source,
-            one.success,
-            one.attempt,
-            one.outcome,
-            one.reason,
-            one.refused,
+            state.success,
+            state.attempt,
+            state.outcome,
+            state.reason,
+            state.refused,
             None,
-            one.rows,
-            one.errors,
+            state.rows,
+            state.errors,
         )
 
 
-#: As the operator's own means: of the last ten.
+#: Like the region operator, average over the last ten drains or resets.
 _MEAN_WINDOW = 10
 
 
@@ -322,12 +332,13 @@ class _SpanHistory:
 
 
 class RegionExporter:
-    """Adds the mean times, the last moments and the sequence ids of drains and resets until each step."""
+    """Exports the mean duration, latest time and sequence ID of each region's drains and resets."""
 
     def __init__(self) -> None:
         self._histories: dict[tuple[str, str, str, int], dict[str, _SpanHistory]] = {}
 
     def read(self, con: DuckDBPyConnection, span: ExportSpan) -> list[tuple[Any, ...]]:
+        """Read the drains and resets that ended in the span."""
         return con.execute(
             """
             SELECT epoch(ended), cluster, namespace, stream_job, region, kind, seq_id,
@@ -337,27 +348,36 @@ class RegionExporter:
             {"since": span.since, "until": span.until},
         ).fetchall()
 
-    def add(self, found: list[tuple[Any, ...]], span: ExportSpan, page: OpenMetricsWriter) -> None:
-        if found or self._histories:
+    def add(self, data: list[tuple[Any, ...]], span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Add the metrics of each region at each step."""
+        if data or self._histories:
             span.replay(
-                found, self._apply_span, lambda step: page.add(metrics_cluster.region_metrics(self._table()), [step])
+                data, self._apply_span, lambda step: writer.add(metrics_cluster.region_metrics(self._table()), [step])
             )
 
     def _apply_span(
-        self, at: float, cluster: str, namespace: str, job: str, region: int, kind: str, sequence: int, took: float
+        self,
+        at: float,
+        cluster: str,
+        namespace: str,
+        job: str,
+        region: int,
+        kind: str,
+        sequence: int,
+        duration_ms: float,
     ) -> None:
-        known = self._histories.setdefault(
+        histories = self._histories.setdefault(
             (cluster, namespace, job, region), {"drain": _SpanHistory(), "reset": _SpanHistory()}
         )
-        one = known[kind]
-        one.last, one.sequence = at, sequence
-        one.spans.append(took)
+        history = histories[kind]
+        history.last, history.sequence = at, sequence
+        history.spans.append(duration_ms)
 
     def _table(self) -> pa.Table:
         rows: list[dict[str, Any]] = []
-        for (cluster, namespace, job, region), of in sorted(self._histories.items()):
+        for (cluster, namespace, job, region), histories in sorted(self._histories.items()):
             row = {"cluster": cluster, "namespace": namespace, "stream_job": job, "region": region, "state": ""}
-            drain, reset = of["drain"], of["reset"]
+            drain, reset = histories["drain"], histories["reset"]
             row |= {
                 "average_drain_ms": drain.mean(),
                 "average_reset_ms": reset.mean(),

@@ -1,10 +1,8 @@
-"""A page of OpenMetrics with timestamps, gathered series by series.
+"""A writer for timestamped OpenMetrics files, and the interface of the exporters that supply its samples.
 
-The format is that of https://prometheus.io/docs/specs/om/open_metrics_spec/: the samples of a family stand together,
-those of a series in the order of their times, and the page ends in ``# EOF``. Lines are made when they are written: a
-day of thousands of nodes is tens of millions of them.
-
-The part of the history that one file holds.
+The format (https://prometheus.io/docs/specs/om/open_metrics_spec/) requires the samples of a family to be contiguous
+and those of a series to be in time order. Lines are formatted only during writing, because one day of a large cluster
+has tens of millions.
 """
 
 from array import array
@@ -21,20 +19,20 @@ from prometheus_client.metrics_core import Metric
 
 _METRIC_TYPES = {"gauge", "counter", "info"}
 
-#: Values of a series at as many times.
+#: Consecutive values of one series and their timestamps.
 _Segment = tuple[Iterable[float], Sequence[float]]
 _Series = dict[str, list[_Segment]]
 
 
 class OpenMetricsWriter:
-    """Gathers samples; times are epoch seconds and come in order for each series."""
+    """Accumulates the samples of one file. Times are epoch seconds, added in order for each series."""
 
     def __init__(self) -> None:
         self._families: dict[str, tuple[str, _Series]] = {}
         self.samples = 0
 
     def add(self, families: Iterable[Metric], times: Sequence[float]) -> None:
-        """Add every sample of *families* at each of *times*."""
+        """Add every sample of the metric families at each of the times."""
         for family in families:
             series = self._family_series(family)
             for sample in family.samples:
@@ -43,20 +41,20 @@ class OpenMetricsWriter:
     def add_series(
         self, family: Metric, labels: Sequence[str], times: Sequence[float], values: Sequence[float]
     ) -> None:
-        """Add one series of the gauge *family*: the values of its labels, and its own at *times*."""
+        """Add one series of a gauge family, with its label values and one value per time."""
         names: Sequence[str] = getattr(family, "_labelnames", ())
-        run = array("d", values), array("d", times)
-        self._extend(self._family_series(family), family.name, dict(zip(names, labels, strict=True)), run)
+        segment = array("d", values), array("d", times)
+        self._extend(self._family_series(family), family.name, dict(zip(names, labels, strict=True)), segment)
 
     def write(self, path: Path) -> None:
-        """Write the page aside and rename it to *path*."""
+        """Write the accumulated samples to a file atomically."""
         aside = path.with_name(f".{path.name}")
         try:
             with aside.open("w", encoding="utf-8") as file:
                 for _, (head, series) in sorted(self._families.items()):
                     file.write(head)
-                    for key, runs in series.items():
-                        file.writelines(_format_lines(key, runs))
+                    for key, segments in series.items():
+                        file.writelines(_format_lines(key, segments))
                 file.write("# EOF\n")
             aside.replace(path)
         finally:
@@ -69,15 +67,15 @@ class OpenMetricsWriter:
             self._families[family.name] = head, {}
         return self._families[family.name][1]
 
-    def _extend(self, series: _Series, name: str, labels: Mapping[str, str], run: _Segment) -> None:
+    def _extend(self, series: _Series, name: str, labels: Mapping[str, str], segment: _Segment) -> None:
         inner = ",".join(f'{label}="{_escape(value)}"' for label, value in labels.items())
-        series.setdefault(f"{name}{{{inner}}}" if inner else name, []).append(run)
-        self.samples += len(run[1])
+        series.setdefault(f"{name}{{{inner}}}" if inner else name, []).append(segment)
+        self.samples += len(segment[1])
 
 
-def _format_lines(key: str, runs: Iterable[_Segment]) -> Iterator[str]:
-    for values, times in runs:
-        for value, time in zip(values, times, strict=False):  # a value that stays is repeated without end
+def _format_lines(key: str, segments: Iterable[_Segment]) -> Iterator[str]:
+    for values, times in segments:
+        for value, time in zip(values, times, strict=False):  # a constant value is an infinite iterator
             yield f"{key} {float(value)!r} {time:.3f}\n"
 
 
@@ -87,46 +85,50 @@ def _escape(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ExportSpan:
-    """[since, until) in epoch seconds, and the *steps* in it at which what lasts is written."""
+    """The interval [since, until) of one file, and the times at which state is sampled, in epoch seconds."""
 
     since: float
     until: float
     steps: Sequence[float]
 
     def step_indices(self, since: float, until: float) -> range:
-        """Return the numbers of the steps in [since, until)."""
+        """Return the indices of the steps in [since, until)."""
         return range(bisect_left(self.steps, since), bisect_left(self.steps, until))
 
     def steps_between(self, since: float, until: float) -> Sequence[float]:
         """Return the steps in [since, until)."""
-        found = self.step_indices(since, until)
-        return self.steps[found.start : found.stop]
+        indices = self.step_indices(since, until)
+        return self.steps[indices.start : indices.stop]
 
     def replay(
-        self, rows: Sequence[tuple[Any, ...]], happen: Callable[..., None], add: Callable[[float], None]
+        self, rows: Sequence[tuple[Any, ...]], apply: Callable[..., None], add: Callable[[float], None]
     ) -> None:
-        """Let *rows*, which begin with their time, *happen* in order, and *add* each step after those up to it.
+        """Replay events in time order, and sample the resulting state at each step.
 
-        The time of a row is the first argument of *happen*. Rows after the last step happen at the end.
+        Args:
+            rows: Events sorted by their first element, the time.
+            apply: Called with the elements of each event, including events after the last step.
+            add: Called with each step, after all events up to that step have been applied.
         """
-        left = deque(rows)
+        pending = deque(rows)
         for step in self.steps:
-            while left and left[0][0] <= step:
-                happen(*left.popleft())
+            while pending and pending[0][0] <= step:
+                apply(*pending.popleft())
             add(step)
-        for row in left:
-            happen(*row)
+        for row in pending:
+            apply(*row)
 
 
 F = TypeVar("F")
 
 
 class SeriesExporter(Protocol[F]):
-    """One kind of series: `read` copies what it needs of a span while the store is open, `add` makes series of it.
+    """Exports one group of metrics. It receives spans in time order, so it can keep running totals."""
 
-    Asked for the spans of a history in order, so that it may count.
-    """
+    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> F:
+        """Read the data for a span while the store is open."""
+        ...
 
-    def read(self, con: DuckDBPyConnection, span: ExportSpan) -> F: ...
-
-    def add(self, found: F, span: ExportSpan, page: OpenMetricsWriter) -> None: ...
+    def add(self, data: F, span: ExportSpan, writer: OpenMetricsWriter) -> None:
+        """Convert the result of `read` to samples and add them to the writer."""
+        ...

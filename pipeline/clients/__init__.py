@@ -1,1 +1,1 @@
-"""Clients of the sources; with the store and jobs the only code that does I/O."""
+"""Network clients for Kubernetes, Prometheus and OpenWhisk."""

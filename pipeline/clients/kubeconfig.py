@@ -1,4 +1,4 @@
-"""Where the Kubernetes API is and how to log in there: kubeconfig, in-cluster configuration, environment."""
+"""Loading of Kubernetes API credentials from a kubeconfig or the in-cluster service account."""
 
 import os
 from pathlib import Path
@@ -13,45 +13,49 @@ _SERVICE_ACCOUNT_TOKEN = Path("/var/run/secrets/kubernetes.io/serviceaccount/tok
 
 
 def load_configuration(kubeconfig: Path | None, context: str | None) -> Configuration:
-    """Read the credentials as they are now: *kubeconfig*, else KUBECONFIG, else in-cluster, else ~/.kube/config.
+    """Load the current credentials, running exec plugins and reading token files.
 
-    Exec plugins are run and token files are read. Raises `BadInput` naming the file, without its content.
+    The first available source is used: `kubeconfig`, the KUBECONFIG variable, the in-cluster configuration, and
+    ``~/.kube/config``.
+
+    Raises:
+        BadInput: If the configuration cannot be loaded. The message names the file but does not quote it.
     """
-    found = Configuration()
-    given = str(kubeconfig) if kubeconfig is not None else os.environ.get("KUBECONFIG", "")
-    in_cluster = not given and "KUBERNETES_SERVICE_HOST" in os.environ and _SERVICE_ACCOUNT_TOKEN.exists()
-    where = "in-cluster configuration" if in_cluster else given or "~/.kube/config"
+    config = Configuration()
+    paths = str(kubeconfig) if kubeconfig is not None else os.environ.get("KUBECONFIG", "")
+    in_cluster = not paths and "KUBERNETES_SERVICE_HOST" in os.environ and _SERVICE_ACCOUNT_TOKEN.exists()
+    origin = "in-cluster configuration" if in_cluster else paths or "~/.kube/config"
     try:
         if in_cluster:
-            load_incluster_config(client_configuration=found)  # type: ignore[no-untyped-call]
-        elif not any(_expand_user(each).exists() for each in where.split(os.pathsep) if each):
-            fix = "clusters.kubernetes.kubeconfig or KUBECONFIG names one"
-            raise BadInput(f"{where}: no such kubeconfig ({fix})")
+            load_incluster_config(client_configuration=config)  # type: ignore[no-untyped-call]
+        elif not any(_expand_user(path).exists() for path in origin.split(os.pathsep) if path):
+            hint = "set clusters.kubernetes.kubeconfig or KUBECONFIG"
+            raise BadInput(f"{origin}: kubeconfig not found ({hint})")
         else:
             load_kube_config(  # type: ignore[no-untyped-call]
-                where, context=context, client_configuration=found, persist_config=False
+                origin, context=context, client_configuration=config, persist_config=False
             )
     except ConfigException as error:
-        raise BadInput(f"{where}: {_redact(str(error))}") from None
+        raise BadInput(f"{origin}: {_redact(str(error))}") from None
     except (OSError, UnicodeDecodeError) as error:
-        raise BadInput(f"{where}: {getattr(error, 'strerror', None) or 'cannot be read'}") from None
+        raise BadInput(f"{origin}: {getattr(error, 'strerror', None) or 'cannot be read'}") from None
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
-        raise BadInput(f"{where}: is no YAML{f' (line {mark.line + 1})' if mark else ''}") from None
+        raise BadInput(f"{origin}: invalid YAML{f' (line {mark.line + 1})' if mark else ''}") from None
     except (TypeError, KeyError, ValueError, AttributeError):
-        # What the official loader runs into where a part of the file has another shape than it expects.
-        raise BadInput(f"{where}: is no kubeconfig") from None
-    return found
+        # The official loader raises these when the file has an unexpected structure.
+        raise BadInput(f"{origin}: not a valid kubeconfig") from None
+    return config
 
 
 def _expand_user(name: str) -> Path:
     try:
         return Path(name).expanduser()
-    except RuntimeError:  # a user without a home, as containers have them
+    except RuntimeError:  # in a container, the user may have no home directory
         return Path(name)
 
 
 def _redact(message: str) -> str:
-    """The first line, unless it may quote what a login program printed."""
+    """Return the first line of an error, unless it could quote the output of a credential plugin."""
     first = message.split("\n")[0]
-    return "the login program (exec) failed" if first.startswith("exec:") else first[:200]
+    return "the credential plugin (exec) failed" if first.startswith("exec:") else first[:200]

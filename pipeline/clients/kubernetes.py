@@ -1,10 +1,8 @@
-"""The Kubernetes API: whole lists, single objects, watches and single writes, raw.
+"""Kubernetes API client for listing, reading, watching and writing objects as raw JSON.
 
-The official client brings credentials and transport (TLS, proxies, pooled connections); bodies stay bytes and are
-split into raw objects by msgspec, since the client's models are slow, big and raise for a whole list where one object
-is odd (kubernetes-client/python#895).
-
-Answers of the Kubernetes API that flow: a watch's events, and what a broken transport means.
+The official client provides credentials and transport (TLS, proxies and connection pooling). Responses are decoded
+with msgspec instead of the official models, which are slow and fail for a whole list if one object is malformed
+(kubernetes-client/python#895).
 """
 
 import threading
@@ -28,27 +26,31 @@ from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, 
 from pipeline.records import Listing
 
 SOURCE = "kubernetes"
-#: Bytes taken from the transport at once, at most.
+#: Maximum number of bytes per socket read.
 _CHUNK_BYTES = 1 << 20
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
-    """One line of a watch: ADDED, MODIFIED, DELETED or BOOKMARK, and the object."""
+    """A watch event: its type (ADDED, MODIFIED, DELETED or BOOKMARK) and the raw object."""
 
     type: str
     object: msgspec.Raw
 
 
 class WatchStream(Protocol):
-    """A watch under way: iterate it in one thread, `close` it from any."""
+    """An open watch. One thread iterates over it, and any thread may close it."""
 
-    def __iter__(self) -> Iterator[WatchEvent]: ...
+    def __iter__(self) -> Iterator[WatchEvent]:
+        """Yield events as they arrive."""
+        ...
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """End the watch and wake the thread that iterates over it."""
+        ...
 
 
 class Status(msgspec.Struct):
-    """What the API server says of a failure, as a body or inside an ERROR event."""
+    """The Kubernetes ``Status`` object of an error response or an ERROR event."""
 
     code: int | None = None
     message: str | None = None
@@ -60,35 +62,37 @@ _EVENT_DECODER = msgspec.json.Decoder(WatchEvent)
 
 
 class HttpWatchStream:
-    """The events of one watch, as its lines arrive; raises `Temporary` where it breaks or is refused."""
+    """A `WatchStream` over an HTTP response. Iterating raises `TemporaryError` if the watch fails."""
 
-    def __init__(self, answer: urllib3.BaseHTTPResponse, what: str) -> None:
-        self._response, self._target = answer, what
+    def __init__(self, response: urllib3.BaseHTTPResponse, target: str) -> None:
+        self._response, self._target = response, target
         self._closed = False
 
     def __iter__(self) -> Iterator[WatchEvent]:
+        """Yield events as they arrive."""
         rest = b""
         try:
-            while piece := self._response.read1(_CHUNK_BYTES):
-                *lines, rest = (rest + piece).split(b"\n")
+            while chunk := self._response.read1(_CHUNK_BYTES):
+                *lines, rest = (rest + chunk).split(b"\n")
                 for line in lines:
                     if line.strip():
                         yield self._parse_event(line)
         except (transport.HTTPError, OSError, ValueError) as error:
-            # Shut down by `close`, the connection fails in whatever way the transport likes.
+            # After `close`, the transport may raise any of these errors.
             if not self._closed:
                 raise transport_error(error, self._target) from None
         finally:
             self._response.close()
         if rest.strip() and not self._closed:
-            raise TemporaryError(SOURCE, "half_page", f"{self._target}: the watch ended inside an event")
+            raise TemporaryError(SOURCE, "half_page", f"{self._target}: the watch ended in the middle of an event")
 
     def close(self) -> None:
+        """End the watch and wake the thread that iterates over it."""
         self._closed = True
         try:
             self._response.shutdown()
         except (ValueError, RuntimeError, OSError):
-            self._response.close()  # it had ended already
+            self._response.close()  # the response had already ended
 
     def _parse_event(self, line: bytes) -> WatchEvent:
         try:
@@ -97,37 +101,39 @@ class HttpWatchStream:
                 return event
             status = _STATUS_DECODER.decode(event.object)
         except JSON_ERRORS:
-            raise TemporaryError(SOURCE, "not_json", f"{self._target}: a watch event is no JSON object") from None
+            raise TemporaryError(SOURCE, "not_json", f"{self._target}: received a malformed watch event") from None
         gone = status.code == 410 or status.reason in ("Expired", "Gone")
         message = f"{self._target}: watch error {status.code or ''}: {_shorten(status.message or '')}"
         raise TemporaryError(SOURCE, "gone" if gone else "watch_error", message)
 
 
-def transport_error(error: Exception, what: str) -> TemporaryError:
-    """A transport failure in one line; its own text may hold an address with credentials and is left out."""
-    refused = isinstance(error, transport.NewConnectionError)  # counted among the timeouts by urllib3
+def transport_error(error: Exception, target: str) -> TemporaryError:
+    """Convert a transport exception to a `TemporaryError`, omitting its text, which may contain credentials."""
+    refused = isinstance(error, transport.NewConnectionError)  # urllib3 derives this error from TimeoutError
     if isinstance(error, transport.TimeoutError) and not refused:
-        return TemporaryError(SOURCE, "timeout", f"{what}: no answer in time")
+        return TemporaryError(SOURCE, "timeout", f"{target}: request timed out")
     if isinstance(error, (transport.ProtocolError, IncompleteRead)):
         if isinstance(error, IncompleteRead) or any(isinstance(part, IncompleteRead) for part in error.args):
-            return TemporaryError(SOURCE, "half_page", f"{what}: the answer ended early")
-        return TemporaryError(SOURCE, "connection", f"{what}: the connection broke")
-    if (told := find_certificate_problem(error)) is not None:
-        return TemporaryError(SOURCE, told.reason, f"{what}: {told.message}")
+            return TemporaryError(SOURCE, "half_page", f"{target}: the response was truncated")
+        return TemporaryError(SOURCE, "connection", f"{target}: the connection was lost")
+    if (problem := find_certificate_problem(error)) is not None:
+        return TemporaryError(SOURCE, problem.reason, f"{target}: {problem.message}")
     if isinstance(error, transport.SSLError):
-        return TemporaryError(SOURCE, "tls", f"{what}: TLS: the server's certificate or the client's is not accepted")
-    return TemporaryError(SOURCE, "connection", f"{what}: cannot connect")
+        return TemporaryError(
+            SOURCE, "tls", f"{target}: TLS handshake failed; check the server and client certificates"
+        )
+    return TemporaryError(SOURCE, "connection", f"{target}: cannot connect")
 
 
 def _shorten(text: str) -> str:
-    """The beginning of a foreign text, fit for a message."""
+    """Return the first 200 characters of a server message on one line."""
     return " ".join(text.split())[:200]
 
 
 _LIST_ATTEMPTS = 3
 _WATCH_GRACE_S = 10.0
 
-#: Bytes of an error's body that are looked at.
+#: Maximum number of bytes to read from an error response.
 _MAX_ERROR_BYTES = 1 << 18
 
 
@@ -145,7 +151,7 @@ _PAGE_DECODER = msgspec.json.Decoder(_Page)
 
 
 class _Request(NamedTuple):
-    """What is sent besides the path: the method, and a body of a media type."""
+    """The HTTP method of a request and its optional body."""
 
     method: str
     body: bytes | None = None
@@ -156,10 +162,16 @@ _GET = _Request("GET")
 
 
 class KubernetesClient:
-    """One cluster's API server; safe to use from several threads.
+    """Thread-safe client for one cluster's API server.
 
-    *page* is the number of objects a list request asks for, *timeout* the limit of one request.
-    Raises `BadInput` where the credentials cannot be read.
+    Args:
+        kubeconfig: Path of a kubeconfig. See `load_configuration` for the default.
+        context: Kubeconfig context. Defaults to the current context.
+        page: Number of objects per list request.
+        timeout: Timeout of each request.
+
+    Raises:
+        BadInput: If the credentials cannot be loaded.
     """
 
     def __init__(
@@ -183,14 +195,14 @@ class KubernetesClient:
         return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
 
     def get(self, path: str, **parameters: str) -> bytes:
-        """Return the body of one object or endpoint."""
+        """Send a GET request and return the response body."""
         return self._read(path, parameters)
 
     def server_time(self) -> datetime | None:
-        """Return the server's time by its own clock, in whole seconds; None where it tells none."""
-        answer = self._open("/version", {}, silence=self._timeout)
-        answer.close()  # the body may never end
-        return parse_http_date(answer.headers.get("Date"))
+        """Return the server's clock time in whole seconds, or None if it sends no ``Date`` header."""
+        response = self._open("/version", {}, read_timeout=self._timeout)
+        response.close()  # the body may never end
+        return parse_http_date(response.headers.get("Date"))
 
     def send(
         self,
@@ -200,18 +212,22 @@ class KubernetesClient:
         content_type: str = "application/json",
         **parameters: str,
     ) -> bytes:
-        """Write: POST, PUT, PATCH or DELETE *body* of media type *kind*, once; return the answer's body.
+        """Send a POST, PUT, PATCH or DELETE request without retrying, and return the response body.
 
-        A refusal is a `Permanent` or `Temporary` with the reason ``status_409`` and the like. After any other
-        `Temporary` the write may have been done or not.
+        Raises:
+            SourceError: If the server rejects the request, with a reason such as ``status_409``. After any other
+                `TemporaryError`, it is unknown whether the write was applied.
         """
         return self._read(path, parameters, _Request(method, body, content_type))
 
     def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
-        """List every object under *path*, all pages of one consistent answer.
+        """List all objects under an API path, following pagination.
 
-        An expired page (410) starts the list over, the last time as one page, which cannot expire. Raises
-        `SourceError` rather than return a part.
+        If a continue token expires (HTTP 410), the list restarts. The last attempt requests a single page, which
+        cannot expire.
+
+        Raises:
+            SourceError: If any page fails. A partial list is never returned.
         """
         selectors = _selector_parameters(label_selector, field_selector)
         for attempt in range(1, _LIST_ATTEMPTS + 1):
@@ -231,9 +247,10 @@ class KubernetesClient:
         field_selector: str = "",
         seconds: float = 120.0,
     ) -> WatchStream:
-        """Watch the changes after *resource_version*; the server ends it quietly after about *seconds*.
+        """Watch for changes after `resource_version`, for about `seconds` seconds.
 
-        While iterating, `Temporary` with the reason ``gone`` says that the version is too old: list anew.
+        If the version is too old, iterating raises a `TemporaryError` with the reason ``gone``. The caller must then
+        list the objects again.
         """
         parameters = {
             **_selector_parameters(label_selector, field_selector),
@@ -242,7 +259,9 @@ class KubernetesClient:
             "resourceVersion": resource_version,
             "timeoutSeconds": str(max(1, int(seconds))),
         }
-        return HttpWatchStream(self._open(path, parameters, silence=seconds + _WATCH_GRACE_S), self._describe(path))
+        return HttpWatchStream(
+            self._open(path, parameters, read_timeout=seconds + _WATCH_GRACE_S), self._describe(path)
+        )
 
     def _list_pages(self, path: str, selectors: dict[str, str], page: int) -> Listing:
         items: list[msgspec.Raw] = []
@@ -250,71 +269,73 @@ class KubernetesClient:
         while True:
             body = self._read(path, parameters)
             try:
-                answer = _PAGE_DECODER.decode(body)
+                decoded = _PAGE_DECODER.decode(body)
             except JSON_ERRORS:
                 raise self._invalid_list_error(path, body) from None
-            items += answer.items or ()
-            meta = answer.metadata or _PageMeta()
+            items += decoded.items or ()
+            meta = decoded.metadata or _PageMeta()
             if not meta.next:
                 return Listing(tuple(items), meta.resource_version or "")
             parameters["continue"] = meta.next
 
     def _invalid_list_error(self, path: str, body: bytes) -> SourceError:
-        """HTML of a proxy, a damaged body, or JSON that is something else."""
+        """Build the error for a body that is not a list, such as a proxy's HTML page."""
         try:
             msgspec.json.decode(body)
         except JSON_ERRORS:
-            return PermanentError(SOURCE, "not_json", f"{self._describe(path)}: the answer is no JSON")
-        return PermanentError(SOURCE, "not_a_list", f"{self._describe(path)}: the answer is no list of objects")
+            return PermanentError(SOURCE, "not_json", f"{self._describe(path)}: the response is not JSON")
+        return PermanentError(SOURCE, "not_a_list", f"{self._describe(path)}: the response is not a list of objects")
 
     def _read(self, path: str, parameters: dict[str, str], write: _Request | None = None) -> bytes:
-        """The whole body; a server that only trickles is given up on as one that is silent."""
+        """Read a whole response. The timeout covers the entire body, so slow responses also time out."""
         deadline = time.monotonic() + self._timeout
-        answer = self._open(path, parameters, silence=self._timeout, write=write)
-        pieces: list[bytes] = []
+        response = self._open(path, parameters, read_timeout=self._timeout, write=write)
+        chunks: list[bytes] = []
         try:
-            while piece := answer.read1(_CHUNK_BYTES):
-                pieces.append(piece)
+            while chunk := response.read1(_CHUNK_BYTES):
+                chunks.append(chunk)
                 if time.monotonic() > deadline:
-                    answer.close()
-                    raise TemporaryError(SOURCE, "timeout", f"{self._describe(path)}: no whole answer in time")
+                    response.close()
+                    raise TemporaryError(
+                        SOURCE, "timeout", f"{self._describe(path)}: timed out while reading the response"
+                    )
         except (transport.HTTPError, OSError) as error:
             raise transport_error(error, self._describe(path)) from None
-        answer.release_conn()
-        return b"".join(pieces)
+        response.release_conn()
+        return b"".join(chunks)
 
     def _open(
-        self, path: str, parameters: dict[str, str], silence: float, write: _Request | None = None
+        self, path: str, parameters: dict[str, str], read_timeout: float, write: _Request | None = None
     ) -> urllib3.BaseHTTPResponse:
-        """Send, with fresh credentials once more where the server answers 401; an answer of success or an error."""
-        for again in (True, False):
+        """Send a request and return a successful response. Reload the credentials once after HTTP 401."""
+        for may_retry in (True, False):
             api = self._api
-            answer = self._send(api, path, parameters, silence, write or _GET)
-            if answer.status == 401 and again:
-                answer.close()
+            response = self._send(api, path, parameters, read_timeout, write or _GET)
+            if response.status == 401 and may_retry:
+                response.close()
                 self._login(instead_of=api)
                 continue
             break
-        if answer.status == 200 or (write is not None and 200 < answer.status < 300):
-            return answer
-        raise self._status_error(answer, path)
+        if response.status == 200 or (write is not None and 200 < response.status < 300):
+            return response
+        raise self._status_error(response, path)
 
     def _send(
-        self, api: Any, path: str, parameters: dict[str, str], silence: float, write: _Request
+        self, api: Any, path: str, parameters: dict[str, str], read_timeout: float, write: _Request
     ) -> urllib3.BaseHTTPResponse:
-        what = self._describe(path)
+        target = self._describe(path)
         headers = {"Accept": "application/json", "User-Agent": "colocation-advisor"}
         if write.body is not None:
             headers["Content-Type"] = write.content_type
         try:
             settings: dict[str, dict[str, str]] = api.configuration.auth_settings()
         except (ConfigException, OSError, ValueError):
-            # An expired token was to be replaced: a file is gone, a login program failed.
-            raise PermanentError(SOURCE, "credentials", f"{what}: the credentials cannot be renewed") from None
-        headers |= {each["key"]: each["value"] for each in settings.values() if each["in"] == "header"}
+            # Refreshing an expired token failed: the token file is missing or the credential plugin failed.
+            raise PermanentError(SOURCE, "credentials", f"{target}: cannot refresh the credentials") from None
+        headers |= {setting["key"]: setting["value"] for setting in settings.values() if setting["in"] == "header"}
         url = f"{api.configuration.host}{path}{'?' + urlencode(parameters) if parameters else ''}"
         try:
-            answer: urllib3.BaseHTTPResponse = api.rest_client.pool_manager.request(
+            response: urllib3.BaseHTTPResponse = api.rest_client.pool_manager.request(
                 write.method,
                 url,
                 body=write.body,
@@ -322,38 +343,40 @@ class KubernetesClient:
                 preload_content=False,
                 redirect=False,
                 retries=False,
-                timeout=urllib3.Timeout(connect=self._timeout, read=silence),
+                timeout=urllib3.Timeout(connect=self._timeout, read=read_timeout),
             )
         except (transport.HTTPError, OSError) as error:
-            raise transport_error(error, what) from None
-        return answer
+            raise transport_error(error, target) from None
+        return response
 
-    def _read_error_body(self, answer: urllib3.BaseHTTPResponse) -> bytes:
-        """The body of an error, or what came of it within the limits of time and length."""
+    def _read_error_body(self, response: urllib3.BaseHTTPResponse) -> bytes:
+        """Read as much of an error response as the time and size limits allow."""
         deadline, body = time.monotonic() + self._timeout, b""
-        while len(body) < _MAX_ERROR_BYTES and time.monotonic() < deadline and (piece := answer.read1(_CHUNK_BYTES)):
-            body += piece
+        while (
+            len(body) < _MAX_ERROR_BYTES and time.monotonic() < deadline and (chunk := response.read1(_CHUNK_BYTES))
+        ):
+            body += chunk
         return body
 
-    def _status_error(self, answer: urllib3.BaseHTTPResponse, path: str) -> SourceError:
-        """The error for a status other than 200, with the server's own sentence where it gave one."""
-        status = answer.status
+    def _status_error(self, response: urllib3.BaseHTTPResponse, path: str) -> SourceError:
+        """Build the error for a failure status, including the server's redacted message."""
+        status = response.status
         try:
-            said = _STATUS_DECODER.decode(self._read_error_body(answer)).message or ""
+            detail = _STATUS_DECODER.decode(self._read_error_body(response)).message or ""
         except (transport.HTTPError, OSError):
-            said = ""
+            detail = ""
         except JSON_ERRORS:
-            said = ""
-        answer.close()
-        for each in self._api.configuration.auth_settings().values():
-            secret = each["value"].rpartition(" ")[2]
-            said = said.replace(secret, "***") if secret else said
-        message = f"{self._describe(path)}: status {status}{': ' + _shorten(said) if said else ''}"
+            detail = ""
+        response.close()
+        for setting in self._api.configuration.auth_settings().values():
+            secret = setting["value"].rpartition(" ")[2]
+            detail = detail.replace(secret, "***") if secret else detail
+        message = f"{self._describe(path)}: status {status}{': ' + _shorten(detail) if detail else ''}"
         if status == 410:
             return TemporaryError(SOURCE, "gone", message, delay=0.0)
         if status == 429 or status >= 500:
             return TemporaryError(
-                SOURCE, f"status_{status}", message, delay=_parse_retry_after(answer.headers.get("Retry-After"))
+                SOURCE, f"status_{status}", message, delay=_parse_retry_after(response.headers.get("Retry-After"))
             )
         return PermanentError(SOURCE, f"status_{status}", message)
 
@@ -361,7 +384,7 @@ class KubernetesClient:
         return f"Kubernetes API {self.host}{path}"
 
     def _login(self, instead_of: object = None) -> None:
-        """Read the credentials anew, unless another thread did so meanwhile."""
+        """Reload the credentials, unless another thread has already replaced the `instead_of` client."""
         with self._lock:
             if instead_of is not None and instead_of is not self._api:
                 return
@@ -374,8 +397,8 @@ class KubernetesClient:
 
 
 def _selector_parameters(label: str, field: str) -> dict[str, str]:
-    given = {"labelSelector": label, "fieldSelector": field}
-    return {name: value for name, value in given.items() if value}
+    selectors = {"labelSelector": label, "fieldSelector": field}
+    return {name: value for name, value in selectors.items() if value}
 
 
 def _parse_retry_after(retry_after: str | None) -> float:

@@ -1,7 +1,8 @@
-"""A Lease: of several operators of one job, one acts.
+"""Leader election with a Kubernetes Lease.
 
-Whoever holds it renews it; another takes it when it has seen no change of it for its whole duration, by its own
-clock, so that clocks of machines may differ. The holder stops acting well before that where it cannot renew.
+The holder renews the lease periodically. Another candidate takes over after it has seen no change for a full lease
+duration on its own clock, so clock skew between machines does not matter. A holder that cannot renew stops acting
+well before then.
 """
 
 import math
@@ -19,12 +20,21 @@ from pipeline.errors import JSON_ERRORS, SourceError
 
 _log = structlog.get_logger(__name__)
 
-#: Shares of the duration: after how much the holder renews, tries again where it could not, and stops acting.
+#: Fractions of the lease duration: the renewal interval, the retry interval, and how long a renewal stays valid.
 _RENEW_FRACTION, _RETRY_FRACTION, _VALID_FRACTION = 0.25, 0.05, 0.7
 
 
 class Lease:
-    """The lease *name* under *path*, for *identity*, which differs from that of any other process that runs."""
+    """One candidate's handle on a Lease object.
+
+    Args:
+        api: Kubernetes client.
+        path: API path of the leases in a namespace.
+        name: Name of the lease.
+        identity: Holder identity, which must be unique among running processes.
+        seconds: Lease duration.
+        clock: Monotonic clock, in seconds.
+    """
 
     def __init__(
         self,
@@ -44,24 +54,24 @@ class Lease:
         self._thread = threading.Thread(target=self._renew_loop, name="lease", daemon=True)
 
     def is_held(self) -> bool:
-        """Whether this process may act."""
+        """Return whether this process currently holds the lease."""
         return self._clock() < self._valid_until
 
     def acquire(self, stopped: Callable[[], bool]) -> bool:
-        """Wait until the lease is held, and keep it from then on; False where *stopped* came first."""
-        said = False
+        """Wait for the lease and keep renewing it. Return False if `stopped` returns True first."""
+        logged = False
         while not stopped():
             if self._try_acquire():
                 self._thread.start()
                 return True
-            if not said:
-                said = True
+            if not logged:
+                logged = True
                 _log.info("waiting for the lease", lease=self._name)
             self._stop.wait(min(1.0, self._seconds * _RENEW_FRACTION))
         return False
 
     def release(self) -> None:
-        """Stop renewing and let another take it at once."""
+        """Stop renewing and clear the holder, so that another candidate can take over immediately."""
         self._stop.set()
         if self._thread.ident is None:
             return
@@ -69,9 +79,9 @@ class Lease:
         if self.is_held():
             self._valid_until = float("-inf")
             try:
-                found = self._read()
-                if found is not None and found["spec"].get("holderIdentity") == self._identity:
-                    self._put(found, "")
+                lease = self._read()
+                if lease is not None and lease["spec"].get("holderIdentity") == self._identity:
+                    self._put(lease, "")
             except SourceError as error:
                 _log.info("lease not released", error=str(error))
 
@@ -81,29 +91,29 @@ class Lease:
             renewed = self._try_acquire()
 
     def _try_acquire(self) -> bool:
-        """Take or renew it where it is free, ours or abandoned."""
-        began = self._clock()
+        """Acquire or renew the lease if it is free, expired or already ours."""
+        started = self._clock()
         try:
-            found = self._read()
-            if found is None:
+            lease = self._read()
+            if lease is None:
                 self._create()
             else:
-                spec = found["spec"]
+                spec = lease["spec"]
                 holder, ours = spec.get("holderIdentity") or "", spec.get("holderIdentity") == self._identity
-                mark = (holder, spec.get("renewTime"), found["metadata"].get("resourceVersion"))
-                if mark != self._last_change[0]:
-                    self._last_change = mark, began
+                revision = (holder, spec.get("renewTime"), lease["metadata"].get("resourceVersion"))
+                if revision != self._last_change[0]:
+                    self._last_change = revision, started
                 duration = spec.get("leaseDurationSeconds") or self._seconds
-                if holder and not ours and began < self._last_change[1] + float(duration):
+                if holder and not ours and started < self._last_change[1] + float(duration):
                     if self.is_held():
-                        _log.error("the lease is another's now", lease=self._name)
+                        _log.error("lease was taken over by another process", lease=self._name)
                     self._valid_until = float("-inf")
                     return False
-                self._put(found, self._identity)
+                self._put(lease, self._identity)
         except SourceError as error:
             _log.warning("lease not renewed", error=str(error))
             return False
-        self._valid_until = began + self._seconds * _VALID_FRACTION
+        self._valid_until = started + self._seconds * _VALID_FRACTION
         return True
 
     def _read(self) -> dict[str, Any] | None:
@@ -114,7 +124,9 @@ class Lease:
                 return None
             raise
         except JSON_ERRORS:
-            raise SourceError("kubernetes", "not_json", f"lease {self._name}: the answer is no object") from None
+            raise SourceError(
+                "kubernetes", "not_json", f"lease {self._name}: the response is not a JSON object"
+            ) from None
         if not isinstance(body.get("spec"), dict):
             body["spec"] = {}
         return body
@@ -128,14 +140,14 @@ class Lease:
         }
         self._api.send("POST", self._path, msgspec.json.encode(body))
 
-    def _put(self, found: dict[str, Any], identity: str) -> None:
-        """Replace it at the version that was read, so that of two who try one fails."""
-        spec = found["spec"]
+    def _put(self, lease: dict[str, Any], identity: str) -> None:
+        """Update the lease at the resource version that was read, so that only one concurrent writer succeeds."""
+        spec = lease["spec"]
         same = spec.get("holderIdentity") == identity
         acquired = spec.get("acquireTime") if same and spec.get("acquireTime") else _now_rfc3339()
         transitions = int(spec.get("leaseTransitions") or 0) + (not same)
-        found["spec"] = self._spec(identity, acquired, transitions)
-        self._api.send("PUT", f"{self._path}/{self._name}", msgspec.json.encode(found))
+        lease["spec"] = self._spec(identity, acquired, transitions)
+        self._api.send("PUT", f"{self._path}/{self._name}", msgspec.json.encode(lease))
 
     def _spec(self, identity: str, acquired: str, transitions: int) -> dict[str, Any]:
         return {

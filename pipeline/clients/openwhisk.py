@@ -1,4 +1,4 @@
-"""The OpenWhisk client: activation records of one namespace, paged by time, spooled as they came."""
+"""OpenWhisk client that downloads the activation records of one namespace to files."""
 
 import math
 import os
@@ -27,11 +27,11 @@ from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, 
 
 SOURCE = "openwhisk"
 
-#: How often one request is sent at most, and the wait after the first time; it doubles.
+#: Maximum attempts per request, and the first retry delay, which doubles with each attempt.
 MAX_ATTEMPTS = 4
 INITIAL_BACKOFF_S = 1.0
 
-#: A server that asks for more patience than this gets its answer by the next collection.
+#: If Retry-After is longer than this, give up until the next collection.
 _MAX_RETRY_AFTER_S = 30.0
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -39,14 +39,18 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True)
 class ApiKey:
-    """A namespace's key, ``user:password``, and where it was read from, which may be shown."""
+    """A namespace's API key (``user:password``) and its origin, which is safe to show in messages."""
 
     value: str = field(repr=False)
     origin: str
 
 
 def read_key(*, key: str | None = None, file: Path | None = None, variable: str | None = None) -> ApiKey:
-    """Take the key from the settings, a file or an environment variable; `BadInput` names where it is missing."""
+    """Read an API key from a file, an environment variable or the settings, in that order.
+
+    Raises:
+        BadInput: If the key is missing or malformed.
+    """
     if file is not None:
         origin = str(file)
         try:
@@ -62,15 +66,15 @@ def read_key(*, key: str | None = None, file: Path | None = None, variable: str 
         origin = "the settings"
     value = (key or "").strip()
     if ":" not in value or any(character.isspace() for character in value):
-        raise BadInput(f"openwhisk key from {origin}: not of the form user:password")
+        raise BadInput(f"openwhisk key from {origin}: expected the form user:password")
     return ApiKey(value, origin)
 
 
 class _RecordHeader(msgspec.Struct):
-    """All of a record that paging looks at; decoding checks the rest of it as JSON only."""
+    """The fields of an activation record that pagination needs."""
 
     start: float | None = None
-    activationId: str = ""  # noqa: N815 - the record's own name
+    activationId: str = ""  # noqa: N815 - OpenWhisk's field name
 
 
 class _CountResponse(msgspec.Struct):
@@ -89,11 +93,21 @@ class _Response:
 
 
 class OpenWhiskClient:
-    """One namespace of an API host with its own key; calling it is the `ActivationPages` port.
+    """Client for the activations of one OpenWhisk namespace. Instances implement `ActivationPages`.
 
-    *namespace* may be ``_``, the key's own. *page* is halved, for good, when the server refuses it. The server's
-    certificate is verified, by *ca_file* where given, unless *insecure*. What may pass is asked for
-    *attempts* times at most. Raises `BadInput` for a wrong argument.
+    Args:
+        url: Base URL of the API host.
+        namespace: Namespace name, or ``_`` for the key's default namespace.
+        key: API key of the namespace.
+        page: Records per request. It is halved permanently whenever the server rejects it.
+        ca_file: CA certificates for verifying the server.
+        insecure: Skip certificate verification.
+        timeout: Timeout of each request.
+        attempts: Maximum attempts per request after temporary failures.
+        sleep: Function that waits between attempts.
+
+    Raises:
+        BadInput: If the URL or `ca_file` is invalid.
     """
 
     def __init__(
@@ -123,7 +137,7 @@ class OpenWhiskClient:
             timeout=self._timeout,
             headers={"Accept": "application/json"},
         )
-        #: The server's time by its own clock at its last answer, in whole seconds; None where it told none.
+        #: The server's clock time at its last response, in whole seconds, or None if it sent no ``Date`` header.
         self.date: datetime | None = None
         self._path = f"{self.url}/api/v1/namespaces/{quote(namespace, safe='')}/activations"
 
@@ -140,38 +154,43 @@ class OpenWhiskClient:
         self._http.close()
 
     def __call__(self, since: datetime, until: datetime, spool: Path) -> Iterator[Path]:
-        """Spool the full records that started in [*since*, *until*), newest page first, one JSON array a file.
+        """Write the records that started in [since, until) to files in `spool`, newest page first.
 
-        The next page ends at the oldest start seen, that millisecond included, and only where a whole page lies in
-        one millisecond are records of it skipped: what arrives meanwhile moves the others down, never past the
-        reader. The end is an empty page, not a short one, since a server may give less than it was asked for.
+        Pagination uses time instead of offsets, so records that arrive meanwhile cannot cause others to be missed.
+        Each page ends at the oldest start time of the previous page, inclusive. An offset is used only when a whole
+        page falls within one millisecond. Only an empty page ends the download, because a server may return fewer
+        records than requested.
         """
         first, upto = _ceil_epoch_ms(since), _ceil_epoch_ms(until) - 1
         skip = 0
-        before: set[str] = set()
+        previous_ids: set[str] = set()
         while upto >= first:
-            body, heads = self._fetch_page(first, upto, skip)
-            if not heads:
+            body, headers = self._fetch_page(first, upto, skip)
+            if not headers:
                 if not skip:
                     return
                 upto, skip = upto - 1, 0
                 continue
-            starts = [head.start for head in heads if head.start is not None]
+            starts = [header.start for header in headers if header.start is not None]
             if not starts:
-                raise SourceError(SOURCE, "not_openwhisk", f"{self._describe()}: answers records without a start")
+                raise SourceError(
+                    SOURCE, "not_openwhisk", f"{self._describe()}: the response has no record with a start time"
+                )
             oldest = math.floor(min(starts))
             if max(starts) > upto + 1:
                 raise SourceError(
-                    SOURCE, "not_openwhisk", f"{self._describe()}: answers records later than asked for"
+                    SOURCE,
+                    "not_openwhisk",
+                    f"{self._describe()}: the response has records outside the requested time range",
                 )
-            here = {head.activationId for head in heads}
-            if not here <= before:  # the last page is often the end of the one before, read again
+            page_ids = {header.activationId for header in headers}
+            if not page_ids <= previous_ids:  # the last page often only repeats the end of the previous one
                 yield _write_page(spool, body)
-            before = here - {""}
-            upto, skip = (oldest, 0) if oldest < upto else (upto, skip + len(heads))
+            previous_ids = page_ids - {""}
+            upto, skip = (oldest, 0) if oldest < upto else (upto, skip + len(headers))
 
     def count(self, since: datetime, until: datetime) -> int:
-        """How many activations started in [*since*, *until*), by the server's own count."""
+        """Return the server's count of the activations that started in [since, until)."""
         body = self._get({"count": "true", "since": _ceil_epoch_ms(since), "upto": _ceil_epoch_ms(until) - 1})
         try:
             return msgspec.json.decode(body, type=_CountResponse).activations
@@ -179,7 +198,7 @@ class OpenWhiskClient:
             raise self._decode_error(body) from None
 
     def _fetch_page(self, since: int, upto: int, skip: int) -> tuple[bytes, list[_RecordHeader]]:
-        """One page as it came, and what paging needs of its records."""
+        """Return the raw body of one page and the headers of its records."""
         body = self._get({"docs": "true", "since": since, "upto": upto, "skip": skip}, limited=True)
         try:
             return body, msgspec.json.decode(body, type=list[_RecordHeader])
@@ -189,18 +208,20 @@ class OpenWhiskClient:
             raise self._decode_error(body) from None
 
     def _decode_leniently(self, body: bytes) -> list[_RecordHeader]:
-        """Read a page in which some record has an odd start; such a one counts, but gives no time."""
+        """Decode a page record by record. A malformed record gets a header without a start time."""
         try:
             records = msgspec.json.decode(body, type=list[msgspec.Raw])
         except JSON_ERRORS:
-            raise SourceError(SOURCE, "not_openwhisk", f"{self._describe()}: answers no list of records") from None
-        heads = []
+            raise SourceError(
+                SOURCE, "not_openwhisk", f"{self._describe()}: the response is not a list of records"
+            ) from None
+        headers = []
         for record in records:
             try:
-                heads.append(msgspec.json.decode(record, type=_RecordHeader))
+                headers.append(msgspec.json.decode(record, type=_RecordHeader))
             except JSON_ERRORS:
-                heads.append(_RecordHeader())
-        return heads
+                headers.append(_RecordHeader())
+        return headers
 
     def _get(self, parameters: Mapping[str, str | int], *, limited: bool = False) -> bytes:
         """The body of a good answer; what may pass is tried again, a limit that is refused is halved.
@@ -211,77 +232,79 @@ class OpenWhiskClient:
         while True:
             asked = {**parameters, "limit": self._limit} if limited else dict(parameters)
             try:
-                answer = self._send(asked)
+                response = self._send(asked)
             except TemporaryError as error:
                 if attempt >= self._attempts or error.delay > _MAX_RETRY_AFTER_S or error.reason == "connection":
                     raise
                 self._sleep(max(error.delay, INITIAL_BACKOFF_S * 2 ** (attempt - 1)) * (1 + random.random() / 4))
                 attempt += 1
                 continue
-            if answer.status == 400 and limited and self._limit > 1:
+            if response.status == 400 and limited and self._limit > 1:
                 self._limit //= 2
                 continue
-            self._raise_for_status(answer)
-            return answer.content
+            self._raise_for_status(response)
+            return response.content
 
     def _send(self, parameters: Mapping[str, str | int]) -> _Response:
-        """Send one request; `Temporary` where the same one may succeed."""
+        """Send one request. Raise `TemporaryError` if a retry may succeed."""
         where = self._describe()
         try:
-            answer = self._read(parameters)
+            response = self._read(parameters)
         except httpx.ConnectTimeout:
-            raise TemporaryError(SOURCE, "connection", f"{where}: no connection in time") from None
+            raise TemporaryError(SOURCE, "connection", f"{where}: connection timed out") from None
         except httpx.TimeoutException:
-            raise TemporaryError(SOURCE, "timeout", f"{where}: no answer in time") from None
+            raise TemporaryError(SOURCE, "timeout", f"{where}: request timed out") from None
         except httpx.TransportError as error:
-            if (told := find_certificate_problem(error)) is not None:
-                raise PermanentError(SOURCE, told.reason, f"{where}: {told.hint}") from None
+            if (problem := find_certificate_problem(error)) is not None:
+                raise PermanentError(SOURCE, problem.reason, f"{where}: {problem.hint}") from None
             if isinstance(error, (httpx.RemoteProtocolError, httpx.ReadError)):
-                raise TemporaryError(SOURCE, "half_page", f"{where}: the answer broke off") from None
-            raise TemporaryError(SOURCE, "connection", f"{where}: no connection") from None
+                raise TemporaryError(SOURCE, "half_page", f"{where}: the response was truncated") from None
+            raise TemporaryError(SOURCE, "connection", f"{where}: cannot connect") from None
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             raise SourceError(SOURCE, "request", f"{where}: {type(error).__name__}") from None
-        if answer.status in (408, 429) or answer.status >= 500:
+        if response.status in (408, 429) or response.status >= 500:
             raise TemporaryError(
                 SOURCE,
-                f"status_{answer.status}",
-                f"{where}: status {answer.status}",
-                _parse_retry_after(answer.headers),
+                f"status_{response.status}",
+                f"{where}: status {response.status}",
+                _parse_retry_after(response.headers),
             )
-        return answer
+        return response
 
     def _read(self, parameters: Mapping[str, str | int]) -> _Response:
-        """The whole answer; a server that only trickles is given up on as one that is silent."""
+        """Read a whole response. The timeout covers the entire body, so slow responses also time out."""
         deadline = time.monotonic() + self._timeout
-        pieces: list[bytes] = []
-        with self._http.stream("GET", self._path, params=parameters) as response:
-            for piece in response.iter_bytes():
-                pieces.append(piece)
+        chunks: list[bytes] = []
+        with self._http.stream("GET", self._path, params=parameters) as stream:
+            for chunk in stream.iter_bytes():
+                chunks.append(chunk)
                 if time.monotonic() > deadline:
-                    raise httpx.ReadTimeout("no whole answer in time")
-        self.date = parse_http_date(response.headers.get("Date"))
-        return _Response(response.status_code, response.headers, b"".join(pieces))
+                    raise httpx.ReadTimeout("timed out while reading the response")
+        self.date = parse_http_date(stream.headers.get("Date"))
+        return _Response(stream.status_code, stream.headers, b"".join(chunks))
 
-    def _raise_for_status(self, answer: _Response) -> None:
-        """Raise for an answer that will not get better by asking again."""
-        status = answer.status
+    def _raise_for_status(self, response: _Response) -> None:
+        """Raise `PermanentError` unless the status is 200."""
+        status = response.status
         if status == 200:
             return
         where = f"{self._describe()}: status {status}"
         if status in (401, 403):
-            raise PermanentError(SOURCE, f"status_{status}", f"{where}: the key from {self._key.origin} is refused")
+            raise PermanentError(SOURCE, f"status_{status}", f"{where}: the key from {self._key.origin} was rejected")
         if 300 <= status < 400:
-            raise PermanentError(SOURCE, "redirect", f"{where}: redirected elsewhere, which is not followed")
+            raise PermanentError(SOURCE, "redirect", f"{where}: redirects are not followed; configure the final URL")
         try:
-            said = one_line(msgspec.json.decode(answer.content, type=_ErrorResponse).error)
+            detail = one_line(msgspec.json.decode(response.content, type=_ErrorResponse).error)
         except JSON_ERRORS:
-            said = ""
-        raise PermanentError(SOURCE, f"status_{status}", f"{where}{': ' + said if said else ''}")
+            detail = ""
+        raise PermanentError(SOURCE, f"status_{status}", f"{where}{': ' + detail if detail else ''}")
 
     def _decode_error(self, body: bytes) -> SourceError:
         if body.lstrip()[:1] in (b"[", b"{"):
-            return TemporaryError(SOURCE, "half_page", f"{self._describe()}: the answer is broken off or no JSON")
-        return SourceError(SOURCE, "not_json", f"{self._describe()}: answers something other than JSON")
+            return TemporaryError(
+                SOURCE, "half_page", f"{self._describe()}: the response is truncated or not valid JSON"
+            )
+        return SourceError(SOURCE, "not_json", f"{self._describe()}: the response is not JSON")
 
     def _describe(self) -> str:
         return f"{self.url} namespace {self.namespace}"
@@ -295,22 +318,22 @@ def _tls_verification(ca_file: Path | None, insecure: bool) -> ssl.SSLContext | 
     try:
         return ssl.create_default_context(cafile=str(ca_file))
     except (OSError, ssl.SSLError):
-        raise BadInput(f"openwhisk.ca_file: {ca_file}: no readable certificates") from None
+        raise BadInput(f"openwhisk.ca_file: {ca_file}: cannot load the certificates") from None
 
 
 def _ceil_epoch_ms(at: datetime) -> int:
-    """The first whole millisecond at or after *at*, since 1970."""
+    """Convert a timestamp to epoch milliseconds, rounding up."""
     return -((_EPOCH - at) // timedelta(milliseconds=1))
 
 
 def _parse_retry_after(headers: Mapping[str, str]) -> float:
-    """The seconds of Retry-After; a date instead, or nonsense, counts as a short wait."""
-    given = headers.get("Retry-After", "")
-    return float(given) if given.isdecimal() else INITIAL_BACKOFF_S
+    """Return Retry-After in seconds, or the initial backoff if the header is not a number."""
+    value = headers.get("Retry-After", "")
+    return float(value) if value.isdecimal() else INITIAL_BACKOFF_S
 
 
 def _write_page(spool: Path, body: bytes) -> Path:
-    """Write a page as valid UTF-8 into a new file of *spool*."""
+    """Write a page to a new file in `spool`, replacing invalid UTF-8."""
     if not body.isascii():
         body = body.decode("utf-8", errors="replace").encode()
     handle, name = tempfile.mkstemp(prefix="activations-", suffix=".json", dir=spool)

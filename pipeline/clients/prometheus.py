@@ -1,9 +1,7 @@
-"""The Prometheus client: range and instant queries over prometheus-api-client, its habits made safe.
+"""Prometheus client for range and instant queries, and parsing of their results.
 
-The library retries three times behind one's back, hides the status that made it give up, and puts whole bodies into
-its errors. Here nothing is retried (the next collection is), and each error is one line: URL and a short reason.
-
-Prometheus' answers as series: strings to numbers, windows joined, replicas merged.
+The client wraps prometheus-api-client and disables its hidden retries, because the next collection retries anyway. It
+also replaces the library's errors, which hide the status and quote whole bodies, with a URL and a short reason.
 """
 
 import io
@@ -34,39 +32,42 @@ from pipeline.records import Rejection, Series
 
 
 def parse_series(result: Sequence[Any]) -> tuple[list[Series], list[Rejection]]:
-    """Read ``data.result`` of a vector, matrix or scalar answer; native histograms are refused, one by one.
+    """Parse the ``data.result`` of a vector, matrix or scalar response.
 
-    NaN and infinities stay what they are. Raises `ValueError`, `TypeError` or `LookupError` where *result* is of no
-    such form.
+    Returns:
+        The series, with NaN and infinite values preserved, and a rejection for each native histogram.
+
+    Raises:
+        ValueError, TypeError, LookupError: If the result has an unexpected structure.
     """
     if len(result) == 2 and not isinstance(result[0], Mapping):
         return [_single_series({}, [result])], []
     labelled: list[dict[str, str]] = []
     sampled: list[Sequence[Any]] = []
-    refused: list[Rejection] = []
+    rejections: list[Rejection] = []
     for item in result:
         labels = {str(name): str(value) for name, value in item["metric"].items()}
         if "histogram" in item or "histograms" in item:
-            refused.append(Rejection(_format_labels(labels), "native histogram: not a number at each time"))
+            rejections.append(Rejection(_format_labels(labels), "native histograms are not supported"))
         samples = item["values"] if "values" in item else [item["value"]] if "value" in item else []
         if samples:
             labelled.append(labels)
             sampled.append(samples)
         elif "histogram" not in item and "histograms" not in item:
             raise LookupError("a series without values")
-    return _build_series(labelled, sampled), refused
+    return _build_series(labelled, sampled), rejections
 
 
 def _build_series(labelled: Sequence[Mapping[str, str]], sampled: Sequence[Sequence[Any]]) -> list[Series]:
-    """Return a series for each, as parts of two arrays: hundreds of thousands have a few samples each."""
+    """Build the series as views of two shared arrays, which is faster for many short series."""
     times = np.array([float(time) for samples in sampled for time, _ in samples])
     values = np.array([float(value) for samples in sampled for _, value in samples])
-    found, first = [], 0
+    series, first = [], 0
     for labels, samples in zip(labelled, sampled, strict=True):
         last = first + len(samples)
-        found.append(Series(labels, times[first:last], values[first:last]))
+        series.append(Series(labels, times[first:last], values[first:last]))
         first = last
-    return found
+    return series
 
 
 def _single_series(labels: Mapping[str, str], samples: Sequence[Any]) -> Series:
@@ -81,29 +82,29 @@ def _format_labels(labels: Mapping[str, str]) -> str:
 
 
 def merge_replicas(series: Iterable[Series], replica_labels: Sequence[str]) -> list[Series]:
-    """Join the series that differ in nothing but *replica_labels*: every time once, ascending.
+    """Merge series that differ only in their replica labels, and sort the result by labels.
 
-    Where several have a value at one time, a finite one wins over NaN and infinities, then the one whose replica
-    labels sort first; so the answer does not depend on the order of the series. Sorted by labels.
+    If several replicas have a sample at the same time, a finite value wins. Remaining ties go to the replica whose
+    labels sort first, so the result does not depend on the input order.
     """
     replicas = frozenset(replica_labels)
     ranking = sorted(replicas)
     groups: dict[tuple[tuple[str, str], ...], list[tuple[list[str], Series]]] = {}
-    for one in series:
-        key = tuple(sorted((name, value) for name, value in one.labels.items() if name not in replicas))
-        rank = [one.labels.get(name, "") for name in ranking]
-        groups.setdefault(key, []).append((rank, one))
+    for member in series:
+        key = tuple(sorted((name, value) for name, value in member.labels.items() if name not in replicas))
+        rank = [member.labels.get(name, "") for name in ranking]
+        groups.setdefault(key, []).append((rank, member))
     return [_merge_group(dict(key), groups[key]) for key in sorted(groups)]
 
 
 def _merge_group(labels: Mapping[str, str], members: list[tuple[list[str], Series]]) -> Series:
     times = members[0][1].times
-    if len(members) == 1 and bool((times[1:] > times[:-1]).all()):  # as nearly all are
+    if len(members) == 1 and bool((times[1:] > times[:-1]).all()):  # common case: one sorted series
         return Series(labels, times, members[0][1].values)
-    ranks = {tuple(rank): place for place, rank in enumerate(sorted(rank for rank, _ in members))}
-    times = np.concatenate([one.times for _, one in members])
-    values = np.concatenate([one.values for _, one in members])
-    preference = np.concatenate([np.full(len(one.times), ranks[tuple(rank)]) for rank, one in members])
+    ranks = {tuple(rank): index for index, rank in enumerate(sorted(rank for rank, _ in members))}
+    times = np.concatenate([member.times for _, member in members])
+    values = np.concatenate([member.values for _, member in members])
+    preference = np.concatenate([np.full(len(member.times), ranks[tuple(rank)]) for rank, member in members])
     order = np.lexsort((preference, ~np.isfinite(values), times))
     times, values = times[order], values[order]
     first = np.ones(len(times), dtype=np.bool_)
@@ -115,24 +116,24 @@ SOURCE = "prometheus"
 
 _CHUNK_BYTES = 1 << 16
 
-#: Points a series that one range query may ask for; the server refuses more.
+#: Prometheus rejects range queries with more points per series than this.
 MAX_POINTS = 11_000
 
-#: Statuses after which the same query may succeed.
+#: HTTP statuses after which a retry may succeed.
 _RETRYABLE_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class _ErrorResponse(msgspec.Struct):
-    """What Prometheus answers instead of data."""
+    """The body of a Prometheus error response."""
 
     status: str = ""
     error: str = ""
 
 
 class _Auth(requests.auth.AuthBase):
-    """Puts the login on each request; being set, it also keeps ~/.netrc from replacing it."""
+    """Adds credentials to each request. Its presence also stops ``~/.netrc`` from overriding them."""
 
     def __init__(self, token: str | None, token_file: Path | None, user: tuple[str, str] | None) -> None:
         self._token, self._token_file = token, token_file
@@ -144,9 +145,13 @@ class _Auth(requests.auth.AuthBase):
             try:
                 token = self._token_file.read_text(encoding="utf-8").strip()
             except (OSError, UnicodeDecodeError):
-                raise PermanentError(SOURCE, "token_file", f"{self._token_file}: no readable bearer token") from None
+                raise PermanentError(
+                    SOURCE, "token_file", f"{self._token_file}: cannot read the bearer token"
+                ) from None
             if not is_header_safe(token):
-                raise PermanentError(SOURCE, "token", f"{self._token_file}: not one line of plain characters")
+                raise PermanentError(
+                    SOURCE, "token", f"{self._token_file}: the token must be one line of printable ASCII characters"
+                )
         if token:
             request.headers["Authorization"] = f"Bearer {token}"
         elif self._basic is not None:
@@ -155,7 +160,7 @@ class _Auth(requests.auth.AuthBase):
 
 
 class _DeadlineAdapter(requests.adapters.HTTPAdapter):
-    """Reads the whole answer within the limit: a server that only trickles is given up on as one that is silent."""
+    """Applies the timeout to the entire response, so that slow responses also time out."""
 
     def send(self, request: requests.PreparedRequest, *args: Any, **kwargs: Any) -> requests.Response:
         limit = kwargs["timeout"]
@@ -164,8 +169,8 @@ class _DeadlineAdapter(requests.adapters.HTTPAdapter):
         response = super().send(request, *args, **kwargs)
         body = io.BytesIO()
         try:
-            while piece := response.raw.read1(_CHUNK_BYTES, decode_content=True):
-                body.write(piece)
+            while chunk := response.raw.read1(_CHUNK_BYTES, decode_content=True):
+                body.write(chunk)
                 if time.monotonic() > deadline:
                     response.close()
                     raise requests.exceptions.ReadTimeout(request=request)
@@ -180,10 +185,22 @@ class _DeadlineAdapter(requests.adapters.HTTPAdapter):
 
 
 class PrometheusClient:
-    """One Prometheus server, or anything that speaks its query API; calling it is the `RangeQuery` port.
+    """Client for a server with the Prometheus query API. Instances implement `RangeQuery`.
 
-    Give a bearer *token*, a *token_file* (read again for each request) or *username* and *password*. The server's
-    certificate is verified, by *ca_file* where given, unless *insecure*. Raises `BadInput` for a wrong argument.
+    Args:
+        url: Base URL of the server.
+        token: Bearer token.
+        token_file: File with a bearer token, which is read again for each request.
+        username: User name for basic authentication.
+        password: Password for basic authentication.
+        ca_file: CA certificates for verifying the server.
+        insecure: Skip certificate verification.
+        headers: Additional request headers.
+        replica_labels: Labels that distinguish replicas of the same series.
+        timeout: Timeout of each request.
+
+    Raises:
+        BadInput: If the URL is invalid or `ca_file` does not exist.
     """
 
     def __init__(
@@ -221,10 +238,10 @@ class PrometheusClient:
         session.mount(self.url, _DeadlineAdapter(max_retries=urllib3.Retry(total=0, read=False, redirect=False)))
 
     def __call__(self, promql: str, since: datetime, until: datetime, step: timedelta) -> list[Series]:
-        """Evaluate *promql* at every multiple of *step* (since 1970) in [since, until].
+        """Evaluate a query at every multiple of `step` in [since, until].
 
-        *step* is a whole number of seconds and never changed; windows of more than 11,000 points are asked for in
-        parts. Replicas are merged, series sorted by labels.
+        `step` must be a whole number of seconds. Ranges of more than `MAX_POINTS` points are split into several
+        requests. Replicas are merged, and the series are sorted by their labels.
         """
         parts: list[Series] = []
         for start, end in split_range(since, until, step):
@@ -236,21 +253,21 @@ class PrometheusClient:
         return merge_replicas(parts, self._replica_labels)
 
     def instant(self, promql: str, at: datetime | None = None) -> list[Series]:
-        """Evaluate *promql* at *at* (default: the server's now); each series has one value."""
+        """Evaluate a query at one time, by default the server's current time."""
         params = {} if at is None else {"time": repr(at.timestamp())}
         return merge_replicas(
             self._run_query(lambda: self._connect.custom_query(promql, params)), self._replica_labels
         )
 
     def server_time(self) -> datetime | None:
-        """Return the server's time by its own clock; None where it gives none."""
-        found = self.instant("vector(time())")
-        return _EPOCH + timedelta(seconds=float(found[0].values[-1])) if found else None
+        """Return the server's clock time, or None if it returns no value."""
+        series = self.instant("vector(time())")
+        return _EPOCH + timedelta(seconds=float(series[0].values[-1])) if series else None
 
     def pop_rejections(self) -> tuple[Rejection, ...]:
-        """The series that could not be used since this was last called."""
-        taken, self._rejections = tuple(self._rejections), []
-        return taken
+        """Return and clear the series that were skipped since the last call."""
+        rejections, self._rejections = tuple(self._rejections), []
+        return rejections
 
     def close(self) -> None:
         """Close the connections."""
@@ -258,60 +275,65 @@ class PrometheusClient:
 
     def _run_query(self, query: Any) -> list[Series]:
         try:
-            series, refused = parse_series(query())
+            series, rejections = parse_series(query())
         except SourceError:
             raise
         except requests.exceptions.SSLError as error:
-            told = find_certificate_problem(error) or CertificateProblem("tls", "no TLS connection")
-            raise PermanentError(SOURCE, told.reason, f"{self.url}: {told.hint}") from None
+            problem = find_certificate_problem(error) or CertificateProblem("tls", "TLS handshake failed")
+            raise PermanentError(SOURCE, problem.reason, f"{self.url}: {problem.hint}") from None
         except requests.exceptions.Timeout:
-            raise TemporaryError(SOURCE, "timeout", f"{self.url}: no answer in time") from None
+            raise TemporaryError(SOURCE, "timeout", f"{self.url}: request timed out") from None
         except requests.exceptions.JSONDecodeError:
-            raise SourceError(SOURCE, "half_page", f"{self.url}: the answer is broken off or no JSON") from None
+            raise SourceError(
+                SOURCE, "half_page", f"{self.url}: the response is truncated or not valid JSON"
+            ) from None
         except (requests.exceptions.ChunkedEncodingError, requests.exceptions.ContentDecodingError):
-            raise TemporaryError(SOURCE, "half_page", f"{self.url}: the answer broke off") from None
+            raise TemporaryError(SOURCE, "half_page", f"{self.url}: the response was truncated") from None
         except requests.exceptions.ConnectionError as error:
             if error.args and isinstance(error.args[0], urllib3.exceptions.ReadTimeoutError):
-                raise TemporaryError(SOURCE, "timeout", f"{self.url}: the answer stopped midway") from None
-            raise TemporaryError(SOURCE, "connection", f"{self.url}: no connection") from None
+                raise TemporaryError(SOURCE, "timeout", f"{self.url}: timed out while reading the response") from None
+            raise TemporaryError(SOURCE, "connection", f"{self.url}: cannot connect") from None
         except (requests.exceptions.RequestException, PrometheusApiClientException) as error:
             raise SourceError(SOURCE, "request", f"{self.url}: {type(error).__name__}") from None
         except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
-            raise SourceError(SOURCE, "not_prometheus", f"{self.url}: not an answer of Prometheus' API") from None
-        self._rejections += refused
+            raise SourceError(
+                SOURCE, "not_prometheus", f"{self.url}: the response is not in the Prometheus API format"
+            ) from None
+        self._rejections += rejections
         return series
 
     def _check_response(self, response: requests.Response, *_: object, **__: object) -> None:
-        """Refuse an answer that holds no data, before the library makes an unclear error of it."""
+        """Raise for a response without data, before the library turns it into an unclear error."""
         status, body = response.status_code, response.content
-        said = ""
+        detail = ""
         if status != 200 or len(body) < 65_536:
             try:
                 failure = msgspec.json.decode(body, type=_ErrorResponse)
-                said = one_line(failure.error or failure.status) if failure.status == "error" else ""
+                detail = one_line(failure.error or failure.status) if failure.status == "error" else ""
             except JSON_ERRORS:
                 pass
-        where = f"{self.url}: status {status}{': ' + said if said else ''}"
+        where = f"{self.url}: status {status}{': ' + detail if detail else ''}"
         if 300 <= status < 400:
-            raise PermanentError(SOURCE, "redirect", f"{where}: redirected elsewhere, which is not followed")
+            raise PermanentError(SOURCE, "redirect", f"{where}: redirects are not followed; configure the final URL")
         if status in _RETRYABLE_STATUSES:
             raise TemporaryError(SOURCE, f"status_{status}", where)
         if status in (400, 422):
             raise PermanentError(SOURCE, "bad_query", where)
         if status in (401, 403):
-            raise PermanentError(SOURCE, f"status_{status}", f"{where}: the login is refused")
+            raise PermanentError(SOURCE, f"status_{status}", f"{where}: authentication failed; check the credentials")
         if status != 200:
-            raise PermanentError(SOURCE, f"status_{status}", f"{where}: no query API there")
-        if said:
+            raise PermanentError(SOURCE, f"status_{status}", f"{where}: no Prometheus query API at this URL")
+        if detail:
             raise SourceError(SOURCE, "error", where)
         if not body.lstrip().startswith(b"{"):
-            raise SourceError(SOURCE, "not_json", f"{self.url}: answers something other than JSON")
+            raise SourceError(SOURCE, "not_json", f"{self.url}: the response is not JSON")
 
 
 def split_range(since: datetime, until: datetime, step: timedelta) -> Iterator[tuple[datetime, datetime]]:
-    """Split the multiples of *step* in [since, until] into closed windows of at most 11,000 points, none shared.
+    """Split the multiples of `step` in [since, until] into disjoint closed ranges of at most `MAX_POINTS` points.
 
-    Raises `BadInput` where *step* is not a whole positive number of seconds; *since* and *until* are aware.
+    Raises:
+        BadInput: If `step` is not a positive whole number of seconds.
     """
     if step < timedelta(seconds=1) or step % timedelta(seconds=1):
         raise BadInput(f"schedule.step: {step}: must be a whole number of seconds")

@@ -1,8 +1,8 @@
-"""List, then watch: the loop that keeps a view of one kind of object up to date.
+"""The list-then-watch loop that keeps a local copy of Kubernetes objects up to date.
 
-List, replace what is held, watch from the list's version; go on from the last version where a watch ends quietly,
-list anew where the server has forgotten it (410). Failures are waited out with growing, jittered pauses. Staleness is
-the time since the server last gave a proof of life: a list, an event, a bookmark, or the quiet end of a watch.
+The watcher lists the objects and then watches from the list's resource version. When a watch ends normally, it
+resumes from the last version. When that version has expired (HTTP 410), it lists again. Failures are retried with
+exponential backoff and jitter.
 """
 
 import random
@@ -19,9 +19,11 @@ from pipeline.records import Listing
 
 
 class WatchSource(Protocol):
-    """What is needed of `pipeline.clients.kubernetes.KubernetesClient`."""
+    """The methods of `KubernetesClient` that a watcher needs."""
 
-    def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing: ...
+    def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
+        """List all objects under an API path."""
+        ...
 
     def watch(
         self,
@@ -31,7 +33,9 @@ class WatchSource(Protocol):
         label_selector: str = "",
         field_selector: str = "",
         seconds: float = 120.0,
-    ) -> WatchStream: ...
+    ) -> WatchStream:
+        """Watch for changes after a resource version."""
+        ...
 
 
 class _Versioned(msgspec.Struct, rename="camel"):
@@ -46,11 +50,24 @@ _OBJECT_DECODER = msgspec.json.Decoder(_Object)
 
 
 class Watcher:
-    """Follows one path in one thread and hands on what it sees.
+    """Watches one API path and passes the changes to callbacks.
 
-    *on_replace* gets all objects of a list: what is not among them is gone. *on_event* gets ADDED, MODIFIED or
-    DELETED and the object. Both are called in the watcher's thread, one after the other; where one raises, the
-    view is in doubt and the objects are listed anew. *on_error* gets each failure, for the log and the metrics.
+    The callbacks run one at a time in the watcher's thread. If `on_replace` or `on_event` raises, the local copy may
+    be inconsistent, so the watcher lists the objects again.
+
+    Args:
+        source: Kubernetes client.
+        path: API path of the collection.
+        on_replace: Receives all objects of a list. Objects that are absent from it have been deleted.
+        on_event: Receives the event type (ADDED, MODIFIED or DELETED) and the object.
+        on_error: Receives each failure, for logs and metrics.
+        label_selector: Kubernetes label selector.
+        field_selector: Kubernetes field selector.
+        seconds: Duration of each watch request.
+        backoff: Initial and maximum delay between retries, in seconds.
+        stop: Event that ends the loop.
+        clock: Monotonic clock, in seconds.
+        jitter: Source of random numbers in [0, 1].
     """
 
     def __init__(
@@ -80,27 +97,27 @@ class Watcher:
         self._last_contact: float | None = None
         self._failures = 0
         self._version = ""
-        #: Set when the first list was handed on.
+        #: Set once the first list has been passed to `on_replace`.
         self.synced = threading.Event()
         self.last_error = ""
 
     @property
     def failures(self) -> int:
-        """How many tries in a row failed; 0 while all is well."""
+        """The number of consecutive failures."""
         return self._failures
 
     def staleness(self) -> float:
-        """Seconds since the last proof of life; infinite before the first."""
+        """Return the seconds since the last list, event, bookmark or normal end of a watch (initially infinite)."""
         return float("inf") if self._last_contact is None else max(0.0, self._clock() - self._last_contact)
 
     def start(self) -> threading.Thread:
-        """Run in a daemon thread of its own."""
+        """Run the loop in a new daemon thread, and return the thread."""
         thread = threading.Thread(target=self.run, name=f"watch {self._path}", daemon=True)
         thread.start()
         return thread
 
     def stop(self) -> None:
-        """End `run` soon, also while it waits for an event."""
+        """Make `run` return, even if it is waiting for an event."""
         self._stop.set()
         with self._lock:
             current = self._current
@@ -108,7 +125,7 @@ class Watcher:
             current.close()
 
     def run(self) -> None:
-        """Follow the path until stopped."""
+        """List and watch until stopped."""
         while not self._stop.is_set():
             try:
                 if not self._version:
@@ -118,7 +135,7 @@ class Watcher:
                 if error.reason == "gone" or not isinstance(error, TemporaryError):
                     self._version = ""
                 self._back_off(error)
-            except Exception as error:  # a handler's: its view is in doubt, the loop has to live on
+            except Exception as error:  # a callback failed: list again, and keep the loop alive
                 self._version = ""
                 self._back_off(error)
 
@@ -132,9 +149,9 @@ class Watcher:
         self.synced.set()
 
     def _watch(self) -> None:
-        """Watch until the server ends it; an end at once and without an event counts as a failure."""
-        began, seen = self._clock(), False
-        watching = self._source.watch(
+        """Watch until the server ends the request. An immediate end without events counts as a failure."""
+        started, received_event = self._clock(), False
+        stream = self._source.watch(
             self._path,
             self._version,
             label_selector=self._label_selector,
@@ -142,23 +159,23 @@ class Watcher:
             seconds=self._seconds,
         )
         with self._lock:
-            self._current = watching
+            self._current = stream
         try:
             if self._stop.is_set():
-                watching.close()
-            for event in watching:
-                seen = True
+                stream.close()
+            for event in stream:
+                received_event = True
                 self._record_contact()
                 self._failures = 0
                 self._dispatch(event)
         finally:
             with self._lock:
                 self._current = None
-            watching.close()
+            stream.close()
         if self._stop.is_set():
             return
-        if not seen and self._clock() - began < min(1.0, self._seconds / 2):
-            raise TemporaryError("kubernetes", "watch_ended", f"watch of {self._path} ended at once")
+        if not received_event and self._clock() - started < min(1.0, self._seconds / 2):
+            raise TemporaryError("kubernetes", "watch_ended", f"watch of {self._path} ended immediately")
         self._record_contact()
         self._failures = 0
 
@@ -173,13 +190,13 @@ class Watcher:
         self._last_contact = self._clock()
 
     def _back_off(self, error: Exception) -> None:
-        """Say what failed and wait: twice as long each time in a row, at most the limit, a half of it by chance."""
+        """Report the error and wait. The delay doubles with each consecutive failure, up to the maximum."""
         if self._stop.is_set():
             return
         self._failures += 1
         self.last_error = str(error).split("\n")[0] if isinstance(error, ColocationError) else type(error).__name__
         self._on_error(error)
-        first, limit = self._backoff
-        pause = min(limit, first * 2.0 ** min(self._failures - 1, 30))
-        asked = error.delay if isinstance(error, TemporaryError) and error.reason != "gone" else 0.0
-        self._stop.wait(max(pause * (0.5 + 0.5 * self._jitter()), min(asked, limit)))
+        initial, limit = self._backoff
+        delay = min(limit, initial * 2.0 ** min(self._failures - 1, 30))
+        retry_after = error.delay if isinstance(error, TemporaryError) and error.reason != "gone" else 0.0
+        self._stop.wait(max(delay * (0.5 + 0.5 * self._jitter()), min(retry_after, limit)))

@@ -1,1 +1,1 @@
-"""One collector, one short file: a callable's answers in, a batch of columns out."""
+"""Collectors, which query one data source each and return a `Batch` of rows for the store."""

@@ -1,20 +1,19 @@
-"""Activations from OpenWhisk, as pages of its own records; the store reads their columns.
+"""Collector for OpenWhisk activation records. It downloads raw pages, and the store extracts the columns.
 
-What a record's fields mean, for whoever reads them (OpenWhisk's ``WhiskActivation``):
+Fields of a record (OpenWhisk's ``WhiskActivation``):
 
-* ``start`` and ``end`` are epoch milliseconds. ``end`` 0, or none, is no end: triggers and rules have it, and a
-  duration must not be made of it. ``duration`` is milliseconds of the action's run and holds ``initTime``.
-* ``annotations`` is a list of {key, value}. ``path`` names what ran, ``namespace/[package/]action``, and is the
-  function's name where present: an action may run in another's namespace, or under the name of a composition. Without
-  it (triggers, rules, old records) the name is ``namespace/name``. ``kind`` is the runtime; ``limits`` has ``memory``
-  (MB), ``timeout`` (ms) and ``concurrency``; ``waitTime`` (ms, negative where clocks differ); ``initTime`` (ms) only
-  where the container was started for this run; ``causedBy: sequence`` on components.
-* ``kind: sequence`` and ``conductor: true`` mark records of compositions: no container of their own, a duration that
-  is the sum of their parts, and ``logs`` that are the parts' ids. They are composite, and so are triggers.
-* ``response.statusCode`` is 0 success, 1 application error, 2 developer error, 3 error of the platform. Short
-  listings have ``statusCode`` at the top; old records only ``response.status``. A ``result`` that holds an ``error``
-  beside a recorded 0 is an application error all the same.
-* Actions of ``whisk.system`` named ``invokerHealthTestAction*`` are the platform's own checks, not a workload.
+* ``start`` and ``end`` are epoch milliseconds. Triggers and rules have no end, or an end of 0. ``duration`` is
+  in milliseconds and includes ``initTime``.
+* ``annotations`` is a list of key-value pairs. ``path`` (``namespace/[package/]action``) is the function name.
+  Triggers, rules and old records lack it, and are named ``namespace/name``. ``kind`` is the runtime. ``limits``
+  contains ``memory`` (MB), ``timeout`` (ms) and ``concurrency``. ``waitTime`` (ms) can be negative because of
+  clock skew. ``initTime`` (ms) is present only after a cold start. Steps of a sequence have ``causedBy``.
+* ``kind: sequence`` and ``conductor: true`` mark compositions. They have no container, and their duration is
+  the sum of their steps. Compositions and triggers are stored as composite.
+* ``response.statusCode`` is 0 (success), 1 (application error), 2 (developer error) or 3 (platform error).
+  Short listings have a top-level ``statusCode``, and old records have only ``response.status``. A ``result``
+  that contains an ``error`` is an application error even if the code is 0.
+* ``whisk.system/invokerHealthTestAction*`` are the platform's health checks, not workloads.
 """
 
 from pathlib import Path
@@ -24,11 +23,19 @@ from pipeline.records import Batch, Window
 
 
 def collect(pages: ActivationPages, window: Window, spool: Path, *, scope: str = "") -> Batch:
-    """Spool every record that started in *window* into files of *spool*, which are the caller's.
+    """Download the records that started in a window.
 
-    *scope* is the namespace. A record may stand in two files, and was only kept by the server when its run had ended:
-    the next window must overlap this one by the longest run and delay to be expected. Raises `SourceError`, with
-    whole files or none; never a part for the whole.
+    The server stores a record only after the activation ends. The next window must therefore overlap this one by the
+    longest expected duration plus the storage delay.
+
+    Args:
+        pages: Function that downloads the pages.
+        window: Range of start times.
+        spool: Directory for the page files, which the caller must delete.
+        scope: OpenWhisk namespace.
+
+    Raises:
+        SourceError: If any page fails. A partial batch is never returned.
     """
     files = tuple(pages(window.since, window.until, spool))
     return Batch("activations", files=files, watermark=window.until, scope=scope)

@@ -1,4 +1,4 @@
-"""What the collectors of Kubernetes objects share: an odd object costs only itself; rows to columns."""
+"""Helpers shared by the collectors of Kubernetes objects."""
 
 from collections.abc import Callable, Iterable
 from typing import TypeVar
@@ -15,24 +15,26 @@ _SORTED_ENCODER = msgspec.json.Encoder(order="sorted")
 
 
 def parse_items(
-    plural: str, items: Iterable[msgspec.Raw], reader: Callable[[msgspec.Raw], T]
+    plural: str, items: Iterable[msgspec.Raw], parse: Callable[[msgspec.Raw], T]
 ) -> tuple[list[T], tuple[Rejection, ...]]:
-    """Read each item; return what was read and, as ``plural/namespace/name``, what was refused and why.
+    """Parse the items of a list, skipping those that are malformed.
 
-    A refused object is still there: whoever compares lists must not take it for deleted.
+    Returns:
+        The parsed records, and a rejection named ``plural/namespace/name`` for each malformed item. A rejected
+        object still exists, so the store must not treat it as deleted.
     """
-    found: list[T] = []
-    refused: list[Rejection] = []
+    records: list[T] = []
+    rejected: list[Rejection] = []
     for item in items:
         try:
-            found.append(reader(item))
+            records.append(parse(item))
         except BadInput as error:
-            refused.append(Rejection(f"{plural}/{object_name(item)}", str(error)))
-    return found, tuple(refused)
+            rejected.append(Rejection(f"{plural}/{object_name(item)}", str(error)))
+    return records, tuple(rejected)
 
 
 def rows_to_table(schema: pa.Schema, rows: list[tuple[object, ...]]) -> pa.Table:
-    """Rows, each in the schema's order, as columns."""
+    """Build an Arrow table from tuples whose values are in schema order."""
     columns = zip(*rows, strict=True) if rows else [()] * len(schema)
     return pa.Table.from_arrays(
         [pa.array(column, field.type) for column, field in zip(columns, schema, strict=True)], schema=schema
@@ -40,5 +42,5 @@ def rows_to_table(schema: pa.Schema, rows: list[tuple[object, ...]]) -> pa.Table
 
 
 def canonical_json(value: object) -> str:
-    """JSON text that is the same for equal values, whatever order they came in."""
+    """Encode a value as JSON with sorted keys, so that equal values produce equal strings."""
     return _SORTED_ENCODER.encode(value).decode()

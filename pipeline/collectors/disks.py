@@ -1,7 +1,4 @@
-"""Disks: what csi-baremetal's objects, claims, storage classes and pods say of drives, one JSON record each.
-
-Where the cluster does not know the driver's kinds there is nothing to collect, and nothing else is listed.
-"""
+"""Collector for the objects that disk planning needs: csi-baremetal resources, claims, classes, nodes and pods."""
 
 from collections.abc import Mapping
 from datetime import datetime
@@ -21,7 +18,7 @@ from pipeline.schemas import DISKS
 
 _DRIVER_API: Final = f"/apis/{wire.GROUP}/v1"
 
-#: What is listed, by kind; the first tells whether the driver is there.
+#: API paths by kind. If the first one does not exist, the driver is not installed and nothing else is listed.
 PATHS: Final[Mapping[str, str]] = {
     "AvailableCapacity": f"{_DRIVER_API}/availablecapacities",
     "AvailableCapacityReservation": f"{_DRIVER_API}/availablecapacityreservations",
@@ -37,12 +34,13 @@ PATHS: Final[Mapping[str, str]] = {
 
 
 def collect(list_objects: ListObjects, at: datetime) -> Batch:
-    """List everything that plans of disks are made from, at *at*; of pods those that mount claims.
+    """List the storage objects and the pods that mount claims. Kinds that the cluster lacks are skipped.
 
-    Kinds that the cluster does not know have no objects. Raises `SourceError` where a list fails otherwise.
+    Raises:
+        SourceError: If a request fails for any other reason.
     """
     rows: list[tuple[object, ...]] = []
-    refused: list[Rejection] = []
+    rejected: list[Rejection] = []
     for kind, path in PATHS.items():
         try:
             items = list_objects(path).items
@@ -52,20 +50,20 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
             if kind == "AvailableCapacity":
                 break
             continue
-        records, odd = parse_items(kind, items, partial(parse_list_item, kind))
-        refused += odd
+        records, malformed = parse_items(kind, items, partial(parse_list_item, kind))
+        rejected += malformed
         rows += [
-            (kind, getattr(each, "namespace", ""), wire.record_name(each), canonical_json(each))
-            for each in records
-            if each is not None and not (isinstance(each, DiskPod) and not each.claims)
+            (kind, getattr(record, "namespace", ""), wire.record_name(record), canonical_json(record))
+            for record in records
+            if record is not None and not (isinstance(record, DiskPod) and not record.claims)
         ]
-    return Batch("disks", rows_to_table(DISKS, rows), rejected=tuple(refused), watermark=at)
+    return Batch("disks", rows_to_table(DISKS, rows), rejected=tuple(rejected), watermark=at)
 
 
 def parse_list_item(kind: str, raw: msgspec.Raw | bytes) -> wire.DiskRecord | None:
-    """Read one item of a list of *kind*, which the item itself does not say; raises `BadInput` naming it."""
+    """Parse a list item, which has no ``kind`` field of its own. Raises `BadInput` if it is malformed."""
     try:
-        given = msgspec.json.decode(raw)
+        document = msgspec.json.decode(raw)
     except msgspec.MsgspecError:
         raise BadInput(f"{kind} {object_name(raw)}: not JSON") from None
-    return wire.parse_disk_object({**given, "kind": kind}) if isinstance(given, dict) else None
+    return wire.parse_disk_object({**document, "kind": kind}) if isinstance(document, dict) else None

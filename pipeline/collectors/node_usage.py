@@ -1,12 +1,7 @@
-"""Usage of nodes from node_exporter; a node is named by a label, else by the address that was scraped.
+"""Collectors for the resource usage of nodes and of their drives, from node_exporter metrics.
 
-CPU in use is neither idle nor waiting for a disk, nor given to another machine (steal). Interfaces and block devices
-that carry what another carries too are left out, since the kernel counts such bytes at each of them.
-
-Usage of single drives from node_exporter, so that a quiet disk can be told from a busy one.
-
-A drive is named by its device, ``sdc``, with its node where a pod has its namespace. Drives that carry others, and
-partitions, are left out. Latency is the time that operations took, by their number.
+CPU usage excludes idle, iowait and steal time. Virtual network interfaces, partitions and stacked block devices are
+excluded, because the kernel would count their bytes twice.
 """
 
 import re
@@ -20,7 +15,7 @@ from pipeline.records import Batch, Labels, Rejection, Window
 
 
 def _node_rate(counter: str, labels: str, matcher: str) -> MetricQuery:
-    """The growth of *counter* by node, each combination of *labels* once however many jobs scrape it."""
+    """Build a per-node rate query that counts each combination of `labels` once, even with several scrape jobs."""
     return MetricQuery(f"sum by ($by) (max by ($by, {labels}) (rate({counter}{{$match{matcher}}}[$step])))")
 
 
@@ -32,7 +27,7 @@ def _pressure(counter: str) -> MetricQuery:
     return MetricQuery(f"max by ($by) (rate({counter}{{$match}}[$step]))")
 
 
-#: Kernels before 3.14 know no MemAvailable; then what is free or only cached stands for it.
+#: Kernels before 3.14 have no MemAvailable. Free memory plus buffers and cache approximates it.
 _AVAILABLE_MEMORY = (
     f"({_mean('node_memory_MemAvailable_bytes')} or ({_mean('node_memory_MemFree_bytes')}"
     f" + {_mean('node_memory_Buffers_bytes')} + {_mean('node_memory_Cached_bytes')}))"
@@ -56,7 +51,7 @@ NODE_QUERIES: Mapping[str, MetricQuery] = {
     "cpu_pressure": _pressure("node_pressure_cpu_waiting_seconds_total"),
     "memory_pressure": _pressure("node_pressure_memory_waiting_seconds_total"),
     "io_pressure": _pressure("node_pressure_io_waiting_seconds_total"),
-    # An interface that is down, or does not know its speed, says zero or less.
+    # An interface that is down or has an unknown speed reports zero or less.
     "network_speed_bytes_per_s": MetricQuery(
         f'sum by ($by) (max by ($by, device) (node_network_speed_bytes{{$matchdevice!~"{VIRTUAL_INTERFACES}"}} > 0))'
     ),
@@ -73,52 +68,59 @@ def collect_node_usage(
     addresses: Mapping[str, str] | None = None,
     node_labels: Sequence[str] = ("node", "kubernetes_node", "instance"),
 ) -> Batch:
-    """Bring the usage of every node in *window*, for the table ``usage`` with scope ``node``.
+    """Collect the usage of every node, with scope ``node``. Only CPU and memory are required.
 
-    The first of *node_labels* that a series has names its node: by the node's own name or, with a port or without,
-    by an address of *addresses* (address to node name). Where addresses are known, what names none of their nodes is
-    refused; else the name stands as it is. *match* is what all series of this cluster have, such as
-    ``cluster="c1"``. See `gather` for errors; all but CPU and memory may be absent.
+    Args:
+        query: Function that runs a range query.
+        window: Time range to collect.
+        step: Sampling interval.
+        queries: User-specified replacements for the built-in queries, by ``scope.metric``.
+        match: Label matchers that select this cluster's series, such as ``cluster="c1"``.
+        addresses: Node names by address. If set, series that match no known node are rejected.
+        node_labels: Labels that may contain a node's name or address, in order of preference.
+
+    Raises:
+        SourceError: If no query succeeds.
     """
     check_labels(node_labels)
-    known = dict(addresses or {})
-    names = frozenset(known.values())
+    node_by_address = dict(addresses or {})
+    names = frozenset(node_by_address.values())
 
-    def naming(labels: Labels) -> tuple[str, str] | Rejection:
-        return identify_node(labels, node_labels, known, names)
+    def identify(labels: Labels) -> tuple[str, str] | Rejection:
+        return identify_node(labels, node_labels, node_by_address, names)
 
     return collect_usage(
-        query, window, step, "node", NODE_QUERIES, naming, queries=queries or {}, match=match, by=node_labels
+        query, window, step, "node", NODE_QUERIES, identify, queries=queries or {}, match=match, by=node_labels
     )
 
 
 def check_labels(node_labels: Sequence[str]) -> None:
-    """Raise `BadInput` for what is no name of a label."""
+    """Raise `BadInput` if any entry is not a valid Prometheus label name."""
     for label in node_labels:
         if not re.fullmatch(r"[a-zA-Z_][a-zA-Z0-9_]*", label):
-            raise BadInput(f"prometheus.node_label: {label!r} is no label name")
+            raise BadInput(f"prometheus.node_label: {label!r} is not a valid label name")
 
 
 def identify_node(
     labels: Labels, node_labels: Sequence[str], addresses: Mapping[str, str], names: frozenset[str]
 ) -> tuple[str, str] | Rejection:
-    """Return "" and the name of the node that a series is about, or why that cannot be told."""
-    given = next((labels[label] for label in node_labels if labels.get(label)), "")
-    if not given:
-        return Rejection("node usage series", f"none of the labels {', '.join(node_labels)}")
-    host = _strip_port(given)
-    for name in (given, host):
+    """Return an empty namespace and the name of the node that a series describes, or a rejection."""
+    instance = next((labels[label] for label in node_labels if labels.get(label)), "")
+    if not instance:
+        return Rejection("node usage series", f"has none of the labels {', '.join(node_labels)}")
+    host = _strip_port(instance)
+    for name in (instance, host):
         if name in names:
             return "", name
         if name in addresses:
             return "", addresses[name]
     if addresses:
-        return Rejection(f"node usage series of {given}", "names no known node and no address of one")
+        return Rejection(f"node usage series of {instance}", "does not match the name or address of any known node")
     return "", host
 
 
 def _strip_port(instance: str) -> str:
-    """Strip the port: ``n1:9100``, ``10.0.0.1:9100`` and ``[fd00::1]:9100``, but not the end of ``fd00::1``."""
+    """Strip the port from ``n1:9100`` or ``[fd00::1]:9100``, but leave ``fd00::1`` intact."""
     bracketed = re.fullmatch(r"\[([^\]]+)\](?::\d+)?", instance)
     if bracketed:
         return bracketed[1]
@@ -156,22 +158,27 @@ def collect_drive_usage(
     addresses: Mapping[str, str] | None = None,
     node_labels: Sequence[str] = ("node", "kubernetes_node", "instance"),
 ) -> Batch:
-    """Bring the usage of every drive in *window*, for the table ``usage`` with scope ``drive``.
+    """Collect the usage of every drive, with scope ``drive``. All metrics are optional.
 
-    Its namespace is the node. Nodes are named as by `pipeline.collectors.node_usage`; every metric may be absent.
+    The namespace column contains the node and the name column the device, such as ``sdc``. The arguments are the same
+    as for `collect_node_usage`.
     """
     check_labels(node_labels)
-    known = dict(addresses or {})
-    names = frozenset(known.values())
+    node_by_address = dict(addresses or {})
+    names = frozenset(node_by_address.values())
 
-    def naming(labels: Labels) -> tuple[str, str] | Rejection:
-        found = identify_node(labels, node_labels, known, names)
-        if isinstance(found, Rejection):
-            return found
+    def identify(labels: Labels) -> tuple[str, str] | Rejection:
+        node = identify_node(labels, node_labels, node_by_address, names)
+        if isinstance(node, Rejection):
+            return node
         device = labels.get("device", "").removeprefix("/dev/")
-        return (found[1], device) if device else Rejection(f"drive usage series of {found[1]}", "no label device")
+        return (
+            (node[1], device)
+            if device
+            else Rejection(f"drive usage series of {node[1]}", "the device label is missing")
+        )
 
     by = (*node_labels, "device")
     return collect_usage(
-        query, window, step, "drive", DRIVE_QUERIES, naming, queries=queries or {}, match=match, by=by
+        query, window, step, "drive", DRIVE_QUERIES, identify, queries=queries or {}, match=match, by=by
     )

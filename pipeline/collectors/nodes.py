@@ -1,4 +1,4 @@
-"""Nodes: specification, condition and hardware type of every node of the cluster."""
+"""Collector for the specification, conditions and hardware type of each node."""
 
 from datetime import datetime
 from functools import partial
@@ -20,35 +20,35 @@ def collect(
     bandwidth_label: str = BANDWIDTH_LABEL,
     disk_label: str = DISK_LABEL,
 ) -> Batch:
-    """List the nodes at *at*; raises `pipeline.errors.SourceError` where the list itself fails."""
-    reader = partial(parse_node, bandwidth_label=bandwidth_label, disk_label=disk_label)
-    nodes, refused = parse_items("nodes", list_objects(PATH).items, reader)
+    """List the nodes and record them with timestamp `at`. Raises `SourceError` if the request fails."""
+    parse = partial(parse_node, bandwidth_label=bandwidth_label, disk_label=disk_label)
+    nodes, rejected = parse_items("nodes", list_objects(PATH).items, parse)
     return Batch(
-        "nodes", rows_to_table(NODES, [node_row(each, at) for each in nodes]), rejected=refused, watermark=at
+        "nodes", rows_to_table(NODES, [node_row(node, at) for node in nodes]), rejected=rejected, watermark=at
     )
 
 
-def node_row(each: Node, at: datetime) -> tuple[object, ...]:
-    """One node in the order of `pipeline.schemas.NODES`; cores, memory and pods are the allocatable ones."""
+def node_row(node: Node, at: datetime) -> tuple[object, ...]:
+    """Convert a node to a row of `pipeline.schemas.NODES`. CPU, memory and pods are the allocatable amounts."""
     return (
-        each.name,
-        each.uid,
+        node.name,
+        node.uid,
         at,
-        each.node_type,
-        each.ready,
-        each.schedulable,
-        each.allocatable.get("cpu"),
-        each.allocatable.get("memory"),
-        each.allocatable.get("pods"),
-        each.gpu_count,
-        each.gpu_model,
-        each.disk_type,
-        each.network_bytes_per_s,
-        canonical_json(each.labels),
-        canonical_json(each.taints),
-        canonical_json(each.addresses),
-        canonical_json(each.conditions),
-        canonical_json(each.capacity),
-        canonical_json(each.allocatable),
-        each.kernel,
+        node.node_type,
+        node.ready,
+        node.schedulable,
+        node.allocatable.get("cpu"),
+        node.allocatable.get("memory"),
+        node.allocatable.get("pods"),
+        node.gpu_count,
+        node.gpu_model,
+        node.disk_type,
+        node.network_bytes_per_s,
+        canonical_json(node.labels),
+        canonical_json(node.taints),
+        canonical_json(node.addresses),
+        canonical_json(node.conditions),
+        canonical_json(node.capacity),
+        canonical_json(node.allocatable),
+        node.kernel,
     )

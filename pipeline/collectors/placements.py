@@ -1,4 +1,4 @@
-"""Placements: which pod, of which function, is on which node, from when to when."""
+"""Collector for placements: the node, function and lifetime of each pod."""
 
 from datetime import datetime
 
@@ -22,61 +22,68 @@ def collect(
     function_labels: tuple[str, str] = FUNCTION_LABELS,
     functions: FunctionIndex | None = None,
 ) -> Batch:
-    """List the pods that have a node; *known* functions are looked for in the names of pods without labels.
+    """List the pods that are bound to a node.
 
-    Raises `pipeline.errors.SourceError` where the list itself fails.
+    Args:
+        list_objects: Function that lists Kubernetes objects.
+        at: Timestamp to record.
+        function_labels: Labels that contain a function's namespace and action.
+        functions: Known functions, used to identify unlabelled pods by their names.
+
+    Raises:
+        SourceError: If the request fails.
     """
     index = functions or FunctionIndex()
 
-    def placed(item: msgspec.Raw) -> tuple[object, ...] | None:
-        each = parse_pod(item)  # not kept: every search for cycles would go through all pods read so far
-        return placement_row(each, at, function_labels, index) if each.node else None
+    def to_row(item: msgspec.Raw) -> tuple[object, ...] | None:
+        pod = parse_pod(item)  # not retained, to keep garbage collection passes short
+        return placement_row(pod, at, function_labels, index) if pod.node else None
 
-    rows, refused = parse_items("pods", list_objects(PATH, field_selector="spec.nodeName!=").items, placed)
+    rows, rejected = parse_items("pods", list_objects(PATH, field_selector="spec.nodeName!=").items, to_row)
     return Batch(
-        "placements", rows_to_table(PLACEMENTS, [each for each in rows if each]), rejected=refused, watermark=at
+        "placements", rows_to_table(PLACEMENTS, [row for row in rows if row]), rejected=rejected, watermark=at
     )
 
 
 def placement_row(
-    each: Pod, at: datetime, function_labels: tuple[str, str], index: FunctionIndex, *, deleted: bool = False
+    pod: Pod, at: datetime, function_labels: tuple[str, str], index: FunctionIndex, *, deleted: bool = False
 ) -> tuple[object, ...]:
-    """One pod in the order of `pipeline.schemas.PLACEMENTS`; one that is *gone* was deleted at *at*.
+    """Convert a pod to a row of `pipeline.schemas.PLACEMENTS`. If `deleted` is set, the pod ended at `at`.
 
-    When its label came is not to be seen of a pod: *function_from* is null.
+    `function_from` is null, because a pod object does not show when its labels were added.
     """
-    function, named = identify_function(each, function_labels, index)
-    started = each.started or each.created
-    # A pod may fail without any container or condition to date it by: then it never held anything.
-    others = {name: amount for name, amount in each.requests.items() if amount and name not in ("cpu", "memory")}
-    ended = (each.ended or started) if each.terminal else max(at, started) if deleted else None
+    function, named = identify_function(pod, function_labels, index)
+    started = pod.started or pod.created
+    others = {name: amount for name, amount in pod.requests.items() if amount and name not in ("cpu", "memory")}
+    # A pod that failed without any container or condition timestamp never ran, so it ends when it starts.
+    ended = (pod.ended or started) if pod.terminal else max(at, started) if deleted else None
     return (
-        each.uid,
-        each.namespace,
-        each.name,
-        each.node,
+        pod.uid,
+        pod.namespace,
+        pod.name,
+        pod.node,
         at,
         function,
         named,
         started,
         ended,
-        each.phase,
-        each.limits.get("cpu"),
-        each.limits.get("memory"),
-        each.requests.get("cpu"),
-        each.requests.get("memory"),
+        pod.phase,
+        pod.limits.get("cpu"),
+        pod.limits.get("memory"),
+        pod.requests.get("cpu"),
+        pod.requests.get("memory"),
         canonical_json(others) if others else None,
-        canonical_json(each.labels),
+        canonical_json(pod.labels),
         None,
     )
 
 
-def identify_function(each: Pod, function_labels: tuple[str, str], known: FunctionIndex) -> tuple[str | None, bool]:
-    """The pod's function, or None, and whether its name alone, known from creation on, says so.
+def identify_function(pod: Pod, function_labels: tuple[str, str], index: FunctionIndex) -> tuple[str | None, bool]:
+    """Return the pod's function (or None), and whether the pod name alone identifies that function.
 
-    The labels win: they are put on the pod when it is initialised, a prewarmed one too.
+    Labels take precedence over the name, because OpenWhisk also adds them to prewarmed pods when it initialises them.
     """
-    spoken = known.function_for_pod(each.name)
-    namespace, action = (each.labels.get(label) for label in function_labels)
-    function = known.function_for_labels(namespace, action) if namespace and action else spoken
-    return function, function is not None and function == spoken
+    from_name = index.function_for_pod(pod.name)
+    namespace, action = (pod.labels.get(label) for label in function_labels)
+    function = index.function_for_labels(namespace, action) if namespace and action else from_name
+    return function, function is not None and function == from_name

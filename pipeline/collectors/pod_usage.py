@@ -1,10 +1,12 @@
-"""Usage of pods from cAdvisor: each container once, whatever its labels are called and however often it is scraped.
+"""Collector for the resource usage of pods, from cAdvisor metrics.
 
-cAdvisor names pod and container ``pod`` and ``container``, before Kubernetes 1.16 ``pod_name`` and
-``container_name``; both may be live, so the old ones count only for pods that the new ones do not give. Rows without
-a container, or of the container POD, are totals and the sandbox: left out, except for the network, which belongs to
-the sandbox and is the same for all its containers. `max` over the labels of the scrape takes a container once where
-several jobs or replicas scrape it. A pod on the host's network shows the host's traffic.
+The queries count each container exactly once:
+
+* Before Kubernetes 1.16, the labels were ``pod_name`` and ``container_name``. They are used only for pods
+  that have no series with ``pod`` and ``container``.
+* Series without a container (pod totals) and series of the ``POD`` sandbox are excluded. Network metrics are
+  the exception, because they belong to the sandbox. A pod on the host network shows the host's traffic.
+* ``max`` removes duplicates when several jobs or replicas scrape the same container.
 """
 
 from collections.abc import Mapping
@@ -18,14 +20,14 @@ _CONTAINER = '{$match$pod!="",$container!~"|POD"}'
 
 
 def _with_legacy_labels(promql: str) -> str:
-    """The query with the labels of today, and, for pods without an answer, with those before Kubernetes 1.16."""
-    today = promql.replace("$pod", "pod").replace("$container", "container")
-    before = promql.replace("$pod", "pod_name").replace("$container", "container_name")
-    return f'{today} or on (namespace, pod) label_replace({before}, "pod", "$1", "pod_name", "(.+)")'
+    """Build a query that uses the current labels and falls back to those before Kubernetes 1.16."""
+    current = promql.replace("$pod", "pod").replace("$container", "container")
+    legacy = promql.replace("$pod", "pod_name").replace("$container", "container_name")
+    return f'{current} or on (namespace, pod) label_replace({legacy}, "pod", "$1", "pod_name", "(.+)")'
 
 
 def _rate(counter: str, labels: str, selector: str = _CONTAINER) -> str:
-    """The per-second growth of *counter* by pod, each combination of *labels* once; resets are the server's work."""
+    """Build a per-pod rate query that counts each combination of `labels` once."""
     return f"sum by (namespace, $pod) (max by (namespace, $pod, {labels}) (rate({counter}{selector}[$step])))"
 
 
@@ -41,7 +43,7 @@ def _disk(counter: str) -> MetricQuery:
 
 
 def _pressure(counter: str) -> MetricQuery:
-    # The pod's own row covers its containers; without it, the worst container is the least that the pod stood still.
+    # The pod-level series covers all containers. If it is missing, the worst container is a lower bound.
     return MetricQuery(f'max by (namespace, pod) (rate({counter}{{$matchpod!=""}}[$step]))')
 
 
@@ -53,7 +55,7 @@ POD_QUERIES: Mapping[str, MetricQuery] = {
     "cpu_cores": MetricQuery(
         _with_legacy_labels(_rate("container_cpu_usage_seconds_total", "$container, id, cpu")), required=True
     ),
-    # A container that was replaced within the step had its memory after the other, not beside it: no id here.
+    # Do not group by id: a container that was replaced within the step never ran alongside its successor.
     "memory_bytes": MetricQuery(
         _with_legacy_labels(
             "sum by (namespace, $pod) (max by (namespace, $pod, $container) "
@@ -80,10 +82,9 @@ def collect_pod_usage(
     queries: Mapping[str, str] | None = None,
     match: str = "",
 ) -> Batch:
-    """Bring the usage of every pod in *window*, for the table ``usage`` with scope ``pod``.
+    """Collect the usage of every pod, with scope ``pod``. Only CPU and memory are required.
 
-    *match* is what all series of this cluster have, such as ``cluster="c1"``. See `gather` for errors; pressure,
-    throttling, network and disk may be absent, CPU and memory may not.
+    See `pipeline.collectors.usage.collect_usage` for the arguments and errors.
     """
     return collect_usage(query, window, step, "pod", POD_QUERIES, _identify_pod, queries=queries or {}, match=match)
 
@@ -91,5 +92,5 @@ def collect_pod_usage(
 def _identify_pod(labels: Labels) -> tuple[str, str] | Rejection:
     namespace, pod = labels.get("namespace", ""), labels.get("pod", "")
     if not namespace or not pod:
-        return Rejection("pod usage series", "no label namespace or no label pod")
+        return Rejection("pod usage series", "the namespace or pod label is missing")
     return namespace, pod

@@ -1,4 +1,4 @@
-"""Consistent regions: their state, and the last drains and resets with their times."""
+"""Collector for consistent regions: their state and their most recent drains and resets."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -15,9 +15,10 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def collect(list_objects: ListObjects, at: datetime) -> Batch:
-    """List the regions at *at*: none where the cluster does not know the kind.
+    """List the regions. The batch is empty if the cluster does not have the resource definition.
 
-    Raises `pipeline.errors.SourceError` where the list itself fails otherwise.
+    Raises:
+        SourceError: If the request fails for any other reason.
     """
     try:
         items = list_objects(PATH).items
@@ -25,18 +26,20 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
         if error.reason != "status_404":
             raise
         items = ()
-    regions, refused = parse_items("streamscrs", items, parse_region)
-    return Batch("regions", rows_to_table(REGIONS, [_row(each) for each in regions]), rejected=refused, watermark=at)
+    regions, rejected = parse_items("streamscrs", items, parse_region)
+    return Batch(
+        "regions", rows_to_table(REGIONS, [_row(region) for region in regions]), rejected=rejected, watermark=at
+    )
 
 
-def _row(each: Region) -> tuple[object, ...]:
-    state = each.state
+def _row(region: Region) -> tuple[object, ...]:
+    state = region.state
     return (
-        each.namespace,
-        each.name,
-        each.stream_job,
-        each.index,
-        each.trigger,
+        region.namespace,
+        region.name,
+        region.stream_job,
+        region.index,
+        region.trigger,
         state.state,
         state.region_healthy,
         state.current_seq_id,
@@ -49,8 +52,8 @@ def _row(each: Region) -> tuple[object, ...]:
         _from_epoch_ms(state.last_reset_time),
         state.last_completed_drain,
         state.last_completed_reset,
-        len(each.pes),
-        canonical_json(each.pes),
+        len(region.pes),
+        canonical_json(region.pes),
         canonical_json([*_spans("drain", state.recent_drains), *_spans("reset", state.recent_resets)]),
     )
 
@@ -61,7 +64,7 @@ def _spans(kind: str, spans: tuple[Span, ...]) -> Iterator[dict[str, object]]:
 
 
 def _from_epoch_ms(milliseconds: int) -> datetime | None:
-    """A moment in epoch milliseconds; 0, and what no calendar holds, is never."""
+    """Convert epoch milliseconds to a timestamp. Zero and out-of-range values mean never."""
     try:
         return _EPOCH + timedelta(milliseconds=milliseconds) if milliseconds > 0 else None
     except OverflowError:

@@ -1,7 +1,7 @@
-"""What the collectors of node and pod usage share: a table of queries in, rows of the table ``usage`` out.
+"""Shared code of the usage collectors, which runs PromQL queries and returns rows for the ``usage`` table.
 
-A value at time t speaks of the step that ends at t. A query may hold the placeholders ``$step`` (the step as a PromQL
-duration), ``$match`` (the cluster's own label matchers) and ``$by`` (the labels that name a node).
+A sample at time t describes the step that ends at t. Queries may contain the placeholders ``$step`` (the step as a
+PromQL duration), ``$match`` (the label matchers of the cluster) and ``$by`` (the labels that identify a node).
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,14 +16,14 @@ from pipeline.ports import RangeQuery
 from pipeline.records import Batch, Labels, Rejection, Series, Window
 from pipeline.schemas import METRICS, USAGE
 
-#: Interfaces that carry what another one carries too, or nothing that leaves the node.
+#: Network interfaces whose traffic is also counted on another interface, or never leaves the node.
 VIRTUAL_INTERFACES = (
     "lo|veth.*|cni.*|cali.*|cilium.*|lxc.*|flannel.*|docker.*|br-.*|br[0-9]+|cbr.*|virbr.*|vnet.*|vxlan.*|geneve.*"
     "|genev_.*|ovs-.*|ovn.*|antrea.*|weave.*|kube-.*|nodelocaldns|dummy.*|ifb.*|wg.*|tun.*|tap.*|sit.*|gre.*|erspan.*"
     "|ip6.*|ip_vti.*|eni[0-9a-f]+|azv.*|gke[0-9a-f]+|bond.*|team.*|vlan.*|podman.*|nerdctl.*|.*[.].*"
 )
 
-#: Block devices that are made of others, are parts of others, or are no disks.
+#: Block devices that are built on other devices, are partitions, or are not disks.
 VIRTUAL_BLOCK_DEVICES = (
     "(/dev/)?(dm-.*|mapper/.*|md.*|loop.*|z?ram.*|sr.*|fd.*|nbd.*|drbd.*|bcache.*|(s|h|v|xv)d[a-z]+[0-9]+"
     "|(nvme[0-9]+n[0-9]+|mmcblk[0-9]+)p[0-9]+|nvme[0-9]+c[0-9]+n[0-9]+)"
@@ -31,19 +31,19 @@ VIRTUAL_BLOCK_DEVICES = (
 
 _UNREACHABLE_REASONS = ("connection", "timeout")
 
-#: Asking again brings nothing more, whatever a person mends meanwhile: the past stays as it is.
+#: Failures after which the watermark advances, so that they cannot block the collection of later windows.
 _FINAL_REASONS = ("bad_query", "empty")
 
 
 @dataclass(frozen=True, slots=True)
 class MetricQuery:
-    """How one metric is asked for. Where a *base* metric is empty, something is wrong with the source."""
+    """The query for one metric. An empty result counts as a failure if the metric is `required`."""
 
     promql: str
     required: bool = False
 
 
-#: The namespace and name of what a series is about, or why that cannot be told.
+#: Maps the labels of a series to the namespace and name of its subject, or to a rejection.
 SeriesIdentifier = Callable[[Labels], tuple[str, str] | Rejection]
 
 
@@ -53,31 +53,45 @@ def collect_usage(
     step: timedelta,
     scope: str,
     metrics: Mapping[str, MetricQuery],
-    naming: SeriesIdentifier,
+    identify: SeriesIdentifier,
     *,
     queries: Mapping[str, str],
     match: str,
     by: Sequence[str] = (),
 ) -> Batch:
-    """Ask for each of *metrics* at every multiple of *step* in *window*; *queries* (``scope.metric``) replace.
+    """Query each metric at every multiple of `step` in a window.
 
-    Only finite values become rows; where two series speak of one thing, the larger value stays. A query that fails,
-    and a base metric that succeeds with nothing, are `Batch.failures`; where none succeeds, the first is raised. The
-    watermark stays where the same query may bring more later. A server out of reach is asked no further.
+    Only finite values become rows. If two series describe the same subject, the larger value is used. Failed queries
+    and empty required metrics are listed in `Batch.failures`. The watermark does not advance if a retry could return
+    more data. Querying stops as soon as the server is unreachable.
+
+    Args:
+        query: Function that runs a range query.
+        window: Time range to collect.
+        step: Sampling interval.
+        scope: ``node``, ``pod`` or ``drive``.
+        metrics: Built-in queries by metric name.
+        identify: Function that finds the subject of a series.
+        queries: User-specified replacements, by ``scope.metric``. An empty query disables the metric.
+        match: Value of ``$match``.
+        by: Labels for ``$by``.
+
+    Raises:
+        SourceError: If no query succeeds.
     """
     until = window.until - timedelta(microseconds=1)
     matchers = match.strip().rstrip(", ")
-    filled = {
+    placeholders = {
         "$step": f"{int(step.total_seconds())}s",
         "$match": f"{matchers}," if matchers else "",
         "$by": ", ".join(by),
     }
     failures: list[SourceError] = []
-    answered = False
-    refused: dict[Rejection, None] = {}
+    any_succeeded = False
+    rejected: dict[Rejection, None] = {}
     tables: list[pa.Table] = []
-    for metric, promql, base in _effective_queries(scope, metrics, queries):
-        for placeholder, value in filled.items():
+    for metric, promql, required in _effective_queries(scope, metrics, queries):
+        for placeholder, value in placeholders.items():
             promql = promql.replace(placeholder, value)
         try:
             series = query(promql, window.since, until, step)
@@ -86,39 +100,43 @@ def collect_usage(
             if error.reason in _UNREACHABLE_REASONS:
                 break
             continue
-        answered = True
-        table = _series_to_rows(scope, metric, series, naming, refused)
+        any_succeeded = True
+        table = _series_to_rows(scope, metric, series, identify, rejected)
         if table.num_rows:
             tables.append(table)
-        elif base and _has_steps(window, step):
-            why = "the query succeeded with no usable sample (is it scraped, with the labels the query needs?)"
-            failures.append(PermanentError("prometheus", "empty", f"{scope}.{metric}: {why}"))
-    if failures and not answered:
+        elif required and _has_steps(window, step):
+            problem = (
+                "the query returned no usable samples; check that the metric is scraped and has the required labels"
+            )
+            failures.append(PermanentError("prometheus", "empty", f"{scope}.{metric}: {problem}"))
+    if failures and not any_succeeded:
         raise failures[0]
     rows = pa.concat_tables(tables) if tables else USAGE.empty_table()
-    moves = all(failure.reason in _FINAL_REASONS for failure in failures)
+    advance = all(failure.reason in _FINAL_REASONS for failure in failures)
     return Batch(
         "usage",
         rows=rows,
-        rejected=tuple(refused),
-        watermark=window.until if moves else None,
+        rejected=tuple(rejected),
+        watermark=window.until if advance else None,
         scope=scope,
         failures=tuple(failures),
     )
 
 
 def check_queries(queries: Mapping[str, str]) -> None:
-    """Raise `BadInput` where a configured query replaces nothing."""
-    known = {f"{scope}.{metric}" for scope, metrics in METRICS.items() for metric in metrics}
+    """Raise `BadInput` if a user-specified query has an unknown metric name."""
+    valid_names = {f"{scope}.{metric}" for scope, metrics in METRICS.items() for metric in metrics}
     for name in queries:
-        if name not in known:
-            raise BadInput(f"prometheus.queries.{name}: no such metric; known are {', '.join(sorted(known))}")
+        if name not in valid_names:
+            raise BadInput(
+                f"prometheus.queries.{name}: unknown metric; expected one of {', '.join(sorted(valid_names))}"
+            )
 
 
 def _effective_queries(
     scope: str, metrics: Mapping[str, MetricQuery], queries: Mapping[str, str]
 ) -> Iterator[tuple[str, str, bool]]:
-    """Yield name, query and base; an empty query leaves its metric out."""
+    """Yield the name, PromQL and required flag of each enabled metric."""
     check_queries(queries)
     for name, metric in metrics.items():
         promql = queries.get(f"{scope}.{name}", metric.promql)
@@ -133,25 +151,25 @@ def _has_steps(window: Window, step: timedelta) -> bool:
 
 
 def _series_to_rows(
-    scope: str, metric: str, series: list[Series], naming: SeriesIdentifier, refused: dict[Rejection, None]
+    scope: str, metric: str, series: list[Series], identify: SeriesIdentifier, rejected: dict[Rejection, None]
 ) -> pa.Table:
     namespaces: list[str] = []
     names: list[str] = []
-    told: list[Series] = []
-    for one in series:
-        named = naming(one.labels)
-        if isinstance(named, Rejection):
-            refused[named] = None
+    identified: list[Series] = []
+    for entry in series:
+        subject = identify(entry.labels)
+        if isinstance(subject, Rejection):
+            rejected[subject] = None
             continue
-        namespaces.append(named[0])
-        names.append(named[1])
-        told.append(one)
-    if not told:
+        namespaces.append(subject[0])
+        names.append(subject[1])
+        identified.append(entry)
+    if not identified:
         return USAGE.empty_table()
-    values = np.concatenate([one.values for one in told])
+    values = np.concatenate([entry.values for entry in identified])
     finite = np.isfinite(values)
-    owner = np.repeat(np.arange(len(told)), [len(one.times) for one in told])[finite]
-    at = np.rint(np.concatenate([one.times for one in told])[finite] * 1e6).astype(np.int64)
+    owner = np.repeat(np.arange(len(identified)), [len(entry.times) for entry in identified])[finite]
+    at = np.rint(np.concatenate([entry.times for entry in identified])[finite] * 1e6).astype(np.int64)
     if not len(at):
         return USAGE.empty_table()
     table = pa.table(
@@ -164,10 +182,10 @@ def _series_to_rows(
     )
     keys = ["namespace", "name", "at"]
     table = table.group_by(keys).aggregate([("value", "max")]).sort_by([(key, "ascending") for key in keys])
-    same = {"scope": scope, "metric": metric}
+    constants = {"scope": scope, "metric": metric}
     columns = [
-        pa.repeat(pa.scalar(same[field.name]), table.num_rows)
-        if field.name in same
+        pa.repeat(pa.scalar(constants[field.name]), table.num_rows)
+        if field.name in constants
         else table["value_max" if field.name == "value" else field.name]
         for field in USAGE
     ]

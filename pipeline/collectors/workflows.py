@@ -1,4 +1,4 @@
-"""Workflows: what their designers say of functions, as one JSON document each."""
+"""Collector for workflow objects, which are stored as one JSON document each."""
 
 from datetime import datetime
 
@@ -13,9 +13,10 @@ PATH = "/apis/wp5.physics-faas.eu/v1alpha1/workflows"
 
 
 def collect(list_objects: ListObjects, at: datetime) -> Batch:
-    """List the workflows at *at*: none where the cluster does not know the kind.
+    """List the workflows. The batch is empty if the cluster does not have the resource definition.
 
-    Raises `pipeline.errors.SourceError` where the list itself fails otherwise.
+    Raises:
+        SourceError: If the request fails for any other reason.
     """
     try:
         items = list_objects(PATH).items
@@ -23,6 +24,8 @@ def collect(list_objects: ListObjects, at: datetime) -> Batch:
         if error.reason != "status_404":
             raise
         items = ()
-    workflows, refused = parse_items("workflows", items, parse_workflow)
-    rows: list[tuple[object, ...]] = [(each.namespace, each.name, canonical_json(each)) for each in workflows]
-    return Batch("workflows", rows_to_table(WORKFLOWS, rows), rejected=refused, watermark=at)
+    workflows, rejected = parse_items("workflows", items, parse_workflow)
+    rows: list[tuple[object, ...]] = [
+        (workflow.namespace, workflow.name, canonical_json(workflow)) for workflow in workflows
+    ]
+    return Batch("workflows", rows_to_table(WORKFLOWS, rows), rejected=rejected, watermark=at)

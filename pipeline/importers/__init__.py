@@ -1,1 +1,1 @@
-"""The importers package."""
+"""Readers and validators for the files that ``colocate import`` accepts."""

@@ -1,4 +1,4 @@
-"""Files of activation records as OpenWhisk writes them: looked at before they are handed on, a record at a time."""
+"""Validation of files that contain OpenWhisk activation records as JSON, before the store ingests them."""
 
 import re
 from collections.abc import Iterable
@@ -13,36 +13,44 @@ _BOM: Final = b"\xef\xbb\xbf"
 
 
 def looks_like_json(file: Path) -> bool:
-    """Return whether *file* begins as JSON does."""
+    """Return whether the file begins with a JSON array or object."""
     with file.open("rb") as content:
         head = content.read(4096).removeprefix(_BOM).lstrip()
     return head[:1] in (b"[", b"{")
 
 
 def validate_records(file: Path) -> int | None:
-    """Refuse a file that is neither one JSON text nor a JSON text a line, naming the line, or holds no record; return
-    the last start that is a number, in microseconds."""
+    """Check that a file is a JSON document or JSON Lines, and that it contains activation records.
+
+    Returns:
+        The latest start time in epoch microseconds, or None if no record has a numeric start.
+
+    Raises:
+        BadInput: If the file is invalid. The message names the line or record.
+    """
     try:
         with file.open("rb") as lines:
             return _scan_records(file, enumerate(lines, 1))
     except _InvalidLineError as error:
         try:
-            whole = file.read_bytes().removeprefix(_BOM)
-            msgspec.json.decode(whole, type=msgspec.Raw)
-        except JSON_ERRORS as of_whole:
-            line, why = (_error_line(of_whole, whole), of_whole) if error.number == 1 else (error.number, error)
+            content = file.read_bytes().removeprefix(_BOM)
+            msgspec.json.decode(content, type=msgspec.Raw)
+        except JSON_ERRORS as document_error:
+            line, why = (
+                (_error_line(document_error, content), document_error) if error.number == 1 else (error.number, error)
+            )
             raise BadInput(f"{file}, line {line}: not JSON: {why}") from None
-        return _scan_records(file, [(1, whole)])
+        return _scan_records(file, [(1, content)])
 
 
 def _error_line(error: Exception, text: bytes) -> int:
-    """Return the line of *text* at which it was found to be no JSON: where that says no place, it breaks off."""
+    """Return the line of a JSON error. An error without a position means that the text is truncated."""
     at = re.search(r"\(byte (\d+)\)$", str(error))
     return 1 if isinstance(error, RecursionError) else text.rstrip().count(b"\n", 0, int(at[1]) if at else None) + 1
 
 
 class _InvalidLineError(ValueError):
-    """Line *number* is no JSON of its own."""
+    """A line is not a JSON document on its own."""
 
     def __init__(self, number: int, why: Exception) -> None:
         super().__init__(str(why))
@@ -50,18 +58,19 @@ class _InvalidLineError(ValueError):
 
 
 class _Record(msgspec.Struct):
-    """What tells an activation record from other JSON, and its times as they are written."""
+    """The field that identifies an activation record, and its unparsed times."""
 
-    activationId: msgspec.Raw  # noqa: N815 - the record's own name
+    activationId: msgspec.Raw  # noqa: N815 - OpenWhisk's field name
     start: msgspec.Raw = msgspec.Raw()
     end: msgspec.Raw = msgspec.Raw()
 
 
 def _scan_records(file: Path, texts: Iterable[tuple[int, bytes]]) -> int | None:
-    """Look through JSON texts, each a record or an array of them; among those that there are one must be one.
+    """Check numbered JSON texts, each a record or an array of records, and return the latest start.
 
-    An array is a file of its own. An ``end`` that is a text would look like that of a trigger, which has none."""
-    some = found = False
+    An ``end`` that is a string is an error, because the store would mistake the record for a trigger.
+    """
+    has_values = has_records = False
     last: int | None = None
     for number, text in texts:
         line = text.removeprefix(_BOM) if number == 1 else text
@@ -69,25 +78,25 @@ def _scan_records(file: Path, texts: Iterable[tuple[int, bytes]]) -> int | None:
             continue
         try:
             msgspec.json.decode(line, type=msgspec.Raw)
-            whole = line.lstrip()[:1] == b"["
-            records = msgspec.json.decode(line, type=list[msgspec.Raw]) if whole else [line]
+            is_array = line.lstrip()[:1] == b"["
+            records = msgspec.json.decode(line, type=list[msgspec.Raw]) if is_array else [line]
         except JSON_ERRORS as error:
             raise _InvalidLineError(number, error) from None
-        if whole and some:
-            raise BadInput(f"{file}, line {number}: an array among records of a line each")
-        some = some or bool(records)
-        for place, each in enumerate(records, 1):
-            record = _decode_record(each)
-            found = found or record is not None
+        if is_array and has_values:
+            raise BadInput(f"{file}, line {number}: found an array in a file with one record per line")
+        has_values = has_values or bool(records)
+        for position, raw in enumerate(records, 1):
+            record = _decode_record(raw)
+            has_records = has_records or record is not None
             if record is not None and bytes(record.end)[:1] == b'"':
-                where = f"record {place}" if whole else f"line {number}"
-                said = bytes(record.end).decode(errors="replace")[:60]
-                raise BadInput(f"{file}, {where}: end {said}: is no number of milliseconds since 1970")
+                where = f"record {position}" if is_array else f"line {number}"
+                value = bytes(record.end).decode(errors="replace")[:60]
+                raise BadInput(f"{file}, {where}: end {value}: must be a number of epoch milliseconds")
             if record is not None and (start := _parse_int(record.start)) is not None:
                 last = start if last is None else max(last, start)
-    if some and not found:
-        expected = "expected are OpenWhisk's own, or a CSV or Parquet table with activation_id, function, start, end"
-        raise BadInput(f"{file}: holds no activation record: nothing in it has an activationId; {expected}")
+    if has_values and not has_records:
+        expected = "expected OpenWhisk records, or a CSV or Parquet table with activation_id, function, start, end"
+        raise BadInput(f"{file}: contains no activation records (no object has an activationId); {expected}")
     return None if last is None else last * 1_000
 
 

@@ -1,7 +1,7 @@
-"""Kubernetes wire objects to records: tolerant where the wire is, one line naming the field where it is not.
+"""Parsers that convert Kubernetes objects to records.
 
-Unknown fields are ignored; ``null`` stands for an absent list or map. What cannot be read raises
-`pipeline.errors.BadInput` for that object alone. No I/O.
+Unknown fields are ignored, and ``null`` counts as an empty list or map. A malformed object raises
+`pipeline.errors.BadInput` with a message that names the object and the field.
 """
 
 from pipeline.objects.nodes import node_from_mapping, parse_node

@@ -1,7 +1,7 @@
-"""Objects about disks to records: csi-baremetal's kinds, claims, storage classes, and what pods mount.
+"""Parsing of storage objects: csi-baremetal resources, claims, storage classes and pod volumes.
 
-The driver's kinds encode their fields in CamelCase and leave zeros out, but for the ``storageClass`` of an
-AvailableCapacity.
+The driver's resources use CamelCase field names, except for ``storageClass`` in AvailableCapacity. They omit fields
+whose value is zero.
 """
 
 from collections.abc import Callable, Mapping
@@ -27,14 +27,14 @@ from pipeline.errors import BadInput
 from pipeline.objects import quantity
 
 GROUP: Final = "csi-baremetal.dell.com"
-#: Where a node says how the driver knows it: a label or an annotation.
+#: Node label or annotation that contains the driver's ID of the node.
 NODE_KEY: Final = "nodes.csi-baremetal.dell.com/uuid"
 
 DiskRecord = Capacity | Reservation | Drive | Volume | VolumeGroup | Claim | StorageClass | DiskPod | CsiNode
 
 
 class _Object(msgspec.Struct, frozen=True, rename="camel"):
-    """One object with its parts still as they came."""
+    """A Kubernetes object whose sections have not been parsed yet."""
 
     kind: str = ""
     metadata: dict[str, Any] | None = None
@@ -44,38 +44,39 @@ class _Object(msgspec.Struct, frozen=True, rename="camel"):
     parameters: dict[str, str] | None = None
 
 
-def parse_disk_object(given: object) -> DiskRecord | None:
-    """Read one decoded object; None for a kind that says nothing of disks.
+def parse_disk_object(document: object) -> DiskRecord | None:
+    """Parse a decoded object, or return None if its kind is unrelated to disks.
 
-    Raises `BadInput` naming the object and the field that cannot be read.
+    Raises:
+        BadInput: If the object is malformed. The message names the object and the field.
     """
     try:
-        found = msgspec.convert(given, _Object)
+        parsed = msgspec.convert(document, _Object)
     except msgspec.ValidationError as error:
-        raise BadInput(f"{_describe(given)}: {error}") from None
-    reader = _PARSERS.get(found.kind)
+        raise BadInput(f"{_describe(document)}: {error}") from None
+    reader = _PARSERS.get(parsed.kind)
     if reader is None:
         return None
-    meta = found.metadata or {}
-    what = f"{found.kind} {meta.get('name') or 'without a name'}"
+    meta = parsed.metadata or {}
+    path = f"{parsed.kind} {meta.get('name') or 'without a name'}"
     if not isinstance(meta.get("name"), str) or not meta["name"]:
-        raise BadInput(f"{what}: metadata.name is missing")
+        raise BadInput(f"{path}: metadata.name is missing")
     try:
-        return reader(_Fields(what, meta), _Fields(what, found.spec or {}), found)
+        return reader(_Fields(path, meta), _Fields(path, parsed.spec or {}), parsed)
     except (TypeError, AttributeError) as error:
-        raise BadInput(f"{what}: {error}") from None
+        raise BadInput(f"{path}: {error}") from None
 
 
 def record_name(record: DiskRecord) -> str:
-    """Return the name by which records of one kind and namespace are told apart."""
+    """Return the name that identifies a record within its kind and namespace."""
     return record.uuid if isinstance(record, Drive) else record.name
 
 
 class _Fields:
-    """The fields of one part of an object; every one may be missing or null."""
+    """Typed access to one section of an object. Any field may be missing or null."""
 
-    def __init__(self, what: str, values: Mapping[str, Any]) -> None:
-        self.path = what
+    def __init__(self, path: str, values: Mapping[str, Any]) -> None:
+        self.path = path
         self.values = values
 
     def string(self, name: str) -> str:
@@ -83,7 +84,7 @@ class _Fields:
         if value is None:
             return ""
         if not isinstance(value, str):
-            raise BadInput(f"{self.path}: {name} is no text")
+            raise BadInput(f"{self.path}: {name} must be a string")
         return value
 
     def bytes(self, name: str) -> int:
@@ -91,7 +92,7 @@ class _Fields:
         if value is None:
             return 0
         if isinstance(value, bool) or not isinstance(value, int):
-            raise BadInput(f"{self.path}: {name} is no whole number of bytes")
+            raise BadInput(f"{self.path}: {name} must be a whole number of bytes")
         return value
 
     def flag(self, name: str) -> bool:
@@ -101,33 +102,33 @@ class _Fields:
         values = self.values.get(name) or ()
         if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
             if values:
-                raise BadInput(f"{self.path}: {name} is no list of texts")
+                raise BadInput(f"{self.path}: {name} must be a list of strings")
             return ()
         return tuple(values)
 
     def labels(self, name: str) -> Mapping[str, str]:
         values = self.values.get(name) or {}
         if not isinstance(values, Mapping):
-            raise BadInput(f"{self.path}: {name} is no mapping")
+            raise BadInput(f"{self.path}: {name} must be a mapping")
         for key, value in values.items():
             if not isinstance(value, str):
-                raise BadInput(f"{self.path}: {name}: {key} is no text; put it in quotes")
+                raise BadInput(f"{self.path}: {name}: {key} must be a string; put it in quotes")
         return values
 
     def child(self, name: str) -> "_Fields":
         values = self.values.get(name) or {}
         if not isinstance(values, Mapping):
-            raise BadInput(f"{self.path}: {name} is no object")
+            raise BadInput(f"{self.path}: {name} must be an object")
         return _Fields(f"{self.path}: {name}", values)
 
     def children(self, name: str) -> "list[_Fields]":
         values = self.values.get(name) or []
         if not isinstance(values, list) or not all(isinstance(value, Mapping) for value in values):
-            raise BadInput(f"{self.path}: {name} is no list of objects")
+            raise BadInput(f"{self.path}: {name} must be a list of objects")
         return [_Fields(f"{self.path}: {name}[{i}]", value) for i, value in enumerate(values)]
 
 
-def _capacity(meta: _Fields, spec: _Fields, whole: _Object) -> Capacity:
+def _capacity(meta: _Fields, spec: _Fields, parsed: _Object) -> Capacity:
     return Capacity(
         name=meta.string("name"),
         csi_node=spec.string("NodeId"),
@@ -139,18 +140,18 @@ def _capacity(meta: _Fields, spec: _Fields, whole: _Object) -> Capacity:
     )
 
 
-def _reservation(meta: _Fields, spec: _Fields, whole: _Object) -> Reservation:
+def _reservation(meta: _Fields, spec: _Fields, parsed: _Object) -> Reservation:
     nodes = spec.child("NodeRequests")
     requests = []
-    for each in spec.children("ReservationRequests"):
-        asked = each.child("CapacityRequest")
+    for entry in spec.children("ReservationRequests"):
+        capacity = entry.child("CapacityRequest")
         request = CapacityRequest(
-            asked.string("Name"),
-            asked.string("StorageClass").upper(),
-            asked.bytes("Size"),
-            asked.string("StorageGroup"),
+            capacity.string("Name"),
+            capacity.string("StorageClass").upper(),
+            capacity.bytes("Size"),
+            capacity.string("StorageGroup"),
         )
-        requests.append(ReservedRequest(request, each.strings("Reservations")))
+        requests.append(ReservedRequest(request, entry.strings("Reservations")))
     return Reservation(
         meta.string("name"),
         spec.string("Namespace"),
@@ -161,7 +162,7 @@ def _reservation(meta: _Fields, spec: _Fields, whole: _Object) -> Reservation:
     )
 
 
-def _drive(meta: _Fields, spec: _Fields, whole: _Object) -> Drive:
+def _drive(meta: _Fields, spec: _Fields, parsed: _Object) -> Drive:
     return Drive(
         uuid=spec.string("UUID") or meta.string("name"),
         csi_node=spec.string("NodeId"),
@@ -175,7 +176,7 @@ def _drive(meta: _Fields, spec: _Fields, whole: _Object) -> Drive:
     )
 
 
-def _volume(meta: _Fields, spec: _Fields, whole: _Object) -> Volume:
+def _volume(meta: _Fields, spec: _Fields, parsed: _Object) -> Volume:
     return Volume(
         name=meta.string("name"),
         namespace=meta.string("namespace") or "default",
@@ -187,23 +188,23 @@ def _volume(meta: _Fields, spec: _Fields, whole: _Object) -> Volume:
     )
 
 
-def _group(meta: _Fields, spec: _Fields, whole: _Object) -> VolumeGroup:
+def _group(meta: _Fields, spec: _Fields, parsed: _Object) -> VolumeGroup:
     name = spec.string("Name") or meta.string("name")
     return VolumeGroup(name, spec.string("Node"), spec.strings("Locations"), spec.bytes("Size"))
 
 
-def _claim(meta: _Fields, spec: _Fields, whole: _Object) -> Claim:
-    return _build_claim(meta, spec, meta.string("name"), meta.string("namespace") or "default", whole.status or {})
+def _claim(meta: _Fields, spec: _Fields, parsed: _Object) -> Claim:
+    return _build_claim(meta, spec, meta.string("name"), meta.string("namespace") or "default", parsed.status or {})
 
 
 def _build_claim(meta: _Fields, spec: _Fields, name: str, namespace: str, status: Mapping[str, Any]) -> Claim:
     field = f"{spec.path}: resources.requests.storage"
     storage = spec.child("resources").child("requests").values.get("storage")
-    stated = spec.values.get("storageClassName")
+    class_name = spec.values.get("storageClassName")
     return Claim(
         name=name,
         namespace=namespace,
-        storage_class=stated if stated is None else spec.string("storageClassName"),
+        storage_class=class_name if class_name is None else spec.string("storageClassName"),
         size=0 if storage is None else round(quantity.parse_amount(field, storage)),
         phase=str(status.get("phase") or ""),
         volume=spec.string("volumeName"),
@@ -211,11 +212,13 @@ def _build_claim(meta: _Fields, spec: _Fields, name: str, namespace: str, status
     )
 
 
-def _storage_class(meta: _Fields, spec: _Fields, whole: _Object) -> StorageClass:
-    return StorageClass(meta.string("name"), whole.provisioner or "", (whole.parameters or {}).get("storageType", ""))
+def _storage_class(meta: _Fields, spec: _Fields, parsed: _Object) -> StorageClass:
+    return StorageClass(
+        meta.string("name"), parsed.provisioner or "", (parsed.parameters or {}).get("storageType", "")
+    )
 
 
-def _pod(meta: _Fields, spec: _Fields, whole: _Object) -> DiskPod:
+def _pod(meta: _Fields, spec: _Fields, parsed: _Object) -> DiskPod:
     name, namespace = meta.string("name"), meta.string("namespace") or "default"
     claims: list[str] = []
     templates: list[Claim] = []
@@ -225,9 +228,11 @@ def _pod(meta: _Fields, spec: _Fields, whole: _Object) -> DiskPod:
             claims.append(claim)
         template = volume.child("ephemeral").child("volumeClaimTemplate")
         if template.values:
-            called = f"{name}-{volume.string('name')}"
-            claims.append(called)
-            templates.append(_build_claim(template.child("metadata"), template.child("spec"), called, namespace, {}))
+            claim_name = f"{name}-{volume.string('name')}"
+            claims.append(claim_name)
+            templates.append(
+                _build_claim(template.child("metadata"), template.child("spec"), claim_name, namespace, {})
+            )
     return DiskPod(
         name=name,
         namespace=namespace,
@@ -237,19 +242,19 @@ def _pod(meta: _Fields, spec: _Fields, whole: _Object) -> DiskPod:
         templates=tuple(templates),
         node=spec.string("nodeName"),
         uid=meta.string("uid"),
-        phase=str((whole.status or {}).get("phase") or ""),
+        phase=str((parsed.status or {}).get("phase") or ""),
     )
 
 
-def _node(meta: _Fields, spec: _Fields, whole: _Object) -> CsiNode:
+def _node(meta: _Fields, spec: _Fields, parsed: _Object) -> CsiNode:
     name = meta.string("name")
-    stated = meta.labels("labels").get(NODE_KEY) or meta.labels("annotations").get(NODE_KEY)
-    return CsiNode(name, stated or "", meta.string("uid"))
+    node_id = meta.labels("labels").get(NODE_KEY) or meta.labels("annotations").get(NODE_KEY)
+    return CsiNode(name, node_id or "", meta.string("uid"))
 
 
-def _csi_node(meta: _Fields, spec: _Fields, whole: _Object) -> CsiNode:
-    known = (each.string("nodeID") for each in spec.children("drivers") if each.string("name") == DRIVER)
-    return CsiNode(meta.string("name"), next(known, ""))
+def _csi_node(meta: _Fields, spec: _Fields, parsed: _Object) -> CsiNode:
+    node_ids = (driver.string("nodeID") for driver in spec.children("drivers") if driver.string("name") == DRIVER)
+    return CsiNode(meta.string("name"), next(node_ids, ""))
 
 
 _PARSERS: Mapping[str, Callable[[_Fields, _Fields, _Object], DiskRecord]] = {
@@ -266,8 +271,8 @@ _PARSERS: Mapping[str, Callable[[_Fields, _Fields, _Object], DiskRecord]] = {
 }
 
 
-def _describe(given: object) -> str:
-    if not isinstance(given, Mapping):
-        return f"a {type(given).__name__} where a Kubernetes object should be"
-    meta = given.get("metadata")
-    return f"{given.get('kind') or 'object'} {meta.get('name') if isinstance(meta, Mapping) else 'without a name'}"
+def _describe(document: object) -> str:
+    if not isinstance(document, Mapping):
+        return f"expected a Kubernetes object, got a {type(document).__name__}"
+    meta = document.get("metadata")
+    return f"{document.get('kind') or 'object'} {meta.get('name') if isinstance(meta, Mapping) else 'without a name'}"

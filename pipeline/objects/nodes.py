@@ -1,4 +1,4 @@
-"""Nodes: their facts, and the hardware type that makes two of them comparable."""
+"""Parsing of nodes, including the node type, a hash that is equal for nodes with equal hardware."""
 
 import hashlib
 import math
@@ -14,7 +14,7 @@ from pipeline.records import Labels, Node, Taint
 BANDWIDTH_LABEL = "colocation.internal/network-bandwidth"
 DISK_LABEL = "disktype"
 
-#: Labels that name a GPU's model, best first: device plugins, then clouds.
+#: Labels that name the GPU model, in order of preference: device plugins, then cloud providers.
 _GPU_MODEL_LABELS = (
     "nvidia.com/gpu.product",
     "amd.com/gpu.product-name",
@@ -24,7 +24,7 @@ _GPU_MODEL_LABELS = (
 )
 _INSTANCE_LABELS = ("node.kubernetes.io/instance-type", "beta.kubernetes.io/instance-type")
 _ARCHITECTURE_LABELS = ("kubernetes.io/arch", "beta.kubernetes.io/arch")
-#: What Node Feature Discovery tells of the processor and the disks.
+#: Node Feature Discovery labels that describe the CPU and the disks.
 _HARDWARE_LABELS = (
     "feature.node.kubernetes.io/cpu-model.vendor_id",
     "feature.node.kubernetes.io/cpu-model.family",
@@ -37,9 +37,15 @@ _DECODER = msgspec.json.Decoder(wire.WireNode)
 def parse_node(
     raw: bytes | msgspec.Raw, *, bandwidth_label: str = BANDWIDTH_LABEL, disk_label: str = DISK_LABEL
 ) -> Node:
-    """Read one node of a list or a watch event.
+    """Parse a node from JSON.
 
-    *bandwidth_label* holds a quantity of bits per second, *disk_label* a word such as ``ssd``.
+    Args:
+        raw: The Node object.
+        bandwidth_label: Label whose value is the network bandwidth, as a quantity in bits per second.
+        disk_label: Label whose value is the disk type, such as ``ssd``.
+
+    Raises:
+        BadInput: If the node is malformed.
     """
     return _to_record(wire.decode(_DECODER, "node", raw), bandwidth_label, disk_label)
 
@@ -47,30 +53,30 @@ def parse_node(
 def node_from_mapping(
     mapping: Mapping[str, Any], *, bandwidth_label: str = BANDWIDTH_LABEL, disk_label: str = DISK_LABEL
 ) -> Node:
-    """Read one node that is decoded already, as from YAML."""
+    """Parse a node from a decoded mapping, such as a YAML document. See `parse_node`."""
     return _to_record(wire.convert(wire.WireNode, "node", mapping), bandwidth_label, disk_label)
 
 
-def _to_record(given: wire.WireNode, bandwidth_label: str, disk_label: str) -> Node:
-    meta = given.metadata or wire.Meta()
-    spec = given.spec or wire.NodeSpec()
-    status = given.status or wire.NodeStatus()
+def _to_record(node: wire.WireNode, bandwidth_label: str, disk_label: str) -> Node:
+    meta = node.metadata or wire.Meta()
+    spec = node.spec or wire.NodeSpec()
+    status = node.status or wire.NodeStatus()
     if not meta.name:
         raise BadInput("node without a name: metadata.name is missing")
     labels = meta.labels or {}
     try:
         capacity = wire.parse_amounts("status.capacity", status.capacity)
-        # The API's own default: a node that does not say what pods may take gives all it has.
-        stated = status.allocatable is not None
-        allocatable = wire.parse_amounts("status.allocatable", status.allocatable) if stated else capacity
+        # As in the Kubernetes API, allocatable defaults to capacity.
+        has_allocatable = status.allocatable is not None
+        allocatable = wire.parse_amounts("status.allocatable", status.allocatable) if has_allocatable else capacity
         bandwidth = _bandwidth(labels, bandwidth_label)
     except BadInput as error:
         raise BadInput(f"node {meta.name}: {error}") from None
-    conditions = {each.type: each.status or "Unknown" for each in status.conditions or () if each.type}
+    conditions = {entry.type: entry.status or "Unknown" for entry in status.conditions or () if entry.type}
     addresses: dict[str, str] = {}
-    for each in status.addresses or ():
-        if each.type and each.address:
-            addresses.setdefault(each.type, each.address)
+    for entry in status.addresses or ():
+        if entry.type and entry.address:
+            addresses.setdefault(entry.type, entry.address)
     gpu_model = _first_label(labels, _GPU_MODEL_LABELS)
     disk_type = labels.get(disk_label, "")
     info = status.node_info or wire.NodeInfo()
@@ -80,7 +86,7 @@ def _to_record(given: wire.WireNode, bandwidth_label: str, disk_label: str) -> N
         uid=meta.uid or "",
         node_type=_hardware_hash(labels, capacity or allocatable, architecture, gpu_model, disk_type),
         labels=labels,
-        taints=tuple(Taint(each.key, each.effect, each.value or "") for each in spec.taints or ()),
+        taints=tuple(Taint(entry.key, entry.effect, entry.value or "") for entry in spec.taints or ()),
         addresses=addresses,
         conditions=conditions,
         capacity=capacity,
@@ -96,8 +102,8 @@ def _to_record(given: wire.WireNode, bandwidth_label: str, disk_label: str) -> N
 
 
 def _bandwidth(labels: Labels, label: str) -> float | None:
-    given = labels.get(label)
-    return None if given is None else quantity.parse_amount(f"metadata.labels[{label}]", given) / 8.0
+    value = labels.get(label)
+    return None if value is None else quantity.parse_amount(f"metadata.labels[{label}]", value) / 8.0
 
 
 def _first_label(labels: Labels, names: tuple[str, ...]) -> str:
@@ -105,18 +111,17 @@ def _first_label(labels: Labels, names: tuple[str, ...]) -> str:
 
 
 def _count_gpus(amounts: Mapping[str, float]) -> int:
-    """GPUs of every vendor: ``nvidia.com/gpu``, ``amd.com/gpu``..."""
+    """Count the GPUs of all vendors, such as ``nvidia.com/gpu`` and ``amd.com/gpu``."""
     return int(sum(amount for name, amount in amounts.items() if name.endswith("/gpu")))
 
 
 def _hardware_hash(
     labels: Labels, capacity: Mapping[str, float], architecture: str, gpu_model: str, disk_type: str
 ) -> str:
-    """Ten hex digits that are equal for nodes of equal hardware.
+    """Hash a node's hardware properties to ten hexadecimal digits.
 
-    Made of: CPU count, nominal memory, architecture, instance type, GPUs and their model, disk type, and what Node
-    Feature Discovery says of processor and disks. Not of names, addresses, versions or kernel. Capacity counts, not
-    allocatable: what is reserved for the system is a setting, not hardware.
+    Names, addresses and software versions are excluded. The hash uses capacity instead of allocatable, because system
+    reservations are configuration and not hardware.
     """
     facts = {
         "architecture": architecture,
@@ -131,10 +136,10 @@ def _hardware_hash(
 
 
 def _nominal_memory(memory: float) -> float:
-    """Round up to a quarter of the power of two below: 8, 10, 12, 14, 16, 20, ... GiB.
+    """Round memory up to the likely installed size: 8, 10, 12, 14, 16, 20 GiB and so on.
 
-    Firmware and kernel keep some of a machine's memory back, more or less of it from boot to boot and release to
-    release; 15.4 and 15.7 GiB are both what is left of 16.
+    Firmware and the kernel reserve an amount that varies between boots and releases. For example, a machine with 16
+    GiB may report 15.4 or 15.7 GiB.
     """
     if memory <= 0:
         return 0.0

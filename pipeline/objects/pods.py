@@ -1,7 +1,4 @@
-"""Pods: what the scheduler counts for one, who owns it, and when it lived.
-
-Which other pods a pod's required affinity, anti-affinity and topology spread speak of.
-"""
+"""Parsing of pods: effective resource requests, owner, lifetime and required scheduling constraints."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
@@ -15,38 +12,40 @@ from pipeline.records import Labels, Pod, PodSelection, Requirement, SpreadConst
 
 
 def parse_required_affinity(
-    given: wire.Affinity | None, namespace: str, labels: Labels
+    spec: wire.Affinity | None, namespace: str, labels: Labels
 ) -> tuple[tuple[PodSelection, ...], tuple[PodSelection, ...]]:
-    """Return the required affinity and anti-affinity terms of a pod with *labels* in *namespace*."""
-    if given is None:
+    """Return the required affinity terms and anti-affinity terms of a pod."""
+    if spec is None:
         return (), ()
-    beside, apart = (
-        _required_terms(each, namespace, labels) for each in (given.pod_affinity, given.pod_anti_affinity)
+    affinity, anti_affinity = (
+        _required_terms(terms, namespace, labels) for terms in (spec.pod_affinity, spec.pod_anti_affinity)
     )
-    return beside, apart
+    return affinity, anti_affinity
 
 
-def parse_spread_constraints(given: Iterable[wire.SpreadConstraint], labels: Labels) -> Iterator[SpreadConstraint]:
-    """Yield the constraints that the scheduler must keep, not those that it only scores by."""
-    for each in given:
-        if each.when_unsatisfiable in (None, "DoNotSchedule"):
+def parse_spread_constraints(
+    constraints: Iterable[wire.SpreadConstraint], labels: Labels
+) -> Iterator[SpreadConstraint]:
+    """Yield the topology spread constraints that are required (``DoNotSchedule``)."""
+    for constraint in constraints:
+        if constraint.when_unsatisfiable in (None, "DoNotSchedule"):
             yield SpreadConstraint(
-                requirements=_requirements(each.label_selector, labels, each.match_label_keys),
-                topology_key=each.topology_key or "",
-                max_skew=each.max_skew or 1,
-                min_domains=each.min_domains or 1,
-                honors_affinity=each.node_affinity_policy != "Ignore",
-                honors_taints=each.node_taints_policy == "Honor",
+                requirements=_requirements(constraint.label_selector, labels, constraint.match_label_keys),
+                topology_key=constraint.topology_key or "",
+                max_skew=constraint.max_skew or 1,
+                min_domains=constraint.min_domains or 1,
+                honors_affinity=constraint.node_affinity_policy != "Ignore",
+                honors_taints=constraint.node_taints_policy == "Honor",
             )
 
 
-def _required_terms(given: wire.PodTerms | None, namespace: str, labels: Labels) -> tuple[PodSelection, ...]:
-    required = given.required_during_scheduling_ignored_during_execution if given is not None else None
+def _required_terms(terms: wire.PodTerms | None, namespace: str, labels: Labels) -> tuple[PodSelection, ...]:
+    required = terms.required_during_scheduling_ignored_during_execution if terms is not None else None
     return tuple(_selection(term, namespace, labels) for term in required or ())
 
 
 def _selection(term: wire.PodTerm, namespace: str, labels: Labels) -> PodSelection:
-    """A term that names no namespaces in any way speaks of the pod's own."""
+    """Convert a term. Without namespaces or a namespace selector, it applies to the pod's namespace."""
     named = tuple(term.namespaces or ())
     selector = term.namespace_selector
     return PodSelection(
@@ -60,28 +59,28 @@ def _selection(term: wire.PodTerm, namespace: str, labels: Labels) -> PodSelecti
 def _requirements(
     selector: wire.Selector | None,
     labels: Labels,
-    same: Iterable[str] | None = None,
-    other: Iterable[str] | None = None,
+    match_keys: Iterable[str] | None = None,
+    mismatch_keys: Iterable[str] | None = None,
 ) -> tuple[Requirement, ...] | None:
-    """Return what *selector* requires; of the keys *same* also the pod's own values, of *other* none of these."""
+    """Convert a selector, adding requirements for ``matchLabelKeys`` and ``mismatchLabelKeys``."""
     if selector is None:
         return None
     return (
         *(Requirement(key, "In", (value,)) for key, value in sorted((selector.match_labels or {}).items())),
         *(
-            Requirement(each.key, each.operator, tuple(each.values or ()))
-            for each in selector.match_expressions or ()
+            Requirement(expression.key, expression.operator, tuple(expression.values or ()))
+            for expression in selector.match_expressions or ()
         ),
         *(
             Requirement(key, operator, (labels[key],))
-            for operator, keys in (("In", same), ("NotIn", other))
+            for operator, keys in (("In", match_keys), ("NotIn", mismatch_keys))
             for key in keys or ()
             if key in labels
         ),
     )
 
 
-#: ``Pod.created`` of a pod that does not exist yet: a manifest, or one under admission.
+#: Value of `Pod.created` for a pod that does not exist yet, such as a manifest or a pod under admission.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 _DECODER = msgspec.json.Decoder(wire.WirePod)
@@ -89,19 +88,19 @@ _NO_RESOURCES = wire.Resources()
 
 
 def parse_pod(raw: bytes | msgspec.Raw) -> Pod:
-    """Read one pod of a list, a watch event or an admission request."""
+    """Parse a pod from JSON. Raises `BadInput` if it is malformed."""
     return _to_record(wire.decode(_DECODER, "pod", raw))
 
 
 def pod_from_mapping(mapping: Mapping[str, Any]) -> Pod:
-    """Read one pod that is decoded already, as from YAML."""
+    """Parse a pod from a decoded mapping, such as a YAML document. Raises `BadInput` if it is malformed."""
     return _to_record(wire.convert(wire.WirePod, "pod", mapping))
 
 
-def _to_record(given: wire.WirePod) -> Pod:
-    meta = given.metadata or wire.Meta()
-    spec = given.spec or wire.PodSpec()
-    status = given.status or wire.PodStatus()
+def _to_record(pod: wire.WirePod) -> Pod:
+    meta = pod.metadata or wire.Meta()
+    spec = pod.spec or wire.PodSpec()
+    status = pod.status or wire.PodStatus()
     namespace, name = meta.namespace or "", meta.name or meta.generate_name or ""
     try:
         requests = _requests(spec)
@@ -111,7 +110,7 @@ def _to_record(given: wire.WirePod) -> Pod:
     phase = status.phase or "Pending"
     owner = _controller(meta.owner_references)
     labels = meta.labels or {}
-    beside, apart = parse_required_affinity(spec.affinity, namespace, labels)
+    affinity, anti_affinity = parse_required_affinity(spec.affinity, namespace, labels)
     return Pod(
         namespace=namespace,
         name=name,
@@ -129,14 +128,14 @@ def _to_record(given: wire.WirePod) -> Pod:
         owner_name=owner.name or "",
         tolerations=tuple(spec.tolerations or ()),
         priority=spec.priority or 0,
-        affinity=beside,
-        anti_affinity=apart,
+        affinity=affinity,
+        anti_affinity=anti_affinity,
         spread=tuple(parse_spread_constraints(spec.topology_spread_constraints or (), labels)),
     )
 
 
 def _controller(owners: list[wire.Owner] | None) -> wire.Owner:
-    """The owner that manages the pod, else the first one (old pods do not mark it)."""
+    """Return the controlling owner, or else the first owner, because old pods do not mark the controller."""
     for owner in owners or ():
         if owner.controller:
             return owner
@@ -144,29 +143,29 @@ def _controller(owners: list[wire.Owner] | None) -> wire.Owner:
 
 
 def _end_time(status: wire.PodStatus) -> datetime | None:
-    """When the last container finished; of a pod that never ran one (evicted), its last change of condition."""
+    """Return when the last container finished, or the last condition change if no container ran."""
     finished = [
-        each.state.terminated.finished_at
-        for each in status.container_statuses or ()
-        if each.state and each.state.terminated and each.state.terminated.finished_at
+        entry.state.terminated.finished_at
+        for entry in status.container_statuses or ()
+        if entry.state and entry.state.terminated and entry.state.terminated.finished_at
     ]
-    changes = [each.last_transition_time for each in status.conditions or () if each.last_transition_time]
+    changes = [entry.last_transition_time for entry in status.conditions or () if entry.last_transition_time]
     return wire.to_utc(max(finished or changes, default=None))
 
 
 def _requests(spec: wire.PodSpec) -> dict[str, float]:
-    """What the scheduler counts; a container's limit stands for a request that it does not make."""
-    own = (spec.resources or _NO_RESOURCES).requests
+    """Compute the effective requests. A container's limit is the default for its missing request."""
+    pod_level = (spec.resources or _NO_RESOURCES).requests
     total = _effective_total(spec, _container_requests)
-    if own:
-        total.update(wire.parse_amounts("spec.resources.requests", own))
+    if pod_level:
+        total.update(wire.parse_amounts("spec.resources.requests", pod_level))
     return _add(total, wire.parse_amounts("spec.overhead", spec.overhead))
 
 
 def _limits(spec: wire.PodSpec) -> dict[str, float]:
-    """The pod's limits, a resource that some container may use without limit left out."""
-    each = [_container_limits("spec.containers", one) for one in spec.containers or ()]
-    bounded = set.intersection(*(set(one) for one in each)) if each else set()
+    """Compute the effective limits, omitting resources that at least one container does not limit."""
+    per_container = [_container_limits("spec.containers", entry) for entry in spec.containers or ()]
+    bounded = set.intersection(*(set(entry) for entry in per_container)) if per_container else set()
     total = {name: amount for name, amount in _effective_total(spec, _container_limits).items() if name in bounded}
     total.update(wire.parse_amounts("spec.resources.limits", (spec.resources or _NO_RESOURCES).limits))
     overhead = wire.parse_amounts("spec.overhead", spec.overhead)
@@ -174,13 +173,13 @@ def _limits(spec: wire.PodSpec) -> dict[str, float]:
 
 
 def _container_requests(where: str, container: wire.Container) -> dict[str, float]:
-    given = container.resources
-    if given is None:
+    resources = container.resources
+    if resources is None:
         return {}
     field = f"{where}[{container.name}].resources"
     return {
-        **wire.parse_amounts(f"{field}.limits", given.limits),
-        **wire.parse_amounts(f"{field}.requests", given.requests),
+        **wire.parse_amounts(f"{field}.limits", resources.limits),
+        **wire.parse_amounts(f"{field}.requests", resources.requests),
     }
 
 
@@ -191,27 +190,27 @@ def _container_limits(where: str, container: wire.Container) -> dict[str, float]
 
 
 def _effective_total(
-    spec: wire.PodSpec, needs: Callable[[str, wire.Container], dict[str, float]]
+    spec: wire.PodSpec, amounts_of: Callable[[str, wire.Container], dict[str, float]]
 ) -> dict[str, float]:
-    """Containers and sidecars together, or the largest step of the initialisation, resource by resource.
+    """Return, per resource, the larger of the running total and the peak during initialisation.
 
-    A sidecar is an init container with restartPolicy Always: it runs on from its turn, so a later init container
-    runs beside it (Kubernetes enhancement 753).
+    A sidecar is an init container with restartPolicy Always. It keeps running once started, so it adds to later init
+    containers and to the regular containers (KEP-753).
     """
     running: dict[str, float] = {}
     for container in spec.containers or ():
-        _add(running, needs("spec.containers", container))
+        _add(running, amounts_of("spec.containers", container))
     if not spec.init_containers:
         return running
     sidecars: dict[str, float] = {}
     peak: dict[str, float] = {}
     for container in spec.init_containers:
-        own = needs("spec.initContainers", container)
+        amounts = amounts_of("spec.initContainers", container)
         if container.restart_policy == "Always":
-            _add(sidecars, own)
+            _add(sidecars, amounts)
             step = sidecars
         else:
-            step = _add(dict(own), sidecars)
+            step = _add(dict(amounts), sidecars)
         for name, amount in step.items():
             peak[name] = max(peak.get(name, 0.0), amount)
     _add(running, sidecars)

@@ -1,4 +1,4 @@
-"""ConsistentRegion objects, as far as their state and their times are collected."""
+"""Parsing of ConsistentRegion objects: their state and their drain and reset times."""
 
 from typing import Any
 
@@ -20,7 +20,7 @@ class _Spec(msgspec.Struct, rename="camel"):
 
 
 class Span(msgspec.Struct, frozen=True, rename="camel"):
-    """One completed drain or reset; epoch milliseconds and milliseconds."""
+    """A completed drain or reset, with its start in epoch milliseconds and its duration in milliseconds."""
 
     seq_id: int
     started_at: int
@@ -28,7 +28,7 @@ class Span(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class RegionState(msgspec.Struct, frozen=True, rename="camel"):
-    """The dynamic part; a region that has none yet has just been made."""
+    """The status of a region. The defaults describe a newly created region."""
 
     state: str = "STARTED"
     region_healthy: bool = False
@@ -53,7 +53,7 @@ class _Object(msgspec.Struct):
 
 
 class Region(msgspec.Struct, frozen=True):
-    """One region of a stream job as its resource says."""
+    """A consistent region of a stream job."""
 
     namespace: str
     name: str
@@ -69,12 +69,12 @@ _JOB_LABEL = "streams.ibm.com/job"
 
 
 def parse_region(raw: msgspec.Raw | bytes) -> Region:
-    """Read one object; raises `BadInput` in one line where it is none."""
+    """Parse a region from JSON. Raises `BadInput` if it is malformed."""
     try:
-        found: Any = _DECODER.decode(raw)
+        resource: Any = _DECODER.decode(raw)
     except JSON_ERRORS as error:
         raise BadInput(str(error).split("\n")[0]) from None
-    meta, spec = found.metadata, found.spec
+    meta, spec = resource.metadata, resource.spec
     job = (meta.labels or {}).get(_JOB_LABEL) or meta.name.rpartition("-cr")[0]
     return Region(
         meta.namespace,
@@ -83,5 +83,5 @@ def parse_region(raw: msgspec.Raw | bytes) -> Region:
         spec.region_index,
         spec.trigger,
         tuple(sorted(set(spec.pes_in_region))),
-        found.status or RegionState(),
+        resource.status or RegionState(),
     )

@@ -1,4 +1,4 @@
-"""The parts of the wire objects that are read, as msgspec structs, and how they are decoded."""
+"""Structs for the fields of Kubernetes pods and nodes that are used, and helpers to decode them."""
 
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -14,16 +14,20 @@ Amounts = dict[str, Amount] | None
 
 
 class _Wire(msgspec.Struct, frozen=True, rename="camel", gc=False):
-    """Fields are camelCase on the wire; every one may be missing or null."""
+    """Base struct. JSON field names are camelCase."""
 
 
 class Owner(_Wire, frozen=True):
+    """An entry of ``metadata.ownerReferences``."""
+
     kind: str | None = None
     name: str | None = None
     controller: bool | None = None
 
 
 class Meta(_Wire, frozen=True):
+    """Object metadata."""
+
     name: str | None = None
     generate_name: str | None = None
     namespace: str | None = None
@@ -35,28 +39,38 @@ class Meta(_Wire, frozen=True):
 
 
 class Resources(_Wire, frozen=True):
+    """Resource requests and limits."""
+
     requests: Amounts = None
     limits: Amounts = None
 
 
 class Container(_Wire, frozen=True):
+    """A container or init container."""
+
     name: str | None = None
     resources: Resources | None = None
     restart_policy: str | None = None
 
 
 class LabelRequirement(_Wire, frozen=True):
+    """An entry of a label selector's ``matchExpressions``."""
+
     key: str
     operator: str
     values: list[str] | None = None
 
 
 class Selector(_Wire, frozen=True):
+    """A label selector."""
+
     match_labels: dict[str, str] | None = None
     match_expressions: list[LabelRequirement] | None = None
 
 
 class PodTerm(_Wire, frozen=True):
+    """A pod affinity or anti-affinity term."""
+
     label_selector: Selector | None = None
     namespaces: list[str] | None = None
     namespace_selector: Selector | None = None
@@ -66,15 +80,21 @@ class PodTerm(_Wire, frozen=True):
 
 
 class PodTerms(_Wire, frozen=True):
+    """The required terms of ``podAffinity`` or ``podAntiAffinity``."""
+
     required_during_scheduling_ignored_during_execution: list[PodTerm] | None = None
 
 
 class Affinity(_Wire, frozen=True):
+    """A pod's affinity and anti-affinity to other pods."""
+
     pod_affinity: PodTerms | None = None
     pod_anti_affinity: PodTerms | None = None
 
 
 class SpreadConstraint(_Wire, frozen=True):
+    """A topology spread constraint."""
+
     label_selector: Selector | None = None
     topology_key: str | None = None
     max_skew: int | None = None
@@ -86,6 +106,8 @@ class SpreadConstraint(_Wire, frozen=True):
 
 
 class PodSpec(_Wire, frozen=True):
+    """A pod's ``spec``."""
+
     node_name: str | None = None
     containers: list[Container] | None = None
     init_containers: list[Container] | None = None
@@ -98,24 +120,34 @@ class PodSpec(_Wire, frozen=True):
 
 
 class Condition(_Wire, frozen=True):
+    """A pod or node condition."""
+
     type: str | None = None
     status: str | None = None
     last_transition_time: datetime | None = None
 
 
 class Terminated(_Wire, frozen=True):
+    """The state of a terminated container."""
+
     finished_at: datetime | None = None
 
 
 class ContainerState(_Wire, frozen=True):
+    """A container's ``state``."""
+
     terminated: Terminated | None = None
 
 
 class ContainerStatus(_Wire, frozen=True):
+    """An entry of ``status.containerStatuses``."""
+
     state: ContainerState | None = None
 
 
 class PodStatus(_Wire, frozen=True):
+    """A pod's ``status``."""
+
     phase: str | None = None
     start_time: datetime | None = None
     container_statuses: list[ContainerStatus] | None = None
@@ -123,33 +155,45 @@ class PodStatus(_Wire, frozen=True):
 
 
 class WirePod(_Wire, frozen=True):
+    """A Pod object."""
+
     metadata: Meta | None = None
     spec: PodSpec | None = None
     status: PodStatus | None = None
 
 
 class WireTaint(_Wire, frozen=True):
+    """A node taint."""
+
     key: str
     effect: str
     value: str | None = None
 
 
 class NodeSpec(_Wire, frozen=True):
+    """A node's ``spec``."""
+
     unschedulable: bool | None = None
     taints: list[WireTaint] | None = None
 
 
 class Address(_Wire, frozen=True):
+    """A node address."""
+
     type: str | None = None
     address: str | None = None
 
 
 class NodeInfo(_Wire, frozen=True):
+    """A node's ``status.nodeInfo``."""
+
     architecture: str | None = None
     kernel: str | None = msgspec.field(default=None, name="kernelVersion")
 
 
 class NodeStatus(_Wire, frozen=True):
+    """A node's ``status``."""
+
     capacity: Amounts = None
     allocatable: Amounts = None
     addresses: list[Address] | None = None
@@ -158,6 +202,8 @@ class NodeStatus(_Wire, frozen=True):
 
 
 class WireNode(_Wire, frozen=True):
+    """A Node object."""
+
     metadata: Meta | None = None
     spec: NodeSpec | None = None
     status: NodeStatus | None = None
@@ -176,17 +222,17 @@ T = TypeVar("T")
 
 
 def decode(decoder: msgspec.json.Decoder[T], kind: str, raw: bytes | msgspec.Raw) -> T:
-    """Decode one object; `BadInput` names the object and the field that is not what the API says."""
+    """Decode one object from JSON, or raise `BadInput` naming the object and the invalid field."""
     try:
         return decoder.decode(raw)
     except JSON_ERRORS as error:
         raise BadInput(f"{kind} {object_name(raw)}: {describe_error(error)}") from None
 
 
-def convert(wanted: type[T], kind: str, mapping: Mapping[str, Any]) -> T:
-    """The same for an object that is decoded already, as from YAML."""
+def convert(struct_type: type[T], kind: str, mapping: Mapping[str, Any]) -> T:
+    """Convert a decoded mapping, such as a YAML document, to a struct. Raises like `decode`."""
     try:
-        return msgspec.convert(mapping, wanted)
+        return msgspec.convert(mapping, struct_type)
     except (msgspec.MsgspecError, RecursionError) as error:
         meta = mapping.get("metadata") if isinstance(mapping, Mapping) else None
         name = meta.get("name") if isinstance(meta, Mapping) else None
@@ -194,7 +240,7 @@ def convert(wanted: type[T], kind: str, mapping: Mapping[str, Any]) -> T:
 
 
 def object_name(raw: bytes | msgspec.Raw) -> str:
-    """Best effort at ``namespace/name`` of an object that could not be read."""
+    """Extract ``namespace/name`` from an object that may be malformed, for error messages."""
     try:
         meta = msgspec.json.decode(msgspec.json.decode(raw, type=_Named).metadata, type=_Name)
     except JSON_ERRORS:
@@ -203,27 +249,30 @@ def object_name(raw: bytes | msgspec.Raw) -> str:
 
 
 def describe_error(error: Exception) -> str:
-    """The decoder's message in one line, with a field path as people write it."""
+    """Return the first line of a decoding error, without the ``$.`` prefix of field paths."""
     return str(error).split("\n")[0].replace("`$.", "`")
 
 
-def to_utc(moment: datetime | None) -> datetime | None:
-    """The moment in UTC; YAML readers drop the zone of ``Z`` times, the API has no others.
+def to_utc(timestamp: datetime | None) -> datetime | None:
+    """Convert a timestamp to UTC.
 
-    At the ends of the calendar, where there may be no such moment, the zone is not counted.
+    A naive timestamp is taken to be in UTC, because YAML loaders drop the ``Z`` suffix. The offset is ignored if
+    applying it would leave the range of `datetime`.
     """
-    if moment is None:
+    if timestamp is None:
         return None
     try:
-        return moment.astimezone(UTC) if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
+        return timestamp.astimezone(UTC) if timestamp.tzinfo is not None else timestamp.replace(tzinfo=UTC)
     except OverflowError:
-        return moment.replace(tzinfo=UTC)
+        return timestamp.replace(tzinfo=UTC)
 
 
-def parse_amounts(field: str, given: Amounts) -> dict[str, float]:
-    """Quantities by resource in base units; a null amount is an absent one."""
-    if not given:
+def parse_amounts(field: str, quantities: Amounts) -> dict[str, float]:
+    """Parse a map of resource quantities into base units, omitting null values."""
+    if not quantities:
         return {}
     return {
-        name: quantity.parse_amount(f"{field}.{name}", amount) for name, amount in given.items() if amount is not None
+        name: quantity.parse_amount(f"{field}.{name}", amount)
+        for name, amount in quantities.items()
+        if amount is not None
     }

@@ -1,10 +1,12 @@
-"""Workflow objects (``wp5.physics-faas.eu/v1alpha1``) to one normal form.
+"""Parsing of workflow objects (``wp5.physics-faas.eu/v1alpha1``).
 
-Two forms are met. In the indented one every field lies where the resource definition puts it. In the flat one the
-indentation was lost: a heading (``metadata``, ``spec``, an action's ``annotations``, ``resources``,
-``extraResources``, ``performanceProfile``) is null and what belonged under it stands beside it. A field is looked
-for under its heading first, then beside it; only a heading that is there and null claims neighbours that are no
-field of the action: levels (``low``, ``medium``, ``high``) go to the profile, the rest to the extra resources.
+Workflows occur in two forms. In the indented form, each field is where the resource definition puts it. In the flat
+form, the indentation has been lost: a heading such as ``metadata``, ``spec`` or ``extraResources`` is null, and its
+children appear as its siblings.
+
+Each field is looked up under its heading first, and then among the heading's siblings. Unknown siblings are assigned
+to a heading only if that heading is present and null. Levels (``low``, ``medium``, ``high``) go to the performance
+profile, and other values go to the extra resources.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,163 +23,173 @@ from pipeline.records import Action, Workflow
 Scalar = bool | int | float | str
 
 _LEVELS = ("low", "medium", "high")
-#: The whole object once more, its code too, as kubectl notes it for itself.
+#: kubectl stores a full copy of the object, including its code, in this annotation.
 _LAST_APPLIED_ANNOTATION = "kubectl.kubernetes.io/last-applied-configuration"
-_MEGABYTE = 2**20  # OpenWhisk's MB, which it hands to Kubernetes as Mi
+_MEGABYTE = 2**20  # OpenWhisk passes its "MB" to Kubernetes as Mi
 _HEADINGS = ("annotations", "resources", "limits", "requests", "extraResources", "preferredResources",
              "performanceProfile")  # fmt: skip
-#: Annotations of an action that say where it runs relative to others; flat, they stand beside their heading.
+#: Annotations that place an action relative to other actions.
 _RELATIONS = ("together", "apart", "affinity", "antiAffinity")
-#: Fields that hold words: one that reads like a level is no part of the profile.
+#: Text fields. A value such as "high" in one of them is not a profile level.
 _TEXT_FIELDS = frozenset(
     (*_HEADINGS, *_RELATIONS, "name", "description", "id", "version", "runtime", "code", "optimizationGoal",
      "importance", "usesService")
 )  # fmt: skip
 _ACTION_FIELDS = _TEXT_FIELDS | {"cpu", "memory"}
-#: What is found in any spelling.
+#: Keys that are recognised in any spelling (see `normalize_key`).
 _HINT_KEYS = ("optimizationGoal", "importance", "usesService")
 _NORMALIZED_RELATIONS = frozenset(map(normalize_key, _RELATIONS))
 _NORMALIZED_KEYS = _NORMALIZED_RELATIONS.union(map(normalize_key, _HINT_KEYS))
 
 
 def parse_workflow(raw: bytes | msgspec.Raw) -> Workflow:
-    """Read one workflow object of a list or a watch event."""
+    """Parse a workflow from JSON. Raises `BadInput` if it is malformed."""
     try:
-        given = msgspec.json.decode(raw)
+        mapping = msgspec.json.decode(raw)
     except JSON_ERRORS as error:
         raise BadInput(f"workflow {object_name(raw)}: {describe_error(error)}") from None
-    return workflow_from_mapping(given)
+    return workflow_from_mapping(mapping)
 
 
 def parse_workflow_yaml(text: str, where: str) -> Iterator[Workflow]:
-    """Read every workflow of a YAML text, flat or not; *where* names the file in errors.
+    """Parse all workflows in a YAML text, in either form.
 
-    A key that stands twice in one mapping is refused: which of the two was meant is lost.
+    Args:
+        text: One or more YAML documents.
+        where: File name for error messages.
+
+    Raises:
+        BadInput: If a workflow is malformed or a mapping has a duplicate key.
     """
     for document in yaml_io.parse_flattened_yaml(text, where):
         kind = document.get("kind")
-        for each in _get_list(document, "items") if kind in ("List", "WorkflowList") else [document]:
-            yield workflow_from_mapping(each)
+        for item in _get_list(document, "items") if kind in ("List", "WorkflowList") else [document]:
+            yield workflow_from_mapping(item)
 
 
-def workflow_from_mapping(given: Any) -> Workflow:
-    """Read one workflow that is decoded already, in either form."""
-    if not isinstance(given, Mapping):
-        raise BadInput("workflow without a name: is no object")
-    meta = _get_mapping(given, "metadata", "workflow")
-    name = _get_string({**given, **meta}, "name", "workflow without a name")
+def workflow_from_mapping(mapping: Any) -> Workflow:
+    """Parse a workflow from a decoded mapping in either form. Raises `BadInput` if it is malformed."""
+    if not isinstance(mapping, Mapping):
+        raise BadInput("workflow without a name: must be an object")
+    meta = _get_mapping(mapping, "metadata", "workflow")
+    name = _get_string({**mapping, **meta}, "name", "workflow without a name")
     if not name:
         raise BadInput("workflow without a name: metadata.name is missing")
-    what = f"workflow {name}"
-    annotations = {**_get_mapping(given, "annotations", what), **_get_mapping(meta, "annotations", what)}
+    context = f"workflow {name}"
+    annotations = {**_get_mapping(mapping, "annotations", context), **_get_mapping(meta, "annotations", context)}
     annotations.pop(_LAST_APPLIED_ANNOTATION, None)
-    whole = {**given, **_get_mapping(given, "spec", what)}
+    spec = {**mapping, **_get_mapping(mapping, "spec", context)}
     return Workflow(
-        namespace=_get_string({**given, **meta}, "namespace", what),
+        namespace=_get_string({**mapping, **meta}, "namespace", context),
         name=name,
-        id=_get_string(annotations, "id", what),
-        cluster=_get_string(annotations, "cluster", what),
-        execution=_get_string(whole, "execution", what),
-        native=_parse_bool(whole.get("native"), f"{what}: native"),
-        platform=_get_string(whole, "platform", what),
-        order=tuple(_action_ids(_get_list(whole, "listOfActions", what), what)),
+        id=_get_string(annotations, "id", context),
+        cluster=_get_string(annotations, "cluster", context),
+        execution=_get_string(spec, "execution", context),
+        native=_parse_bool(spec.get("native"), f"{context}: native"),
+        platform=_get_string(spec, "platform", context),
+        order=tuple(_action_ids(_get_list(spec, "listOfActions", context), context)),
         actions=tuple(
-            _parse_action(each, f"{what}: actions[{i}]") for i, each in enumerate(_get_list(whole, "actions", what))
+            _parse_action(action, f"{context}: actions[{i}]")
+            for i, action in enumerate(_get_list(spec, "actions", context))
         ),
         annotations=annotations,
     )
 
 
-def _action_ids(items: Iterable[Any], what: str) -> Iterator[str]:
+def _action_ids(items: Iterable[Any], context: str) -> Iterator[str]:
     for item in items:
-        yield _get_string(item, "id", what) if isinstance(item, Mapping) else str(item)
+        yield _get_string(item, "id", context) if isinstance(item, Mapping) else str(item)
 
 
-def _parse_action(given: Any, what: str) -> Action:
-    if not isinstance(given, Mapping):
-        raise BadInput(f"{what} is no object")
-    name = _get_string(given, "name", what)
+def _parse_action(mapping: Any, context: str) -> Action:
+    if not isinstance(mapping, Mapping):
+        raise BadInput(f"{context} must be an object")
+    name = _get_string(mapping, "name", context)
     if not name:
-        raise BadInput(f"{what}.name is missing")
-    annotations = _get_mapping(given, "annotations", what)
-    goal, importance, service = (_find_value((annotations, given), key) for key in _HINT_KEYS)
-    relations = {key: value for key, value in given.items() if normalize_key(key) in _NORMALIZED_RELATIONS}
-    profile = _get_mapping(given, "performanceProfile", what)
-    extra = _get_mapping(given, "extraResources", what)
-    preferred = _get_mapping(extra, "preferredResources", f"{what}.extraResources")
-    preferred |= _get_mapping(given, "preferredResources", what)
+        raise BadInput(f"{context}.name is missing")
+    annotations = _get_mapping(mapping, "annotations", context)
+    goal, importance, service = (_find_value((annotations, mapping), key) for key in _HINT_KEYS)
+    relations = {key: value for key, value in mapping.items() if normalize_key(key) in _NORMALIZED_RELATIONS}
+    profile = _get_mapping(mapping, "performanceProfile", context)
+    extra = _get_mapping(mapping, "extraResources", context)
+    preferred = _get_mapping(extra, "preferredResources", f"{context}.extraResources")
+    preferred |= _get_mapping(mapping, "preferredResources", context)
     extra.pop("preferredResources", None)
-    if _is_empty_heading(given, "performanceProfile"):
+    if _is_empty_heading(mapping, "performanceProfile"):
         profile = {
-            key: value for key, value in given.items() if not _is_field(key, _TEXT_FIELDS) and _is_level(value)
+            key: value for key, value in mapping.items() if not _is_field(key, _TEXT_FIELDS) and _is_level(value)
         }
-    if _is_empty_heading(given, "extraResources"):
-        extra = {key: value for key, value in given.items() if _is_extra_resource(key, value)}
-    resources = _get_mapping(given, "resources", what)
-    amounts = {side: _parse_amounts(given, resources, side, what) for side in ("requests", "limits")}
+    if _is_empty_heading(mapping, "extraResources"):
+        extra = {key: value for key, value in mapping.items() if _is_extra_resource(key, value)}
+    resources = _get_mapping(mapping, "resources", context)
+    amounts = {side: _parse_amounts(mapping, resources, side, context) for side in ("requests", "limits")}
     return Action(
         name=name,
-        id=_get_string(given, "id", what),
-        version=_get_string(given, "version", what),
-        runtime=_get_string(given, "runtime", what),
-        optimization_goal=_get_string({"optimizationGoal": goal}, "optimizationGoal", what).strip().lower(),
-        importance=_get_string({"importance": importance}, "importance", what).strip().lower(),
+        id=_get_string(mapping, "id", context),
+        version=_get_string(mapping, "version", context),
+        runtime=_get_string(mapping, "runtime", context),
+        optimization_goal=_get_string({"optimizationGoal": goal}, "optimizationGoal", context).strip().lower(),
+        importance=_get_string({"importance": importance}, "importance", context).strip().lower(),
         cpu_request=amounts["requests"].get("cpu"),
         cpu_limit=amounts["limits"].get("cpu"),
         memory_request=amounts["requests"].get("memory"),
         memory_limit=amounts["limits"].get("memory"),
-        extra_resources=_check_scalars(extra, f"{what}.extraResources"),
-        preferred_resources=_check_scalars(preferred, f"{what}.preferredResources"),
+        extra_resources=_check_scalars(extra, f"{context}.extraResources"),
+        preferred_resources=_check_scalars(preferred, f"{context}.preferredResources"),
         performance_profile={
-            key: _parse_level(value, f"{what}.performanceProfile.{key}") for key, value in profile.items()
+            key: _parse_level(value, f"{context}.performanceProfile.{key}") for key, value in profile.items()
         },
-        uses_service=_parse_names(service, f"{what}.usesService"),
+        uses_service=_parse_names(service, f"{context}.usesService"),
         annotations={**relations, **annotations},
     )
 
 
-def _find_value(places: Iterable[Mapping[str, Any]], key: str) -> Any:
-    """Return the first value that one of *places* has for *key*, None where all are null: under *key* itself, else in
-    any case, with ``-`` or ``_`` in it, or with a prefix."""
-    word = normalize_key(key)
-    for given in places:
-        for value in (given.get(key), *(value for each, value in given.items() if normalize_key(each) == word)):
+def _find_value(mappings: Iterable[Mapping[str, Any]], key: str) -> Any:
+    """Return the first non-null value of `key` in the mappings, preferring the exact spelling in each."""
+    normalized = normalize_key(key)
+    for mapping in mappings:
+        for value in (
+            mapping.get(key),
+            *(value for candidate, value in mapping.items() if normalize_key(candidate) == normalized),
+        ):
             if value is not None:
                 return value
     return None
 
 
 def _is_field(key: object, fields: frozenset[str]) -> bool:
-    """Whether *key* is one of an action's *fields*, as it may be spelled."""
+    """Return whether `key` is one of `fields` or an alternative spelling of a known key."""
     return key in fields or normalize_key(key) in _NORMALIZED_KEYS
 
 
-def _parse_amounts(given: Mapping[str, Any], resources: Mapping[str, Any], side: str, what: str) -> dict[str, float]:
-    """Cores and bytes of *side* (requests or limits); a bare memory number is in MB."""
-    found = resources.get(side) or given.get(side)
-    if not found and _is_empty_heading(given, side):
-        found = {key: given[key] for key in ("cpu", "memory") if not _is_level(given.get(key, "low"))}
-    if not found:
+def _parse_amounts(
+    mapping: Mapping[str, Any], resources: Mapping[str, Any], side: str, context: str
+) -> dict[str, float]:
+    """Parse the requests or limits into cores and bytes. Memory without a unit is in MiB."""
+    quantities = resources.get(side) or mapping.get(side)
+    if not quantities and _is_empty_heading(mapping, side):
+        quantities = {key: mapping[key] for key in ("cpu", "memory") if not _is_level(mapping.get(key, "low"))}
+    if not quantities:
         return {}
-    if not isinstance(found, Mapping):
-        raise BadInput(f"{what}.{side} is no object")
+    if not isinstance(quantities, Mapping):
+        raise BadInput(f"{context}.{side} must be an object")
     amounts = {}
-    for key, value in found.items():
+    for key, value in quantities.items():
         if key in ("cpu", "memory") and value is not None:
             bare = isinstance(value, (int, float)) or (isinstance(value, str) and value.isdecimal())
             unit = _MEGABYTE if key == "memory" and bare else 1
-            amounts[key] = quantity.parse_amount(f"{what}.{side}.{key}", value) * unit
+            amounts[key] = quantity.parse_amount(f"{context}.{side}.{key}", value) * unit
     return amounts
 
 
 def _is_extra_resource(key: str, value: object) -> bool:
-    """Whether a field beside a lost heading is no other field of an action."""
+    """Return whether a field of a flat action belongs under ``extraResources``."""
     return not _is_field(key, _ACTION_FIELDS) and isinstance(value, (str, int, float)) and not _is_level(value)
 
 
-def _is_empty_heading(given: Mapping[str, Any], heading: str) -> bool:
-    """Whether *heading* is there with nothing under it."""
-    return heading in given and given[heading] is None
+def _is_empty_heading(mapping: Mapping[str, Any], heading: str) -> bool:
+    """Return whether the heading is present and null."""
+    return heading in mapping and mapping[heading] is None
 
 
 def _is_level(value: object) -> bool:
@@ -186,35 +198,35 @@ def _is_level(value: object) -> bool:
 
 def _parse_level(value: object, field: str) -> str:
     if not isinstance(value, str) or not _is_level(value):
-        raise BadInput(f"{field}: {value!r} is none of {', '.join(_LEVELS)}")
+        raise BadInput(f"{field}: {value!r} must be one of {', '.join(_LEVELS)}")
     return value.lower()
 
 
-def _get_mapping(given: Mapping[str, Any], key: str, what: str) -> dict[str, Any]:
-    value = given.get(key)
+def _get_mapping(mapping: Mapping[str, Any], key: str, context: str) -> dict[str, Any]:
+    value = mapping.get(key)
     if value is None:
         return {}
     if not isinstance(value, Mapping):
-        raise BadInput(f"{what}: {key} is no object")
+        raise BadInput(f"{context}: {key} must be an object")
     return dict(value)
 
 
-def _get_list(given: Mapping[str, Any], key: str, what: str = "workflow list") -> list[Any]:
-    value = given.get(key)
+def _get_list(mapping: Mapping[str, Any], key: str, context: str = "workflow list") -> list[Any]:
+    value = mapping.get(key)
     if value is None:
         return []
     if not isinstance(value, list):
-        raise BadInput(f"{what}: {key} is no list")
+        raise BadInput(f"{context}: {key} must be a list")
     return value
 
 
-def _get_string(given: Mapping[str, Any], key: str, what: str) -> str:
-    value = given.get(key)
+def _get_string(mapping: Mapping[str, Any], key: str, context: str) -> str:
+    value = mapping.get(key)
     if value is None:
         return ""
     if isinstance(value, (str, int, float)):
         return str(value)
-    raise BadInput(f"{what}: {key} is no text")
+    raise BadInput(f"{context}: {key} must be a string")
 
 
 def _parse_bool(value: object, field: str) -> bool:
@@ -222,21 +234,21 @@ def _parse_bool(value: object, field: str) -> bool:
         return bool(value)
     if isinstance(value, str) and value.lower() in ("true", "false"):
         return value.lower() == "true"
-    raise BadInput(f"{field}: {value!r} is neither true nor false")
+    raise BadInput(f"{field}: {value!r} must be true or false")
 
 
-def _check_scalars(given: Mapping[str, Any], field: str) -> dict[str, Scalar]:
-    for key, value in given.items():
+def _check_scalars(mapping: Mapping[str, Any], field: str) -> dict[str, Scalar]:
+    for key, value in mapping.items():
         if value is not None and not isinstance(value, (str, int, float)):
-            raise BadInput(f"{field}.{key} is no single value")
-    return {key: value for key, value in given.items() if value is not None}
+            raise BadInput(f"{field}.{key} must be a scalar")
+    return {key: value for key, value in mapping.items() if value is not None}
 
 
 def _parse_names(value: object, field: str) -> tuple[str, ...]:
     if value is None:
         return ()
     if isinstance(value, str):
-        return tuple(part for part in (each.strip() for each in value.split(",")) if part)
-    if isinstance(value, list) and all(isinstance(each, str) for each in value):
+        return tuple(part for part in (name.strip() for name in value.split(",")) if part)
+    if isinstance(value, list) and all(isinstance(name, str) for name in value):
         return tuple(value)
-    raise BadInput(f"{field} is neither a name nor a list of names")
+    raise BadInput(f"{field} must be a name or a list of names")

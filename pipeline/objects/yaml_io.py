@@ -1,12 +1,7 @@
-"""YAML documents, those included whose indentation was lost on the way through a formatter.
+"""Loading of JSON and YAML documents, with Kubernetes-compatible scalars and limits for untrusted input.
 
-Single values of YAML: numbers as Kubernetes reads them, and in a time that grows with their length.
-
-PyYAML reads 1:30:00 as a number to base 60, as YAML 1.1 says, in a time that grows with the square of the length;
-Kubernetes' own reader (go-yaml) takes it for text, and 1e3, 08 and 0o17 for numbers, as YAML 1.2 does. And what does
-not fit its own tag, such as ``!!bool x``, ends PyYAML in errors of Python's.
-
-The documents of a JSON or YAML file, and one line that says what is wrong with one that is neither.
+`read_documents` and `parse_documents` load ordinary files. `parse_flattened_yaml` also repairs workflows whose
+indentation was removed by a formatter.
 """
 
 import re
@@ -21,7 +16,7 @@ from pipeline import files
 from pipeline.errors import BadInput
 
 _TAG: Final = "tag:yaml.org,2002:"
-#: Plain numbers; what is of both kinds is an integer. Source: go-yaml v2.4, resolve.go
+#: Patterns for unquoted numbers, from go-yaml v2.4, resolve.go. A value that matches both is an integer.
 _NUMBER_PATTERNS: Final = {
     f"{_TAG}int": re.compile(r"^[-+]?(?:0b[01_]+|0o?[0-7_]+|0x[0-9a-fA-F_]+|0|[1-9][0-9_]*)$"),
     f"{_TAG}float": re.compile(
@@ -31,19 +26,24 @@ _NUMBER_PATTERNS: Final = {
 }
 _SCALAR_TYPES: Final = ("bool", "int", "float", "binary", "timestamp")
 _INFINITIES: Final = (float("inf"), float("-inf"))
-#: So much of a wrong value is told.
+#: Maximum length of an invalid value that is quoted in a message.
 _MAX_QUOTED_CHARS: Final = 40
 
 LoaderClass = type[yaml.SafeLoader] | type[yaml.CSafeLoader]
 
 
 def use_kubernetes_scalars(loader: LoaderClass) -> None:
-    """Let *loader* read single values so; one that its tag does not allow is a `ConstructorError` at its place."""
+    """Make a loader class parse scalars as Kubernetes (go-yaml) does.
+
+    PyYAML follows YAML 1.1 and reads ``1:30:00`` as a base-60 number, in quadratic time. Kubernetes reads it as a
+    string, and reads ``1e3``, ``08`` and ``0o17`` as numbers. In addition, a value that does not match its tag, such
+    as ``!!bool x``, raises a `ConstructorError` with its position instead of an arbitrary Python exception.
+    """
     order = list(_NUMBER_PATTERNS)
     loader.yaml_implicit_resolvers = {
         first: sorted(
             ((tag, _NUMBER_PATTERNS.get(tag, pattern)) for tag, pattern in resolvers),
-            key=lambda each: order.index(each[0]) if each[0] in order else -1,
+            key=lambda resolver: order.index(resolver[0]) if resolver[0] in order else -1,
         )
         for first, resolvers in loader.yaml_implicit_resolvers.items()
     }
@@ -58,11 +58,12 @@ def _checked_constructor(kind: str, construct: Callable[[Any, Any], Any]) -> Cal
         try:
             if numeric and ":" in node.value:
                 raise ValueError(kind)
-            found = construct(loader, node)
-            return node.value if found in _INFINITIES and "inf" not in node.value.lower() else found  # beyond 1e308
+            parsed = construct(loader, node)
+            # overflow stays a string
+            return node.value if parsed in _INFINITIES and "inf" not in node.value.lower() else parsed
         except (ArithmeticError, AttributeError, LookupError, ValueError):
-            said = f"{node.value[:_MAX_QUOTED_CHARS]!r} cannot be read as {kind}"
-            raise yaml.constructor.ConstructorError(None, None, said, node.start_mark) from None
+            problem = f"{node.value[:_MAX_QUOTED_CHARS]!r} cannot be read as {kind}"
+            raise yaml.constructor.ConstructorError(None, None, problem, node.start_mark) from None
 
     return value
 
@@ -73,20 +74,20 @@ _KEY = re.compile(r"(?P<indent> *)(?:- +)?[A-Za-z][\w.-]*:(?:\s|$)")
 
 
 class _WorkflowLoader(yaml.SafeLoader):
-    """YAML's safe loader that refuses a key given twice."""
+    """Safe YAML loader that rejects duplicate keys."""
 
 
 def _construct_unique_mapping(loader: _WorkflowLoader, node: yaml.MappingNode) -> dict[Any, Any]:
     loader.flatten_mapping(node)
-    found: dict[Any, Any] = {}
+    mapping: dict[Any, Any] = {}
     for key_node, value_node in node.value:
         key = loader.construct_object(key_node, deep=True)
         if isinstance(key, (list, dict)):
-            raise yaml.constructor.ConstructorError(None, None, "a key is no single value", key_node.start_mark)
-        if key in found:
-            raise yaml.constructor.ConstructorError(None, None, f"key {key} stands twice", key_node.start_mark)
-        found[key] = loader.construct_object(value_node, deep=True)
-    return found
+            raise yaml.constructor.ConstructorError(None, None, "a key must be a scalar", key_node.start_mark)
+        if key in mapping:
+            raise yaml.constructor.ConstructorError(None, None, f"duplicate key {key}", key_node.start_mark)
+        mapping[key] = loader.construct_object(value_node, deep=True)
+    return mapping
 
 
 use_kubernetes_scalars(_WorkflowLoader)
@@ -94,31 +95,32 @@ _WorkflowLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, 
 
 
 def parse_flattened_yaml(text: str, where: str) -> Iterator[dict[str, Any]]:
-    """Yield the mappings of *text*; if it is no YAML, of the text with `mended` indentation.
+    """Yield the mappings in a YAML text. If it is invalid, retry with `repair_indentation`.
 
-    Raises `BadInput` in one line naming *where* and the line.
+    Raises:
+        BadInput: If the text cannot be parsed. The message names `where` and the line.
     """
     try:
-        found = list(yaml.load_all(text, _WorkflowLoader))
+        documents = list(yaml.load_all(text, _WorkflowLoader))
     except yaml.YAMLError as first:
         try:
-            found = list(yaml.load_all(repair_indentation(text), _WorkflowLoader))
+            documents = list(yaml.load_all(repair_indentation(text), _WorkflowLoader))
         except (yaml.YAMLError, RecursionError):
             raise BadInput(f"{where}: {_describe_error(first)}") from None
     except RecursionError:
-        raise BadInput(f"{where}: nested too deep") from None
-    for document in found:
+        raise BadInput(f"{where}: nested too deeply") from None
+    for document in documents:
         if isinstance(document, dict):
             yield document
         elif document is not None:
-            raise BadInput(f"{where}: a document is no object")
+            raise BadInput(f"{where}: each document must be an object")
 
 
 def repair_indentation(text: str) -> str:
-    """Indent again what only indentation makes unreadable; other lines stay.
+    """Restore the indentation that is needed for a flattened text to parse.
 
-    ``- name: x`` above fields that stand deeper becomes the first of these fields. Lines below ``key: |`` that do not
-    stand deeper belong to the block as far as the next line of that depth that begins like a field.
+    A ``- name: x`` line is aligned with the more deeply indented fields that follow it. The lines after ``key: |``
+    are indented into the block, up to the next line at the key's depth that looks like a field.
     """
     lines = text.splitlines()
     result: list[str] = []
@@ -145,13 +147,13 @@ def repair_indentation(text: str) -> str:
 
 
 def _next_nonblank_lines(lines: list[str]) -> list[str]:
-    """Return for each of *lines* the next one below it that is not empty."""
-    found: list[str] = []
+    """Return, for each line, the next line that is not blank."""
+    result: list[str] = []
     following = ""
     for line in reversed(lines):
-        found.append(following)
+        result.append(following)
         following = line if line.strip() else following
-    return found[::-1]
+    return result[::-1]
 
 
 def _describe_error(error: yaml.YAMLError) -> str:
@@ -160,22 +162,22 @@ def _describe_error(error: yaml.YAMLError) -> str:
     return f"line {mark.line + 1}: {problem}" if mark else problem
 
 
-#: What a file may hold once its aliases are written out: a few lines of them can stand for more than a memory.
+#: Limit on the number of values after alias expansion. A few lines of nested aliases could exhaust memory.
 _MAX_EXPANDED_VALUES: Final = 20_000_000
-#: So many names of tags a file may have, which nobody needs.
+#: Limit on %TAG directives, which take quadratic time to parse.
 _MAX_TAG_DIRECTIVES: Final = 100
 
 
 class StrictLoader(yaml.CSafeLoader):
-    """YAML whose keys are texts, none of which stands twice in a mapping, since one of the two would be lost."""
+    """Safe YAML loader that requires keys to be unique strings."""
 
     def __init__(self, stream: str) -> None:
         super().__init__(stream)
-        self._merged: dict[
-            int, yaml.MappingNode
-        ] = {}  # those in which merged keys may stand beside the same of theirs
+        # Mappings with a merge key. Once flattened, they may legitimately repeat a key.
+        self._merged: dict[int, yaml.MappingNode] = {}
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
+        """Check the keys of a mapping, then resolve its merge keys."""
         if id(node) not in self._merged:
             self._check_keys(node)
         super().flatten_mapping(node)
@@ -187,10 +189,12 @@ class StrictLoader(yaml.CSafeLoader):
                 self._merged[id(node)] = node
             elif isinstance(key, yaml.ScalarNode):
                 if key.tag != "tag:yaml.org,2002:str":  # such as on, yes and 1
-                    said = f"the key {key.value} is no text; put it in quotes"
-                    raise yaml.constructor.ConstructorError(None, None, said, key.start_mark)
+                    problem = f"the key {key.value} must be a string; put it in quotes"
+                    raise yaml.constructor.ConstructorError(None, None, problem, key.start_mark)
                 if key.value in seen:
-                    raise yaml.constructor.ConstructorError(None, None, f"{key.value!r} stands twice", key.start_mark)
+                    raise yaml.constructor.ConstructorError(
+                        None, None, f"duplicate key {key.value!r}", key.start_mark
+                    )
                 seen.add(key.value)
 
 
@@ -198,52 +202,57 @@ use_kubernetes_scalars(StrictLoader)
 
 
 def check_directives(text: str | bytes) -> None:
-    """Raise `YAMLError` where *text* names so many tags that reading them takes long: each is compared with all."""
-    found = text.count("%TAG") if isinstance(text, str) else text.replace(b"\0", b"").count(b"%TAG")
-    if found > _MAX_TAG_DIRECTIVES:
-        raise yaml.YAMLError(f"more than {_MAX_TAG_DIRECTIVES} %TAG")
+    """Raise `YAMLError` if the text has enough %TAG directives to make parsing slow."""
+    count = text.count("%TAG") if isinstance(text, str) else text.replace(b"\0", b"").count(b"%TAG")
+    if count > _MAX_TAG_DIRECTIVES:
+        raise yaml.YAMLError(f"more than {_MAX_TAG_DIRECTIVES} %TAG directives")
 
 
 def read_documents(file: Path) -> list[Any]:
-    """Return the documents of *file*; raises `BadInput` naming the file, and the line where one is at fault."""
+    """Read the documents in a JSON or YAML file. Raises `BadInput` naming the file and the line."""
     return parse_documents(file, files.read_text(file))
 
 
 def parse_documents(file: Path, text: str) -> list[Any]:
-    """Return the documents of *text*, which *file* names in errors; JSON is tried first, which is much faster."""
+    """Parse the documents in a JSON or YAML text. JSON is tried first because it is much faster.
+
+    Raises:
+        BadInput: If the text is invalid or empty. The message names `file`.
+    """
     try:
         try:
-            found = [msgspec.json.decode(text)]
+            documents = [msgspec.json.decode(text)]
         except (msgspec.MsgspecError, RecursionError):  # YAML, or neither
             check_directives(text)
-            found = list(yaml.load_all(text, StrictLoader))
+            documents = list(yaml.load_all(text, StrictLoader))
             if "*" in text:  # aliases
-                _count_expanded_values(found, {})
+                _count_expanded_values(documents, {})
     except yaml.MarkedYAMLError as error:
         line = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
         raise BadInput(f"{file}{line}: not YAML or JSON: {error.problem}") from None
     except (yaml.YAMLError, RecursionError, ValueError) as error:
         raise BadInput(f"{file}: not YAML or JSON: {str(error).splitlines()[0]}") from None
-    found = [document for document in found if document is not None]
-    if not found:
+    documents = [document for document in documents if document is not None]
+    if not documents:
         raise BadInput(f"{file}: empty")
-    return found
+    return documents
 
 
 def _count_expanded_values(part: object, sizes: dict[int, int]) -> int:
-    """Return how many values *part* holds with its aliases written out; *sizes* are those known, by identity.
+    """Count the values in `part` after alias expansion, caching the counts in `sizes` by object ID.
 
-    Raises `ValueError` where it is too many, or where an alias stands within what it names.
+    Raises:
+        ValueError: If there are too many values or an alias is recursive.
     """
     if not isinstance(part, dict | list):
         return 1
     size = sizes.get(id(part))
     if size is None:
-        sizes[id(part)] = _MAX_EXPANDED_VALUES  # until it is known: what holds itself is too large
+        sizes[id(part)] = _MAX_EXPANDED_VALUES  # placeholder that makes a recursive alias exceed the limit
         size = 1 + sum(
-            _count_expanded_values(each, sizes) for each in (part.values() if isinstance(part, dict) else part)
+            _count_expanded_values(child, sizes) for child in (part.values() if isinstance(part, dict) else part)
         )
         sizes[id(part)] = size
     if size >= _MAX_EXPANDED_VALUES:
-        raise ValueError("aliases that stand within themselves, or for too much")
+        raise ValueError("aliases are recursive or expand to too many values")
     return size

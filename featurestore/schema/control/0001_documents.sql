@@ -1,11 +1,11 @@
--- What was asked for. Times are epoch microseconds in UTC.
+-- Settings and documents submitted by users. Times are epoch microseconds in UTC.
 
 CREATE TABLE settings (key TEXT PRIMARY KEY, value TEXT NOT NULL) STRICT;
 
-CREATE TABLE documents (             -- intents, pools, jobs: one document under each kind and name
+CREATE TABLE documents (             -- intents, pools and jobs; one document per kind and name
     kind TEXT NOT NULL, name TEXT NOT NULL,
     body TEXT NOT NULL,              -- JSON
     updated INTEGER NOT NULL,
-    revision INTEGER NOT NULL,       -- 1 for a new document, one more with each change
+    revision INTEGER NOT NULL,       -- starts at 1 and increases with each update
     PRIMARY KEY (kind, name)
 ) STRICT;

@@ -1,4 +1,4 @@
--- Items of tree-shaped interfaces: every item under its path, children under their parent's.
+-- The resource tree of hierarchical APIs. Each item is identified by its path and refers to its parent.
 
 CREATE TABLE resources (
     path TEXT PRIMARY KEY,           -- such as projects/p1/composite-apps/ca1/v1
@@ -6,7 +6,7 @@ CREATE TABLE resources (
     collection TEXT NOT NULL,        -- the path without the item's own name
     body TEXT NOT NULL,              -- JSON
     updated INTEGER NOT NULL,
-    revision INTEGER NOT NULL        -- 1 for a new item, one more with each change
+    revision INTEGER NOT NULL        -- starts at 1 and increases with each update
 ) STRICT;
 
 CREATE INDEX resources_by_collection ON resources (collection, path);

@@ -101,7 +101,7 @@ def test_a_database_of_somebody_else_is_told_once_and_left_alone(
         con.execute("CREATE TABLE activations (a INTEGER)")
     before = path.read_bytes()
     [broken] = [each for each in checks.run_checks(Settings(), NOW) if each.verdict == "failed"]
-    assert broken.said == f"{path}: a DuckDB file, but no store of this product"
+    assert broken.said == f"{path}: this DuckDB file is not a Co-location Advisor store"
     assert broken.fix == "correct store.path, or see the message"
     assert path.read_bytes() == before
 
@@ -116,7 +116,7 @@ def test_damage_of_what_was_collected_alone_is_told_with_what_mends_it(
         file.seek(path.stat().st_size // 4)
         file.write(b"\xff" * (path.stat().st_size // 2))
     [broken] = [each for each in checks.run_checks(Settings(), NOW) if each.verdict == "failed"]
-    assert "a damaged DuckDB database (Corrupt database file: " in broken.said
+    assert "corrupt DuckDB database (Corrupt database file: " in broken.said
     assert broken.fix == "put a copy back in its place, or move it away: a new history begins then"
 
 
@@ -129,11 +129,11 @@ def test_damage_that_each_reading_finds_elsewhere_is_told_once(
     block = itertools.count()
 
     def read(*_: object) -> object:
-        raise CorruptFileError(f"a damaged DuckDB database (block {next(block)})")
+        raise CorruptFileError(f"corrupt DuckDB database (block {next(block)})")
 
     monkeypatch.setattr(Store, "read", read)
     broken = [each.said for each in checks.run_checks(Settings(), NOW) if each.verdict == "failed"]
-    assert broken == ["a damaged DuckDB database (block 0)"]
+    assert broken == ["corrupt DuckDB database (block 0)"]
 
 
 def test_each_damaged_file_is_told_with_what_mends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,7 +77,7 @@ def test_case_22_2_a_valid_intent_is_created(client: httpx.Client) -> None:
 
 
 def test_case_22_3_duplicate_is_rejected(intent: httpx.Client) -> None:
-    _assert_problem(intent.post(INTENTS, json=INTENT), 409, "hpa-intents/i1: exists already")
+    _assert_problem(intent.post(INTENTS, json=INTENT), 409, "hpa-intents/i1: already exists")
 
 
 def test_case_22_4_empty_body_is_rejected(client: httpx.Client) -> None:

@@ -125,5 +125,5 @@ def test_a_key_that_is_no_text_is_said_of_its_line(tmp_path: Path) -> None:
     file.write_text(
         f"apiVersion: streams.ibm.com/v1\nkind: Job\nmetadata: {{name: j}}\nspec: {{consistentRegions: [{region}]}}\n"
     )
-    with pytest.raises(BadInput, match=r"job\.yaml, line 4: .*the key yes is no text; put it in quotes"):
+    with pytest.raises(BadInput, match=r"job\.yaml, line 4: .*the key yes must be a string; put it in quotes"):
         read_job_file(file)

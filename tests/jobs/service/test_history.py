@@ -73,7 +73,7 @@ def test_one_decision_comes_with_its_document_and_a_busy_store_is_said(kept: Dec
     assert (found["at"], found["mode"]) == (AT, "prefer")
     assert msgspec.json.decode(msgspec.json.encode(found["document"])) == {"reasons": ["d1"]}
     assert kept.get("d3") is None
-    with busy(Store(tmp_path / "db")), pytest.raises(TemporaryError, match="db: held by another process"):
+    with busy(Store(tmp_path / "db")), pytest.raises(TemporaryError, match="db: locked by another process"):
         kept.get("d1")
 
 

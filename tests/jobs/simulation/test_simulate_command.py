@@ -104,7 +104,7 @@ def test_csv_and_a_window_of_ones_own(home: Path, capsys: pytest.CaptureFixture[
         (("--until", "2026-01-05T00:00:00"), "--until: '2026-01-05T00:00:00' is no RFC 3339 time with a time zone"),
         (("--split", "2027-01-01T00:00:00Z"), "--split: 2027-01-01 00:00 UTC is not within the window"),
         (("--cluster", "other"), "--cluster: no cluster 'other'; name one of hand"),
-        (("--truth", "runs.csv"), "no column victim"),
+        (("--truth", "runs.csv"), "missing column victim"),
         (("--truth", "strange.csv"), "none of its functions with a slowdown ran"),
         (("--since", "2026-01-07T00:00:00Z"), "is not before the end of the window"),
     ],
