@@ -11,7 +11,7 @@ from featurestore.store.database import Store
 from featurestore.training import beside, trainer
 from jobs.config import Settings, StoreSettings
 from pipeline.errors import TemporaryError
-from tests.featurestore.store.test_use_of_activations import used
+from tests.featurestore.store.test_activation_usage import usage_rows as used
 from tests.support.history import BEGIN, ingest_history, simulate_history
 from tests.support.stores import select
 
