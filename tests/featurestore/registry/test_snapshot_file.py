@@ -68,9 +68,9 @@ def test_a_file_of_a_former_version_is_refused_in_words(file: Path) -> None:
 _READ = """
 import os, sys
 from pathlib import Path
-from featurestore.store import published
+from featurestore.registry import snapshot_file
 path, *directory = map(Path, sys.argv[1:])
-known = published.load(path, *directory)
+known = snapshot_file.load_snapshot(path, *directory)
 os.truncate(path, 1000)
 print(known["nodes"]["node"].to_pylist()[-1], known.laid["a"]["numbers"].sum())
 """
