@@ -1,1 +1,1 @@
-"""Disks out of files and the snapshot: what plans are made from, and how they are told."""
+"""Serve disk plans: inputs, watch cache, scheduler extender, reservation controller and HTTP API."""

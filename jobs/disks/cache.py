@@ -1,4 +1,4 @@
-"""The disks of the live cluster while serving: every kind that plans are made from, kept current by watches."""
+"""An informer cache of the objects that disk plans need, and the inventory built from them."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -25,20 +25,19 @@ from rules.disks.inventory import Inventory
 _log = structlog.get_logger(__name__)
 _Key = tuple[str, str]
 
-#: How often changes are taken up, in seconds.
 _REFRESH_INTERVAL_S = 0.5
-#: Laying out takes no more than this part of the time, however often something changes.
+#: Limits the time spent on rebuilding the inventory, however often objects change.
 _MAX_REBUILD_TIME_FRACTION = 0.25
-#: How long a question waits for claims that nobody has seen yet, in seconds.
+#: How long a request waits for claims that are not in the cache yet.
 _CLAIM_TIMEOUT_S = 1.0
-#: What a watch without a proof of life for so many seconds showed is advised to no pod; a quiet one ends sooner.
+#: The webhook ignores the cache if a watch has been silent this long. Idle watches reconnect sooner.
 _MAX_STALENESS_S = 600.0
 
 
 class DiskCache:
-    """Holds the newest layout; readers take it without waiting. None before everything was listed once.
+    """Watches disk objects and keeps `inventory` up to date. Readers never block.
 
-    A kind that the cluster does not know counts as listed, and empty.
+    `inventory` is None until every kind has been listed. A kind whose CRD is not installed counts as empty.
     """
 
     def __init__(self, client: KubernetesClient, cluster: str) -> None:
@@ -50,7 +49,7 @@ class DiskCache:
         self._changes = 0
         self._next_rebuild = 0.0
         self._absent: set[str] = set()
-        #: Lists made of each resource.
+        #: Number of completed list requests by resource.
         self.list_counts = {_resource_name(path): 0 for path in PATHS.values()}
         self._lock = Lock()
         self._caches: Mapping[str, ObjectCache[_Key, wire.DiskRecord]] = {
@@ -60,96 +59,98 @@ class DiskCache:
         self._thread = PeriodicTask("disks", _REFRESH_INTERVAL_S, self.refresh)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
-        """Take what is learned of disks and functions from *snapshot*."""
+        """Use a new snapshot's drive utilization and function profiles from the next rebuild on."""
         self._snapshot = snapshot
 
     @property
     def synced(self) -> bool:
-        """Whether every kind was listed, or is none of this cluster's."""
-        return all(kind in self._absent or each.synced.is_set() for kind, each in self._watchers.items())
+        """Whether every kind has been listed or is not installed."""
+        return all(kind in self._absent or watcher.synced.is_set() for kind, watcher in self._watchers.items())
 
     def refresh(self) -> None:
-        """Lay out anew where anything changed, unless that was done a moment ago."""
+        """Rebuild the inventory if anything changed, unless the last rebuild was too recent."""
         if not self.synced:
             return
         with self._lock:
-            now = (self._changes, self._snapshot)
-            began = time.monotonic()
-            if now != self._built_from and began >= self._next_rebuild:
-                records = [record for held in self._caches.values() for record in list(held.items.values())]
-                busy, heavy = (
+            version = (self._changes, self._snapshot)
+            start = time.monotonic()
+            if version != self._built_from and start >= self._next_rebuild:
+                records = [record for cache in self._caches.values() for record in list(cache.items.values())]
+                utilization, heavy_pods = (
                     load_disk_usage(self._snapshot, self._cluster, records) if self._snapshot else ({}, frozenset())
                 )
-                self.inventory = inventory_from_records(records, busy, heavy)
-                self._built_from = now
-                self._next_rebuild = time.monotonic() + (time.monotonic() - began) / _MAX_REBUILD_TIME_FRACTION
+                self.inventory = inventory_from_records(records, utilization, heavy_pods)
+                self._built_from = version
+                self._next_rebuild = time.monotonic() + (time.monotonic() - start) / _MAX_REBUILD_TIME_FRACTION
 
     @property
     def fresh(self) -> bool:
-        """Whether no watch was without a proof of life for long."""
+        """Whether every watch has heard from the API server recently."""
         return all(
-            kind in self._absent or each.staleness() < _MAX_STALENESS_S for kind, each in self._watchers.items()
+            kind in self._absent or watcher.staleness() < _MAX_STALENESS_S for kind, watcher in self._watchers.items()
         )
 
     def staleness(self) -> dict[str, float | None]:
-        """Return for each watch the seconds since it was last known to be current, None before its first list; of a
-        kind that the cluster does not know nothing."""
-        there = {PATHS[kind]: each for kind, each in self._watchers.items() if kind not in self._absent}
-        ages = {_resource_name(path): each.staleness() for path, each in there.items()}
+        """Return the seconds since each watch was last known to be current, or None before its first list.
+
+        Kinds that are not installed are omitted.
+        """
+        installed = {PATHS[kind]: watcher for kind, watcher in self._watchers.items() if kind not in self._absent}
+        ages = {_resource_name(path): watcher.staleness() for path, watcher in installed.items()}
         return {name: age if isfinite(age) else None for name, age in ages.items()}
 
     def inventory_for(self, pod: DiskPod, timeout: float = _CLAIM_TIMEOUT_S) -> Inventory | None:
-        """Return the newest layout with the claims of *pod*, which is often asked about as they are made.
+        """Return the latest inventory, including claims of the pod that arrived after it was built.
 
-        Waits at most *patience* seconds for claims that were not seen yet: a scheduler that is told to try again may
-        take a minute.
+        Pods and their claims are often created together. Waiting up to `timeout` seconds for the claims avoids a
+        scheduler retry, which can take a minute.
         """
-        disks = self.inventory
-        made = {each.name for each in pod.templates}
-        names = [name for name in pod.claims if name not in made]
-        end = time.monotonic() + timeout
-        while disks is not None:
+        inventory = self.inventory
+        from_templates = {claim.name for claim in pod.templates}
+        names = [name for name in pod.claims if name not in from_templates]
+        deadline = time.monotonic() + timeout
+        while inventory is not None:
             claims = self._caches["PersistentVolumeClaim"].items
             fresh = {
                 (pod.namespace, name): claims.get((pod.namespace, name))
                 for name in names
-                if (pod.namespace, name) not in disks.claims
+                if (pod.namespace, name) not in inventory.claims
             }
-            if all(fresh.values()) or time.monotonic() >= end:
-                return with_claims(disks, [each for each in fresh.values() if isinstance(each, Claim)])
+            if all(fresh.values()) or time.monotonic() >= deadline:
+                return with_claims(inventory, [claim for claim in fresh.values() if isinstance(claim, Claim)])
             time.sleep(0.02)
-            disks = self.inventory
+            inventory = self.inventory
         return None
 
     def start(self) -> None:
-        """Begin to watch."""
+        """Start the watches and the rebuild thread."""
         for watcher in self._watchers.values():
             watcher.start()
         self._thread.start()
 
     def close(self) -> None:
-        """End the watches."""
+        """Stop the watches and the rebuild thread."""
         self._thread.close()
         for watcher in self._watchers.values():
             watcher.stop()
 
     def _watcher(self, source: KubernetesClient, kind: str, path: str) -> Watcher:
-        held = self._caches[kind]
+        cache = self._caches[kind]
 
         def failed(error: Exception) -> None:
             if getattr(error, "reason", "") == "status_404":
                 self._absent.add(kind)
-                if held.items:
-                    held.replace(())
+                if cache.items:
+                    cache.replace(())
             else:
                 _log.warning("watch failed", resource=kind, error=str(error).splitlines()[0])
 
         def replace(raws: Sequence[msgspec.Raw]) -> None:
             self._absent.discard(kind)
             self.list_counts[_resource_name(path)] += 1
-            held.replace(raws)
+            cache.replace(raws)
 
-        return Watcher(source, path, on_replace=replace, on_event=held.event, on_error=failed)
+        return Watcher(source, path, on_replace=replace, on_event=cache.event, on_error=failed)
 
     def _on_change(self) -> None:
         self._changes += 1
@@ -164,5 +165,5 @@ def _decode_record(kind: str, raw: msgspec.Raw) -> tuple[_Key, wire.DiskRecord]:
     if record is None:
         raise BadInput(f"{kind}: not an object")
     if isinstance(record, DiskPod) and not record.claims:
-        record = msgspec.structs.replace(record, labels={}, annotations={})  # only that it is there matters
+        record = msgspec.structs.replace(record, labels={}, annotations={})  # Only its existence matters.
     return (getattr(record, "namespace", ""), wire.record_name(record)), record

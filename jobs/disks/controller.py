@@ -1,8 +1,8 @@
-"""The reservation controller: settles what the extender asked for, and looks after the taints of dedicated disks.
+"""The reservation controller: decides REQUESTED reservations and maintains the taints of dedicated drives.
 
-It runs only where the settings say that reservations are ours, never beside csi-baremetal's own controller, and one
-process acts at a time (a Lease). A decision is written only against the version that was read, and the next one waits
-until the live disks show it, so that no capacity is given twice.
+It replaces csi-baremetal's own controller and must not run at the same time. A Lease elects one active process. Each
+decision is written with optimistic concurrency, and the next one waits until the cache shows it, so that no capacity
+is reserved twice.
 """
 
 import threading
@@ -31,23 +31,22 @@ _log = structlog.get_logger(__name__)
 CAPACITIES_PATH: Final = f"/apis/{wire.GROUP}/v1/availablecapacities"
 _MERGE_PATCH: Final = "application/merge-patch+json"
 
-#: A pod that has to wait is looked at again after the first pause so many times, then after the second (seconds).
+#: Retry schedule for postponed reservations, as (number of retries, seconds). 0 retries means unlimited.
 _RETRY_DELAYS: Final = ((30, 1.5), (0, 12.0))
-#: How long the live disks may take to show what was written, in seconds.
+#: How long to wait for a write to appear in the cache.
 _CACHE_SYNC_TIMEOUT_S: Final = 5.0
-#: A taint goes when nothing has spoken for it for so long: a volume may be seen after the end of its reservation.
+#: How long an unused taint is kept, because a volume may appear in the cache after its reservation has ended.
 _TAINT_GRACE_S: Final = 5.0
-#: How often the controller looks, in seconds.
 _POLL_INTERVAL_S: Final = 0.25
 
 
 class ReservationController:
-    """Works on the live *layout* through *api*; `work` is called again and again by one thread."""
+    """Decides reservations from the cached inventory. One thread calls `reconcile` repeatedly."""
 
     def __init__(
         self,
         api: KubernetesApi,
-        layout: Callable[[], Inventory | None],
+        inventory: Callable[[], Inventory | None],
         *,
         sequential: bool = False,
         symmetric: bool = False,
@@ -56,7 +55,7 @@ class ReservationController:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._api = api
-        self._inventory = layout
+        self._inventory = inventory
         self._sequential, self._symmetric = sequential, symmetric
         self._is_leader = is_leader
         self._grace = grace
@@ -68,109 +67,120 @@ class ReservationController:
         self._retries: dict[str, tuple[int, float]] = {}
 
     def reconcile(self) -> None:
-        """Settle one reservation, and mend taints; nothing where another process acts or nothing is known yet."""
-        disks = self._inventory()
-        if disks is None or not self._is_leader() or not self._cache_has_writes(disks):
+        """Decide at most one reservation, or else update taints.
+
+        Does nothing unless this process is the leader and the cache reflects its earlier writes.
+        """
+        inventory = self._inventory()
+        if inventory is None or not self._is_leader() or not self._cache_has_writes(inventory):
             return
         try:
-            for reservation in disks.objects.reservations:
+            for reservation in inventory.objects.reservations:
                 if reservation.status == "REQUESTED" and self._is_due(reservation.name):
                     try:
-                        written = self._decide(reservation, disks)
+                        written = self._decide(reservation, inventory)
                     except SourceError as error:
                         if not error.reason.startswith("status_4"):
                             raise
-                        # What the API server refuses of one is no reason to keep the others waiting.
+                        # One rejected write must not block the other reservations.
                         self._postpone(reservation.name)
-                        _log.warning("reservation not settled", reservation=reservation.name, error=str(error))
+                        _log.warning(
+                            "could not update a reservation; will retry",
+                            reservation=reservation.name,
+                            error=str(error),
+                        )
                         written = True
                     if written:
-                        return  # the next one needs to see it
-            if disks is not self._last_inventory or self._unused_since:
-                self._reconcile_taints(disks)
-                self._last_inventory = disks
+                        return  # The next decision must see this write.
+            if inventory is not self._last_inventory or self._unused_since:
+                self._reconcile_taints(inventory)
+                self._last_inventory = inventory
         except SourceError as error:
-            _log.warning("reservations not settled", error=str(error))
+            _log.warning("could not reconcile reservations; will retry", error=str(error))
 
-    def _cache_has_writes(self, disks: Inventory) -> bool:
-        """Whether the disks show what was written last; what others changed at once is not waited for long."""
-        status = {each.name: each.status for each in disks.objects.reservations}
-        taints = {each.name: taint_of(each) for each in disks.objects.capacities} if self._pending_taints else {}
+    def _cache_has_writes(self, inventory: Inventory) -> bool:
+        """Return whether every recent write has appeared in the cache or timed out."""
+        status = {entry.name: entry.status for entry in inventory.objects.reservations}
+        taints = (
+            {entry.name: taint_of(entry) for entry in inventory.objects.capacities} if self._pending_taints else {}
+        )
         self._pending_statuses = self._still_pending(self._pending_statuses, status)
         self._pending_taints = self._still_pending(self._pending_taints, taints)
         return not self._pending_statuses and not self._pending_taints
 
     def _still_pending(
-        self, written: Mapping[str, tuple[str, float]], shown: Mapping[str, str]
+        self, written: Mapping[str, tuple[str, float]], cached: Mapping[str, str]
     ) -> dict[str, tuple[str, float]]:
         return {
-            name: (wanted, until)
-            for name, (wanted, until) in written.items()
-            if name in shown and shown[name] != wanted and self._clock() < until
+            name: (expected, deadline)
+            for name, (expected, deadline) in written.items()
+            if name in cached and cached[name] != expected and self._clock() < deadline
         }
 
     def _is_due(self, name: str) -> bool:
         return self._clock() >= self._retries.get(name, (0, 0.0))[1]
 
     def _postpone(self, name: str) -> None:
-        tries = self._retries.get(name, (0, 0.0))[0] + 1
-        pause = next(seconds for most, seconds in _RETRY_DELAYS if not most or tries <= most)
-        self._retries[name] = (tries, self._clock() + pause)
+        attempts = self._retries.get(name, (0, 0.0))[0] + 1
+        delay = next(
+            seconds for max_attempts, seconds in _RETRY_DELAYS if not max_attempts or attempts <= max_attempts
+        )
+        self._retries[name] = (attempts, self._clock() + delay)
 
-    def _decide(self, reservation: Reservation, disks: Inventory) -> bool:
-        """Decide about one reservation; returns whether it was written."""
+    def _decide(self, reservation: Reservation, inventory: Inventory) -> bool:
+        """Decide one reservation, and return whether it was written."""
         path = f"{RESERVATIONS_PATH}/{reservation.name}"
-        now: dict[str, Any] = msgspec.json.decode(self._api.get(path))
-        spec = now.get("spec") or {}
+        current: dict[str, Any] = msgspec.json.decode(self._api.get(path))
+        spec = current.get("spec") or {}
         if spec.get("Status") != "REQUESTED":
             return False
-        found = self._plan(reservation, disks)
-        decided = None if found is None else decided_spec(spec, found, disks.node_ids)
-        if found is None or decided is None:
+        plan = self._plan(reservation, inventory)
+        decided = None if plan is None else decided_spec(spec, plan, inventory.node_ids)
+        if plan is None or decided is None:
             self._postpone(reservation.name)
             return False
         self._retries.pop(reservation.name, None)
-        chosen = {each for node in found.plan.values() for each in node.values()}
-        for capacity, text in found.taint.items():
+        chosen = {name for node in plan.plan.values() for name in node.values()}
+        for capacity, text in plan.taint.items():
             if capacity in chosen:
                 patch = msgspec.json.encode(dedication.dedication_patch(text, reservation.name))
                 self._api.send("PATCH", f"{CAPACITIES_PATH}/{capacity}", patch, _MERGE_PATCH)
                 self._pending_taints[capacity] = (text, self._clock() + _CACHE_SYNC_TIMEOUT_S)
         try:
-            self._api.send("PUT", path, msgspec.json.encode({**now, "spec": decided}))
+            self._api.send("PUT", path, msgspec.json.encode({**current, "spec": decided}))
         except SourceError as error:
             if error.reason != "status_409":
                 raise
             return False
         self._pending_statuses[reservation.name] = (decided["Status"], self._clock() + _CACHE_SYNC_TIMEOUT_S)
-        _log.info("reservation settled", reservation=reservation.name, status=decided["Status"])
+        _log.info("reservation decided", reservation=reservation.name, status=decided["Status"])
         return True
 
-    def _plan(self, reservation: Reservation, disks: Inventory) -> Plan | None:
-        """Plan for the pod of *reservation* on the nodes that it asks for; None where the pod is not known (yet)."""
+    def _plan(self, reservation: Reservation, inventory: Inventory) -> Plan | None:
+        """Plan the reservation's pod on the requested nodes, or return None if the pod is not cached."""
         pod = next(
             (
-                each
-                for each in disks.objects.pods
-                if each.namespace == reservation.namespace
-                and reservation_name(each.namespace, each.name) == reservation.name
+                candidate
+                for candidate in inventory.objects.pods
+                if candidate.namespace == reservation.namespace
+                and reservation_name(candidate.namespace, candidate.name) == reservation.name
             ),
             None,
         )
         if pod is None:
             return None
-        nodes = [disks.node_names.get(identity, identity) for identity in reservation.requested]
+        nodes = [inventory.node_names.get(node_id, node_id) for node_id in reservation.requested]
         try:
-            return plan_volumes(pod, disks, nodes, sequential=self._sequential, symmetric=self._symmetric)
+            return plan_volumes(pod, inventory, nodes, sequential=self._sequential, symmetric=self._symmetric)
         except BadInput as error:
             _log.warning("reservation rejected", reservation=reservation.name, error=str(error))
             return Plan("REJECTED")
 
-    def _reconcile_taints(self, disks: Inventory) -> None:
-        now, doomed = self._clock(), {}
-        for change in dedication.taint_changes(disks):
+    def _reconcile_taints(self, inventory: Inventory) -> None:
+        now, unused_since = self._clock(), {}
+        for change in dedication.taint_changes(inventory):
             if change.action == "drop":
-                since = doomed[change.capacity] = self._unused_since.get(change.capacity, now)
+                since = unused_since[change.capacity] = self._unused_since.get(change.capacity, now)
                 if now - since < self._grace:
                     continue
             patch = msgspec.json.encode(dedication.taint_change_patch(change))
@@ -179,12 +189,12 @@ class ReservationController:
             except SourceError as error:
                 if error.reason != "status_404":
                     raise
-            doomed.pop(change.capacity, None)
-        self._unused_since = doomed
+            unused_since.pop(change.capacity, None)
+        self._unused_since = unused_since
 
 
 class ControllerRunner:
-    """The controller in threads of its own: one waits for the lease and keeps it, one works while it is held."""
+    """Runs a controller in one thread, and acquires its Lease in another."""
 
     def __init__(self, controller: ReservationController, lease: Lease) -> None:
         self._lease = lease
@@ -193,12 +203,12 @@ class ControllerRunner:
         self._thread = PeriodicTask("reservations", _POLL_INTERVAL_S, controller.reconcile)
 
     def start(self) -> None:
-        """Begin."""
+        """Start both threads."""
         self._lease_thread.start()
         self._thread.start()
 
     def close(self) -> None:
-        """End, and let another process act at once."""
+        """Stop, and release the Lease so that another process can take over immediately."""
         self._stopped.set()
         self._thread.close()
         self._lease.release()

@@ -1,10 +1,7 @@
-"""The scheduler's extender protocol: which of the nodes can hold a pod's volumes, and which of them are better.
+"""The scheduler extender: filter and score nodes by whether their disks can hold a pod's volumes.
 
-Types are those of ``k8s.io/kube-scheduler/extender/v1``; Go reads field names in any case, and writes ``Pod`` or
-``pod``. With ``nodeCacheCapable`` the scheduler sends names only, else whole nodes; the answer has the form of the
-question.
-
-The extender where reservations are our own to make: it asks for one, and passes the nodes that it names.
+The types follow `k8s.io/kube-scheduler/extender/v1`. With `nodeCacheCapable` the scheduler sends node names, and
+otherwise whole nodes. The response uses the same form as the request.
 """
 
 from collections.abc import Callable, Mapping
@@ -17,22 +14,21 @@ from jobs.regions.resources import KubernetesApi
 from pipeline.disk_records import DiskPod, Reservation
 from pipeline.errors import BadInput, SourceError
 from pipeline.objects import disks as wire
-from rules.disks import plan as planning
 from rules.disks.annotations import parse_affinities
 from rules.disks.inventory import Inventory
-from rules.disks.plan import MAX_SCORE, Plan
+from rules.disks.plan import MAX_SCORE, Plan, check_satisfiable, plan_volumes, score_nodes
 from rules.disks.requests import volume_requests
 from rules.disks.reservations import next_step, requested_spec, reservation_name
 
 
 class NodeList(msgspec.Struct):
-    """Nodes as the API server gives them; only their names are read, the rest is sent back as it came."""
+    """A list of Node objects. Only their names are read; they are returned unchanged."""
 
     items: list[dict[str, Any]] | None = None
 
 
 class ExtenderArgs(msgspec.Struct):
-    """What the scheduler asks: a *pod*, and *nodes* or *nodenames* that passed its own filters."""
+    """The scheduler's request: a pod, and the nodes or node names that passed its own filters."""
 
     pod: dict[str, Any]
     nodes: NodeList | None = None
@@ -40,7 +36,7 @@ class ExtenderArgs(msgspec.Struct):
 
 
 class ExtenderFilterResult(msgspec.Struct, omit_defaults=True, rename="camel"):
-    """The nodes that can hold the pod, in the form of the question, and why others cannot."""
+    """The nodes that can hold the pod's volumes, and why the others cannot."""
 
     nodes: NodeList | None = None
     nodenames: list[str] | None = None
@@ -50,62 +46,66 @@ class ExtenderFilterResult(msgspec.Struct, omit_defaults=True, rename="camel"):
 
 
 class HostPriority(msgspec.Struct):
-    """The *score* of one node, 0 to 10."""
+    """The score of one node, from 0 to 10."""
 
     host: str
     score: int
 
 
 class PlanFunction(Protocol):
-    """Plan the volumes of a pod on the named nodes; raises `BadInput` for annotations that cannot be read."""
+    """A function that plans a pod's volumes on the named nodes."""
 
-    def __call__(self, pod: dict[str, Any], nodes: list[str], /) -> Plan: ...
+    def __call__(self, pod: dict[str, Any], nodes: list[str], /) -> Plan:
+        """Return the plan. Raises `BadInput` for invalid annotations."""
+        ...
 
 
-#: How good the company on each node is for a pod, 0 to 1; empty where nothing is known of it.
+#: Returns a pod's interference score by node, from 0 (worst) to 1. Empty if there is no estimate.
 InterferenceScores = Callable[[dict[str, Any]], Mapping[str, float]]
 
 
-def filter_nodes(asked: ExtenderArgs, plans: PlanFunction) -> ExtenderFilterResult:
+def filter_nodes(args: ExtenderArgs, plan_function: PlanFunction) -> ExtenderFilterResult:
     """Return the nodes that can hold the pod's volumes.
 
-    A pod that has to wait gets no node, no failure and no error: the scheduler tries again.
+    If the plan must wait, the result has no nodes, failures or error, which makes the scheduler retry.
     """
-    names = _node_names(asked)
+    names = _node_names(args)
     try:
-        found = plans(asked.pod, names)
+        plan = plan_function(args.pod, names)
     except BadInput as error:
         return ExtenderFilterResult(error=str(error))
-    kept = set(found.plan)
-    result = ExtenderFilterResult(failed_nodes=dict(found.failed))
-    if asked.nodenames is not None:
-        result.nodenames = [name for name in names if name in kept]
+    feasible = set(plan.plan)
+    result = ExtenderFilterResult(failed_nodes=dict(plan.failed))
+    if args.nodenames is not None:
+        result.nodenames = [name for name in names if name in feasible]
     else:
-        items = asked.nodes.items or [] if asked.nodes else []
-        result.nodes = NodeList([each for each in items if _node_name(each) in kept])
+        items = args.nodes.items or [] if args.nodes else []
+        result.nodes = NodeList([node for node in items if _node_name(node) in feasible])
     return result
 
 
 def prioritize_nodes(
-    asked: ExtenderArgs, plans: PlanFunction, company: InterferenceScores | None = None
+    args: ExtenderArgs, plan_function: PlanFunction, interference: InterferenceScores | None = None
 ) -> list[HostPriority]:
-    """Return a score for each node that is named: by its disks, and half by *company* where that is known of it."""
-    names = _node_names(asked)
+    """Score each node by its disks, averaged with its interference score if there is one."""
+    names = _node_names(args)
     try:
-        scores = plans(asked.pod, names).scores
-        beside = company(asked.pod) if company is not None else {}
+        scores = plan_function(args.pod, names).scores
+        interference_scores = interference(args.pod) if interference is not None else {}
     except BadInput:
-        scores, beside = {}, {}
+        scores, interference_scores = {}, {}
     return [
-        HostPriority(name, round((score + MAX_SCORE * beside[name]) / 2) if name in beside else score)
+        HostPriority(
+            name, round((score + MAX_SCORE * interference_scores[name]) / 2) if name in interference_scores else score
+        )
         for name, score in ((name, scores.get(name, 0)) for name in names)
     ]
 
 
-def _node_names(asked: ExtenderArgs) -> list[str]:
-    if asked.nodenames is not None:
-        return asked.nodenames
-    return [_node_name(each) for each in (asked.nodes.items or [] if asked.nodes else [])]
+def _node_names(args: ExtenderArgs) -> list[str]:
+    if args.nodenames is not None:
+        return args.nodenames
+    return [_node_name(node) for node in (args.nodes.items or [] if args.nodes else [])]
 
 
 def _node_name(node: dict[str, Any]) -> str:
@@ -115,93 +115,94 @@ def _node_name(node: dict[str, Any]) -> str:
 
 _log = structlog.get_logger(__name__)
 
-#: Where reservations lie.
 RESERVATIONS_PATH: Final = f"/apis/{wire.GROUP}/v1/availablecapacityreservations"
 
 
 class ReservingPlanner:
-    """Answers the scheduler from reservations in a pod's live *layout*; *api* is asked to make and renew them."""
+    """A plan function that requests a reservation for each pod and passes only the reserved nodes."""
 
     def __init__(
-        self, api: KubernetesApi, layout: Callable[[DiskPod], Inventory | None], *, symmetric: bool = False
+        self, api: KubernetesApi, inventory_for: Callable[[DiskPod], Inventory | None], *, symmetric: bool = False
     ) -> None:
         self._api = api
-        self._inventory_for = layout
+        self._inventory_for = inventory_for
         self._symmetric = symmetric
 
     def __call__(self, pod: Mapping[str, Any], nodes: list[str]) -> Plan:
-        """Return which of *nodes* the reservation of *pod* names; a plan that has to wait names none.
+        """Return the plan that the pod's reservation holds, creating or renewing it if needed.
 
-        Raises `BadInput` for annotations that cannot be read, and for a reservation in a state that nobody knows.
+        The status is REQUEUE until the controller has reserved one of the nodes.
+
+        Raises:
+            BadInput: If the annotations are invalid or the reservation has an unsupported status.
         """
-        read = wire.parse_disk_object({"kind": "Pod", **pod})
-        if not isinstance(read, DiskPod):
+        disk_pod = wire.parse_disk_object({"kind": "Pod", **pod})
+        if not isinstance(disk_pod, DiskPod):
             raise BadInput(f"kind {pod.get('kind')!r}: not a Pod")
-        disks = self._inventory_for(read)
-        if disks is None:
-            return Plan("REQUEUE", waits=("the disks are not known yet",))
-        asked = volume_requests(read, disks)
-        affinities = parse_affinities(read.annotations, read.namespace)
-        planning.check_satisfiable(affinities, asked)
-        if asked.missing:
-            return Plan("REQUEUE", waits=asked.missing)
-        if not asked.requests:
-            return planning.plan_volumes(read, disks, nodes)
-        name = reservation_name(read.namespace, read.name)
-        held = next((each for each in disks.objects.reservations if each.name == name), None)
-        if held is not None and held.namespace not in ("", read.namespace):
-            return Plan("REQUEUE", waits=(f"reservation {name}, which a pod of namespace {held.namespace} has",))
-        found = next_step(held, nodes, disks.node_ids)
-        if found.error:
-            raise BadInput(found.error)
-        if found.write:
-            identities = [disks.node_ids.get(node, node) for node in nodes]
-            spec = requested_spec(read.namespace, asked.requests, identities, affinities)
-            self._write(held, name, spec)
-        if not found.passed:
+        inventory = self._inventory_for(disk_pod)
+        if inventory is None:
+            return Plan("REQUEUE", waits=("the disk cache to sync",))
+        volumes = volume_requests(disk_pod, inventory)
+        affinities = parse_affinities(disk_pod.annotations, disk_pod.namespace)
+        check_satisfiable(affinities, volumes)
+        if volumes.missing:
+            return Plan("REQUEUE", waits=volumes.missing)
+        if not volumes.requests:
+            return plan_volumes(disk_pod, inventory, nodes)
+        name = reservation_name(disk_pod.namespace, disk_pod.name)
+        reservation = next(
+            (candidate for candidate in inventory.objects.reservations if candidate.name == name), None
+        )
+        if reservation is not None and reservation.namespace not in ("", disk_pod.namespace):
+            return Plan("REQUEUE", waits=(f"reservation {name}, which belongs to namespace {reservation.namespace}",))
+        step = next_step(reservation, nodes, inventory.node_ids)
+        if step.error:
+            raise BadInput(step.error)
+        if step.write:
+            node_ids = [inventory.node_ids.get(node, node) for node in nodes]
+            spec = requested_spec(disk_pod.namespace, volumes.requests, node_ids, affinities)
+            self._write(reservation, name, spec)
+        if not step.passed:
             return Plan("REQUEUE", waits=(f"reservation {name}",))
-        # What is reserved stands; what was given up for it, and why others cannot hold it, is as it would be now.
-        now = planning.plan_volumes(read, disks, nodes, symmetric=self._symmetric)
-        given_up = {node: len(now.violated.get(node, ())) for node in found.passed}
+        # The reservation fixes the capacities. A fresh plan supplies the violations and failure reasons.
+        current = plan_volumes(disk_pod, inventory, nodes, symmetric=self._symmetric)
+        violations = {node: len(current.violated.get(node, ())) for node in step.passed}
         return Plan(
             "RESERVED",
-            plan={node: _reserved_capacities(node, held, disks) for node in found.passed},
-            violated={node: now.violated[node] for node in found.passed if node in now.violated},
-            scores=planning.score_nodes(given_up, disks, len(affinities.relaxations()[-1])),
-            failed={node: now.failed.get(node, said) for node, said in found.failed.items()},
+            plan={node: _reserved_capacities(node, reservation, inventory) for node in step.passed},
+            violated={node: current.violated[node] for node in step.passed if node in current.violated},
+            scores=score_nodes(violations, inventory, len(affinities.relaxations()[-1])),
+            failed={node: current.failed.get(node, reason) for node, reason in step.failed.items()},
         )
 
-    def _write(self, held: Reservation | None, name: str, spec: Mapping[str, Any]) -> None:
-        """Make the reservation, or ask for the one that is *held* again.
-
-        One that others changed since the live disks showed it is left to the next try.
-        """
-        thing: dict[str, Any] = {
+    def _write(self, reservation: Reservation | None, name: str, spec: Mapping[str, Any]) -> None:
+        """Create the reservation or request it again. If it changed concurrently, the next call retries."""
+        manifest: dict[str, Any] = {
             "apiVersion": f"{wire.GROUP}/v1",
             "kind": "AvailableCapacityReservation",
             "metadata": {"name": name},
             "spec": spec,
         }
         try:
-            if held is None:
-                self._api.send("POST", RESERVATIONS_PATH, msgspec.json.encode(thing))
+            if reservation is None:
+                self._api.send("POST", RESERVATIONS_PATH, msgspec.json.encode(manifest))
             else:
-                now = msgspec.json.decode(self._api.get(f"{RESERVATIONS_PATH}/{name}"))
-                if now["spec"].get("Status", "") != held.status:
+                current = msgspec.json.decode(self._api.get(f"{RESERVATIONS_PATH}/{name}"))
+                if current["spec"].get("Status", "") != reservation.status:
                     return
-                thing["metadata"] = now["metadata"]
-                self._api.send("PUT", f"{RESERVATIONS_PATH}/{name}", msgspec.json.encode(thing))
+                manifest["metadata"] = current["metadata"]
+                self._api.send("PUT", f"{RESERVATIONS_PATH}/{name}", msgspec.json.encode(manifest))
         except SourceError as error:
             if error.reason not in ("status_409", "status_404"):
-                _log.warning("reservation not written", reservation=name, error=str(error))
+                _log.warning("could not write a reservation", reservation=name, error=str(error))
 
 
-def _reserved_capacities(node: str, held: Reservation | None, disks: Inventory) -> Mapping[str, str]:
-    """Return the capacity of *node* that is held for each request."""
-    here = {capacity.name for capacity in disks.capacities_by_node.get(node, ())}
+def _reserved_capacities(node: str, reservation: Reservation | None, inventory: Inventory) -> Mapping[str, str]:
+    """Return the capacity reserved on a node for each request."""
+    on_node = {capacity.name for capacity in inventory.capacities_by_node.get(node, ())}
     return {
-        each.request.name: capacity
-        for each in (held.requests if held is not None else ())
-        for capacity in each.capacities
-        if capacity in here
+        reserved.request.name: capacity
+        for reserved in (reservation.requests if reservation is not None else ())
+        for capacity in reserved.capacities
+        if capacity in on_node
     }

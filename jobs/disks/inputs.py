@@ -1,7 +1,4 @@
-"""Pods and the state of disks out of files of Kubernetes objects.
-
-Disks out of decoded Kubernetes objects: the layout that plans are made from.
-"""
+"""Load the inputs of a disk plan: pods from files, and inventories from objects, records or a snapshot."""
 
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
@@ -31,15 +28,14 @@ from pipeline.objects import disks as wire
 from pipeline.objects import yaml_io
 from rules.disks.inventory import DiskObjects, Inventory, Key, build_inventory
 
-#: Kinds of a pod's own file that are no pods of their own: they stand in for what the cluster does not have yet.
+#: Kinds that may accompany a pod in its file. They represent objects that the cluster does not have yet.
 _COMPANION_KINDS = ("PersistentVolumeClaim", "StorageClass", "Volume", "Service")
 _SUFFIXES = (".json", ".yaml", ".yml")
 
 
 @dataclass(frozen=True, slots=True)
 class PodInput:
-    """A *pod* to plan for, as *manifest* has it, and the objects that stand *beside* it in its file, with the claims
-    that it will bring."""
+    """A pod to plan, its source manifest, and the other objects from its file, including generated claims."""
 
     manifest: Manifest
     pod: DiskPod
@@ -47,79 +43,84 @@ class PodInput:
 
 
 def read_pods(file: Path, text: str | None = None, *, namespace: str | None = None) -> list[PodInput]:
-    """Return the pods of *file*; a StatefulSet stands for its first replica, with the claims of its templates.
+    """Read the pods in a file. A StatefulSet yields its first replica with the claims of its templates.
 
-    *namespace* (default: what each says) is where they and the claims beside them are created.
+    Args:
+        file: The file, also used in error messages.
+        text: The file's content, if it has already been read.
+        namespace: Overrides the namespace of the pods and claims.
 
-    Raises `BadInput` naming the file and what is wrong with it.
+    Raises:
+        BadInput: If the file is invalid or contains no pod.
     """
-    given = yaml_io.read_documents(file) if text is None else yaml_io.parse_documents(file, text)
-    objects = list(_iter_objects(file, given))
-    beside = [_in_namespace(each, namespace) for each in objects if each.get("kind") in _COMPANION_KINDS]
-    for each in beside:
-        _parse_object(file, each)
-    found: list[PodInput] = []
-    for each in objects:
-        if each.get("kind") in _COMPANION_KINDS:
+    parsed = yaml_io.read_documents(file) if text is None else yaml_io.parse_documents(file, text)
+    objects = list(_iter_objects(file, parsed))
+    companions = [_in_namespace(entry, namespace) for entry in objects if entry.get("kind") in _COMPANION_KINDS]
+    for entry in companions:
+        _parse_object(file, entry)
+    inputs: list[PodInput] = []
+    for entry in objects:
+        if entry.get("kind") in _COMPANION_KINDS:
             continue
-        for manifest in read_manifests(file, msgspec.json.encode(each).decode()):
+        for manifest in read_manifests(file, msgspec.json.encode(entry).decode()):
             pod = dict(_in_namespace({**manifest.pod, "kind": "Pod"}, namespace))
             claims: list[dict[str, Any]] = []
             if manifest.kind == "StatefulSet":
-                pod, claims = _first_replica(file, pod, each)
-            read = _parse_object(file, pod)
-            if isinstance(read, DiskPod):
-                found.append(PodInput(manifest, read, (*beside, *claims)))
-    if not found:
+                pod, claims = _first_replica(file, pod, entry)
+            record = _parse_object(file, pod)
+            if isinstance(record, DiskPod):
+                inputs.append(PodInput(manifest, record, (*companions, *claims)))
+    if not inputs:
         raise BadInput(f"{file}: no pod or workload in it")
-    return found
+    return inputs
 
 
 def read_state_directory(directory: Path) -> list[Mapping[str, Any]]:
-    """Return the objects of all JSON and YAML files of *directory*, lists opened, in the order of their names.
+    """Read the objects in all JSON and YAML files of a directory, in file name order.
 
-    Raises `BadInput` naming the directory or file.
+    Raises:
+        BadInput: If the directory is missing or has no such file, or if a file is invalid.
     """
     if not directory.is_dir():
         raise BadInput(f"{directory}: no such directory")
-    files = sorted(each for each in directory.iterdir() if each.suffix in _SUFFIXES)
+    files = sorted(entry for entry in directory.iterdir() if entry.suffix in _SUFFIXES)
     if not files:
-        raise BadInput(f"{directory}: no file of {', '.join(_SUFFIXES)} in it")
-    return [each for file in files for each in _read_objects(file)]
+        raise BadInput(f"{directory}: contains no {', '.join(_SUFFIXES)} file")
+    return [entry for file in files for entry in _read_objects(file)]
 
 
-def _in_namespace(given: Mapping[str, Any], namespace: str | None) -> Mapping[str, Any]:
-    """Return *given* as it is when it is created in *namespace*, if it is of a kind that is created with a pod."""
-    if namespace is None or given.get("kind") not in ("Pod", "PersistentVolumeClaim"):
-        return given
-    metadata = given.get("metadata")
-    return {**given, "metadata": {**(metadata if isinstance(metadata, Mapping) else {}), "namespace": namespace}}
+def _in_namespace(manifest: Mapping[str, Any], namespace: str | None) -> Mapping[str, Any]:
+    """Move a Pod or PersistentVolumeClaim to `namespace`. Other kinds are returned unchanged."""
+    if namespace is None or manifest.get("kind") not in ("Pod", "PersistentVolumeClaim"):
+        return manifest
+    metadata = manifest.get("metadata")
+    return {**manifest, "metadata": {**(metadata if isinstance(metadata, Mapping) else {}), "namespace": namespace}}
 
 
 def _read_objects(file: Path) -> Iterator[Mapping[str, Any]]:
-    for each in _iter_objects(file, yaml_io.read_documents(file)):
-        _parse_object(file, each)
-        yield each
+    for manifest in _iter_objects(file, yaml_io.read_documents(file)):
+        _parse_object(file, manifest)
+        yield manifest
 
 
-def _iter_objects(file: Path, given: list[Any]) -> Iterator[Mapping[str, Any]]:
-    for each in given:
-        if not isinstance(each, Mapping):
-            raise BadInput(f"{file}: a {type(each).__name__} where a Kubernetes object should be")
-        items = each.get("items")
-        if isinstance(items, list) and str(each.get("kind") or "List").endswith("List"):
-            kind = str(each.get("kind") or "List").removesuffix("List")
-            # The items of a list, as the API server gives them, do not say their kind.
+def _iter_objects(file: Path, values: list[Any]) -> Iterator[Mapping[str, Any]]:
+    for value in values:
+        if not isinstance(value, Mapping):
+            raise BadInput(f"{file}: expected a Kubernetes object, found {type(value).__name__}")
+        items = value.get("items")
+        if isinstance(items, list) and str(value.get("kind") or "List").endswith("List"):
+            kind = str(value.get("kind") or "List").removesuffix("List")
+            # The API server omits `kind` on the items of a list.
             yield from _iter_objects(
                 file, [{"kind": kind, **i} if kind and isinstance(i, Mapping) else i for i in items]
             )
         else:
-            yield each
+            yield value
 
 
-def _parse_object(file: Path, given: Mapping[str, Any]) -> object:
+def _parse_object(file: Path, manifest: Mapping[str, Any]) -> object:
     try:
-        return wire.parse_disk_object(given)
+        return wire.parse_disk_object(manifest)
     except BadInput as error:
         raise BadInput(f"{file}: {error}") from None
 
@@ -127,7 +128,7 @@ def _parse_object(file: Path, given: Mapping[str, Any]) -> object:
 def _first_replica(
     file: Path, pod: Mapping[str, Any], workload: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Return the pod ``NAME-0`` with the volumes of the claim templates, and the claims that it will have."""
+    """Return a StatefulSet's pod `NAME-0` and the claims that its templates create."""
     templates = workload["spec"].get("volumeClaimTemplates") or []
     metadata = pod["metadata"]
     name = f"{metadata['name']}-0"
@@ -135,16 +136,16 @@ def _first_replica(
     for template in templates:
         if not isinstance(template, Mapping) or not isinstance(template.get("metadata"), Mapping):
             raise BadInput(f"{file}: StatefulSet {metadata['name']}: volumeClaimTemplates: metadata.name is missing")
-        own = dict(template["metadata"])
-        claim = f"{own.get('name')}-{name}"
-        own |= {"name": claim, "namespace": metadata["namespace"]}
-        claims.append({**template, "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": own})
+        claim_metadata = dict(template["metadata"])
+        claim = f"{claim_metadata.get('name')}-{name}"
+        claim_metadata |= {"name": claim, "namespace": metadata["namespace"]}
+        claims.append({**template, "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": claim_metadata})
         volumes.append({"name": template["metadata"].get("name"), "persistentVolumeClaim": {"claimName": claim}})
     spec = {**pod["spec"], "volumes": volumes}
     return {**pod, "metadata": {**metadata, "name": name}, "spec": spec}, claims
 
 
-#: Which part of `Objects` holds records of each type.
+#: The `DiskObjects` field that holds each record type.
 _FIELD_BY_TYPE: Mapping[type, str] = {
     Capacity: "capacities",
     Reservation: "reservations",
@@ -157,7 +158,7 @@ _FIELD_BY_TYPE: Mapping[type, str] = {
     CsiNode: "nodes",
 }
 
-#: The type of the records of each kind.
+#: The record type of each Kubernetes kind.
 _TYPE_BY_KIND: Mapping[str, type[wire.DiskRecord]] = {
     "AvailableCapacity": Capacity,
     "AvailableCapacityReservation": Reservation,
@@ -178,88 +179,90 @@ def inventory_from_objects(
     utilization: Mapping[str, float] | None = None,
     heavy_pods: frozenset[Key] = frozenset(),
 ) -> Inventory:
-    """Return the layout of decoded *objects*, kinds that say nothing of disks left out.
+    """Build an inventory from decoded Kubernetes objects, ignoring unrelated kinds.
 
-    Of two objects of one kind, name and namespace the last stands. Raises `pipeline.errors.BadInput` naming the
-    object and the field that cannot be read.
+    If two objects have the same kind, namespace and name, the last one wins.
+
+    Raises:
+        BadInput: If an object is malformed.
     """
     return inventory_from_records(map(wire.parse_disk_object, objects), utilization or {}, heavy_pods)
 
 
 def inventory_from_records(
-    records: Iterable[wire.DiskRecord | None], busy: Mapping[str, float], heavy: frozenset[Key]
+    records: Iterable[wire.DiskRecord | None], utilization: Mapping[str, float], heavy_pods: frozenset[Key]
 ) -> Inventory:
-    """Return the layout of *records*; see `rules.disks.inventory.DiskObjects` for *busy* and *heavy*."""
-    found: dict[str, dict[object, Any]] = {part: {} for part in _FIELD_BY_TYPE.values()}
+    """Build an inventory from records. `DiskObjects` describes the other arguments."""
+    by_field: dict[str, dict[object, Any]] = {field: {} for field in _FIELD_BY_TYPE.values()}
     for record in records:
         if record is not None:
-            found[_FIELD_BY_TYPE[type(record)]][_record_key(record)] = record
+            by_field[_FIELD_BY_TYPE[type(record)]][_record_key(record)] = record
     return build_inventory(
         DiskObjects(
-            **{part: tuple(each.values()) for part, each in found.items()}, utilization=busy, heavy_pods=heavy
+            **{field: tuple(by_key.values()) for field, by_key in by_field.items()},
+            utilization=utilization,
+            heavy_pods=heavy_pods,
         )
     )
 
 
 def inventory_from_snapshot(snapshot: Snapshot, cluster: str, extra_objects: Iterable[object] = ()) -> Inventory:
-    """Return the layout of what *snapshot* knows of the disks of *cluster*, with the decoded objects *beside* it.
-
-    What is there already stands.
-    """
+    """Build a cluster's inventory from a snapshot, adding those `extra_objects` that it lacks."""
     records = list(_snapshot_records(snapshot, cluster))
-    busy, heavy = load_disk_usage(snapshot, cluster, records)
-    return inventory_from_records(chain(map(wire.parse_disk_object, extra_objects), records), busy, heavy)
+    utilization, heavy_pods = load_disk_usage(snapshot, cluster, records)
+    return inventory_from_records(chain(map(wire.parse_disk_object, extra_objects), records), utilization, heavy_pods)
 
 
-def with_objects(disks: Inventory, objects: Iterable[object]) -> Inventory:
-    """Return *disks* with decoded *objects* where they are not in the cluster yet; the same where there are none."""
-    records = [record for each in objects if (record := wire.parse_disk_object(each)) is not None]
-    claims = [each for each in records if isinstance(each, Claim) and not each.volume]
+def with_objects(inventory: Inventory, objects: Iterable[object]) -> Inventory:
+    """Return the inventory extended with the objects that it lacks. Existing objects take precedence."""
+    records = [record for entry in objects if (record := wire.parse_disk_object(entry)) is not None]
+    claims = [entry for entry in records if isinstance(entry, Claim) and not entry.volume]
     if len(claims) == len(records):
-        return with_claims(disks, claims)
-    known = disks.objects
-    held = chain.from_iterable(getattr(known, part) for part in _FIELD_BY_TYPE.values())
-    return inventory_from_records(chain(records, held), known.utilization, known.heavy_pods)
+        return with_claims(inventory, claims)
+    current = inventory.objects
+    existing = chain.from_iterable(getattr(current, field) for field in _FIELD_BY_TYPE.values())
+    return inventory_from_records(chain(records, existing), current.utilization, current.heavy_pods)
 
 
 def parse_pod_with_claims(pod: Mapping[str, Any], namespace: str) -> DiskPod | None:
-    """Return what decoded *pod*, which may have no name yet, mounts in *namespace*; None where that is no claim.
+    """Parse a pod that may not have a name yet. Return None if it mounts no claims.
 
-    Raises `pipeline.errors.BadInput` for a template that cannot be read.
+    Raises:
+        BadInput: If a volume claim template is invalid.
     """
     metadata = dict(pod.get("metadata") or {})
     metadata |= {"namespace": namespace, "name": metadata.get("name") or metadata.get("generateName") or "new"}
-    read = wire.parse_disk_object({"kind": "Pod", "metadata": metadata, "spec": pod.get("spec")})
-    return read if isinstance(read, DiskPod) and read.claims else None
+    record = wire.parse_disk_object({"kind": "Pod", "metadata": metadata, "spec": pod.get("spec")})
+    return record if isinstance(record, DiskPod) and record.claims else None
 
 
-def with_claims(disks: Inventory, claims: Iterable[Claim]) -> Inventory:
-    """Return *disks* with *claims* that are not bound, where it has none of their name: nothing else changes."""
-    fresh = {(each.namespace, each.name): each for each in claims}
-    return replace(disks, claims=ChainMap(disks.claims, fresh)) if fresh else disks  # type: ignore[arg-type]
+def with_claims(inventory: Inventory, claims: Iterable[Claim]) -> Inventory:
+    """Add unbound claims to an inventory without rebuilding it. Existing claims take precedence."""
+    added = {(claim.namespace, claim.name): claim for claim in claims}
+    return replace(inventory, claims=ChainMap(inventory.claims, added)) if added else inventory  # type: ignore[arg-type]
 
 
 def load_disk_usage(
     snapshot: Snapshot, cluster: str, records: Iterable[wire.DiskRecord]
 ) -> tuple[Mapping[str, float], frozenset[Key]]:
-    """Return how busy drives are, by drive, and the pods whose functions use disks much, as *snapshot* knows them."""
-    held = list(records)
+    """Return each drive's utilization and the pods of functions with high disk usage, from a snapshot."""
+    record_list = list(records)
     names: dict[str, str] = {}
-    for each in held:
-        if isinstance(each, CsiNode):
-            names |= {identity: each.name for identity in (each.uid, each.csi_node) if identity}
-    use = {
+    for record in record_list:
+        if isinstance(record, CsiNode):
+            names |= {identity: record.name for identity in (record.uid, record.csi_node) if identity}
+    by_device = {
         (row["node"], row["device"]): float(row["busy_ratio"]) for row in _cluster_rows(snapshot, "drives", cluster)
     }
-    busy = {}
-    for each in held:
-        if isinstance(each, Drive):
-            place = (names.get(each.csi_node, each.csi_node), each.path.rpartition("/")[2])
-            if place in use:
-                busy[each.uuid] = use[place]
+    utilization = {}
+    for record in record_list:
+        if isinstance(record, Drive):
+            device = (names.get(record.csi_node, record.csi_node), record.path.rpartition("/")[2])
+            if device in by_device:
+                utilization[record.uuid] = by_device[device]
     functions = {row["function"] for row in _cluster_rows(snapshot, "functions", cluster) if row["disk"] == "high"}
     pods = _cluster_rows(snapshot, "placements", cluster) if functions else ()
-    return busy, frozenset((row["namespace"], row["pod"]) for row in pods if row["function"] in functions)
+    return utilization, frozenset((row["namespace"], row["pod"]) for row in pods if row["function"] in functions)
 
 
 def _snapshot_records(snapshot: Snapshot, cluster: str) -> Iterator[wire.DiskRecord]:
@@ -268,12 +271,12 @@ def _snapshot_records(snapshot: Snapshot, cluster: str) -> Iterator[wire.DiskRec
 
 
 def _cluster_rows(snapshot: Snapshot, table: str, cluster: str) -> list[dict[str, Any]]:
-    held = snapshot[table]
-    found: list[dict[str, Any]] = held.filter(pc.equal(held["cluster"], cluster)).to_pylist()
-    return found
+    data = snapshot[table]
+    rows: list[dict[str, Any]] = data.filter(pc.equal(data["cluster"], cluster)).to_pylist()
+    return rows
 
 
 def _record_key(record: wire.DiskRecord) -> tuple[str, ...]:
-    """Return what tells records of one type apart: a node and what its driver registered are two."""
+    """Return a key that is unique within a record type. The UID separates a Node from its CSINode."""
     uid = record.uid if isinstance(record, CsiNode) else ""
     return getattr(record, "namespace", ""), wire.record_name(record), uid

@@ -1,4 +1,4 @@
-"""Where plans of disks are asked for: by a person over HTTP, and by the scheduler as its extender."""
+"""Serve disk plans to the HTTP API, the scheduler extender and the webhook."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from threading import Lock
@@ -17,8 +17,7 @@ from rules.disks.requests import PodVolumes
 
 
 class DiskPlanner:
-    """Plans from the live disks of the cluster that is *served* from a snapshot once they are known, else from the
-    snapshot's, laid out when asked."""
+    """Plans volumes from the watch cache of the served cluster, or from the snapshot if that is unavailable."""
 
     def __init__(
         self,
@@ -35,7 +34,7 @@ class DiskPlanner:
         self._lock = Lock()
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
-        """Lay out what *snapshot* knows of disks, before anybody waits for it."""
+        """Build the inventory of a new snapshot in advance, so that no request waits for it."""
         if len(snapshot["disks"]):
             self._inventory_of_snapshot(snapshot, self._served_cluster(snapshot))
 
@@ -47,47 +46,55 @@ class DiskPlanner:
         objects: Iterable[Mapping[str, Any]] = (),
         cluster: str | None = None,
     ) -> Plan:
-        """Plan for *pod* on *nodes* (None: all), *objects* being claims and classes that do not exist yet.
+        """Plan a pod's volumes.
 
-        Raises `BadInput` for a pod or annotations that cannot be read.
+        Args:
+            pod: The pod manifest.
+            nodes: Names of the nodes to consider. Defaults to all nodes.
+            objects: Claims and storage classes that do not exist in the cluster yet.
+            cluster: Cluster name. Defaults to the served cluster.
+
+        Raises:
+            BadInput: If the pod or its annotations are invalid.
         """
-        read = wire.parse_disk_object({"kind": "Pod", **pod})
-        if not isinstance(read, DiskPod):
+        disk_pod = wire.parse_disk_object({"kind": "Pod", **pod})
+        if not isinstance(disk_pod, DiskPod):
             raise BadInput(f"kind {pod.get('kind')!r}: not a Pod")
-        disks = inputs.with_objects(self._inventory(cluster, read), objects)
+        inventory = inputs.with_objects(self._inventory(cluster, disk_pod), objects)
         return plan_volumes(
-            read, disks, nodes, sequential=self._settings.sequential, symmetric=self._settings.symmetric
+            disk_pod, inventory, nodes, sequential=self._settings.sequential, symmetric=self._settings.symmetric
         )
 
     def volumes(self, pod: Mapping[str, Any], namespace: str, timeout: float) -> PodVolumes | None:
-        """Return what *pod* mounts in *namespace*, and the live disks; None without either.
+        """Return the input of the disks plugin, or None if the pod has no claims or the cache is stale.
 
-        Waits at most *patience* seconds for claims that nobody has seen. Raises `BadInput` for a template that cannot
-        be read.
+        Waits up to `timeout` seconds for claims that are not in the cache yet.
+
+        Raises:
+            BadInput: If a volume claim template is invalid.
         """
-        read = inputs.parse_pod_with_claims(pod, namespace)
-        if read is None or self._cache is None or not self._cache.fresh:
+        disk_pod = inputs.parse_pod_with_claims(pod, namespace)
+        if disk_pod is None or self._cache is None or not self._cache.fresh:
             return None
-        disks = self._cache.inventory_for(read, timeout)
-        return None if disks is None else PodVolumes(read, disks, self._settings.symmetric)
+        inventory = self._cache.inventory_for(disk_pod, timeout)
+        return None if inventory is None else PodVolumes(disk_pod, inventory, self._settings.symmetric)
 
     def _inventory(self, cluster: str | None, pod: DiskPod) -> Inventory:
-        """Return the newest layout of *cluster* (None: that which is served), with the claims of *pod* where they are
-        known."""
+        """Return the most recent inventory of a cluster, including the pod's claims if they exist."""
         snapshot = self._snapshot()
         served = self._served_cluster(snapshot)
-        named = cluster or served
-        if self._cache is not None and named == served and (live := self._cache.inventory_for(pod)) is not None:
-            return live
-        return self._inventory_of_snapshot(snapshot, named)
+        name = cluster or served
+        if self._cache is not None and name == served and (cached := self._cache.inventory_for(pod)) is not None:
+            return cached
+        return self._inventory_of_snapshot(snapshot, name)
 
     def _inventory_of_snapshot(self, snapshot: Snapshot, cluster: str) -> Inventory:
-        with self._lock:  # one lays out, the others wait for it
-            laid = self._snapshot_inventory
-            if laid is None or laid[0] is not snapshot or laid[1] != cluster:
-                laid = self._snapshot_inventory = (
+        with self._lock:  # One thread builds the inventory while the others wait.
+            cached = self._snapshot_inventory
+            if cached is None or cached[0] is not snapshot or cached[1] != cluster:
+                cached = self._snapshot_inventory = (
                     snapshot,
                     cluster,
                     inputs.inventory_from_snapshot(snapshot, cluster),
                 )
-            return laid[2]
+            return cached[2]

@@ -1,4 +1,4 @@
-"""Jobs and nodes as they come: from files, and from a cluster's API."""
+"""Read stream jobs, nodes and pods from files or from the Kubernetes API."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -24,7 +24,7 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """The nodes and the pods of stream jobs of one cluster; *raw* are the nodes as the server gave them, by name."""
+    """A cluster's nodes and stream job pods. `raw` holds the nodes' API objects by name."""
 
     nodes: tuple[HostNode, ...]
     pods: tuple[StreamPod, ...] = ()
@@ -32,69 +32,69 @@ class ClusterState:
 
 
 def read_job(file: Path, text: str | None = None) -> tuple[Job, Any]:
-    """Read the one job of *file* (or of *text*); returns it and its document."""
-    found = yaml_io.read_documents(file) if text is None else yaml_io.parse_documents(file, text)
-    if len(found) != 1:
-        raise BadInput(f"{file}: holds {len(found)} documents where one job should be")
-    return parse.parse_job(found[0], str(file)), found[0]
+    """Read exactly one job from a file, or from `text` if it is set. Return the job and its document."""
+    parsed = yaml_io.read_documents(file) if text is None else yaml_io.parse_documents(file, text)
+    if len(parsed) != 1:
+        raise BadInput(f"{file}: expected one job, found {len(parsed)} documents")
+    return parse.parse_job(parsed[0], str(file)), parsed[0]
 
 
 def read_cluster_state(file: Path) -> ClusterState:
-    """Read nodes, and pods beside them, from a file: lists, single objects, several documents."""
+    """Read nodes and pods from a file of Kubernetes objects or lists."""
     return parse_cluster_state(iter_objects(yaml_io.read_documents(file)), str(file))
 
 
-def parse_cluster_state(found: Iterable[Mapping[str, Any]], where: str) -> ClusterState:
-    """Read nodes and pods that are decoded already; raises `BadInput` naming *where* and the odd object."""
+def parse_cluster_state(manifests: Iterable[Mapping[str, Any]], source: str) -> ClusterState:
+    """Convert decoded nodes and pods. Raises `BadInput`, prefixed with `source`, for a malformed one."""
     nodes: list[HostNode] = []
     pods: list[StreamPod] = []
     try:
-        for each in found:
-            if _is_pod(each):
-                pods += _parse_stream_pod(each)
+        for entry in manifests:
+            if _is_pod(entry):
+                pods += _parse_stream_pod(entry)
             else:
-                nodes.append(_parse_node(each))
+                nodes.append(_parse_node(entry))
     except BadInput as error:
-        raise BadInput(f"{where}: {error}") from None
-    counts = Counter(each.node.name for each in nodes)
-    if twice := next((name for name, count in counts.items() if count > 1), None):
-        raise BadInput(f"{where}: node {twice} stands twice")
+        raise BadInput(f"{source}: {error}") from None
+    counts = Counter(entry.node.name for entry in nodes)
+    if duplicate := next((name for name, count in counts.items() if count > 1), None):
+        raise BadInput(f"{source}: node {duplicate} is listed twice")
     return ClusterState(tuple(nodes), tuple(pods))
 
 
 def fetch_cluster_state(client: KubernetesClient) -> ClusterState:
-    """Read nodes and the pods of stream jobs from the API server; one odd object costs only itself."""
+    """List the nodes and stream job pods on the API server, skipping malformed nodes."""
     nodes: list[HostNode] = []
     raw: dict[str, Mapping[str, Any]] = {}
-    for given in _decode_objects(client.list(NODES_PATH).items):
+    for manifest in _decode_objects(client.list(NODES_PATH).items):
         try:
-            node = _parse_node(given)
+            node = _parse_node(manifest)
         except BadInput as error:
-            _log.warning("node left out", error=str(error))
+            _log.warning("skipped a malformed node", error=str(error))
             continue
         nodes.append(node)
-        raw[node.node.name] = given
+        raw[node.node.name] = manifest
     pods = [
         pod
-        for given in _decode_objects(client.list("/api/v1/pods", label_selector=labels.JOB_LABEL).items)
-        for pod in _parse_stream_pod(given)
+        for manifest in _decode_objects(client.list("/api/v1/pods", label_selector=labels.JOB_LABEL).items)
+        for pod in _parse_stream_pod(manifest)
     ]
     return ClusterState(tuple(nodes), tuple(pods), raw)
 
 
-def iter_objects(found: Iterable[object]) -> Iterator[Mapping[str, Any]]:
-    """Yield the objects of lists, and single ones; raises `BadInput` at what is none."""
-    for each in found:
-        if isinstance(each, list):
-            yield from iter_objects(each)
-        elif not isinstance(each, Mapping):
-            raise BadInput(f"a {type(each).__name__} where a Kubernetes object should be")
-        elif isinstance(each.get("items"), list):
-            yield from iter_objects(each["items"])
-        elif each.get("kind") in (None, "Node", "Pod"):
-            yield each
+def iter_objects(values: Iterable[object]) -> Iterator[Mapping[str, Any]]:
+    """Yield nodes and pods, expanding lists. Raises `BadInput` for any other value."""
+    for value in values:
+        if isinstance(value, list):
+            yield from iter_objects(value)
+        elif not isinstance(value, Mapping):
+            raise BadInput(f"expected a Kubernetes object, found {type(value).__name__}")
+        elif isinstance(value.get("items"), list):
+            yield from iter_objects(value["items"])
+        elif value.get("kind") in (None, "Node", "Pod"):
+            yield value
         else:
-            raise BadInput(f"kind {each['kind']}: is no Node")
+            raise BadInput(f"kind {value['kind']}: expected Node or Pod")
 
 
 def _decode_objects(raws: Iterable[msgspec.Raw]) -> Iterator[Mapping[str, Any]]:
@@ -102,30 +102,30 @@ def _decode_objects(raws: Iterable[msgspec.Raw]) -> Iterator[Mapping[str, Any]]:
         try:
             yield msgspec.json.decode(raw)
         except JSON_ERRORS:
-            _log.warning("object left out: no JSON")
+            _log.warning("skipped an object that is not valid JSON")
 
 
-def _parse_node(given: Mapping[str, Any]) -> HostNode:
-    """Read a node; one that says nothing of being Ready is taken to be."""
-    record = objects.node_from_mapping(given)
+def _parse_node(manifest: Mapping[str, Any]) -> HostNode:
+    """Convert a node. A node without a Ready condition counts as Ready."""
+    record = objects.node_from_mapping(manifest)
     if "Ready" not in record.conditions:
         record = structs.replace(record, ready=True)
-    whole = wire.convert(wire.WireNode, "node", given)
-    status, meta = whole.status or wire.NodeStatus(), whole.metadata or wire.Meta()
-    addresses = tuple(each.address for each in status.addresses or () if each.address)
+    api_node = wire.convert(wire.WireNode, "node", manifest)
+    status, meta = api_node.status or wire.NodeStatus(), api_node.metadata or wire.Meta()
+    addresses = tuple(entry.address for entry in status.addresses or () if entry.address)
     return HostNode(record, addresses, wire.to_utc(meta.creation_timestamp))
 
 
-def _is_pod(given: Mapping[str, Any]) -> bool:
-    spec = given.get("spec")
-    return given.get("kind") == "Pod" or (
-        given.get("kind") is None and isinstance(spec, Mapping) and "containers" in spec
+def _is_pod(manifest: Mapping[str, Any]) -> bool:
+    spec = manifest.get("spec")
+    return manifest.get("kind") == "Pod" or (
+        manifest.get("kind") is None and isinstance(spec, Mapping) and "containers" in spec
     )
 
 
-def _parse_stream_pod(given: Mapping[str, Any]) -> Iterator[StreamPod]:
-    """Yield the pod if it is of a stream job, has a node and has not ended."""
-    pod = objects.pod_from_mapping(given)
+def _parse_stream_pod(manifest: Mapping[str, Any]) -> Iterator[StreamPod]:
+    """Yield the pod if it belongs to a stream job, is bound and has not terminated."""
+    pod = objects.pod_from_mapping(manifest)
     if labels.JOB_LABEL in pod.labels and pod.node and not pod.terminal:
         yield StreamPod(
             pod.labels[labels.JOB_LABEL], pod.namespace or "default", pod.node, pod.labels, pod.anti_affinity

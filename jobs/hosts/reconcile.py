@@ -1,7 +1,4 @@
-"""``hosts reconcile``: nodes and HostPools are brought back to what the stored jobs ask for.
-
-``hosts release``: the nodes of a job's pools are given back, its HostPools and what is stored of it removed.
-"""
+"""Reconcile nodes and HostPools with the stored jobs, and release jobs (`colocate hosts reconcile` and `release`)."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -9,9 +6,8 @@ from datetime import datetime, timedelta
 
 from featurestore.store.control import ControlStore
 from jobs.hosts import apply, inputs
-from jobs.hosts import store as hosts_store
 from jobs.hosts.apply import Change, Transaction
-from jobs.hosts.store import StoredJob
+from jobs.hosts.store import StoredJob, delete_job, get_job, list_jobs, save_job_change
 from jobs.hosts.submit import evaluate_job
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import ColocationError, TemporaryError
@@ -21,7 +17,10 @@ from rules.hosts.plan import NodeAction, release_actions
 
 @dataclass(frozen=True, slots=True)
 class ReconcileResult:
-    """How it went with one *job*: ``ok``, ``changed``, ``refused`` or ``failed``, and in one line why."""
+    """The outcome for one job: `ok`, `changed`, `refused` or `failed`.
+
+    `nodes` is the number of changed nodes, and `why` explains a rejection or failure.
+    """
 
     job: str
     outcome: str
@@ -30,35 +29,38 @@ class ReconcileResult:
 
 
 def reconcile_jobs(
-    client: KubernetesClient, store: ControlStore, cluster: str, at: datetime, limit: timedelta
+    client: KubernetesClient, store: ControlStore, cluster: str, now: datetime, limit: timedelta
 ) -> Iterator[ReconcileResult]:
-    """Yield how it went with each job of *cluster*; one that cannot be met any more is left as it is.
+    """Restore the labels, taints and HostPools of every stored job, yielding one result per job.
 
-    A node that left a pool's job is replaced; nodes that are usable stay.
+    Pool members that are still usable stay, and others are replaced. A job that has become infeasible is left
+    unchanged.
     """
-    for each in hosts_store.list_jobs(store, cluster):
+    for stored_job in list_jobs(store, cluster):
         try:
-            yield _reconcile_job(client, store, each, at, limit)
+            yield _reconcile_job(client, store, stored_job, now, limit)
         except ColocationError as error:
-            yield ReconcileResult(each.job, "failed", why=str(error))
+            yield ReconcileResult(stored_job.job, "failed", why=str(error))
 
 
 def _reconcile_job(
-    client: KubernetesClient, store: ControlStore, known: StoredJob, at: datetime, limit: timedelta
+    client: KubernetesClient, store: ControlStore, stored_job: StoredJob, now: datetime, limit: timedelta
 ) -> ReconcileResult:
-    job = parse.parse_job(known.document, f"job {known.job}")
-    seen = inputs.fetch_cluster_state(client)
-    found = evaluate_job(job, seen, limit, known.pools)
-    if found.plan is None:
-        return ReconcileResult(known.job, "refused", why="; ".join(each.message for each in found.conflicts))
-    actions = found.pending_actions(seen)
-    nodes = apply.node_changes(client, actions, seen)
-    pools = apply.host_pool_changes(client, found.plan) or []
-    storing = hosts_store.save_job_change(
-        store, known.cluster, found.plan, known.document, at, known, only_if_unchanged=True
+    job = parse.parse_job(stored_job.document, f"job {stored_job.job}")
+    state = inputs.fetch_cluster_state(client)
+    evaluation = evaluate_job(job, state, limit, stored_job.pools)
+    if evaluation.plan is None:
+        return ReconcileResult(
+            stored_job.job, "refused", why="; ".join(conflict.message for conflict in evaluation.conflicts)
+        )
+    actions = evaluation.pending_actions(state)
+    nodes = apply.node_changes(client, actions, state)
+    pools = apply.host_pool_changes(client, evaluation.plan) or []
+    save = save_job_change(
+        store, stored_job.cluster, evaluation.plan, stored_job.document, now, stored_job, only_if_unchanged=True
     )
-    Transaction().apply([*nodes, *pools, storing])  # stored last: who released the job meanwhile is not undone
-    return ReconcileResult(known.job, "changed" if nodes or pools else "ok", len(nodes))
+    Transaction().apply([*nodes, *pools, save])  # Saving last rolls everything back if the job was released.
+    return ReconcileResult(stored_job.job, "changed" if nodes or pools else "ok", len(nodes))
 
 
 _MAX_ATTEMPTS = 5
@@ -66,7 +68,7 @@ _MAX_ATTEMPTS = 5
 
 @dataclass(frozen=True, slots=True)
 class ReleaseResult:
-    """What was given back: *actions* on nodes; *known* whether the job was stored; *running* PEs of it."""
+    """The node actions of a release, whether the job was stored, and how many of its PEs still run."""
 
     actions: Sequence[NodeAction]
     was_stored: bool
@@ -76,14 +78,14 @@ class ReleaseResult:
 def release_job(
     client: KubernetesClient, store: ControlStore, cluster: str, job: str, *, dry_run: bool = False
 ) -> ReleaseResult:
-    """Give back what *job* holds; with *dry* only the server is asked whether it could be."""
-    for tries in range(1, _MAX_ATTEMPTS + 1):
-        seen = inputs.fetch_cluster_state(client)
-        actions = release_actions(job, (each.node for each in seen.nodes))
-        known = hosts_store.get_job(store, cluster, job)
-        changes = apply.node_changes(client, actions, seen)
-        if known is not None:
-            changes += _host_pool_deletions(client, known.namespace, job)
+    """Remove a job's node labels, taints, HostPools and stored record. `dry_run` only validates the changes."""
+    for attempt in range(1, _MAX_ATTEMPTS + 1):
+        state = inputs.fetch_cluster_state(client)
+        actions = release_actions(job, (host.node for host in state.nodes))
+        stored_job = get_job(store, cluster, job)
+        changes = apply.node_changes(client, actions, state)
+        if stored_job is not None:
+            changes += _host_pool_deletions(client, stored_job.namespace, job)
         try:
             if dry_run:
                 for change in changes:
@@ -91,15 +93,15 @@ def release_job(
             else:
                 Transaction().apply(changes)
         except TemporaryError as error:
-            if error.reason != "changed" or tries == _MAX_ATTEMPTS:
+            if error.reason != "changed" or attempt == _MAX_ATTEMPTS:
                 raise
             continue
         if not dry_run:
-            hosts_store.delete_job(store, cluster, job)
-        return ReleaseResult(actions, known is not None, sum(pod.job == job for pod in seen.pods))
+            delete_job(store, cluster, job)
+        return ReleaseResult(actions, stored_job is not None, sum(pod.job == job for pod in state.pods))
     raise AssertionError("unreachable")
 
 
 def _host_pool_deletions(client: KubernetesClient, namespace: str, job: str) -> Iterator[Change]:
-    for given in (apply.list_host_pools(client, namespace, job) or {}).values():
-        yield apply.delete_host_pool_change(client, namespace, given)
+    for pool in (apply.list_host_pools(client, namespace, job) or {}).values():
+        yield apply.delete_host_pool_change(client, namespace, pool)

@@ -1,7 +1,7 @@
-"""The exact solver behind `rules.hosts.search`: CP-SAT of OR-tools, with a deadline.
+"""Exact solver for `rules.hosts.search.Problem`, using OR-Tools CP-SAT with a deadline.
 
-It lives here and not with the rules because it looks at a clock. One worker and a fixed seed: the same question gets
-the same answer, unless time runs out.
+It is not in `rules` because it reads the clock. A single worker and a fixed seed make it deterministic unless it
+times out.
 """
 
 import time
@@ -13,48 +13,48 @@ from rules.hosts.search import Problem, Solution, Solver
 
 
 def make_solver(limit: timedelta, clock: Callable[[], float] = time.monotonic) -> Solver:
-    """Return a solver of which all calls together take no longer than about *limit*."""
-    end: list[float] = []
+    """Return a solver whose calls share one time limit, which starts at the first call."""
+    deadline: list[float] = []
 
     def solve(problem: Problem) -> Solution:
-        if not end:
-            end.append(clock() + limit.total_seconds())
-        left = end[0] - clock()
-        return _run_cp_sat(problem, left) if left > 0 else "undecided"
+        if not deadline:
+            deadline.append(clock() + limit.total_seconds())
+        remaining = deadline[0] - clock()
+        return _run_cp_sat(problem, remaining) if remaining > 0 else "undecided"
 
     return solve
 
 
 def _run_cp_sat(problem: Problem, seconds: float) -> Solution:
-    from ortools.sat.python import cp_model  # half a second, which only hard jobs are to pay
+    from ortools.sat.python import cp_model  # takes half a second, and most jobs never need it
 
     if not all(problem.domains):
         return "impossible"
     model = cp_model.CpModel()
     variables = [
-        model.new_int_var_from_domain(cp_model.Domain.from_values(list(iter_nodes(nodes))), f"v{number}")
-        for number, nodes in enumerate(problem.domains)
+        model.new_int_var_from_domain(cp_model.Domain.from_values(list(iter_nodes(nodes))), f"v{index}")
+        for index, nodes in enumerate(problem.domains)
     ]
     for different in problem.different:
-        model.add_all_different([variables[each] for each in different])
-    for one, other in problem.equal:
-        model.add(variables[one] == variables[other])
-    for one, others in problem.one_of:
+        model.add_all_different([variables[member] for member in different])
+    for variable_index, other in problem.equal:
+        model.add(variables[variable_index] == variables[other])
+    for variable_index, others in problem.one_of:
         choices = []
         for other in others:
             chosen = model.new_bool_var("")
-            model.add(variables[one] == variables[other]).only_enforce_if(chosen)
+            model.add(variables[variable_index] == variables[other]).only_enforce_if(chosen)
             choices.append(chosen)
         model.add_bool_or(choices)
-    met = []
-    for number, node in problem.preferred:
-        if problem.domains[number] >> node & 1:
-            model.add_hint(variables[number], node)
-            as_wanted = model.new_bool_var("")
-            model.add(variables[number] == node).only_enforce_if(as_wanted)
-            met.append(as_wanted)
-    if met:
-        model.maximize(sum(met))
+    preferences = []
+    for index, node in problem.preferred:
+        if problem.domains[index] >> node & 1:
+            model.add_hint(variables[index], node)
+            satisfied = model.new_bool_var("")
+            model.add(variables[index] == node).only_enforce_if(satisfied)
+            preferences.append(satisfied)
+    if preferences:
+        model.maximize(sum(preferences))
     solver = cp_model.CpSolver()
     solver.parameters.num_workers = 1
     solver.parameters.random_seed = 0

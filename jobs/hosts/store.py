@@ -1,4 +1,4 @@
-"""Submitted jobs in the control store: by cluster and name, which no two of a cluster share."""
+"""Persist submitted stream jobs in the control store. Job names are unique within a cluster."""
 
 import sqlite3
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ _log = structlog.get_logger(__name__)
 
 
 class StoredJob(msgspec.Struct, frozen=True):
-    """A submitted job: its *document*, the nodes chosen for its *pools*, and what each PE's pod gets."""
+    """A submitted job: its original document, the nodes of its pools, and the rules of each PE's pod."""
 
     cluster: str
     job: str
@@ -33,25 +33,30 @@ class StoredJob(msgspec.Struct, frozen=True):
 
 
 def save_job(
-    store: ControlStore, cluster: str, plan: Plan, document: object, at: datetime, expected: StoredJob | None = None
+    store: ControlStore, cluster: str, plan: Plan, document: object, now: datetime, expected: StoredJob | None = None
 ) -> None:
-    """Store *plan*; a job that is stored as it is stays untouched. Raises `BadInput` as `known` does.
+    """Store a planned job. Nothing is written if it is unchanged.
 
-    With *instead_of*, raises `Temporary` where another is stored by now, or none.
+    Raises:
+        BadInput: If another namespace has a job of the same name.
+        TemporaryError: If `expected` is set and differs from the stored job.
     """
     job = plan.job
-    rules = {str(pe): replace(rules, freedom=()) for pe, rules in plan.rules.items()}  # that counts nodes
-    made = StoredJob(cluster, job.name, job.namespace, document, plan.pools, rules)
-    body = msgspec.json.decode(msgspec.json.encode(made))  # as it will be read, to be compared
+    # `freedom` varies with the nodes
+    rules = {str(pe): replace(rules, freedom=()) for pe, rules in plan.rules.items()}
+    record = StoredJob(cluster, job.name, job.namespace, document, plan.pools, rules)
+    body = msgspec.json.decode(msgspec.json.encode(record))  # normalised for comparison with the stored body
 
     def write(con: sqlite3.Connection) -> None:
-        found = control.get_document(con, KIND, _store_key(cluster, job.name))
-        there = None if found is None else _decode_job(found.body)
-        _check_same_namespace(there, job)
-        if expected is not None and there != expected:
-            raise TemporaryError("control store", "changed", f"job {job.name}: submitted or released meanwhile")
-        if found is None or found.body != body:
-            control.put_document(con, KIND, _store_key(cluster, job.name), body, at)
+        row = control.get_document(con, KIND, _store_key(cluster, job.name))
+        current = None if row is None else _decode_job(row.body)
+        _check_same_namespace(current, job)
+        if expected is not None and current != expected:
+            raise TemporaryError(
+                "control store", "changed", f"job {job.name}: was resubmitted or released concurrently"
+            )
+        if row is None or row.body != body:
+            control.put_document(con, KIND, _store_key(cluster, job.name), body, now)
 
     store.write(write)
 
@@ -61,69 +66,70 @@ def save_job_change(
     cluster: str,
     plan: Plan,
     document: object,
-    at: datetime,
-    before: StoredJob | None,
+    now: datetime,
+    previous: StoredJob | None,
     *,
     only_if_unchanged: bool = False,
 ) -> Change:
-    """Return the change that stores *plan* as `keep` does, and back to what was stored *before*.
+    """Return a change that stores a job and, when undone, restores `previous`.
 
-    With *again* it is not made unless that is stored still.
+    With `only_if_unchanged`, the change fails unless `previous` is still the stored job.
     """
     name = _store_key(cluster, plan.job.name)
 
-    def do(dry: bool) -> None:
-        if not dry:
-            save_job(store, cluster, plan, document, at, before if only_if_unchanged else None)
+    def apply(dry_run: bool) -> None:
+        if not dry_run:
+            save_job(store, cluster, plan, document, now, previous if only_if_unchanged else None)
 
     def undo() -> None:
-        if before is None:
+        if previous is None:
             delete_job(store, cluster, plan.job.name)
         else:
-            body = msgspec.json.decode(msgspec.json.encode(before))
-            store.write(lambda con: control.put_document(con, KIND, name, body, at))
+            body = msgspec.json.decode(msgspec.json.encode(previous))
+            store.write(lambda con: control.put_document(con, KIND, name, body, now))
 
-    return Change("stored job", do, undo)
+    return Change("stored job", apply, undo)
 
 
 def find_job(store: ControlStore, cluster: str, job: Job) -> StoredJob | None:
-    """Return what is stored of *job*; raises `BadInput` where another namespace has a job of its name.
+    """Return the stored version of a job, or None.
 
-    Labels and taints of nodes know a job by its name alone.
+    Raises:
+        BadInput: If another namespace has a job of the same name. Node labels and taints identify a job by name only.
     """
-    found = get_job(store, cluster, job.name)
-    _check_same_namespace(found, job)
-    return found
+    stored_job = get_job(store, cluster, job.name)
+    _check_same_namespace(stored_job, job)
+    return stored_job
 
 
 def get_job(store: ControlStore, cluster: str, name: str) -> StoredJob | None:
-    """Return the job *name*, None where there is none; a store that is not there yet holds none."""
+    """Return a stored job by name, or None. The store is not created if it does not exist."""
     if not store.path.exists():
         return None
-    found = store.read(lambda con: control.get_document(con, KIND, _store_key(cluster, name)))
-    return None if found is None else _decode_job(found.body)
+    row = store.read(lambda con: control.get_document(con, KIND, _store_key(cluster, name)))
+    return None if row is None else _decode_job(row.body)
 
 
 def list_jobs(store: ControlStore, cluster: str) -> list[StoredJob]:
-    """Return all jobs of *cluster*, in order of name; one that cannot be read costs only itself."""
+    """Return a cluster's jobs sorted by name. Unreadable jobs are logged and skipped."""
     if not store.path.exists():
         return []
-    found = []
-    for each in store.read(lambda con: control.list_documents(con, KIND)):
+    jobs = []
+    for entry in store.read(lambda con: control.list_documents(con, KIND)):
         try:
-            found.append(_decode_job(each.body))
+            jobs.append(_decode_job(entry.body))
         except BadInput as error:
-            _log.error("stored job left out", error=str(error))
-    return [each for each in found if each.cluster == cluster]
+            _log.error("skipped an unreadable stored job", error=str(error))
+    return [entry for entry in jobs if entry.cluster == cluster]
 
 
 def load_host_rules(store: ControlStore, cluster: str) -> HostRules:
-    """Return what the pods of all jobs of *cluster* get."""
-    return {(each.namespace, each.job): each.rules for each in list_jobs(store, cluster)}
+    """Return the pod rules of all jobs in a cluster."""
+    return {(job.namespace, job.job): job.rules for job in list_jobs(store, cluster)}
 
 
 def delete_job(store: ControlStore, cluster: str, name: str) -> bool:
-    """Remove the job *name*; returns whether there was one."""
+    """Delete a stored job, and return whether it existed."""
     return store.path.exists() and store.write(
         lambda con: control.delete_document(con, KIND, _store_key(cluster, name))
     )
@@ -138,9 +144,9 @@ def _decode_job(body: object) -> StoredJob:
         return msgspec.convert(body, StoredJob)
     except msgspec.ValidationError as error:
         name = body.get("job") if isinstance(body, dict) else None
-        raise BadInput(f"stored job {name}: written by another version: {error}") from None
+        raise BadInput(f"stored job {name}: unreadable, possibly written by another version: {error}") from None
 
 
-def _check_same_namespace(found: StoredJob | None, job: Job) -> None:
-    if found is not None and found.namespace != job.namespace:
-        raise BadInput(f"job {job.name}: is in namespace {found.namespace} already, and no two share a name")
+def _check_same_namespace(existing: StoredJob | None, job: Job) -> None:
+    if existing is not None and existing.namespace != job.namespace:
+        raise BadInput(f"job {job.name}: already exists in namespace {existing.namespace}; choose another name")

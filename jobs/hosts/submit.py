@@ -1,6 +1,7 @@
-"""``hosts apply --create``: every check first, then nodes, pools and pods, or nothing and an event that says why.
+"""Evaluate a stream job and submit it to a cluster (`colocate hosts apply`).
 
-The answer to a submitted job: what is to be created and changed, or why nothing is.
+A submission either changes the nodes and creates the HostPools and pods, or changes nothing and records an event that
+explains the rejection.
 """
 
 import time
@@ -13,14 +14,14 @@ import msgspec
 
 from featurestore.store.control import ControlStore
 from jobs.hosts import apply, inputs
-from jobs.hosts import store as hosts_store
 from jobs.hosts.apply import Transaction
 from jobs.hosts.inputs import ClusterState
 from jobs.hosts.solver import make_solver
+from jobs.hosts.store import find_job, get_job, save_job_change
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput, SourceError, TemporaryError
 from rules.framework.advice import Json
-from rules.hosts import labels as hosts_labels
+from rules.hosts.labels import JOB_LABEL, LABEL_PREFIX
 from rules.hosts.model import Conflict, Job
 from rules.hosts.nodes import Cluster
 from rules.hosts.plan import NodeAction, Plan, node_actions, plan_job
@@ -30,7 +31,7 @@ from rules.hosts.pools import PoolMembers
 
 @dataclass(frozen=True, slots=True)
 class JobEvaluation:
-    """Either a *plan*, with its *pods* in the order of the PEs and the *actions* on nodes, or *conflicts*."""
+    """Either a plan with its pod manifests (in PE order) and node actions, or the job's conflicts."""
 
     job: Job
     plan: Plan | None
@@ -40,27 +41,27 @@ class JobEvaluation:
 
     @property
     def document(self) -> Mapping[str, Any]:
-        """The answer as it is printed."""
+        """The evaluation in the format of `-o json`."""
         if self.plan is None:
             return {"refused": list(self.conflicts)}
         pods = [{"pe": pe.id, "manifest": pod} for pe, pod in zip(self.job.pes, self.pods, strict=True)]
-        return {"pods": pods, "nodes": [each.json for each in self.actions]}
+        return {"pods": pods, "nodes": [action.json for action in self.actions]}
 
-    def pending_actions(self, seen: ClusterState) -> list[NodeAction]:
-        """Return the actions on nodes that are not yet as they are to be."""
-        nodes = {each.node.name: each.node for each in seen.nodes}
-        return [each for each in self.actions if each.would_change(nodes[each.name])]
+    def pending_actions(self, state: ClusterState) -> list[NodeAction]:
+        """Return the actions for nodes that are not yet in the desired state."""
+        nodes = {entry.node.name: entry.node for entry in state.nodes}
+        return [entry for entry in self.actions if entry.would_change(nodes[entry.name])]
 
 
 def evaluate_job(
-    job: Job, seen: ClusterState, limit: timedelta, previous: PoolMembers | None = None
+    job: Job, state: ClusterState, limit: timedelta, previous: PoolMembers | None = None
 ) -> JobEvaluation:
-    """Answer *job* on the nodes that were *seen*; *limit* bounds what the search for a placement takes."""
-    found = plan_job(job, Cluster(seen.nodes, seen.pods, job.name, job.namespace), make_solver(limit), previous)
-    if not isinstance(found, Plan):
-        return JobEvaluation(job, None, conflicts=found.conflicts)
-    pods = tuple(build_manifest(job, pe, found.rules[pe.id]) for pe in job.pes)
-    return JobEvaluation(job, found, pods, tuple(node_actions(found, (each.node for each in seen.nodes))))
+    """Plan a job and build its manifests without changing anything. `limit` bounds the search time."""
+    result = plan_job(job, Cluster(state.nodes, state.pods, job.name, job.namespace), make_solver(limit), previous)
+    if not isinstance(result, Plan):
+        return JobEvaluation(job, None, conflicts=result.conflicts)
+    pods = tuple(build_manifest(job, pe, result.rules[pe.id]) for pe in job.pes)
+    return JobEvaluation(job, result, pods, tuple(node_actions(result, (host.node for host in state.nodes))))
 
 
 _MAX_ATTEMPTS: Final = 5
@@ -69,9 +70,9 @@ _MAX_EVENT_MESSAGE_LENGTH: Final = 1024
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """A job and its *document*, to be submitted to *cluster* at *at*.
+    """A request to create a job in a cluster.
 
-    *limit* bounds the search for a placement; *change_nodes* allows labels and taints of nodes to be changed.
+    `time_limit` bounds the search for a placement. `change_nodes` permits changes to node labels and taints.
     """
 
     job: Job
@@ -84,7 +85,7 @@ class Submission:
 
 @dataclass(frozen=True, slots=True)
 class SubmissionResult:
-    """What was done: how many pods were *created* and how many nodes *changed*; *warning* where something lacks."""
+    """The evaluation of a submitted job, how many pods and nodes were affected, and an optional warning."""
 
     evaluation: JobEvaluation
     created_pods: int = 0
@@ -93,134 +94,151 @@ class SubmissionResult:
 
 
 def submit_job(
-    client: KubernetesClient, store: ControlStore, given: Submission, sleep: Callable[[float], None] = time.sleep
+    client: KubernetesClient, store: ControlStore, submission: Submission, sleep: Callable[[float], None] = time.sleep
 ) -> SubmissionResult:
-    """Create what *given* asks for; a refusal leaves an event of the reason SubmissionFailed and nothing else.
+    """Create a job's pods and pools, retrying if nodes change concurrently.
 
-    Raises `BadInput` where the job cannot be created as it is, and `Temporary` where nodes do not stop changing.
+    If the job is rejected, only a `SubmissionFailed` event is created.
+
+    Raises:
+        BadInput: If the job cannot be created as specified.
+        TemporaryError: If the nodes changed during every attempt.
     """
-    _check_creatable(given.job)
-    for tries in range(1, _MAX_ATTEMPTS + 1):
-        seen = inputs.fetch_cluster_state(client)
-        before = hosts_store.find_job(store, given.cluster, given.job)
-        found = evaluate_job(given.job, seen, given.time_limit, None if before is None else before.pools)
-        if found.plan is None:
-            _record_rejection_event(client, given, found)
-            return SubmissionResult(found)
+    _check_creatable(submission.job)
+    for attempt in range(1, _MAX_ATTEMPTS + 1):
+        state = inputs.fetch_cluster_state(client)
+        previous = find_job(store, submission.cluster, submission.job)
+        evaluation = evaluate_job(
+            submission.job, state, submission.time_limit, None if previous is None else previous.pools
+        )
+        if evaluation.plan is None:
+            _record_rejection_event(client, submission, evaluation)
+            return SubmissionResult(evaluation)
         try:
-            return _create_job(client, store, given, found, seen)
+            return _create_job(client, store, submission, evaluation, state)
         except TemporaryError as error:
-            if error.reason != "changed" or tries == _MAX_ATTEMPTS:
+            if error.reason != "changed" or attempt == _MAX_ATTEMPTS:
                 raise
-            sleep(0.1 * tries)
+            sleep(0.1 * attempt)
     raise AssertionError("unreachable")
 
 
 def _check_creatable(job: Job) -> None:
-    for number, pe in enumerate(job.pes):
+    for index, pe in enumerate(job.pes):
         if not (pe.template.get("spec") or {}).get("containers"):
-            raise BadInput(f"job {job.name}: pes[{number}].template.spec.containers: missing, no pod can be created")
+            raise BadInput(f"job {job.name}: pes[{index}].template.spec.containers: missing; a pod needs a container")
 
 
 def _create_job(
-    client: KubernetesClient, store: ControlStore, given: Submission, found: JobEvaluation, seen: inputs.ClusterState
+    client: KubernetesClient,
+    store: ControlStore,
+    submission: Submission,
+    evaluation: JobEvaluation,
+    state: inputs.ClusterState,
 ) -> SubmissionResult:
-    assert found.plan is not None
-    actions = found.pending_actions(seen)
-    if actions and not given.change_nodes:
-        names = ", ".join(each.name for each in actions[:5]) + (", ..." if len(actions) > 5 else "")
+    assert evaluation.plan is not None
+    actions = evaluation.pending_actions(state)
+    if actions and not submission.change_nodes:
+        names = ", ".join(entry.name for entry in actions[:5]) + (", ..." if len(actions) > 5 else "")
         raise BadInput(
-            f"job {given.job.name}: its pools need labels or taints on {names}: allow it by --change-nodes"
+            f"job {submission.job.name}: its pools need labels or taints on {names}; allow this with --change-nodes"
         )
-    new = _missing_pods(client, given.job, found)
-    pools = apply.host_pool_changes(client, found.plan)
-    nodes = apply.node_changes(client, actions, seen)
-    before = hosts_store.get_job(store, given.cluster, given.job.name)
-    storing = hosts_store.save_job_change(store, given.cluster, found.plan, given.document, given.now, before)
-    Transaction().apply([*nodes, *(pools or ()), storing, *(apply.create_pod_change(client, each) for each in new)])
-    warning = f"the cluster has no kind HostPool: its pools are stored in {store.path} alone"
-    return SubmissionResult(found, len(new), len(actions), warning if pools is None and given.job.pools else "")
-
-
-def _missing_pods(client: KubernetesClient, job: Job, found: JobEvaluation) -> list[Json]:
-    """Return the pods that are not there yet, those with the fewest nodes to go to first.
-
-    Raises `BadInput` where one is there with other constraints, or is of somebody else.
-    """
-    assert found.plan is not None
-    items = [msgspec.json.decode(raw) for raw in client.list(apply.pods_path(job.namespace)).items]
-    there: dict[str, Mapping[str, Any]] = {each["metadata"]["name"]: each for each in items}
-    by_pe = dict(zip((pe.id for pe in job.pes), found.pods, strict=True))
-    new = []
-    for pe in found.plan.creation_order:
-        pod = by_pe[pe]
-        standing = there.get(pod["metadata"]["name"])
-        if standing is None:
-            new.append(pod)
-        elif (standing["metadata"].get("labels") or {}).get(hosts_labels.JOB_LABEL) != job.name:
-            raise BadInput(f"pod {pod['metadata']['name']} is there already, and is not of job {job.name}")
-        elif not _has_constraints(standing, pod):
-            raise BadInput(f"pod {pod['metadata']['name']} is there with other constraints: delete it first")
-    return new
-
-
-def _has_constraints(standing: Mapping[str, Any], wanted: Json) -> bool:
-    """Whether the pod that is there obeys what is wanted; the server and others may have added to it."""
-    labels, spec = standing["metadata"].get("labels") or {}, standing["spec"]
-    mine = {key: value for key, value in labels.items() if key.startswith(hosts_labels.LABEL_PREFIX)}
-    asked = {
-        key: value for key, value in wanted["metadata"]["labels"].items() if key.startswith(hosts_labels.LABEL_PREFIX)
-    }
-    node = wanted["spec"].get("nodeName")
-    return (
-        mine == asked
-        and (node is None or node == spec.get("nodeName"))
-        and all(each in (spec.get("tolerations") or []) for each in wanted["spec"].get("tolerations") or [])
-        and _contains_terms(spec.get("affinity") or {}, wanted["spec"].get("affinity") or {})
+    new_pods = _missing_pods(client, submission.job, evaluation)
+    pools = apply.host_pool_changes(client, evaluation.plan)
+    nodes = apply.node_changes(client, actions, state)
+    previous = get_job(store, submission.cluster, submission.job.name)
+    save = save_job_change(store, submission.cluster, evaluation.plan, submission.document, submission.now, previous)
+    Transaction().apply(
+        [*nodes, *(pools or ()), save, *(apply.create_pod_change(client, entry) for entry in new_pods)]
+    )
+    warning = f"the HostPool CRD is not installed, so the pools are recorded only in {store.path}"
+    return SubmissionResult(
+        evaluation, len(new_pods), len(actions), warning if pools is None and submission.job.pools else ""
     )
 
 
-def _contains_terms(standing: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
-    """Whether every list of terms in *standing* has those that are *wanted*."""
-    for kind, strengths in wanted.items():
+def _missing_pods(client: KubernetesClient, job: Job, evaluation: JobEvaluation) -> list[Json]:
+    """Return the pods that do not exist yet, most constrained first.
+
+    Raises:
+        BadInput: If a pod of the same name has other constraints or belongs to something else.
+    """
+    assert evaluation.plan is not None
+    items = [msgspec.json.decode(raw) for raw in client.list(apply.pods_path(job.namespace)).items]
+    existing_pods: dict[str, Mapping[str, Any]] = {item["metadata"]["name"]: item for item in items}
+    by_pe = dict(zip((pe.id for pe in job.pes), evaluation.pods, strict=True))
+    missing = []
+    for pe in evaluation.plan.creation_order:
+        pod = by_pe[pe]
+        existing = existing_pods.get(pod["metadata"]["name"])
+        if existing is None:
+            missing.append(pod)
+        elif (existing["metadata"].get("labels") or {}).get(JOB_LABEL) != job.name:
+            raise BadInput(f"pod {pod['metadata']['name']} already exists and does not belong to job {job.name}")
+        elif not _has_constraints(existing, pod):
+            raise BadInput(f"pod {pod['metadata']['name']} already exists with other constraints; delete it first")
+    return missing
+
+
+def _has_constraints(existing: Mapping[str, Any], desired: Json) -> bool:
+    """Return whether an existing pod has the desired constraints. It may have additional ones."""
+    labels, spec = existing["metadata"].get("labels") or {}, existing["spec"]
+    actual = {key: value for key, value in labels.items() if key.startswith(LABEL_PREFIX)}
+    expected = {key: value for key, value in desired["metadata"]["labels"].items() if key.startswith(LABEL_PREFIX)}
+    node = desired["spec"].get("nodeName")
+    return (
+        actual == expected
+        and (node is None or node == spec.get("nodeName"))
+        and all(
+            toleration in (spec.get("tolerations") or []) for toleration in desired["spec"].get("tolerations") or []
+        )
+        and _contains_terms(spec.get("affinity") or {}, desired["spec"].get("affinity") or {})
+    )
+
+
+def _contains_terms(existing: Mapping[str, Any], desired: Mapping[str, Any]) -> bool:
+    """Return whether an existing affinity includes all desired terms."""
+    for kind, strengths in desired.items():
         for strength, terms in strengths.items():
-            there = (standing.get(kind) or {}).get(strength)
+            present = (existing.get(kind) or {}).get(strength)
             if isinstance(terms, list):
-                if any(each not in (there or []) for each in terms):
+                if any(required not in (present or []) for required in terms):
                     return False
-            elif there is None or any(
-                not any(_term_includes(term, each) for each in terms["nodeSelectorTerms"])
-                for term in there["nodeSelectorTerms"]
+            elif present is None or any(
+                not any(_term_includes(term, required) for required in terms["nodeSelectorTerms"])
+                for term in present["nodeSelectorTerms"]
             ):
                 return False
     return True
 
 
-def _term_includes(term: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
-    return all(each in (term.get(part) or []) for part, asked in wanted.items() for each in asked)
+def _term_includes(term: Mapping[str, Any], desired: Mapping[str, Any]) -> bool:
+    return all(
+        expression in (term.get(part) or []) for part, expressions in desired.items() for expression in expressions
+    )
 
 
-def _record_rejection_event(client: KubernetesClient, given: Submission, found: JobEvaluation) -> None:
-    """Leave an event on the job object, whether there is one or not."""
-    job, moment = given.job, given.now.strftime("%Y-%m-%dT%H:%M:%SZ")
-    about: Json = {"apiVersion": apply.API_VERSION, "kind": "Job", "name": job.name, "namespace": job.namespace}
+def _record_rejection_event(client: KubernetesClient, submission: Submission, evaluation: JobEvaluation) -> None:
+    """Create a warning event for the job's object, which need not exist."""
+    job, timestamp = submission.job, submission.now.strftime("%Y-%m-%dT%H:%M:%SZ")
+    involved: Json = {"apiVersion": apply.API_VERSION, "kind": "Job", "name": job.name, "namespace": job.namespace}
     try:
         body = client.get(f"/apis/{apply.API_VERSION}/namespaces/{job.namespace}/jobs/{job.name}")
-        about["uid"] = apply.decode_json(body)["metadata"]["uid"]
+        involved["uid"] = apply.decode_json(body)["metadata"]["uid"]
     except SourceError:
-        pass  # an event about an object that is not there is one all the same
-    text = "; ".join(f"{each.conflict}: {each.message}" for each in found.conflicts)
+        pass  # An event may refer to an object that does not exist.
+    text = "; ".join(f"{conflict.conflict}: {conflict.message}" for conflict in evaluation.conflicts)
     event = {
         "apiVersion": "v1",
         "kind": "Event",
         "metadata": {"generateName": f"{job.name.lower().replace('_', '-')}.", "namespace": job.namespace},
-        "involvedObject": about,
+        "involvedObject": involved,
         "reason": "SubmissionFailed",
         "type": "Warning",
         "message": text if len(text) <= _MAX_EVENT_MESSAGE_LENGTH else f"{text[: _MAX_EVENT_MESSAGE_LENGTH - 4]} ...",
         "source": {"component": "colocation-advisor"},
-        "firstTimestamp": moment,
-        "lastTimestamp": moment,
+        "firstTimestamp": timestamp,
+        "lastTimestamp": timestamp,
         "count": 1,
     }
     client.send("POST", f"/api/v1/namespaces/{job.namespace}/events", apply.encode_json(event))

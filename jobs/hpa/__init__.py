@@ -1,1 +1,1 @@
-"""The hpa package."""
+"""Files, storage and HTTP API for hardware platform awareness (HPA) intents."""

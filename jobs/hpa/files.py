@@ -1,4 +1,4 @@
-"""Hardware intents, nodes and manifests out of files: what `colocate hpa` works on without a server or a database."""
+"""Read intents, nodes and manifests from files, so that `colocate hpa` works without a server or database."""
 
 import io
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -20,42 +20,46 @@ from rules.hpa.model import Intents
 from rules.hpa.mutate import iter_objects
 from rules.hpa.validation import LEVELS
 
-#: How values that are written look: in quotes, since older readers of YAML take yes and 1e9 for no text.
+#: Written values are quoted, because YAML 1.1 parsers do not read `yes` or `1e9` as strings.
 quote_scalar = DoubleQuotedScalarString
 
 
 @dataclass(frozen=True, slots=True)
 class IntentFiles:
-    """The intents of some files; *ignored* counts documents of other things by the last part of their path."""
+    """The intents in a set of files, and the number of unrelated documents by their last path segment."""
 
     intents: Intents
     ignored: Mapping[str, int]
 
 
 def read_intents(files: Sequence[Path]) -> IntentFiles:
-    """Read documents of `path` (or ``resourceContext.anchor``), metadata and spec; their order does not matter.
+    """Read intent documents, in any order, from files.
 
-    What lies above an intent need not be there. Raises `BadInput` naming the file and the field.
+    Each document has `path` (or `resourceContext.anchor`), `metadata` and `spec`. The parents of an intent may be
+    omitted.
+
+    Raises:
+        BadInput: If a document is invalid. The message names the file and the field.
     """
     items: dict[str, Any] = {}
     from_file: dict[str, str] = {}
     ignored: dict[str, int] = {}
-    for where, document in _iter_documents(files):
-        path = _document_path(where, document)
+    for source, document in _iter_documents(files):
+        path = _document_path(source, document)
         located = validation.match_collection(path)
         if located is None:
             last = path.rstrip("/").rpartition("/")[2]
             ignored[last] = ignored.get(last, 0) + 1
             continue
-        name, fields = located
+        name, params = located
         try:
             body = LEVELS[name].validate(document)
         except BadInput as error:
-            raise BadInput(f"{where}: {error}") from None
-        item = f"{validation.collection_template(name).format_map(fields)}/{LEVELS[name].item_name(body)}"
+            raise BadInput(f"{source}: {error}") from None
+        item = f"{validation.collection_template(name).format_map(params)}/{LEVELS[name].item_name(body)}"
         if item in items:
-            raise BadInput(f"{where}: metadata.name: {item} stands in {from_file[item]} already")
-        items[item], from_file[item] = body, where
+            raise BadInput(f"{source}: metadata.name: {item} is already defined in {from_file[item]}")
+        items[item], from_file[item] = body, source
     for item, body in items.items():
         _check_parent(item, body, items, from_file[item])
     return IntentFiles(model.build_intents(sorted(items.items())), ignored)
@@ -63,54 +67,58 @@ def read_intents(files: Sequence[Path]) -> IntentFiles:
 
 def _iter_documents(files: Iterable[Path]) -> Iterator[tuple[str, Mapping[str, Any]]]:
     for file in files:
-        listed = [each for one in yaml_io.read_documents(file) for each in (one if isinstance(one, list) else [one])]
-        for number, document in enumerate(listed, start=1):
-            where = f"{file}: document {number}" if len(listed) > 1 else str(file)
+        entries = [
+            entry
+            for value in yaml_io.read_documents(file)
+            for entry in (value if isinstance(value, list) else [value])
+        ]
+        for number, document in enumerate(entries, start=1):
+            source = f"{file}: document {number}" if len(entries) > 1 else str(file)
             if not isinstance(document, Mapping):
-                raise BadInput(f"{where}: expected an object with path, metadata and spec")
-            yield where, document
+                raise BadInput(f"{source}: expected an object with path, metadata and spec")
+            yield source, document
 
 
-def _document_path(where: str, document: Mapping[str, Any]) -> str:
+def _document_path(source: str, document: Mapping[str, Any]) -> str:
     context = document.get("resourceContext")
     path = document.get("path")
     if path is None and isinstance(context, Mapping):
         path = context.get("anchor")
     if not isinstance(path, str) or not path.strip("/"):
-        raise BadInput(f"{where}: path: missing, and so is resourceContext.anchor")
+        raise BadInput(f"{source}: path: missing; set path or resourceContext.anchor")
     return path
 
 
-def _check_parent(item: str, body: Mapping[str, Any], items: Mapping[str, Any], where: str) -> None:
-    """Refuse what the API would: a consumer or requirement without what is above it."""
-    above, segment, _ = item.rsplit("/", 2)
-    if segment in (LEVELS["consumer"].segment, LEVELS["requirement"].segment) and above not in items:
-        raise BadInput(f"{where}: path: {above} does not exist")
-    if segment == LEVELS["requirement"].segment and (wrong := validation.check_consumer(body, items[above])):
-        raise BadInput(f"{where}: {wrong}")
+def _check_parent(item: str, body: Mapping[str, Any], items: Mapping[str, Any], source: str) -> None:
+    """Reject a consumer or requirement whose parent is missing or unsuitable, as the API does."""
+    parent, segment, _ = item.rsplit("/", 2)
+    if segment in (LEVELS["consumer"].segment, LEVELS["requirement"].segment) and parent not in items:
+        raise BadInput(f"{source}: path: {parent} does not exist")
+    if segment == LEVELS["requirement"].segment and (problem := validation.check_consumer(body, items[parent])):
+        raise BadInput(f"{source}: {problem}")
 
 
 def read_nodes(file: Path) -> tuple[list[Node], list[Pod]]:
-    """Read Node objects, and the Pod objects that use them; raises `BadInput` naming the file and the object."""
-    found: tuple[list[Node], list[Pod]] = ([], [])
+    """Read Node and Pod objects from a file. Raises `BadInput` naming the file and the object."""
+    nodes_and_pods: tuple[list[Node], list[Pod]] = ([], [])
     for document in yaml_io.read_documents(file):
-        for each in iter_objects(document):
-            kind = each.get("kind")
+        for manifest in iter_objects(document):
+            kind = manifest.get("kind")
             try:
-                if kind == "Pod" or (kind is None and "containers" in (each.get("spec") or {})):
-                    found[1].append(objects.pod_from_mapping(each))
+                if kind == "Pod" or (kind is None and "containers" in (manifest.get("spec") or {})):
+                    nodes_and_pods[1].append(objects.pod_from_mapping(manifest))
                 elif kind in ("Node", None):
-                    found[0].append(objects.node_from_mapping(each))
+                    nodes_and_pods[0].append(objects.node_from_mapping(manifest))
                 else:
                     raise BadInput(f"kind {kind!r}: neither a Node nor a Pod")
             except BadInput as error:
                 raise BadInput(f"{file}: {error}") from None
-    return found
+    return nodes_and_pods
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ManifestFile:
-    """The documents of one file, and how they are written again: what is not changed keeps its words and comments."""
+    """The documents of one file, and the YAML style in which to write them back."""
 
     file: Path
     documents: tuple[Any, ...]
@@ -118,32 +126,32 @@ class ManifestFile:
     indent: tuple[int, int, int]
 
     def dump(self, changed: Sequence[Any]) -> str:
-        """Return *changed* documents as YAML."""
+        """Serialise documents as YAML, preserving the comments and formatting of unchanged parts."""
         stream = io.StringIO()
         _round_trip_yaml(self.indent, self.explicit_start).dump_all(list(changed), stream)
         return stream.getvalue()
 
 
 def read_manifests(file: Path) -> ManifestFile:
-    """Read a file of manifests; raises `BadInput` naming the file, the line and the object."""
-    given = files.read_text(file)
+    """Read a manifest file. Raises `BadInput` naming the file and the line or object."""
+    text = files.read_text(file)
     try:
-        found = tuple(_round_trip_yaml((2, 2, 0), False).load_all(given))
+        parsed = tuple(_round_trip_yaml((2, 2, 0), False).load_all(text))
     except YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         line = f", line {mark.line + 1}" if mark else ""
         problem = getattr(error, "problem", None) or str(error).splitlines()[0]
         raise BadInput(f"{file}{line}: not YAML or JSON: {problem}") from None
-    except (ArithmeticError, AttributeError, LookupError, RecursionError, ValueError) as error:  # of odd tags
+    except (ArithmeticError, AttributeError, LookupError, RecursionError, ValueError) as error:  # bad YAML tags
         raise BadInput(f"{file}: not YAML or JSON: {(str(error).splitlines() or ['?'])[0]}") from None
-    for document in found:
-        for each in iter_objects(document):
-            _check_pod_template(file, each)
-    return ManifestFile(file, found, given.lstrip().startswith("---"), _detect_indent(given))
+    for document in parsed:
+        for manifest in iter_objects(document):
+            _check_pod_template(file, manifest)
+    return ManifestFile(file, parsed, text.lstrip().startswith("---"), _detect_indent(text))
 
 
 def _check_pod_template(file: Path, manifest: Mapping[str, Any]) -> None:
-    """Refuse a pod whose shape is not that of the API, before anything is changed in it."""
+    """Reject a malformed pod or pod template before anything is modified."""
     kind = str(manifest.get("kind"))
     if kind != "Pod" and kind not in POD_TEMPLATE_PATHS:
         return
@@ -162,11 +170,11 @@ def _check_pod_template(file: Path, manifest: Mapping[str, Any]) -> None:
 
 
 def to_builtins(value: Any) -> Any:
-    """Return a document in the plain kinds that JSON knows; times as they were written."""
+    """Convert round-trip YAML values to plain JSON types. Timestamps become strings."""
     if isinstance(value, Mapping):
-        return {str(key): to_builtins(each) for key, each in value.items()}
+        return {str(key): to_builtins(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [to_builtins(each) for each in value]
+        return [to_builtins(item) for item in value]
     if value is None or type(value) is bool:
         return value
     for kind in (str, int, float):
@@ -175,29 +183,29 @@ def to_builtins(value: Any) -> Any:
     return str(value)
 
 
-def _detect_indent(given: str) -> tuple[int, int, int]:
-    """Return how mappings, lists and the dashes of lists are indented, as in the text where it shows."""
+def _detect_indent(text: str) -> tuple[int, int, int]:
+    """Detect the (mapping, sequence, dash offset) indentation of a YAML text."""
     mapping, dash = 0, -1
-    opening: int | None = None  # the depth of the line above, where it opens something
-    for line in given.splitlines():
-        depth, words = len(line) - len(line.lstrip(" ")), line.strip()
-        if not words or words.startswith("#"):
+    opening: int | None = None  # indentation of the previous line, if it opens a block
+    for line in text.splitlines():
+        depth, content = len(line) - len(line.lstrip(" ")), line.strip()
+        if not content or content.startswith("#"):
             continue
         if opening is not None and depth >= opening:
-            if words.startswith("- "):
+            if content.startswith("- "):
                 dash = depth - opening if dash < 0 else dash
             elif depth > opening:
                 mapping = mapping or depth - opening
-        opens = words.split(" #")[0].rstrip().endswith(":")
-        opening = (depth + 2 if words.startswith("- ") else depth) if opens else None
+        opens = content.split(" #")[0].rstrip().endswith(":")
+        opening = (depth + 2 if content.startswith("- ") else depth) if opens else None
     dash = max(dash, 0)
     return mapping or 2, 2 + dash, dash
 
 
-def _round_trip_yaml(indent: tuple[int, int, int], marked: bool) -> YAML:
+def _round_trip_yaml(indent: tuple[int, int, int], explicit_start: bool) -> YAML:
     yaml = YAML(typ="rt")
     yaml.preserve_quotes = True
     yaml.width = 2**20
-    yaml.explicit_start = marked
+    yaml.explicit_start = explicit_start
     yaml.indent(mapping=indent[0], sequence=indent[1], offset=indent[2])
     return yaml

@@ -1,7 +1,4 @@
-"""The intents in the control store: what each request of the API does to them, in one transaction each.
-
-What admission looks at of the stored intents: an index that is made anew when they changed.
-"""
+"""Store HPA intents in the control store, and keep an index of them up to date for admission."""
 
 import sqlite3
 from collections.abc import Callable, Mapping
@@ -21,9 +18,11 @@ PathParams = Mapping[str, str]
 
 
 class IntentStore:
-    """Items by level (`rules.hpa.validation`) and the fields of their paths; *changed* is told of every change.
+    """Create, read, replace and delete the items of the intent API, each in one transaction.
 
-    Methods raise `tree.Missing`, `tree.Taken` and, for a body that is wrong, `BadInput`.
+    An item is addressed by its level name (see `rules.hpa.validation.LEVELS`) and its path parameters. Methods raise
+    `BadInput` for an invalid body, and the store's errors for a missing or conflicting item. `on_change` is called
+    after every write.
     """
 
     def __init__(
@@ -36,92 +35,92 @@ class IntentStore:
         self._on_change = on_change
         self._now = now
 
-    def create(self, name: str, fields: PathParams, given: object) -> Body:
-        """Create an item below its parent and return its body."""
-        level = LEVELS[name]
-        body = level.validate(given)
-        collection, parent = collection_template(name).format_map(fields), _parent_path(name, fields)
+    def create(self, level_name: str, params: PathParams, document: object) -> Body:
+        """Create an item under its parent and return its validated body."""
+        level = LEVELS[level_name]
+        body = level.validate(document)
+        collection, parent = collection_template(level_name).format_map(params), _parent_path(level_name, params)
         path = f"{collection}/{level.item_name(body)}"
 
-        def work(con: sqlite3.Connection) -> None:
-            self._check(con, name, parent, body)
+        def transaction(con: sqlite3.Connection) -> None:
+            self._check(con, level_name, parent, body)
             control.add_item(con, parent, collection, path, body, self._now())
 
-        self._control.write(work)
+        self._control.write(transaction)
         self._on_change()
         return body
 
-    def replace(self, name: str, fields: PathParams, given: object) -> Body:
-        """Replace an item and return its body."""
-        level = LEVELS[name]
-        body = level.validate(given)
-        path = item_template(name).format_map(fields)
-        said, asked = level.item_name(body), "/".join(fields[part] for part in level.path_params)
-        if said != asked:
-            raise BadInput(f"metadata.name: {said} is not {asked} of the path")
+    def replace(self, level_name: str, params: PathParams, document: object) -> Body:
+        """Replace an item and return its validated body."""
+        level = LEVELS[level_name]
+        body = level.validate(document)
+        path = item_template(level_name).format_map(params)
+        body_name, path_name = level.item_name(body), "/".join(params[part] for part in level.path_params)
+        if body_name != path_name:
+            raise BadInput(f"metadata.name: {body_name} does not match {path_name} in the URL path")
 
-        def work(con: sqlite3.Connection) -> None:
+        def transaction(con: sqlite3.Connection) -> None:
             control.require_item(con, path)
-            self._check(con, name, _parent_path(name, fields), body)
+            self._check(con, level_name, _parent_path(level_name, params), body)
             control.update_item(con, path, body, self._now(), childless=level.immutable_with_children)
 
-        self._control.write(work)
+        self._control.write(transaction)
         self._on_change()
         return body
 
-    def delete(self, name: str, fields: PathParams) -> None:
+    def delete(self, level_name: str, params: PathParams) -> None:
         """Delete an item that has no children."""
-        path = item_template(name).format_map(fields)
+        path = item_template(level_name).format_map(params)
 
-        def work(con: sqlite3.Connection) -> None:
-            if name == "app":
+        def transaction(con: sqlite3.Connection) -> None:
+            if level_name == "app":
                 control.require_item(con, path)
-                _check_app_unused(con, path, fields["app"])
+                _check_app_unused(con, path, params["app"])
             control.delete_item(con, path)
 
-        self._control.write(work)
+        self._control.write(transaction)
         self._on_change()
 
-    def get(self, name: str, fields: PathParams) -> Any:
-        """Return one item as it is shown."""
-        path = item_template(name).format_map(fields)
-        return self._control.read(lambda con: _response_body(con, name, control.get_item(con, path)))
+    def get(self, level_name: str, params: PathParams) -> Any:
+        """Return one item. An intent includes its consumers."""
+        path = item_template(level_name).format_map(params)
+        return self._control.read(lambda con: _response_body(con, level_name, control.get_item(con, path)))
 
-    def list_items(self, name: str, fields: PathParams) -> list[Any]:
-        """Return every item of a collection as it is shown, in order of their names."""
-        collection, parent = collection_template(name).format_map(fields), _parent_path(name, fields)
+    def list_items(self, level_name: str, params: PathParams) -> list[Any]:
+        """Return all items of a collection, sorted by name."""
+        collection, parent = collection_template(level_name).format_map(params), _parent_path(level_name, params)
 
-        def work(con: sqlite3.Connection) -> list[Any]:
+        def transaction(con: sqlite3.Connection) -> list[Any]:
             control.require_item(con, parent)
-            return [_response_body(con, name, item) for item in control.list_items(con, collection)]
+            return [_response_body(con, level_name, item) for item in control.list_items(con, collection)]
 
-        return self._control.read(work)
+        return self._control.read(transaction)
 
-    def load_group(self, fields: PathParams) -> tuple[model.Intents, list[str]]:
-        """Return the intents of one group, and the names of the clusters that were created."""
-        path = item_template("group").format_map(fields)
+    def load_group(self, params: PathParams) -> tuple[model.Intents, list[str]]:
+        """Return the intents of one group and the names of all registered clusters."""
+        path = item_template("group").format_map(params)
 
-        def work(con: sqlite3.Connection) -> tuple[list[TreeItem], list[TreeItem]]:
+        def transaction(con: sqlite3.Connection) -> tuple[list[TreeItem], list[TreeItem]]:
             return [control.get_item(con, path), *control.list_descendants(con, path)], control.list_items(
                 con, collection_template("cluster")
             )
 
-        items, clusters = self._control.read(work)
+        items, clusters = self._control.read(transaction)
         return model.build_intents((item.path, item.body) for item in items), [item.name for item in clusters]
 
     @staticmethod
-    def _check(con: sqlite3.Connection, name: str, parent: str, body: Body) -> None:
-        if name == "requirement" and (wrong := check_consumer(body, control.get_item(con, parent).body)):
-            raise BadInput(wrong)
+    def _check(con: sqlite3.Connection, level_name: str, parent: str, body: Body) -> None:
+        if level_name == "requirement" and (problem := check_consumer(body, control.get_item(con, parent).body)):
+            raise BadInput(problem)
 
 
-def _parent_path(name: str, fields: PathParams) -> str:
-    above = LEVELS[name].parent
-    return item_template(above).format_map(fields) if above else ""
+def _parent_path(level_name: str, params: PathParams) -> str:
+    parent = LEVELS[level_name].parent
+    return item_template(parent).format_map(params) if parent else ""
 
 
-def _response_body(con: sqlite3.Connection, name: str, item: TreeItem) -> Any:
-    if name != "intent":
+def _response_body(con: sqlite3.Connection, level_name: str, item: TreeItem) -> Any:
+    if level_name != "intent":
         return item.body
     consumers = control.list_items(con, f"{item.path}/{LEVELS['consumer'].segment}")
     spec = {**item.body["spec"], "resourceConsumers": [consumer.body for consumer in consumers]}
@@ -129,22 +128,21 @@ def _response_body(con: sqlite3.Connection, name: str, item: TreeItem) -> Any:
 
 
 def _check_app_unused(con: sqlite3.Connection, path: str, app: str) -> None:
-    """Raise `tree.Taken` where an intent of the composite application is for *app*."""
-    above = path.rsplit("/", 2)[0]
-    for item in control.list_descendants(con, f"{above}/{LEVELS['group'].segment}"):
+    """Raise a conflict if an intent of the same composite application refers to the application."""
+    composite_app = path.rsplit("/", 2)[0]
+    for item in control.list_descendants(con, f"{composite_app}/{LEVELS['group'].segment}"):
         if item.path.split("/")[-2] == LEVELS["intent"].segment and item.body["spec"]["appName"] == app:
             raise control.ItemConflictError(
-                f"{path}: {item.path.removeprefix(above)[1:]} is for it, and has to be deleted first"
+                f"{path}: {item.path.removeprefix(composite_app)[1:]} refers to it; delete that intent first"
             )
 
 
-#: How often the store is asked whether anything changed, in seconds; a change of this process is seen at once.
+#: How often to check for changes by other processes. Local changes wake the watcher immediately.
 _POLL_INTERVAL_S = 1.0
 
 
 class IntentWatcher:
-    """Holds the *current* index of the intents for the cluster that is *served*; readers take the one reference and
-    never wait."""
+    """Keeps `current`, the consumer index of the served cluster, up to date. Readers never block."""
 
     def __init__(self, path: Path, served_cluster: Callable[[], str]) -> None:
         self.current = ConsumerIndex()
@@ -155,19 +153,19 @@ class IntentWatcher:
         self._thread = PeriodicTask("intents", _POLL_INTERVAL_S, self.refresh)
 
     def start(self) -> None:
-        """Begin to watch the store."""
+        """Start polling the store."""
         self._thread.start()
 
     def close(self) -> None:
-        """Stop watching; the current index stays."""
+        """Stop polling. The current index remains readable."""
         self._thread.close()
 
     def wake(self) -> None:
-        """Look at the store as soon as possible."""
+        """Poll the store as soon as possible."""
         self._thread.wake()
 
     def refresh(self) -> None:
-        """Take up what changed; a store that is not there yet has no intents, and is not made for that."""
+        """Rebuild the index if the intents or the served cluster changed. A missing store is not created."""
         if not self._path.exists():
             return
         version, cluster = self._control.read(control.count_changes), self._served_cluster()

@@ -1,5 +1,5 @@
-"""Which disks a pod's volumes may and should lie on: annotations, filters, one plan a node. Pure: no clock, no I/O.
+"""Disk affinity: choose the drives for a pod's volumes on each node.
 
-Follows the proposal "Supporting disk affinity/anti-affinity feature" of csi-baremetal; where that is silent, what is
-decided here is said beside the code that does it.
+This implements the csi-baremetal proposal "Supporting disk affinity/anti-affinity feature". `annotations` parses a
+pod's rules, `inventory` indexes the cluster's disks, and `plan` runs the `filters` and `fitting` on all nodes.
 """

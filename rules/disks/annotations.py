@@ -1,4 +1,4 @@
-"""What a pod's annotations ask of the disks of its volumes; every error names the annotation and the token."""
+"""Parse a pod's disk affinity and anti-affinity annotations."""
 
 import re
 from collections.abc import Mapping
@@ -17,10 +17,10 @@ TOLERATIONS: Final = _AFFINITY_PREFIX + "tolerations"
 ANTI_TYPES: Final = _ANTI_AFFINITY_PREFIX + "types"
 ANTI_LABELS: Final = _ANTI_AFFINITY_PREFIX + "labels"
 
-#: One annotation says no more than so many things.
+#: Maximum number of comma-separated entries in one annotation.
 _MAX_ENTRIES: Final = 1000
 
-#: How strongly something is asked for; "" not at all.
+#: Whether a rule is required, preferred or ("") not requested.
 Strength = Literal["", "required", "preferred"]
 
 _DEDICATED_VALUES: Final[Mapping[str, Strength]] = {
@@ -37,16 +37,16 @@ _NAMESPACE = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 
 @dataclass(frozen=True, slots=True)
 class PodLabel:
-    """Pods of *namespace* that carry *key*, with *value* unless that is None."""
+    """Selects the pods in a namespace that have a label. A `value` of None matches any value."""
 
     key: str
     value: str | None
     namespace: str
 
     def matches(self, labels: Mapping[str, str], namespace: str) -> bool:
-        """Say whether a pod with *labels* in *namespace* is meant."""
-        held = labels.get(self.key)
-        return namespace == self.namespace and held is not None and self.value in (None, held)
+        """Return whether a pod with these labels in this namespace is selected."""
+        actual = labels.get(self.key)
+        return namespace == self.namespace and actual is not None and self.value in (None, actual)
 
     def __str__(self) -> str:
         value = "" if self.value is None else f"={self.value}"
@@ -55,10 +55,16 @@ class PodLabel:
 
 @dataclass(frozen=True, slots=True)
 class Affinities:
-    """What a pod asks of its disks.
+    """A pod's disk placement rules.
 
-    *automatic* says that free disks may be dedicated to it, *tolerations* are the taints that it may use besides its
-    own. *quiet* keeps it off disks whose users are known to use them much.
+    Attributes:
+        pod_bound: Put all of the pod's volumes on one drive.
+        dedicated: Use only drives that are dedicated to the pod's application.
+        automatic: Whether unused drives may be dedicated to the application on demand.
+        tolerations: Drive taints that the pod tolerates in addition to its application's.
+        pod_label: Avoid drives used by pods that match `labels`.
+        labels: Selectors for `pod_label`.
+        avoid_heavy_users: Avoid drives used by functions with high disk usage.
     """
 
     pod_bound: Strength = ""
@@ -67,21 +73,21 @@ class Affinities:
     tolerations: tuple[str, ...] = ()
     pod_label: Strength = ""
     labels: tuple[PodLabel, ...] = ()
-    quiet: Strength = ""
+    avoid_heavy_users: Strength = ""
 
-    def without(self, given_up: frozenset[str]) -> "Affinities":
-        """Return what is left when the preferences named in *given_up* (`sacrifices`) are not asked for."""
-        return replace(self, **{PREFERENCES[name]: "" for name in given_up})  # type: ignore[arg-type]
+    def without(self, dropped: frozenset[str]) -> "Affinities":
+        """Return a copy in which the named preferences are switched off."""
+        return replace(self, **{PREFERENCES[name]: "" for name in dropped})  # type: ignore[arg-type]
 
     def relaxations(self) -> tuple[tuple[str, ...], ...]:
-        """Return the sets of preferences that may be given up: none, then as few as possible, in order on ties."""
+        """Return the subsets of preferences that may be dropped, smallest first."""
         preferred = [name for name, field in PREFERENCES.items() if getattr(self, field) == "preferred"]
-        return tuple(some for count in range(len(preferred) + 1) for some in combinations(preferred, count))
+        return tuple(subset for count in range(len(preferred) + 1) for subset in combinations(preferred, count))
 
 
-#: Each rule by its name in the annotations, in the order in which preferences are given up on ties.
+#: `Affinities` field of each rule name. On ties, earlier preferences are dropped first.
 PREFERENCES: Final[Mapping[str, str]] = {
-    "profile-disk-high": "quiet",
+    "profile-disk-high": "avoid_heavy_users",
     "pod-bound": "pod_bound",
     "pod-label": "pod_label",
     "dedicated": "dedicated",
@@ -94,76 +100,79 @@ _TYPES_BY_ANNOTATION: Final[Mapping[str, tuple[str, tuple[str, ...]]]] = {
 
 
 def parse_affinities(annotations: Mapping[str, str], namespace: str) -> Affinities:
-    """Read the annotations of a pod in *namespace*; raises `BadInput` naming the annotation and the token.
+    """Parse the disk annotations of a pod in `namespace`.
 
-    An unknown type is an error: a rule that nobody reads isolates nobody.
+    Raises:
+        BadInput: If an annotation is invalid. Unknown types are errors, because ignoring one would silently drop
+            isolation.
     """
-    asked = _parse_types(annotations, TYPES) | _parse_types(annotations, ANTI_TYPES)
-    switch = _parse_dedicated(annotations)
+    strengths = _parse_types(annotations, TYPES) | _parse_types(annotations, ANTI_TYPES)
+    dedicated_flag = _parse_dedicated(annotations)
     tolerations = _split_entries(annotations, TOLERATIONS)
-    dedicated = _stronger(asked["dedicated"], switch)
-    automatic = bool(switch) or (bool(asked["dedicated"]) and not tolerations)
+    dedicated = _stronger(strengths["dedicated"], dedicated_flag)
+    automatic = bool(dedicated_flag) or (bool(strengths["dedicated"]) and not tolerations)
     if tolerations and not dedicated:
         dedicated = "preferred"
     labels = tuple(_parse_label(token, namespace) for token in _split_entries(annotations, ANTI_LABELS))
-    if asked["pod-label"] and not labels:
-        raise BadInput(f"annotation {ANTI_TYPES}: pod-label-{asked['pod-label']} needs {ANTI_LABELS}")
-    if labels and not asked["pod-label"]:
+    if strengths["pod-label"] and not labels:
+        raise BadInput(f"annotation {ANTI_TYPES}: pod-label-{strengths['pod-label']} needs {ANTI_LABELS}")
+    if labels and not strengths["pod-label"]:
         raise BadInput(f"annotation {ANTI_LABELS}: needs pod-label-required or pod-label-preferred in {ANTI_TYPES}")
     return Affinities(
-        pod_bound=asked["pod-bound"],
+        pod_bound=strengths["pod-bound"],
         dedicated=dedicated,
         automatic=automatic,
         tolerations=tolerations,
-        pod_label=asked["pod-label"],
+        pod_label=strengths["pod-label"],
         labels=labels,
-        quiet=asked["profile-disk-high"],
+        avoid_heavy_users=strengths["profile-disk-high"],
     )
 
 
 def _parse_types(annotations: Mapping[str, str], key: str) -> dict[str, Strength]:
-    """Return how strongly each type of one annotation is asked for; of both suffixes required wins."""
-    said, known = _TYPES_BY_ANNOTATION[key]
-    found: dict[str, Strength] = dict.fromkeys(known, "")
+    """Return the strength of each type in one annotation. Required overrides preferred."""
+    category, valid_types = _TYPES_BY_ANNOTATION[key]
+    strengths: dict[str, Strength] = dict.fromkeys(valid_types, "")
     for token in _split_entries(annotations, key):
         name, _, suffix = token.rpartition("-")
-        if token == "dedicated" and "dedicated" in known:
+        if token == "dedicated" and "dedicated" in valid_types:
             name, suffix = "dedicated", "required"
-        if name not in known or suffix not in ("required", "preferred"):
-            accepted = ", ".join(f"{each}-required|preferred" for each in known)
+        if name not in valid_types or suffix not in ("required", "preferred"):
+            accepted = ", ".join(f"{type_name}-required|preferred" for type_name in valid_types)
             raise BadInput(
-                f"annotation {key}: unsupported {said} type {quote_truncated(token)}; there are {accepted}"
+                f"annotation {key}: unsupported {category} type {quote_truncated(token)}; "
+                f"supported types are {accepted}"
             )
-        found[name] = _stronger(found[name], "required" if suffix == "required" else "preferred")
-    return found
+        strengths[name] = _stronger(strengths[name], "required" if suffix == "required" else "preferred")
+    return strengths
 
 
 def _parse_dedicated(annotations: Mapping[str, str]) -> Strength:
-    given = annotations.get(DEDICATED, "false").strip()
-    if given not in _DEDICATED_VALUES:
+    value = annotations.get(DEDICATED, "false").strip()
+    if value not in _DEDICATED_VALUES:
         raise BadInput(
-            f"annotation {DEDICATED}: {quote_truncated(given)} is none of true, false, required, preferred"
+            f"annotation {DEDICATED}: {quote_truncated(value)} is not one of true, false, required, preferred"
         )
-    return _DEDICATED_VALUES[given]
+    return _DEDICATED_VALUES[value]
 
 
-def _stronger(one: Strength, other: Strength) -> Strength:
-    return "required" if "required" in (one, other) else one or other
+def _stronger(first: Strength, second: Strength) -> Strength:
+    return "required" if "required" in (first, second) else first or second
 
 
 def _split_entries(annotations: Mapping[str, str], key: str) -> tuple[str, ...]:
-    """Return the tokens between the commas of one annotation, each once."""
-    found = tuple(dict.fromkeys(token for part in annotations.get(key, "").split(",") if (token := part.strip())))
-    if len(found) > _MAX_ENTRIES:
-        raise BadInput(f"annotation {key}: {len(found)} entries; at most {_MAX_ENTRIES} are read")
-    return found
+    """Return the distinct comma-separated entries of an annotation."""
+    entries = tuple(dict.fromkeys(token for part in annotations.get(key, "").split(",") if (token := part.strip())))
+    if len(entries) > _MAX_ENTRIES:
+        raise BadInput(f"annotation {key}: {len(entries)} entries; the maximum is {_MAX_ENTRIES}")
+    return entries
 
 
-def _parse_label(token: str, own: str) -> PodLabel:
-    """Read ``key[=value][:namespace]``: the last colon stands before the namespace, the first = before the value."""
+def _parse_label(token: str, default_namespace: str) -> PodLabel:
+    """Parse `key[=value][:namespace]`, splitting at the last colon and the first equals sign."""
     label, colon, namespace = token.rpartition(":")
     if not colon:
-        label, namespace = token, own
+        label, namespace = token, default_namespace
     key, equals, value = label.partition("=")
     prefix, slash, name = key.rpartition("/")
     legal = (
@@ -173,7 +182,7 @@ def _parse_label(token: str, own: str) -> PodLabel:
     )
     if not legal:
         raise BadInput(
-            f"annotation {ANTI_LABELS}: bad label entry {quote_truncated(token)}; wanted key[=value][:namespace]"
+            f"annotation {ANTI_LABELS}: bad label entry {quote_truncated(token)}; expected key[=value][:namespace]"
         )
     if not _NAMESPACE.fullmatch(namespace):
         raise BadInput(

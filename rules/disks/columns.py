@@ -1,4 +1,4 @@
-"""The capacities of a layout as columns: what the filters of a plan look at, for all nodes at once."""
+"""Capacities as NumPy columns, so that a filter can process all nodes at once."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -18,26 +18,27 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DictionaryColumn:
-    """A column of few distinct *values*: *code* has the number of each row's."""
+    """A dictionary-encoded column: the distinct values, and the value index of each row."""
 
     values: tuple[object, ...]
     code: Int64s
 
     @classmethod
     def encode(cls, values: Iterable[object]) -> "DictionaryColumn":
+        """Build a column from one value per row."""
         index: dict[object, int] = {}
         code = np.array([index.setdefault(value, len(index)) for value in values], dtype=np.int64)
         return cls(tuple(index), code)
 
-    def where(self, holds: Callable[[T], bool]) -> Mask:
-        """Return which rows have a value of which *holds* is true; it is asked once for each value."""
-        told: Mask = np.array([holds(value) for value in self.values], dtype=np.bool_)  # type: ignore[arg-type]
-        return told[self.code]
+    def where(self, predicate: Callable[[T], bool]) -> Mask:
+        """Return the mask of rows that satisfy a predicate, calling it once per distinct value."""
+        matches: Mask = np.array([predicate(value) for value in self.values], dtype=np.bool_)  # type: ignore[arg-type]
+        return matches[self.code]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CandidateList:
-    """The numbers of capacities in which one kind of request is looked for, those of a node together and in order."""
+    """The capacity indices that can serve a request, and their nodes, sorted by node and then preference."""
 
     capacity: Int64s
     node: Int64s
@@ -45,11 +46,22 @@ class CandidateList:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CapacityColumns:
-    """A row for each of *capacities*: the quietest first, then the smallest, then by name.
+    """One row per capacity, sorted by drive load, then size, then name.
 
-    *node* numbers *nodes*. *shared* and *whole* are the bytes that a volume of a group, and one that takes the drive,
-    can have under all bookings. *taint* has the texts of taints ("": none), *holder* the applications on the drive as
-    in `rules.disks.inventory.Inventory`.
+    Attributes:
+        capacities: The capacity records.
+        names: Capacity names.
+        index: Row by capacity name.
+        nodes: Node index by node name.
+        node: Node index of each row.
+        shared_bytes: Unreserved bytes available to a volume in a volume group.
+        whole_bytes: Unreserved bytes available to a volume that takes the whole drive.
+        suspended: Whether the driver accepts no new volumes on the drive.
+        taint: Dedication taint, or "".
+        holder: Applications on the drive, as in `Inventory.holders`.
+        media: Storage class.
+        group: Storage group.
+        candidate_cache: Results of `candidates_for`.
     """
 
     capacities: tuple[Capacity, ...]
@@ -67,38 +79,38 @@ class CapacityColumns:
     candidate_cache: dict[tuple[str, str], CandidateList] = field(default_factory=dict)
 
     def candidates_for(self, storage_class: str, group: str) -> CandidateList:
-        """Return where requests of *storage_class* and storage *group* look; put together when first asked for."""
-        found = self.candidate_cache.get((storage_class, group))
-        if found is None:
-            ranks = {name: place for place, name in enumerate(CLASS_FALLBACKS[storage_class])}
+        """Return the capacities that can serve a storage class and storage group."""
+        candidates = self.candidate_cache.get((storage_class, group))
+        if candidates is None:
+            ranks = {name: position for position, name in enumerate(CLASS_FALLBACKS[storage_class])}
             rank = np.array([ranks.get(str(name), -1) for name in self.media.values], dtype=np.int64)[self.media.code]
-            chosen = np.flatnonzero((rank >= 0) & self.group.where(lambda each: each == group))
+            chosen = np.flatnonzero((rank >= 0) & self.group.where(lambda value: value == group))
             ordered = chosen[np.lexsort((rank[chosen], self.node[chosen]))]
-            found = self.candidate_cache[storage_class, group] = CandidateList(ordered, self.node[ordered])
-        return found
+            candidates = self.candidate_cache[storage_class, group] = CandidateList(ordered, self.node[ordered])
+        return candidates
 
 
 def build_columns(
     ranked: Sequence[Capacity],
     node_of: Callable[[Capacity], str],
-    rooms: Callable[[str], tuple[int, int]],
+    free_space: Callable[[str], tuple[int, int]],
     holders: Mapping[str, frozenset[str]],
 ) -> CapacityColumns:
-    """Lay *ranked* capacities out; *rooms* gives the shared and the whole room of a capacity by its name."""
+    """Convert sorted capacities to columns. `free_space` returns (shared, whole) bytes by capacity name."""
     nodes: dict[str, int] = {}
-    room = np.array([rooms(each.name) for each in ranked], dtype=np.int64).reshape(len(ranked), 2)
-    nobody: frozenset[str] = frozenset()
+    free = np.array([free_space(capacity.name) for capacity in ranked], dtype=np.int64).reshape(len(ranked), 2)
+    no_holders: frozenset[str] = frozenset()
     return CapacityColumns(
         capacities=tuple(ranked),
-        names=np.array([each.name for each in ranked], dtype=np.object_),
-        index={each.name: i for i, each in enumerate(ranked)},
-        node=np.array([nodes.setdefault(node_of(each), len(nodes)) for each in ranked], dtype=np.int64),
+        names=np.array([capacity.name for capacity in ranked], dtype=np.object_),
+        index={capacity.name: i for i, capacity in enumerate(ranked)},
+        node=np.array([nodes.setdefault(node_of(capacity), len(nodes)) for capacity in ranked], dtype=np.int64),
         nodes=nodes,
-        shared_bytes=room[:, 0],
-        whole_bytes=room[:, 1],
-        suspended=np.array([taints.is_suspended(each) for each in ranked], dtype=np.bool_),
+        shared_bytes=free[:, 0],
+        whole_bytes=free[:, 1],
+        suspended=np.array([taints.is_suspended(capacity) for capacity in ranked], dtype=np.bool_),
         taint=DictionaryColumn.encode(map(taints.taint_of, ranked)),
-        holder=DictionaryColumn.encode(holders.get(each.name, nobody) for each in ranked),
-        media=DictionaryColumn.encode(each.storage_class for each in ranked),
-        group=DictionaryColumn.encode(each.labels.get(STORAGE_GROUP, "") for each in ranked),
+        holder=DictionaryColumn.encode(holders.get(capacity.name, no_holders) for capacity in ranked),
+        media=DictionaryColumn.encode(capacity.storage_class for capacity in ranked),
+        group=DictionaryColumn.encode(capacity.labels.get(STORAGE_GROUP, "") for capacity in ranked),
     )

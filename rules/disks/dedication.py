@@ -1,7 +1,7 @@
-"""The life of automatic taints: written when a disk is reserved, kept while it serves, then taken off.
+"""Lifecycle of automatic taints: added on reservation, kept while the drive is in use, and then removed.
 
-A reservation holds a disk on every node that fits, so that each taint is provisional, with the reservation's name,
-until that is gone. Taints set by hand are never touched.
+A reservation holds a drive on every node that fits, so its taints are provisional until the reservation ends.
+Manually set taints are never changed.
 """
 
 from collections.abc import Iterator
@@ -12,31 +12,32 @@ from pipeline.disk_records import Capacity
 from rules.disks.inventory import Inventory
 from rules.disks.taints import TAINT, encode_taint
 
-#: The annotation that names the reservation for which a capacity was dedicated.
+#: Annotation that marks a taint as provisional. Its value is the reservation's name.
 PROVISIONAL: Final = "affinity.csi-baremetal.dell.com/provisional"
 
 
 @dataclass(frozen=True, slots=True)
 class TaintChange:
-    """One change of a capacity: ``drop`` takes its taint off, ``keep`` makes a provisional one lasting."""
+    """A change to one capacity: `drop` removes its taint, and `keep` makes a provisional taint permanent."""
 
     capacity: str
     action: Literal["drop", "keep"]
 
 
-def taint_changes(disks: Inventory) -> Iterator[TaintChange]:
-    """Yield what is to be done about the automatic taints there are.
+def taint_changes(inventory: Inventory) -> Iterator[TaintChange]:
+    """Yield the pending changes to automatic taints.
 
-    A provisional taint whose reservation is no longer RESERVED lasts where the drive holds a volume of its
-    application, and goes elsewhere; a lasting one goes with the last such volume or reservation. A volume that no pod
-    has now, such as one of a pod that is being replaced, keeps the taint too.
+    Once its reservation is no longer RESERVED, a taint stays only while its application uses the drive. A volume that
+    currently has no pod, for example during a pod's replacement, also keeps the taint.
     """
-    reserved = {each.name for each in disks.objects.reservations if each.status == "RESERVED"}
-    for capacity in disks.objects.capacities:
+    reserved = {
+        reservation.name for reservation in inventory.objects.reservations if reservation.status == "RESERVED"
+    }
+    for capacity in inventory.objects.capacities:
         text = capacity.annotations.get(TAINT, "")
         if not has_automatic_taint(capacity):
             continue
-        used = not disks.holders.get(capacity.name, frozenset()).isdisjoint((text, ""))
+        used = not inventory.holders.get(capacity.name, frozenset()).isdisjoint((text, ""))
         provisional = capacity.annotations.get(PROVISIONAL, "")
         if provisional in reserved:
             continue
@@ -47,21 +48,21 @@ def taint_changes(disks: Inventory) -> Iterator[TaintChange]:
 
 
 def has_automatic_taint(capacity: Capacity) -> bool:
-    """Say whether the taint of *capacity* was written by a reservation: its label stands for its annotation."""
+    """Return whether a reservation set the taint, in which case the label is the annotation's hash."""
     text = capacity.annotations.get(TAINT, "")
     return bool(text) and capacity.labels.get(TAINT) == encode_taint(text)
 
 
 def dedication_patch(text: str, reservation: str) -> dict[str, object]:
-    """Return the merge patch that dedicates a capacity by *text*, provisionally for *reservation*."""
+    """Return the merge patch that taints a capacity provisionally for a reservation."""
     return {
         "metadata": {"labels": {TAINT: encode_taint(text)}, "annotations": {TAINT: text, PROVISIONAL: reservation}}
     }
 
 
 def taint_change_patch(change: TaintChange) -> dict[str, object]:
-    """Return the merge patch of *change*."""
-    gone: dict[str, object] = {PROVISIONAL: None}
+    """Return the merge patch that applies a taint change."""
+    removed: dict[str, object] = {PROVISIONAL: None}
     if change.action == "keep":
-        return {"metadata": {"annotations": gone}}
-    return {"metadata": {"labels": {TAINT: None}, "annotations": {TAINT: None, **gone}}}
+        return {"metadata": {"annotations": removed}}
+    return {"metadata": {"labels": {TAINT: None}, "annotations": {TAINT: None, **removed}}}

@@ -1,9 +1,7 @@
-"""The filters of a plan: each takes what the nodes offer for each volume and leaves what its rule allows.
+"""Filters that remove the capacities a pod may not use.
 
-Filters 1 to 4 look at single capacities and commute; `pod_bound` needs what they leave, and `capacity`
-(`rules.disks.fitting`) comes last.
-
-Which capacities a pod is kept off because of who uses their drives: by label, in turn, and by what they do.
+All filters except `filter_pod_bound` look at single capacities and commute. `filter_pod_bound` runs on what they
+leave, and `rules.disks.fitting` checks sizes last.
 """
 
 from collections.abc import Callable, Mapping
@@ -23,130 +21,141 @@ from rules.disks.sizes import allocated_size, format_size, is_volume_group
 Filter = Callable[[Offer, PlanRequest], Offer]
 
 
-def filter_suspended(given: Offer, question: PlanRequest) -> Offer:
-    """Leave drives on which the driver takes new volumes; nothing tolerates a suspended one."""
-    names = given.columns.capacities
+def filter_suspended(offer: Offer, plan_request: PlanRequest) -> Offer:
+    """Remove drives on which the driver accepts no new volumes. No toleration overrides this."""
+    capacities = offer.columns.capacities
     return _remove_capacities(
-        given, given.columns.suspended, lambda i: f"no-schedule: {names[i].name} takes no new volumes"
+        offer, offer.columns.suspended, lambda i: f"no-schedule: {capacities[i].name} takes no new volumes"
     )
 
 
-def filter_foreign_dedicated(given: Offer, question: PlanRequest) -> Offer:
-    """Leave drives that are dedicated to nobody else; asked of every pod, annotated or not."""
-    capacities, tolerated = given.columns.capacities, question.affinities.tolerations
+def filter_foreign_dedicated(offer: Offer, plan_request: PlanRequest) -> Offer:
+    """Remove drives dedicated to other applications. This applies to pods without annotations too."""
+    capacities, tolerated = offer.columns.capacities, plan_request.affinities.tolerations
 
-    def foreign(text: str) -> bool:
-        return bool(text) and not (text in tolerated or taints.matches_pod(text, question.pod))
+    def foreign(taint: str) -> bool:
+        return bool(taint) and not (taint in tolerated or taints.matches_pod(taint, plan_request.pod))
 
-    def why(number: int) -> str:
-        return f"dedicated: {capacities[number].name} reserved for {taints.taint_of(capacities[number])}"
+    def explain(index: int) -> str:
+        return f"dedicated: {capacities[index].name} reserved for {taints.taint_of(capacities[index])}"
 
-    return _remove_capacities(given, given.columns.taint.where(foreign), why)
+    return _remove_capacities(offer, offer.columns.taint.where(foreign), explain)
 
 
-def filter_dedicated(given: Offer, question: PlanRequest) -> Offer:
-    """Leave drives that are dedicated to the pod, first, and those that can be: unused by other applications."""
-    asked = question.affinities
-    if not asked.dedicated:
-        return given
-    columns = given.columns
-    ours = {question.app_taint, reservation_holder(question.reservation)}
+def filter_dedicated(offer: Offer, plan_request: PlanRequest) -> Offer:
+    """Keep drives that are dedicated to the pod's application or can be, preferring the former."""
+    affinities = plan_request.affinities
+    if not affinities.dedicated:
+        return offer
+    columns = offer.columns
+    own_holders = {plan_request.app_taint, reservation_holder(plan_request.reservation)}
 
-    def mine(text: str) -> bool:
-        return bool(text) and (
-            text in asked.tolerations or (asked.automatic and taints.matches_pod(text, question.pod))
+    def is_dedicated(taint: str) -> bool:
+        return bool(taint) and (
+            taint in affinities.tolerations or (affinities.automatic and taints.matches_pod(taint, plan_request.pod))
         )
 
-    def free(held: frozenset[str]) -> bool:
-        return asked.automatic and held <= ours
+    def can_dedicate(holders: frozenset[str]) -> bool:
+        return affinities.automatic and holders <= own_holders
 
-    own = columns.taint.where(mine)
-    may_be = columns.holder.where(free) & columns.taint.where(lambda text: not text)
-    left = _remove_capacities(
-        given,
-        ~(own | may_be),
-        lambda number: "dedicated-required: neither dedicated to it nor free to be",
-        asked.dedicated,
-        f"dedicated-{asked.dedicated}: no own or empty drive",
+    dedicated = columns.taint.where(is_dedicated)
+    available = columns.holder.where(can_dedicate) & columns.taint.where(lambda taint: not taint)
+    filtered = _remove_capacities(
+        offer,
+        ~(dedicated | available),
+        lambda index: "dedicated-required: the drive is not dedicated to this application and cannot be",
+        affinities.dedicated,
+        f"dedicated-{affinities.dedicated}: no dedicated or unused drive",
     )
-    return replace(left, dedicated=own) if own.any() else left
+    return replace(filtered, dedicated=dedicated) if dedicated.any() else filtered
 
 
-def filter_anti_affinity(given: Offer, question: PlanRequest) -> Offer:
-    """Leave drives of none of the pods to keep apart from, and of none that requires to be apart from this one."""
+def filter_anti_affinity(offer: Offer, plan_request: PlanRequest) -> Offer:
+    """Remove drives excluded by the pod's anti-affinity or by that of pods already on them."""
     return _exclude(
-        _exclude(given, question.barred_by_others, "required"), question.avoided, question.affinities.pod_label
+        _exclude(offer, plan_request.barred_by_others, "required"),
+        plan_request.avoided,
+        plan_request.affinities.pod_label,
     )
 
 
-def filter_heavily_used(given: Offer, question: PlanRequest) -> Offer:
-    """Leave drives without users whose functions are known to use disks much (our own addition to the proposal)."""
-    return _exclude(given, question.heavily_used, question.affinities.quiet)
+def filter_heavily_used(offer: Offer, plan_request: PlanRequest) -> Offer:
+    """Remove drives used by functions with high disk usage (an extension to the driver's proposal)."""
+    return _exclude(offer, plan_request.heavily_used, plan_request.affinities.avoid_heavy_users)
 
 
-def _exclude(given: Offer, kept_off: Mapping[str, str], strength: str) -> Offer:
-    if not strength or not kept_off:
-        return given
-    columns = given.columns
-    out = np.zeros(len(columns.node), dtype=np.bool_)
-    out[[columns.index[name] for name in kept_off]] = True
-    return _remove_capacities(given, out, lambda number: kept_off[columns.capacities[number].name], strength)
+def _exclude(offer: Offer, exclusions: Mapping[str, str], strength: str) -> Offer:
+    if not strength or not exclusions:
+        return offer
+    columns = offer.columns
+    excluded = np.zeros(len(columns.node), dtype=np.bool_)
+    excluded[[columns.index[name] for name in exclusions]] = True
+    return _remove_capacities(offer, excluded, lambda index: exclusions[columns.capacities[index].name], strength)
 
 
-def filter_pod_bound(given: Offer, question: PlanRequest) -> Offer:
-    """Leave the first drive that holds all volumes of the pod together, those that are bound already included."""
-    asked = question.affinities.pod_bound
-    requests, bound = question.volumes.requests, question.volumes.bound
-    if not asked or not requests or len(requests) + len(bound) < 2:
-        return given
-    name = f"pod-bound-{asked}"
-    pinned = {question.inventory.drive_of_volume(volume) for volume in bound}
+def filter_pod_bound(offer: Offer, plan_request: PlanRequest) -> Offer:
+    """Choose, on each node, the first drive that can hold all of the pod's volumes, including bound ones."""
+    strength = plan_request.affinities.pod_bound
+    requests, bound = plan_request.volumes.requests, plan_request.volumes.bound
+    if not strength or not requests or len(requests) + len(bound) < 2:
+        return offer
+    name = f"pod-bound-{strength}"
+    pinned = {plan_request.inventory.drive_of_volume(volume) for volume in bound}
     if len(pinned) > 1:
-        return _reject_all(given, f"{name}: its volumes lie on {len(pinned)} drives")
+        return _reject_all(offer, f"{name}: its bound volumes are on {len(pinned)} different drives")
     storage_class = requests[0].storage_class
-    if not is_volume_group(storage_class) or any(each.storage_class != storage_class for each in requests):
-        return _reject_all(given, f"{name}: volumes that take whole drives cannot share one")
-    kind = given.candidates[0]
-    need = sum(allocated_size(request.size, storage_class) for request in requests)
-    possible = given.remaining(kind)
-    if any(other is not kind for other in given.candidates):
-        possible = np.zeros_like(possible)  # of several storage groups: no capacity is in two
+    if not is_volume_group(storage_class) or any(
+        other_request.storage_class != storage_class for other_request in requests
+    ):
+        return _reject_all(offer, f"{name}: volumes that take whole drives cannot share one")
+    candidates = offer.candidates[0]
+    needed = sum(allocated_size(request.size, storage_class) for request in requests)
+    possible = offer.remaining(candidates)
+    if any(other is not candidates for other in offer.candidates):
+        possible = np.zeros_like(possible)  # No capacity is in two storage groups.
     if pinned:
         [drive] = pinned
-        on_it = np.zeros(len(given.allowed), dtype=np.bool_)
-        on_it[[given.columns.index[each.name] for each in question.inventory.capacities_by_drive.get(drive, ())]] = (
-            True
-        )
-        possible &= on_it[kind.capacity]
-    nodes, chosen = given.first_by_node(kind, possible & (given.shared_bytes[kind.capacity] >= need))
-    together = np.full(len(given.node_names), -1, dtype=np.int64)
-    together[nodes] = chosen
-    missing = np.flatnonzero(given.feasible & (together < 0)).tolist()
+        on_drive = np.zeros(len(offer.allowed), dtype=np.bool_)
+        on_drive[
+            [
+                offer.columns.index[other_request.name]
+                for other_request in plan_request.inventory.capacities_by_drive.get(drive, ())
+            ]
+        ] = True
+        possible &= on_drive[candidates.capacity]
+    nodes, chosen = offer.first_by_node(candidates, possible & (offer.shared_bytes[candidates.capacity] >= needed))
+    common = np.full(len(offer.node_names), -1, dtype=np.int64)
+    common[nodes] = chosen
+    missing = np.flatnonzero(offer.feasible & (common < 0)).tolist()
     if not missing:
-        return replace(given, common_capacity=together)
-    largest = np.zeros(len(given.node_names), dtype=np.int64)
-    np.maximum.at(largest, kind.node[possible], given.shared_bytes[kind.capacity[possible]])
+        return replace(offer, common_capacity=common)
+    largest = np.zeros(len(offer.node_names), dtype=np.int64)
+    np.maximum.at(largest, candidates.node[possible], offer.shared_bytes[candidates.capacity[possible]])
     if pinned:
-        reasons = {node: _pinned_drive_reason(given, question, name, need, int(largest[node])) for node in missing}
-    else:
-        head = f"{name}: need {format_size(need)} on one drive, largest usable "
         reasons = {
-            node: head + format_size(size) for node, size in zip(missing, largest[missing].tolist(), strict=True)
+            node: _pinned_drive_reason(offer, plan_request, name, needed, int(largest[node])) for node in missing
         }
-    return replace(given.reject_nodes(reasons), common_capacity=together)
+    else:
+        prefix = f"{name}: need {format_size(needed)} on one drive, largest usable "
+        reasons = {
+            node: prefix + format_size(size) for node, size in zip(missing, largest[missing].tolist(), strict=True)
+        }
+    return replace(offer.reject_nodes(reasons), common_capacity=common)
 
 
-def _pinned_drive_reason(given: Offer, question: PlanRequest, name: str, need: int, largest: int) -> str:
-    [drive] = {question.inventory.drive_of_volume(volume) for volume in question.volumes.bound}
-    gone = {number: each for each in given.removed if each.required for number in each.capacities.tolist()}
-    on_it = [given.columns.index[each.name] for each in question.inventory.capacities_by_drive.get(drive, ())]
-    also = "".join(f"; {gone[number].explain(number)}" for number in on_it if number in gone)
-    return f"{name}: its volumes lie on drive {drive}" + (
-        also or f"; need {format_size(need)} there, usable {format_size(largest)}"
+def _pinned_drive_reason(offer: Offer, plan_request: PlanRequest, name: str, needed: int, largest: int) -> str:
+    [drive] = {plan_request.inventory.drive_of_volume(volume) for volume in plan_request.volumes.bound}
+    removals = {index: entry for entry in offer.removed if entry.required for index in entry.capacities.tolist()}
+    on_drive = [
+        offer.columns.index[entry.name] for entry in plan_request.inventory.capacities_by_drive.get(drive, ())
+    ]
+    details = "".join(f"; {removals[index].explain(index)}" for index in on_drive if index in removals)
+    return f"{name}: its bound volumes are on drive {drive}" + (
+        details or f"; need {format_size(needed)} there, usable {format_size(largest)}"
     )
 
 
-#: In the order of a plan. The first five commute; what removes a capacity first says why.
+#: All filters in execution order. The first one that removes a capacity provides the reason.
 FILTERS: Final[tuple[Filter, ...]] = (
     filter_suspended,
     filter_foreign_dedicated,
@@ -157,74 +166,81 @@ FILTERS: Final[tuple[Filter, ...]] = (
 )
 
 
-def _reject_all(given: Offer, why: str) -> Offer:
-    return given.reject_nodes(dict.fromkeys(np.flatnonzero(given.feasible).tolist(), why))
+def _reject_all(offer: Offer, reason: str) -> Offer:
+    return offer.reject_nodes(dict.fromkeys(np.flatnonzero(offer.feasible).tolist(), reason))
 
 
-def _remove_capacities(given: Offer, out: Mask, why: Explain, strength: str = "required", empty: str = "") -> Offer:
-    """Take the capacities *out* away; *empty* is why nothing is left on a node, else why its first one is away."""
-    away = given.allowed & out
-    away &= given.feasible[given.node_of]
-    numbers = np.flatnonzero(away)
-    if not len(numbers):
-        return given
-    left = replace(
-        given,
-        allowed=given.allowed & ~away,
-        removed=(*given.removed, Removal(numbers, why, strength == "required")),
+def _remove_capacities(
+    offer: Offer, excluded: Mask, explain: Explain, strength: str = "required", node_reason: str = ""
+) -> Offer:
+    """Remove the `excluded` capacities, and reject nodes on which a request has no candidate left.
+
+    A rejected node's reason is `node_reason` if that is set, and otherwise the reason for its first candidate.
+    """
+    removed = offer.allowed & excluded
+    removed &= offer.feasible[offer.node_of]
+    indices = np.flatnonzero(removed)
+    if not len(indices):
+        return offer
+    filtered = replace(
+        offer,
+        allowed=offer.allowed & ~removed,
+        removed=(*offer.removed, Removal(indices, explain, strength == "required")),
     )
     reasons: dict[int, str] = {}
-    for kind in dict.fromkeys(given.candidates):
-        for node in np.flatnonzero(given.feasible & (left.count_by_node(kind) == 0)).tolist():
+    for candidates in dict.fromkeys(offer.candidates):
+        for node in np.flatnonzero(offer.feasible & (filtered.count_by_node(candidates) == 0)).tolist():
             if node not in reasons:
-                reasons[node] = empty or why(int(_first_remaining(given, kind, node)))
-    return left.reject_nodes(reasons)
+                reasons[node] = node_reason or explain(int(_first_remaining(offer, candidates, node)))
+    return filtered.reject_nodes(reasons)
 
 
-def _first_remaining(given: Offer, kind: CandidateList, node: int) -> int:
-    return int(kind.capacity[np.flatnonzero(given.remaining(kind) & (kind.node == node))[0]])
+def _first_remaining(offer: Offer, candidates: CandidateList, node: int) -> int:
+    return int(candidates.capacity[np.flatnonzero(offer.remaining(candidates) & (candidates.node == node))[0]])
 
 
-#: Why a capacity is kept off, by its name.
+#: The reason for each excluded capacity, by capacity name.
 Exclusions = Mapping[str, str]
 
 
-def exclusions_by_labels(pod: DiskPod, asked: Affinities, disks: Inventory) -> Exclusions:
-    """Return why *pod* must not use a capacity: pods of its anti-affinity labels use the drive.
+def exclusions_by_labels(pod: DiskPod, affinities: Affinities, inventory: Inventory) -> Exclusions:
+    """Return the capacities on drives used by pods that match the pod's anti-affinity labels.
 
-    The pod itself is left out, its siblings are not: its own label spreads replicas.
+    The pod itself is ignored but its sibling replicas are not, so listing its own label spreads the replicas.
     """
-    found: dict[str, str] = {}
-    for label in asked.labels:
-        values = disks.pods_by_label.get((label.namespace, label.key), {})
-        meant = values.values() if label.value is None else (values.get(label.value, ()),)
-        for others in meant:
+    exclusions: dict[str, str] = {}
+    for label in affinities.labels:
+        values = inventory.pods_by_label.get((label.namespace, label.key), {})
+        matching = values.values() if label.value is None else (values.get(label.value, ()),)
+        for others in matching:
             for other in others:
-                _exclude_drives_of(found, pod, other, disks, "anti-affinity")
-    return found
+                _exclude_drives_of(exclusions, pod, other, inventory, "anti-affinity")
+    return exclusions
 
 
-def exclusions_by_other_pods(pod: DiskPod, disks: Inventory) -> Exclusions:
-    """Return why others keep *pod* off a capacity: users of the drive require to be apart from pods like it."""
-    found: dict[str, str] = {}
-    for other, labels in disks.anti_affinity_pods:
+def exclusions_by_other_pods(pod: DiskPod, inventory: Inventory) -> Exclusions:
+    """Return the capacities on drives whose users have required anti-affinity to this pod."""
+    exclusions: dict[str, str] = {}
+    for other, labels in inventory.anti_affinity_pods:
         if any(label.matches(pod.labels, pod.namespace) for label in labels):
-            _exclude_drives_of(found, pod, other, disks, "anti-affinity of others")
-    return found
+            _exclude_drives_of(exclusions, pod, other, inventory, "anti-affinity of others")
+    return exclusions
 
 
-def exclusions_by_heavy_users(pod: DiskPod, disks: Inventory) -> Exclusions:
-    """Return why *pod* wants to be off a capacity: a function that is known to use disks much uses the drive."""
-    found: dict[str, str] = {}
-    for key in sorted(disks.objects.heavy_pods):
-        if other := disks.pods.get(key):
-            _exclude_drives_of(found, pod, other, disks, "disk profile high")
-    return found
+def exclusions_by_heavy_users(pod: DiskPod, inventory: Inventory) -> Exclusions:
+    """Return the capacities on drives used by functions with high disk usage."""
+    exclusions: dict[str, str] = {}
+    for key in sorted(inventory.objects.heavy_pods):
+        if other := inventory.pods.get(key):
+            _exclude_drives_of(exclusions, pod, other, inventory, "disk profile high")
+    return exclusions
 
 
-def _exclude_drives_of(found: dict[str, str], pod: DiskPod, other: DiskPod, disks: Inventory, rule: str) -> None:
+def _exclude_drives_of(
+    exclusions: dict[str, str], pod: DiskPod, other: DiskPod, inventory: Inventory, rule: str
+) -> None:
     key = (other.namespace, other.name)
     if key != (pod.namespace, pod.name):
-        for drive in disks.drives_by_pod.get(key, ()):
-            for capacity in disks.capacities_by_drive.get(drive, ()):
-                found.setdefault(capacity.name, f"{rule}: drive {drive} used by {other.namespace}/{other.name}")
+        for drive in inventory.drives_by_pod.get(key, ()):
+            for capacity in inventory.capacities_by_drive.get(drive, ()):
+                exclusions.setdefault(capacity.name, f"{rule}: drive {drive} used by {other.namespace}/{other.name}")

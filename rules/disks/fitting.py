@@ -1,8 +1,7 @@
-"""Which capacity each volume takes: first fit as the driver does it, and a search where that fails.
+"""Assign a capacity to each volume, using the driver's first fit and a backtracking search where that fails.
 
-Requests of groups come first, then smaller ones. A volume of a group takes whole extents of a capacity; a volume of
-any other class takes a whole drive. What is booked counts, and what is chosen is booked at once. First fit goes over
-all nodes at once, the search over one node after the other.
+First fit handles all nodes at once. It places volume group requests first, then smaller volumes before larger ones.
+The search handles one node at a time.
 """
 
 from collections.abc import Sequence
@@ -17,206 +16,221 @@ from rules.disks.columns import CandidateList, Int64s, Mask
 from rules.disks.offers import Offer
 from rules.disks.sizes import allocated_size, format_size, is_volume_group
 
-#: Volumes up to which a search follows where first fit fails.
+#: Pods with more volumes than this use first fit only.
 MAX_SEARCH_VOLUMES: Final = 8
-#: The places that the searches of one plan may try, for all of its nodes together.
+#: Total search attempts for one plan, over all nodes.
 MAX_ATTEMPTS: Final = 200_000
-#: Those that one node may try: few at first, so that hard nodes leave something for the others, then the rest.
+#: Attempts per node in each round. The first round is short so that hard nodes cannot starve the others.
 _ATTEMPTS_PER_ROUND: Final = (1_000, 50_000)
 
-#: A capacity by its number within one node's search: shared and whole room.
+#: The (shared, whole) free bytes of one capacity.
 _FreeBytes = tuple[int, int]
 _NodeProblem = tuple[tuple[_FreeBytes, ...], tuple[tuple[int, ...], ...]]
 
 
 @dataclass(slots=True)
 class SearchBudget:
-    """How many places the searches of a plan may still try; what was *found* of nodes that are alike is kept."""
+    """The remaining search attempts of a plan, and cached solutions for identical nodes."""
 
     attempts: int = MAX_ATTEMPTS
     solutions: dict[_NodeProblem, tuple[int, ...]] = field(default_factory=dict)
 
-    def search(self, requests: Sequence[CapacityRequest], shape: _NodeProblem, most: int) -> tuple[int, ...] | None:
-        """Return a place for each of *requests*, none at all where there is no way, None where that is not known
-        after *most* tries, or when no more may be made."""
-        found = self.solutions.get(shape)
-        if found is None:
-            limit = min(most, self.attempts)
-            found, tries = _depth_first_search(requests, *shape, limit)
-            self.attempts -= tries
-            if not found and tries >= limit:
+    def search(
+        self, requests: Sequence[CapacityRequest], problem: _NodeProblem, max_attempts: int
+    ) -> tuple[int, ...] | None:
+        """Search one node, using at most `max_attempts` of the remaining attempts.
+
+        Returns:
+            A capacity position for each request, an empty tuple if there is no solution, or None if the attempts ran
+            out.
+        """
+        solution = self.solutions.get(problem)
+        if solution is None:
+            limit = min(max_attempts, self.attempts)
+            solution, attempts = _depth_first_search(requests, *problem, limit)
+            self.attempts -= attempts
+            if not solution and attempts >= limit:
                 return None
-            self.solutions[shape] = found
-        return found
+            self.solutions[problem] = solution
+        return solution
 
 
 @lru_cache(maxsize=64)
 def allocation_order(requests: tuple[CapacityRequest, ...]) -> tuple[tuple[int, int], ...]:
-    """Return the places of *requests* in the order in which they choose, and what each takes.
-
-    Ties keep the pod's order.
-    """
-    turn = sorted(
+    """Return (request index, allocated bytes) in first-fit order. Ties keep the pod's order."""
+    order = sorted(
         range(len(requests)), key=lambda i: (not is_volume_group(requests[i].storage_class), requests[i].size, i)
     )
-    return tuple((i, allocated_size(requests[i].size, requests[i].storage_class)) for i in turn)
+    return tuple((i, allocated_size(requests[i].size, requests[i].storage_class)) for i in order)
 
 
-def fit_volumes(given: Offer, requests: tuple[CapacityRequest, ...], budget: SearchBudget) -> tuple[Int64s, Offer]:
-    """Choose a capacity for each of *requests* on every node that is alive.
+def fit_volumes(offer: Offer, requests: tuple[CapacityRequest, ...], budget: SearchBudget) -> tuple[Int64s, Offer]:
+    """Choose a capacity for each request on every feasible node.
 
-    Returns their numbers, one row a request and one column a node (-1: none), and the offer in which the nodes where
-    they do not fit are dead.
+    Returns:
+        Capacity indices of shape (n_requests, n_nodes) with -1 for none, and the offer with unfit nodes rejected.
     """
-    size = len(given.node_names)
-    if given.common_capacity is not None:
-        return np.where(given.feasible, given.common_capacity, -1)[None, :].repeat(len(requests), axis=0), given
-    chosen = np.full((len(requests), size), -1, dtype=np.int64)
-    used = np.zeros(len(given.allowed), dtype=np.int64)
-    full = np.zeros(len(given.allowed), dtype=np.bool_)
-    going = given.feasible.copy()
+    node_count = len(offer.node_names)
+    if offer.common_capacity is not None:
+        return np.where(offer.feasible, offer.common_capacity, -1)[None, :].repeat(len(requests), axis=0), offer
+    chosen = np.full((len(requests), node_count), -1, dtype=np.int64)
+    used = np.zeros(len(offer.allowed), dtype=np.int64)
+    full = np.zeros(len(offer.allowed), dtype=np.bool_)
+    active = offer.feasible.copy()
     reasons: dict[int, str] = {}
     for i, need in allocation_order(requests):
-        kind, shares = given.candidates[i], is_volume_group(requests[i].storage_class)
-        left = given.allowed[kind.capacity] & going[kind.node]
-        room = _remaining_bytes(given, used, full, kind.capacity, shares)
-        nodes, numbers = given.first_by_node(kind, left & (room >= need))
-        chosen[i, nodes] = numbers
-        missing = np.flatnonzero(going & (chosen[i] < 0))
+        candidates, shared = offer.candidates[i], is_volume_group(requests[i].storage_class)
+        remaining = offer.allowed[candidates.capacity] & active[candidates.node]
+        free = _remaining_bytes(offer, used, full, candidates.capacity, shared)
+        nodes, indices = offer.first_by_node(candidates, remaining & (free >= need))
+        chosen[i, nodes] = indices
+        missing = np.flatnonzero(active & (chosen[i] < 0))
         if len(missing):
-            largest = np.zeros(size, dtype=np.int64)
-            np.maximum.at(largest, kind.node[left], room[left])
-            head = f"capacity: {requests[i].name} needs {format_size(need)} of {requests[i].storage_class}, largest usable "
-            for node, most in zip(missing.tolist(), largest[missing].tolist(), strict=True):
-                reasons[node] = head + format_size(most)
-            going[missing] = False
-        if shares:
-            used[numbers] += need
+            largest = np.zeros(node_count, dtype=np.int64)
+            np.maximum.at(largest, candidates.node[remaining], free[remaining])
+            request = requests[i]
+            prefix = f"capacity: {request.name} needs {format_size(need)} of {request.storage_class}, largest usable "
+            for node, usable in zip(missing.tolist(), largest[missing].tolist(), strict=True):
+                reasons[node] = prefix + format_size(usable)
+            active[missing] = False
+        if shared:
+            used[indices] += need
         else:
-            full[numbers] = True
+            full[indices] = True
     if reasons and 1 < len(requests) <= MAX_SEARCH_VOLUMES:
-        reasons = _search_failed_nodes(given, requests, reasons, chosen, budget)
+        reasons = _search_failed_nodes(offer, requests, reasons, chosen, budget)
     elif len(requests) > MAX_SEARCH_VOLUMES:
         reasons = {
-            node: f"{why} (first fit alone: more than {MAX_SEARCH_VOLUMES} volumes)" for node, why in reasons.items()
+            node: f"{reason} (only first fit is tried for more than {MAX_SEARCH_VOLUMES} volumes)"
+            for node, reason in reasons.items()
         }
     chosen[:, list(reasons)] = -1
-    return chosen, given.reject_nodes(reasons)
+    return chosen, offer.reject_nodes(reasons)
 
 
-def _remaining_bytes(given: Offer, used: Int64s, full: Mask, numbers: Int64s, shares: bool) -> Int64s:
-    """Return what is left of capacities under own choices: bytes *used* of them, or *full* drives."""
-    taken_by_us = used[numbers]
-    left = (
-        given.shared_bytes[numbers] - taken_by_us
-        if shares
-        else np.where(taken_by_us > 0, 0, given.whole_bytes[numbers])
+def _remaining_bytes(offer: Offer, used: Int64s, full: Mask, indices: Int64s, shared: bool) -> Int64s:
+    """Return the free bytes of capacities after the pod's earlier choices (`used` bytes, `full` drives)."""
+    already_used = used[indices]
+    remaining = (
+        offer.shared_bytes[indices] - already_used
+        if shared
+        else np.where(already_used > 0, 0, offer.whole_bytes[indices])
     )
-    room: Int64s = np.where(full[numbers], 0, left)
-    return room
+    free: Int64s = np.where(full[indices], 0, remaining)
+    return free
 
 
 def _search_failed_nodes(
-    given: Offer, requests: tuple[CapacityRequest, ...], reasons: dict[int, str], chosen: Int64s, budget: SearchBudget
+    offer: Offer, requests: tuple[CapacityRequest, ...], reasons: dict[int, str], chosen: Int64s, budget: SearchBudget
 ) -> dict[int, str]:
-    """Search on the nodes of *reasons*, and write what is found into *chosen*; return why others still fail."""
-    possible = np.zeros(len(given.node_names), dtype=np.bool_)
+    """Search the nodes in `reasons`, write solutions into `chosen`, and return the remaining failures."""
+    possible = np.zeros(len(offer.node_names), dtype=np.bool_)
     possible[list(reasons)] = True
-    for i, need in allocation_order(
-        requests
-    ):  # where one volume fits nowhere even alone, there is nothing to search for
-        kind, room = (
-            given.candidates[i],
-            given.shared_bytes if is_volume_group(requests[i].storage_class) else given.whole_bytes,
+    for i, need in allocation_order(requests):  # Skip nodes on which some volume does not fit even alone.
+        candidates, free = (
+            offer.candidates[i],
+            offer.shared_bytes if is_volume_group(requests[i].storage_class) else offer.whole_bytes,
         )
-        fits = given.allowed[kind.capacity] & (room[kind.capacity] >= need)
-        possible &= np.bincount(kind.node[fits], minlength=len(given.node_names)) > 0
-    lists = {kind: _capacities_by_node(given, kind, possible) for kind in dict.fromkeys(given.candidates)}
+        fits = offer.allowed[candidates.capacity] & (free[candidates.capacity] >= need)
+        possible &= np.bincount(candidates.node[fits], minlength=len(offer.node_names)) > 0
+    lists = {
+        candidates: _capacities_by_node(offer, candidates, possible) for candidates in dict.fromkeys(offer.candidates)
+    }
     failed = dict(reasons)
     pending = np.flatnonzero(possible).tolist()
-    for most in _ATTEMPTS_PER_ROUND:
+    for max_attempts in _ATTEMPTS_PER_ROUND:
         undecided = []
         for node in pending:
             if budget.attempts <= 0:
                 undecided.append(node)
                 continue
-            listed = [lists[kind][node] for kind in given.candidates]
-            numbers = list(dict.fromkeys(number for each in listed for number in each))
-            found = budget.search(requests, _node_problem(given, numbers, listed), most)
-            if found is None:
+            per_request = [lists[candidates][node] for candidates in offer.candidates]
+            indices = list(dict.fromkeys(index for options in per_request for index in options))
+            solution = budget.search(requests, _node_problem(offer, indices, per_request), max_attempts)
+            if solution is None:
                 undecided.append(node)
-            elif found:
+            elif solution:
                 del failed[node]
-                chosen[:, node] = [numbers[place] for place in found]
+                chosen[:, node] = [indices[position] for position in solution]
         pending = undecided
-    return failed | {node: f"{reasons[node]} (undecided: the search for a way was given up)" for node in pending}
+    return failed | {node: f"{reasons[node]} (undecided: the search reached its limit)" for node in pending}
 
 
-def _node_problem(given: Offer, numbers: Sequence[int], listed: Sequence[Sequence[int]]) -> _NodeProblem:
-    """Return what a search on one node depends on: the rooms of its capacities, and the places in each list."""
-    place = {number: at for at, number in enumerate(numbers)}
-    rooms = tuple(
-        zip(given.shared_bytes[list(numbers)].tolist(), given.whole_bytes[list(numbers)].tolist(), strict=True)
+def _node_problem(offer: Offer, indices: Sequence[int], per_request: Sequence[Sequence[int]]) -> _NodeProblem:
+    """Describe one node's search problem: its capacities' free bytes, and each request's candidates."""
+    position_of = {index: position for position, index in enumerate(indices)}
+    free_space = tuple(
+        zip(offer.shared_bytes[list(indices)].tolist(), offer.whole_bytes[list(indices)].tolist(), strict=True)
     )
-    return rooms, tuple(tuple(place[number] for number in each) for each in listed)
+    return free_space, tuple(tuple(position_of[index] for index in options) for options in per_request)
 
 
-def _capacities_by_node(given: Offer, kind: CandidateList, wanted: Mask) -> dict[int, list[int]]:
-    """Return the capacities of *kind* that are left, in order and by node, for the nodes *wanted*."""
-    found: dict[int, list[int]] = {}
-    left = given.remaining(kind) & wanted[kind.node]
-    for node, number in zip(kind.node[left].tolist(), kind.capacity[left].tolist(), strict=True):
-        found.setdefault(node, []).append(number)
-    own = given.dedicated
-    return found if own is None else {node: sorted(c, key=lambda i: not own[i]) for node, c in found.items()}
+def _capacities_by_node(offer: Offer, candidates: CandidateList, selected: Mask) -> dict[int, list[int]]:
+    """Return the remaining candidates on each selected node, in order of preference."""
+    by_node: dict[int, list[int]] = {}
+    remaining = offer.remaining(candidates) & selected[candidates.node]
+    for node, index in zip(candidates.node[remaining].tolist(), candidates.capacity[remaining].tolist(), strict=True):
+        by_node.setdefault(node, []).append(index)
+    dedicated = offer.dedicated
+    return (
+        by_node
+        if dedicated is None
+        else {node: sorted(c, key=lambda i: not dedicated[i]) for node, c in by_node.items()}
+    )
 
 
 def _depth_first_search(
-    requests: Sequence[CapacityRequest], rooms: Sequence[_FreeBytes], lists: Sequence[Sequence[int]], limit: int
+    requests: Sequence[CapacityRequest], free_space: Sequence[_FreeBytes], lists: Sequence[Sequence[int]], limit: int
 ) -> tuple[tuple[int, ...], int]:
-    """Search depth first, those with the fewest choices and the largest first; states that failed are not seen twice.
+    """Search depth first, most constrained and largest request first, memoising failed states.
 
-    Returns the choice, empty where none was found, and the tries made; at *limit* of them the search is not whole.
+    Returns:
+        The chosen positions (empty if none were found) and the number of attempts. At `limit` the search is
+        incomplete.
     """
-    turn = sorted(range(len(requests)), key=lambda i: (len(lists[i]), -requests[i].size, i))
-    shares = [is_volume_group(each.storage_class) for each in requests]
-    needs = [allocated_size(each.size, each.storage_class) for each in requests]
-    everywhere = set.intersection(*map(set, lists))
-    used, full = [0] * len(rooms), [False] * len(rooms)
+    order = sorted(range(len(requests)), key=lambda i: (len(lists[i]), -requests[i].size, i))
+    shared = [is_volume_group(request.storage_class) for request in requests]
+    needs = [allocated_size(request.size, request.storage_class) for request in requests]
+    universal = set.intersection(*map(set, lists))
+    used, full = [0] * len(free_space), [False] * len(free_space)
     chosen: dict[int, int] = {}
     failed: set[object] = set()
-    tries = 0
+    attempts = 0
 
-    def deeper(at: int) -> bool:
-        nonlocal tries
-        if at == len(turn):
+    def place_from(depth: int) -> bool:
+        nonlocal attempts
+        if depth == len(order):
             return True
-        key = (at, tuple(used), tuple(full))
-        if key in failed or tries >= limit:
+        key = (depth, tuple(used), tuple(full))
+        if key in failed or attempts >= limit:
             return False
-        i = turn[at]
-        alike: set[tuple[int, int, int]] = set()
-        for place in lists[i]:
-            tries += 1
-            room = 0 if full[place] or (used[place] and not shares[i]) else rooms[place][not shares[i]] - used[place]
-            kind = (*rooms[place], room)
-            if room < needs[i] or kind in alike:
+        i = order[depth]
+        tried: set[tuple[int, int, int]] = set()
+        for position in lists[i]:
+            attempts += 1
+            free = (
+                0
+                if full[position] or (used[position] and not shared[i])
+                else free_space[position][not shared[i]] - used[position]
+            )
+            signature = (*free_space[position], free)
+            if free < needs[i] or signature in tried:
                 continue
-            if place in everywhere:  # those that all may have stand for each other
-                alike.add(kind)
-            if shares[i]:
-                used[place] += needs[i]
+            if position in universal:  # Equal capacities that every request may use are interchangeable.
+                tried.add(signature)
+            if shared[i]:
+                used[position] += needs[i]
             else:
-                full[place] = True
-            chosen[i] = place
-            if deeper(at + 1):
+                full[position] = True
+            chosen[i] = position
+            if place_from(depth + 1):
                 return True
-            if shares[i]:
-                used[place] -= needs[i]
+            if shared[i]:
+                used[position] -= needs[i]
             else:
-                full[place] = False
+                full[position] = False
         failed.add(key)
         return False
 
-    there = deeper(0)
-    return tuple(chosen[i] for i in range(len(requests))) if there else (), tries
+    solved = place_from(0)
+    return tuple(chosen[i] for i in range(len(requests))) if solved else (), attempts

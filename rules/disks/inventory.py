@@ -1,6 +1,6 @@
-"""The disks of a cluster as plans need them: who uses which drive, what is free on it, what is held for whom.
+"""An index of a cluster's drives: who uses them, how much is free, and what is reserved.
 
-Laid out once for each state of the cluster, so that a plan touches only what its own pod makes different.
+The inventory is built once per cluster state and shared by the plans of all pods.
 """
 
 from collections.abc import Iterable, Mapping
@@ -31,8 +31,11 @@ V = TypeVar("V")
 
 @dataclass(frozen=True, slots=True)
 class DiskObjects:
-    """Everything that was read; *busy* is the measured utilisation (0..1) of drives by their identity, *heavy* the
-    pods (namespace, name) whose functions are known to use disks much."""
+    """The Kubernetes objects that an inventory is built from, and measured disk usage.
+
+    `utilization` is each drive's busy ratio (0 to 1) by drive id. `heavy_pods` holds the (namespace, name) of pods
+    whose functions have high disk usage.
+    """
 
     capacities: tuple[Capacity, ...] = ()
     reservations: tuple[Reservation, ...] = ()
@@ -49,7 +52,7 @@ class DiskObjects:
 
 @dataclass(frozen=True, slots=True)
 class DriveUser:
-    """A pod (namespace, name) that uses a drive, by a volume or, *held*, by a reservation; *pod* None: not known."""
+    """A pod that uses a drive through a volume or a reservation. `pod` is None if only its name is known."""
 
     key: Key
     pod: DiskPod | None
@@ -58,7 +61,7 @@ class DriveUser:
 
 @dataclass(frozen=True, slots=True)
 class Booking:
-    """What the reservation named *by* holds of a capacity."""
+    """The part of a capacity that one reservation holds."""
 
     reservation: str
     storage_class: str
@@ -67,13 +70,31 @@ class Booking:
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """The layout; every mapping may lack what nobody spoke of.
+    """Lookup tables over a cluster's disk objects. Keys without entries are omitted.
 
-    *identities* is the reverse of *node_names*. By drive go *users*, *unowned* (volumes of no known pod) and
-    *capacities_of*. By capacity go *bookings* and *holders* (applications on the drive, by the text of their taint,
-    "" for those without). By node go *capacities_on* and *consumed* (bytes in volumes, and free). *booked_by* are the
-    capacities that a reservation holds, *used_by* the drives of a pod, *labelled* the pods with drives by namespace,
-    label key and value, *guarded* those that require to be apart from others. *columns* has all capacities.
+    A capacity is an AvailableCapacity object: the free space of one drive or volume group.
+
+    Attributes:
+        objects: The source objects.
+        node_names: Node name by the driver's node id.
+        node_ids: The driver's node id by node name.
+        drive_by_group: Drive of each logical volume group.
+        users: Pods on each drive.
+        unowned: Volumes without a known pod, by drive.
+        holders: For each capacity, the taints of the applications on its drive ("" if unidentified).
+        bookings: Reserved amounts by capacity.
+        capacities_by_reservation: Names of the capacities that each reservation holds.
+        consumed: (bytes in volumes, free bytes) by node.
+        claims: Claims by (namespace, name).
+        volumes: Volumes by name.
+        classes: Storage classes by name.
+        pods: Pods by (namespace, name).
+        anti_affinity_pods: Pods with required disk anti-affinity, and their selectors.
+        drives_by_pod: Drives that each pod uses.
+        pods_by_label: Pods that use drives, by (namespace, label key) and then by label value.
+        capacities_by_node: Capacities on each node.
+        capacities_by_drive: Capacities on each drive.
+        columns: All capacities as arrays.
     """
 
     objects: DiskObjects
@@ -98,16 +119,16 @@ class Inventory:
     columns: CapacityColumns
 
     def drive_of_volume(self, volume: Volume) -> str:
-        """Return the drive that *volume* lies on."""
+        """Return the drive that holds a volume."""
         return self.drive_by_group.get(volume.location, volume.location)
 
     def drive_of(self, capacity: Capacity) -> str:
-        """Return the drive that *capacity* lies on."""
+        """Return the drive that a capacity belongs to."""
         return self.drive_by_group.get(capacity.location, capacity.location)
 
 
 def build_inventory(objects: DiskObjects) -> Inventory:
-    """Lay *objects* out. O(n log n) in their number."""
+    """Index disk objects for planning, in O(n log n) time."""
     groups = {group.name: group.drives[0] for group in objects.groups if group.drives}
     names = _node_names(objects)
     pods = {(pod.namespace, pod.name): pod for pod in objects.pods}
@@ -128,42 +149,42 @@ def build_inventory(objects: DiskObjects) -> Inventory:
         consumed.setdefault(names.get(volume.csi_node, volume.csi_node), []).append(volume.size)
     by_name = {capacity.name: capacity for capacity in objects.capacities}
     bookings = _collect_bookings(objects, by_name, groups, pods, users)
-    on_node: dict[str, list[Capacity]] = {}
-    of_drive: dict[str, list[Capacity]] = {}
+    by_node: dict[str, list[Capacity]] = {}
+    by_drive: dict[str, list[Capacity]] = {}
     for capacity in objects.capacities:
         node = names.get(capacity.csi_node, capacity.csi_node)
-        on_node.setdefault(node, []).append(capacity)
-        of_drive.setdefault(groups.get(capacity.location, capacity.location), []).append(capacity)
-    busy = objects.utilization
+        by_node.setdefault(node, []).append(capacity)
+        by_drive.setdefault(groups.get(capacity.location, capacity.location), []).append(capacity)
+    utilization = objects.utilization
 
     def order(capacity: Capacity) -> tuple[int, int, str]:
         drive = groups.get(capacity.location, capacity.location)
-        return _load_rank(drive, busy, users, objects.heavy_pods), capacity.size, capacity.name
+        return _load_rank(drive, utilization, users, objects.heavy_pods), capacity.size, capacity.name
 
     used: dict[Key, list[str]] = {}
-    for drive, each in users.items():
-        for user in each:
+    for drive, entry in users.items():
+        for user in entry:
             used.setdefault(user.key, []).append(drive)
-    labelled: dict[tuple[str, str], dict[str, list[DiskPod]]] = {}
+    by_label: dict[tuple[str, str], dict[str, list[DiskPod]]] = {}
     for namespace, name in used:
         user_pod = pods.get((namespace, name))
         if user_pod is not None:
             for label, value in user_pod.labels.items():
-                labelled.setdefault((namespace, label), {}).setdefault(value, []).append(user_pod)
+                by_label.setdefault((namespace, label), {}).setdefault(value, []).append(user_pod)
     holders = {
-        capacity.name: texts
-        for drive, texts in _holders_by_drive(users, unowned).items()
-        for capacity in of_drive.get(drive, ())
+        capacity.name: app_taints
+        for drive, app_taints in _holders_by_drive(users, unowned).items()
+        for capacity in by_drive.get(drive, ())
     }
 
-    def rooms(name: str) -> tuple[int, int]:
+    def free_space(name: str) -> tuple[int, int]:
         capacity, booked = by_name[name], bookings.get(name, ())
         return free_bytes(capacity, booked, shared=True), free_bytes(capacity, booked, shared=False)
 
-    booked_by: dict[str, list[str]] = {}
+    by_reservation: dict[str, list[str]] = {}
     for name, booked in bookings.items():
         for booking in booked:
-            booked_by.setdefault(booking.reservation, []).append(name)
+            by_reservation.setdefault(booking.reservation, []).append(name)
     return Inventory(
         objects=objects,
         node_names=names,
@@ -173,53 +194,52 @@ def build_inventory(objects: DiskObjects) -> Inventory:
         unowned=_to_tuples(unowned),
         holders=holders,
         bookings=bookings,
-        capacities_by_reservation=_to_tuples(booked_by),
-        consumed={node: (sum(consumed.get(node, ())), sum(c.size for c in each)) for node, each in on_node.items()},
+        capacities_by_reservation=_to_tuples(by_reservation),
+        consumed={node: (sum(consumed.get(node, ())), sum(c.size for c in entry)) for node, entry in by_node.items()},
         claims={(claim.namespace, claim.name): claim for claim in objects.claims},
         volumes={volume.name: volume for volume in objects.volumes},
-        classes={each.name: each for each in objects.classes},
+        classes={entry.name: entry for entry in objects.classes},
         pods=pods,
         anti_affinity_pods=tuple(_anti_affinity_pods(objects.pods)),
         drives_by_pod=_to_tuples(used),
-        pods_by_label=labelled,
-        capacities_by_node=_to_tuples(on_node),
-        capacities_by_drive=_to_tuples(of_drive),
+        pods_by_label=by_label,
+        capacities_by_node=_to_tuples(by_node),
+        capacities_by_drive=_to_tuples(by_drive),
         columns=build_columns(
             sorted(objects.capacities, key=order),
-            lambda each: names.get(each.csi_node, each.csi_node),
-            rooms,
+            lambda entry: names.get(entry.csi_node, entry.csi_node),
+            free_space,
             holders,
         ),
     )
 
 
 def _node_names(objects: DiskObjects) -> dict[str, str]:
-    """Return node names by the driver's identity: what the node states, else what the driver registered, else its
-    uid; a node that nothing names is its identity."""
-    found: dict[str, str] = {}
+    """Map node ids (the driver's id, or the node's UID) to node names."""
+    names: dict[str, str] = {}
     for node in objects.nodes:
         if node.uid:
-            found.setdefault(node.uid, node.name)
+            names.setdefault(node.uid, node.name)
     for node in objects.nodes:
         if node.csi_node:
-            found[node.csi_node] = node.name
-    return found
+            names[node.csi_node] = node.name
+    return names
 
 
 def _node_ids(objects: DiskObjects) -> dict[str, str]:
-    """Return how the driver knows each node, by name: what the node states before what the driver registered."""
-    found = {node.name: node.uid for node in objects.nodes if node.uid}
-    known = sorted((node for node in objects.nodes if node.csi_node), key=lambda node: bool(node.uid))
-    return found | {node.name: node.csi_node for node in known}
+    """Map node names to ids, preferring the id on the Node, then the one on its CSINode, then its UID."""
+    ids = {node.name: node.uid for node in objects.nodes if node.uid}
+    with_driver_id = sorted((node for node in objects.nodes if node.csi_node), key=lambda node: bool(node.uid))
+    return ids | {node.name: node.csi_node for node in with_driver_id}
 
 
 def _volume_users(
     volume: Volume, claimed: Mapping[str, Claim], mounted: Mapping[Key, list[DiskPod]], pods: Mapping[Key, DiskPod]
 ) -> list[DriveUser]:
-    """Return the pods of *volume*: those that mount its claim, else those that the driver names."""
+    """Return the pods that mount a volume's claim, or else the owners that the driver recorded."""
     claim = claimed.get(volume.name)
-    if claim is not None and (found := mounted.get((claim.namespace, claim.name))):
-        return [DriveUser((pod.namespace, pod.name), pod) for pod in found]
+    if claim is not None and (mounting_pods := mounted.get((claim.namespace, claim.name))):
+        return [DriveUser((pod.namespace, pod.name), pod) for pod in mounting_pods]
     return [DriveUser((volume.namespace, name), pods.get((volume.namespace, name))) for name in volume.owners]
 
 
@@ -230,32 +250,36 @@ def _collect_bookings(
     pods: Mapping[Key, DiskPod],
     users: dict[str, list[DriveUser]],
 ) -> dict[str, tuple[Booking, ...]]:
-    """Return what is held of each capacity by reservations that are RESERVED, and add their pods to *users*.
+    """Return the bookings of RESERVED reservations by capacity, and add their pods to `users`.
 
-    Each capacity of a request is booked for itself: only one of them will be taken, and which is not known yet.
+    A request is booked on every capacity that it lists, because the scheduler has not chosen a node yet.
     """
-    named = {(pod.namespace, f"{pod.namespace}-{pod.name}"): pod for pod in pods.values()}
-    found: dict[str, list[Booking]] = {}
+    pods_by_reservation = {(pod.namespace, f"{pod.namespace}-{pod.name}"): pod for pod in pods.values()}
+    bookings: dict[str, list[Booking]] = {}
     for reservation in objects.reservations:
         if reservation.status != "RESERVED":
             continue
-        pod = named.get((reservation.namespace, reservation.name))
-        called = reservation.name.removeprefix(f"{reservation.namespace}-")
-        for asked in reservation.requests:
-            for name in asked.capacities:
-                request = asked.request
-                found.setdefault(name, []).append(Booking(reservation.name, request.storage_class, request.size))
+        pod = pods_by_reservation.get((reservation.namespace, reservation.name))
+        pod_name = reservation.name.removeprefix(f"{reservation.namespace}-")
+        for reserved in reservation.requests:
+            for name in reserved.capacities:
+                request = reserved.request
+                bookings.setdefault(name, []).append(Booking(reservation.name, request.storage_class, request.size))
                 if name in capacities:
                     location = capacities[name].location
-                    user = DriveUser((reservation.namespace, called), pod, reservation.name)
+                    user = DriveUser((reservation.namespace, pod_name), pod, reservation.name)
                     users.setdefault(groups.get(location, location), []).append(user)
-    return {name: tuple(each) for name, each in found.items()}
+    return {name: tuple(entries) for name, entries in bookings.items()}
 
 
 def free_bytes(capacity: Capacity, bookings: Iterable[Booking], *, shared: bool, ignoring: str = "") -> int:
-    """Return the bytes that a volume can have of *capacity* under *bookings*, but for those *by* its own reservation.
+    """Return how many bytes of a capacity a new volume can use.
 
-    It *shares* the drive as one of a group, or takes all of it.
+    Args:
+        capacity: The capacity.
+        bookings: Existing bookings of the capacity.
+        shared: True for a volume in a volume group, False for one that takes the whole drive.
+        ignoring: Name of a reservation whose bookings do not count.
     """
     used = 0
     for booking in bookings:
@@ -267,41 +291,40 @@ def free_bytes(capacity: Capacity, bookings: Iterable[Booking], *, shared: bool,
 
 
 def reservation_holder(reservation: str) -> str:
-    """Return what stands among `Disks.holders` for a reservation whose pod is not known."""
+    """Return the entry in `Inventory.holders` for a reservation whose pod is unknown."""
     return f"reservation {reservation}"
 
 
 def _holders_by_drive(
     users: Mapping[str, list[DriveUser]], unowned: Mapping[str, list[str]]
 ) -> dict[str, frozenset[str]]:
-    found: dict[str, set[str]] = {drive: {""} for drive in unowned}
-    for drive, each in users.items():
-        for user in each:
+    holders: dict[str, set[str]] = {drive: {""} for drive in unowned}
+    for drive, drive_users in users.items():
+        for user in drive_users:
             unknown = reservation_holder(user.reservation) if user.reservation else ""
             text = unknown if user.pod is None else taints.app_taint(user.pod) or ""
-            found.setdefault(drive, set()).add(text)
-    return {drive: frozenset(texts) for drive, texts in found.items()}
+            holders.setdefault(drive, set()).add(text)
+    return {drive: frozenset(texts) for drive, texts in holders.items()}
 
 
 def _load_rank(
-    drive: str, busy: Mapping[str, float], users: Mapping[str, Iterable[DriveUser]], heavy: frozenset[Key]
+    drive: str, utilization: Mapping[str, float], users: Mapping[str, Iterable[DriveUser]], heavy_pods: frozenset[Key]
 ) -> int:
-    """Return how much the users of *drive* would disturb another, in tenths: how busy it is, and two tenths for each
-    user whose function is known to use disks much. Nothing known is quiet."""
-    known = round(10 * min(1.0, max(0.0, busy.get(drive, 0.0))))
-    return known + 2 * len({user.key for user in users.get(drive, ())} & heavy)
+    """Rank a drive's load: its utilization in tenths, plus 2 for each heavy user. Unmeasured drives are idle."""
+    tenths = round(10 * min(1.0, max(0.0, utilization.get(drive, 0.0))))
+    return tenths + 2 * len({user.key for user in users.get(drive, ())} & heavy_pods)
 
 
 def _anti_affinity_pods(pods: Iterable[DiskPod]) -> Iterable[tuple[DiskPod, tuple[PodLabel, ...]]]:
-    """Yield the pods that require to be apart from others, with whom; odd annotations guard nothing."""
+    """Yield pods with required anti-affinity and their selectors, skipping invalid annotations."""
     for pod in pods:
         if ANTI_TYPES in pod.annotations and ANTI_LABELS in pod.annotations:
             try:
-                asked = parse_affinities(pod.annotations, pod.namespace)
+                affinities = parse_affinities(pod.annotations, pod.namespace)
             except BadInput:
                 continue
-            if asked.pod_label == "required":
-                yield pod, asked.labels
+            if affinities.pod_label == "required":
+                yield pod, affinities.labels
 
 
 def _to_tuples(lists: Mapping[K, list[V]]) -> dict[K, tuple[V, ...]]:

@@ -1,7 +1,7 @@
-"""What is asked of all nodes, and what they offer for it, in columns.
+"""The input of a disk plan, and the capacities that remain on offer while filters run.
 
-What is offered is, for each request, an ordered list of capacities on each node. Requests of one class and storage
-group have the same list, and a filter removes a capacity from all of them: one mask over capacities has what is left.
+Each request has an ordered list of candidate capacities on each node. A filter removes a capacity from all lists, so
+one mask over the capacities describes what remains.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,17 +15,25 @@ from rules.disks.columns import CandidateList, CapacityColumns, Int64s, Mask
 from rules.disks.inventory import Inventory, free_bytes
 from rules.disks.requests import VolumeRequests
 
-#: Says of a number, of a capacity or of a node, why it is left out.
+#: Returns the reason why the capacity with this index was removed.
 Explain = Callable[[int], str]
 
 
 @dataclass(frozen=True, slots=True)
 class PlanRequest:
-    """What is asked of every node: *pod*'s volumes under *affinities*.
+    """Everything that the filters need to know about one pod.
 
-    *avoided*, *barred* and *loud* say of capacities what keeps the pod off (`rules.disks.filters`); *own* is the
-    taint of its application, "" where no label names it; *reservation* its own, which holds nothing against it.
-    *sacrifices* are the sets of preferences to give up, in the order in which they are tried.
+    Attributes:
+        pod: The pod.
+        volumes: Its requested and bound volumes.
+        affinities: Its disk placement rules.
+        inventory: The cluster's disks.
+        app_taint: Taint of the pod's application, or "" if no label identifies the application.
+        reservation: Name of the pod's reservation, whose bookings are ignored.
+        avoided: Capacities excluded by the pod's anti-affinity, with reasons.
+        barred_by_others: Capacities excluded by the anti-affinity of other pods, with reasons.
+        heavily_used: Capacities on drives with heavy users, with reasons.
+        relaxations: Sets of preferences to drop, in the order in which they are tried.
     """
 
     pod: DiskPod
@@ -39,14 +47,14 @@ class PlanRequest:
     heavily_used: Mapping[str, str] = field(default_factory=dict)
     relaxations: tuple[tuple[str, ...], ...] = ((),)
 
-    def without(self, given_up: tuple[str, ...]) -> "PlanRequest":
-        """Return the question with the preferences *given_up*."""
-        return replace(self, affinities=self.affinities.without(frozenset(given_up))) if given_up else self
+    def without(self, dropped: tuple[str, ...]) -> "PlanRequest":
+        """Return a copy in which the named preferences are switched off."""
+        return replace(self, affinities=self.affinities.without(frozenset(dropped))) if dropped else self
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Removal:
-    """The numbers of *capacities* that a rule removed, and *why*; *told* where the rule is required."""
+    """The indices of the capacities that one rule removed, their explanation, and whether the rule is required."""
 
     capacities: Int64s
     explain: Explain
@@ -55,13 +63,21 @@ class Removal:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Offer:
-    """What is still offered, in columns over the nodes *names* and over all capacities.
+    """The capacities and nodes that are still candidates for a pod.
 
-    *place* has the number in *names* of each capacity's node, -1 for others. *kinds* are the lists of capacities, one
-    a request, with the *node* of each in *names*; of them those *allowed* are left, on nodes that are *alive*, those
-    that are *own* first. *together* is the one capacity of each node that has to hold all volumes. *shared* and
-    *whole* are the rooms, but for one's own reservation. *removed* and *reasons* (why nothing is left on a node, by
-    its number) are told of what is not.
+    Attributes:
+        node_names: The nodes under consideration.
+        columns: All capacities of the cluster.
+        node_of: Each capacity's index in `node_names`, or -1.
+        candidates: The candidate capacities of each request.
+        allowed: Capacities that no filter has removed.
+        feasible: Nodes that have not been rejected.
+        shared_bytes: As in `CapacityColumns`, ignoring the pod's own reservation.
+        whole_bytes: As in `CapacityColumns`, ignoring the pod's own reservation.
+        dedicated: Capacities dedicated to the pod's application. They are chosen first.
+        common_capacity: For a pod-bound pod, the capacity on each node that takes all volumes.
+        removed: What each filter removed.
+        reasons: Why each rejected node was rejected, by node index.
     """
 
     node_names: tuple[str, ...]
@@ -78,98 +94,103 @@ class Offer:
     reasons: Mapping[int, str] = field(default_factory=dict)
 
     def reject_nodes(self, reasons: Mapping[int, str]) -> "Offer":
-        """Return the offer without the nodes of *reasons*."""
+        """Return a copy in which these nodes are rejected."""
         if not reasons:
             return self
-        alive = self.feasible.copy()
-        alive[list(reasons)] = False
-        return replace(self, feasible=alive, reasons={**self.reasons, **reasons})
+        feasible = self.feasible.copy()
+        feasible[list(reasons)] = False
+        return replace(self, feasible=feasible, reasons={**self.reasons, **reasons})
 
-    def remaining(self, kind: CandidateList) -> Mask:
-        """Return which capacities of *kind* are left."""
-        return self.allowed[kind.capacity] & self.feasible[kind.node]
+    def remaining(self, candidates: CandidateList) -> Mask:
+        """Return the mask of candidates that are still allowed and on a feasible node."""
+        return self.allowed[candidates.capacity] & self.feasible[candidates.node]
 
-    def count_by_node(self, kind: CandidateList) -> Int64s:
-        """Return how many capacities of *kind* are left on each node."""
-        left = kind.node[self.allowed[kind.capacity]]
-        return np.bincount(left, minlength=len(self.node_names)).astype(np.int64, copy=False)
+    def count_by_node(self, candidates: CandidateList) -> Int64s:
+        """Return the number of allowed candidates on each node."""
+        nodes = candidates.node[self.allowed[candidates.capacity]]
+        return np.bincount(nodes, minlength=len(self.node_names)).astype(np.int64, copy=False)
 
-    def first_by_node(self, kind: CandidateList, wanted: Mask) -> tuple[Int64s, Int64s]:
-        """Return the nodes that have one, and the first capacity of each, of those of *kind* that are *wanted*."""
+    def first_by_node(self, candidates: CandidateList, selected: Mask) -> tuple[Int64s, Int64s]:
+        """Return the nodes that have a selected candidate, and the first such capacity on each."""
         if self.dedicated is not None:
-            mine = self.dedicated[kind.capacity]
-            nodes, chosen = _first_by_node(kind, wanted & mine)
-            others = wanted & ~mine
-            others[np.isin(kind.node, nodes)] = False
-            more, behind = _first_by_node(kind, others)
-            return np.concatenate((nodes, more)), np.concatenate((chosen, behind))
-        return _first_by_node(kind, wanted)
+            is_dedicated = self.dedicated[candidates.capacity]
+            nodes, chosen = _first_by_node(candidates, selected & is_dedicated)
+            others = selected & ~is_dedicated
+            others[np.isin(candidates.node, nodes)] = False
+            other_nodes, other_capacities = _first_by_node(candidates, others)
+            return np.concatenate((nodes, other_nodes)), np.concatenate((chosen, other_capacities))
+        return _first_by_node(candidates, selected)
 
 
-def _first_by_node(kind: CandidateList, wanted: Mask) -> tuple[Int64s, Int64s]:
-    at = np.flatnonzero(wanted)
-    nodes = kind.node[at]
-    new = np.ones(len(at), dtype=np.bool_)
-    new[1:] = nodes[1:] != nodes[:-1]
-    return nodes[new], kind.capacity[at[new]]
+def _first_by_node(candidates: CandidateList, selected: Mask) -> tuple[Int64s, Int64s]:
+    positions = np.flatnonzero(selected)
+    nodes = candidates.node[positions]
+    is_first = np.ones(len(positions), dtype=np.bool_)
+    is_first[1:] = nodes[1:] != nodes[:-1]
+    return nodes[is_first], candidates.capacity[positions[is_first]]
 
 
-def initial_offer(names: tuple[str, ...], question: PlanRequest) -> Offer:
-    """Return all capacities of the nodes *names* of the right class and storage group, in the order of preference."""
-    disks = question.inventory
-    columns = disks.columns
-    place = np.full(len(columns.nodes), -1, dtype=np.int64)
-    for number, name in enumerate(names):
-        there = columns.nodes.get(name)
-        if there is not None:
-            place[there] = number
-    place_of = place[columns.node]
+def initial_offer(names: tuple[str, ...], plan_request: PlanRequest) -> Offer:
+    """Offer all capacities of the requested classes and storage groups on the named nodes.
+
+    Nodes are rejected if they lack a requested class, or if a bound volume is on another node.
+    """
+    inventory = plan_request.inventory
+    columns = inventory.columns
+    offer_index = np.full(len(columns.nodes), -1, dtype=np.int64)
+    for index, name in enumerate(names):
+        column_index = columns.nodes.get(name)
+        if column_index is not None:
+            offer_index[column_index] = index
+    node_of = offer_index[columns.node]
     allowed = np.zeros(len(columns.node), dtype=np.bool_)
-    made: dict[tuple[str, str], CandidateList] = {}
-    for each in question.volumes.requests:
-        key = (each.storage_class, each.storage_group)
-        if key not in made:
-            kind = columns.candidates_for(*key)
-            here = place_of[kind.capacity]
-            if len(here) and here.min() < 0:
-                kind = CandidateList(kind.capacity[here >= 0], here[here >= 0])
+    by_class: dict[tuple[str, str], CandidateList] = {}
+    for entry in plan_request.volumes.requests:
+        key = (entry.storage_class, entry.storage_group)
+        if key not in by_class:
+            candidates = columns.candidates_for(*key)
+            nodes = node_of[candidates.capacity]
+            if len(nodes) and nodes.min() < 0:
+                candidates = CandidateList(candidates.capacity[nodes >= 0], nodes[nodes >= 0])
             else:
-                kind = CandidateList(kind.capacity, here)
-            made[key] = kind
-            allowed[kind.capacity] = True
-    shared, whole = _free_bytes(question, columns)
-    given = Offer(
+                candidates = CandidateList(candidates.capacity, nodes)
+            by_class[key] = candidates
+            allowed[candidates.capacity] = True
+    shared, whole = _free_bytes(plan_request, columns)
+    offer = Offer(
         node_names=names,
         columns=columns,
-        node_of=place_of,
-        candidates=tuple(made[each.storage_class, each.storage_group] for each in question.volumes.requests),
+        node_of=node_of,
+        candidates=tuple(
+            by_class[entry.storage_class, entry.storage_group] for entry in plan_request.volumes.requests
+        ),
         allowed=allowed,
         feasible=np.ones(len(names), dtype=np.bool_),
         shared_bytes=shared,
         whole_bytes=whole,
     )
     reasons: dict[int, str] = {}
-    for request, kind in zip(question.volumes.requests, given.candidates, strict=True):
-        for node in np.flatnonzero(given.count_by_node(kind) == 0).tolist():
+    for request, candidates in zip(plan_request.volumes.requests, offer.candidates, strict=True):
+        for node in np.flatnonzero(offer.count_by_node(candidates) == 0).tolist():
             reasons.setdefault(node, f"capacity: no drive of class {request.storage_class}")
-    for csi_node, volume in {each.csi_node: each.name for each in reversed(question.volumes.bound)}.items():
-        lies_on = disks.node_names.get(csi_node, csi_node)
+    for csi_node, volume in {entry.csi_node: entry.name for entry in reversed(plan_request.volumes.bound)}.items():
+        bound_node = inventory.node_names.get(csi_node, csi_node)
         for node, name in enumerate(names):
-            if name != lies_on:
-                reasons.setdefault(node, f"volume {volume} is bound on node {lies_on}")
-    return given.reject_nodes(reasons)
+            if name != bound_node:
+                reasons.setdefault(node, f"volume {volume} is bound on node {bound_node}")
+    return offer.reject_nodes(reasons)
 
 
-def _free_bytes(question: PlanRequest, columns: CapacityColumns) -> tuple[Int64s, Int64s]:
-    """Return the rooms of all capacities, as if the pod's own reservation held nothing."""
-    held = question.inventory.capacities_by_reservation.get(question.reservation, ())
+def _free_bytes(plan_request: PlanRequest, columns: CapacityColumns) -> tuple[Int64s, Int64s]:
+    """Return the shared and whole bytes of all capacities, ignoring the pod's own reservation."""
+    reserved = plan_request.inventory.capacities_by_reservation.get(plan_request.reservation, ())
     shared, whole = columns.shared_bytes, columns.whole_bytes
-    if held:
+    if reserved:
         shared, whole = shared.copy(), whole.copy()
-        for name in held:
-            number = columns.index.get(name)
-            if number is not None:
-                capacity, booked = columns.capacities[number], question.inventory.bookings[name]
-                shared[number] = free_bytes(capacity, booked, shared=True, ignoring=question.reservation)
-                whole[number] = free_bytes(capacity, booked, shared=False, ignoring=question.reservation)
+        for name in reserved:
+            index = columns.index.get(name)
+            if index is not None:
+                capacity, booked = columns.capacities[index], plan_request.inventory.bookings[name]
+                shared[index] = free_bytes(capacity, booked, shared=True, ignoring=plan_request.reservation)
+                whole[index] = free_bytes(capacity, booked, shared=False, ignoring=plan_request.reservation)
     return shared, whole

@@ -1,7 +1,7 @@
-"""The plan of a pod's volumes: for each node that can hold them, which capacity each takes, and what was given up.
+"""Plan a pod's volumes: on each node that can hold them, choose a capacity for every volume.
 
-Every node is searched with all preferences first; then as few as possible are given up, in the order of
-`annotations.PREFERENCES` on ties. Preferences never cost a node.
+Each node is first tried with all preferences, and then with as few as possible dropped. A preference therefore never
+makes a node infeasible.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -22,7 +22,7 @@ from rules.disks.offers import Offer, PlanRequest, initial_offer
 from rules.disks.requests import VolumeRequests, volume_requests
 from rules.disks.sizes import is_volume_group
 
-#: Scores go from 0 to this, as the scheduler's extenders give them.
+#: Highest node score that a scheduler extender may return.
 MAX_SCORE: Final = 10
 
 Status = Literal["RESERVED", "REJECTED", "REQUEUE"]
@@ -30,11 +30,17 @@ Status = Literal["RESERVED", "REJECTED", "REQUEUE"]
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The answer for one pod.
+    """The disk plan for one pod.
 
-    *plan* names a capacity for each request, by node; *denied* says of nodes and capacities which rule removed them;
-    *violated* the preferences given up; *taint* the capacities that are to be dedicated and their text; *scores* 0 to
-    10; *failed* why a node cannot hold the volumes. *waits* says what a plan that is put off waits for.
+    Attributes:
+        status: RESERVED if some node fits, REJECTED if none does, or REQUEUE if planning must wait.
+        plan: Capacity name by node and request name.
+        denied: Why a required rule removed a capacity, by node and capacity name.
+        violated: Dropped preferences by node.
+        taint: Taints to add, by capacity name.
+        scores: Score from 0 to 10 by node.
+        failed: Why the volumes do not fit, by node.
+        waits: What a REQUEUE plan is waiting for.
     """
 
     status: Status
@@ -49,168 +55,188 @@ class Plan:
 
 def plan_volumes(
     pod: DiskPod,
-    disks: Inventory,
+    inventory: Inventory,
     nodes: Iterable[str] | None = None,
     *,
     sequential: bool = False,
     symmetric: bool = False,
     max_attempts: int = MAX_ATTEMPTS,
 ) -> Plan:
-    """Plan the volumes of *pod* on *nodes* (names; None: all that are known).
+    """Plan a pod's volumes.
 
-    *sequential* puts a pod off while another's reservation asks for the same class of group. *tries* bounds the
-    search where first fit fails, on all nodes together: once with preferences, and once without. Raises `BadInput`
-    for annotations that cannot be read or can never be met.
+    Args:
+        pod: The pod.
+        inventory: The cluster's disks.
+        nodes: Names of the nodes to consider. Defaults to all nodes.
+        sequential: Wait while another pod has a reservation for the same volume group class.
+        symmetric: Also enforce the required anti-affinity of pods that already use a drive.
+        max_attempts: Search budget over all nodes, granted once with preferences and once without.
+
+    Raises:
+        BadInput: If the pod's annotations are invalid or can never be satisfied.
     """
-    asked = volume_requests(pod, disks)
+    volumes = volume_requests(pod, inventory)
     affinities = parse_affinities(pod.annotations, pod.namespace)
-    check_satisfiable(affinities, asked)
-    question = PlanRequest(
+    check_satisfiable(affinities, volumes)
+    plan_request = PlanRequest(
         pod=pod,
-        volumes=asked,
+        volumes=volumes,
         affinities=affinities,
-        inventory=disks,
+        inventory=inventory,
         app_taint=(taints.require_app_taint(pod) if affinities.automatic else taints.app_taint(pod)) or "",
-        reservation=_reservation_of_pod(pod, disks),
-        avoided=filters.exclusions_by_labels(pod, affinities, disks),
-        barred_by_others=filters.exclusions_by_other_pods(pod, disks) if symmetric else {},
-        heavily_used=filters.exclusions_by_heavy_users(pod, disks) if affinities.quiet else {},
+        reservation=_reservation_of_pod(pod, inventory),
+        avoided=filters.exclusions_by_labels(pod, affinities, inventory),
+        barred_by_others=filters.exclusions_by_other_pods(pod, inventory) if symmetric else {},
+        heavily_used=filters.exclusions_by_heavy_users(pod, inventory) if affinities.avoid_heavy_users else {},
         relaxations=affinities.relaxations(),
     )
-    waits = asked.missing or (tuple(_blocking_reservations(question)) if sequential else ())
+    waits = volumes.missing or (tuple(_blocking_reservations(plan_request)) if sequential else ())
     if waits:
         return Plan("REQUEUE", waits=waits)
-    names = tuple(all_node_names(disks) if nodes is None else dict.fromkeys(nodes))
-    return _plan_on_nodes(question, names, max_attempts) if names else Plan("REJECTED")
+    names = tuple(all_node_names(inventory) if nodes is None else dict.fromkeys(nodes))
+    return _plan_on_nodes(plan_request, names, max_attempts) if names else Plan("REJECTED")
 
 
-def _reservation_of_pod(pod: DiskPod, disks: Inventory) -> str:
-    """Return the name of the pod's reservation, "" where another namespace's pod has one of that name.
+def _reservation_of_pod(pod: DiskPod, inventory: Inventory) -> str:
+    """Return the name of the pod's reservation, or "" if a pod in another namespace has that name.
 
-    Namespace ``a``, pod ``b-c`` and namespace ``a-b``, pod ``c`` would have the same.
+    Names can collide: pod `b-c` in namespace `a` and pod `c` in namespace `a-b` both map to `a-b-c`.
     """
     name = f"{pod.namespace}-{pod.name}"
-    taken = any(each.name == name and each.namespace != pod.namespace for each in disks.objects.reservations)
-    return "" if taken else name
+    collides = any(
+        reservation.name == name and reservation.namespace != pod.namespace
+        for reservation in inventory.objects.reservations
+    )
+    return "" if collides else name
 
 
-def all_node_names(disks: Inventory) -> list[str]:
-    """Return the names of all nodes, in order."""
-    return sorted({*(node.name for node in disks.objects.nodes), *disks.capacities_by_node})
+def all_node_names(inventory: Inventory) -> list[str]:
+    """Return the sorted names of all nodes in the inventory."""
+    return sorted({*(node.name for node in inventory.objects.nodes), *inventory.capacities_by_node})
 
 
-def check_satisfiable(affinities: Affinities, asked: VolumeRequests) -> None:
-    """Raise `BadInput` for rules that these volumes can never meet."""
-    classes = {request.storage_class for request in asked.requests}
-    many = len(asked.requests) + len(asked.bound) > 1
+def check_satisfiable(affinities: Affinities, volumes: VolumeRequests) -> None:
+    """Raise `BadInput` if `pod-bound-required` is set for volumes that can never share a drive."""
+    classes = {request.storage_class for request in volumes.requests}
+    several = len(volumes.requests) + len(volumes.bound) > 1
     if (
         affinities.pod_bound == "required"
         and classes
-        and many
+        and several
         and (len(classes) > 1 or not is_volume_group(min(classes)))
     ):
-        told = ", ".join(sorted(classes))
-        raise BadInput(f"annotation {TYPES}: pod-bound-required: volumes of {told} cannot share one drive")
+        names = ", ".join(sorted(classes))
+        raise BadInput(f"annotation {TYPES}: pod-bound-required: volumes of {names} cannot share one drive")
 
 
-def _blocking_reservations(question: PlanRequest) -> Iterator[str]:
-    classes = {each.storage_class for each in question.volumes.requests if is_volume_group(each.storage_class)}
-    for other in question.inventory.objects.reservations:
-        if other.status == "RESERVED" and other.name != question.reservation:
-            held = {each.request.storage_class for each in other.requests} & classes
-            if held:
-                yield f"reservation {other.name} of {', '.join(sorted(held))}"
+def _blocking_reservations(plan_request: PlanRequest) -> Iterator[str]:
+    classes = {entry.storage_class for entry in plan_request.volumes.requests if is_volume_group(entry.storage_class)}
+    for other in plan_request.inventory.objects.reservations:
+        if other.status == "RESERVED" and other.name != plan_request.reservation:
+            common = {entry.request.storage_class for entry in other.requests} & classes
+            if common:
+                yield f"reservation {other.name} of {', '.join(sorted(common))}"
 
 
-def _plan_on_nodes(question: PlanRequest, names: tuple[str, ...], tries: int) -> Plan:
-    """Plan on the nodes *names*: all with all preferences, those that cannot with as few as possible given up."""
-    asked = question.volumes.requests
-    every, budget = initial_offer(names, question), SearchBudget(tries)
-    found = np.full((len(asked), len(names)), -1, dtype=np.int64)
-    given_up: dict[int, tuple[str, ...]] = {}
+def _plan_on_nodes(plan_request: PlanRequest, names: tuple[str, ...], max_attempts: int) -> Plan:
+    """Try each relaxation of the preferences on the nodes that have no plan yet."""
+    requests = plan_request.volumes.requests
+    initial, budget = initial_offer(names, plan_request), SearchBudget(max_attempts)
+    assignment = np.full((len(requests), len(names)), -1, dtype=np.int64)
+    dropped: dict[int, tuple[str, ...]] = {}
     denied: dict[str, dict[str, str]] = {}
-    given = every
-    for some in question.relaxations:
-        if some == question.relaxations[-1]:  # what preferences cost takes nothing from what must be found
-            budget = replace(budget, attempts=tries)
-        weaker = question.without(some)
-        left = given
+    pending = initial
+    for relaxation in plan_request.relaxations:
+        if relaxation == plan_request.relaxations[-1]:  # Preferences must not use up the budget for required rules.
+            budget = replace(budget, attempts=max_attempts)
+        relaxed = plan_request.without(relaxation)
+        offer = pending
         for rule in FILTERS:
-            left = rule(left, weaker)
-        chosen, left = fit_volumes(left, asked, budget)
-        held = np.flatnonzero(left.feasible)
-        found[:, held] = chosen[:, held]
-        given_up |= dict.fromkeys(held.tolist(), some)
-        last = some == question.relaxations[-1] or len(given_up) + len(every.reasons) == len(names)
-        _record_denials(denied, left, given.feasible if last else left.feasible)
+            offer = rule(offer, relaxed)
+        chosen, offer = fit_volumes(offer, requests, budget)
+        solved = np.flatnonzero(offer.feasible)
+        assignment[:, solved] = chosen[:, solved]
+        dropped |= dict.fromkeys(solved.tolist(), relaxation)
+        last = relaxation == plan_request.relaxations[-1] or len(dropped) + len(initial.reasons) == len(names)
+        _record_denials(denied, offer, pending.feasible if last else offer.feasible)
         if last:
             break
-        given = replace(given, feasible=given.feasible & ~left.feasible)
-    failed = {names[node]: why for node, why in sorted(left.reasons.items()) if node not in given_up}
-    return _build_plan(question, every, found, given_up, denied, failed)
+        pending = replace(pending, feasible=pending.feasible & ~offer.feasible)
+    failed = {names[node]: reason for node, reason in sorted(offer.reasons.items()) if node not in dropped}
+    return _build_plan(plan_request, initial, assignment, dropped, denied, failed)
 
 
-def _record_denials(denied: dict[str, dict[str, str]], left: Offer, nodes: Mask) -> None:
-    """Write into *denied* what required rules removed on *nodes*, and why."""
-    for each in left.removed:
-        if each.required:
-            at = left.node_of[each.capacities]
-            shown = nodes[at]
-            for node, number in zip(at[shown].tolist(), each.capacities[shown].tolist(), strict=True):
-                name = left.columns.capacities[number].name
-                denied.setdefault(left.node_names[node], {})[name] = each.explain(number)
+def _record_denials(denied: dict[str, dict[str, str]], offer: Offer, nodes: Mask) -> None:
+    """Add the capacities that required rules removed on the selected nodes to `denied`."""
+    for removal in offer.removed:
+        if removal.required:
+            node_indices = offer.node_of[removal.capacities]
+            selected = nodes[node_indices]
+            for node, index in zip(
+                node_indices[selected].tolist(), removal.capacities[selected].tolist(), strict=True
+            ):
+                name = offer.columns.capacities[index].name
+                denied.setdefault(offer.node_names[node], {})[name] = removal.explain(index)
 
 
 def _build_plan(
-    question: PlanRequest,
-    given: Offer,
-    found: Int64s,
-    given_up: Mapping[int, tuple[str, ...]],
+    plan_request: PlanRequest,
+    offer: Offer,
+    assignment: Int64s,
+    dropped: Mapping[int, tuple[str, ...]],
     denied: Mapping[str, Mapping[str, str]],
     failed: Mapping[str, str],
 ) -> Plan:
-    names, columns = given.node_names, given.columns
-    keys = [request.name for request in question.volumes.requests]
-    fitting = sorted(given_up)
-    called = columns.names[found[:, fitting]].T.tolist()
-    to_be = {}
-    if question.affinities.automatic:
-        free = columns.taint.where(lambda text: not text)
-        ours = [node for node in fitting if "dedicated" not in given_up[node]]
-        chosen = found[:, ours].T.ravel()
-        to_be = dict.fromkeys(columns.names[chosen[free[chosen]]].tolist(), question.app_taint)
+    names, columns = offer.node_names, offer.columns
+    keys = [request.name for request in plan_request.volumes.requests]
+    fitting = sorted(dropped)
+    capacity_names = columns.names[assignment[:, fitting]].T.tolist()
+    new_taints = {}
+    if plan_request.affinities.automatic:
+        untainted = columns.taint.where(lambda taint: not taint)
+        dedicating = [node for node in fitting if "dedicated" not in dropped[node]]
+        chosen = assignment[:, dedicating].T.ravel()
+        new_taints = dict.fromkeys(columns.names[chosen[untainted[chosen]]].tolist(), plan_request.app_taint)
     return Plan(
         status="RESERVED" if fitting else "REJECTED",
-        plan={names[node]: dict(zip(keys, each, strict=True)) for node, each in zip(fitting, called, strict=True)},
+        plan={
+            names[node]: dict(zip(keys, row, strict=True)) for node, row in zip(fitting, capacity_names, strict=True)
+        },
         denied=denied,
-        violated={names[node]: given_up[node] for node in fitting if given_up[node]},
-        taint=to_be,
+        violated={names[node]: dropped[node] for node in fitting if dropped[node]},
+        taint=new_taints,
         scores=score_nodes(
-            {names[node]: len(given_up[node]) for node in fitting}, question.inventory, len(question.relaxations[-1])
+            {names[node]: len(dropped[node]) for node in fitting},
+            plan_request.inventory,
+            len(plan_request.relaxations[-1]),
         ),
-        failed={name: f"No available capacity found on the node {name}: {why}" for name, why in failed.items()},
+        failed={name: f"No available capacity found on the node {name}: {reason}" for name, reason in failed.items()},
     )
 
 
-def score_nodes(violated: Mapping[str, int], disks: Inventory, preferences: int) -> Mapping[str, int]:
-    """Return a score 0 to 10 by node: fewer of the *preferences* *violated* first, then less of it consumed.
+def score_nodes(violated: Mapping[str, int], inventory: Inventory, preferences: int) -> Mapping[str, int]:
+    """Score nodes from 0 to 10: fewer violated preferences first, then a smaller used fraction of disk space.
 
-    Each number of violations has as many of the points, which are dealt by the rank of the consumed share: without
-    preferences eleven nodes can be told apart.
+    The score range is split into one band per number of violations. Within a band, nodes are ranked by used fraction.
+
+    Args:
+        violated: Number of violated preferences by node.
+        inventory: The cluster's disks.
+        preferences: Total number of preferences that the pod has.
     """
     width = (MAX_SCORE + 1) // (preferences + 1)
-    shares = {node: _used_fraction(node, disks) for node in violated}
+    shares = {node: _used_fraction(node, inventory) for node in violated}
     ranks: dict[int, set[float]] = {}
     for node, count in violated.items():
         ranks.setdefault(count, set()).add(shares[node])
-    ordered = {count: {share: i for i, share in enumerate(sorted(held))} for count, held in ranks.items()}
-    found = {}
+    ordered = {count: {share: i for i, share in enumerate(sorted(values))} for count, values in ranks.items()}
+    scores = {}
     for node, count in violated.items():
-        alike = ordered[count]
-        found[node] = MAX_SCORE - width * count - width * alike[shares[node]] // len(alike)
-    return found
+        rank_of = ordered[count]
+        scores[node] = MAX_SCORE - width * count - width * rank_of[shares[node]] // len(rank_of)
+    return scores
 
 
-def _used_fraction(node: str, disks: Inventory) -> float:
-    consumed, free = disks.consumed.get(node, (0, 0))
+def _used_fraction(node: str, inventory: Inventory) -> float:
+    consumed, free = inventory.consumed.get(node, (0, 0))
     return consumed / (consumed + free) if consumed + free else 0.0

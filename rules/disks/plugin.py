@@ -1,7 +1,6 @@
-"""Nodes whose disks hold the pod's volumes: told to the scheduler where they are few.
+"""Steer a pod at admission towards the nodes whose disks can hold its volumes.
 
-Where an extender is asked, it says the same when the pod is scheduled; the webhook says it at once, and to schedulers
-that ask nobody.
+The scheduler extender enforces the same plan at scheduling time. This plugin also serves schedulers without it.
 """
 
 from collections.abc import Callable, Mapping
@@ -18,88 +17,92 @@ from rules.framework.request import Request
 from rules.view.policy import Policy
 from rules.view.view import View
 
-#: What a wish for the nodes that hold the volumes weighs, and one for those that give up least of what is preferred.
+#: Weights of the preferred terms for nodes that fit, and for those that violate the fewest preferences.
 _FITS_WEIGHT: Final = 100
 _FEWEST_VIOLATIONS_WEIGHT: Final = 50
-#: A pod under admission waits for no long search; an extender, asked later, knows better.
+#: Admission must be fast, so it searches less than the extender does.
 _MAX_ATTEMPTS: Final = 20_000
 _MAX_CLAIMS: Final = 64
 
 
 def disks(request: Request, view: View, policy: Policy) -> Advice:
-    """Allow the nodes whose disks hold the volumes, and name them where they are at most ``policy.named``.
+    """Allow the nodes whose disks can hold the pod's volumes, and add affinity terms if there are few enough.
 
-    In mode require the pod is held to them if it can run on one; elsewhere they are preferred, since a disk may
-    become free while the pod waits. Annotations that cannot be read advise nothing: the answer says why.
+    In `require` mode the term is required, provided that the pod can run on one of those nodes. Otherwise it is
+    preferred, because a disk may become free while the pod is pending. Invalid annotations only produce an
+    explanation.
     """
-    asked = request.disks
-    if asked is None:
+    volumes = request.disks
+    if volumes is None:
         return empty_advice("disks")
-    if len(asked.pod.claims) > _MAX_CLAIMS:
-        return _explanation_only(f"more than {_MAX_CLAIMS} volumes: looked at when the pod is scheduled", {})
+    if len(volumes.pod.claims) > _MAX_CLAIMS:
+        return _explanation_only(f"more than {_MAX_CLAIMS} volumes; disks are checked when the pod is scheduled", {})
     names = view.nodes.names
     try:
-        found = plan_volumes(asked.pod, asked.inventory, names, symmetric=asked.symmetric, max_attempts=_MAX_ATTEMPTS)
+        plan = plan_volumes(
+            volumes.pod, volumes.inventory, names, symmetric=volumes.symmetric, max_attempts=_MAX_ATTEMPTS
+        )
     except BadInput as error:
         return _explanation_only(str(error), {"error": str(error)})
-    if found.waits:
+    if plan.waits:
         return _explanation_only(
-            f"nothing can be said before there are {', '.join(found.waits)}", {"status": found.status}
+            f"cannot plan disks yet; waiting for {', '.join(plan.waits)}", {"status": plan.status}
         )
-    if len(found.plan) == len(names) and not any(found.plan.values()):
-        return empty_advice("disks")  # none of its volumes is the driver's
-    mask = np.fromiter((name in found.plan for name in names), np.bool_, len(names))
-    said = f"disks of {len(found.plan)} of {len(names)} nodes hold the volumes"
-    if not found.plan and found.failed:
-        said += f"; {next(iter(found.failed.values()))}"
-    wishes, needs = _node_terms(view, found, mask, policy)
-    held_to = request.mode == "require" and bool(needs)
+    if len(plan.plan) == len(names) and not any(plan.plan.values()):
+        return empty_advice("disks")  # The pod has no csi-baremetal volumes.
+    mask = np.fromiter((name in plan.plan for name in names), np.bool_, len(names))
+    sentence = f"the volumes fit on {len(plan.plan)} of {len(names)} nodes"
+    if not plan.plan and plan.failed:
+        sentence += f"; {next(iter(plan.failed.values()))}"
+    preferred, required = _node_terms(view, plan, mask, policy)
+    enforce = request.mode == "require" and bool(required)
     return Advice(
         "disks",
         Candidates.from_mask(mask),
-        terms=needs + wishes[1:] if held_to else wishes,
-        reasons=lambda: (Reason("disks", said),),
-        hard=not held_to,
-        fallback_terms=wishes,
-        details=_plan_details(found, policy.ranked),
+        terms=required + preferred[1:] if enforce else preferred,
+        reasons=lambda: (Reason("disks", sentence),),
+        hard=not enforce,
+        fallback_terms=preferred,
+        details=_plan_details(plan, policy.ranked),
     )
 
 
-def _node_terms(view: View, found: Plan, mask: Mask, policy: Policy) -> tuple[tuple[Term, ...], tuple[Term, ...]]:
-    """Return what prefers the nodes that hold the volumes, then those that give up least, and what requires the
-    first."""
-    if not 0 < len(found.plan) < len(mask) or len(found.plan) > policy.named:
+def _node_terms(view: View, plan: Plan, mask: Mask, policy: Policy) -> tuple[tuple[Term, ...], tuple[Term, ...]]:
+    """Return the preferred terms (nodes that fit, then those with fewest violations) and the required term."""
+    if not 0 < len(plan.plan) < len(mask) or len(plan.plan) > policy.named:
         return (), ()
     nodes = view.nodes
-    exactly = describe_nodes(nodes, mask, np.ones_like(mask), policy.named, deny=False)
-    if exactly is None:
+    expressions = describe_nodes(nodes, mask, np.ones_like(mask), policy.named, deny=False)
+    if expressions is None:
         return (), ()
-    wishes = [PreferredNodeTerm(_FITS_WEIGHT, exactly)]
-    given_up = {name: len(found.violated.get(name, ())) for name in found.plan}
-    least = min(given_up.values())
-    if least < max(given_up.values()):
-        best = np.fromiter((given_up.get(name) == least for name in nodes.names), np.bool_, len(mask))
-        named = describe_nodes(nodes, best, np.ones_like(mask), policy.named, deny=False)
-        wishes += [PreferredNodeTerm(_FEWEST_VIOLATIONS_WEIGHT, named)] if named is not None else []
-    return tuple(wishes), (RequiredNodeTerm((exactly,)),)
+    preferred = [PreferredNodeTerm(_FITS_WEIGHT, expressions)]
+    violations = {name: len(plan.violated.get(name, ())) for name in plan.plan}
+    fewest = min(violations.values())
+    if fewest < max(violations.values()):
+        best = np.fromiter((violations.get(name) == fewest for name in nodes.names), np.bool_, len(mask))
+        best_expressions = describe_nodes(nodes, best, np.ones_like(mask), policy.named, deny=False)
+        preferred += (
+            [PreferredNodeTerm(_FEWEST_VIOLATIONS_WEIGHT, best_expressions)] if best_expressions is not None else []
+        )
+    return tuple(preferred), (RequiredNodeTerm((expressions,)),)
 
 
-def _explanation_only(said: str, shown: Mapping[str, Any]) -> Advice:
-    return Advice("disks", reasons=lambda: (Reason("disks", said),), details=lambda: shown)
+def _explanation_only(sentence: str, details: Mapping[str, Any]) -> Advice:
+    return Advice("disks", reasons=lambda: (Reason("disks", sentence),), details=lambda: details)
 
 
-def _plan_details(found: Plan, limit: int) -> Callable[[], Mapping[str, Any]]:
-    """Return what a recommendation shows: the *limit* best nodes with what they would hold, and why others do not."""
+def _plan_details(plan: Plan, limit: int) -> Callable[[], Mapping[str, Any]]:
+    """Return a function that summarises the plan for a recommendation, listing at most `limit` nodes."""
 
-    def show() -> Mapping[str, Any]:
-        best = sorted(found.plan, key=lambda name: (-found.scores.get(name, 0), name))[:limit]
+    def summarise() -> Mapping[str, Any]:
+        best = sorted(plan.plan, key=lambda name: (-plan.scores.get(name, 0), name))[:limit]
         return {
-            "status": found.status,
-            "nodes": len(found.plan),
-            "plan": {name: found.plan[name] for name in best},
-            "violated": {name: found.violated[name] for name in best if name in found.violated},
-            "scores": {name: found.scores[name] for name in best if name in found.scores},
-            "failed": dict(list(found.failed.items())[:limit]),
+            "status": plan.status,
+            "nodes": len(plan.plan),
+            "plan": {name: plan.plan[name] for name in best},
+            "violated": {name: plan.violated[name] for name in best if name in plan.violated},
+            "scores": {name: plan.scores[name] for name in best if name in plan.scores},
+            "failed": dict(list(plan.failed.items())[:limit]),
         }
 
-    return show
+    return summarise

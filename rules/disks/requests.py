@@ -1,7 +1,4 @@
-"""What volumes a pod asks for, and which of its claims are bound already.
-
-What a pod asks of disks.
-"""
+"""Work out which volumes a pod needs from the csi-baremetal driver."""
 
 from dataclasses import dataclass
 
@@ -12,45 +9,45 @@ from rules.disks.sizes import normalize_class
 
 @dataclass(frozen=True, slots=True)
 class VolumeRequests:
-    """*requests* in the order of the pod's volumes, the *bound* volumes of it, and claims that are *missing*."""
+    """A pod's unbound capacity requests (in volume order), its bound volumes, and missing objects."""
 
     requests: tuple[CapacityRequest, ...]
     bound: tuple[Volume, ...]
     missing: tuple[str, ...]
 
 
-def volume_requests(pod: DiskPod, disks: Inventory) -> VolumeRequests:
-    """Return what *pod* asks of this driver: not claims of other drivers, lost ones and those without a class.
+def volume_requests(pod: DiskPod, inventory: Inventory) -> VolumeRequests:
+    """Collect a pod's capacity requests, skipping lost claims, claims without a class and other drivers.
 
-    A claim or class that does not exist (yet) is missing: nothing can be decided before it is there.
+    Claims and storage classes that do not exist yet are listed in `missing`; planning must wait for them.
     """
     templates = {claim.name: claim for claim in pod.templates}
-    found: list[CapacityRequest] = []
+    requests: list[CapacityRequest] = []
     bound: list[Volume] = []
     missing: list[str] = []
     for name in pod.claims:
-        claim = disks.claims.get((pod.namespace, name)) or templates.get(name)
+        claim = inventory.claims.get((pod.namespace, name)) or templates.get(name)
         if claim is None:
             missing.append(f"claim {pod.namespace}/{name}")
             continue
         if claim.phase == "Bound" or claim.volume:
-            if claim.volume in disks.volumes:
-                bound.append(disks.volumes[claim.volume])
+            if claim.volume in inventory.volumes:
+                bound.append(inventory.volumes[claim.volume])
             continue
         if claim.phase == "Lost" or not claim.storage_class:
             continue
-        known = disks.classes.get(claim.storage_class)
-        if known is None:
+        storage_class = inventory.classes.get(claim.storage_class)
+        if storage_class is None:
             missing.append(f"storage class {claim.storage_class}")
-        elif known.provisioner == DRIVER:
+        elif storage_class.provisioner == DRIVER:
             group = claim.labels.get(STORAGE_GROUP, "")
-            found.append(CapacityRequest(name, normalize_class(known.media), claim.size, group))
-    return VolumeRequests(tuple(found), tuple(bound), tuple(dict.fromkeys(missing)))
+            requests.append(CapacityRequest(name, normalize_class(storage_class.media), claim.size, group))
+    return VolumeRequests(tuple(requests), tuple(bound), tuple(dict.fromkeys(missing)))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PodVolumes:
-    """The volumes that *pod* mounts, and the *disks* that they are looked for on; *symmetric* as in `plan`."""
+    """Input of the disks plugin: a pod, the disk inventory, and the `symmetric` option of `plan_volumes`."""
 
     pod: DiskPod
     inventory: Inventory

@@ -1,7 +1,7 @@
-"""Reservations: how the rules of a pod are written into one, what the extender does with it, how a plan settles it.
+"""The AvailableCapacityReservation protocol of csi-baremetal.
 
-The states are those of csi-baremetal's AvailableCapacityReservation: REQUESTED, then RESERVED or REJECTED by whoever
-plans. The AffinityRules follow the proposal, with its enumerations as strings.
+The extender creates a reservation as REQUESTED, and the controller sets it to RESERVED or REJECTED. The
+`AffinityRules` field follows the driver's affinity proposal, with enum values as strings.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,19 +14,19 @@ from rules.disks.plan import Plan
 
 Json = dict[str, Any]
 
-#: What the extender does about the reservation of a pod: make it, ask for it again, or nothing.
+#: The write that the extender must make: create the reservation, request it again, or ("") none.
 Write = Literal["", "create", "resend"]
 
-#: The kinds of requests for affinity by the field of `Affinities` that each speaks of.
+#: `Affinities` field of each request type in `AffinityRules`.
 _AFFINITY_FIELDS: Final[Mapping[str, str]] = {"POD_BOUND": "pod_bound", "DEDICATED": "dedicated"}
-_ANTI_AFFINITY_FIELDS: Final[Mapping[str, str]] = {"POD_LABEL": "pod_label", "PROFILE_DISK_HIGH": "quiet"}
+_ANTI_AFFINITY_FIELDS: Final[Mapping[str, str]] = {"POD_LABEL": "pod_label", "PROFILE_DISK_HIGH": "avoid_heavy_users"}
 
 
 @dataclass(frozen=True, slots=True)
 class ExtenderStep:
-    """What the extender answers and does: the nodes that *pass*, why others *failed*, an *error*, and a *write*.
+    """The extender's next write and its response: passed nodes, failed nodes with reasons, or an error.
 
-    Nothing of all that lets the scheduler try again later.
+    An empty response makes the scheduler retry later.
     """
 
     write: Write = ""
@@ -36,14 +36,17 @@ class ExtenderStep:
 
 
 def reservation_name(namespace: str, pod: str) -> str:
-    """Return the name of the reservation of a pod."""
+    """Return the name of a pod's reservation."""
     return f"{namespace}-{pod}"
 
 
-def next_step(reservation: Reservation | None, names: Sequence[str], known_as: Mapping[str, str]) -> ExtenderStep:
-    """Return what the extender does about *reservation* (None: there is none) for the nodes *names*.
+def next_step(reservation: Reservation | None, names: Sequence[str], node_ids: Mapping[str, str]) -> ExtenderStep:
+    """Decide what the extender does next.
 
-    *known_as* gives the driver's identity of each node.
+    Args:
+        reservation: The pod's reservation, or None if it has none.
+        names: The nodes that the scheduler offers.
+        node_ids: The driver's node id by node name.
     """
     if reservation is None:
         return ExtenderStep("create")
@@ -54,7 +57,7 @@ def next_step(reservation: Reservation | None, names: Sequence[str], known_as: M
     if reservation.status != "RESERVED":
         return ExtenderStep(error=f"unsupported reservation status: {reservation.status}")
     reserved = set(reservation.reserved)
-    passed = tuple(name for name in names if known_as.get(name, name) in reserved)
+    passed = tuple(name for name in names if node_ids.get(name, name) in reserved)
     others = dict.fromkeys(names)
     for name in passed:
         others.pop(name, None)
@@ -63,52 +66,52 @@ def next_step(reservation: Reservation | None, names: Sequence[str], known_as: M
 
 
 def requested_spec(
-    namespace: str, requests: Sequence[CapacityRequest], nodes: Sequence[str], asked: Affinities
+    namespace: str, requests: Sequence[CapacityRequest], nodes: Sequence[str], affinities: Affinities
 ) -> Json:
-    """Return the spec of a reservation that asks for *requests* on *nodes* (identities) under the rules *asked*."""
+    """Build the spec of a REQUESTED reservation. `nodes` are the driver's node ids."""
     spec: Json = {
         "Namespace": namespace,
         "Status": "REQUESTED",
         "NodeRequests": {"Requested": list(nodes)},
-        "ReservationRequests": [{"CapacityRequest": _encode_request(each)} for each in requests],
+        "ReservationRequests": [{"CapacityRequest": _encode_request(request)} for request in requests],
     }
-    rules = encode_affinity_rules(asked)
+    rules = encode_affinity_rules(affinities)
     if rules:
         spec["AffinityRules"] = rules
     return spec
 
 
 def _encode_request(request: CapacityRequest) -> Json:
-    found: Json = {"Name": request.name, "StorageClass": request.storage_class, "Size": request.size}
+    encoded: Json = {"Name": request.name, "StorageClass": request.storage_class, "Size": request.size}
     if request.storage_group:
-        found["StorageGroup"] = request.storage_group
-    return found
+        encoded["StorageGroup"] = request.storage_group
+    return encoded
 
 
-def encode_affinity_rules(asked: Affinities) -> Json:
-    """Return *asked* as AffinityRules; empty where nothing is asked for."""
+def encode_affinity_rules(affinities: Affinities) -> Json:
+    """Encode a pod's rules as `AffinityRules`. The result is empty if the pod has none."""
     rules: Json = {}
     affinity = [
-        _typed_request(kind, getattr(asked, field))
+        _typed_request(kind, getattr(affinities, field))
         for kind, field in _AFFINITY_FIELDS.items()
-        if getattr(asked, field)
+        if getattr(affinities, field)
     ]
-    for each in affinity:
-        if each["Type"].startswith("DEDICATED"):
-            body: Json = {"Tolerations": list(asked.tolerations)} if asked.tolerations else {}
-            if asked.automatic:
+    for rule in affinity:
+        if rule["Type"].startswith("DEDICATED"):
+            body: Json = {"Tolerations": list(affinities.tolerations)} if affinities.tolerations else {}
+            if affinities.automatic:
                 body["Automatic"] = True
-            each["AffinityDedicatedRequest"] = body
+            rule["AffinityDedicatedRequest"] = body
     if affinity:
         rules["AffinityRequests"] = [{"AffinityRequest": affinity}]
     anti = [
-        _typed_request(kind, getattr(asked, field))
+        _typed_request(kind, getattr(affinities, field))
         for kind, field in _ANTI_AFFINITY_FIELDS.items()
-        if getattr(asked, field)
+        if getattr(affinities, field)
     ]
-    for each in anti:
-        if each["Type"].startswith("POD_LABEL"):
-            each["PodLabelRequest"] = {"Labels": [str(label) for label in asked.labels]}
+    for rule in anti:
+        if rule["Type"].startswith("POD_LABEL"):
+            rule["PodLabelRequest"] = {"Labels": [str(label) for label in affinities.labels]}
     if anti:
         rules["AntiaffinityRequests"] = [{"AntiaffinityRequest": anti}]
     return rules
@@ -118,23 +121,23 @@ def _typed_request(kind: str, strength: Strength) -> Json:
     return {"Type": f"{kind}_{strength.upper()}"}
 
 
-def decided_spec(spec: Mapping[str, Any], plan: Plan, known_as: Mapping[str, str]) -> Json | None:
-    """Return the spec of a reservation that *plan* settles, RESERVED or REJECTED; None where it has to wait.
+def decided_spec(spec: Mapping[str, Any], plan: Plan, node_ids: Mapping[str, str]) -> Json | None:
+    """Return the reservation spec that records a plan, or None if the plan must wait.
 
-    The nodes stand in the order in which they were asked for, each request's capacities in the same. A request that
-    the pod no longer has, its claim being bound, holds nothing.
+    Nodes and capacities keep the order in which the nodes were requested. A request whose claim has been bound in the
+    meantime reserves nothing.
     """
     if plan.status == "REQUEUE":
         return None
     requested_nodes = list((spec.get("NodeRequests") or {}).get("Requested") or ())
-    names = {known_as.get(name, name): name for name in plan.plan}
-    order = [identity for identity in requested_nodes if identity in names]
+    names = {node_ids.get(name, name): name for name in plan.plan}
+    order = [node_id for node_id in requested_nodes if node_id in names]
     requests = []
-    for each in spec.get("ReservationRequests") or ():
-        request = each.get("CapacityRequest") or {}
-        chosen = (plan.plan[names[identity]].get(str(request.get("Name"))) for identity in order)
-        held = [capacity for capacity in chosen if capacity is not None]
-        requests.append({"CapacityRequest": request, **({"Reservations": held} if held else {})})
+    for entry in spec.get("ReservationRequests") or ():
+        request = entry.get("CapacityRequest") or {}
+        chosen = (plan.plan[names[node_id]].get(str(request.get("Name"))) for node_id in order)
+        capacities = [capacity for capacity in chosen if capacity is not None]
+        requests.append({"CapacityRequest": request, **({"Reservations": capacities} if capacities else {})})
     nodes: Json = {"Requested": requested_nodes}
     if order:
         nodes["Reserved"] = order

@@ -1,8 +1,7 @@
-"""To whom a disk is dedicated: the taint of a capacity, what a pod's own would say, and who may use which.
+"""Taints that dedicate a drive to one application.
 
-The text of an automatic taint, ``app=nginx:default``, is no legal label value. It is kept in an annotation of the
-same key, and ``t-`` with 40 hex digits of its SHA-256 in the label, so that it can be selected by. Taints set by hand
-are labels alone.
+An automatic taint such as `app=nginx:default` is not a valid label value. Its text is stored in an annotation, and a
+label with the same key holds a hash of it for use in selectors. Manually set taints are plain labels.
 """
 
 import hashlib
@@ -13,30 +12,30 @@ from pipeline.errors import BadInput
 from rules.disks.annotations import PodLabel
 
 TAINT: Final = "affinity.csi-baremetal.dell.com/taint"
-#: Set by the driver on a suspect drive; nobody tolerates it.
+#: The driver sets this on an unhealthy drive. It cannot be tolerated.
 NO_SCHEDULE: Final = "drive.csi-baremetal.dell.com/taint"
 
-#: The labels that may name an application, the first that a pod has. Labels that controllers add name single pods.
+#: Labels that identify a pod's application, in order of precedence.
 _APP_LABELS: Final = ("app", "app.kubernetes.io/name")
 
 
 def encode_taint(text: str) -> str:
-    """Return the label value that stands for the *text* of an automatic taint."""
+    """Return the label value for an automatic taint: `t-` and 40 hex digits of its SHA-256."""
     return "t-" + hashlib.sha256(text.encode()).hexdigest()[:40]
 
 
 def taint_of(capacity: Capacity) -> str:
-    """Return the full text of the taint where it is known, else the label as it is, else ""."""
+    """Return a capacity's taint: the annotation's full text, or else the label value, or else ""."""
     return capacity.annotations.get(TAINT) or capacity.labels.get(TAINT, "")
 
 
 def is_suspended(capacity: Capacity) -> bool:
-    """Say whether the driver takes no new volumes on the drive."""
+    """Return whether the driver accepts no new volumes on the capacity's drive."""
     return capacity.labels.get(NO_SCHEDULE) == "NoSchedule"
 
 
 def app_taint(pod: DiskPod) -> str | None:
-    """Return the text of the taint that dedicates a disk to *pod*'s application; None where no label names it."""
+    """Return the taint that dedicates a drive to the pod's application, or None if no label identifies it."""
     for key in _APP_LABELS:
         if pod.labels.get(key):
             return f"{key}={pod.labels[key]}:{pod.namespace}"
@@ -44,7 +43,7 @@ def app_taint(pod: DiskPod) -> str | None:
 
 
 def require_app_taint(pod: DiskPod) -> str:
-    """Return `own`; raises `BadInput` where no label names the application."""
+    """Return `app_taint(pod)`, raising `BadInput` if no label identifies the application."""
     text = app_taint(pod)
     if text is None:
         raise BadInput(
@@ -54,7 +53,7 @@ def require_app_taint(pod: DiskPod) -> str:
 
 
 def matches_pod(taint: str, pod: DiskPod) -> bool:
-    """Say whether *pod* is of the application that *taint* names, annotated or not."""
+    """Return whether a pod belongs to the application that a taint names, regardless of its annotations."""
     if taint.startswith("t-"):
         text = app_taint(pod)
         return text is not None and taint == encode_taint(text)

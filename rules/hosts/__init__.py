@@ -1,5 +1,5 @@
-"""Host constraints of stream jobs: what a placement configuration means for pods and nodes, or why it cannot be met.
+"""Host constraints of stream jobs: translate SPL placement clauses into pod affinity and node labels.
 
-Pure: a job and the nodes of a cluster come in, a plan or the list of all conflicts comes out. What needs a clock, the
-exact solver with its deadline, is a callable that is handed in.
+`parse` reads a job, and `plan` returns either its pods' rules and pool members or all of its conflicts. The exact
+solver needs a clock, so the caller passes it in.
 """

@@ -1,4 +1,7 @@
-"""Keys and values of labels and taints: hashes where a name may be too long, the name itself as the value."""
+"""Label and taint keys for host constraints.
+
+Tokens and operator names can be too long for a label key, so keys contain their hash and values contain the name.
+"""
 
 import hashlib
 import re
@@ -7,7 +10,7 @@ from typing import Final
 LABEL_PREFIX: Final = "streams.ibm.com/"
 JOB_LABEL: Final = f"{LABEL_PREFIX}job"
 PE_LABEL: Final = f"{LABEL_PREFIX}pe"
-#: Tags are the administrator's: this key with the tag as value, or, for pools of several tags, a key for each.
+#: Set by administrators. The value is the node's tag; pools with several tags use `tag_key` instead.
 TAG_LABEL: Final = f"{LABEL_PREFIX}hostpool"
 EXCLUSIVE_TAINT: Final = f"{LABEL_PREFIX}exclusive"
 MEMBER_PREFIX: Final = f"{LABEL_PREFIX}hostpool-member."
@@ -20,44 +23,45 @@ _END_PADDING: Final = {"_": "u", ".": "d", "-": "d"}
 
 
 def digest(value: str) -> str:
-    """Return the SHA-1 of the bare value in UTF-8: 40 hex digits, upper case."""
+    """Return the SHA-1 of a UTF-8 string as 40 upper-case hex digits."""
     return hashlib.sha1(value.encode(), usedforsecurity=False).hexdigest().upper()
 
 
 def colocation_key(token: str) -> str:
-    """Return the key of pods that say ``hostColocation(token)``."""
+    """Return the label key of pods with `hostColocation(token)`."""
     return f"{LABEL_PREFIX}hostcolocation.{digest(token)}"
 
 
 def exlocation_key(token: str) -> str:
-    """Return the key of pods that say ``hostExlocation(token)``."""
+    """Return the label key of pods with `hostExlocation(token)`."""
     return f"{LABEL_PREFIX}hostexlocation.{digest(token)}"
 
 
 def isolation_key(operator: str) -> str:
-    """Return the key of the pods that the isolated *operator* keeps away from."""
+    """Return the label key of the pods that an isolated operator must avoid."""
     return f"{LABEL_PREFIX}hostisolation.{digest(operator)}"
 
 
 def group_key(tokens: tuple[str, ...]) -> str:
-    """Return the key of the members of a transitive colocation group, which its sorted *tokens* name."""
+    """Return the label key of a transitive colocation group, identified by its sorted tokens."""
     return f"{LABEL_PREFIX}hostcolocation-group.{digest(chr(0).join(tokens))}"
 
 
 def member_key(job: str, pool: str, index: int | None = None) -> str:
-    """Return the key of a pool's nodes, or of the one that is its host *index*."""
+    """Return the label key of a pool's nodes, or of the single node at `index`."""
     return f"{MEMBER_PREFIX}{digest(f'{job}/{pool}' if index is None else f'{job}/{pool}/{index}')}"
 
 
 def tag_key(name: str) -> str:
-    """Return the key of a node's tag where a pool has several."""
+    """Return the node label key of one tag, for pools that have several tags."""
     return f"{TAG_LABEL}.{name}"
 
 
 def isolation_value(operator: str) -> str:
-    """Return the label value for an isolated operator: cut to 63, then its ends mended within them.
+    """Convert an operator name to a valid label value of at most 63 characters.
 
-    Brackets become ``-`` and ``::`` a dot; at either end ``_`` is mended by ``u``, ``.`` and ``-`` by ``d``.
+    `::` becomes `.`, and other invalid characters become `-`. A label value must start and end with a letter or
+    digit, so a `_` at either end is padded with `u`, and a `.` or `-` with `d`.
     """
     value = _INVALID_VALUE_CHARS.sub("-", operator.replace("::", "."))[:_MAX_VALUE_LENGTH]
     first, last = _END_PADDING.get(value[:1], ""), _END_PADDING.get(value[-1:], "")
@@ -65,5 +69,5 @@ def isolation_value(operator: str) -> str:
 
 
 def pod_name(job: str, pe: int | str) -> str:
-    """Return the name of the pod of *pe*, the same each time, in the letters that names have."""
+    """Return the deterministic, valid pod name of a PE."""
     return _INVALID_NAME_CHARS.sub("-", f"{job}-{pe}".lower()).strip("-.")

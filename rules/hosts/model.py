@@ -1,7 +1,4 @@
-"""A stream job as it is placed: operators with their constraints, fused into processing elements (PEs), and pools.
-
-Transitive groups: what shares a token, directly or over others, is one.
-"""
+"""Model of a stream job: operators, placement constraints, processing elements (PEs), pools and conflicts."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -30,7 +27,7 @@ ConflictKind = Literal[
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """What ``host()`` names: a node by *name* or address, or a *pool*, or the host *index* of one."""
+    """The argument of a `host()` clause: a node name or address, a pool, or one index of a pool."""
 
     name: str = ""
     pool: str = ""
@@ -44,7 +41,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The placement configuration of one operator; tokens in the order in which they stand, each once."""
+    """The placement constraints of one operator. Tokens are unique and in source order."""
 
     hosts: tuple[Host, ...] = ()
     colocations: tuple[str, ...] = ()
@@ -57,7 +54,7 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class Operator:
-    """One operator; *name* is qualified by everything but the main composite (``Comp.Op``)."""
+    """An operator. Its name is qualified by its enclosing composites except the main one (`Comp.Op`)."""
 
     name: str
     placement: Placement = field(default_factory=Placement)
@@ -65,7 +62,7 @@ class Operator:
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """A host pool: *hosts* of a literal one, else *tags*, *size* (None: unsized) and whether it is *exclusive*."""
+    """A host pool: either a literal list of hosts, or a selection by tags with an optional size."""
 
     name: str
     hosts: tuple[str, ...] = ()
@@ -75,19 +72,20 @@ class Pool:
 
     @property
     def literal(self) -> bool:
+        """Whether the pool lists its hosts explicitly."""
         return bool(self.hosts)
 
     @property
     def sized(self) -> bool:
-        """Whether nodes are chosen for it: a sized pool has as many."""
+        """Whether the planner must choose `size` nodes for this pool."""
         return self.size is not None and not self.hosts
 
 
 @dataclass(frozen=True, slots=True)
 class Pe:
-    """One processing element, which is one pod; its constraints are the union of its operators'.
+    """A processing element, which runs as one pod and has the constraints of all its operators.
 
-    *template* is the pod (``metadata``, ``spec``) that they are merged into.
+    `template` is the pod (`metadata` and `spec`) that the constraints are merged into.
     """
 
     id: PeId
@@ -96,27 +94,30 @@ class Pe:
 
     @property
     def colocations(self) -> tuple[str, ...]:
-        return _unique(token for each in self.operators for token in each.placement.colocations)
+        """The `hostColocation` tokens of all operators."""
+        return _unique(token for operator in self.operators for token in operator.placement.colocations)
 
     @property
     def exlocations(self) -> tuple[str, ...]:
-        return _unique(token for each in self.operators for token in each.placement.exlocations)
+        """The `hostExlocation` tokens of all operators."""
+        return _unique(token for operator in self.operators for token in operator.placement.exlocations)
 
     @property
     def isolated(self) -> tuple[str, ...]:
-        """The names of its isolated operators."""
-        return _unique(each.name for each in self.operators if each.placement.isolated)
+        """The names of the operators with `hostIsolation`."""
+        return _unique(operator.name for operator in self.operators if operator.placement.isolated)
 
     @property
     def hosts(self) -> tuple[Host, ...]:
-        """What its operators and its template name, each once."""
-        named = [host for each in self.operators for host in each.placement.hosts]
+        """The distinct hosts that the operators and the template's `nodeName` specify."""
+        hosts = [host for operator in self.operators for host in operator.placement.hosts]
         node = (self.template.get("spec") or {}).get("nodeName")
-        return tuple(dict.fromkeys([*named, *([Host(name=str(node))] if node else [])]))
+        return tuple(dict.fromkeys([*hosts, *([Host(name=str(node))] if node else [])]))
 
     @property
     def operator_names(self) -> tuple[str, ...]:
-        return tuple(each.name for each in self.operators)
+        """The names of all operators."""
+        return tuple(operator.name for operator in self.operators)
 
 
 def _unique(values: Iterable[str]) -> tuple[str, ...]:
@@ -125,9 +126,16 @@ def _unique(values: Iterable[str]) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job: *by_token* lets tokens and isolation reach beyond it, *preferred* makes colocation a preference.
+    """A stream job.
 
-    *fused* says that its PEs were made of SPL alone, so that partition constraints count.
+    Attributes:
+        name: Job name.
+        namespace: Namespace of the job's pods.
+        pes: Processing elements.
+        pools: Host pools by name.
+        token_scope: Whether tokens and isolation also apply to the pods of other jobs.
+        prefer_colocation: Whether colocation is preferred instead of required.
+        fused: Whether the PEs were derived from SPL source, so that partition constraints apply.
     """
 
     name: str
@@ -141,7 +149,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """One reason why a job cannot be placed, with everything that is part of it."""
+    """One reason why a job cannot be placed, with the PEs, operators and tokens involved."""
 
     conflict: ConflictKind
     pes: tuple[PeId, ...]
@@ -153,35 +161,42 @@ class Conflict:
 def make_conflict(
     kind: ConflictKind, pes: Iterable[Pe], tokens: Iterable[str], message: str, operators: Iterable[str] = ()
 ) -> Conflict:
-    """Return the conflict of *pes*; *operators* default to all of theirs."""
+    """Create a conflict. `operators` defaults to all operators of the PEs."""
     involved = tuple(pes)
-    named = tuple(dict.fromkeys(operators)) or tuple(name for pe in involved for name in pe.operator_names)
-    return Conflict(kind, tuple(pe.id for pe in involved), named, tuple(dict.fromkeys(tokens)), message)
+    operator_names = tuple(dict.fromkeys(operators)) or tuple(name for pe in involved for name in pe.operator_names)
+    return Conflict(kind, tuple(pe.id for pe in involved), operator_names, tuple(dict.fromkeys(tokens)), message)
 
 
 def describe_pes(pes: Iterable[Pe]) -> str:
-    """Name *pes* for a message: ``PE 0 (Source)``; of many only the first."""
+    """Format PEs for a message, as in `PE 0 (Source)`. Long lists are shortened."""
     parts = [f"PE {pe.id} ({', '.join(pe.operator_names)})" if pe.operator_names else f"PE {pe.id}" for pe in pes]
     return ", ".join(parts) if len(parts) <= 6 else f"{', '.join(parts[:5])} and {len(parts) - 5} more"
 
 
 def group_by_shared_token(tokens: Iterable[Iterable[str]]) -> list[list[int]]:
-    """Group the numbers of *tokens* (those of one thing each) by what they share; in order of the first of each."""
+    """Group items that share a token, directly or transitively (union-find).
+
+    Args:
+        tokens: The tokens of each item.
+
+    Returns:
+        Lists of item indices, ordered by their first item.
+    """
     parent: list[int] = []
     first: dict[str, int] = {}
 
-    def root(number: int) -> int:
-        while parent[number] != number:
-            parent[number] = parent[parent[number]]
-            number = parent[number]
-        return number
+    def root(index: int) -> int:
+        while parent[index] != index:
+            parent[index] = parent[parent[index]]
+            index = parent[index]
+        return index
 
-    for number, mine in enumerate(tokens):
-        parent.append(number)
-        for token in mine:
-            other, here = root(first.setdefault(token, number)), root(number)
-            parent[max(other, here)] = min(other, here)
+    for index, item_tokens in enumerate(tokens):
+        parent.append(index)
+        for token in item_tokens:
+            other, current = root(first.setdefault(token, index)), root(index)
+            parent[max(other, current)] = min(other, current)
     groups: dict[int, list[int]] = {}
-    for number in range(len(parent)):
-        groups.setdefault(root(number), []).append(number)
+    for index in range(len(parent)):
+        groups.setdefault(root(index), []).append(index)
     return list(groups.values())

@@ -1,4 +1,4 @@
-"""The nodes of a cluster as sets: which exist, which a pod could use, which an administrator tagged."""
+"""A cluster's nodes as bit sets, with queries by name, address, tag, usability and the pods of other jobs."""
 
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -19,7 +19,7 @@ from rules.plugins.schedulable import CORDONED, Tolerations, tolerated_nodes, un
 from rules.view.nodes import Nodes, index_nodes
 from rules.view.pod_groups import matches_pod
 
-#: A set of nodes: bit *n* stands for node number *n*.
+#: A set of nodes, in which bit n represents the node with index n.
 NodeSet = int
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -27,7 +27,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True)
 class HostNode:
-    """A node, all of its addresses (the record keeps one of each type), and when it came."""
+    """A node with its creation time and all its addresses (a `Node` record has only one per type)."""
 
     node: Node
     addresses: tuple[str, ...] = ()
@@ -36,7 +36,7 @@ class HostNode:
 
 @dataclass(frozen=True, slots=True)
 class StreamPod:
-    """A pod of some stream job that has a node and has not ended; *apart* are its required anti-affinity terms."""
+    """A bound, non-terminal pod of a stream job, with its required anti-affinity terms."""
 
     job: str
     namespace: str
@@ -46,7 +46,7 @@ class StreamPod:
 
 
 def iter_nodes(nodes: NodeSet) -> Iterator[int]:
-    """Yield the numbers in *nodes*, the smallest first."""
+    """Yield the node indices in a set in ascending order."""
     while nodes:
         low = nodes & -nodes
         yield low.bit_length() - 1
@@ -54,12 +54,12 @@ def iter_nodes(nodes: NodeSet) -> Iterator[int]:
 
 
 def to_node_set(mask: Mask) -> NodeSet:
-    """Return the set that *mask* (bool, one a node) holds."""
+    """Convert a boolean mask over nodes to a node set."""
     return int.from_bytes(np.packbits(mask, bitorder="little").tobytes(), "little")
 
 
 def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Return the IPv4 or IPv6 address that *text* is; a name, a network or an address with a zone is none."""
+    """Parse an IPv4 or IPv6 address. Return None for host names, networks and addresses with a zone."""
     try:
         return None if "%" in text else ipaddress.ip_address(text)
     except ValueError:
@@ -67,30 +67,30 @@ def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | 
 
 
 class Cluster:
-    """The nodes that *job* of *namespace* is placed on, numbered the oldest first, then by name.
+    """The nodes on which one job is placed, indexed by creation time and then by name.
 
-    The job's own exclusive taint is not seen: which nodes are exclusive is decided anew, and kept where it can be.
+    The job's own exclusive taint is ignored, because planning decides again which nodes are exclusive.
     """
 
     def __init__(self, nodes: Sequence[HostNode], pods: Iterable[StreamPod], job: str, namespace: str) -> None:
-        ordered = sorted(nodes, key=lambda each: (each.created or _EPOCH, each.node.name))
-        self.records = tuple(each.node for each in ordered)
+        ordered = sorted(nodes, key=lambda host: (host.created or _EPOCH, host.node.name))
+        self.records = tuple(host.node for host in ordered)
         self.names = tuple(node.name for node in self.records)
-        self.index = {name: number for number, name in enumerate(self.names)}
+        self.index = {name: position for position, name in enumerate(self.names)}
         self.all_nodes = (1 << len(self.names)) - 1
         self.other_pods = [
             pod for pod in pods if (pod.job, pod.namespace) != (job, namespace) and pod.node in self.index
         ]
         self._columns: Nodes = index_nodes([_without_job_taint(node, job) for node in self.records], {})
         self._addresses: dict[object, int] = {}
-        for each in nodes:  # the first in the order in which they were listed has an address
-            for text in each.addresses:
-                self._addresses.setdefault(parse_address(text), self.index[each.node.name])
+        for host in nodes:  # If nodes share an address, the first one listed wins.
+            for text in host.addresses:
+                self._addresses.setdefault(parse_address(text), self.index[host.node.name])
         self._usable: dict[bytes, NodeSet] = {}
         self._busy = self._to_set(pod.node for pod in self.other_pods)
-        taken = [node.name for node in self.records if _is_exclusive_to_other(node, job)]
-        member = [node.name for node in self.records if _is_in_other_pool(node, job)]
-        self.exclusive_to_others = self._to_set(taken)
+        exclusive = [node.name for node in self.records if _is_exclusive_to_other(node, job)]
+        in_other_pool = [node.name for node in self.records if _is_in_other_pool(node, job)]
+        self.exclusive_to_others = self._to_set(exclusive)
         self._anti_affinity_nodes: dict[PodSelection, NodeSet] = {}
         for pod in self.other_pods:
             for term in pod.anti_affinity:
@@ -98,23 +98,23 @@ class Cluster:
                     self._anti_affinity_nodes[term] = self._anti_affinity_nodes.get(term, 0) | self._to_set(
                         [pod.node]
                     )
-        self._foreign = self._busy | self._to_set(member)
+        self._foreign = self._busy | self._to_set(in_other_pool)
 
     def find_node(self, text: str) -> int | None:
-        """Return the node that *text* names or whose address it is, by value."""
-        found = parse_address(text)
-        return self.index.get(text) if found is None else self._addresses.get(found)
+        """Return the index of the node with this name or IP address, or None."""
+        address = parse_address(text)
+        return self.index.get(text) if address is None else self._addresses.get(address)
 
     def names_of(self, nodes: NodeSet) -> tuple[str, ...]:
-        """Return the names of *nodes*."""
-        return tuple(self.names[number] for number in iter_nodes(nodes))
+        """Return the names of the nodes in a set."""
+        return tuple(self.names[index] for index in iter_nodes(nodes))
 
     def tagged(self, tags: Sequence[str]) -> NodeSet:
-        """Return the nodes that carry all of *tags*."""
+        """Return the nodes that have all the tags."""
         return to_node_set(expressions_mask(self._columns, tag_expressions(tags)))
 
     def usable(self, template: Mapping[str, Any]) -> NodeSet:
-        """Return the nodes that a pod of *template* could run on, by their state and by its own rules."""
+        """Return the nodes that a pod template can run on, by node state, taints, selector and affinity."""
         spec = template.get("spec") or {}
         affinity = (spec.get("affinity") or {}).get("nodeAffinity") or {}
         key = msgspec.json.encode((spec.get("tolerations"), spec.get("nodeSelector"), affinity))
@@ -125,7 +125,7 @@ class Cluster:
         return self._usable[key]
 
     def schedulable_with(self, tolerations: Tolerations) -> NodeSet:
-        """Return the nodes that are Ready, not cordoned, and without a taint that *tolerations* do not cover."""
+        """Return the Ready nodes whose cordon and taints, if any, are tolerated."""
         nodes = self._columns
         mask = nodes.ready & tolerated_nodes(nodes, tolerations)
         if untolerated_taints((CORDONED,), tolerations):
@@ -133,58 +133,61 @@ class Cluster:
         return to_node_set(mask)
 
     def without_foreign(self, nodes: NodeSet) -> NodeSet:
-        """Return those of *nodes* that run no PE of another job and belong to no pool of one."""
+        """Remove the nodes that run a PE of another job or belong to another job's pool."""
         return nodes & ~self._foreign
 
-    def why_unusable(self, number: int, template: Mapping[str, Any]) -> str:
-        """Say in a few words what keeps a pod of *template* off the node."""
-        node, spec = self.records[number], template.get("spec") or {}
+    def why_unusable(self, index: int, template: Mapping[str, Any]) -> str:
+        """Explain briefly why a pod template cannot run on a node."""
+        node, spec = self.records[index], template.get("spec") or {}
         tolerations = tuple(spec.get("tolerations") or ())
         if not node.ready:
             return "it is not Ready"
         if not node.schedulable and untolerated_taints((CORDONED,), tolerations):
             return "it is cordoned"
         nodes = self._columns
-        if found := untolerated_taints(nodes.taints[int(nodes.taint_of[number])], tolerations):
-            taint = found[0]
+        if blocking := untolerated_taints(nodes.taints[int(nodes.taint_of[index])], tolerations):
+            taint = blocking[0]
             value = f"={taint.value}" if taint.value else ""
             return f"the pod does not tolerate its taint {taint.key}{value}:{taint.effect}"
-        if not selector_mask(nodes, spec.get("nodeSelector") or {})[number]:
-            return "the pod's nodeSelector leaves it out"
-        return "the pod's own node affinity leaves it out"
+        if not selector_mask(nodes, spec.get("nodeSelector") or {})[index]:
+            return "the pod's nodeSelector excludes it"
+        return "the pod's node affinity excludes it"
 
     def running_pods_with(self, namespace: str, key: str, value: str) -> NodeSet:
-        """Return the nodes with pods of other jobs in *namespace* whose label *key* is *value*."""
+        """Return the nodes that run another job's pod with this label in this namespace."""
         return self._to_set(
             pod.node for pod in self.other_pods if pod.namespace == namespace and pod.labels.get(key) == value
         )
 
     def blocked_by_anti_affinity(self, namespace: str, labels: Mapping[str, str]) -> NodeSet:
-        """Return the nodes with pods of other jobs that will not have a pod with *labels* beside them."""
-        found = 0
+        """Return the nodes on which another job's pod has anti-affinity to these labels."""
+        blocked = 0
         for term, nodes in self._anti_affinity_nodes.items():
             if matches_pod(term, namespace, labels):
-                found |= nodes
-        return found
+                blocked |= nodes
+        return blocked
 
     def _to_set(self, names: Iterable[str]) -> NodeSet:
-        found = 0
+        nodes = 0
         for name in names:
-            found |= 1 << self.index[name]
-        return found
+            nodes |= 1 << self.index[name]
+        return nodes
 
 
 def tag_expressions(tags: Sequence[str]) -> tuple[Expression, ...]:
-    """Return what says that a node has *tags*: the one by value, several by a key each, since a key has one value."""
+    """Return the node selector expressions for a pool's tags.
+
+    A single tag is the value of one label. Several tags need one label key each, because a key has only one value.
+    """
     if len(tags) == 1:
         return (Expression(labels.TAG_LABEL, "In", (tags[0],)),)
-    return tuple(Expression(labels.tag_key(each), "Exists") for each in tags)
+    return tuple(Expression(labels.tag_key(tag), "Exists") for tag in tags)
 
 
 def _without_job_taint(node: Node, job: str) -> Node:
-    own = (labels.EXCLUSIVE_TAINT, job, "NoSchedule")  # of another effect it is somebody else's, and keeps pods off
-    kept = tuple(taint for taint in node.taints if (taint.key, taint.value, taint.effect) != own)
-    return node if len(kept) == len(node.taints) else structs.replace(node, taints=kept)
+    job_taint = (labels.EXCLUSIVE_TAINT, job, "NoSchedule")  # With any other effect, the taint is not ours.
+    taints = tuple(taint for taint in node.taints if (taint.key, taint.value, taint.effect) != job_taint)
+    return node if len(taints) == len(node.taints) else structs.replace(node, taints=taints)
 
 
 def _is_exclusive_to_other(node: Node, job: str) -> bool:

@@ -1,7 +1,4 @@
-"""One answer for one job: the nodes of its pools and what each pod gets, or every reason why it cannot be placed.
-
-What pools ask of nodes: labels of members and indices, taints of exclusive ones; and what is left of a job's.
-"""
+"""Plan a stream job: choose pool members, derive each pod's rules, and compute the changes to nodes."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -9,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from pipeline.records import Node
 from rules.framework.advice import Json
 from rules.hosts import conflicts
-from rules.hosts import labels as hosts_labels
+from rules.hosts.labels import EXCLUSIVE_TAINT, MEMBER_PREFIX, member_key
 from rules.hosts.model import Conflict, Job, Pe, PeId, describe_pes, make_conflict
 from rules.hosts.nodes import Cluster
 from rules.hosts.pod_rules import PodRules
@@ -18,15 +15,15 @@ from rules.hosts.pools import PoolMembers, choose_members, members_from_labels, 
 from rules.hosts.search import PoolSlots, Solver, place_greedily, solve_exactly
 from rules.hosts.units import Unit, build_units, pes_by_pool, sized_pools
 
-#: So many tokens are left out in turn to find which are to blame; with more all are told.
+#: Above this many tokens and isolated operators, all are reported instead of a minimal conflicting set.
 _MAX_CAUSES_TO_MINIMIZE = 40
-#: Kinds of conflicts that say nothing of where a PE could be.
+#: Conflict kinds that do not imply that a PE has no eligible node.
 _TOKEN_CONFLICTS = ("illegal-token", "colocated-and-exlocated", "isolation-and-colocation")
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """*pools* are the nodes chosen for each, in order; *rules* is what each pod gets, in the order of the PEs."""
+    """A feasible job with the nodes of each sized pool (by index) and the rules of each PE's pod."""
 
     job: Job
     pools: Mapping[str, tuple[str, ...]]
@@ -34,108 +31,126 @@ class Plan:
 
     @property
     def creation_order(self) -> list[PeId]:
-        """The order in which to create the pods: those with the fewest nodes to go to first."""
-        return [pe for pe, _ in sorted(self.rules.items(), key=lambda each: each[1].freedom)]
+        """The PE ids in the order in which to create their pods, most constrained first."""
+        return [pe for pe, _ in sorted(self.rules.items(), key=lambda entry: entry[1].freedom)]
 
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """Why the job cannot be placed."""
+    """All reasons why a job cannot be placed."""
 
     conflicts: tuple[Conflict, ...]
 
 
 def plan_job(job: Job, cluster: Cluster, solve: Solver, previous: PoolMembers | None = None) -> Plan | Rejection:
-    """Place *job* on *cluster*.
+    """Plan a job, or return every conflict that prevents it.
 
-    *before* are the nodes that pools had when the job was submitted last; without it the nodes' labels tell. Exact:
-    what is planned has a placement, what is refused has none, but for ``undecided``, where *solve* ran out of time.
+    The result is exact: a plan has a valid placement and a rejected job has none, except that a solver timeout gives
+    the conflict `undecided`.
+
+    Args:
+        job: The job.
+        cluster: The nodes and the pods of other jobs.
+        solve: Exact solver, called only if the greedy search fails.
+        previous: Pool members from the last submission. Defaults to what the node labels record.
     """
     users = pes_by_pool(job)
-    open_to = {pool.name: pool_candidates(cluster, pool, users.get(pool.name, ())) for pool in job.pools.values()}
-    spots, wrong = conflicts.resolve_hosts(job, cluster, open_to)
-    found = [*conflicts.operator_conflicts(job), *conflicts.pool_conflicts(job, cluster, open_to, users), *wrong]
-    placed = build_units(job, cluster, spots)
-    marks = build_pod_labels(job, placed)
-    found += conflicts.restrict_by_other_jobs(job, cluster, placed, marks)
-    homeless = {pe for each in found if each.conflict not in _TOKEN_CONFLICTS for pe in each.pes}
-    for unit in placed:
-        found += conflicts.unit_conflicts(job, unit, homeless)
-    sound = [unit for unit in placed if unit.nodes]
-    found += conflicts.shared_host_conflicts(cluster, sound)
-    found += conflicts.node_count_conflicts(job, sound, found)
-    if found:
-        return Rejection(tuple(dict.fromkeys(found)))
+    candidates = {pool.name: pool_candidates(cluster, pool, users.get(pool.name, ())) for pool in job.pools.values()}
+    hosts_by_pe, host_conflicts = conflicts.resolve_hosts(job, cluster, candidates)
+    problems = [
+        *conflicts.operator_conflicts(job),
+        *conflicts.pool_conflicts(job, cluster, candidates, users),
+        *host_conflicts,
+    ]
+    units = build_units(job, cluster, hosts_by_pe)
+    pod_labels = build_pod_labels(job, units)
+    problems += conflicts.restrict_by_other_jobs(job, cluster, units, pod_labels)
+    unplaceable = {pe for problem in problems if problem.conflict not in _TOKEN_CONFLICTS for pe in problem.pes}
+    for unit in units:
+        problems += conflicts.unit_conflicts(job, unit, unplaceable)
+    placeable = [unit for unit in units if unit.nodes]
+    problems += conflicts.shared_host_conflicts(cluster, placeable)
+    problems += conflicts.node_count_conflicts(job, placeable, problems)
+    if problems:
+        return Rejection(tuple(dict.fromkeys(problems)))
     chosen = _assign_pools(
-        job, cluster, {pool.name: open_to[pool.name] for pool in sized_pools(job)}, previous, placed, solve
+        job, cluster, {pool.name: candidates[pool.name] for pool in sized_pools(job)}, previous, units, solve
     )
     if isinstance(chosen, Rejection):
         return chosen
-    places = normalize_order(job, chosen).items()
-    names = {name: tuple(cluster.names[node] for node in nodes) for name, nodes in places}
-    return Plan(job, names, build_pod_rules(job, cluster, placed, marks))
+    members = normalize_order(job, chosen).items()
+    names = {name: tuple(cluster.names[node] for node in nodes) for name, nodes in members}
+    return Plan(job, names, build_pod_rules(job, cluster, units, pod_labels))
 
 
 def _assign_pools(
     job: Job,
     cluster: Cluster,
-    open_to: Mapping[str, int],
-    before: PoolMembers | None,
-    placed: Sequence[Unit],
+    candidates: Mapping[str, int],
+    previous: PoolMembers | None,
+    units: Sequence[Unit],
     solve: Solver,
 ) -> Mapping[str, Sequence[int]] | Rejection:
     pools = sized_pools(job)
-    wanted = choose_members(
-        job, cluster, open_to, before if before is not None else members_from_labels(job, cluster), placed
+    preferred = choose_members(
+        job, cluster, candidates, previous if previous is not None else members_from_labels(job, cluster), units
     )
-    whole = all(len(wanted[pool.name]) == pool.size for pool in pools)
-    if whole and place_greedily(placed, wanted, [pool.name for pool in pools if pool.exclusive]):
-        return wanted
-    places = PoolSlots(tuple(pools), open_to, wanted)
-    answer = solve_exactly(placed, places, solve)
-    if answer == "undecided":
-        message = "whether there is a placement could not be decided in time"
-        return Rejection((make_conflict("undecided", job.pes, _exlocation_tokens(placed), message),))
-    if isinstance(answer, str):
-        return Rejection((_explain_infeasible(job, placed, places, solve),))
-    return answer
+    complete = all(len(preferred[pool.name]) == pool.size for pool in pools)
+    if complete and place_greedily(units, preferred, [pool.name for pool in pools if pool.exclusive]):
+        return preferred
+    slots = PoolSlots(tuple(pools), candidates, preferred)
+    solution = solve_exactly(units, slots, solve)
+    if solution == "undecided":
+        message = "the search for a placement reached its time limit"
+        return Rejection((make_conflict("undecided", job.pes, _exlocation_tokens(units), message),))
+    if isinstance(solution, str):
+        return Rejection((_explain_infeasible(job, units, slots, solve),))
+    return solution
 
 
-def _explain_infeasible(job: Job, placed: Sequence[Unit], places: PoolSlots, solve: Solver) -> Conflict:
-    """Leave out each token and each isolation without which there is still no placement; the rest are to blame."""
-    tokens = _exlocation_tokens(placed)
-    isolated = tuple(dict.fromkeys(name for unit in placed for name in unit.isolated))
-    for each in (*tokens, *isolated) if len(tokens) + len(isolated) <= _MAX_CAUSES_TO_MINIMIZE else ():
-        fewer = tuple(token for token in tokens if token != each), tuple(name for name in isolated if name != each)
-        if solve_exactly(_restrict_constraints(placed, *fewer), places, solve) == "impossible":
+def _explain_infeasible(job: Job, units: Sequence[Unit], slots: PoolSlots, solve: Solver) -> Conflict:
+    """Drop each token and isolation that the infeasibility does not depend on, and report the rest."""
+    tokens = _exlocation_tokens(units)
+    isolated = tuple(dict.fromkeys(name for unit in units for name in unit.isolated))
+    for candidate in (*tokens, *isolated) if len(tokens) + len(isolated) <= _MAX_CAUSES_TO_MINIMIZE else ():
+        fewer = (
+            tuple(token for token in tokens if token != candidate),
+            tuple(name for name in isolated if name != candidate),
+        )
+        if solve_exactly(_restrict_constraints(units, *fewer), slots, solve) == "impossible":
             tokens, isolated = fewer
-    pes: Sequence[Pe] = conflicts.involved_pes(placed, tokens, isolated) or job.pes
+    pes: Sequence[Pe] = conflicts.involved_pes(units, tokens, isolated) or job.pes
     causes = [f'hostExlocation("{token}")' for token in tokens] + [f"hostIsolation of {name}" for name in isolated]
-    causes += [f"pool {pool.name}" for pool in places.pools]
-    message = f"no placement meets all of {', '.join(causes) or 'the hosts'} for {describe_pes(pes)}"
+    causes += [f"pool {pool.name}" for pool in slots.pools]
+    message = f"no placement satisfies all of {', '.join(causes) or 'the hosts'} for {describe_pes(pes)}"
     return make_conflict("infeasible", pes, tokens, message)
 
 
-def _restrict_constraints(placed: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]) -> list[Unit]:
+def _restrict_constraints(units: Sequence[Unit], tokens: Sequence[str], isolated: Sequence[str]) -> list[Unit]:
     return [
         replace(
             unit,
-            exlocations=tuple(each for each in unit.exlocations if each in tokens),
-            isolated=tuple(each for each in unit.isolated if each in isolated),
+            exlocations=tuple(name for name in unit.exlocations if name in tokens),
+            isolated=tuple(name for name in unit.isolated if name in isolated),
         )
-        for unit in placed
+        for unit in units
     ]
 
 
-def _exlocation_tokens(placed: Sequence[Unit]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(token for unit in placed for token in unit.exlocations))
+def _exlocation_tokens(units: Sequence[Unit]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(token for unit in units for token in unit.exlocations))
 
 
 @dataclass(frozen=True, slots=True)
 class NodeAction:
-    """What node *name* is to carry, whether it does already or not, and the *stale* keys of labels that are to go.
+    """The desired state of one node for a job.
 
-    *untaint* says that the job's exclusive taint is to go.
+    Attributes:
+        name: Node name.
+        labels: Labels that the node should have, whether or not it already does.
+        taints: Taints that the node should have.
+        stale_labels: Keys of labels to remove.
+        remove_taint: Whether to remove the job's exclusive taint.
     """
 
     name: str
@@ -146,22 +161,22 @@ class NodeAction:
 
     @property
     def json(self) -> Json:
-        """The action as it is printed."""
-        shown: Json = {"name": self.name, "labels": dict(self.labels), "taints": list(self.taints)}
+        """The action in the format of `-o json`."""
+        document: Json = {"name": self.name, "labels": dict(self.labels), "taints": list(self.taints)}
         if self.stale_labels or self.remove_taint:
-            shown["remove"] = {
+            document["remove"] = {
                 "labels": list(self.stale_labels),
-                "taints": [hosts_labels.EXCLUSIVE_TAINT] if self.remove_taint else [],
+                "taints": [EXCLUSIVE_TAINT] if self.remove_taint else [],
             }
-        return shown
+        return document
 
     def inverse(self, node: Node) -> "NodeAction":
-        """Return what makes *node* again of what the action made of it."""
+        """Return the action that undoes this one. `node` is the state before the change."""
         touched = (*self.labels, *self.stale_labels)
         taints = tuple(
-            {"key": each.key, "value": each.value, "effect": each.effect}
-            for each in node.taints
-            if each.key == hosts_labels.EXCLUSIVE_TAINT
+            {"key": taint.key, "value": taint.value, "effect": taint.effect}
+            for taint in node.taints
+            if taint.key == EXCLUSIVE_TAINT
         )
         return NodeAction(
             self.name,
@@ -172,60 +187,58 @@ class NodeAction:
         )
 
     def would_change(self, node: Node) -> bool:
-        """Whether *node* is not yet as it is to be."""
+        """Return whether the node differs from the desired state."""
         if any(node.labels.get(key) != value for key, value in self.labels.items()):
             return True
         if any(key in node.labels for key in self.stale_labels):
             return True
-        mine = [taint for taint in node.taints if taint.key == hosts_labels.EXCLUSIVE_TAINT]
-        wanted = [taint["value"] for taint in self.taints]
-        return (self.remove_taint and bool(mine)) or any(
-            value not in [each.value for each in mine] for value in wanted
+        current = [taint for taint in node.taints if taint.key == EXCLUSIVE_TAINT]
+        desired = [taint["value"] for taint in self.taints]
+        return (self.remove_taint and bool(current)) or any(
+            value not in [existing.value for existing in current] for value in desired
         )
 
 
 def node_actions(plan: Plan, nodes: Iterable[Node]) -> list[NodeAction]:
-    """Return what the pools of *plan* ask of *nodes*; labels of the job that nobody asks for any more are stale."""
+    """Return the labels and taints that a plan's pools need, and the job's obsolete ones to remove."""
     job = plan.job
     indices = {(host.pool, host.index) for pe in job.pes for host in pe.hosts if host.index is not None}
     labels: dict[str, dict[str, str]] = {}
     exclusive: set[str] = set()
     for name, members in plan.pools.items():
         for index, node in enumerate(members):
-            mine = labels.setdefault(node, {})
-            mine[hosts_labels.member_key(job.name, name)] = job.name
+            node_labels = labels.setdefault(node, {})
+            node_labels[member_key(job.name, name)] = job.name
             if (name, index) in indices:
-                mine[hosts_labels.member_key(job.name, name, index)] = job.name
+                node_labels[member_key(job.name, name, index)] = job.name
             if job.pools[name].exclusive:
                 exclusive.add(node)
-    found = []
-    for each in sorted(nodes, key=lambda node: node.name):
-        ours = labels.get(each.name, {})
+    actions = []
+    for record in sorted(nodes, key=lambda node: node.name):
+        desired = labels.get(record.name, {})
         taints = (
-            ({"key": hosts_labels.EXCLUSIVE_TAINT, "value": job.name, "effect": "NoSchedule"},)
-            if each.name in exclusive
-            else ()
+            ({"key": EXCLUSIVE_TAINT, "value": job.name, "effect": "NoSchedule"},) if record.name in exclusive else ()
         )
-        stale = tuple(key for key in _member_labels(each, job.name) if key not in ours)
-        untaint = not taints and _has_exclusive_taint(each, job.name)
-        if ours or stale or untaint:
-            found.append(NodeAction(each.name, ours, taints, stale, untaint))
-    return found
+        stale = tuple(key for key in _member_labels(record, job.name) if key not in desired)
+        untaint = not taints and _has_exclusive_taint(record, job.name)
+        if desired or stale or untaint:
+            actions.append(NodeAction(record.name, desired, taints, stale, untaint))
+    return actions
 
 
 def release_actions(job: str, nodes: Iterable[Node]) -> list[NodeAction]:
-    """Return what is to go from *nodes* when *job* goes."""
-    found = []
-    for each in sorted(nodes, key=lambda node: node.name):
-        stale, tainted = tuple(_member_labels(each, job)), _has_exclusive_taint(each, job)
+    """Return the actions that remove all of a job's labels and taints from the nodes."""
+    actions = []
+    for record in sorted(nodes, key=lambda node: node.name):
+        stale, tainted = tuple(_member_labels(record, job)), _has_exclusive_taint(record, job)
         if stale or tainted:
-            found.append(NodeAction(each.name, stale_labels=stale, remove_taint=tainted))
-    return found
+            actions.append(NodeAction(record.name, stale_labels=stale, remove_taint=tainted))
+    return actions
 
 
 def _member_labels(node: Node, job: str) -> list[str]:
-    return [key for key, value in node.labels.items() if key.startswith(hosts_labels.MEMBER_PREFIX) and value == job]
+    return [key for key, value in node.labels.items() if key.startswith(MEMBER_PREFIX) and value == job]
 
 
 def _has_exclusive_taint(node: Node, job: str) -> bool:
-    return any(taint.key == hosts_labels.EXCLUSIVE_TAINT and taint.value == job for taint in node.taints)
+    return any(taint.key == EXCLUSIVE_TAINT and taint.value == job for taint in node.taints)

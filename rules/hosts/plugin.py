@@ -1,4 +1,4 @@
-"""The nodes that a stream job's host constraints leave to a pod of it, and what they write into the pod."""
+"""Apply the stored host constraints of a stream job to one of its pods at admission."""
 
 from collections.abc import Iterable
 
@@ -15,7 +15,7 @@ from rules.view.view import View
 
 
 def hosts(request: Request, view: View, policy: Policy) -> Advice:
-    """Require what was planned when the job was submitted."""
+    """Filter nodes and add the terms that were planned when the pod's job was submitted."""
     rules = request.hosts
     if rules is None:
         return empty_advice("hosts")
@@ -24,17 +24,20 @@ def hosts(request: Request, view: View, policy: Policy) -> Advice:
         mask &= np.array([name == rules.node for name in view.nodes.names], dtype=np.bool_)
     count = int(np.count_nonzero(mask))
     pe, job = rules.labels.get(labels.PE_LABEL, ""), rules.labels.get(labels.JOB_LABEL, "")
-    said = f"PE {pe} of stream job {job}: its host constraints admit {count} of {len(view.nodes)} nodes"
+    sentence = f"PE {pe} of stream job {job}: its host constraints admit {count} of {len(view.nodes)} nodes"
     return Advice(
-        "hosts", Candidates.from_mask(mask), terms=tuple(rules.additions()), reasons=lambda: (Reason("hosts", said),)
+        "hosts",
+        Candidates.from_mask(mask),
+        terms=tuple(rules.additions()),
+        reasons=lambda: (Reason("hosts", sentence),),
     )
 
 
-def _matching_nodes(nodes: Nodes, needs: Iterable[RequiredNodeTerm]) -> Mask:
+def _matching_nodes(nodes: Nodes, terms: Iterable[RequiredNodeTerm]) -> Mask:
     mask = np.ones(len(nodes), dtype=np.bool_)
-    for need in needs:
-        either = np.zeros(len(nodes), dtype=np.bool_)
-        for expressions in need.alternatives:
-            either |= expressions_mask(nodes, expressions)
-        mask &= either
+    for term in terms:
+        any_alternative = np.zeros(len(nodes), dtype=np.bool_)
+        for expressions in term.alternatives:
+            any_alternative |= expressions_mask(nodes, expressions)
+        mask &= any_alternative
     return mask

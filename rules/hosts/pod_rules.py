@@ -1,4 +1,4 @@
-"""What one pod of a stream job gets, as it is stored with the job and advised when the pod is created."""
+"""Per-pod placement rules of a stream job. They are stored with the job and applied at admission."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -7,12 +7,21 @@ from msgspec import structs
 
 from pipeline.records import Labels, Pod, PodSelection, Requirement
 from rules.framework.advice import Json, PodFields, PodTerm, RequiredNodeTerm, ResolvedTerm
-from rules.hosts import labels as hosts_labels
+from rules.hosts.labels import JOB_LABEL, PE_LABEL
 
 
 @dataclass(frozen=True, slots=True)
 class PodRules:
-    """What one pod gets; *freedom* sorts pods, those first that have the fewest nodes to go to."""
+    """Everything that is added to the pod of one PE.
+
+    Attributes:
+        labels: Pod labels.
+        node: Value of `nodeName`, or "" to let the scheduler choose.
+        tolerations: Tolerations for exclusive pools.
+        needs: Required node affinity terms.
+        terms: Pod affinity and anti-affinity terms.
+        freedom: Sort key that puts the most constrained pods first.
+    """
 
     labels: Mapping[str, str]
     node: str = ""
@@ -22,13 +31,13 @@ class PodRules:
     freedom: tuple[int, ...] = ()
 
     def additions(self) -> Iterator[ResolvedTerm]:
-        """Yield what is to be added to the pod."""
+        """Yield the terms and fields to add to the pod."""
         yield from self.needs
         yield from self.terms
         yield PodFields(self.labels, self.tolerations, self.node)
 
     def apply_to(self, pod: Pod) -> Pod:
-        """Return *pod* as it will be with these rules, as far as other rules look at it; its node stays open."""
+        """Return the pod record with these labels, tolerations and required pod terms. The node is not set."""
         return structs.replace(
             pod,
             labels={**pod.labels, **self.labels},
@@ -40,18 +49,21 @@ class PodRules:
     def _selections(self, pod: Pod, *, apart: bool) -> Iterator[PodSelection]:
         for term in self.terms:
             if term.anti == apart and term.weight is None:
-                wanted = tuple(Requirement(each.key, each.operator, each.values) for each in term.expressions)
-                yield PodSelection(wanted, term.topology_key, (pod.namespace,))
+                requirements = tuple(
+                    Requirement(expression.key, expression.operator, expression.values)
+                    for expression in term.expressions
+                )
+                yield PodSelection(requirements, term.topology_key, (pod.namespace,))
 
 
-#: What the pods of stored jobs get: by the job's namespace and name, and by PE.
+#: Pod rules of all stored jobs, by (namespace, job name) and then by PE id.
 HostRules = Mapping[tuple[str, str], Mapping[str, PodRules]]
 
 
-def rules_for_pod(known: HostRules, namespace: str, labels: Labels) -> PodRules | None:
-    """Return what a pod with *labels* gets: it names its job, and its PE as ``JOB-PE`` or ``PE``."""
-    job = labels.get(hosts_labels.JOB_LABEL)
-    if job is None or not known:
+def rules_for_pod(host_rules: HostRules, namespace: str, labels: Labels) -> PodRules | None:
+    """Look up a pod's rules by its job and PE labels. The PE label may be `JOB-PE` or `PE`."""
+    job = labels.get(JOB_LABEL)
+    if job is None or not host_rules:
         return None
-    of_job, pe = known.get((namespace, job), {}), labels.get(hosts_labels.PE_LABEL, "")
-    return of_job.get(pe.removeprefix(f"{job}-")) or of_job.get(pe)
+    job_rules, pe = host_rules.get((namespace, job), {}), labels.get(PE_LABEL, "")
+    return job_rules.get(pe.removeprefix(f"{job}-")) or job_rules.get(pe)

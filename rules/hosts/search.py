@@ -1,11 +1,8 @@
-"""Two quick ways to place units: by turns, which settles ordinary jobs, and a matching, exact for one token.
+"""Search for a node assignment: a greedy pass, bipartite matching, and the model for an exact solver.
 
-The question that an exact solver answers: a node for each unit and for each place of a pool.
-
-Units that share an exlocation token need different nodes, and a unit can have several tokens: this is a list
-colouring, which is hard in general. Most units of real jobs can be left out, though: one with more nodes open to it
-than units to be apart from can always be placed last, whatever the others do (the reduction by degree of list
-colouring).
+Units that share an exlocation token need different nodes, and a unit can have several tokens. This is list
+colouring, which is NP-hard, but the greedy pass solves ordinary jobs. Before the exact solver runs, units with more
+available nodes than neighbours are removed, because they can always be placed last.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -18,88 +15,97 @@ from rules.hosts.units import Unit
 
 
 def place_greedily(units: Sequence[Unit], pools: Mapping[str, Sequence[int]], exclusive: Sequence[str]) -> bool:
-    """Whether placing the units with the fewest nodes first finds a node for each; that it does not proves nothing.
+    """Try to place the units, most constrained first. False does not prove that no placement exists.
 
-    *pools* are the nodes chosen for each, of which those of *exclusive* are closed to who is not in them.
+    Args:
+        units: The units to place.
+        pools: The nodes chosen for each sized pool.
+        exclusive: Names of the pools that non-members may not use.
     """
-    sets = {name: sum(1 << node for node in nodes) for name, nodes in pools.items()}
-    open_to = {unit.number: _allowed_nodes(unit, pools, sets, exclusive) for unit in units}
-    asked = {unit.number: len(unit.exlocations) + len(units) * bool(unit.isolated) for unit in units}
-    order = sorted(units, key=lambda unit: (open_to[unit.number].bit_count(), -asked[unit.number], unit.number))
-    of_token: dict[str, NodeSet] = {}
-    used = alone = 0
+    pool_sets = {name: sum(1 << node for node in nodes) for name, nodes in pools.items()}
+    allowed = {unit.number: _allowed_nodes(unit, pools, pool_sets, exclusive) for unit in units}
+    degree = {unit.number: len(unit.exlocations) + len(units) * bool(unit.isolated) for unit in units}
+    order = sorted(units, key=lambda unit: (allowed[unit.number].bit_count(), -degree[unit.number], unit.number))
+    nodes_by_token: dict[str, NodeSet] = {}
+    used = isolated = 0
     for unit in order:
-        closed = used if unit.isolated else alone
+        blocked = used if unit.isolated else isolated
         for token in unit.exlocations:
-            closed |= of_token.get(token, 0)
-        free = open_to[unit.number] & ~closed
+            blocked |= nodes_by_token.get(token, 0)
+        free = allowed[unit.number] & ~blocked
         if not free:
             return False
         node = free & -free
         used |= node
         if unit.isolated:
-            alone |= node
+            isolated |= node
         for token in unit.exlocations:
-            of_token[token] = of_token.get(token, 0) | node
+            nodes_by_token[token] = nodes_by_token.get(token, 0) | node
     return True
 
 
 def _allowed_nodes(
-    unit: Unit, pools: Mapping[str, Sequence[int]], sets: Mapping[str, NodeSet], exclusive: Sequence[str]
+    unit: Unit, pools: Mapping[str, Sequence[int]], pool_sets: Mapping[str, NodeSet], exclusive: Sequence[str]
 ) -> NodeSet:
     nodes = unit.nodes
     for name in unit.pools:
-        nodes &= sets[name]
+        nodes &= pool_sets[name]
     for name, index in unit.slots:
         nodes &= 1 << pools[name][index]
     for name in exclusive:
         if name not in unit.pools:
-            nodes &= ~sets[name]
+            nodes &= ~pool_sets[name]
     return nodes
 
 
 def match_distinct_nodes(domains: Sequence[NodeSet]) -> tuple[dict[int, int], frozenset[int]]:
-    """Give different nodes to as many of *domains* as can be; returns node by number, and too many for their nodes.
+    """Assign a distinct node to each domain, using augmenting paths (Kuhn 1955).
 
-    The second is empty where all got one; else, by Hall's theorem, numbers whose domains together hold fewer nodes.
-    Augmenting paths (Kuhn 1955).
+    Returns:
+        The node by domain index, and a set of domains that together contain too few nodes (Hall's theorem). The set
+        is
+        empty if every domain got a node.
     """
     owner: dict[int, int] = {}
-    given: dict[int, int] = {}
-    taken: NodeSet = 0
+    assignment: dict[int, int] = {}
+    occupied: NodeSet = 0
     for start in range(len(domains)):
-        came: dict[int, int] = {}
+        predecessor: dict[int, int] = {}
         seen, queue, end = 0, [start], -1
         reached = [start]
         while queue and end < 0:
-            number = queue.pop()
-            free = domains[number] & ~seen & ~taken
+            domain = queue.pop()
+            free = domains[domain] & ~seen & ~occupied
             if free:
                 end = next(iter_nodes(free))
-                came[end] = number
+                predecessor[end] = domain
                 break
-            for node in iter_nodes(domains[number] & ~seen):
-                came[node] = number
+            for node in iter_nodes(domains[domain] & ~seen):
+                predecessor[node] = domain
                 queue.append(owner[node])
                 reached.append(owner[node])
-            seen |= domains[number]
+            seen |= domains[domain]
         if end < 0:
-            return given, frozenset(reached)
-        taken |= 1 << end
+            return assignment, frozenset(reached)
+        occupied |= 1 << end
         while end >= 0:
-            number = came[end]
-            before = given.get(number, -1)
-            owner[end], given[number] = number, end
-            end = before
-    return given, frozenset()
+            domain = predecessor[end]
+            previous = assignment.get(domain, -1)
+            owner[end], assignment[domain] = domain, end
+            end = previous
+    return assignment, frozenset()
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Variables, one for each of *domains*, whose values are nodes.
+    """A constraint problem whose variables take node indices as values.
 
-    Those of each of *different* differ by twos, those of each of *equal* are equal, and in *one_of* the first equals
-    one of the others. Of the solutions one is sought that meets as many as can be of *wanted*: (variable, node).
+    Attributes:
+        domains: Allowed nodes of each variable.
+        different: Groups of variables that must be pairwise different.
+        equal: Pairs of variables that must be equal.
+        one_of: A variable, and the variables of which it must equal at least one.
+        preferred: (variable, node) pairs, of which as many as possible should hold.
     """
 
     domains: tuple[NodeSet, ...]
@@ -109,117 +115,126 @@ class Problem:
     preferred: tuple[tuple[int, int], ...]
 
 
-#: The values of a solution, ``impossible`` where it is proved that there is none, ``undecided`` where time was up.
+#: The value of each variable, "impossible" if there is provably none, or "undecided" after a timeout.
 Solution = tuple[int, ...] | Literal["impossible", "undecided"]
 Solver = Callable[[Problem], Solution]
 
 
 @dataclass(frozen=True, slots=True)
 class PoolSlots:
-    """The places of the pools for which nodes are chosen: for each its *candidates* and the nodes *wanted* in it."""
+    """The sized pools, with the candidate nodes of each and the preferred node at each index."""
 
     pools: tuple[Pool, ...]
     candidates: Mapping[str, NodeSet]
     preferred: Mapping[str, Sequence[int | None]]
 
 
-def solve_exactly(units: Sequence[Unit], places: PoolSlots, solve: Solver) -> Mapping[str, tuple[int, ...]] | str:
-    """Return the nodes of each pool, in order, with which all *units* can be placed, or why there are none."""
-    hard = _hard_units(units, places)
-    first: dict[str, int] = {}
+def solve_exactly(units: Sequence[Unit], slots: PoolSlots, solve: Solver) -> Mapping[str, tuple[int, ...]] | str:
+    """Return pool members with which all units can be placed, or "impossible" or "undecided"."""
+    hard = _hard_units(units, slots)
+    first_variable: dict[str, int] = {}
     domains: list[NodeSet] = []
-    wanted = []
-    for pool in places.pools:
-        first[pool.name] = len(domains)
-        for place, node in enumerate(places.preferred[pool.name]):
+    preferred = []
+    for pool in slots.pools:
+        first_variable[pool.name] = len(domains)
+        for slot, node in enumerate(slots.preferred[pool.name]):
             if node is not None:
-                wanted.append((first[pool.name] + place, node))
-        domains += [places.candidates[pool.name]] * (pool.size or 0)
-    of_pool = {
-        pool.name: tuple(range(first[pool.name], first[pool.name] + (pool.size or 0))) for pool in places.pools
+                preferred.append((first_variable[pool.name] + slot, node))
+        domains += [slots.candidates[pool.name]] * (pool.size or 0)
+    pool_variables = {
+        pool.name: tuple(range(first_variable[pool.name], first_variable[pool.name] + (pool.size or 0)))
+        for pool in slots.pools
     }
-    variable = {unit.number: len(domains) + at for at, unit in enumerate(hard)}
+    variable = {unit.number: len(domains) + position for position, unit in enumerate(hard)}
     domains += [unit.nodes for unit in hard]
-    answer = solve(
+    solution = solve(
         Problem(
             domains=tuple(domains),
-            different=tuple(_all_different_groups(hard, variable, places.pools, of_pool)),
-            equal=tuple((variable[unit.number], of_pool[name][index]) for unit in hard for name, index in unit.slots),
-            one_of=tuple((variable[unit.number], of_pool[name]) for unit in hard for name in unit.pools),
-            preferred=tuple(wanted),
+            different=tuple(_all_different_groups(hard, variable, slots.pools, pool_variables)),
+            equal=tuple(
+                (variable[unit.number], pool_variables[name][index]) for unit in hard for name, index in unit.slots
+            ),
+            one_of=tuple((variable[unit.number], pool_variables[name]) for unit in hard for name in unit.pools),
+            preferred=tuple(preferred),
         )
     )
-    if isinstance(answer, str):
-        return answer
-    return {name: tuple(answer[each] for each in variables) for name, variables in of_pool.items()}
+    if isinstance(solution, str):
+        return solution
+    return {name: tuple(solution[index] for index in variables) for name, variables in pool_variables.items()}
 
 
 def _all_different_groups(
-    hard: Sequence[Unit], variable: Mapping[int, int], pools: Sequence[Pool], of_pool: Mapping[str, tuple[int, ...]]
+    hard: Sequence[Unit],
+    variable: Mapping[int, int],
+    pools: Sequence[Pool],
+    pool_variables: Mapping[str, tuple[int, ...]],
 ) -> Iterable[tuple[int, ...]]:
-    alone = [place for pool in pools if pool.exclusive for place in of_pool[pool.name]]
-    if alone:
-        yield tuple(alone)
+    exclusive_slots = [slot for pool in pools if pool.exclusive for slot in pool_variables[pool.name]]
+    if exclusive_slots:
+        yield tuple(exclusive_slots)
     for pool in pools:
         if not pool.exclusive:
-            yield (*alone, *of_pool[pool.name])
+            yield (*exclusive_slots, *pool_variables[pool.name])
     tokens: dict[str, list[int]] = {}
     for unit in hard:
         for token in unit.exlocations:
             tokens.setdefault(token, []).append(variable[unit.number])
-        closed = [
-            place for pool in pools if pool.exclusive and pool.name not in unit.pools for place in of_pool[pool.name]
+        forbidden = [
+            slot
+            for pool in pools
+            if pool.exclusive and pool.name not in unit.pools
+            for slot in pool_variables[pool.name]
         ]
-        if closed:
-            yield (variable[unit.number], *closed)
+        if forbidden:
+            yield (variable[unit.number], *forbidden)
     yield from (tuple(members) for members in tokens.values() if len(members) > 1)
     isolated = [variable[unit.number] for unit in hard if unit.isolated]
     if len(isolated) > 1:
         yield tuple(isolated)
     for unit in hard:
         if not unit.isolated:
-            yield from ((each, variable[unit.number]) for each in isolated)
+            yield from ((other, variable[unit.number]) for other in isolated)
 
 
-def _hard_units(units: Sequence[Unit], places: PoolSlots) -> list[Unit]:
-    """Leave out, again and again, each unit that can be placed last."""
+def _hard_units(units: Sequence[Unit], slots: PoolSlots) -> list[Unit]:
+    """Repeatedly remove units that can always be placed last, and return the rest."""
     neighbours = _separation_graph(units)
-    roomy = {unit.number: _min_available_nodes(unit, places) for unit in units}
-    left = {unit.number: len(neighbours[unit.number]) for unit in units}
-    going = [number for number, degree in left.items() if roomy[number] > degree]
-    gone = set(going)
-    while going:
-        for other in neighbours[going.pop()]:
-            left[other] -= 1
-            if other not in gone and roomy[other] > left[other]:
-                gone.add(other)
-                going.append(other)
-    return [unit for unit in units if unit.number not in gone]
+    available = {unit.number: _min_available_nodes(unit, slots) for unit in units}
+    degrees = {unit.number: len(neighbours[unit.number]) for unit in units}
+    stack = [number for number, degree in degrees.items() if available[number] > degree]
+    removed = set(stack)
+    while stack:
+        for other in neighbours[stack.pop()]:
+            degrees[other] -= 1
+            if other not in removed and available[other] > degrees[other]:
+                removed.add(other)
+                stack.append(other)
+    return [unit for unit in units if unit.number not in removed]
 
 
-def _min_available_nodes(unit: Unit, places: PoolSlots) -> int:
-    """Return a number of nodes that are open to *unit* however the pools are chosen."""
-    sizes = {pool.name: pool.size or 0 for pool in places.pools}
+def _min_available_nodes(unit: Unit, slots: PoolSlots) -> int:
+    """Return a lower bound on a unit's available nodes that holds for any choice of pool members."""
+    sizes = {pool.name: pool.size or 0 for pool in slots.pools}
     if unit.slots or len(unit.pools) > 1:
         return 0
     if unit.pools:
         [name] = unit.pools
-        return sizes[name] if not places.candidates[name] & ~unit.nodes else 0
-    return unit.nodes.bit_count() - sum(sizes[pool.name] for pool in places.pools if pool.exclusive)
+        return sizes[name] if not slots.candidates[name] & ~unit.nodes else 0
+    return unit.nodes.bit_count() - sum(sizes[pool.name] for pool in slots.pools if pool.exclusive)
 
 
 def _separation_graph(units: Sequence[Unit]) -> dict[int, set[int]]:
-    """Return for each unit those that it has to be apart from."""
+    """Return, for each unit, the units that must be on a different node."""
     members: dict[str, set[int]] = {}
     for unit in units:
         for token in unit.exlocations:
             members.setdefault(token, set()).add(unit.number)
     isolated = {unit.number for unit in units if unit.isolated}
-    everybody = {unit.number for unit in units}
-    found = {}
+    all_units = {unit.number for unit in units}
+    graph = {}
     for unit in units:
-        near = set(isolated) if not unit.isolated else set(everybody)
+        neighbours = set(isolated) if not unit.isolated else set(all_units)
         for token in unit.exlocations:
-            near |= members[token]
-        found[unit.number] = near - {unit.number}
-    return found
+            neighbours |= members[token]
+        graph[unit.number] = neighbours - {unit.number}
+    return graph

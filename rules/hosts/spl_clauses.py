@@ -1,4 +1,4 @@
-"""The SPL clauses of host placement: ``placement: ...`` of an operator and ``hostPool: ...`` of a job.
+"""Parser for the SPL `placement` clause of an operator and the `hostPool` clause of a job.
 
 placement  := clause {"," clause}
 clause     := "host" "(" (string | pool ["[" number "]"]) ")"
@@ -27,36 +27,40 @@ _FLAG_CLAUSES: Final = {"hostIsolation": "isolated", "partitionIsolation": "part
 _CLAUSE_NAMES: Final = ", ".join(("host", *_TOKEN_CLAUSES, *_FLAG_CLAUSES))
 _NUMBER: Final = re.compile(r"(\d{1,9})(u|l|ul|i|[us]?(8|16|32|64))?")
 _TAG: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]*")
-#: What is left of a label's name behind ``hostpool.``.
+#: A label name has at most 63 characters, including the `hostpool.` prefix.
 _MAX_TAG_LENGTH: Final = 63 - (len(tag_key("")) - tag_key("").index("/") - 1)
 
 
-def parse_placement(text: str, where: str) -> Placement:
-    """Read what stands behind ``placement:``; nothing is no constraint. Raises `BadInput` with line and column."""
-    cursor = Cursor(text, where)
+def parse_placement(text: str, source: str) -> Placement:
+    """Parse the text of a `placement` clause. Empty text means no constraints.
+
+    Raises:
+        BadInput: On a syntax error, with line and column.
+    """
+    cursor = Cursor(text, source)
     if cursor.at("config"):
         cursor.take()
     if cursor.at("placement") and cursor.peek().value == ":":
         cursor.take(), cursor.take()
-    found = Placement() if cursor.next.kind == "end" else read_placement(cursor)
+    placement = Placement() if cursor.next.kind == "end" else read_placement(cursor)
     cursor.accept(";")
     if cursor.next.kind != "end":
         cursor.fail(f"expected ',' or the end, not {cursor.next}")
-    return found
+    return placement
 
 
-def parse_pool(name: str, text: str, where: str) -> Pool:
-    """Read what stands behind ``NAME =`` of a pool."""
-    cursor = Cursor(text, where)
-    found = read_pool(cursor, name)
+def parse_pool(name: str, text: str, source: str) -> Pool:
+    """Parse the definition of one pool, which is the text after `NAME =`."""
+    cursor = Cursor(text, source)
+    pool = read_pool(cursor, name)
     cursor.accept(";")
     if cursor.next.kind != "end":
         cursor.fail(f"expected the end, not {cursor.next}")
-    return found
+    return pool
 
 
 def read_placement(cursor: Cursor) -> Placement:
-    """Read clauses up to what is no comma."""
+    """Read a comma-separated list of placement clauses."""
     hosts: list[Host] = []
     tokens: dict[str, list[str]] = {field: [] for field in _TOKEN_CLAUSES.values()}
     flags = dict.fromkeys(_FLAG_CLAUSES.values(), False)
@@ -73,17 +77,17 @@ def read_placement(cursor: Cursor) -> Placement:
         else:
             cursor.fail(f"expected one of {_CLAUSE_NAMES}, not {word}", word)
         if not cursor.accept(","):
-            lists = {field: tuple(dict.fromkeys(found)) for field, found in tokens.items()}
-            return Placement(hosts=tuple(hosts), **lists, **flags)  # type: ignore[arg-type]  # two kinds of fields
+            lists = {field: tuple(dict.fromkeys(values)) for field, values in tokens.items()}
+            return Placement(hosts=tuple(hosts), **lists, **flags)  # type: ignore[arg-type]  # mixed value types
 
 
 def read_pools(cursor: Cursor) -> dict[str, Pool]:
-    """Read ``NAME = POOL, ...`` up to what is no comma."""
+    """Read a comma-separated list of `NAME = POOL` definitions."""
     pools: dict[str, Pool] = {}
     while True:
         name = cursor.expect_kind("name", "the name of a pool")
         if name.value in pools:
-            cursor.fail(f"a second pool of the name {name.value}", name)
+            cursor.fail(f"pool {name.value} is defined twice", name)
         cursor.expect("=")
         pools[name.value] = read_pool(cursor, name.value)
         if not cursor.accept(","):
@@ -91,11 +95,11 @@ def read_pools(cursor: Cursor) -> dict[str, Pool]:
 
 
 def read_pool(cursor: Cursor, name: str) -> Pool:
-    """Read one pool."""
+    """Read one pool definition: a list of hosts or a `createPool` call."""
     if cursor.at("["):
-        began = cursor.next
+        start = cursor.next
         hosts = _read_strings(cursor)
-        return Pool(name, hosts=hosts) if hosts else cursor.fail("a pool of no hosts", began)
+        return Pool(name, hosts=hosts) if hosts else cursor.fail("a pool must list at least one host", start)
     cursor.expect("createPool")
     cursor.expect("(")
     size: int | None = None
@@ -115,17 +119,17 @@ def read_pool(cursor: Cursor, name: str) -> Pool:
 def _read_host(cursor: Cursor) -> Host:
     cursor.expect("(")
     if cursor.next.kind == "text":
-        found = Host(name=cursor.take().value)
+        host = Host(name=cursor.take().value)
     else:
-        sign = "$" if cursor.accept("$") else ""  # $default: the pool of whoever names none
+        sign = "$" if cursor.accept("$") else ""  # as in $default
         name = sign + cursor.expect_kind("name", "a string or the name of a pool").value
         index = None
         if cursor.accept("["):
             index = _read_number(cursor)
             cursor.expect("]")
-        found = Host(pool=name, index=index)
+        host = Host(pool=name, index=index)
     cursor.expect(")")
-    return found
+    return host
 
 
 def _read_properties(cursor: Cursor) -> tuple[int | None, tuple[str, ...]]:
@@ -137,15 +141,15 @@ def _read_properties(cursor: Cursor) -> tuple[int | None, tuple[str, ...]]:
         word = cursor.expect_kind("name", "size or tags")
         if word.value in seen or word.value not in ("size", "tags"):
             cursor.fail(
-                f"a second {word.value}" if word.value in seen else f"expected size or tags, not {word}", word
+                f"{word.value} is set twice" if word.value in seen else f"expected size or tags, not {word}", word
             )
         seen.add(word.value)
         cursor.expect("=")
         if word.value == "size":
-            at = cursor.next
+            start = cursor.next
             size = _read_number(cursor)
             if not size:
-                cursor.fail("a pool of size 0", at)
+                cursor.fail("the pool size must be at least 1", start)
         else:
             tags = _read_tags(cursor)
         if not cursor.accept(","):
@@ -154,30 +158,30 @@ def _read_properties(cursor: Cursor) -> tuple[int | None, tuple[str, ...]]:
 
 
 def _read_tags(cursor: Cursor) -> tuple[str, ...]:
-    at = cursor.next
+    start = cursor.next
     tags = _read_strings(cursor)
-    for each in tags:
-        if _TAG.fullmatch(each) is None:
-            cursor.fail(f"tag {each!r}: a letter, then letters, digits and underscores", at)
-        if len(each) > _MAX_TAG_LENGTH:
-            cursor.fail(f"tag {each!r}: longer than {_MAX_TAG_LENGTH}", at)
-        if each.endswith("_"):
-            cursor.fail(f"tag {each!r}: ends in an underscore, which no label does", at)
+    for tag in tags:
+        if _TAG.fullmatch(tag) is None:
+            cursor.fail(f"tag {tag!r}: must be a letter followed by letters, digits or underscores", start)
+        if len(tag) > _MAX_TAG_LENGTH:
+            cursor.fail(f"tag {tag!r}: longer than {_MAX_TAG_LENGTH} characters", start)
+        if tag.endswith("_"):
+            cursor.fail(f"tag {tag!r}: must not end with an underscore", start)
     return tuple(dict.fromkeys(tags))
 
 
 def _read_strings(cursor: Cursor) -> tuple[str, ...]:
     cursor.expect("[")
-    found: list[str] = []
+    strings: list[str] = []
     if not cursor.at("]"):
-        found.append(cursor.expect_kind("text", "a string").value)
+        strings.append(cursor.expect_kind("text", "a string").value)
         while cursor.accept(","):
-            found.append(cursor.expect_kind("text", "a string").value)
+            strings.append(cursor.expect_kind("text", "a string").value)
     cursor.expect("]")
-    return tuple(found)
+    return tuple(strings)
 
 
 def _read_number(cursor: Cursor) -> int:
     token = cursor.expect_kind("number", "a whole number")
-    found = _NUMBER.fullmatch(token.value)
-    return int(found[1]) if found else cursor.fail(f"expected a whole number, not {token}", token)
+    match = _NUMBER.fullmatch(token.value)
+    return int(match[1]) if match else cursor.fail(f"expected a whole number, not {token}", token)

@@ -1,6 +1,7 @@
-"""SPL source to operators and pools, as far as placement goes: composites are opened, the rest is stepped over.
+"""Extract operators, placement constraints and host pools from SPL source code.
 
-Besides whole programs, operator invocations and ``config`` clauses that stand alone are read as of a main composite.
+Composites are expanded, and everything unrelated to placement is skipped. Operator invocations and `config` clauses
+outside any composite are treated as the main composite.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,7 +14,7 @@ from rules.hosts.spl_lexer import Cursor, Token
 
 _COMPOSITE_SECTIONS: Final = ("param", "type", "graph", "config")
 _MAX_DEPTH: Final = 64
-#: More than any job has: a short text can stand for billions, of composites that invoke the next one twice.
+#: Limits expansion: composites that each invoke the next one twice grow exponentially.
 _MAX_OPERATORS: Final = 20_000
 
 
@@ -40,77 +41,80 @@ class _Composite:
     graph: list[_Invocation] = field(default_factory=list)
 
 
-def parse_program(text: str, where: str) -> tuple[tuple[Operator, ...], dict[str, Pool]]:
-    """Return the operators and pools of SPL *text*; raises `BadInput` with line and column."""
-    cursor = Cursor(text, where)
+def parse_program(text: str, source: str) -> tuple[tuple[Operator, ...], dict[str, Pool]]:
+    """Return the operators and pools of an SPL program. Raises `BadInput` with line and column."""
+    cursor = Cursor(text, source)
     composites: dict[str, _Composite] = {}
-    loose = _Composite("", cursor.next)
+    top_level = _Composite("", cursor.next)
     while cursor.next.kind != "end":
         if cursor.at("namespace", "use", "type"):
             _skip_statement(cursor)
         elif cursor.at("public", "static"):
             cursor.take()
         elif cursor.at("composite"):
-            made = _read_composite(cursor)
-            if made.name in composites:
-                cursor.fail(f"a second composite {made.name}", made.token)
-            composites[made.name] = made
+            parsed = _read_composite(cursor)
+            if parsed.name in composites:
+                cursor.fail(f"composite {parsed.name} is defined twice", parsed.token)
+            composites[parsed.name] = parsed
         elif cursor.at("graph"):
             cursor.take()
         elif cursor.at("config"):
-            _read_config(cursor, loose.config)
+            _read_config(cursor, top_level.config)
         else:
-            loose.graph.append(_read_invocation(cursor))
-    main = loose if loose.graph or not composites else _find_main(cursor, composites)
-    for each in composites.values():
-        if each is not main and each.config.pools_token:
-            cursor.fail(f"composite {each.name} is not the main one: only that has pools", each.config.pools_token)
+            top_level.graph.append(_read_invocation(cursor))
+    main = top_level if top_level.graph or not composites else _find_main(cursor, composites)
+    for composite in composites.values():
+        if composite is not main and composite.config.pools_token:
+            cursor.fail(
+                f"composite {composite.name} defines pools, but only the main composite may",
+                composite.config.pools_token,
+            )
     if _expanded_size(main, composites, {}, 0) > _MAX_OPERATORS:
-        cursor.fail(f"composite {main.name} holds more than {_MAX_OPERATORS} operators", main.token)
+        cursor.fail(f"composite {main.name} expands to more than {_MAX_OPERATORS} operators", main.token)
     operators = tuple(_expand(cursor, main, composites, "", Placement(), 0))
     if not operators:
-        cursor.fail("no operators", main.token)
+        cursor.fail("the program has no operators", main.token)
     seen: set[str] = set()
     for operator in operators:
         if operator.name in seen:
-            cursor.fail(f"two operators of the name {operator.name}", main.token)
+            cursor.fail(f"two operators are named {operator.name}", main.token)
         seen.add(operator.name)
-    return operators, {**loose.config.pools, **main.config.pools}
+    return operators, {**top_level.config.pools, **main.config.pools}
 
 
 def fuse_operators(operators: Sequence[Operator], template: Mapping[str, object]) -> tuple[Pe, ...]:
-    """Return PEs: operators that share a ``partitionColocation`` token, directly or over others, are one."""
-    groups = group_by_shared_token(each.placement.partition_colocations for each in operators)
+    """Fuse operators that share a `partitionColocation` token, directly or transitively, into PEs."""
+    groups = group_by_shared_token(member.placement.partition_colocations for member in operators)
     return tuple(
-        Pe(number, tuple(operators[each] for each in group), template) for number, group in enumerate(groups)
+        Pe(pe_id, tuple(operators[member] for member in group), template) for pe_id, group in enumerate(groups)
     )
 
 
 def _find_main(cursor: Cursor, composites: Mapping[str, _Composite]) -> _Composite:
-    invoked = {each.kind for composite in composites.values() for each in composite.graph}
-    free = [each for each in composites.values() if each.name not in invoked]
-    named = [each for each in free if each.name == "Main"]
-    if len(free) != 1 and len(named) != 1:
-        told = ", ".join(each.name for each in free)
+    invoked = {entry.kind for composite in composites.values() for entry in composite.graph}
+    roots = [entry for entry in composites.values() if entry.name not in invoked]
+    named = [entry for entry in roots if entry.name == "Main"]
+    if len(roots) != 1 and len(named) != 1:
+        candidates = ", ".join(entry.name for entry in roots)
         last = [*composites.values()][-1]
-        cursor.fail(f"which composite is the main one? {told or 'each is used by another'}", last.token)
-    return named[0] if len(free) != 1 else free[0]
+        cursor.fail(f"cannot identify the main composite; candidates: {candidates or 'none'}", last.token)
+    return named[0] if len(roots) != 1 else roots[0]
 
 
 def _expanded_size(
-    composite: _Composite, composites: Mapping[str, _Composite], sizes: dict[str, int], deep: int
+    composite: _Composite, composites: Mapping[str, _Composite], sizes: dict[str, int], depth: int
 ) -> int:
-    """Return how many operators and composites *composite* opens to; *sizes* are those known.
+    """Count the operators and composites in the expansion of a composite, memoised in `sizes`.
 
-    Those that hold themselves are left to who opens them.
+    Recursive composites are not detected here; `_expand` reports them.
     """
-    if deep > _MAX_DEPTH:
+    if depth > _MAX_DEPTH:
         return 0
     if composite.name not in sizes:
         sizes[composite.name] = 0
-        inner = (composites.get(each.kind) for each in composite.graph)
+        inner = (composites.get(child.kind) for child in composite.graph)
         sizes[composite.name] = sum(
-            1 if each is None else 1 + _expanded_size(each, composites, sizes, deep + 1) for each in inner
+            1 if child is None else 1 + _expanded_size(child, composites, sizes, depth + 1) for child in inner
         )
     return sizes[composite.name]
 
@@ -120,24 +124,24 @@ def _expand(
     composite: _Composite,
     composites: Mapping[str, _Composite],
     prefix: str,
-    around: Placement,
-    deep: int,
+    inherited: Placement,
+    depth: int,
 ) -> Iterator[Operator]:
-    """Yield the operators of *composite*, those of composites that it invokes in their place."""
-    if deep > _MAX_DEPTH:
-        cursor.fail(f"composite {composite.name} holds itself", composite.token)
-    around = _inherit_placement(around, composite.config.placement)
-    for each in composite.graph:
-        mine = _inherit_placement(around, each.config.placement)
-        inner = composites.get(each.kind)
+    """Yield the operators of a composite, expanding nested composites."""
+    if depth > _MAX_DEPTH:
+        cursor.fail(f"composite {composite.name} invokes itself", composite.token)
+    inherited = _inherit_placement(inherited, composite.config.placement)
+    for invocation in composite.graph:
+        placement = _inherit_placement(inherited, invocation.config.placement)
+        inner = composites.get(invocation.kind)
         if inner is None:
-            yield Operator(prefix + each.name, mine)
+            yield Operator(prefix + invocation.name, placement)
         else:
-            yield from _expand(cursor, inner, composites, f"{prefix}{each.name}.", mine, deep + 1)
+            yield from _expand(cursor, inner, composites, f"{prefix}{invocation.name}.", placement, depth + 1)
 
 
 def _inherit_placement(outer: Placement, inner: Placement) -> Placement:
-    """What holds for a composite holds for everything in it; a host that is named nearer replaces an outer one."""
+    """Merge a composite's placement into that of a member. An inner `host()` overrides an outer one."""
     lists = {
         name: tuple(dict.fromkeys((*getattr(outer, name), *getattr(inner, name))))
         for name in ("colocations", "exlocations", "partition_colocations", "partition_exlocations")
@@ -152,42 +156,42 @@ def _inherit_placement(outer: Placement, inner: Placement) -> Placement:
 
 
 def _skip_statement(cursor: Cursor) -> None:
-    """Step over everything up to a semicolon."""
-    began = cursor.next
+    """Skip past the next semicolon."""
+    start = cursor.next
     while not cursor.accept(";"):
         if cursor.next.kind == "end":
-            cursor.fail(f"{began} does not end", began)
+            cursor.fail(f"{start} statement has no closing semicolon", start)
         cursor.skip()
 
 
 def _read_composite(cursor: Cursor) -> _Composite:
     cursor.expect("composite")
-    at = cursor.next
-    made = _Composite(cursor.expect_kind("name", "the name of a composite").value, at)
+    token = cursor.next
+    composite = _Composite(cursor.expect_kind("name", "the name of a composite").value, token)
     if cursor.at("("):
         cursor.skip()
-    began = cursor.expect("{")
+    start = cursor.expect("{")
     while not cursor.accept("}"):
         if cursor.next.kind == "end":
-            cursor.fail(f"composite {made.name} is not closed", began)
+            cursor.fail(f"composite {composite.name} is not closed", start)
         if cursor.at("config"):
-            _read_config(cursor, made.config)
+            _read_config(cursor, composite.config)
         elif cursor.accept("graph"):
             while cursor.next.kind != "end" and not cursor.at("}", *_COMPOSITE_SECTIONS):
-                made.graph.append(_read_invocation(cursor))
+                composite.graph.append(_read_invocation(cursor))
         elif cursor.accept("param") or cursor.accept("type"):
             while cursor.next.kind != "end" and not cursor.at("}", *_COMPOSITE_SECTIONS):
                 cursor.skip()
         else:
             cursor.fail(f"expected one of {', '.join(_COMPOSITE_SECTIONS)} or '}}', not {cursor.next}")
-    return made
+    return composite
 
 
 def _read_invocation(cursor: Cursor) -> _Invocation:
-    at = cursor.next
+    token = cursor.next
     while cursor.at("@"):
         if cursor.peek().value == "parallel":
-            cursor.fail("@parallel is not opened: give the PEs of a job with parallel regions")
+            cursor.fail("@parallel is not supported; list the job's PEs under pes instead")
         cursor.take()
         cursor.expect_kind("name", "an annotation")
         if cursor.at("("):
@@ -202,7 +206,7 @@ def _read_invocation(cursor: Cursor) -> _Invocation:
     if cursor.accept("as"):
         name = cursor.expect_kind("name", "a name").value
     if not name:
-        cursor.fail("an operator without output needs a name: () as NAME = ...", at)
+        cursor.fail("an operator without output needs a name: () as NAME = ...", token)
     cursor.expect("=")
     kind = cursor.expect_kind("name", "an operator").value
     while cursor.accept(".") or cursor.accept("::"):
@@ -213,11 +217,11 @@ def _read_invocation(cursor: Cursor) -> _Invocation:
     config = _Config()
     if not cursor.accept(";"):
         _read_body(cursor, config)
-    return _Invocation(name, kind, config, at)
+    return _Invocation(name, kind, config, token)
 
 
 def _read_stream(cursor: Cursor, first: str) -> str:
-    """Read one output; returns the name of the *first*, by which an operator goes that has no other."""
+    """Read one output stream. Return the name of the first output, which is the operator's default name."""
     if not cursor.at("stream"):
         cursor.fail(f"expected an operator, such as stream<...> NAME = ..., not {cursor.next}")
     cursor.take()
@@ -227,31 +231,31 @@ def _read_stream(cursor: Cursor, first: str) -> str:
 
 
 def _read_body(cursor: Cursor, config: _Config) -> None:
-    began = cursor.expect("{")
+    start = cursor.expect("{")
     while not cursor.accept("}"):
         if cursor.next.kind == "end":
-            cursor.fail("the operator is not closed", began)
+            cursor.fail("the operator is not closed", start)
         if cursor.at("config"):
             _read_config(cursor, config)
         else:
             cursor.skip()
 
 
-def _read_config(cursor: Cursor, into: _Config) -> None:
-    """Read a ``config`` clause: placement and pools; other settings are stepped over."""
+def _read_config(cursor: Cursor, config: _Config) -> None:
+    """Read the placement and pools of a `config` clause, skipping other settings."""
     cursor.expect("config")
     while True:
-        at = cursor.expect_kind("name", "a setting")
+        setting = cursor.expect_kind("name", "a setting")
         cursor.expect(":")
-        if at.value == "placement":
-            into.placement = _inherit_placement(into.placement, read_placement(cursor))
+        if setting.value == "placement":
+            config.placement = _inherit_placement(config.placement, read_placement(cursor))
             cursor.expect(";")
-        elif at.value == "hostPool":
+        elif setting.value == "hostPool":
             pools = read_pools(cursor)
-            if twice := into.pools.keys() & pools.keys():
-                cursor.fail(f"a second pool of the name {min(twice)}", at)
-            into.pools |= pools
-            into.pools_token = at
+            if duplicates := config.pools.keys() & pools.keys():
+                cursor.fail(f"pool {min(duplicates)} is defined twice", setting)
+            config.pools |= pools
+            config.pools_token = setting
             cursor.expect(";")
         else:
             _skip_statement(cursor)

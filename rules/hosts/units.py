@@ -1,4 +1,4 @@
-"""What has to be placed: units of PEs that share a node, where each may be, and which must be apart."""
+"""Placement units: groups of PEs that must share a node, with their eligible nodes and separation constraints."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -11,7 +11,10 @@ from rules.hosts.parse import DEFAULT_POOL
 
 @dataclass(frozen=True, slots=True)
 class ResolvedHost:
-    """Where ``host()`` lets a PE be: *nodes*, of them only such as *pool* is given, or its *index*."""
+    """A `host()` clause resolved to candidate nodes.
+
+    If `pool` is set, the PE is further limited to the nodes chosen for that sized pool, or to the one at `index`.
+    """
 
     host: Host
     nodes: NodeSet
@@ -20,16 +23,26 @@ class ResolvedHost:
 
     @property
     def pinned(self) -> bool:
-        """Whether the pod names its node and passes by the scheduler."""
+        """Whether the clause names a node, so that the pod gets `nodeName` and bypasses the scheduler."""
         return not self.host.pool
 
 
 @dataclass(slots=True)
 class Unit:
-    """PEs that have to share a node: a transitive colocation group, or one PE.
+    """PEs that must share a node: a transitive colocation group, or a single PE.
 
-    *hosted* is what ``host()`` leaves of the nodes, *nodes* what of that its pods could use; of the pools for which
-    nodes are chosen it has to be in all of *pools*, at each of *slots*.
+    Attributes:
+        number: Index of the unit in the job.
+        pes: The unit's PEs.
+        hosts: The resolved `host()` clauses of all PEs.
+        host_nodes: Nodes that satisfy all `host()` clauses.
+        nodes: The subset of `host_nodes` on which all pods can run.
+        tokens: Colocation tokens.
+        exlocations: Exlocation tokens.
+        isolated: Names of isolated operators.
+        pools: Sized pools that the node must belong to.
+        slots: (pool, index) pairs that the node must occupy.
+        hosts_by_pe: The resolved `host()` clauses by position in `pes`.
     """
 
     number: int
@@ -46,21 +59,25 @@ class Unit:
 
     @property
     def needs_group_label(self) -> bool:
-        """Whether it needs the one term of the group: with several tokens the scheduler does not keep it together.
+        """Whether the members need one common label because a scheduled PE has several tokens.
 
-        Of a pod's terms only pods count that match all; a pod with a node passes by the scheduler.
+        The scheduler only counts pods that match all of a pod's affinity terms, so one term per token would not keep
+        the group together.
         """
         return any(
-            len(pe.colocations) > 1 and not any(spot.pinned for spot in self.hosts_by_pe[number])
-            for number, pe in enumerate(self.pes)
+            len(pe.colocations) > 1 and not any(host.pinned for host in self.hosts_by_pe[position])
+            for position, pe in enumerate(self.pes)
         )
 
 
 def resolve_host(job: Job, cluster: Cluster, pools: Mapping[str, NodeSet], host: Host) -> ResolvedHost | None:
-    """Return where *host* is, None where there is no such place; *pools* gives the nodes that may be in each."""
+    """Resolve a `host()` clause, or return None if its node or index does not exist.
+
+    `pools` holds the candidate nodes of each pool.
+    """
     if not host.pool:
-        number = cluster.find_node(host.name)
-        return None if number is None else ResolvedHost(host, 1 << number)
+        index = cluster.find_node(host.name)
+        return None if index is None else ResolvedHost(host, 1 << index)
     if host.pool == DEFAULT_POOL:
         return ResolvedHost(host, cluster.all_nodes) if host.index is None else None
     pool = job.pools[host.pool]
@@ -69,62 +86,64 @@ def resolve_host(job: Job, cluster: Cluster, pools: Mapping[str, NodeSet], host:
     if not 0 <= host.index < (len(pool.hosts) or pool.size or 0):
         return None
     if pool.literal:
-        number = cluster.find_node(pool.hosts[host.index])
-        return None if number is None else ResolvedHost(host, 1 << number)
+        index = cluster.find_node(pool.hosts[host.index])
+        return None if index is None else ResolvedHost(host, 1 << index)
     return ResolvedHost(host, pools[pool.name], pool.name, host.index)
 
 
-def build_units(job: Job, cluster: Cluster, spots: Sequence[tuple[ResolvedHost, ...]]) -> list[Unit]:
-    """Return the units of *job*; *spots* are those of each PE. A colocation that is a preference joins nothing."""
+def build_units(job: Job, cluster: Cluster, hosts_by_pe: Sequence[tuple[ResolvedHost, ...]]) -> list[Unit]:
+    """Group a job's PEs into units. If colocation is only preferred, each PE is its own unit."""
     groups = (
         [[number] for number in range(len(job.pes))]
         if job.prefer_colocation
         else group_by_shared_token(pe.colocations for pe in job.pes)
     )
-    return [_build_unit(cluster, number, group, job, spots) for number, group in enumerate(groups)]
+    return [_build_unit(cluster, number, group, job, hosts_by_pe) for number, group in enumerate(groups)]
 
 
 def _build_unit(
-    cluster: Cluster, number: int, group: Sequence[int], job: Job, spots: Sequence[tuple[ResolvedHost, ...]]
+    cluster: Cluster, number: int, group: Sequence[int], job: Job, hosts_by_pe: Sequence[tuple[ResolvedHost, ...]]
 ) -> Unit:
-    pes = tuple(job.pes[each] for each in group)
-    mine = tuple(dict.fromkeys(spot for each in group for spot in spots[each]))
-    hosted = nodes = cluster.all_nodes
-    for each in mine:
-        hosted &= each.nodes
+    pes = tuple(job.pes[member] for member in group)
+    hosts = tuple(dict.fromkeys(host for member in group for host in hosts_by_pe[member]))
+    host_nodes = nodes = cluster.all_nodes
+    for member in hosts:
+        host_nodes &= member.nodes
     for pe in pes:
         nodes &= cluster.usable(pe.template)
     return Unit(
         number=number,
         pes=pes,
-        hosts=mine,
-        host_nodes=hosted,
-        nodes=nodes & hosted,
+        hosts=hosts,
+        host_nodes=host_nodes,
+        nodes=nodes & host_nodes,
         tokens=tuple(sorted({token for pe in pes for token in pe.colocations})),
         exlocations=tuple(dict.fromkeys(token for pe in pes for token in pe.exlocations)),
         isolated=tuple(dict.fromkeys(name for pe in pes for name in pe.isolated)),
-        pools=tuple(dict.fromkeys(each.pool for each in mine if each.pool)),
-        slots=tuple(dict.fromkeys((each.pool, each.index) for each in mine if each.pool and each.index is not None)),
-        hosts_by_pe={at: spots[each] for at, each in enumerate(group)},
+        pools=tuple(dict.fromkeys(member.pool for member in hosts if member.pool)),
+        slots=tuple(
+            dict.fromkeys((member.pool, member.index) for member in hosts if member.pool and member.index is not None)
+        ),
+        hosts_by_pe={position: hosts_by_pe[member] for position, member in enumerate(group)},
     )
 
 
 def pes_by_pool(job: Job) -> Mapping[str, Sequence[Pe]]:
-    """Return the PEs that name each pool; those that none names are missing."""
-    found: dict[str, list[Pe]] = {}
+    """Return the PEs that refer to each pool. Unused pools are omitted."""
+    users: dict[str, list[Pe]] = {}
     for pe in job.pes:
         for name in dict.fromkeys(host.pool for host in pe.hosts if host.pool):
-            found.setdefault(name, []).append(pe)
-    return found
+            users.setdefault(name, []).append(pe)
+    return users
 
 
 def sized_pools(job: Job) -> list[Pool]:
-    """Return the pools for which nodes are chosen, the exclusive ones first."""
+    """Return the pools whose nodes the planner chooses, exclusive pools first."""
     return sorted((pool for pool in job.pools.values() if pool.sized), key=lambda pool: not pool.exclusive)
 
 
 def allowed_by_other_jobs(job: Job, cluster: Cluster, unit: Unit) -> NodeSet:
-    """Return the nodes that pods of other jobs leave to *unit*, whose tokens reach beyond its job."""
+    """Return the nodes on which a unit's tokens are consistent with the pods of other jobs."""
     nodes = cluster.all_nodes
     for token in unit.exlocations:
         nodes &= ~cluster.running_pods_with(job.namespace, labels.exlocation_key(token), token)

@@ -1,4 +1,5 @@
-"""Hardware platform awareness: what services need of the hardware, which clusters have it, what manifests say of it.
+"""Hardware platform awareness (HPA): place applications on clusters that have the hardware they require.
 
-Pure: intents, clusters and manifests come in as values, candidates and manifests go out.
+An intent lists the resources and node labels that an application's containers need. `placement` chooses clusters,
+`mutate` writes the requirements into manifests, and `plugin` applies them to pods at admission.
 """

@@ -1,8 +1,6 @@
-"""Amounts of allocatable resources, exact: whole millicores, whole bytes, whole items.
+"""Exact resource amounts (millicores, bytes or items), and the error types of HPA intents.
 
-The grammar of a quantity is that of `pipeline.objects.quantity`; binary floats have no part in it, so that .1 + .2 is .3.
-
-What can be wrong with an intent, told apart by who has to mend it.
+Amounts use decimal arithmetic, so that 0.1 + 0.2 cores equals 0.3 cores.
 """
 
 import re
@@ -14,11 +12,11 @@ from pipeline.errors import BadInput, ColocationError
 
 
 class WrongType(BadInput):
-    """A value is of another type than the field's: the body says nothing that could be judged."""
+    """A value in a request body has the wrong type for its field."""
 
 
 class Contradiction(ColocationError):
-    """Intents and manifest, or two intents, ask for what cannot hold at once."""
+    """Two intents, or an intent and a manifest, cannot both be satisfied."""
 
 
 RawAmount = int | float | str
@@ -29,7 +27,7 @@ _BINARY: Final = {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40, "Pi": 50, "Ei": 60}
 _SCALES: Final = {suffix: Decimal(10) ** power for suffix, power in _DECIMAL.items()} | {
     suffix: Decimal(2) ** power for suffix, power in _BINARY.items()
 }
-#: What ``units`` may say, by resource; the first is what an amount without units is in.
+#: Accepted values of `units`, by resource. The first one is the default.
 _CPU_UNITS: Final[Mapping[str, Decimal]] = {
     "cores": Decimal(1), "core": Decimal(1), "m": Decimal("0.001")
 }  # fmt: skip
@@ -39,109 +37,121 @@ _MEMORY_UNITS: Final[Mapping[str, Decimal]] = {
     for spelled in (f"{suffix}B", suffix)
 }
 UNITS: Final[Mapping[str, Mapping[str, Decimal]]] = {"cpu": _CPU_UNITS, "memory": _MEMORY_UNITS}
-#: Beyond what any node has; whole numbers up to here are exact in every JSON reader.
+#: Upper bound on amounts. Every JSON parser represents integers up to 2**53 exactly.
 _MAX_AMOUNT: Final = 2**53
 
 
 def is_extended_resource(resource: str) -> bool:
-    """Whether *resource* comes from a device plugin: such are whole, and requests and limits have to be equal."""
+    """Return whether a resource is provided by a device plugin, such as `nvidia.com/gpu`."""
     return "/" in resource
 
 
 def huge_page_size(resource: str) -> int:
-    """Return the bytes of one page where *resource* is of huge pages, else 0; raises `BadInput` for a bad size."""
+    """Return the page size in bytes of a `hugepages-*` resource, or 0 for other resources.
+
+    Raises:
+        BadInput: If the size in the resource name is invalid.
+    """
     if not resource.startswith("hugepages-"):
         return 0
     size = resource.removeprefix("hugepages-")
-    found = _QUANTITY.fullmatch(size)
-    if found is None or not (page := int(Decimal(found[1]) * _scale(found[2] or ""))):
-        raise BadInput(f"spec.name: {resource}: {size!r} is no size of a page")
+    match = _QUANTITY.fullmatch(size)
+    if match is None or not (page := int(Decimal(match[1]) * _scale(match[2] or ""))):
+        raise BadInput(f"spec.name: {resource}: {size!r} is not a valid page size")
     return page
 
 
 def requires_equal_limit(resource: str) -> bool:
-    """Whether Kubernetes demands that requests and limits of *resource* are equal."""
+    """Return whether Kubernetes requires the request and limit of a resource to be equal."""
     return is_extended_resource(resource) or resource.startswith("hugepages-")
 
 
-def parse_amount(resource: str, given: RawAmount, units: str | None, field: str) -> int:
-    """Return *given* in whole millicores for ``cpu``, else in whole bytes or items.
+def parse_amount(resource: str, raw: RawAmount, units: str | None, field: str) -> int:
+    """Convert the amount in a requirement to whole millicores, bytes or items.
 
-    A number, or text without a suffix, is in *units* (default: cores, MB of memory). Raises `Undecodable` for what is
-    no quantity, `BadInput` for one that is too small, too large or not whole; both name *field*.
+    Args:
+        resource: Resource name.
+        raw: A number or a Kubernetes quantity string.
+        units: Unit of a value without a suffix. Defaults to cores for CPU and MB for memory.
+        field: Field name for error messages.
+
+    Raises:
+        WrongType: If the value is not a quantity.
+        BadInput: If the value is too small, too large or fractional.
     """
-    text = repr(given) if isinstance(given, float) else str(given)
-    found = _QUANTITY.fullmatch(text.removeprefix("-") if not isinstance(given, str) else text)
-    if found is None:
-        raise WrongType(f"{field}: {_abbreviate(given)} is no quantity such as 4, 0.5, 500m or 2Gi")
-    suffix = found[2] or ""
-    if isinstance(given, float):  # 1e-05 and 1e+16 are how Python writes them
+    text = repr(raw) if isinstance(raw, float) else str(raw)
+    match = _QUANTITY.fullmatch(text.removeprefix("-") if not isinstance(raw, str) else text)
+    if match is None:
+        raise WrongType(f"{field}: {_abbreviate(raw)} is not a quantity such as 4, 0.5, 500m or 2Gi")
+    suffix = match[2] or ""
+    if isinstance(raw, float):  # repr() may use exponent notation, such as 1e-05
         value, suffix = Decimal(text), ""
     else:
-        value = Decimal(found[1]) * _scale(suffix)
+        value = Decimal(match[1]) * _scale(suffix)
         value = -value if text.startswith("-") else value
     scale = unit_scale(resource, units)
     if suffix and units:
-        raise BadInput(f"spec.units: {units} beside {field} {given}, which has its own suffix")
+        raise BadInput(f"spec.units: {units} conflicts with the suffix of {field} {raw}; remove one of them")
     if not suffix:
         value *= scale
-    counted = value * 1000 if resource == "cpu" else value
-    least = "1 millicore" if resource == "cpu" else "1"
-    if counted < 1:
-        raise BadInput(f"{field}: {_abbreviate(given)} is less than {least}")
-    if counted > _MAX_AMOUNT:
-        raise BadInput(f"{field}: {_abbreviate(given)} is more than any node has")
-    if counted != int(counted):
-        whole = "millicores" if resource == "cpu" else "units"
-        raise BadInput(f"{field}: {_abbreviate(given)} is no whole number of {whole}")
-    return int(counted)
+    amount = value * 1000 if resource == "cpu" else value
+    minimum = "1 millicore" if resource == "cpu" else "1"
+    if amount < 1:
+        raise BadInput(f"{field}: {_abbreviate(raw)} is less than {minimum}")
+    if amount > _MAX_AMOUNT:
+        raise BadInput(f"{field}: {_abbreviate(raw)} is more than any node has")
+    if amount != int(amount):
+        unit_name = "millicores" if resource == "cpu" else "units"
+        raise BadInput(f"{field}: {_abbreviate(raw)} is not a whole number of {unit_name}")
+    return int(amount)
 
 
 def unit_scale(resource: str, units: str | None) -> Decimal:
-    """Return what one of *units* is of *resource*; raises `BadInput` where it has none of that name."""
-    known = UNITS.get(resource)
-    if known is None:
+    """Return the size of one unit in cores or bytes. Raises `BadInput` for an unknown unit."""
+    valid_units = UNITS.get(resource)
+    if valid_units is None:
         if units:
-            raise BadInput(f"spec.units: {units}: only cpu and memory have units, {resource} has none")
+            raise BadInput(f"spec.units: {units}: not allowed for {resource}; only cpu and memory have units")
         return Decimal(1)
     if not units:
-        return next(iter(known.values()))
-    if units not in known:
-        raise BadInput(f"spec.units: {units}: none of {', '.join(known)}")
-    return known[units]
+        return next(iter(valid_units.values()))
+    if units not in valid_units:
+        raise BadInput(f"spec.units: {units}: must be one of {', '.join(valid_units)}")
+    return valid_units[units]
 
 
-def format_amount(resource: str, counted: int) -> str:
-    """Return the shortest Kubernetes quantity for *counted* millicores, bytes or items."""
+def format_amount(resource: str, amount: int) -> str:
+    """Format millicores, bytes or items as the shortest Kubernetes quantity."""
     if resource == "cpu":
-        return f"{counted // 1000}" if counted % 1000 == 0 else f"{counted}m"
+        return f"{amount // 1000}" if amount % 1000 == 0 else f"{amount}m"
     if is_extended_resource(resource):
-        return str(counted)
-    ways = [str(counted)]
+        return str(amount)
+    spellings = [str(amount)]
     for suffix in ("k", "M", "G", "T", "P", "Ki", "Mi", "Gi", "Ti", "Pi"):
         scale = int(_SCALES[suffix])
-        if counted % scale == 0:
-            ways.append(f"{counted // scale}{suffix}")
-    return min(ways, key=len)
+        if amount % scale == 0:
+            spellings.append(f"{amount // scale}{suffix}")
+    return min(spellings, key=len)
 
 
-def parse_manifest_quantity(resource: str, given: object, field: str) -> int:
-    """Return a quantity of a manifest in the same measure, rounded up as the scheduler does.
+def parse_manifest_quantity(resource: str, raw: object, field: str) -> int:
+    """Convert a quantity in a manifest to millicores, bytes or items, rounding up like the scheduler.
 
-    Raises `BadInput` naming *field*.
+    Raises:
+        BadInput: If the value is not a quantity.
     """
-    found = _QUANTITY.fullmatch(str(given)) if isinstance(given, (int, float, str)) else None
-    if found is None or isinstance(given, bool):
-        raise BadInput(f"{field}: {_abbreviate(given)} is no quantity such as 500m, 2 or 1.5Gi")
-    value = Decimal(found[1]) * _scale(found[2] or "")
-    counted = value * 1000 if resource == "cpu" else value
-    return int(counted.to_integral_value(rounding="ROUND_CEILING"))
+    match = _QUANTITY.fullmatch(str(raw)) if isinstance(raw, (int, float, str)) else None
+    if match is None or isinstance(raw, bool):
+        raise BadInput(f"{field}: {_abbreviate(raw)} is not a quantity such as 500m, 2 or 1.5Gi")
+    value = Decimal(match[1]) * _scale(match[2] or "")
+    amount = value * 1000 if resource == "cpu" else value
+    return int(amount.to_integral_value(rounding="ROUND_CEILING"))
 
 
 def _scale(suffix: str) -> Decimal:
     return _SCALES[suffix] if suffix in _SCALES else Decimal(10) ** int(suffix[1:])
 
 
-def _abbreviate(given: object) -> str:
-    shown = repr(given) if isinstance(given, str) else str(given)
-    return shown if len(shown) <= 60 else shown[:57] + "..."
+def _abbreviate(raw: object) -> str:
+    text = repr(raw) if isinstance(raw, str) else str(raw)
+    return text if len(text) <= 60 else text[:57] + "..."

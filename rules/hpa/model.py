@@ -1,4 +1,4 @@
-"""Intents as frozen values: what each object of an application needs, in whole amounts."""
+"""Immutable model of hardware platform awareness (HPA) intents, built from validated API bodies."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -7,14 +7,14 @@ from typing import Any, Final
 from rules.hpa import amounts
 from rules.hpa.validation import item_template
 
-#: Of an object that does not say: what Kubernetes assumes for the namespace, and the kind that is meant most often.
+#: Defaults for a consumer that omits the namespace or kind of its object.
 DEFAULT_NAMESPACE: Final = "default"
 DEFAULT_KIND: Final = "Deployment"
 
 
 @dataclass(frozen=True, slots=True)
 class Allocatable:
-    """At least *least* of *resource* for a container, at most *most* (None: no bound), as `amounts.amount` counts."""
+    """A container's request and optional limit for a resource, in millicores, bytes or items."""
 
     resource: str
     request: int
@@ -23,7 +23,7 @@ class Allocatable:
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """A label that the node has to carry, with just this value."""
+    """A label that the node must have, with exactly this value."""
 
     key: str
     value: str
@@ -31,7 +31,7 @@ class Label:
 
 @dataclass(frozen=True, slots=True)
 class Requirement:
-    """One need of a consumer; *weight* 1..10 counts where it is not *mandatory*."""
+    """One requirement of a consumer. The weight (1 to 10) applies only to optional requirements."""
 
     name: str
     mandatory: bool
@@ -47,9 +47,9 @@ class Requirement:
 
 @dataclass(frozen=True, slots=True)
 class Consumer:
-    """One container (*container* "": none named) of the pods of one object; *namespace* "" where it names none.
+    """The pods of one Kubernetes object, or one container in them, with their requirements.
 
-    *where* is the path of the intent that it belongs to.
+    `container` and `namespace` are "" if they were not specified. `intent_path` is the path of the parent intent.
     """
 
     name: str
@@ -65,7 +65,10 @@ class Consumer:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Where the applications of a deployment intent group may go; *clusters* None: one of all that there are."""
+    """The target clusters of a deployment intent group.
+
+    `clusters` is None if any cluster may be used. With `all_of`, applications must fit on every listed cluster.
+    """
 
     path: str
     clusters: tuple[str, ...] | None = None
@@ -74,9 +77,12 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Intents:
-    """All intents of some groups: the consumers in order of their paths, and what each group says of clusters.
+    """The intents of one or more deployment intent groups.
 
-    *apps* holds (group's path, application) also for intents that have no consumers.
+    Attributes:
+        groups: Groups by path.
+        apps: (group path, application name) of every intent, including intents without consumers.
+        consumers: All consumers, sorted by path.
     """
 
     groups: Mapping[str, Group]
@@ -84,26 +90,26 @@ class Intents:
     consumers: tuple[Consumer, ...]
 
     def group_of(self, consumer: Consumer) -> str:
-        """Return the path of the group that *consumer* belongs to."""
+        """Return the path of the group that a consumer belongs to."""
         return consumer.intent_path.rsplit("/", 2)[0]
 
 
 def build_requirement(body: Mapping[str, Any]) -> Requirement:
-    """Make a requirement of its body, which `bodies.requirement` has read."""
+    """Build a requirement from a validated body."""
     spec = body["spec"]
     name, units = spec["name"], spec.get("units")
     need: Allocatable | Label
     if spec["allocatable"]:
-        least, most = (
+        request, limit = (
             amounts.parse_amount(name, spec[field], units, f"spec.{field}") if spec.get(field) is not None else None
             for field in ("requests", "limits")
         )
-        if least is None:
-            least = most
-        if most is None and amounts.requires_equal_limit(name):
-            most = least
-        assert least is not None
-        need = Allocatable(name, least, most)
+        if request is None:
+            request = limit
+        if limit is None and amounts.requires_equal_limit(name):
+            limit = request
+        assert request is not None
+        need = Allocatable(name, request, limit)
     else:
         need = Label(name, spec["value"])
     return Requirement(body["metadata"]["name"], spec.get("mandatory", False), spec.get("weight", 1), need)
@@ -112,7 +118,7 @@ def build_requirement(body: Mapping[str, Any]) -> Requirement:
 def build_consumer(
     body: Mapping[str, Any], app: str, requirements: Iterable[Requirement] = (), intent_path: str = ""
 ) -> Consumer:
-    """Make a consumer of its body, which `bodies.consumer` has read."""
+    """Build a consumer from a validated body."""
     target = body["spec"]["consumer"]
     return Consumer(
         name=body["metadata"]["name"],
@@ -128,14 +134,14 @@ def build_consumer(
 
 
 def build_intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
-    """Make intents of (path, body), parents before their children, as the store lists them.
+    """Build the model from (item path, body) pairs.
 
-    A path is that of an item (`levels.item_template`), without leading slash.
+    Paths have no leading slash, and parents must come before their children.
     """
     groups: dict[str, Group] = {}
     apps: dict[str, str] = {}
-    heads: dict[str, Mapping[str, Any]] = {}
-    needs: dict[str, list[Requirement]] = {}
+    consumer_bodies: dict[str, Mapping[str, Any]] = {}
+    requirements: dict[str, list[Requirement]] = {}
     for path, body in items:
         match _LEVEL_BY_DEPTH.get(path.count("/")), path.split("/")[-2]:
             case "group", "deployment-intent-groups":
@@ -143,18 +149,18 @@ def build_intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
             case "intent", "hpa-intents":
                 apps[path] = body["spec"]["appName"]
             case "consumer", "hpa-resource-consumers":
-                heads[path] = body
-                needs[path] = []
+                consumer_bodies[path] = body
+                requirements[path] = []
             case "requirement", "resource-requirements":
-                needs[path.rsplit("/", 2)[0]].append(build_requirement(body))
-    above = {path: path.rsplit("/", 2)[0] for path in apps}
+                requirements[path.rsplit("/", 2)[0]].append(build_requirement(body))
+    group_paths = {path: path.rsplit("/", 2)[0] for path in apps}
     return Intents(
-        groups={group: groups.get(group, Group(group)) for group in sorted({*groups, *above.values()})},
-        apps=tuple(sorted({(above[path], app) for path, app in apps.items()})),
+        groups={group: groups.get(group, Group(group)) for group in sorted({*groups, *group_paths.values()})},
+        apps=tuple(sorted({(group_paths[path], app) for path, app in apps.items()})),
         consumers=tuple(
-            build_consumer(body, apps[where], needs[path], where)
-            for path, body in sorted(heads.items())
-            for where in (path.rsplit("/", 2)[0],)
+            build_consumer(body, apps[intent_path], requirements[path], intent_path)
+            for path, body in sorted(consumer_bodies.items())
+            for intent_path in (path.rsplit("/", 2)[0],)
         ),
     )
 
@@ -166,7 +172,7 @@ _LEVEL_BY_DEPTH: Final = {
 
 def _build_group(path: str, body: Mapping[str, Any]) -> Group:
     placement = (body.get("spec") or {}).get("placement") or {}
-    for field, every in (("anyOf", False), ("allOf", True)):
+    for field, all_of in (("anyOf", False), ("allOf", True)):
         if placement.get(field):
-            return Group(path, tuple(placement[field]), every)
+            return Group(path, tuple(placement[field]), all_of)
     return Group(path)

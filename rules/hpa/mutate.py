@@ -1,6 +1,6 @@
-"""The action on manifests: what intents ask for is written into the objects that they name, all of it or nothing.
+"""Write the resources and node labels that intents require into manifests and pod specs.
 
-The action on one pod specification: what its containers request, where it may run; all of it or nothing.
+Changes are all-or-nothing and idempotent.
 """
 
 import copy
@@ -18,102 +18,110 @@ _REQUESTS: Final = "requests"
 _LIMITS: Final = "limits"
 
 
-def check_pod_spec(spec: Mapping[str, Any], needs: PodRequirements, what: str) -> None:
-    """Raise `Contradiction` where *needs* cannot be written into the pod *spec* of *what*."""
-    names = [str(each.get("name")) for each in iter_containers(spec)]
-    for name in needs.containers:
+def check_pod_spec(spec: Mapping[str, Any], requirements: PodRequirements, owner: str) -> None:
+    """Raise `Contradiction` if the requirements conflict with a pod spec. `owner` prefixes the message."""
+    names = [str(container.get("name")) for container in iter_containers(spec)]
+    for name in requirements.containers:
         if name not in names:
-            initial = any(each.get("name") == name for each in spec.get("initContainers") or ())
-            why = f"{name!r} only initialises the pod" if initial else f"no container {name!r}"
-            raise Contradiction(f"{what}: {why}; there are {', '.join(names) or 'none'}")
-    for each in iter_containers(spec):
-        for resource, (least, most) in needs.containers.get(str(each.get("name")), {}).items():
-            _check_limit(each, resource, least, most, what)
-    standing = spec.get("nodeSelector") or {}
-    for key, value in needs.labels.items():
-        if key in standing and standing[key] != value:
-            raise Contradiction(f"{what}: nodeSelector {key} is {standing[key]!r} and has to be {value!r}")
+            is_init = any(container.get("name") == name for container in spec.get("initContainers") or ())
+            problem = f"{name!r} is an init container" if is_init else f"no container {name!r}"
+            raise Contradiction(f"{owner}: {problem}; the containers are {', '.join(names) or 'none'}")
+    for container in iter_containers(spec):
+        for resource, (request, limit) in requirements.containers.get(str(container.get("name")), {}).items():
+            _check_limit(container, resource, request, limit, owner)
+    selector = spec.get("nodeSelector") or {}
+    for key, value in requirements.labels.items():
+        if key in selector and selector[key] != value:
+            raise Contradiction(f"{owner}: nodeSelector {key} is {selector[key]!r} but an intent requires {value!r}")
         if not _affinity_allows(spec, key, value):
-            raise Contradiction(f"{what}: its required node affinity forbids {key}={value}")
+            raise Contradiction(f"{owner}: its required node affinity forbids {key}={value}")
 
 
-def _check_limit(container: Mapping[str, Any], resource: str, least: int, most: int | None, what: str) -> None:
-    if most is not None:
+def _check_limit(
+    container: Mapping[str, Any], resource: str, request: int, intent_limit: int | None, owner: str
+) -> None:
+    if intent_limit is not None:
         return
     limit = ((container.get("resources") or {}).get(_LIMITS) or {}).get(resource)
-    where = f"{what}: container {container.get('name')}: resources.limits.{resource}"
-    if limit is not None and amounts.parse_manifest_quantity(resource, limit, where) < least:
-        raise Contradiction(f"{where} {limit} is less than the request of {amounts.format_amount(resource, least)}")
+    location = f"{owner}: container {container.get('name')}: resources.limits.{resource}"
+    if limit is not None and amounts.parse_manifest_quantity(resource, limit, location) < request:
+        raise Contradiction(
+            f"{location} {limit} is less than the request of {amounts.format_amount(resource, request)}"
+        )
 
 
-def mutate_pod_spec(spec: MutableMapping[str, Any], needs: PodRequirements, text: Callable[[str], str] = str) -> None:
-    """Write *needs* into the pod *spec*, which `check` found possible; amounts that stand already are left alone.
+def mutate_pod_spec(
+    spec: MutableMapping[str, Any], requirements: PodRequirements, make_scalar: Callable[[str], str] = str
+) -> None:
+    """Write requirements into a pod spec that has passed `check_pod_spec`.
 
-    Node labels go into the nodeSelector, and what else is there stays as it is. A second time changes nothing. *text*
-    makes the values that are written.
+    Amounts that are already correct keep their spelling. Node labels are added to `nodeSelector`.
     """
-    listed = _unshare(spec, "containers") if needs.containers else []
-    for number, each in enumerate(listed):
-        wanted = needs.containers.get(str(each.get("name"))) if isinstance(each, Mapping) else None
-        if not wanted:
+    containers = _unshare(spec, "containers") if requirements.containers else []
+    for index, container in enumerate(containers):
+        bounds = requirements.containers.get(str(container.get("name"))) if isinstance(container, Mapping) else None
+        if not bounds:
             continue
-        resources = _unshare(_unshare(listed, number), "resources")
-        for side in (_REQUESTS, _LIMITS):
-            _set_resources(resources, side, wanted, f"container {each.get('name')}", text)
-    if needs.labels:
+        resources = _unshare(_unshare(containers, index), "resources")
+        for section in (_REQUESTS, _LIMITS):
+            _set_resources(resources, section, bounds, f"container {container.get('name')}", make_scalar)
+    if requirements.labels:
         selector = _unshare(spec, "nodeSelector")
-        for key, value in needs.labels.items():
+        for key, value in requirements.labels.items():
             if selector.get(key) != value:
-                selector[key] = text(value)
+                selector[key] = make_scalar(value)
 
 
 def _unshare(parent: Any, key: Any) -> Any:
-    """Give *parent* a mapping or list of its own at *key* and return it.
+    """Replace `parent[key]` with a shallow copy, or a new mapping if it is missing, and return it.
 
-    What stands there may be shared: aliases of YAML stand for one object in several places. Where nothing stands, a
-    mapping is begun.
+    YAML aliases make several places refer to one object, and a change must affect only one of them.
     """
-    there = parent.get(key) if isinstance(parent, Mapping) else parent[key]
-    parent[key] = found = {} if there is None else copy.copy(there)
-    return found
+    original = parent.get(key) if isinstance(parent, Mapping) else parent[key]
+    parent[key] = duplicate = {} if original is None else copy.copy(original)
+    return duplicate
 
 
 def iter_containers(spec: Mapping[str, Any]) -> Iterator[MutableMapping[str, Any]]:
-    """Yield the containers of a pod *spec*, but for those that initialise it."""
-    found = spec.get("containers")
-    yield from (each for each in found if isinstance(each, MutableMapping)) if isinstance(found, list) else ()
+    """Yield the containers of a pod spec, excluding init containers."""
+    containers = spec.get("containers")
+    yield from (
+        (container for container in containers if isinstance(container, MutableMapping))
+        if isinstance(containers, list)
+        else ()
+    )
 
 
 def _set_resources(
     resources: MutableMapping[str, Any],
-    side: str,
-    wanted: Mapping[str, tuple[int, int | None]],
+    section: str,
+    bounds: Mapping[str, tuple[int, int | None]],
     container: str,
-    text: Callable[[str], str],
+    make_scalar: Callable[[str], str],
 ) -> None:
-    both = {name: least if side == _REQUESTS else most for name, (least, most) in wanted.items()}
-    asked = {name: counted for name, counted in both.items() if counted is not None}
-    if not asked:
+    selected = {name: request if section == _REQUESTS else limit for name, (request, limit) in bounds.items()}
+    to_write = {name: amount for name, amount in selected.items() if amount is not None}
+    if not to_write:
         return
-    standing = _unshare(resources, side)
-    for name, counted in asked.items():
-        where = f"{container}: resources.{side}.{name}"
-        if name not in standing or amounts.parse_manifest_quantity(name, standing[name], where) != counted:
-            standing[name] = text(amounts.format_amount(name, counted))
+    current = _unshare(resources, section)
+    for name, amount in to_write.items():
+        location = f"{container}: resources.{section}.{name}"
+        if name not in current or amounts.parse_manifest_quantity(name, current[name], location) != amount:
+            current[name] = make_scalar(amounts.format_amount(name, amount))
 
 
 def _affinity_allows(spec: Mapping[str, Any], key: str, value: str) -> bool:
-    """Whether some required node term lets the pod onto nodes that carry the label."""
+    """Return whether the pod's required node affinity admits nodes with this label."""
     node = (spec.get("affinity") or {}).get("nodeAffinity") or {}
     required = node.get("requiredDuringSchedulingIgnoredDuringExecution")
     if not required:
         return True
     terms = required.get("nodeSelectorTerms") or []
-    return any(all(_holds(each, value) for each in _expressions_for_key(term, key)) for term in terms)
+    return any(all(_holds(expression, value) for expression in _expressions_for_key(term, key)) for term in terms)
 
 
 def _expressions_for_key(term: Mapping[str, Any] | None, key: str) -> Iterator[Mapping[str, Any]]:
-    return (each for each in (term or {}).get("matchExpressions") or [] if each.get("key") == key)
+    return (expression for expression in (term or {}).get("matchExpressions") or [] if expression.get("key") == key)
 
 
 def _holds(expression: Mapping[str, Any], value: str) -> bool:
@@ -129,49 +137,49 @@ def _holds(expression: Mapping[str, Any], value: str) -> bool:
             return True
 
 
-def pod_warnings(spec: Mapping[str, Any], needs: PodRequirements, what: str) -> Iterator[str]:
-    """Yield what is to be said of a changed pod *spec*: its class of service, exclusive cores, huge pages."""
+def pod_warnings(spec: Mapping[str, Any], requirements: PodRequirements, owner: str) -> Iterator[str]:
+    """Yield warnings about the QoS class, exclusive cores and huge pages of a modified pod spec."""
     guaranteed = _is_guaranteed(spec)
-    for each in iter_containers(spec):
-        name = str(each.get("name"))
-        wanted = needs.containers.get(name, {})
-        if any(resource.startswith("hugepages-") for resource in wanted) and not (
-            container_resources(each, _REQUESTS).keys() & {"cpu", "memory"}
+    for container in iter_containers(spec):
+        name = str(container.get("name"))
+        bounds = requirements.containers.get(name, {})
+        if any(resource.startswith("hugepages-") for resource in bounds) and not (
+            container_resources(container, _REQUESTS).keys() & {"cpu", "memory"}
         ):
-            yield f"{what}: container {name}: huge pages need a request of cpu or memory in the same container"
-        least, most = wanted.get("cpu", (0, None))
-        if not least or least != most or least % 1000:
+            yield f"{owner}: container {name}: huge pages need a request of cpu or memory in the same container"
+        request, limit = bounds.get("cpu", (0, None))
+        if not request or request != limit or request % 1000:
             continue
         if not guaranteed:
             yield (
-                f"{what}: container {name}: exclusive cores not granted: the pod is not of class Guaranteed, which "
-                "needs equal requests and limits of cpu and memory in every container"
+                f"{owner}: container {name}: exclusive cores not granted: the pod's QoS class is not Guaranteed, "
+                "which needs equal requests and limits of cpu and memory in every container"
             )
-    if guaranteed and needs.containers:
+    if guaranteed and requirements.containers:
         shared = [
-            str(each.get("name")) for each in iter_containers(spec)
-            if needs.containers.get(str(each.get("name")), {}).get("cpu", (0, None))[0] % 1000
+            str(container.get("name")) for container in iter_containers(spec)
+            if requirements.containers.get(str(container.get("name")), {}).get("cpu", (0, None))[0] % 1000
         ]  # fmt: skip
         for name in shared:
-            yield f"{what}: container {name}: cpu is no whole number: Guaranteed, but from the shared pool of cores"
+            yield f"{owner}: container {name}: cpu is fractional, so the container runs in the shared pool of cores"
 
 
 def gets_exclusive_cores(spec: Mapping[str, Any], container: str) -> bool:
-    """Whether a kubelet that pins cores (CPU manager, static policy) would give *container* cores of its own."""
-    for each in iter_containers(spec):
-        if each.get("name") == container:
-            cpu = container_resources(each, _REQUESTS).get("cpu", 0)
+    """Return whether the kubelet's static CPU manager policy would give a container exclusive cores."""
+    for candidate in iter_containers(spec):
+        if candidate.get("name") == container:
+            cpu = container_resources(candidate, _REQUESTS).get("cpu", 0)
             return _is_guaranteed(spec) and cpu > 0 and cpu % 1000 == 0
     return False
 
 
 def _is_guaranteed(spec: Mapping[str, Any]) -> bool:
-    """https://kubernetes.io/docs/concepts/workloads/pods/pod-qos/: equal cpu and memory in every container."""
-    every = [
+    """Return whether the pod is Guaranteed (https://kubernetes.io/docs/concepts/workloads/pods/pod-qos/)."""
+    containers = [
         *iter_containers(spec),
-        *(each for each in spec.get("initContainers") or [] if isinstance(each, Mapping)),
+        *(container for container in spec.get("initContainers") or [] if isinstance(container, Mapping)),
     ]
-    return bool(every) and all(_has_equal_limits(each) for each in every)
+    return bool(containers) and all(_has_equal_limits(container) for container in containers)
 
 
 def _has_equal_limits(container: Mapping[str, Any]) -> bool:
@@ -180,14 +188,14 @@ def _has_equal_limits(container: Mapping[str, Any]) -> bool:
     return all(limits.get(name, 0) > 0 and requests[name] == limits[name] for name in ("cpu", "memory"))
 
 
-def container_resources(container: Mapping[str, Any], side: str) -> dict[str, int]:
-    """Return what a container states on one *side*, ``requests`` or ``limits``."""
-    given = (container.get("resources") or {}).get(side) or {}
+def container_resources(container: Mapping[str, Any], section: str) -> dict[str, int]:
+    """Return a container's `requests` or `limits` in millicores, bytes or items."""
+    quantities = (container.get("resources") or {}).get(section) or {}
     return {
         name: amounts.parse_manifest_quantity(
-            name, amount, f"container {container.get('name')}: resources.{side}.{name}"
+            name, amount, f"container {container.get('name')}: resources.{section}.{name}"
         )
-        for name, amount in given.items()
+        for name, amount in quantities.items()
         if amount is not None
     }
 
@@ -197,7 +205,7 @@ GrantedRequirements = Callable[[Workload], Iterable[ConsumerRequirement]]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MutationResult:
-    """The changed copies of the manifests, in their order, and what is to be said of them."""
+    """Modified copies of the manifests, in input order, and any warnings."""
 
     manifests: tuple[Any, ...]
     warnings: tuple[str, ...]
@@ -210,30 +218,38 @@ def mutate_manifests(
     granted: GrantedRequirements,
     make_scalar: Callable[[str], str] = str,
 ) -> MutationResult:
-    """Return *manifests* for *cluster* with what *consumers* need; *chosen* says which wishes the cluster has.
+    """Return copies of the manifests with the consumers' requirements applied.
 
-    Mappings and lists are copied as what they are and changed in place, so that a reader's own kinds keep what they
-    remember of the text; *text* makes the values that are written. Raises `Contradiction` where a consumer's object
-    is not there or cannot be changed so, and `BadInput` for a quantity of a manifest that is none; the given
-    manifests are never changed.
+    Mappings and lists keep their types, so a round-trip YAML parser preserves comments and formatting.
+
+    Args:
+        manifests: Decoded documents. They are not modified.
+        consumers: Consumers whose objects are in the manifests.
+        cluster: Name of the target cluster, for error messages.
+        granted: Returns the optional requirements of a workload that the cluster satisfies.
+        make_scalar: Wraps each string that is written, for example to quote it.
+
+    Raises:
+        Contradiction: If a consumer's object is missing or conflicts with its requirements.
+        BadInput: If a manifest contains an invalid quantity.
     """
     changed = copy.deepcopy(list(manifests))
-    objects = [each for document in changed for each in iter_objects(document)]
+    objects = [entry for document in changed for entry in iter_objects(document)]
     by_object: dict[int, list[Consumer]] = {}
     for consumer in consumers:
         if consumer.requirements:
             by_object.setdefault(_find_object(objects, consumer, cluster), []).append(consumer)
     warnings: list[str] = []
-    for number, found in sorted(by_object.items()):
-        warnings += _mutate_object(objects[number], found, granted, make_scalar)
+    for index, object_consumers in sorted(by_object.items()):
+        warnings += _mutate_object(objects[index], object_consumers, granted, make_scalar)
     return MutationResult(tuple(changed), tuple(warnings))
 
 
 def iter_objects(document: Any) -> Iterator[MutableMapping[str, Any]]:
-    """Yield the objects of a document; lists are opened, what is no object is passed over."""
+    """Yield the Kubernetes objects in a document, expanding lists and skipping other values."""
     if isinstance(document, list):
-        for each in document:
-            yield from iter_objects(each)
+        for item in document:
+            yield from iter_objects(item)
     elif isinstance(document, MutableMapping):
         items = document.get("items")
         if isinstance(items, list) and str(document.get("kind", "List")).endswith("List"):
@@ -243,12 +259,12 @@ def iter_objects(document: Any) -> Iterator[MutableMapping[str, Any]]:
 
 
 def _find_object(objects: Sequence[Mapping[str, Any]], consumer: Consumer, cluster: str) -> int:
-    found = [number for number, each in enumerate(objects) if _is_target(each, consumer)]
-    if len(found) == 1:
-        return found[0]
-    why = "is not among the manifests" if not found else "stands more than once among the manifests"
+    matches = [index for index, candidate in enumerate(objects) if _is_target(candidate, consumer)]
+    if len(matches) == 1:
+        return matches[0]
+    problem = "is not in the manifests" if not matches else "appears more than once in the manifests"
     raise Contradiction(
-        f"{consumer.kind} {consumer.object} of application {consumer.app} for cluster {cluster} {why} "
+        f"{consumer.kind} {consumer.object} of application {consumer.app} for cluster {cluster} {problem} "
         f"(consumer {consumer.name})"
     )
 
@@ -268,33 +284,36 @@ def _is_target(manifest: Mapping[str, Any], consumer: Consumer) -> bool:
 def _mutate_object(
     manifest: MutableMapping[str, Any],
     consumers: Sequence[Consumer],
-    chosen: GrantedRequirements,
-    text: Callable[[str], str],
+    granted: GrantedRequirements,
+    make_scalar: Callable[[str], str],
 ) -> Iterator[str]:
     first = consumers[0]
-    what = f"{first.kind} {first.object}"
-    apps = ", ".join(sorted({each.app for each in consumers}))
-    load = build_workload(apps, first.kind, first.namespace, first.object, consumers)
-    spec = _pod_spec(manifest, what)
-    wanted = merge_requirements((*load.mandatory, *chosen(load)))
-    check_pod_spec(spec, wanted, what)
-    mutate_pod_spec(spec, wanted, text)
-    yield from pod_warnings(spec, wanted, what)
+    owner = f"{first.kind} {first.object}"
+    apps = ", ".join(sorted({consumer.app for consumer in consumers}))
+    workload = build_workload(apps, first.kind, first.namespace, first.object, consumers)
+    spec = _pod_spec(manifest, owner)
+    requirements = merge_requirements((*workload.mandatory, *granted(workload)))
+    check_pod_spec(spec, requirements, owner)
+    mutate_pod_spec(spec, requirements, make_scalar)
+    yield from pod_warnings(spec, requirements, owner)
     replicas = (manifest.get("spec") or {}).get("replicas")
-    if isinstance(replicas, int) and replicas > load.replicas:
-        yield f"{what}: has {replicas} replicas, while room is looked for {load.replicas} (spec.consumer.replicas)"
+    if isinstance(replicas, int) and replicas > workload.replicas:
+        yield (
+            f"{owner}: has {replicas} replicas, but capacity was checked for {workload.replicas}; "
+            "set spec.consumer.replicas"
+        )
 
 
-def _pod_spec(manifest: MutableMapping[str, Any], what: str) -> MutableMapping[str, Any]:
+def _pod_spec(manifest: MutableMapping[str, Any], owner: str) -> MutableMapping[str, Any]:
     kind = str(manifest.get("kind"))
     if kind != "Pod" and kind not in POD_TEMPLATE_PATHS:
         raise Contradiction(
-            f"{what}: kind {kind} has no pods that are known; there are Pod, {', '.join(POD_TEMPLATE_PATHS)}"
+            f"{owner}: kind {kind} is not supported; supported kinds are Pod, {', '.join(POD_TEMPLATE_PATHS)}"
         )
     path = (*POD_TEMPLATE_PATHS.get(kind, ()), "spec")
-    found = manifest
+    current = manifest
     for step in path:
-        if not isinstance(found.get(step), MutableMapping):
-            raise Contradiction(f"{what}: {'.'.join(path)}: missing or no object")
-        found = _unshare(found, step)
-    return found
+        if not isinstance(current.get(step), MutableMapping):
+            raise Contradiction(f"{owner}: {'.'.join(path)}: missing or not an object")
+        current = _unshare(current, step)
+    return current

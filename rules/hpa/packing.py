@@ -1,11 +1,11 @@
-"""Whether things fit together on the nodes of each cluster, where every replica of a thing needs one node's room.
+"""Decide, for each cluster, whether a set of replicated pods fits on its nodes (vector bin packing).
 
-Vector bin packing is NP-hard, so the quick answers come first, for all clusters at once: a thing that alone finds too
-few places, or a sum that exceeds what is free, refuses; enough different nodes (Hall's theorem, each thing its own
-node) or a best-fit packing accepts. Between these a cluster is decided exactly, by dynamic programming over its nodes
-and the numbers of replicas placed so far, while there are at most `STATES` such numbers; beyond, it is undecided.
-One thing alone is always decided exactly. Things and nodes are taken in an order that follows from what they are, so
-that no answer depends on the order in which they were given.
+The problem is NP-hard, so cheap vectorised tests run first. A cluster is rejected if one item does not fit by itself
+or if total demand exceeds total capacity. It is accepted if every replica can have a node of its own (Hall's theorem)
+or if a best-fit packing succeeds. Remaining clusters are solved exactly by dynamic programming over the number of
+replicas placed, up to `MAX_STATES` states; larger problems are reported as undecided.
+
+Items and nodes are ordered by their contents, so the result does not depend on the input order.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -19,10 +19,10 @@ import numpy.typing as npt
 from rules.framework.candidates import Mask
 from rules.hpa.fleet import Fleet, Index, Int64s, select_clusters
 
-#: Up to so many combinations of replicas (the product of replicas + 1 over the things) a refusal is exact.
+#: Largest problem that is solved exactly: the product of (replicas + 1) over all items.
 MAX_STATES: Final = 1024
 NO, YES, UNDECIDED = 0, 1, -1
-#: Of so few replicas each is looked at for itself.
+#: Up to this many replicas are placed one at a time.
 _FEW_REPLICAS: Final = 8
 _GOLDEN_RATIO: Final = 0.618033988749895
 Verdicts = npt.NDArray[np.int8]
@@ -31,229 +31,240 @@ Counts = Int64s | npt.NDArray[np.uint8]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PackItem:
-    """*replicas* pods, each of which needs *need* (whole amounts above 0 by resource) of a node that is *ok*."""
+    """Identical pods to place: their number, the positive demand of each by resource, and the eligible nodes."""
 
     replicas: int
     demand: Mapping[str, int]
     eligible: Mask
 
 
-def pack(fleet: Fleet, things: Sequence[PackItem], wanted: npt.NDArray[np.bool_] | None = None) -> Verdicts:
-    """Say for each cluster whether its *wanted* things [things, clusters] (default: all) fit together."""
+def pack(fleet: Fleet, items: Sequence[PackItem], included: npt.NDArray[np.bool_] | None = None) -> Verdicts:
+    """Decide for each cluster whether the items fit together.
+
+    Args:
+        fleet: The clusters.
+        items: The pods to place.
+        included: Which items to place on which cluster, shape (n_items, n_clusters). Defaults to all.
+
+    Returns:
+        `YES`, `NO` or `UNDECIDED` for each cluster.
+    """
     clusters = len(fleet)
-    answers = np.full(clusters, YES, dtype=np.int8)
-    if not things:
-        return answers
-    if wanted is None:
-        wanted = np.ones((len(things), clusters), dtype=np.bool_)
-    counts = np.array([thing.replicas for thing in things], dtype=np.float64)[:, None] * wanted
-    fitting = np.zeros((len(things), clusters))
-    for number, thing in enumerate(things):
-        copies = _replicas_per_node(fleet, thing)
-        answers[(fleet.sum_by_cluster(copies) < counts[number])] = NO
-        if len(things) > 1:
-            fitting[number] = fleet.sum_by_cluster(copies > 0)
-    answers[_exceeds_total(fleet, things, counts)] = NO
-    open_ = np.flatnonzero((answers == YES) & (wanted.sum(axis=0) > 1))
-    open_ = open_[~_has_distinct_nodes(fitting[:, open_], counts[:, open_])]
-    if not len(open_):
-        return answers
-    local, rows = select_clusters(fleet, open_)
-    names = sorted({name for thing in things for name in thing.demand})
-    worth = sum(
-        (local.free_amount(name) / (1.0 + number) for number, name in enumerate(names)), np.ones(local.node_count)
+    verdicts = np.full(clusters, YES, dtype=np.int8)
+    if not items:
+        return verdicts
+    if included is None:
+        included = np.ones((len(items), clusters), dtype=np.bool_)
+    counts = np.array([item.replicas for item in items], dtype=np.float64)[:, None] * included
+    eligible_nodes = np.zeros((len(items), clusters))
+    for index, item in enumerate(items):
+        copies = _replicas_per_node(fleet, item)
+        verdicts[(fleet.sum_by_cluster(copies) < counts[index])] = NO
+        if len(items) > 1:
+            eligible_nodes[index] = fleet.sum_by_cluster(copies > 0)
+    verdicts[_exceeds_total(fleet, items, counts)] = NO
+    pending = np.flatnonzero((verdicts == YES) & (included.sum(axis=0) > 1))
+    pending = pending[~_has_distinct_nodes(eligible_nodes[:, pending], counts[:, pending])]
+    if not len(pending):
+        return verdicts
+    local, rows = select_clusters(fleet, pending)
+    names = sorted({name for item in items for name in item.demand})
+    node_weight = sum(
+        (local.free_amount(name) / (1.0 + index) for index, name in enumerate(names)), np.ones(local.node_count)
     )
 
-    def rank(number: int) -> tuple[object, ...]:
-        each = things[number]
-        return fitting[number].sum(), *_size_key(each), float(worth[each.eligible[rows]].sum())
+    def rank(index: int) -> tuple[object, ...]:
+        candidate = items[index]
+        return eligible_nodes[index].sum(), *_size_key(candidate), float(node_weight[candidate.eligible[rows]].sum())
 
-    order = sorted(range(len(things)), key=rank)
-    ordered = [PackItem(things[n].replicas, things[n].demand, things[n].eligible[rows]) for n in order]
-    chosen = wanted[order][:, open_]
-    room = BestFitPacker(local, ordered)
-    fits = np.ones(len(open_), dtype=np.bool_)
-    for thing, on in zip(ordered, chosen, strict=True):
-        fits &= room.put(thing, on & fits) | ~on
-    if not fits.all():  # the other way round: the largest first
-        fits |= _pack_largest_first(local, ordered, chosen, ~fits)
-    for place in np.flatnonzero(~fits).tolist():
-        there = [thing for thing, on in zip(ordered, chosen[:, place], strict=True) if on]
-        answers[open_[place]] = _pack_exactly(local, place, there)
-    return answers
+    order = sorted(range(len(items)), key=rank)
+    ordered = [PackItem(items[n].replicas, items[n].demand, items[n].eligible[rows]) for n in order]
+    pending_included = included[order][:, pending]
+    packer = BestFitPacker(local, ordered)
+    fits = np.ones(len(pending), dtype=np.bool_)
+    for item, selected in zip(ordered, pending_included, strict=True):
+        fits &= packer.put(item, selected & fits) | ~selected
+    if not fits.all():  # Retry with the largest items first.
+        fits |= _pack_largest_first(local, ordered, pending_included, ~fits)
+    for position in np.flatnonzero(~fits).tolist():
+        cluster_items = [
+            item for item, selected in zip(ordered, pending_included[:, position], strict=True) if selected
+        ]
+        verdicts[pending[position]] = _pack_exactly(local, position, cluster_items)
+    return verdicts
 
 
-def _pack_largest_first(fleet: Fleet, things: Sequence[PackItem], wanted: Mask, among: Mask) -> Mask:
-    """Return on which clusters *among* a best-fit packing succeeds that takes the largest things first."""
-    most = {name: max(thing.demand.get(name, 0) for thing in things) for thing in things for name in thing.demand}
+def _pack_largest_first(fleet: Fleet, items: Sequence[PackItem], included: Mask, among: Mask) -> Mask:
+    """Return the clusters in `among` on which best-fit decreasing succeeds."""
+    largest = {name: max(item.demand.get(name, 0) for item in items) for item in items for name in item.demand}
 
-    def share(number: int) -> float:
-        return -sum(amount / most[name] for name, amount in things[number].demand.items())
+    def relative_size(index: int) -> float:
+        return -sum(amount / largest[name] for name, amount in items[index].demand.items())
 
-    room, fits = BestFitPacker(fleet, things), among
-    for number in sorted(range(len(things)), key=share):
-        on = wanted[number]
-        fits = fits & (room.put(things[number], on & fits) | ~on)
+    packer, fits = BestFitPacker(fleet, items), among
+    for index in sorted(range(len(items)), key=relative_size):
+        selected = included[index]
+        fits = fits & (packer.put(items[index], selected & fits) | ~selected)
     return fits
 
 
-def _replicas_per_node(fleet: Fleet, thing: PackItem) -> Counts:
-    """Return how many replicas each node holds for itself, at most all of them."""
-    return _count_replicas(thing, fleet.free_amount, thing.eligible)
+def _replicas_per_node(fleet: Fleet, item: PackItem) -> Counts:
+    """Return how many replicas fit on each node, capped at the replica count."""
+    return _count_replicas(item, fleet.free_amount, item.eligible)
 
 
-def _count_replicas(thing: PackItem, free: Callable[[str], Int64s], ok: Mask) -> Counts:
-    if thing.replicas > _FEW_REPLICAS:
-        copies = np.where(ok, thing.replicas, 0).astype(np.int64)
-        for resource, amount in thing.demand.items():
+def _count_replicas(item: PackItem, free: Callable[[str], Int64s], eligible: Mask) -> Counts:
+    if item.replicas > _FEW_REPLICAS:
+        copies = np.where(eligible, item.replicas, 0).astype(np.int64)
+        for resource, amount in item.demand.items():
             np.minimum(copies, free(resource) // amount, out=copies)
         return copies
-    # Comparing is much quicker than dividing, and so few fit into a byte.
-    few: npt.NDArray[np.uint8] = np.zeros(len(ok), dtype=np.uint8)
-    for count in range(1, thing.replicas + 1):
-        holds = ok
-        for resource, amount in thing.demand.items():
-            holds = holds & (free(resource) >= count * amount)
-        few += holds.view(np.uint8)
-    return few
+    # Comparisons are much faster than divisions, and small counts fit in one byte.
+    counts: npt.NDArray[np.uint8] = np.zeros(len(eligible), dtype=np.uint8)
+    for count in range(1, item.replicas + 1):
+        fits = eligible
+        for resource, amount in item.demand.items():
+            fits = fits & (free(resource) >= count * amount)
+        counts += fits.view(np.uint8)
+    return counts
 
 
-def _exceeds_total(fleet: Fleet, things: Sequence[PackItem], counts: npt.NDArray[np.float64]) -> Mask:
-    """Return on which clusters the things together need more of something than all nodes have."""
+def _exceeds_total(fleet: Fleet, items: Sequence[PackItem], counts: npt.NDArray[np.float64]) -> Mask:
+    """Return the clusters on which the total demand for some resource exceeds the total free amount."""
     exceeds = np.zeros(len(fleet), dtype=np.bool_)
-    for resource in {name for thing in things for name in thing.demand}:
-        each = np.array([float(thing.demand.get(resource, 0)) for thing in things])
-        exceeds |= each @ counts > fleet.sum_by_cluster(fleet.free_amount(resource)) * (1 + 1e-9)
+    for resource in {name for item in items for name in item.demand}:
+        demands = np.array([float(item.demand.get(resource, 0)) for item in items])
+        exceeds |= demands @ counts > fleet.sum_by_cluster(fleet.free_amount(resource)) * (1 + 1e-9)
     return exceeds
 
 
-def _has_distinct_nodes(fitting: npt.NDArray[np.float64], counts: npt.NDArray[np.float64]) -> Mask:
-    """Return on which clusters every replica surely finds a node for itself: the scarcest thing chooses first."""
-    order = np.argsort(fitting, axis=0, kind="stable")
-    taken = np.cumsum(np.take_along_axis(counts, order, axis=0), axis=0)
-    there = np.take_along_axis(fitting, order, axis=0)
-    enough = (there >= taken) | (np.take_along_axis(counts, order, axis=0) == 0)
+def _has_distinct_nodes(eligible_nodes: npt.NDArray[np.float64], counts: npt.NDArray[np.float64]) -> Mask:
+    """Return the clusters on which each replica can get its own node, serving the most constrained item first."""
+    order = np.argsort(eligible_nodes, axis=0, kind="stable")
+    needed = np.cumsum(np.take_along_axis(counts, order, axis=0), axis=0)
+    available = np.take_along_axis(eligible_nodes, order, axis=0)
+    enough = (available >= needed) | (np.take_along_axis(counts, order, axis=0) == 0)
     return np.asarray(enough.all(axis=0))
 
 
-def _size_key(thing: PackItem) -> tuple[object, ...]:
-    """Order things by what they are: the largest first."""
-    return tuple((name, -amount) for name, amount in sorted(thing.demand.items())), -thing.replicas
+def _size_key(item: PackItem) -> tuple[object, ...]:
+    """Return a sort key that puts the largest items first."""
+    return tuple((name, -amount) for name, amount in sorted(item.demand.items())), -item.replicas
 
 
 class BestFitPacker:
-    """What is free on the nodes while things are put there, best fit: each on the node that keeps least beside it."""
+    """Tracks free capacity while placing each replica on the eligible node with the least slack."""
 
-    def __init__(self, fleet: Fleet, things: Sequence[PackItem]) -> None:
+    def __init__(self, fleet: Fleet, items: Sequence[PackItem]) -> None:
         self._fleet = fleet
-        resources = sorted({name for thing in things for name in thing.demand})
+        resources = sorted({name for item in items for name in item.demand})
         self.free = {name: fleet.free_amount(name).copy() for name in resources}
         self._scale = {
-            name: float(max(thing.demand.get(name, 0) for thing in things)) for name in resources if name != "pods"
+            name: float(max(item.demand.get(name, 0) for item in items)) for name in resources if name != "pods"
         }
         self._slack = np.zeros(fleet.node_count)
-        # Nodes with equal slack are told apart by what they are, not by their order: a fraction that stands for it.
-        alike = np.zeros(fleet.node_count)
-        for number, (name, scale) in enumerate(self._scale.items(), start=1):
+        # Break ties with a small fraction derived from each node's contents, so that node order does not matter.
+        tie_breaker = np.zeros(fleet.node_count)
+        for index, (name, scale) in enumerate(self._scale.items(), start=1):
             ratio = np.minimum(self.free[name] / scale, 1e4)
             self._slack += ratio
-            alike += np.modf(ratio * (number + _GOLDEN_RATIO))[0]
-        for number, thing in enumerate(things, start=1):
-            alike += thing.eligible * np.modf(number * _GOLDEN_RATIO)[0]
-        self._slack += np.modf(alike)[0] * 1e-9
+            tie_breaker += np.modf(ratio * (index + _GOLDEN_RATIO))[0]
+        for index, item in enumerate(items, start=1):
+            tie_breaker += item.eligible * np.modf(index * _GOLDEN_RATIO)[0]
+        self._slack += np.modf(tie_breaker)[0] * 1e-9
 
-    def put_all(self, things: Sequence[PackItem], on: Mask) -> Mask:
-        """Put all *things* on the clusters *on* where all of them find room, else none; return which these are."""
-        if not on.any():
-            return on
+    def put_all(self, items: Sequence[PackItem], selected: Mask) -> Mask:
+        """Place all items, or none, on each selected cluster. Return the clusters on which they fit."""
+        if not selected.any():
+            return selected
         free, slack = {name: amount.copy() for name, amount in self.free.items()}, self._slack.copy()
-        fits = on
-        for thing in things:
-            fits = self.put(thing, fits)
-        undone = np.flatnonzero((on & ~fits)[self._fleet.cluster_of])
+        fits = selected
+        for item in items:
+            fits = self.put(item, fits)
+        rolled_back = np.flatnonzero((selected & ~fits)[self._fleet.cluster_of])
         for name, amount in free.items():
-            self.free[name][undone] = amount[undone]
-        self._slack[undone] = slack[undone]
+            self.free[name][rolled_back] = amount[rolled_back]
+        self._slack[rolled_back] = slack[rolled_back]
         return fits
 
-    def put(self, thing: PackItem, on: Mask) -> Mask:
-        """Put *thing* on the clusters *on* where all its replicas find room, and return which these are."""
+    def put(self, item: PackItem, selected: Mask) -> Mask:
+        """Place all replicas of an item, or none, on each selected cluster. Return the clusters on which they fit."""
         fleet = self._fleet
-        copies = _count_replicas(thing, self.free.__getitem__, thing.eligible & on[fleet.cluster_of])
-        done: Mask = on & (fleet.sum_by_cluster(copies) >= thing.replicas)
-        rows = np.flatnonzero((copies > 0) & done[fleet.cluster_of])
+        copies = _count_replicas(item, self.free.__getitem__, item.eligible & selected[fleet.cluster_of])
+        fits: Mask = selected & (fleet.sum_by_cluster(copies) >= item.replicas)
+        rows = np.flatnonzero((copies > 0) & fits[fleet.cluster_of])
         if not len(rows):
-            return done
-        if thing.replicas <= _FEW_REPLICAS:
-            for count in range(thing.replicas, 0, -1):
+            return fits
+        if item.replicas <= _FEW_REPLICAS:
+            for count in range(item.replicas, 0, -1):
                 chosen = _tightest_per_cluster(fleet.cluster_of[rows], self._slack[rows], rows)
-                self._take(thing, chosen, np.ones(len(chosen), dtype=np.int64))
+                self._take(item, chosen, np.ones(len(chosen), dtype=np.int64))
                 copies[chosen] -= 1
                 if count > 1:
                     rows = rows[copies[rows] > 0]
-            return done
+            return fits
         order = rows[np.lexsort((self._slack[rows], fleet.cluster_of[rows]))]
-        cluster, held = fleet.cluster_of[order], copies[order].astype(np.int64)
-        before = np.cumsum(held) - held
+        cluster, capacity = fleet.cluster_of[order], copies[order].astype(np.int64)
+        before = np.cumsum(capacity) - capacity
         first = np.searchsorted(cluster, np.arange(len(fleet)))
         before -= before[np.minimum(first, len(before) - 1)][cluster]
-        taken = np.clip(thing.replicas - before, 0, held)
-        used = np.flatnonzero(taken)
-        self._take(thing, order[used], taken[used])
-        return done
+        placed = np.clip(item.replicas - before, 0, capacity)
+        used = np.flatnonzero(placed)
+        self._take(item, order[used], placed[used])
+        return fits
 
-    def _take(self, thing: PackItem, nodes: Index, taken: Int64s) -> None:
-        for resource, amount in thing.demand.items():
-            self.free[resource][nodes] -= taken * amount
+    def _take(self, item: PackItem, nodes: Index, replicas: Int64s) -> None:
+        for resource, amount in item.demand.items():
+            self.free[resource][nodes] -= replicas * amount
             if resource in self._scale:
-                self._slack[nodes] -= taken * amount / self._scale[resource]
+                self._slack[nodes] -= replicas * amount / self._scale[resource]
 
 
 def _tightest_per_cluster(cluster: Index, slack: npt.NDArray[np.float64], rows: Index) -> Index:
-    """Return of *rows*, ascending by *cluster*, the one with the least *slack* of each cluster."""
-    first = _run_starts(cluster)
-    least = np.minimum.reduceat(slack, first)
-    where = np.flatnonzero(slack == np.repeat(least, np.diff(first, append=len(rows))))
-    return rows[where[_run_starts(cluster[where])]]
+    """Return the node with the least slack in each cluster. `rows` must be sorted by cluster."""
+    starts = _run_starts(cluster)
+    min_slack = np.minimum.reduceat(slack, starts)
+    positions = np.flatnonzero(slack == np.repeat(min_slack, np.diff(starts, append=len(rows))))
+    return rows[positions[_run_starts(cluster[positions])]]
 
 
 def _run_starts(cluster: Index) -> Index:
-    """Return where each new number begins."""
+    """Return the positions at which a new run of equal values starts."""
     new = np.ones(len(cluster), dtype=np.bool_)
     np.not_equal(cluster[1:], cluster[:-1], out=new[1:])
     return np.flatnonzero(new)
 
 
-def _pack_exactly(fleet: Fleet, cluster: int, things: Sequence[PackItem]) -> int:
-    """Decide one cluster: which numbers of replicas can be on the first nodes, node after node."""
-    if prod(thing.replicas + 1 for thing in things) > MAX_STATES:
+def _pack_exactly(fleet: Fleet, cluster: int, items: Sequence[PackItem]) -> int:
+    """Decide one cluster by computing, node by node, which combinations of replica counts can be placed."""
+    if prod(item.replicas + 1 for item in items) > MAX_STATES:
         return UNDECIDED
-    sizes = np.array([thing.replicas + 1 for thing in things], dtype=np.int64)
+    sizes = np.array([item.replicas + 1 for item in items], dtype=np.int64)
     strides = np.concatenate(([1], np.cumprod(sizes)[:-1]))
-    numbers = (np.arange(int(np.prod(sizes)))[:, None] // strides) % sizes  # every combination of replicas
-    resources = sorted({name for thing in things for name in thing.demand})
-    needs = np.array([[thing.demand.get(name, 0) for name in resources] for thing in things], dtype=np.float64)
-    loads = numbers @ needs
+    states = (np.arange(int(np.prod(sizes)))[:, None] // strides) % sizes  # one row of replica counts per state
+    resources = sorted({name for item in items for name in item.demand})
+    demands = np.array([[item.demand.get(name, 0) for name in resources] for item in items], dtype=np.float64)
+    loads = states @ demands
     rows = np.flatnonzero(fleet.cluster_of == cluster)
     free = np.array([fleet.free_amount(name)[rows] for name in resources], dtype=np.float64).T
-    refused = ~np.array([thing.eligible[rows] for thing in things]).T
-    reached = np.zeros(len(numbers), dtype=np.bool_)
+    ineligible = ~np.array([item.eligible[rows] for item in items]).T
+    reached = np.zeros(len(states), dtype=np.bool_)
     reached[0] = True
-    # The order cannot change the answer; roomy nodes first find it sooner.
-    for node in np.argsort(-(free / np.maximum(needs.max(axis=0), 1)).sum(axis=1), kind="stable").tolist():
-        holds = (loads <= free[node]).all(axis=1) & ~(numbers[:, refused[node]] > 0).any(axis=1)
-        before = numbers[reached]
-        for most in numbers[_maximal_states(holds, numbers, sizes, strides)]:
-            reached[np.minimum(before + most, sizes - 1) @ strides] = True
+    # The order does not affect the result, but large nodes reach a solution sooner.
+    for node in np.argsort(-(free / np.maximum(demands.max(axis=0), 1)).sum(axis=1), kind="stable").tolist():
+        fits = (loads <= free[node]).all(axis=1) & ~(states[:, ineligible[node]] > 0).any(axis=1)
+        before = states[reached]
+        for state in states[_maximal_states(fits, states, sizes, strides)]:
+            reached[np.minimum(before + state, sizes - 1) @ strides] = True
         if reached[-1]:
             return YES
     return NO
 
 
-def _maximal_states(holds: Mask, numbers: Int64s, sizes: Int64s, strides: Int64s) -> Mask:
-    """Return the combinations that hold while none with one replica more does."""
-    more = np.zeros(len(holds), dtype=np.bool_)
-    for thing in range(len(sizes)):
-        grown = np.flatnonzero(numbers[:, thing] < sizes[thing] - 1)
-        more[grown] |= holds[grown + strides[thing]]
-    return holds & ~more
+def _maximal_states(fits: Mask, states: Int64s, sizes: Int64s, strides: Int64s) -> Mask:
+    """Return the states that fit on a node and would not fit with any additional replica."""
+    extensible = np.zeros(len(fits), dtype=np.bool_)
+    for item in range(len(sizes)):
+        grown = np.flatnonzero(states[:, item] < sizes[item] - 1)
+        extensible[grown] |= fits[grown + strides[item]]
+    return fits & ~extensible

@@ -1,7 +1,7 @@
-"""Partition candidates as they are written: ``{app: {"replication-count": n, "allow" | "deny": [names]}}``.
+"""The partition document: `{app: {"replication-count": n, "allow" | "deny": [clusters]}}`.
 
-An app's names are clusters; with other apps for names, and no count, the same form says which apps may share a
-cluster. Either list says the same: an allow list admits what is named, a deny list all else.
+An allow list admits only the listed names, and a deny list admits all others. With application names in the lists and
+no count, the same format describes which applications may share a cluster.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,7 +20,7 @@ _LIST_KINDS: Final[tuple[ListKind, ...]] = ("allow", "deny")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Partition:
-    """Where one app may go: *combined* over the clusters, of which *count* are needed."""
+    """The candidate clusters of one application, and how many of them it needs."""
 
     app: str
     combined: Combined
@@ -29,23 +29,23 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class SharingRule:
-    """The other apps that *app* shares a cluster with: only *apps*, or without *allow* any but these."""
+    """An allow or deny list of the other applications that `app` may share a cluster with."""
 
     app: str
     allow: bool
     apps: frozenset[str]
 
     def admits(self, other: str) -> bool:
-        """Whether *app* stands *other* beside it."""
+        """Return whether this rule lets `app` share a cluster with `other`."""
         return (other in self.apps) is self.allow
 
 
 def render_partition(partition: Partition, clusters: Sequence[str]) -> dict[str, Any]:
-    """Return the candidates of one app over *clusters*.
+    """Return one application's entry of the partition document.
 
-    Where scores tell the allowed clusters apart, they are listed with the best first; where all are as good, the
-    shorter of both lists stands in the order of *clusters*, the allow list where they are level. An empty list is as
-    long as one name: a cluster that is the only one is said by its name.
+    If scores differ, the result is an allow list with the best cluster first. Otherwise it is the shorter of the two
+    lists, or the allow list on a tie. An empty deny list counts as one name, so a single cluster is listed
+    explicitly.
     """
     best = partition.combined.order
     scores = partition.combined.scores[best]
@@ -60,38 +60,39 @@ def render_partition(partition: Partition, clusters: Sequence[str]) -> dict[str,
 
 
 def parse_candidates(document: Mapping[str, Any], clusters: Sequence[str]) -> dict[str, tuple[int, Candidates]]:
-    """Read the count and the set of *clusters* of each app; a name that is no cluster changes nothing.
+    """Parse each application's replication count and cluster set. Unknown cluster names are ignored.
 
-    Raises `BadInput` naming the app and the field.
+    Raises:
+        BadInput: If an entry is malformed.
     """
-    index = {name: number for number, name in enumerate(clusters)}
-    found = {}
-    for app, given in document.items():
-        form, names = _parse_name_list(app, given, (REPLICATION_COUNT,))
-        count = given.get(REPLICATION_COUNT, 1)
+    index = {name: position for position, name in enumerate(clusters)}
+    result = {}
+    for app, entry in document.items():
+        list_kind, names = _parse_name_list(app, entry, (REPLICATION_COUNT,))
+        count = entry.get(REPLICATION_COUNT, 1)
         if not isinstance(count, int) or isinstance(count, bool) or count < 1:
-            raise BadInput(f"{app}: {REPLICATION_COUNT}: {count!r} is no number of clusters")
+            raise BadInput(f"{app}: {REPLICATION_COUNT}: {count!r} is not a positive integer")
         ids = (index[name] for name in names if name in index)
-        found[app] = (count, Candidates.from_ids(form == "allow", ids, len(clusters)))
-    return found
+        result[app] = (count, Candidates.from_ids(list_kind == "allow", ids, len(clusters)))
+    return result
 
 
 def parse_sharing_rules(document: Mapping[str, Any]) -> tuple[SharingRule, ...]:
-    """Read which apps each app shares a cluster with; raises `BadInput` naming the app and the field."""
-    read = ((app, *_parse_name_list(app, given, ())) for app, given in document.items())
-    return tuple(SharingRule(app, form == "allow", frozenset(names)) for app, form, names in read)
+    """Parse which applications may share a cluster. Raises `BadInput` for a malformed entry."""
+    parsed = ((app, *_parse_name_list(app, entry, ())) for app, entry in document.items())
+    return tuple(SharingRule(app, list_kind == "allow", frozenset(names)) for app, list_kind, names in parsed)
 
 
-def _parse_name_list(app: str, given: Any, others: tuple[str, ...]) -> tuple[ListKind, list[str]]:
-    if not isinstance(given, Mapping):
-        raise BadInput(f"{app}: is no object with allow or deny")
-    for field in given:
-        if field not in (*_LIST_KINDS, *others):
+def _parse_name_list(app: str, entry: Any, extra_fields: tuple[str, ...]) -> tuple[ListKind, list[str]]:
+    if not isinstance(entry, Mapping):
+        raise BadInput(f"{app}: must be an object with allow or deny")
+    for field in entry:
+        if field not in (*_LIST_KINDS, *extra_fields):
             raise BadInput(f"{app}: {field}: no such field")
-    stated = [form for form in _LIST_KINDS if form in given]
-    if len(stated) != 1:
-        raise BadInput(f"{app}: needs one of allow and deny")
-    names = given[stated[0]]
+    present = [list_kind for list_kind in _LIST_KINDS if list_kind in entry]
+    if len(present) != 1:
+        raise BadInput(f"{app}: set exactly one of allow and deny")
+    names = entry[present[0]]
     if not isinstance(names, (list, tuple)) or not all(isinstance(name, str) for name in names):
-        raise BadInput(f"{app}: {stated[0]}: is no list of names")
-    return stated[0], list(names)
+        raise BadInput(f"{app}: {present[0]}: must be a list of names")
+    return present[0], list(names)

@@ -1,4 +1,4 @@
-"""The placement of applications on clusters: one rule over clusters, combined with others, told as candidates."""
+"""Place applications on clusters according to their HPA intents."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -21,7 +21,11 @@ GROUP: Final = "group"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Application:
-    """One application of the answer: *key* names it, *opinion* is what its intents alone say of the clusters."""
+    """One application and the result of evaluating its intents in isolation.
+
+    `key` is the application's name, prefixed with its group's path if several groups have an application of that
+    name.
+    """
 
     key: str
     name: str
@@ -33,7 +37,7 @@ class Application:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PlacementResult:
-    """Where applications may go, in order of their names; *unsatisfied* says why some may go nowhere."""
+    """The candidate clusters of each application, and the reasons why some have too few."""
 
     fleet: Fleet
     applications: tuple[Application, ...]
@@ -42,33 +46,35 @@ class PlacementResult:
 
     def candidates(self) -> dict[str, Any]:
         """Return ``{app: {"replication-count": n, "allow" | "deny": [clusters]}}``."""
-        return {each.app: render_partition(each, self.fleet.clusters) for each in self.partitions}
+        return {partition.app: render_partition(partition, self.fleet.clusters) for partition in self.partitions}
 
     def scores(self) -> dict[str, dict[str, int]]:
-        """Return the score of each cluster that is left to each application."""
+        """Return the score of each candidate cluster, by application."""
         return {
-            each.app: {self.fleet.clusters[n]: int(each.combined.scores[n]) for n in each.combined.order.tolist()}
-            for each in self.partitions
+            partition.app: {
+                self.fleet.clusters[n]: int(partition.combined.scores[n]) for n in partition.combined.order.tolist()
+            }
+            for partition in self.partitions
         }
 
     def granted_requirements(self, cluster: str) -> dict[str, list[ConsumerRequirement]]:
-        """Return the wishes that *cluster* grants to each application."""
-        number = self.fleet.clusters.index(cluster)
-        return {each.key: each.scored.granted_requirements(number) for each in self.applications}
+        """Return the optional requirements that a cluster satisfies, by application."""
+        index = self.fleet.clusters.index(cluster)
+        return {app.key: app.scored.granted_requirements(index) for app in self.applications}
 
 
 def evaluate_applications(intents: Intents, fleet: Fleet) -> tuple[Application, ...]:
-    """Return what the intents of each application say of the clusters, whatever others say."""
-    several = {app for group, app in intents.apps if sum(name == app for _, name in intents.apps) > 1}
-    found = []
+    """Filter and score the clusters for each application, ignoring all other applications."""
+    ambiguous = {app for group, app in intents.apps if sum(name == app for _, name in intents.apps) > 1}
+    applications = []
     for group, app in intents.apps:
-        loads = tuple(iter_workloads(intents, group, app))
-        scored = score_clusters(fleet, loads)
+        workloads = tuple(iter_workloads(intents, group, app))
+        scored = score_clusters(fleet, workloads)
         mask: Mask = scored.verdicts == YES
-        opinion = Advice(RULE, Candidates.from_mask(mask), scored.scores if scored.optional else None)
-        key = f"{group}/{app}" if app in several else app
-        found.append(Application(key, app, intents.groups[group], loads, scored, opinion))
-    return tuple(sorted(found, key=lambda each: each.key))
+        advice = Advice(RULE, Candidates.from_mask(mask), scored.scores if scored.optional else None)
+        key = f"{group}/{app}" if app in ambiguous else app
+        applications.append(Application(key, app, intents.groups[group], workloads, scored, advice))
+    return tuple(sorted(applications, key=lambda application: application.key))
 
 
 def place_applications(
@@ -77,42 +83,52 @@ def place_applications(
     other_results: Mapping[str, Sequence[RuleResult]] | None = None,
     sharing_rules: Iterable[SharingRule] = (),
 ) -> PlacementResult:
-    """Place every application of *intents*; *others* are the opinions of further rules over the clusters, by its key.
+    """Choose candidate clusters for every application.
 
-    *company* says which applications may share a cluster at all. Sets intersect, scores add up; an application whose
-    group names clusters needs one of them, or all.
+    Cluster sets from different rules are intersected, and their scores are added.
+
+    Args:
+        intents: The applications and their requirements.
+        fleet: The clusters.
+        other_results: Results of further rules over the clusters, by application key.
+        sharing_rules: Which applications may share a cluster.
     """
     applications = evaluate_applications(intents, fleet)
     partitions: list[Partition] = []
     unsatisfied: list[Unsatisfied] = []
-    for each in applications:
+    for entry in applications:
         combined = combine(
-            [each.advice, *_group_advice(each.group, fleet), *(other_results or {}).get(each.key, ())], len(fleet)
+            [entry.advice, *_group_advice(entry.group, fleet), *(other_results or {}).get(entry.key, ())], len(fleet)
         )
-        count = len(each.group.clusters) if each.group.all_of and each.group.clusters else 1
-        partitions.append(Partition(each.key, combined, count))
+        count = len(entry.group.clusters) if entry.group.all_of and entry.group.clusters else 1
+        partitions.append(Partition(entry.key, combined, count))
         if len(combined.order) < count:
-            unsatisfied += explain_rejection(each.key, each.workloads, fleet, each.scored, each.group, combined)
-    refused = {each.app for each in unsatisfied}
-    parted = sharing.separate_apps([each for each in partitions if each.app not in refused], sharing_rules)
-    for apart in parted.unplaced:
-        said = "undecided: " if apart.undecided else ""
+            unsatisfied += explain_rejection(entry.key, entry.workloads, fleet, entry.scored, entry.group, combined)
+    rejected = {entry.app for entry in unsatisfied}
+    separated = sharing.separate_apps([entry for entry in partitions if entry.app not in rejected], sharing_rules)
+    for conflict in separated.unplaced:
+        prefix = "undecided: " if conflict.undecided else ""
         unsatisfied += [
-            Unsatisfied(app, "", "", fleet.clusters, f"{said}no clusters for {', '.join(apart.apps)} apart")
-            for app in apart.apps
+            Unsatisfied(
+                app, "", "", fleet.clusters, f"{prefix}too few clusters to separate {', '.join(conflict.apps)}"
+            )
+            for app in conflict.apps
         ]
-    refused = {each.app for each in unsatisfied}
-    shared = _resolve_capacity(fleet, applications, [each for each in parted.partitions if each.app not in refused])
-    for app in shared.unplaced:
-        said = "undecided: " if shared.undecided else ""
-        others_ = ", ".join(other for other in shared.unplaced if other != app) or "others"
-        unsatisfied.append(
-            Unsatisfied(app, "", "", fleet.clusters, f"{said}contends with {others_} for clusters that hold one")
-        )
-    left = tuple(
-        _narrow_partition(each, shared.allowed.get(each.app, each.combined.allowed)) for each in parted.partitions
+    rejected = {entry.app for entry in unsatisfied}
+    shared = _resolve_capacity(
+        fleet, applications, [entry for entry in separated.partitions if entry.app not in rejected]
     )
-    return PlacementResult(fleet, applications, left, tuple(unsatisfied))
+    for app in shared.unplaced:
+        prefix = "undecided: " if shared.undecided else ""
+        rivals = ", ".join(other for other in shared.unplaced if other != app) or "others"
+        unsatisfied.append(
+            Unsatisfied(app, "", "", fleet.clusters, f"{prefix}competes with {rivals} for too little capacity")
+        )
+    remaining = tuple(
+        _narrow_partition(entry, shared.allowed.get(entry.app, entry.combined.allowed))
+        for entry in separated.partitions
+    )
+    return PlacementResult(fleet, applications, remaining, tuple(unsatisfied))
 
 
 def _group_advice(group: Group, fleet: Fleet) -> list[Advice]:
@@ -126,18 +142,20 @@ def _group_advice(group: Group, fleet: Fleet) -> list[Advice]:
 def _resolve_capacity(
     fleet: Fleet, applications: Iterable[Application], partitions: Sequence[Partition]
 ) -> sharing.SharingResult:
-    found = {each.key: each for each in applications}
+    by_key = {entry.key: entry for entry in applications}
     return sharing.share_clusters(
         fleet,
         [
             sharing.Demand(
-                each.app,
-                tuple(build_pack_item(fleet, load) for load in found[each.app].workloads if load.mandatory),
-                each.combined.allowed,
-                each.combined.order.tolist(),
-                each.count,
+                entry.app,
+                tuple(
+                    build_pack_item(fleet, workload) for workload in by_key[entry.app].workloads if workload.mandatory
+                ),
+                entry.combined.allowed,
+                entry.combined.order.tolist(),
+                entry.count,
             )
-            for each in partitions
+            for entry in partitions
         ],
     )
 

@@ -1,7 +1,4 @@
-"""The action on one pod as it is created: whose consumer it is, and what the stored intents make of it.
-
-The intents' say on the nodes of one cluster: those that have what a pod's consumers ask for at all.
-"""
+"""Apply stored HPA intents to a pod at admission, and filter nodes by what the intents require."""
 
 import copy
 import re
@@ -27,7 +24,7 @@ from rules.view.policy import Policy
 from rules.view.running_pods import scale_to_units, to_scheduler_units
 from rules.view.view import View
 
-#: What a Deployment adds to its ReplicaSet's name, and a CronJob to its Job's.
+#: Names that a Deployment generates for its ReplicaSets, and a CronJob for its Jobs.
 _REPLICA_SET_NAME: Final = re.compile(r"(.+)-[bcdfghjklmnpqrstvwxz2456789]{5,10}")
 _CRON_JOB_NAME: Final = re.compile(r"(.+)-[0-9]{6,}")
 _HASH_LABEL: Final = "pod-template-hash"
@@ -35,7 +32,10 @@ _HASH_LABEL: Final = "pod-template-hash"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ConsumerIndex:
-    """The consumers that pods of one cluster may be, by namespace, kind and name; *version* tells two apart."""
+    """The consumers that apply to one cluster, indexed by the namespace, kind and name of their object.
+
+    `version` changes whenever the stored intents change.
+    """
 
     consumers: tuple[Consumer, ...] = ()
     version: int = 0
@@ -49,75 +49,84 @@ class ConsumerIndex:
         labels: Mapping[str, str],
         containers: Iterable[str | None],
     ) -> tuple[int, ...]:
-        """Return the numbers of the consumers that a pod is, by its top *owner* (kind, name) and its *containers*."""
+        """Return the indices of the consumers that match a pod's owner (kind, name) and containers."""
         if not self.consumers:
             return ()
         for kind, object_ in candidate_owners(owner, name, labels):
-            found = self.by_object.get((namespace, kind, object_))
-            if found:
+            indices = self.by_object.get((namespace, kind, object_))
+            if indices:
                 names = set(containers)
-                return tuple(n for n in found if not (one := self.consumers[n].container) or one in names)
+                return tuple(
+                    n for n in indices if not (container := self.consumers[n].container) or container in names
+                )
         return ()
 
 
 def build_index(intents: Intents, cluster: str, version: int) -> ConsumerIndex:
-    """Index the consumers of those groups that may go to *cluster*."""
+    """Index the consumers of the groups that may be deployed to `cluster`."""
     consumers = [
-        each
-        for each in intents.consumers
-        if (named := intents.groups[intents.group_of(each)].clusters) is None or cluster in named
+        consumer
+        for consumer in intents.consumers
+        if (targets := intents.groups[intents.group_of(consumer)].clusters) is None or cluster in targets
     ]
-    found: dict[tuple[str, str, str], list[int]] = {}
-    for number, each in enumerate(consumers):
-        if each.requirements:
-            found.setdefault((each.namespace or DEFAULT_NAMESPACE, each.kind, each.object), []).append(number)
-    return ConsumerIndex(tuple(consumers), version, {key: tuple(numbers) for key, numbers in found.items()})
+    by_object: dict[tuple[str, str, str], list[int]] = {}
+    for position, consumer in enumerate(consumers):
+        if consumer.requirements:
+            by_object.setdefault(
+                (consumer.namespace or DEFAULT_NAMESPACE, consumer.kind, consumer.object), []
+            ).append(position)
+    return ConsumerIndex(tuple(consumers), version, {key: tuple(positions) for key, positions in by_object.items()})
 
 
 def candidate_owners(owner: tuple[str, str], name: str, labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield what may stand at the top of a pod's owners, the surest first."""
-    kind, owned_by = owner
+    """Yield the (kind, name) of a pod's possible top-level owners, most likely first."""
+    kind, owner_name = owner
     if not kind:
         yield "Pod", name
         return
-    if kind == "ReplicaSet" and (stamp := labels.get(_HASH_LABEL)) and owned_by.endswith(f"-{stamp}"):
-        yield "Deployment", owned_by.removesuffix(f"-{stamp}")
-    yield kind, owned_by
+    if (
+        kind == "ReplicaSet"
+        and (template_hash := labels.get(_HASH_LABEL))
+        and owner_name.endswith(f"-{template_hash}")
+    ):
+        yield "Deployment", owner_name.removesuffix(f"-{template_hash}")
+    yield kind, owner_name
     pattern = {"ReplicaSet": _REPLICA_SET_NAME, "Job": _CRON_JOB_NAME}.get(kind)
-    found = pattern.fullmatch(owned_by) if pattern else None
-    if found:
-        yield {"ReplicaSet": "Deployment", "Job": "CronJob"}[kind], found[1]
+    match = pattern.fullmatch(owner_name) if pattern else None
+    if match:
+        yield {"ReplicaSet": "Deployment", "Job": "CronJob"}[kind], match[1]
 
 
 def resolve_intents(
     request: Request, consumers: Sequence[Consumer], view: View, policy: Policy
 ) -> tuple[IntentInput, Mapping[str, Any]]:
-    """Return what *consumers* ask of the pod of *request*, and the pod as it becomes.
+    """Return what the consumers require of a pod, and the pod with those requirements applied.
 
-    A conflict leaves the pod as it is. Wishes are granted where some node that the pod may use has them free.
+    On a conflict the pod is returned unchanged. Optional requirements are granted if an eligible node can satisfy
+    them.
     """
     first = consumers[0]
-    apps = ", ".join(sorted({each.app for each in consumers}))
-    load = build_workload(apps, first.kind, first.namespace, first.object, consumers)
-    names = tuple(sorted({f"{each.intent_path}/{each.name}" for each in consumers}))
-    what = f"{first.kind} {first.object}"
+    apps = ", ".join(sorted({entry.app for entry in consumers}))
+    workload = build_workload(apps, first.kind, first.namespace, first.object, consumers)
+    names = tuple(sorted({f"{entry.intent_path}/{entry.name}" for entry in consumers}))
+    owner = f"{first.kind} {first.object}"
     pod = copy.deepcopy(dict(request.pod))
     try:
-        granted = _grant_optional(request, load.mandatory, load.optional, view, policy)
-        wanted = merge_requirements((*load.mandatory, *granted))
+        granted = _grant_optional(request, workload.mandatory, workload.optional, view, policy)
+        requirements = merge_requirements((*workload.mandatory, *granted))
         spec = pod.setdefault("spec", {})
-        mutate.check_pod_spec(spec, wanted, what)
+        mutate.check_pod_spec(spec, requirements, owner)
     except Contradiction as error:
         return IntentInput(names, conflict=str(error)), request.pod
-    mutate.mutate_pod_spec(spec, wanted)
+    mutate.mutate_pod_spec(spec, requirements)
     return (
         IntentInput(
             consumers=names,
-            wanted=tuple(str(requirement) for _, requirement in (*load.mandatory, *granted)),
-            amounts=wanted.total_requests(),
-            labels=wanted.labels,
-            withheld=tuple(str(each[1]) for each in load.optional if each not in granted),
-            warnings=tuple(mutate.pod_warnings(spec, wanted, what)),
+            wanted=tuple(str(requirement) for _, requirement in (*workload.mandatory, *granted)),
+            amounts=requirements.total_requests(),
+            labels=requirements.labels,
+            withheld=tuple(str(entry[1]) for entry in workload.optional if entry not in granted),
+            warnings=tuple(mutate.pod_warnings(spec, requirements, owner)),
             operations=tuple(_patch_operations(request.pod.get("spec") or {}, spec)),
         ),
         pod,
@@ -125,14 +134,14 @@ def resolve_intents(
 
 
 def _patch_operations(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    """Yield the patch of what the action changes, container by container."""
-    for number, (old, new) in enumerate(zip(before.get("containers") or (), after["containers"], strict=True)):
-        yield from json_patch(_pick(old, "resources"), _pick(new, "resources"), f"/spec/containers/{number}")
+    """Yield the JSON Patch operations for container resources and the node selector."""
+    for position, (old, new) in enumerate(zip(before.get("containers") or (), after["containers"], strict=True)):
+        yield from json_patch(_pick(old, "resources"), _pick(new, "resources"), f"/spec/containers/{position}")
     yield from json_patch(_pick(before, "nodeSelector"), _pick(after, "nodeSelector"), "/spec")
 
 
-def _pick(given: Mapping[str, Any], key: str) -> dict[str, Any]:
-    return {key: given[key]} if key in given else {}
+def _pick(mapping: Mapping[str, Any], key: str) -> dict[str, Any]:
+    return {key: mapping[key]} if key in mapping else {}
 
 
 def _grant_optional(
@@ -142,24 +151,24 @@ def _grant_optional(
     view: View,
     policy: Policy,
 ) -> tuple[ConsumerRequirement, ...]:
-    """Return the heaviest wishes that one node which the pod may use has free beside what it needs."""
+    """Return the optional requirements of highest total weight that one eligible node can also satisfy."""
     if not optional:
         return ()
     nodes = view.nodes
-    open_: Mask = np.ones(len(nodes), dtype=np.bool_)
+    eligible: Mask = np.ones(len(nodes), dtype=np.bool_)
     for advice in (filter_schedulable(request, view, policy), filter_node_affinity(request, view, policy)):
         if advice.candidates is not None:
-            open_ &= advice.candidates.mask()
+            eligible &= advice.candidates.mask()
 
-    def there(bits: int) -> bool:
-        chosen = [stated for number, stated in enumerate(optional) if bits >> number & 1]
+    def is_feasible(bits: int) -> bool:
+        chosen = [pair for position, pair in enumerate(optional) if bits >> position & 1]
         try:
-            wanted = merge_requirements((*mandatory, *chosen))
-            mutate.check_pod_spec(request.spec, wanted, "")
+            requirements = merge_requirements((*mandatory, *chosen))
+            mutate.check_pod_spec(request.spec, requirements, "")
         except Contradiction:
             return False
-        mask = open_ & selector_mask(nodes, wanted.labels)
-        for resource, amount in _effective_requests(request, wanted).items():
+        mask = eligible & selector_mask(nodes, requirements.labels)
+        for resource, amount in _effective_requests(request, requirements).items():
             free = nodes.free.get(resource)
             if free is None and resource == "pods":
                 continue
@@ -168,49 +177,49 @@ def _grant_optional(
             mask &= scale_to_units(resource, free) >= amount - 1e-6
         return bool(mask.any())
 
-    possible = sum(1 << number for number in range(len(optional)) if there(1 << number))
+    possible = sum(1 << position for position in range(len(optional)) if is_feasible(1 << position))
     for bits in subsets_by_weight(possible, [requirement.weight for _, requirement in optional]):
-        if there(bits):
-            return tuple(stated for number, stated in enumerate(optional) if bits >> number & 1)
+        if is_feasible(bits):
+            return tuple(pair for position, pair in enumerate(optional) if bits >> position & 1)
     return ()
 
 
-def _effective_requests(request: Request, wanted: PodRequirements) -> dict[str, float]:
-    """Return what the scheduler would count for the pod once *wanted* stands in it."""
+def _effective_requests(request: Request, requirements: PodRequirements) -> dict[str, float]:
+    """Return the pod's total requests after the requirements are applied."""
     total = {name: to_scheduler_units(name, amount) for name, amount in request.requests.items()}
     for container in mutate.iter_containers(request.spec):
-        standing = {
+        current = {
             **mutate.container_resources(container, "limits"),
             **mutate.container_resources(container, "requests"),
         }
-        for resource, (least, _) in wanted.containers.get(str(container.get("name")), {}).items():
-            total[resource] = total.get(resource, 0.0) + least - standing.get(resource, 0)
+        for resource, (required, _) in requirements.containers.get(str(container.get("name")), {}).items():
+            total[resource] = total.get(resource, 0.0) + required - current.get(resource, 0)
     return total
 
 
 def hpa(request: Request, view: View, policy: Policy) -> Advice:
-    """Allow the nodes with the labels and the amounts that intents ask of the pod.
+    """Allow the nodes that have the labels and allocatable resources that the pod's intents require.
 
-    What is free of them is the scheduler's knowledge (`rules.plugins.resources`); the pod itself carries requests and
-    nodeSelector, so that there are no terms to add.
+    Free capacity is checked by the resources plugin. No affinity terms are needed, because the requirements are
+    written into the pod's requests and node selector.
     """
-    asked = request.hpa
-    if asked is None or asked.conflict:
+    intents = request.hpa
+    if intents is None or intents.conflict:
         return empty_advice("hpa")
     nodes = view.nodes
-    mask = selector_mask(nodes, asked.labels)
-    for resource, amount in asked.amounts.items():
-        there = nodes.allocatable.get(resource)
-        mask &= scale_to_units(resource, there) >= amount - 1e-6 if there is not None else False
-    have = int(np.count_nonzero(mask))
-    return Advice("hpa", Candidates.from_mask(mask), reasons=lambda: list(_explain(asked, have, len(nodes))))
+    mask = selector_mask(nodes, intents.labels)
+    for resource, amount in intents.amounts.items():
+        allocatable = nodes.allocatable.get(resource)
+        mask &= scale_to_units(resource, allocatable) >= amount - 1e-6 if allocatable is not None else False
+    matching = int(np.count_nonzero(mask))
+    return Advice("hpa", Candidates.from_mask(mask), reasons=lambda: list(_explain(intents, matching, len(nodes))))
 
 
-def _explain(asked: IntentInput, have: int, nodes: int) -> Iterator[Reason]:
-    names = ", ".join(name.rpartition("/")[2] for name in asked.consumers)
-    wanted = ", ".join(asked.wanted) or "nothing that is there"
-    yield Reason("hpa", f"intents ask for {wanted} (consumer {names}): {have} of {nodes} nodes have it")
-    for wish in asked.withheld:
-        yield Reason("hpa", f"would like {wish}, which no node that the pod may use has free: left out")
-    for warning in asked.warnings:
+def _explain(intents: IntentInput, matching: int, nodes: int) -> Iterator[Reason]:
+    names = ", ".join(name.rpartition("/")[2] for name in intents.consumers)
+    summary = ", ".join(intents.wanted) or "no available resource"
+    yield Reason("hpa", f"intents require {summary} (consumer {names}): {matching} of {nodes} nodes match")
+    for requirement in intents.withheld:
+        yield Reason("hpa", f"skipped the optional requirement {requirement}: no eligible node has it free")
+    for warning in intents.warnings:
         yield Reason("hpa", warning)

@@ -1,4 +1,4 @@
-"""Why clusters were refused, or are ranked as they are: worked out only when somebody asks."""
+"""Explain why clusters were rejected or how they were scored. Explanations are computed only on request."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -16,7 +16,10 @@ from rules.hpa.scoring import ClusterScores, build_pack_item
 
 
 class Unsatisfied(msgspec.Struct, frozen=True):
-    """Why *app* may not use *clusters*; *consumer* and *requirement* are "" where no single one is to blame."""
+    """Why an application cannot use some clusters.
+
+    `consumer` and `requirement` are empty if no single one is the cause.
+    """
 
     app: str
     consumer: str
@@ -26,103 +29,127 @@ class Unsatisfied(msgspec.Struct, frozen=True):
 
 
 def explain_rejection(
-    app: str, loads: Sequence[Workload], fleet: Fleet, scored: ClusterScores, group: Group, combined: Combined
+    app: str, workloads: Sequence[Workload], fleet: Fleet, scored: ClusterScores, group: Group, combined: Combined
 ) -> Iterator[Unsatisfied]:
-    """Yield why *app* has too few clusters: each cluster under the first reason that holds for it."""
+    """Yield the reasons why an application has too few clusters, one reason per cluster."""
     names = set(fleet.clusters)
-    told = False
-    asked = [name for name in group.clusters or fleet.clusters if name in names]
+    explained = False
+    targets = [name for name in group.clusters or fleet.clusters if name in names]
     if unknown := tuple(name for name in group.clusters or () if name not in names):
-        yield Unsatisfied(app, "", "", unknown, "nothing is known of these clusters")
-        told = True
-    index = {name: number for number, name in enumerate(fleet.clusters)}
-    open_ = np.zeros(len(fleet), dtype=np.bool_)
-    open_[[index[name] for name in asked]] = True
-    for found in explain_unfit_clusters(app, loads, fleet, scored, open_):
-        told = True
-        yield found
-    if not told or (combined.emptied_by and combined.emptied_by != ("hpa",)):
+        yield Unsatisfied(app, "", "", unknown, "these clusters are unknown")
+        explained = True
+    index = {name: position for position, name in enumerate(fleet.clusters)}
+    among = np.zeros(len(fleet), dtype=np.bool_)
+    among[[index[name] for name in targets]] = True
+    for reason in explain_unfit_clusters(app, workloads, fleet, scored, among):
+        explained = True
+        yield reason
+    if not explained or (combined.emptied_by and combined.emptied_by != ("hpa",)):
         rules = ", ".join(combined.emptied_by)
         yield Unsatisfied(
-            app, "", "", tuple(asked), f"no cluster is left by: {rules}" if rules else "no cluster is known"
+            app,
+            "",
+            "",
+            tuple(targets),
+            f"no cluster passes all of these rules: {rules}" if rules else "there are no clusters",
         )
 
 
 def explain_unfit_clusters(
-    app: str, loads: Sequence[Workload], fleet: Fleet, scored: ClusterScores, among: Mask
+    app: str, workloads: Sequence[Workload], fleet: Fleet, scored: ClusterScores, among: Mask
 ) -> Iterator[Unsatisfied]:
-    """Yield what refuses the clusters *among* which intents refuse: a requirement, a consumer, or all together."""
-    open_ = among & (scored.verdicts != YES)
-    inhabited = fleet.sum_by_cluster(np.ones(fleet.node_count, dtype=np.bool_)) > 0
-    for load in loads:
-        if load.mandatory and (full := open_ & inhabited & (_pack_alone(fleet, load, ()) == NO)).any():
-            more = "another pod" if load.replicas == 1 else f"{load.replicas} more pods"
+    """Yield the most specific reason why the intents do not fit on each cluster in `among`.
+
+    The checks are, in order: free pod slots, single requirements, single workloads, and all workloads together.
+    """
+    unexplained = among & (scored.verdicts != YES)
+    has_nodes = fleet.sum_by_cluster(np.ones(fleet.node_count, dtype=np.bool_)) > 0
+    for workload in workloads:
+        if workload.mandatory and (full := unexplained & has_nodes & (_pack_alone(fleet, workload, ()) == NO)).any():
+            pods = "another pod" if workload.replicas == 1 else f"{workload.replicas} more pods"
             yield Unsatisfied(
-                app, load.consumer_names, "", _cluster_names(fleet, full), f"no room for {more} on its nodes"
+                app,
+                workload.consumer_names,
+                "",
+                _cluster_names(fleet, full),
+                f"its nodes have no free slots for {pods}",
             )
-            open_ &= ~full
-    for load in loads:
-        for stated in load.mandatory:
-            consumer, requirement = stated
-            alone = _pack_alone(fleet, load, [stated])
-            if (refused := open_ & (alone == NO)).any():
-                word = "it" if isinstance(requirement.need, Label) else "it free"
-                told = f"no node has {word}" if load.replicas == 1 else f"no nodes have it free {load.replicas} times"
-                yield Unsatisfied(
-                    app, consumer.name, requirement.name, _cluster_names(fleet, refused), f"{requirement}: {told}"
+            unexplained &= ~full
+    for workload in workloads:
+        for pair in workload.mandatory:
+            consumer, requirement = pair
+            alone = _pack_alone(fleet, workload, [pair])
+            if (rejected := unexplained & (alone == NO)).any():
+                what = "this label" if isinstance(requirement.need, Label) else "this much free"
+                problem = (
+                    f"no node has {what}"
+                    if workload.replicas == 1
+                    else f"too few nodes have {what} for {workload.replicas} replicas"
                 )
-                open_ &= ~refused
-    for load in loads:
+                yield Unsatisfied(
+                    app, consumer.name, requirement.name, _cluster_names(fleet, rejected), f"{requirement}: {problem}"
+                )
+                unexplained &= ~rejected
+    for workload in workloads:
         try:
-            merge_requirements(load.mandatory)
+            merge_requirements(workload.mandatory)
         except Contradiction as error:
-            yield Unsatisfied(app, load.consumer_names, "", _cluster_names(fleet, open_), str(error))
+            yield Unsatisfied(app, workload.consumer_names, "", _cluster_names(fleet, unexplained), str(error))
             return
-        if (refused := open_ & (_pack_alone(fleet, load, load.mandatory) == NO)).any():
-            wanted = ", ".join(str(requirement) for _, requirement in load.mandatory)
-            times = "" if load.replicas == 1 else f" {load.replicas} times"
+        if (rejected := unexplained & (_pack_alone(fleet, workload, workload.mandatory) == NO)).any():
+            summary = ", ".join(str(requirement) for _, requirement in workload.mandatory)
+            suffix = "" if workload.replicas == 1 else f" for {workload.replicas} replicas"
             yield Unsatisfied(
-                app, load.consumer_names, "", _cluster_names(fleet, refused), f"no single node has {wanted}{times}"
+                app,
+                workload.consumer_names,
+                "",
+                _cluster_names(fleet, rejected),
+                f"no single node has all of {summary}{suffix}",
             )
-            open_ &= ~refused
-    if (refused := open_ & (scored.verdicts == NO)).any():
+            unexplained &= ~rejected
+    if (rejected := unexplained & (scored.verdicts == NO)).any():
         yield Unsatisfied(
-            app, "", "", _cluster_names(fleet, refused), "its consumers do not fit together on the nodes"
+            app, "", "", _cluster_names(fleet, rejected), "its consumers do not fit together on the nodes"
         )
-    if (unsure := open_ & (scored.verdicts == UNDECIDED)).any():
-        said = f"undecided: no packing was found, and there are more than {MAX_STATES} combinations of replicas to look at"
-        yield Unsatisfied(app, "", "", _cluster_names(fleet, unsure), said)
+    if (undecided := unexplained & (scored.verdicts == UNDECIDED)).any():
+        message = f"undecided: no packing was found, and an exact search needs more than {MAX_STATES} states"
+        yield Unsatisfied(app, "", "", _cluster_names(fleet, undecided), message)
 
 
-def _pack_alone(fleet: Fleet, load: Workload, stated: Sequence[ConsumerRequirement]) -> Any:
-    only = Workload(load.app, load.kind, load.namespace, load.name, load.replicas, tuple(stated), ())
-    return pack(fleet, [build_pack_item(fleet, only)])
+def _pack_alone(fleet: Fleet, workload: Workload, requirements: Sequence[ConsumerRequirement]) -> Any:
+    reduced = Workload(
+        workload.app, workload.kind, workload.namespace, workload.name, workload.replicas, tuple(requirements), ()
+    )
+    return pack(fleet, [build_pack_item(fleet, reduced)])
 
 
 def _cluster_names(fleet: Fleet, mask: Mask) -> tuple[str, ...]:
-    return tuple(fleet.clusters[number] for number in np.flatnonzero(mask).tolist())
+    return tuple(fleet.clusters[position] for position in np.flatnonzero(mask).tolist())
 
 
 def explain_clusters(
-    app: str, loads: Sequence[Workload], fleet: Fleet, scored: ClusterScores, left: Combined
+    app: str, workloads: Sequence[Workload], fleet: Fleet, scored: ClusterScores, combined: Combined
 ) -> Mapping[str, list[str]]:
-    """Return sentences about every cluster: what it grants where it is left, what refuses it where it is not."""
-    found: dict[str, list[str]] = {name: [] for name in fleet.clusters}
-    for refusal in explain_unfit_clusters(app, loads, fleet, scored, np.ones(len(fleet), dtype=np.bool_)):
-        for name in refusal.clusters:
-            at = ": ".join(filter(None, (refusal.consumer, refusal.requirement)))
-            found[name].append(f"refused: {f'{at}: ' if at else ''}{refusal.message}")
-    for number, name in enumerate(fleet.clusters):
-        if left.allowed[number]:
-            granted = scored.granted_requirements(number)
-            found[name] += [f"{consumer.name}: {each}: granted, {each.weight}" for consumer, each in granted]
-            found[name] += [
-                f"{consumer.name}: {each}: not there, left out"
-                for _, (consumer, each) in scored.optional
-                if (consumer, each) not in granted
+    """Return explanations by cluster: the optional requirements it grants, or why it was rejected."""
+    sentences: dict[str, list[str]] = {name: [] for name in fleet.clusters}
+    for rejection in explain_unfit_clusters(app, workloads, fleet, scored, np.ones(len(fleet), dtype=np.bool_)):
+        for name in rejection.clusters:
+            location = ": ".join(filter(None, (rejection.consumer, rejection.requirement)))
+            sentences[name].append(f"rejected: {f'{location}: ' if location else ''}{rejection.message}")
+    for position, name in enumerate(fleet.clusters):
+        if combined.allowed[position]:
+            granted = scored.granted_requirements(position)
+            sentences[name] += [
+                f"{consumer.name}: {requirement}: granted, weight {requirement.weight}"
+                for consumer, requirement in granted
             ]
-            if not found[name]:
-                found[name].append("has all that is needed")
-        elif scored.verdicts[number] == YES:
-            found[name].append("has all that is needed, but other rules or applications have it")
-    return found
+            sentences[name] += [
+                f"{consumer.name}: {requirement}: not available, skipped"
+                for _, (consumer, requirement) in scored.optional
+                if (consumer, requirement) not in granted
+            ]
+            if not sentences[name]:
+                sentences[name].append("meets all requirements")
+        elif scored.verdicts[position] == YES:
+            sentences[name].append("meets the requirements, but is excluded by other rules or applications")
+    return sentences

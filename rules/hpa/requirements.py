@@ -1,7 +1,7 @@
-"""What one pod needs, out of all the consumers that speak of its object: they hold at once.
+"""Merge the requirements of all consumers that refer to the same Kubernetes object.
 
-Of several requirements of one resource in one container the largest request and the smallest limit count; containers
-of one pod add up; of labels each has to hold.
+Within a container, the largest request and the smallest limit of a resource apply. The requests of a pod's
+containers add up, and the node must have every required label.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -15,56 +15,56 @@ ConsumerRequirement = tuple[Consumer, Requirement]
 
 @dataclass(frozen=True, slots=True)
 class PodRequirements:
-    """*amounts* per container (*least*, *most*) by resource, and *labels* of the node."""
+    """What one pod requires: (request, limit) by container and resource, and node labels."""
 
     containers: Mapping[str, Mapping[str, tuple[int, int | None]]] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
 
     def total_requests(self) -> dict[str, int]:
-        """Return what the scheduler counts for one pod."""
+        """Return the pod's requests by resource, summed over its containers."""
         total: dict[str, int] = {}
         for resources in self.containers.values():
-            for resource, (least, _) in resources.items():
-                total[resource] = total.get(resource, 0) + least
+            for resource, (request, _) in resources.items():
+                total[resource] = total.get(resource, 0) + request
         return total
 
 
-def merge_requirements(stated: Iterable[ConsumerRequirement]) -> PodRequirements:
-    """Bring requirements of one object together; raises `Contradiction` where they cannot hold at once."""
+def merge_requirements(requirements: Iterable[ConsumerRequirement]) -> PodRequirements:
+    """Merge the requirements of one object. Raises `Contradiction` if they are incompatible."""
     containers: dict[str, dict[str, tuple[int, int | None]]] = {}
     labels: dict[str, str] = {}
-    for consumer, requirement in stated:
+    for consumer, requirement in requirements:
         need = requirement.need
         if isinstance(need, Label):
             if labels.setdefault(need.key, need.value) != need.value:
                 raise Contradiction(
-                    f"{consumer.kind} {consumer.object}: {need.key} has to be {labels[need.key]!r} "
-                    f"and, by {requirement.name}, {need.value!r}"
+                    f"{consumer.kind} {consumer.object}: label {need.key} must be {labels[need.key]!r}, "
+                    f"but requirement {requirement.name} needs {need.value!r}"
                 )
             continue
         resources = containers.setdefault(consumer.container, {})
-        least, most = resources.get(need.resource, (0, None))
-        if requires_equal_limit(need.resource):  # its limit only repeats the request
-            amount = max(least, need.request)
+        request, limit = resources.get(need.resource, (0, None))
+        if requires_equal_limit(need.resource):  # The limit must equal the request.
+            amount = max(request, need.request)
             resources[need.resource] = (amount, amount)
             continue
-        least, most = max(least, need.request), _min_limit(most, need.limit)
-        if most is not None and least > most:
+        request, limit = max(request, need.request), _min_limit(limit, need.limit)
+        if limit is not None and request > limit:
             raise Contradiction(
                 f"{consumer.kind} {consumer.object}: container {consumer.container}: {need.resource}: "
-                f"what one intent requests is more than another's limit ({requirement.name})"
+                f"the request of one intent exceeds the limit of another (requirement {requirement.name})"
             )
-        resources[need.resource] = (least, most)
+        resources[need.resource] = (request, limit)
     return PodRequirements(containers, labels)
 
 
-def _min_limit(one: int | None, other: int | None) -> int | None:
-    return min((each for each in (one, other) if each is not None), default=None)
+def _min_limit(first: int | None, second: int | None) -> int | None:
+    return min((limit for limit in (first, second) if limit is not None), default=None)
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """The pods of one object: *replicas* of them, each of which needs all that is *mandatory*."""
+    """A Kubernetes object with its replica count and the requirements of each replica."""
 
     app: str
     kind: str
@@ -76,25 +76,25 @@ class Workload:
 
     @property
     def consumer_names(self) -> str:
-        """The names of its consumers."""
+        """The names of the workload's consumers, separated by commas."""
         return ", ".join(sorted({consumer.name for consumer, _ in (*self.mandatory, *self.optional)}))
 
 
 def iter_workloads(intents: Intents, group: str, app: str) -> Iterator[Workload]:
-    """Yield the workloads of an application, in order of their objects."""
-    found: dict[tuple[str, str, str], list[Consumer]] = {}
+    """Yield the workloads of an application, sorted by kind, namespace and name."""
+    by_object: dict[tuple[str, str, str], list[Consumer]] = {}
     for consumer in intents.consumers:
         if consumer.app == app and intents.group_of(consumer) == group:
-            found.setdefault((consumer.kind, consumer.namespace, consumer.object), []).append(consumer)
-    for (kind, namespace, name), consumers in sorted(found.items()):
+            by_object.setdefault((consumer.kind, consumer.namespace, consumer.object), []).append(consumer)
+    for (kind, namespace, name), consumers in sorted(by_object.items()):
         yield build_workload(app, kind, namespace, name, consumers)
 
 
 def build_workload(app: str, kind: str, namespace: str, name: str, consumers: Iterable[Consumer]) -> Workload:
-    """Bring the consumers of one object together."""
-    listed = list(consumers)
-    stated = sorted(
-        ((each, requirement) for each in listed for requirement in each.requirements),
+    """Combine the consumers of one object into a workload."""
+    consumer_list = list(consumers)
+    requirements = sorted(
+        ((consumer, requirement) for consumer in consumer_list for requirement in consumer.requirements),
         key=lambda pair: (pair[0].intent_path, pair[0].name, pair[1].name),
     )
     return Workload(
@@ -102,7 +102,7 @@ def build_workload(app: str, kind: str, namespace: str, name: str, consumers: It
         kind=kind,
         namespace=namespace,
         name=name,
-        replicas=max(each.replicas for each in listed),
-        mandatory=tuple(pair for pair in stated if pair[1].mandatory),
-        optional=tuple(pair for pair in stated if not pair[1].mandatory),
+        replicas=max(consumer.replicas for consumer in consumer_list),
+        mandatory=tuple(pair for pair in requirements if pair[1].mandatory),
+        optional=tuple(pair for pair in requirements if not pair[1].mandatory),
     )

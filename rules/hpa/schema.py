@@ -1,4 +1,7 @@
-"""The fields of the intent API's bodies, in their one spelling: types to decode by, and to describe the API with."""
+"""Request bodies of the intent API, used for decoding and for the OpenAPI document.
+
+Each field has one canonical spelling here. `rules.hpa.validation` maps the accepted aliases to it.
+"""
 
 from typing import Annotated, Any, Final
 
@@ -14,7 +17,7 @@ Quantity = Annotated[int | float | str, Meta(extra_json_schema={"examples": [4, 
 
 
 class Metadata(Struct, omit_defaults=True, forbid_unknown_fields=True, rename="camel"):
-    """Who an item is."""
+    """Name, description and user data of an item."""
 
     name: Name
     description: Annotated[str, Meta(extra_json_schema={"maxLength": 1024})] | None = None
@@ -23,16 +26,16 @@ class Metadata(Struct, omit_defaults=True, forbid_unknown_fields=True, rename="c
 
 
 class Parent(Struct, omit_defaults=True):
-    """A project, an application or a cluster: only its name counts, what else it says is kept."""
+    """A project, application or cluster. Only the name is used; the spec is stored unchanged."""
 
     metadata: Metadata
     spec: dict[str, Any] | None = None
 
 
 class CompositeAppSpec(Struct):
-    """A composite application has a version, which is part of its path."""
+    """Spec of a composite application. The version is part of its URL path."""
 
-    version: Annotated[Name, Meta(description="also spelled version")] = msgspec.field(name="compositeAppVersion")
+    version: Annotated[Name, Meta(description="alias: version")] = msgspec.field(name="compositeAppVersion")
 
 
 class CompositeApp(Struct):
@@ -43,45 +46,45 @@ class CompositeApp(Struct):
 
 
 class Placement(Struct, omit_defaults=True, forbid_unknown_fields=True, rename="camel"):
-    """On which clusters: on one of *anyOf*, or on *allOf* of them."""
+    """Target clusters: any one of `anyOf`, or all of `allOf`."""
 
     any_of: list[str] | None = None
     all_of: list[str] | None = None
 
 
 class GroupSpec(Struct, omit_defaults=True):
-    """A group says where its applications may go; without *placement* on one of all clusters."""
+    """Spec of a deployment intent group. Without `placement`, any one cluster may be used."""
 
     placement: Placement | None = None
 
 
 class Group(Struct, omit_defaults=True):
-    """A deployment intent group; further fields of its spec are kept."""
+    """A deployment intent group. Unknown fields of its spec are stored unchanged."""
 
     metadata: Metadata
     spec: GroupSpec | None = None
 
 
 class IntentSpec(Struct, forbid_unknown_fields=True, rename="camel"):
-    """Which application the intent is for; also spelled app and app-name."""
+    """The application that an intent applies to. `app` and `app-name` are aliases of `appName`."""
 
     app_name: Name
 
 
 class Intent(Struct, forbid_unknown_fields=True):
-    """What one application needs of the hardware: the parent of its resource consumers."""
+    """The hardware requirements of one application; the parent of its resource consumers."""
 
     metadata: Metadata
     spec: IntentSpec
 
 
 class Object(Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """A Kubernetes object with pods, and one container of them."""
+    """A Kubernetes object that creates pods, and optionally one of its containers."""
 
     name: str
     kind: str | None = None
     api_version: str | None = msgspec.field(name="apiVersion", default=None)
-    container: Annotated[str, Meta(description="also spelled container and containerName")] | None = msgspec.field(
+    container: Annotated[str, Meta(description="aliases: container, containerName")] | None = msgspec.field(
         name="container-name", default=None
     )
     namespace: Annotated[str, Meta(description="default: default")] | None = None
@@ -89,22 +92,22 @@ class Object(Struct, omit_defaults=True, forbid_unknown_fields=True):
 
 
 class ConsumerSpec(Struct, forbid_unknown_fields=True):
-    """The consumer; its fields may also stand in the spec itself."""
+    """Spec of a resource consumer. The fields of `consumer` are also accepted directly in the spec."""
 
     consumer: Object
 
 
 class Consumer(Struct, forbid_unknown_fields=True):
-    """Whoever needs the resources: the parent of their requirements."""
+    """A container or object that needs resources; the parent of its resource requirements."""
 
     metadata: Metadata
     spec: ConsumerSpec
 
 
 class RequirementSpec(Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """One resource: *requests*, *limits* and *units* of an allocatable one, the *value* of a label otherwise.
+    """An allocatable resource (`requests`, `limits`, `units`) or a node label (`value`).
 
-    The fields from *name* on may also stand under ``resource``, and the name of a label may be called ``key``.
+    The resource's fields may also be nested under `resource`. For a label, `key` is an alias of `name`.
     """
 
     allocatable: bool
@@ -118,7 +121,7 @@ class RequirementSpec(Struct, omit_defaults=True, forbid_unknown_fields=True):
 
 
 class Requirement(Struct, forbid_unknown_fields=True):
-    """One resource that a consumer needs, or would like."""
+    """A mandatory or optional resource requirement of a consumer."""
 
     metadata: Metadata
     spec: RequirementSpec

@@ -1,7 +1,7 @@
-"""One application over all clusters: where its mandatory needs fit, and which of its wishes fit beside them.
+"""Filter and score clusters for one application.
 
-A cluster's score is the largest sum of weights of wishes that fit together. It is exact for up to `WISHES` wishes; of
-more, those that fit are taken one after another, the heaviest first.
+A cluster passes if all mandatory requirements fit. Its score is the largest total weight of optional requirements
+that fit in addition. The score is exact for up to `MAX_EXACT_OPTIONAL` optional requirements and greedy beyond.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,15 +17,19 @@ from rules.hpa.fleet import Fleet
 from rules.hpa.packing import NO, YES, PackItem, Verdicts, pack
 from rules.hpa.requirements import ConsumerRequirement, Workload, merge_requirements
 
-#: Up to so many wishes of one application every combination is looked at.
+#: Up to this many optional requirements, every combination is tried.
 MAX_EXACT_OPTIONAL: Final = 10
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ClusterScores:
-    """*answers* says of each cluster whether the mandatory needs fit (`packing`), *scores* what the wishes come to.
+    """The result of scoring every cluster for one application.
 
-    *granted* holds for each cluster the wishes that it is scored for, as bits of *wishes*.
+    Attributes:
+        verdicts: Whether the mandatory requirements fit on each cluster; see `rules.hpa.packing`.
+        scores: Total weight of the granted optional requirements on each cluster.
+        optional: The application's optional requirements.
+        granted: For each cluster, a bit mask over `optional`.
     """
 
     verdicts: Verdicts
@@ -34,84 +38,94 @@ class ClusterScores:
     granted: np.ndarray[tuple[int], np.dtype[np.int64]]
 
     def granted_requirements(self, cluster: int) -> list[ConsumerRequirement]:
-        """Return the wishes that *cluster* is scored for."""
+        """Return the optional requirements that count towards a cluster's score."""
         bits = int(self.granted[cluster])
-        return [stated for number, (_, stated) in enumerate(self.optional) if bits >> number & 1]
+        return [requirement for index, (_, requirement) in enumerate(self.optional) if bits >> index & 1]
 
 
-def build_pack_item(fleet: Fleet, workload: Workload, wishes: Sequence[ConsumerRequirement] = ()) -> PackItem:
-    """Return what has to be packed for *workload* with some of its *wishes*; raises `Contradiction`."""
-    wanted = merge_requirements((*workload.mandatory, *wishes))
-    ok = np.ones(fleet.node_count, dtype=np.bool_)
-    for key, value in wanted.labels.items():
-        ok &= fleet.has_label(key, value)
-    return PackItem(workload.replicas, {"pods": 1, **wanted.total_requests()}, ok)
+def build_pack_item(fleet: Fleet, workload: Workload, optional: Sequence[ConsumerRequirement] = ()) -> PackItem:
+    """Build the packing item for a workload's mandatory requirements plus the selected optional ones.
+
+    Raises:
+        Contradiction: If the requirements are incompatible.
+    """
+    merged = merge_requirements((*workload.mandatory, *optional))
+    eligible = np.ones(fleet.node_count, dtype=np.bool_)
+    for key, value in merged.labels.items():
+        eligible &= fleet.has_label(key, value)
+    return PackItem(workload.replicas, {"pods": 1, **merged.total_requests()}, eligible)
 
 
 def score_clusters(fleet: Fleet, workloads: Sequence[Workload]) -> ClusterScores:
-    """Score every cluster for one application; a workload that needs and wishes nothing is no constraint."""
-    loads = [each for each in workloads if each.mandatory or each.optional]
-    wishes = tuple((load, stated) for load in loads for stated in load.optional)
-    weights = [requirement.weight for _, (_, requirement) in wishes]
-    answers = _pack_workloads(fleet, [each for each in loads if each.mandatory], {})
-    scored = ClusterScores(answers, np.zeros(len(fleet)), wishes, np.zeros(len(fleet), dtype=np.int64))
-    if wishes:
-        _grant_optional(fleet, loads, scored, weights)
+    """Score every cluster for one application. Workloads without requirements are ignored."""
+    constrained = [workload for workload in workloads if workload.mandatory or workload.optional]
+    optional = tuple((owner, pair) for owner in constrained for pair in owner.optional)
+    weights = [requirement.weight for _, (_, requirement) in optional]
+    verdicts = _pack_workloads(fleet, [workload for workload in constrained if workload.mandatory], {})
+    scored = ClusterScores(verdicts, np.zeros(len(fleet)), optional, np.zeros(len(fleet), dtype=np.int64))
+    if optional:
+        _grant_optional(fleet, constrained, scored, weights)
     return scored
 
 
-def _grant_optional(fleet: Fleet, loads: Sequence[Workload], scored: ClusterScores, weights: Sequence[int]) -> None:
-    """Fill in scores and granted wishes, all clusters with the same possible wishes at once."""
-    known: dict[int, Verdicts] = {}
+def _grant_optional(
+    fleet: Fleet, workloads: Sequence[Workload], scored: ClusterScores, weights: Sequence[int]
+) -> None:
+    """Fill in scores and granted requirements, batching clusters that have the same feasible ones."""
+    cache: dict[int, Verdicts] = {}
 
-    def packed(bits: int) -> Verdicts:
-        if bits not in known:
-            known[bits] = _pack_with_optional(fleet, loads, scored, bits)
-        return known[bits]
+    def pack_with(bits: int) -> Verdicts:
+        if bits not in cache:
+            cache[bits] = _pack_with_optional(fleet, workloads, scored, bits)
+        return cache[bits]
 
     possible = np.zeros(len(fleet), dtype=np.int64)
-    there = scored.verdicts == YES
-    for number in range(len(weights)):
-        alone = packed(1 << number)
-        possible |= np.where(there & (alone == YES), 1 << number, 0)
+    feasible = scored.verdicts == YES
+    for index in range(len(weights)):
+        alone = pack_with(1 << index)
+        possible |= np.where(feasible & (alone == YES), 1 << index, 0)
     for pattern in np.unique(possible).tolist():
-        open_: Mask = there & (possible == pattern)
+        pending: Mask = feasible & (possible == pattern)
         for bits in subsets_by_weight(pattern, weights):
-            if not bits or not open_.any():
+            if not bits or not pending.any():
                 break
-            fits = open_ & (packed(bits) == YES)
+            fits = pending & (pack_with(bits) == YES)
             scored.granted[fits] = bits
-            scored.scores[fits] = sum(weight for number, weight in enumerate(weights) if bits >> number & 1)
-            open_ &= ~fits
+            scored.scores[fits] = sum(weight for index, weight in enumerate(weights) if bits >> index & 1)
+            pending &= ~fits
 
 
 def subsets_by_weight(pattern: int, weights: Sequence[int]) -> Iterator[int]:
-    """Yield the combinations of the wishes in *pattern*, the largest sum of weights first."""
-    members = [number for number in range(len(weights)) if pattern >> number & 1]
+    """Yield non-empty subsets of the bit mask `pattern`, by descending total weight."""
+    members = [index for index in range(len(weights)) if pattern >> index & 1]
     if len(members) > MAX_EXACT_OPTIONAL:
-        # The whole, then what is left when the lightest are taken away, one after another.
-        ordered = sorted(members, key=lambda number: -weights[number])
+        # Too many subsets: start with all members and drop the lightest one at a time.
+        ordered = sorted(members, key=lambda index: -weights[index])
         for count in range(len(ordered), 0, -1):
-            yield sum(1 << number for number in ordered[:count])
+            yield sum(1 << index for index in ordered[:count])
         return
-    every = [chosen for count in range(len(members), 0, -1) for chosen in combinations(members, count)]
-    every.sort(key=lambda chosen: -sum(weights[number] for number in chosen))
-    for chosen in every:
-        yield sum(1 << number for number in chosen)
+    subsets = [subset for count in range(len(members), 0, -1) for subset in combinations(members, count)]
+    subsets.sort(key=lambda subset: -sum(weights[index] for index in subset))
+    for subset in subsets:
+        yield sum(1 << index for index in subset)
 
 
-def _pack_with_optional(fleet: Fleet, loads: Sequence[Workload], scored: ClusterScores, bits: int) -> Verdicts:
-    wanted: dict[int, list[ConsumerRequirement]] = {}
-    for number, (load, stated) in enumerate(scored.optional):
-        if bits >> number & 1:
-            wanted.setdefault(id(load), []).append(stated)
-    return _pack_workloads(fleet, [each for each in loads if each.mandatory or id(each) in wanted], wanted)
+def _pack_with_optional(fleet: Fleet, workloads: Sequence[Workload], scored: ClusterScores, bits: int) -> Verdicts:
+    selected: dict[int, list[ConsumerRequirement]] = {}
+    for index, (owner, requirement) in enumerate(scored.optional):
+        if bits >> index & 1:
+            selected.setdefault(id(owner), []).append(requirement)
+    return _pack_workloads(
+        fleet, [workload for workload in workloads if workload.mandatory or id(workload) in selected], selected
+    )
 
 
 def _pack_workloads(
-    fleet: Fleet, loads: Sequence[Workload], wishes: dict[int, list[ConsumerRequirement]]
+    fleet: Fleet, workloads: Sequence[Workload], optional: dict[int, list[ConsumerRequirement]]
 ) -> Verdicts:
     try:
-        return pack(fleet, [build_pack_item(fleet, load, wishes.get(id(load), ())) for load in loads])
+        return pack(
+            fleet, [build_pack_item(fleet, workload, optional.get(id(workload), ())) for workload in workloads]
+        )
     except Contradiction:
         return np.full(len(fleet), NO, dtype=np.int8)

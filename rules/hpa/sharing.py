@@ -1,15 +1,11 @@
-"""Which clusters applications may share: on each cluster, all that list it fit there together.
+"""Resolve competition between applications for the same clusters.
 
-A deployment chooses one application's clusters without asking for the others', so what may be chosen by several at
-once has to hold them all. First every application gets as many clusters as it needs, by a search with backtracking;
-then each takes, in turn, further clusters of its own that still hold it beside those that have them.
+`share_clusters` handles capacity. Each application is deployed independently, so all applications that list a
+cluster as a candidate must fit on it together. `separate_apps` handles explicit rules that forbid applications
+from sharing a cluster.
 
-Disjoint clusters for apps that contend, out of what each of them may use.
-
-Which clusters the apps need is a search with backtracking, the app with the least to spare first, the best clusters
-first. An app that needs n clusters looks at no more than its best n + (what its contenders need): of so many, n stay
-free whatever the others take, so that nothing is missed. The clusters that nobody needs are dealt out in turn among
-the apps' classes of a greedy colouring; then each app, in order of names, takes what none of its contenders holds.
+Both first use a backtracking search to give every application the number of clusters it needs, and then distribute
+the remaining clusters.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -26,13 +22,13 @@ from rules.hpa.partitions import Partition, SharingRule
 
 #: A search that tries more sets of clusters than this is given up.
 _MAX_ATTEMPTS: Final = 20_000
-#: Into so many groups contended clusters are dealt.
+#: Contended clusters are split into at most this many groups, each with a different application order.
 _MAX_ROTATIONS: Final = 8
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Demand:
-    """An application with its *things*: it may use the clusters *allowed* (in order: *best*), and needs *count*."""
+    """An application's pods, its allowed clusters (as a mask, and ranked in `best`), and how many it needs."""
 
     name: str
     items: tuple[PackItem, ...]
@@ -43,7 +39,10 @@ class Demand:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SharingResult:
-    """The clusters that each application keeps; *short* are those that contend for too few clusters."""
+    """The clusters that each application keeps, and the applications that have too few.
+
+    `undecided` is true if the search reached its limit.
+    """
 
     allowed: Mapping[str, Mask]
     unplaced: tuple[str, ...]
@@ -54,101 +53,107 @@ class _SearchExhausted(Exception):
     pass
 
 
-def share_clusters(fleet: Fleet, claims: Sequence[Demand]) -> SharingResult:
-    """Take clusters from applications until on each cluster all that list it fit together."""
-    claims = sorted(claims, key=lambda each: each.name)
-    kept = {each.name: each.allowed for each in claims}
-    things = [(claim, thing) for claim in claims for thing in claim.items]
-    if not things:
-        return SharingResult(kept, ())
-    wanted = np.array([claim.allowed for claim, _ in things])
-    tight = pack(fleet, [thing for _, thing in things], wanted) != YES
-    # Where less than two applications list it, a cluster was judged already.
-    tight &= np.sum([claim.allowed for claim in claims if claim.items], axis=0) > 1
-    if not tight.any():
-        return SharingResult(kept, ())
-    search = _SharingSearch(fleet, [claim for claim in claims if claim.items], tight)
+def share_clusters(fleet: Fleet, demands: Sequence[Demand]) -> SharingResult:
+    """Remove candidate clusters until all applications that list a cluster fit on it together."""
+    demands = sorted(demands, key=lambda entry: entry.name)
+    allowed = {entry.name: entry.allowed for entry in demands}
+    items = [(demand, item) for demand in demands for item in demand.items]
+    if not items:
+        return SharingResult(allowed, ())
+    included = np.array([demand.allowed for demand, _ in items])
+    overcommitted = pack(fleet, [item for _, item in items], included) != YES
+    # A cluster that only one application lists has already been checked.
+    overcommitted &= np.sum([demand.allowed for demand in demands if demand.items], axis=0) > 1
+    if not overcommitted.any():
+        return SharingResult(allowed, ())
+    search = _SharingSearch(fleet, [demand for demand in demands if demand.items], overcommitted)
     try:
-        found = search.run()
+        assignment = search.run()
     except _SearchExhausted:
-        return SharingResult(kept, search.contending_apps, undecided=True)
-    if found is None:
-        return SharingResult(kept, search.contending_apps)
-    return SharingResult({**kept, **_distribute_contended(fleet, claims, tight, found)}, ())
+        return SharingResult(allowed, search.contending_apps, undecided=True)
+    if assignment is None:
+        return SharingResult(allowed, search.contending_apps)
+    return SharingResult({**allowed, **_distribute_contended(fleet, demands, overcommitted, assignment)}, ())
 
 
 class _SharingSearch:
-    """Finds for each application that roomy clusters do not serve enough *tight* ones, the best first."""
+    """Assigns contended clusters, best first, to applications that have too few uncontended ones."""
 
-    def __init__(self, fleet: Fleet, claims: Sequence[Demand], tight: Mask) -> None:
+    def __init__(self, fleet: Fleet, demands: Sequence[Demand], overcommitted: Mask) -> None:
         self._fleet = fleet
-        self._demands = claims
-        self._missing = {each.name: each.count - int((each.allowed & ~tight).sum()) for each in claims}
-        self._candidates = {each.name: [cluster for cluster in each.best if tight[cluster]] for each in claims}
-        needy = [each for each in claims if self._missing[each.name] > 0]
-        spare = {each.name: len(self._candidates[each.name]) - self._missing[each.name] for each in needy}
-        self._order = sorted(needy, key=lambda each: (spare[each.name], each.name))
+        self._demands = demands
+        self._missing = {
+            demand.name: demand.count - int((demand.allowed & ~overcommitted).sum()) for demand in demands
+        }
+        self._candidates = {
+            demand.name: [cluster for cluster in demand.best if overcommitted[cluster]] for demand in demands
+        }
+        needy = [demand for demand in demands if self._missing[demand.name] > 0]
+        spare = {demand.name: len(self._candidates[demand.name]) - self._missing[demand.name] for demand in needy}
+        self._order = sorted(needy, key=lambda demand: (spare[demand.name], demand.name))
         self._assignment: dict[int, tuple[int, ...]] = {}
         self._fit_cache: dict[tuple[int, tuple[int, ...]], bool] = {}
         self._attempts = 0
 
     @property
     def contending_apps(self) -> tuple[str, ...]:
-        return tuple(sorted(each.name for each in self._order))
+        return tuple(sorted(demand.name for demand in self._order))
 
     def run(self) -> dict[int, tuple[int, ...]] | None:
-        """Return the numbers of the claims on each cluster, None where there is no way; raises `_Exhausted`."""
+        """Return the demand indices on each cluster, or None if infeasible. May raise `_SearchExhausted`."""
         return self._assignment if self._place(0) else None
 
     def _place(self, position: int) -> bool:
         if position == len(self._order):
             return True
-        claim = self._order[position]
-        number = self._demands.index(claim)
-        open_ = [cluster for cluster in self._candidates[claim.name] if self._fits(cluster, number)]
-        for clusters in combinations(open_, self._missing[claim.name]):
+        demand = self._order[position]
+        index = self._demands.index(demand)
+        fitting = [cluster for cluster in self._candidates[demand.name] if self._fits(cluster, index)]
+        for clusters in combinations(fitting, self._missing[demand.name]):
             self._attempts += 1
             if self._attempts > _MAX_ATTEMPTS:
                 raise _SearchExhausted
             for cluster in clusters:
-                self._assignment[cluster] = (*self._assignment.get(cluster, ()), number)
+                self._assignment[cluster] = (*self._assignment.get(cluster, ()), index)
             if self._place(position + 1):
                 return True
             for cluster in clusters:
                 self._assignment[cluster] = self._assignment[cluster][:-1]
         return False
 
-    def _fits(self, cluster: int, number: int) -> bool:
-        together = tuple(sorted((*self._assignment.get(cluster, ()), number)))
+    def _fits(self, cluster: int, index: int) -> bool:
+        together = tuple(sorted((*self._assignment.get(cluster, ()), index)))
         key = (cluster, together)
         if key not in self._fit_cache:
-            things = [thing for each in together for thing in self._demands[each].items]
-            self._fit_cache[key] = len(together) == 1 or bool(_fits_on_cluster(self._fleet, cluster, things))
+            items = [item for member in together for item in self._demands[member].items]
+            self._fit_cache[key] = len(together) == 1 or bool(_fits_on_cluster(self._fleet, cluster, items))
         return self._fit_cache[key]
 
 
-def _fits_on_cluster(fleet: Fleet, cluster: int, things: Sequence[PackItem]) -> bool:
+def _fits_on_cluster(fleet: Fleet, cluster: int, items: Sequence[PackItem]) -> bool:
     first, last = np.searchsorted(fleet.cluster_of, [cluster, cluster + 1])
     rows = slice(int(first), int(last))
     free = {name: amount[rows] for name, amount in fleet.free.items()}
-    only = Fleet((fleet.clusters[cluster],), np.zeros(int(last - first), dtype=np.intp), free, fleet.has_label)
-    return bool(pack(only, [PackItem(each.replicas, each.demand, each.eligible[rows]) for each in things])[0] == YES)
+    single = Fleet((fleet.clusters[cluster],), np.zeros(int(last - first), dtype=np.intp), free, fleet.has_label)
+    return bool(pack(single, [PackItem(item.replicas, item.demand, item.eligible[rows]) for item in items])[0] == YES)
 
 
 def _distribute_contended(
-    fleet: Fleet, claims: Sequence[Demand], tight: Mask, found: Mapping[int, tuple[int, ...]]
+    fleet: Fleet, demands: Sequence[Demand], overcommitted: Mask, assignment: Mapping[int, tuple[int, ...]]
 ) -> dict[str, Mask]:
-    """Give what is left of the *tight* clusters away, each as long as it fits beside those that have it.
+    """Add each contended cluster to further applications for as long as they fit.
 
-    The clusters are dealt into groups, in each of which another application goes first.
+    For fairness, the clusters are split into groups, and a different application goes first in each.
     """
-    placed = [claim for claim in claims if claim.items]
-    kept = {claim.name: claim.allowed & ~tight for claim in placed}
-    for cluster, numbers in found.items():
-        for number in numbers:
-            kept[placed[number].name][cluster] = True
-    order = sorted(range(len(placed)), key=lambda number: (int(kept[placed[number].name].sum()), placed[number].name))
-    contended = np.flatnonzero(tight)
+    with_pods = [demand for demand in demands if demand.items]
+    allowed = {demand.name: demand.allowed & ~overcommitted for demand in with_pods}
+    for cluster, indices in assignment.items():
+        for index in indices:
+            allowed[with_pods[index].name][cluster] = True
+    order = sorted(
+        range(len(with_pods)), key=lambda index: (int(allowed[with_pods[index].name].sum()), with_pods[index].name)
+    )
+    contended = np.flatnonzero(overcommitted)
     groups = min(len(order), _MAX_ROTATIONS)
     for group in range(groups):
         clusters = contended[group::groups]
@@ -156,20 +161,22 @@ def _distribute_contended(
             continue
         first = group * len(order) // groups
         local, rows = select_clusters(fleet, clusters)
-        parts = [
-            tuple(PackItem(each.replicas, each.demand, each.eligible[rows]) for each in claim.items)
-            for claim in placed
+        local_items = [
+            tuple(PackItem(entry.replicas, entry.demand, entry.eligible[rows]) for entry in demand.items)
+            for demand in with_pods
         ]
-        room = BestFitPacker(local, [thing for things in parts for thing in things])
-        open_ = np.ones(len(clusters), dtype=np.bool_)
-        for number, things in enumerate(parts):
-            has = kept[placed[number].name][clusters]
-            open_ &= ~has | room.put_all(things, has)  # what only the exact search could pack takes nothing more
-        for number in (*order[first:], *order[:first]):
-            name = placed[number].name
-            mine = open_ & placed[number].allowed[clusters] & ~kept[name][clusters]
-            kept[name][clusters] |= room.put_all(parts[number], mine)
-    return kept
+        packer = BestFitPacker(local, [item for items in local_items for item in items])
+        accepting = np.ones(len(clusters), dtype=np.bool_)
+        for index, items in enumerate(local_items):
+            assigned = allowed[with_pods[index].name][clusters]
+            accepting &= ~assigned | packer.put_all(
+                items, assigned
+            )  # A cluster that best fit cannot pack accepts nothing more.
+        for index in (*order[first:], *order[:first]):
+            name = with_pods[index].name
+            selected = accepting & with_pods[index].allowed[clusters] & ~allowed[name][clusters]
+            allowed[name][clusters] |= packer.put_all(local_items[index], selected)
+    return allowed
 
 
 #: A search that tries more sets of clusters than this is given up.
@@ -178,9 +185,10 @@ _MAX_SEPARATION_ATTEMPTS: Final = 20_000
 
 @dataclass(frozen=True, slots=True)
 class Unplaced:
-    """Why apps have no clusters: *apps* contend for too few, or one is left too few by its own *rules*.
+    """Applications that have too few clusters.
 
-    *undecided* where the search was given up before it found an answer.
+    Either several `apps` must be separated, or one was restricted by its own `rules`. `undecided` is true if the
+    search reached its limit.
     """
 
     apps: tuple[str, ...]
@@ -190,7 +198,7 @@ class Unplaced:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SeparationResult:
-    """The partitions, in order of app; those of *unplaced* apps are as they were given."""
+    """The partitions, sorted by application. Those of unplaced applications are unchanged."""
 
     partitions: tuple[Partition, ...]
     unplaced: tuple[Unplaced, ...]
@@ -200,20 +208,20 @@ class _SeparationExhausted(Exception):
     pass
 
 
-def separate_apps(partitions: Iterable[Partition], company: Iterable[SharingRule]) -> SeparationResult:
-    """Take clusters from *partitions* until no two apps that contend by *company* have one in common.
+def separate_apps(partitions: Iterable[Partition], sharing_rules: Iterable[SharingRule]) -> SeparationResult:
+    """Remove candidate clusters until no two conflicting applications have one in common.
 
-    Two apps contend where either does not admit the other. Every app keeps as many clusters as it needs. The answer
-    depends on no order.
+    Two applications conflict if the sharing rules of either exclude the other. Every application keeps at least as
+    many clusters as it needs. The result does not depend on the input order.
     """
-    given = {each.app: each for each in sorted(partitions, key=lambda each: each.app)}
-    short = {name: each for name, each in given.items() if len(each.combined.order) < each.count}
-    unplaced = [Unplaced((name,), each.combined.emptied_by) for name, each in short.items()]
-    enough = {name: each for name, each in given.items() if name not in short}
-    contending = _conflict_graph(enough, tuple(company))
-    for apps in _connected_components(contending):
+    by_app = {partition.app: partition for partition in sorted(partitions, key=lambda partition: partition.app)}
+    short = {name: partition for name, partition in by_app.items() if len(partition.combined.order) < partition.count}
+    unplaced = [Unplaced((name,), partition.combined.emptied_by) for name, partition in short.items()]
+    enough = {name: partition for name, partition in by_app.items() if name not in short}
+    conflicts = _conflict_graph(enough, tuple(sharing_rules))
+    for apps in _connected_components(conflicts):
         try:
-            needed = _assign_required([enough[app] for app in apps], contending)
+            needed = _assign_required([enough[app] for app in apps], conflicts)
         except _SeparationExhausted:
             unplaced.append(Unplaced(apps, undecided=True))
             continue
@@ -221,61 +229,72 @@ def separate_apps(partitions: Iterable[Partition], company: Iterable[SharingRule
             unplaced.append(Unplaced(apps))
             continue
         for app, mask in _distribute_remaining(
-            {app: enough[app].combined.allowed for app in apps}, contending, needed
+            {app: enough[app].combined.allowed for app in apps}, conflicts, needed
         ).items():
-            given[app] = narrow_partition(given[app], mask)
-    return SeparationResult(tuple(given.values()), tuple(unplaced))
+            by_app[app] = narrow_partition(by_app[app], mask)
+    return SeparationResult(tuple(by_app.values()), tuple(unplaced))
 
 
-def _conflict_graph(apps: Iterable[str], company: Sequence[SharingRule]) -> dict[str, frozenset[str]]:
-    stated: dict[str, list[SharingRule]] = {app: [] for app in apps}
-    for each in company:
-        if each.app in stated:
-            stated[each.app].append(each)
-    found: dict[str, set[str]] = {app: set() for app in stated}
-    for one, other in combinations(stated, 2):
-        if not all(each.admits(beside) for app, beside in ((one, other), (other, one)) for each in stated[app]):
-            found[one].add(other)
-            found[other].add(one)
-    return {app: frozenset(others) for app, others in found.items()}
+def _conflict_graph(apps: Iterable[str], sharing_rules: Sequence[SharingRule]) -> dict[str, frozenset[str]]:
+    rules_by_app: dict[str, list[SharingRule]] = {app: [] for app in apps}
+    for rule in sharing_rules:
+        if rule.app in rules_by_app:
+            rules_by_app[rule.app].append(rule)
+    conflicts: dict[str, set[str]] = {app: set() for app in rules_by_app}
+    for first, second in combinations(rules_by_app, 2):
+        if not all(
+            rule.admits(neighbour)
+            for app, neighbour in ((first, second), (second, first))
+            for rule in rules_by_app[app]
+        ):
+            conflicts[first].add(second)
+            conflicts[second].add(first)
+    return {app: frozenset(others) for app, others in conflicts.items()}
 
 
-def _connected_components(contending: Mapping[str, frozenset[str]]) -> Iterator[tuple[str, ...]]:
-    """Yield the apps that contend with each other, directly or through others; an app for itself is none."""
+def _connected_components(conflicts: Mapping[str, frozenset[str]]) -> Iterator[tuple[str, ...]]:
+    """Yield the connected components of the conflict graph that have at least two applications."""
     seen: set[str] = set()
-    for app, others in contending.items():
+    for app, others in conflicts.items():
         if app in seen or not others:
             continue
-        component, waiting = {app}, [app]
-        while waiting:
-            fresh = contending[waiting.pop()] - component
-            component |= fresh
-            waiting += fresh
+        component, stack = {app}, [app]
+        while stack:
+            unvisited = conflicts[stack.pop()] - component
+            component |= unvisited
+            stack += unvisited
         seen |= component
         yield tuple(sorted(component))
 
 
 def _assign_required(
-    partitions: Sequence[Partition], contending: Mapping[str, frozenset[str]]
+    partitions: Sequence[Partition], conflicts: Mapping[str, frozenset[str]]
 ) -> dict[str, tuple[int, ...]] | None:
-    """Return the clusters that each app gets first, as many as it needs; None where there are not enough."""
-    needs = {each.app: each.count for each in partitions}
-    rivals = {app: sum(needs[other] for other in contending[app]) for app in needs}
-    offers = {each.app: each.combined.order[: each.count + rivals[each.app]].tolist() for each in partitions}
-    order = sorted(needs, key=lambda app: (len(offers[app]) - needs[app] - rivals[app], -rivals[app], app))
+    """Give each application the number of clusters it needs, or return None if that is impossible.
+
+    An application that needs n clusters only considers its best n + (the total that its rivals need). At least n of
+    those remain free whatever the rivals choose, so no solution is missed.
+    """
+    needs = {partition.app: partition.count for partition in partitions}
+    rivals = {app: sum(needs[other] for other in conflicts[app]) for app in needs}
+    candidates = {
+        partition.app: partition.combined.order[: partition.count + rivals[partition.app]].tolist()
+        for partition in partitions
+    }
+    order = sorted(needs, key=lambda app: (len(candidates[app]) - needs[app] - rivals[app], -rivals[app], app))
     chosen: dict[str, tuple[int, ...]] = {}
-    tries = 0
+    attempts = 0
 
     def place(position: int) -> bool:
-        nonlocal tries
+        nonlocal attempts
         if position == len(order):
             return True
         app = order[position]
-        taken = {cluster for other in contending[app] for cluster in chosen.get(other, ())}
-        free = [cluster for cluster in offers[app] if cluster not in taken]
+        occupied = {cluster for other in conflicts[app] for cluster in chosen.get(other, ())}
+        free = [cluster for cluster in candidates[app] if cluster not in occupied]
         for clusters in combinations(free, needs[app]):
-            tries += 1
-            if tries > _MAX_SEPARATION_ATTEMPTS:
+            attempts += 1
+            if attempts > _MAX_SEPARATION_ATTEMPTS:
                 raise _SeparationExhausted
             chosen[app] = clusters
             if place(position + 1):
@@ -287,39 +306,43 @@ def _assign_required(
 
 
 def _distribute_remaining(
-    allowed: Mapping[str, Mask], contending: Mapping[str, frozenset[str]], needed: Mapping[str, tuple[int, ...]]
+    allowed: Mapping[str, Mask], conflicts: Mapping[str, frozenset[str]], needed: Mapping[str, tuple[int, ...]]
 ) -> dict[str, Mask]:
-    """Return which clusters each app keeps: those that it needs, and its share of those that nobody needs."""
-    colours = _greedy_colouring(contending, allowed)
+    """Distribute unassigned clusters round-robin over the colour classes of the conflict graph.
+
+    Each application then also takes every allowed cluster that none of its rivals has.
+    """
+    colours = _greedy_colouring(conflicts, allowed)
     size = len(next(iter(allowed.values())))
-    open_ = np.ones(size, dtype=np.bool_)
-    kept = {app: np.zeros(size, dtype=np.bool_) for app in allowed}
+    unassigned = np.ones(size, dtype=np.bool_)
+    assigned = {app: np.zeros(size, dtype=np.bool_) for app in allowed}
     for app, clusters in needed.items():
-        kept[app][list(clusters)] = True
-        open_[list(clusters)] = False
+        assigned[app][list(clusters)] = True
+        unassigned[list(clusters)] = False
     wanted = np.zeros((max(colours.values()) + 1, size), dtype=np.bool_)
     for app, colour in colours.items():
-        wanted[colour] |= allowed[app] & open_
+        wanted[colour] |= allowed[app] & unassigned
     turn = np.arange(size) % np.maximum(wanted.sum(axis=0), 1)
     dealt = wanted & (np.cumsum(wanted, axis=0) - 1 == turn)
     for app, colour in colours.items():
-        kept[app] |= dealt[colour] & allowed[app]
+        assigned[app] |= dealt[colour] & allowed[app]
     for app in allowed:
-        rivals = np.logical_or.reduce([kept[other] for other in contending[app]])
-        kept[app] |= allowed[app] & ~rivals
-    return kept
+        rivals = np.logical_or.reduce([assigned[other] for other in conflicts[app]])
+        assigned[app] |= allowed[app] & ~rivals
+    return assigned
 
 
-def _greedy_colouring(contending: Mapping[str, frozenset[str]], apps: Iterable[str]) -> dict[str, int]:
-    """Give contending apps different numbers, few in all: who has most contenders first, each the lowest free."""
+def _greedy_colouring(conflicts: Mapping[str, frozenset[str]], apps: Iterable[str]) -> dict[str, int]:
+    """Colour the conflict graph greedily, by descending degree."""
     colours: dict[str, int] = {}
-    for app in sorted(apps, key=lambda app: (-len(contending[app]), app)):
-        used = {colours[other] for other in contending[app] if other in colours}
-        colours[app] = next(number for number in range(len(used) + 1) if number not in used)
+    for app in sorted(apps, key=lambda app: (-len(conflicts[app]), app)):
+        used = {colours[other] for other in conflicts[app] if other in colours}
+        colours[app] = next(index for index in range(len(used) + 1) if index not in used)
     return colours
 
 
 def narrow_partition(partition: Partition, mask: Mask) -> Partition:
+    """Restrict a partition to the clusters in `mask`."""
     combined = partition.combined
     best = combined.order[mask[combined.order]]
     return replace(partition, combined=replace(combined, allowed=mask, order=best))

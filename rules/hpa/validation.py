@@ -1,9 +1,7 @@
-"""The bodies of the intent API: their fields, the published spellings of them, and what is wrong with one.
+"""Validation of intent API bodies, and the hierarchy of item types with their URL paths.
 
-A body is read in two steps: of a wrong JSON type is `Undecodable`; of the right type but not allowed is `BadInput`.
-What comes out has one spelling and keeps the values as they were given.
-
-The levels of the intent API, in one literal table: paths, bodies and what may not be changed beside what.
+A value of the wrong JSON type raises `WrongType` (HTTP 422). A value of the right type that is not allowed raises
+`BadInput` (HTTP 400). The validators return the body with canonical field names and unchanged values.
 """
 
 import re
@@ -41,54 +39,54 @@ _NAME: Final = re.compile(NAME_PATTERN[1:-1])
 _MAX_LENGTHS: Final = {"name": 128, "description": 1024, "userData1": 512, "userData2": 512}
 _WEIGHTS: Final = range(1, 11)
 
-#: Fields of a document around the body: where it belongs, and what other versions of the interface say there.
+#: Document fields outside the body, such as its path. They are ignored.
 _ENVELOPE_FIELDS: Final = frozenset({"path", "resourceContext", "version", "apiVersion", "kind", "file"})
 
 
-def validate_parent(given: object) -> Body:
-    """Read a project, an application or a cluster."""
-    body = _validate_envelope(given)
+def validate_parent(document: object) -> Body:
+    """Validate the body of a project, application or cluster."""
+    body = _validate_envelope(document)
     _convert(body, Parent, "")
     return _build_body(body, body.get("spec"))
 
 
-def validate_composite_app(given: object) -> Body:
-    """Read a composite application."""
-    body = _validate_envelope(given)
+def validate_composite_app(document: object) -> Body:
+    """Validate the body of a composite application."""
+    body = _validate_envelope(document)
     spec = _resolve_aliases(_get_object(body, "spec"), "spec", {"version": "compositeAppVersion"})
-    read = _convert({**body, "spec": spec}, CompositeApp, "")
-    _check_name(read.spec.version, "spec.compositeAppVersion")
+    parsed = _convert({**body, "spec": spec}, CompositeApp, "")
+    _check_name(parsed.spec.version, "spec.compositeAppVersion")
     return _build_body(body, spec)
 
 
-def validate_group(given: object) -> Body:
-    """Read a deployment intent group."""
-    body = _validate_envelope(given)
+def validate_group(document: object) -> Body:
+    """Validate the body of a deployment intent group."""
+    body = _validate_envelope(document)
     _reject_unknown_fields(
         _get_object(_get_object(body, "spec"), "placement", "spec.placement"), "spec.placement", Placement
     )
-    read = _convert(body, Group, "")
-    placement = read.spec.placement if read.spec else None
+    parsed = _convert(body, Group, "")
+    placement = parsed.spec.placement if parsed.spec else None
     if placement is not None:
         if (placement.any_of is None) == (placement.all_of is None):
-            raise BadInput("spec.placement: needs either anyOf or allOf")
+            raise BadInput("spec.placement: set exactly one of anyOf and allOf")
         for field, clusters in (("anyOf", placement.any_of), ("allOf", placement.all_of)):
             if clusters is not None and (not clusters or not all(clusters)):
-                raise BadInput(f"spec.placement.{field}: needs at least one cluster, each with a name")
+                raise BadInput(f"spec.placement.{field}: must list at least one cluster, and no empty names")
             if clusters is not None and len(set(clusters)) < len(clusters):
-                raise BadInput(f"spec.placement.{field}: names a cluster twice")
+                raise BadInput(f"spec.placement.{field}: lists a cluster more than once")
     return _build_body(body, body.get("spec"))
 
 
-def validate_intent(given: object) -> Body:
-    """Read an intent; what was embedded by an earlier GET may only be empty."""
-    body = _validate_envelope(given)
+def validate_intent(document: object) -> Body:
+    """Validate the body of an intent. `resourceConsumers`, which GET adds, must be empty."""
+    body = _validate_envelope(document)
     spec = _resolve_aliases(_get_object(body, "spec"), "spec", {"app": "appName", "app-name": "appName"})
     if spec.pop("resourceConsumers", None):
-        raise BadInput("spec.resourceConsumers: each consumer is posted under the intent")
+        raise BadInput("spec.resourceConsumers: must be empty; create each consumer with its own POST")
     _reject_unknown_fields(spec, "spec", IntentSpec)
-    read = _convert({**body, "spec": spec}, Intent, "")
-    _check_name(read.spec.app_name, "spec.appName")
+    parsed = _convert({**body, "spec": spec}, Intent, "")
+    _check_name(parsed.spec.app_name, "spec.appName")
     return _build_body(body, spec)
 
 
@@ -99,32 +97,32 @@ _CONSUMER_ALIASES: Final = {
 }
 
 
-def validate_consumer(given: object) -> Body:
-    """Read a resource consumer."""
-    body = _validate_envelope(given)
+def validate_consumer(document: object) -> Body:
+    """Validate the body of a resource consumer."""
+    body = _validate_envelope(document)
     spec = _get_object(body, "spec")
     inner = _get_object(spec, "consumer", "spec.consumer")
     flat = {key: value for key, value in spec.items() if key != "consumer"}
-    where = "spec.consumer" if inner or not flat else "spec"
+    location = "spec.consumer" if inner or not flat else "spec"
     target = _merge_nested(
         _resolve_aliases(inner, "spec.consumer", _CONSUMER_ALIASES), _resolve_aliases(flat, "spec", _CONSUMER_ALIASES)
     )
     target = {key: value for key, value in target.items() if value is not None}
-    _reject_unknown_fields(target, where, Object)
-    read = _convert({**body, "spec": {"consumer": target}}, Consumer, "").spec.consumer
-    texts = {"name": read.name, "kind": read.kind, "apiVersion": read.api_version}
-    texts |= {"container-name": read.container, "namespace": read.namespace}
-    for field, value in texts.items():
+    _reject_unknown_fields(target, location, Object)
+    parsed = _convert({**body, "spec": {"consumer": target}}, Consumer, "").spec.consumer
+    strings = {"name": parsed.name, "kind": parsed.kind, "apiVersion": parsed.api_version}
+    strings |= {"container-name": parsed.container, "namespace": parsed.namespace}
+    for field, value in strings.items():
         if value is not None and (not value or len(value) > 253):
-            raise BadInput(f"{where}.{field}: needs 1 to 253 characters")
-    if read.replicas is not None and not 1 <= read.replicas <= MAX_REPLICAS:
-        raise BadInput(f"{where}.replicas: {read.replicas} is less than 1 or more than {MAX_REPLICAS}")
+            raise BadInput(f"{location}.{field}: must have 1 to 253 characters")
+    if parsed.replicas is not None and not 1 <= parsed.replicas <= MAX_REPLICAS:
+        raise BadInput(f"{location}.replicas: {parsed.replicas} is not between 1 and {MAX_REPLICAS}")
     return _build_body(body, {"consumer": target})
 
 
-def validate_requirement(given: object) -> Body:
-    """Read a resource requirement."""
-    body = _validate_envelope(given)
+def validate_requirement(document: object) -> Body:
+    """Validate the body of a resource requirement."""
+    body = _validate_envelope(document)
     spec = _get_object(body, "spec")
     nested = _get_object(spec, "resource", "spec.resource")
     if "resource" in spec:
@@ -132,41 +130,41 @@ def validate_requirement(given: object) -> Body:
     spec = {key: value for key, value in spec.items() if value is not None}
     _reject_unknown_fields({key: value for key, value in spec.items() if key != "key"}, "spec", RequirementSpec)
     if spec.get("allocatable") is True and "key" in spec:
-        raise BadInput("spec.key: not of an allocatable resource, whose name is name")
+        raise BadInput("spec.key: not allowed for an allocatable resource; use name")
     spec = _resolve_aliases(spec, "spec", {"key": "name"})
-    read = _convert({**body, "spec": spec}, Requirement, "").spec
-    if read.weight is not None and read.weight not in _WEIGHTS:
-        raise BadInput(f"spec.weight: {read.weight} is not from 1 to 10")
-    if read.allocatable:
-        _check_allocatable(read)
+    parsed = _convert({**body, "spec": spec}, Requirement, "").spec
+    if parsed.weight is not None and parsed.weight not in _WEIGHTS:
+        raise BadInput(f"spec.weight: {parsed.weight} is not between 1 and 10")
+    if parsed.allocatable:
+        _check_allocatable(parsed)
     else:
-        _check_label(read)
+        _check_label(parsed)
     return _build_body(body, spec)
 
 
-def _check_allocatable(read: RequirementSpec) -> None:
-    if read.value is not None:
-        raise BadInput("spec.value: not of an allocatable resource")
-    if not _is_container_resource(read.name):
-        raise BadInput(f"spec.name: {read.name!r} is no resource of a container, such as cpu or nvidia.com/gpu")
-    page = amounts.huge_page_size(read.name)
-    if read.requests is None and read.limits is None:
-        raise BadInput("spec.requests: missing, and so is limits")
-    amounts.unit_scale(read.name, read.units)
-    found = {
-        field: amounts.parse_amount(read.name, given, read.units, f"spec.{field}")
-        for field, given in (("requests", read.requests), ("limits", read.limits))
-        if given is not None
+def _check_allocatable(spec: RequirementSpec) -> None:
+    if spec.value is not None:
+        raise BadInput("spec.value: not allowed for an allocatable resource")
+    if not _is_container_resource(spec.name):
+        raise BadInput(f"spec.name: {spec.name!r} is not a container resource such as cpu or nvidia.com/gpu")
+    page_size = amounts.huge_page_size(spec.name)
+    if spec.requests is None and spec.limits is None:
+        raise BadInput("spec.requests: missing; set requests, limits or both")
+    amounts.unit_scale(spec.name, spec.units)
+    parsed = {
+        field: amounts.parse_amount(spec.name, raw, spec.units, f"spec.{field}")
+        for field, raw in (("requests", spec.requests), ("limits", spec.limits))
+        if raw is not None
     }
-    least, most = found.get("requests"), found.get("limits")
-    if page and any(counted % page for counted in found.values()):
-        raise BadInput(f"spec.{next(iter(found))}: no whole number of pages of {read.name}")
-    if least is None or most is None:
+    request, limit = parsed.get("requests"), parsed.get("limits")
+    if page_size and any(amount % page_size for amount in parsed.values()):
+        raise BadInput(f"spec.{next(iter(parsed))}: not a whole number of pages of {spec.name}")
+    if request is None or limit is None:
         return
-    if least > most:
-        raise BadInput(f"spec.requests: {read.requests} is more than limits {read.limits}")
-    if least != most and amounts.requires_equal_limit(read.name):
-        raise BadInput(f"spec.limits: {read.limits} has to equal requests {read.requests} for {read.name}")
+    if request > limit:
+        raise BadInput(f"spec.requests: {spec.requests} is more than limits {spec.limits}")
+    if request != limit and amounts.requires_equal_limit(spec.name):
+        raise BadInput(f"spec.limits: {spec.limits} must equal requests {spec.requests} for {spec.name}")
 
 
 def _is_container_resource(name: str) -> bool:
@@ -177,100 +175,102 @@ def _is_container_resource(name: str) -> bool:
     return name in ("cpu", "memory", "ephemeral-storage") or name.startswith("hugepages-")
 
 
-def _check_label(read: RequirementSpec) -> None:
+def _check_label(spec: RequirementSpec) -> None:
     for field in ("requests", "limits", "units"):
-        if getattr(read, field) is not None:
-            raise BadInput(f"spec.{field}: only of an allocatable resource")
-    if read.value is None:
+        if getattr(spec, field) is not None:
+            raise BadInput(f"spec.{field}: only allowed for an allocatable resource")
+    if spec.value is None:
         raise BadInput("spec.value: missing")
-    if not is_valid_label_key(read.name):
-        raise BadInput(f"spec.name: {read.name!r} is no key of a label")
-    if not is_valid_label_value(read.value):
-        raise BadInput(f"spec.value: {read.value!r} is no value of a label")
+    if not is_valid_label_key(spec.name):
+        raise BadInput(f"spec.name: {spec.name!r} is not a valid label key")
+    if not is_valid_label_value(spec.value):
+        raise BadInput(f"spec.value: {spec.value!r} is not a valid label value")
 
 
-def _validate_envelope(given: object) -> Body:
-    """Check what all bodies have in common: an object of metadata and spec."""
-    if given is None:
+def _validate_envelope(document: object) -> Body:
+    """Check that the body is an object with valid metadata and at most a spec."""
+    if document is None:
         raise BadInput("body: empty")
-    if not isinstance(given, Mapping):
+    if not isinstance(document, Mapping):
         raise WrongType("body: expected one object")
-    body = {str(key): value for key, value in given.items() if key not in _ENVELOPE_FIELDS}
+    body = {str(key): value for key, value in document.items() if key not in _ENVELOPE_FIELDS}
     for key in body:
         if key not in ("metadata", "spec"):
-            raise BadInput(f"{key}: no such field; there are metadata and spec")
+            raise BadInput(f"{key}: no such field; valid fields are metadata and spec")
     if body.get("metadata") is None:
         raise BadInput("metadata: missing")
     metadata = _get_object(body, "metadata")
     _reject_unknown_fields(metadata, "metadata", Metadata)
-    read = _convert({key: value for key, value in metadata.items() if value is not None}, Metadata, "metadata")
-    _check_name(read.name, "metadata.name")
+    parsed = _convert({key: value for key, value in metadata.items() if value is not None}, Metadata, "metadata")
+    _check_name(parsed.name, "metadata.name")
     for field, value in (
-        ("description", read.description), ("userData1", read.user_data1), ("userData2", read.user_data2)
+        ("description", parsed.description), ("userData1", parsed.user_data1), ("userData2", parsed.user_data2)
     ):  # fmt: skip
         if value is not None and len(value) > _MAX_LENGTHS[field]:
             raise BadInput(f"metadata.{field}: longer than {_MAX_LENGTHS[field]} characters")
-    return body | {"metadata": msgspec.to_builtins(read)}
+    return body | {"metadata": msgspec.to_builtins(parsed)}
 
 
 def _check_name(name: str, field: str) -> None:
     if len(name) > _MAX_LENGTHS["name"]:
         raise BadInput(f"{field}: longer than {_MAX_LENGTHS['name']} characters")
     if _NAME.fullmatch(name) is None:
-        raise BadInput(f"{field}: {name!r} has to begin and end with a letter or digit, with only - _ . between")
+        raise BadInput(
+            f"{field}: {name!r} must start and end with a letter or digit and contain only those and - _ ."
+        )
 
 
-def _get_object(given: Mapping[str, Any], key: str, where: str = "") -> Body:
-    value = given.get(key)
+def _get_object(container: Mapping[str, Any], key: str, location: str = "") -> Body:
+    value = container.get(key)
     if value is None:
         return {}
     if not isinstance(value, Mapping):
-        raise WrongType(f"{where or key}: expected an object")
+        raise WrongType(f"{location or key}: expected an object")
     return {str(name): item for name, item in value.items()}
 
 
-def _resolve_aliases(given: Body, where: str, spellings: Mapping[str, str]) -> Body:
-    """Bring every field to its one spelling; raises `BadInput` where two spellings of a field differ."""
-    found: Body = {}
-    for key, value in given.items():
-        name = spellings.get(key, key)
-        if name in found and found[name] != value:
-            raise BadInput(f"{where}.{key}: differs from {name}, which it is another spelling of")
-        found[name] = value
-    return found
+def _resolve_aliases(fields: Body, location: str, aliases: Mapping[str, str]) -> Body:
+    """Rename aliases to canonical field names, rejecting aliases with conflicting values."""
+    resolved: Body = {}
+    for key, value in fields.items():
+        name = aliases.get(key, key)
+        if name in resolved and resolved[name] != value:
+            raise BadInput(f"{location}.{key}: differs from its alias {name}; set only one of them")
+        resolved[name] = value
+    return resolved
 
 
 def _merge_nested(inner: Body, outer: Body) -> Body:
-    """Put what stands in the spec itself beside what stands one level deeper."""
+    """Merge fields written directly in the spec with those nested one level deeper."""
     for key, value in outer.items():
         if key in inner and inner[key] != value:
-            raise BadInput(f"spec.{key}: given twice, with different values")
+            raise BadInput(f"spec.{key}: set twice with different values")
     return {**outer, **inner}
 
 
-def _reject_unknown_fields(given: Iterable[str], where: str, kind: type[Struct]) -> None:
-    known = [field.encode_name for field in msgspec.structs.fields(kind)]
-    for key in given:
-        if key not in known:
-            raise BadInput(f"{where}.{key}: no such field; there are {', '.join(known)}")
+def _reject_unknown_fields(keys: Iterable[str], location: str, schema_type: type[Struct]) -> None:
+    valid_fields = [field.encode_name for field in msgspec.structs.fields(schema_type)]
+    for key in keys:
+        if key not in valid_fields:
+            raise BadInput(f"{location}.{key}: no such field; valid fields are {', '.join(valid_fields)}")
 
 
-def _convert(given: object, kind: type[T], where: str) -> T:
+def _convert(value: object, schema_type: type[T], location: str) -> T:
     try:
-        return msgspec.convert(given, kind)
+        return msgspec.convert(value, schema_type)
     except msgspec.ValidationError as error:
         message, _, path = str(error).partition(" - at `$")
-        path = (where + path.rstrip("`")).lstrip(".")
+        path = (location + path.rstrip("`")).lstrip(".")
         if (missing := re.fullmatch(r"Object missing required field `(.+)`", message)) is not None:
             raise BadInput(f"{'.'.join(filter(None, (path, missing[1])))}: missing") from None
         raise WrongType(f"{path or 'body'}: {message[:1].lower()}{message[1:]}") from None
 
 
 def _build_body(body: Body, spec: Any) -> Body:
-    found = {"metadata": body["metadata"]}
+    result = {"metadata": body["metadata"]}
     if spec is not None:
-        found["spec"] = spec
-    return found
+        result["spec"] = spec
+    return result
 
 
 Validator = Callable[[object], Body]
@@ -278,11 +278,17 @@ Validator = Callable[[object], Body]
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """One kind of item.
+    """One item type in the API's hierarchy.
 
-    *above* is the level of its parent, "" for none. *parts* names what its own part of a path is made of. With
-    *settled* an item cannot be replaced while it has children. *filter* names the query parameters that ask a
-    collection for one item.
+    Attributes:
+        segment: Path segment of the collection.
+        parent: Name of the parent level, or "" at the top.
+        path_params: Names of the path parameters that identify one item.
+        validate: Function that validates and normalises a body.
+        schema: Body type for the OpenAPI document.
+        title: Human-readable name.
+        immutable_with_children: Whether an item that has children cannot be replaced.
+        filter_params: Query parameters that select one item of the collection.
     """
 
     segment: str
@@ -295,12 +301,12 @@ class Level:
     filter_params: tuple[str, ...] = ()
 
     def item_name(self, body: Body) -> str:
-        """Return what stands in a path for the item with this *body*."""
+        """Return the part of the URL path that identifies the item with this body."""
         name = str(body["metadata"]["name"])
         return f"{name}/{body['spec']['compositeAppVersion']}" if len(self.path_params) > 1 else name
 
 
-#: By the name of the level.
+#: All item types, by level name.
 LEVELS: Final[Mapping[str, Level]] = {
     "project": Level("projects", "", ("project",), validate_parent, schema.Parent, "project"),
     "composite_app": Level(
@@ -309,7 +315,8 @@ LEVELS: Final[Mapping[str, Level]] = {
     ),
     "app": Level("apps", "composite_app", ("app",), validate_parent, schema.Parent, "application"),
     "group": Level(
-        "deployment-intent-groups", "composite_app", ("group",), validate_group, schema.Group, "deployment intent group"
+        "deployment-intent-groups", "composite_app", ("group",), validate_group, schema.Group,
+        "deployment intent group",
     ),
     "intent": Level(
         "hpa-intents", "group", ("intent",), validate_intent, schema.Intent, "HPA intent", True, ("intent",)
@@ -327,7 +334,7 @@ LEVELS: Final[Mapping[str, Level]] = {
 
 
 def level_chain(name: str) -> Iterator[Level]:
-    """Yield the levels from the topmost parent down to *name*."""
+    """Yield the levels from the root down to the named level."""
     level = LEVELS[name]
     if level.parent:
         yield from level_chain(level.parent)
@@ -335,13 +342,13 @@ def level_chain(name: str) -> Iterator[Level]:
 
 
 def collection_template(name: str) -> str:
-    """Return the path of a collection with a ``{field}`` for each part that varies, without leading slash."""
-    *above, level = level_chain(name)
-    return "/".join([*(_item_segments(each) for each in above), level.segment])
+    """Return the path template of a collection, with `{name}` placeholders and no leading slash."""
+    *ancestors, level = level_chain(name)
+    return "/".join([*(_item_segments(ancestor) for ancestor in ancestors), level.segment])
 
 
 def item_template(name: str) -> str:
-    """Return the path of one item, as `template`."""
+    """Return the path template of one item, in the format of `collection_template`."""
     return f"{collection_template(name)}/{'/'.join(map(_placeholder, LEVELS[name].path_params))}"
 
 
@@ -354,34 +361,34 @@ def _item_segments(level: Level) -> str:
 
 
 def match_collection(path: str) -> tuple[str, dict[str, str]] | None:
-    """Return the level of the collection at *path* and what stands for its varying parts; None for another path.
+    """Return the level name and path parameters of a collection path, or None if it matches no level.
 
-    A leading slash and ``v2`` may stand before it.
+    A leading slash and a `v2` prefix are ignored.
     """
-    steps = path.strip().strip("/").split("/")
-    if steps[0] == "v2":
-        del steps[0]
+    segments = path.strip().strip("/").split("/")
+    if segments[0] == "v2":
+        del segments[0]
     for name in LEVELS:
-        found = _match_segments(collection_template(name).split("/"), steps)
-        if found is not None:
-            return name, found
+        params = _match_segments(collection_template(name).split("/"), segments)
+        if params is not None:
+            return name, params
     return None
 
 
-def _match_segments(wanted: list[str], steps: list[str]) -> dict[str, str] | None:
-    if len(wanted) != len(steps) or not all(steps):
+def _match_segments(template: list[str], segments: list[str]) -> dict[str, str] | None:
+    if len(template) != len(segments) or not all(segments):
         return None
-    found: dict[str, str] = {}
-    for want, step in zip(wanted, steps, strict=True):
-        if want.startswith("{"):
-            found[want[1:-1]] = step
-        elif want != step:
+    params: dict[str, str] = {}
+    for expected, segment in zip(template, segments, strict=True):
+        if expected.startswith("{"):
+            params[expected[1:-1]] = segment
+        elif expected != segment:
             return None
-    return found
+    return params
 
 
 def check_consumer(requirement: Mapping[str, Any], consumer: Mapping[str, Any]) -> str:
-    """Return what is wrong with posting *requirement* under *consumer*, "" for nothing."""
+    """Return why the requirement cannot be added to the consumer, or "" if it can."""
     if requirement["spec"]["allocatable"] and not consumer["spec"]["consumer"].get("container-name"):
-        return "spec.allocatable: the consumer names no container-name, which would be given the resource"
+        return "spec.allocatable: an allocatable resource needs a container; set container-name on the consumer"
     return ""

@@ -1,4 +1,4 @@
-"""Reservations on a real API server: asked for by the extender, settled by the controller, with taints that end."""
+"""Disk reservations on a real API server: the extender, the controller and the lifecycle of taints."""
 
 import signal
 from typing import Any
@@ -18,52 +18,52 @@ RESERVING = pytest.mark.parametrize("disks", [{"settings": "reserve = true"}], i
 SEQUENTIAL = pytest.mark.parametrize("disks", [{"settings": "reserve = true\nsequential = true"}], indirect=True)
 
 
-def spec(here: Disks, pod: str) -> dict[str, Any]:
-    """The reservation of a pod, empty where there is none."""
-    status, answer = here.cluster.call("GET", f"{RESERVATIONS}/default-{pod}")
+def spec(env: Disks, pod: str) -> dict[str, Any]:
+    """Return the spec of a pod's reservation, or an empty dict if it has none."""
+    status, answer = env.cluster.call("GET", f"{RESERVATIONS}/default-{pod}")
     return dict(answer["spec"]) if status == 200 else {}
 
 
-def settled(here: Disks, pod: str, status: str) -> dict[str, Any]:
-    """Wait for a state of the reservation of *pod*."""
-    wait_for(lambda: nudged(here) and spec(here, pod).get("Status") == status, 120)
-    return spec(here, pod)
+def wait_for_status(env: Disks, pod: str, status: str) -> dict[str, Any]:
+    """Wait until the pod's reservation has this status."""
+    wait_for(lambda: touch_node(env) and spec(env, pod).get("Status") == status, 120)
+    return spec(env, pod)
 
 
-def bound(here: Disks, pod: str) -> str:
-    """Wait until *pod* has a node."""
-    wait_for(lambda: nudged(here) and bool(here.cluster.node_of(pod)), 120)
-    return here.cluster.node_of(pod)
+def wait_until_bound(env: Disks, pod: str) -> str:
+    """Wait until the pod is bound."""
+    wait_for(lambda: touch_node(env) and bool(env.cluster.node_of(pod)), 120)
+    return env.cluster.node_of(pod)
 
 
 _TICKS = iter(range(10**9))
 
 
-def nudged(here: Disks) -> bool:
-    """Change a node, as kubelets do all the time: the scheduler then tries again what it could not place."""
+def touch_node(env: Disks) -> bool:
+    """Update a node, as a kubelet would, so that the scheduler retries pending pods."""
     change = {"metadata": {"labels": {"nudged": str(next(_TICKS))}}}
-    return here.cluster.call("PATCH", f"{NODES}/{here.nodes[0]}", change, MERGE)[0] == 200
+    return env.cluster.call("PATCH", f"{NODES}/{env.nodes[0]}", change, MERGE)[0] == 200
 
 
-def marks(here: Disks, node: str) -> tuple[str, str, str]:
-    """The label and the text of the taint of a node's capacity, and whom it is provisional for."""
-    meta = here.cluster.call("GET", f"{CAPACITIES}/ac-d-{node}")[1]["metadata"]
+def taint_state(env: Disks, node: str) -> tuple[str, str, str]:
+    """Return the taint label, taint text and provisional reservation of a node's capacity."""
+    meta = env.cluster.call("GET", f"{CAPACITIES}/ac-d-{node}")[1]["metadata"]
     labels, notes = meta.get("labels") or {}, meta.get("annotations") or {}
     return labels.get(TAINT, ""), notes.get(TAINT, ""), notes.get(PROVISIONAL, "")
 
 
-def until_marked(here: Disks, expected: dict[str, tuple[str, str, str]]) -> None:
-    """Wait until the capacities of nodes carry what is *expected*."""
-    found: dict[str, tuple[str, str, str]] = {}
+def wait_for_taints(env: Disks, expected: dict[str, tuple[str, str, str]]) -> None:
+    """Wait until the nodes' capacities have the expected taints."""
+    actual: dict[str, tuple[str, str, str]] = {}
 
     def as_expected() -> bool:
-        found.update({node: marks(here, node) for node in expected})
-        return found == expected
+        actual.update({node: taint_state(env, node) for node in expected})
+        return actual == expected
 
     try:
         wait_for(as_expected, 90)
     except AssertionError:
-        raise AssertionError(f"taints are {found}") from None
+        raise AssertionError(f"taints are {actual}") from None
 
 
 FREE = ("", "", "")
@@ -78,37 +78,37 @@ def test_a_disk_is_dedicated_reserved_used_and_released(disks: Disks) -> None:
     disks.cluster.create(CAPACITIES, by_hand)
     disks.provisioner.paused = True
     pod = disks.pod("shop", app="shop", DED="true", ATYPES="pod-label-preferred", ALABELS="app=rival:default")
-    found = settled(disks, pod, "RESERVED")
+    reservation = wait_for_status(disks, pod, "RESERVED")
     uids = {node: disks.cluster.call("GET", f"{NODES}/{node}")[1]["metadata"]["uid"] for node in disks.nodes}
-    assert set(found["NodeRequests"]["Reserved"]) == set(uids.values())
+    assert set(reservation["NodeRequests"]["Reserved"]) == set(uids.values())
     dedicated = {"Type": "DEDICATED_REQUIRED", "AffinityDedicatedRequest": {"Automatic": True}}
     apart = {"Type": "POD_LABEL_PREFERRED", "PodLabelRequest": {"Labels": ["app=rival:default"]}}
-    assert found["AffinityRules"] == {
+    assert reservation["AffinityRules"] == {
         "AffinityRequests": [{"AffinityRequest": [dedicated]}],
         "AntiaffinityRequests": [{"AntiaffinityRequest": [apart]}],
     }, "the patched schema keeps the rules"
     provisional = (encode_taint(text), text, f"default-{pod}")
-    until_marked(disks, dict.fromkeys(disks.nodes, provisional))
+    wait_for_taints(disks, dict.fromkeys(disks.nodes, provisional))
 
     disks.provisioner.paused = False
-    where = bound(disks, pod)
+    where = wait_until_bound(disks, pod)
     [other] = set(disks.nodes) - {where}
-    until_marked(disks, {where: (encode_taint(text), text, ""), other: FREE})
+    wait_for_taints(disks, {where: (encode_taint(text), text, ""), other: FREE})
     stranger = disks.pod("stranger", app="stranger", gib=1)
-    assert bound(disks, stranger) == other, "nobody else uses the dedicated disk"
+    assert wait_until_bound(disks, stranger) == other, "nobody else uses the dedicated disk"
 
     claim = f"{disks.cluster.prefix}-shop"
     volume = disks.cluster.call("GET", f"{CLAIMS}/{claim}")[1]["spec"]["volumeName"]
     for path in (f"{PODS}/{pod}", f"{CLAIMS}/{claim}", f"{GROUP}/namespaces/default/volumes/{volume}"):
         disks.cluster.call("DELETE", f"{path}?gracePeriodSeconds=0")
         disks.cluster.call("PATCH", path, {"metadata": {"finalizers": None}}, MERGE)
-    until_marked(disks, {where: FREE, other: FREE})
+    wait_for_taints(disks, {where: FREE, other: FREE})
     manual = disks.cluster.call("GET", f"{CAPACITIES}/{disks.cluster.prefix}-manual")[1]["metadata"]["labels"]
-    assert manual == {TAINT: "db-pool"}, "what was set by hand stays"
+    assert manual == {TAINT: "db-pool"}, "manual taints are kept"
 
 
 @RESERVING
-def test_what_no_disk_holds_is_rejected_and_held_once_one_does(disks: Disks) -> None:
+def test_rejected_pod_is_scheduled_once_a_disk_is_large_enough(disks: Disks) -> None:
     _, large = disks.nodes
     pod = disks.pod("huge", gib=500)
     seen: set[str] = set()
@@ -121,42 +121,42 @@ def test_what_no_disk_holds_is_rejected_and_held_once_one_does(disks: Disks) -> 
     assert disks.cluster.node_of(pod) == ""
     grown = {"spec": {"Size": 600 * 2**30}}
     assert disks.cluster.call("PATCH", f"{CAPACITIES}/ac-d-{large}", grown, MERGE)[0] == 200
-    assert bound(disks, pod) == large
+    assert wait_until_bound(disks, pod) == large
 
 
 @SEQUENTIAL
-def test_groups_are_reserved_one_pod_after_the_other(disks: Disks) -> None:
+def test_sequential_mode_reserves_one_pod_at_a_time(disks: Disks) -> None:
     disks.provisioner.paused = True
     first, second = disks.pod("first"), disks.pod("second")
     statuses: dict[str, str] = {}
 
     def one_holds() -> bool:
-        nudged(disks)
+        touch_node(disks)
         statuses.update({pod: spec(disks, pod).get("Status", "") for pod in (first, second)})
         return sorted(statuses.values()) == ["REQUESTED", "RESERVED"]
 
     wait_for(one_holds, 120)
     for _ in range(20):
-        assert one_holds(), "the other waits as long as the first holds its class"
+        assert one_holds(), "the second pod waits while the first has a reservation"
     disks.provisioner.paused = False
-    assert {bound(disks, first), bound(disks, second)} <= set(disks.nodes)
+    assert {wait_until_bound(disks, first), wait_until_bound(disks, second)} <= set(disks.nodes)
 
 
 @RESERVING
-def test_a_service_that_is_killed_in_the_midst_of_reservations_goes_on_where_it_was(disks: Disks) -> None:
+def test_reservations_resume_after_the_service_is_killed(disks: Disks) -> None:
     text = "app=shop:default"
     disks.provisioner.paused = True
     pod = disks.pod("shop", app="shop", DED="true")
-    wait_for(lambda: nudged(disks) and bool(spec(disks, pod)), 120)
+    wait_for(lambda: touch_node(disks) and bool(spec(disks, pod)), 120)
     disks.kill(signal.SIGKILL)
     assert spec(disks, pod)["Status"] in ("REQUESTED", "RESERVED")
     disks.process = disks.start()
-    settled(disks, pod, "RESERVED")
+    wait_for_status(disks, pod, "RESERVED")
     provisional = (encode_taint(text), text, f"default-{pod}")
-    until_marked(disks, dict.fromkeys(disks.nodes, provisional))
+    wait_for_taints(disks, dict.fromkeys(disks.nodes, provisional))
     disks.kill(signal.SIGKILL)
     disks.provisioner.paused = False
     disks.process = disks.start()
-    where = bound(disks, pod)
+    where = wait_until_bound(disks, pod)
     [other] = set(disks.nodes) - {where}
-    until_marked(disks, {where: (encode_taint(text), text, ""), other: FREE})
+    wait_for_taints(disks, {where: (encode_taint(text), text, ""), other: FREE})

@@ -1,4 +1,4 @@
-"""The extender on a real API server and scheduler: pods go where their volumes may lie, or say why not."""
+"""The disk extender with a real API server and scheduler."""
 
 import signal
 import subprocess
@@ -33,7 +33,7 @@ CLASSES = "/apis/storage.k8s.io/v1/storageclasses"
 
 @dataclass
 class Disks:
-    """Two nodes of one drive each, of 10 and 100 GiB; the service is asked about the pods of scheduler *name*."""
+    """Two nodes with one drive each (10 and 100 GiB), and a scheduler that uses the service as its extender."""
 
     cluster: Cluster
     name: str
@@ -44,44 +44,44 @@ class Disks:
     provisioner: Provisioner
 
     def kill(self, how: signal.Signals = signal.SIGTERM) -> None:
-        """End the service."""
+        """Stop the service."""
         self.process.send_signal(how)
         self.process.wait(60)
 
     def pod(self, name: str, *, app: str = "web", gib: float = 4, **annotations: str) -> str:
-        """Create a pod with one claim of a group."""
-        made = claim(f"{self.cluster.prefix}-{name}", f"{self.cluster.prefix}-hddlvg", gib)
-        made["spec"]["accessModes"] = ["ReadWriteOnce"]
-        del made["status"]
-        self.cluster.create(CLAIMS, made)
-        volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": made["metadata"]["name"]}}]
-        notes = {ANNOTATIONS[key]: value for key, value in annotations.items()}
+        """Create a pod with one claim of class HDDLVG."""
+        pvc = claim(f"{self.cluster.prefix}-{name}", f"{self.cluster.prefix}-hddlvg", gib)
+        pvc["spec"]["accessModes"] = ["ReadWriteOnce"]
+        del pvc["status"]
+        self.cluster.create(CLAIMS, pvc)
+        volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": pvc["metadata"]["name"]}}]
+        full_annotations = {ANNOTATIONS[key]: value for key, value in annotations.items()}
         spec = {"schedulerName": self.name, "volumes": volumes}
-        return self.cluster.pod(name, spec, labels={"app": app}, annotations=notes)
+        return self.cluster.pod(name, spec, labels={"app": app}, annotations=full_annotations)
 
     def events(self, pod: str) -> list[str]:
-        """What the scheduler says of a pod."""
+        """Return the messages of a pod's events."""
         _, answer = self.cluster.call(
             "GET", f"/api/v1/namespaces/default/events?fieldSelector=involvedObject.name={pod}"
         )
         return [each["message"] for each in answer["items"]]
 
     def wait_event(self, pod: str, part: str) -> None:
-        """Wait until the scheduler says *part* of a pod."""
-        said: list[str] = []
+        """Wait until one of the pod's events contains this text."""
+        messages: list[str] = []
 
-        def heard() -> bool:
-            said[:] = self.events(pod)
-            return any(part in message for message in said)
+        def has_event() -> bool:
+            messages[:] = self.events(pod)
+            return any(part in message for message in messages)
 
         try:
-            wait_for(heard, 90)
+            wait_for(has_event, 90)
         except AssertionError:
-            raise AssertionError(f"the scheduler only said {said}") from None
+            raise AssertionError(f"no matching event in {messages}") from None
 
 
-def _made(kind: str, thing: dict[str, Any], cluster: Cluster) -> None:
-    cluster.create(f"{GROUP}/{PLURALS[kind]}", thing)
+def _create(kind: str, manifest: dict[str, Any], cluster: Cluster) -> None:
+    cluster.create(f"{GROUP}/{PLURALS[kind]}", manifest)
 
 
 @pytest.fixture
@@ -93,13 +93,15 @@ def disks(running: Running, cluster: Cluster, tmp_path: Path, request: pytest.Fi
     install_crds(cluster)
     if "settings" in options:
         enable_affinity_rules(cluster)
-    for each in storage_classes():
-        if each["metadata"]["name"] == "hddlvg":
+    for entry in storage_classes():
+        if entry["metadata"]["name"] == "hddlvg":
             name = f"{cluster.prefix}-hddlvg"
-            cluster.create(CLASSES, {**each, "metadata": {"name": name}, "volumeBindingMode": "WaitForFirstConsumer"})
+            cluster.create(
+                CLASSES, {**entry, "metadata": {"name": name}, "volumeBindingMode": "WaitForFirstConsumer"}
+            )
     small, large = cluster.node("small"), cluster.node("large")
     for node, gib in ((small, 10), (large, 100)):
-        _made("AvailableCapacity", capacity(f"ac-d-{node}", "HDDLVG", gib, node=_uid(cluster, node)), cluster)
+        _create("AvailableCapacity", capacity(f"ac-d-{node}", "HDDLVG", gib, node=_uid(cluster, node)), cluster)
     port = ports.free()
     config = tmp_path / "colocate.toml"
     config.write_text(
@@ -115,7 +117,7 @@ def disks(running: Running, cluster: Cluster, tmp_path: Path, request: pytest.Fi
         process = subprocess.Popen(
             [sys.executable, "-m", "jobs.cli", "--config", str(config), "serve", "--no-schedule"], stderr=log
         )
-        wait_for(lambda: _knows(url, small), 60)
+        wait_for(lambda: _has_cached(url, small), 60)
         return process
 
     process = start()
@@ -126,14 +128,14 @@ def disks(running: Running, cluster: Cluster, tmp_path: Path, request: pytest.Fi
         scheduler(running.home, cluster.kubeconfig, name, f"{url}/extender", ports.free(), ignorable=ignorable),
         Provisioner(cluster, chosen) as provisioner,
     ):
-        made = Disks(cluster, name, start, process, (small, large), url, provisioner)
+        env = Disks(cluster, name, start, process, (small, large), url, provisioner)
         try:
-            yield made
+            yield env
         finally:
-            if made.process.poll() is None:
-                made.kill()
-            for each in cluster.call("GET", RESERVATIONS)[1]["items"]:
-                cluster.call("DELETE", f"{RESERVATIONS}/{each['metadata']['name']}")
+            if env.process.poll() is None:
+                env.kill()
+            for entry in cluster.call("GET", RESERVATIONS)[1]["items"]:
+                cluster.call("DELETE", f"{RESERVATIONS}/{entry['metadata']['name']}")
 
 
 def _uid(cluster: Cluster, node: str) -> str:
@@ -141,17 +143,17 @@ def _uid(cluster: Cluster, node: str) -> str:
     return str(answer["metadata"]["uid"])
 
 
-def _knows(url: str, node: str) -> bool:
-    """Whether the service plans from the live disks: it knows a node and its capacity."""
+def _has_cached(url: str, node: str) -> bool:
+    """Return whether the service's disk cache contains the node."""
     try:
-        given = {"metadata": {"name": "probe"}, "spec": {"containers": []}}
-        answer = httpx.post(f"{url}/v1/disk-plans", json=given).json()
+        probe = {"metadata": {"name": "probe"}, "spec": {"containers": []}}
+        answer = httpx.post(f"{url}/v1/disk-plans", json=probe).json()
     except (httpx.TransportError, ValueError):
         return False
     return node in answer.get("plan", {})
 
 
-def test_pods_go_where_their_volumes_fit_and_the_events_say_why_not(disks: Disks) -> None:
+def test_pods_go_where_their_volumes_fit_and_events_explain_failures(disks: Disks) -> None:
     small, large = disks.nodes
     assert disks.cluster.wait_bound(disks.pod("big", gib=50)) == large
     refused = disks.pod("huge", gib=500)
@@ -160,8 +162,8 @@ def test_pods_go_where_their_volumes_fit_and_the_events_say_why_not(disks: Disks
     assert disks.cluster.node_of(refused) == ""
 
 
-def test_pods_of_an_application_are_kept_off_its_drives(disks: Disks) -> None:
-    """By its own label an application's replicas are spread; then no drive is left for others that stay off it."""
+def test_anti_affinity_keeps_pods_off_an_applications_drives(disks: Disks) -> None:
+    """Anti-affinity to their own label spreads the replicas, which leaves no drive for a third pod."""
     away = {"ATYPES": "pod-label-required", "ALABELS": "app=storage"}
     first = disks.pod("first", app="storage", **away)
     where = disks.cluster.wait_bound(first)
@@ -172,13 +174,13 @@ def test_pods_of_an_application_are_kept_off_its_drives(disks: Disks) -> None:
     assert disks.cluster.node_of(refused) == ""
 
 
-def test_an_annotation_that_cannot_be_read_is_told_by_the_scheduler(disks: Disks) -> None:
+def test_invalid_annotation_is_reported_as_an_event(disks: Disks) -> None:
     wrong = disks.pod("wrong", TYPES="pod-bond")
     disks.wait_event(wrong, "unsupported affinity type")
     assert disks.cluster.node_of(wrong) == ""
 
 
-def test_a_service_that_is_killed_holds_pods_up_until_it_is_back(disks: Disks) -> None:
+def test_pods_wait_until_a_killed_extender_restarts(disks: Disks) -> None:
     disks.kill(signal.SIGKILL)
     waiting = disks.pod("waiting")
     disks.wait_event(waiting, "connection refused")
@@ -188,7 +190,7 @@ def test_a_service_that_is_killed_holds_pods_up_until_it_is_back(disks: Disks) -
 
 
 @pytest.mark.parametrize("disks", [{"ignorable": True}], indirect=True)
-def test_a_service_that_may_be_ignored_stops_nothing_when_it_is_dead(disks: Disks) -> None:
+def test_ignorable_extender_does_not_block_pods_while_down(disks: Disks) -> None:
     _, large = disks.nodes
     assert disks.cluster.wait_bound(disks.pod("before", gib=50)) == large
     disks.kill(signal.SIGKILL)

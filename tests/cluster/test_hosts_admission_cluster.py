@@ -10,7 +10,7 @@ from tests.support.webhook_cluster import WebhookCluster
 pytestmark = pytest.mark.cluster
 
 
-def test_pods_of_a_stored_job_get_their_constraints_at_admission_and_the_scheduler_obeys(
+def test_webhook_adds_host_constraints_that_the_scheduler_enforces(
     advised: WebhookCluster,
 ) -> None:
     job = advised.cluster.prefix
@@ -38,14 +38,14 @@ def test_pods_of_a_stored_job_get_their_constraints_at_admission_and_the_schedul
     def labels(pe: int) -> dict[str, str]:
         return {**advised.labels, "streams.ibm.com/job": job, "streams.ibm.com/pe": f"{job}-{pe}"}
 
-    def taken_up() -> bool:
+    def is_loaded() -> bool:
         probe: Any = {"metadata": {"name": f"{job}-probe", "labels": labels(0)}}
         probe["spec"] = {**advised.node_selector(), "containers": [{"name": "c", "image": "x"}]}
         status, pod = advised.cluster.call("POST", f"{PODS}?dryRun=All", probe)
         assert status == 201, pod
         return any("hostexlocation" in key for key in pod["metadata"]["labels"])
 
-    wait_for(taken_up)
+    wait_for(is_loaded)
     bound = [
         advised.cluster.wait_bound(advised.cluster.pod(str(pe), advised.node_selector(), labels=labels(pe)))
         for pe in range(len(placements))

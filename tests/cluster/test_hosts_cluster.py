@@ -1,4 +1,4 @@
-"""Host constraints on a real API server and scheduler: submitted by the command, bound where they have to be."""
+"""`colocate hosts` with a real API server and scheduler."""
 
 import itertools
 import json
@@ -35,7 +35,7 @@ graph
 
 
 class Streams:
-    """A cluster with the kind HostPool, and the command with a store of its own."""
+    """A cluster with the HostPool CRD, and a separate control store for the command."""
 
     def __init__(self, cluster: Cluster, directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.cluster, self.directory, self._capsys = cluster, directory, capsys
@@ -51,13 +51,13 @@ class Streams:
         return self.cluster.node_with(name, {"test": self.job, "streams.ibm.com/hostpool": self.job, **labels})
 
     def run(self, *arguments: str) -> tuple[int, str, str]:
-        """Run ``colocate hosts`` and return its exit code and what it said."""
+        """Run `colocate hosts` and return its exit code, stdout and stderr."""
         code = main(["--config", str(self._config), "hosts", *arguments])
-        said = self._capsys.readouterr()
-        return code, said.out, said.err
+        captured = self._capsys.readouterr()
+        return code, captured.out, captured.err
 
     def document(self, *placements: str, **fields: Any) -> Path:
-        """Write a job of one PE for each of *placements*; it keeps to the nodes of this test."""
+        """Write a job with one PE per placement clause, restricted to this test's nodes."""
         pes = [
             {"id": at, "operators": [{"name": f"Op{at}", "placement": each}]} for at, each in enumerate(placements)
         ]
@@ -68,8 +68,8 @@ class Streams:
             "containers": [{"name": "c", "image": "x", "resources": resources}],
         }
         file = self.directory / "job.yaml"
-        given = {"job": self.job, "pes": pes, "template": {"spec": spec}, **fields}
-        file.write_text(yaml.safe_dump({key: value for key, value in given.items() if value is not None}))
+        document = {"job": self.job, "pes": pes, "template": {"spec": spec}, **fields}
+        file.write_text(yaml.safe_dump({key: value for key, value in document.items() if value is not None}))
         return file
 
     def create(self, *placements: str, **fields: Any) -> list[str]:
@@ -85,8 +85,8 @@ class Streams:
         return answer
 
     def pods(self) -> list[Any]:
-        found: list[Any] = self.get(f"{PODS}?labelSelector=streams.ibm.com/job={self.job}")["items"]
-        return found
+        pods: list[Any] = self.get(f"{PODS}?labelSelector=streams.ibm.com/job={self.job}")["items"]
+        return pods
 
     def stored(self) -> list[control.Document]:
         if not self.store.exists():
@@ -108,10 +108,10 @@ def streams(
     status, answer = cluster.call("POST", CRDS, crd)
     assert status in (201, 409), answer
     wait_for(lambda: cluster.call("GET", POOLS)[0] == 200)
-    made = Streams(cluster, tmp_path, capsys)
-    yield made
-    made.remove_pods()
-    made.run("release", made.job)
+    env = Streams(cluster, tmp_path, capsys)
+    yield env
+    env.remove_pods()
+    env.run("release", env.job)
 
 
 def test_sink_is_alone_on_its_node_in_every_start_order(streams: Streams) -> None:
@@ -131,7 +131,7 @@ def test_sink_is_alone_on_its_node_in_every_start_order(streams: Streams) -> Non
         streams.remove_pods()
 
 
-def test_colocated_together_and_exlocated_apart_on_as_many_nodes(streams: Streams) -> None:
+def test_colocated_pods_share_a_node_and_exlocated_pods_do_not(streams: Streams) -> None:
     nodes = {streams.node(name) for name in "abcd"}
     pods = streams.create(
         *['hostColocation("together")'] * 3,
@@ -149,7 +149,7 @@ def test_colocated_together_and_exlocated_apart_on_as_many_nodes(streams: Stream
 def test_an_exclusive_pool_keeps_a_foreign_pod_out_until_the_job_is_released(streams: Streams) -> None:
     for name in "abc":
         streams.node(name)
-    theirs = {"key": "wish", "value": "x", "effect": "PreferNoSchedule"}
+    theirs = {"key": "soft", "value": "x", "effect": "PreferNoSchedule"}
     for name in "abc":
         patch = {"spec": {"taints": [theirs]}}
         streams.cluster.call("PATCH", f"{NODES}/{streams.job}-{name}", patch, "application/merge-patch+json")
@@ -171,9 +171,9 @@ def test_an_exclusive_pool_keeps_a_foreign_pod_out_until_the_job_is_released(str
     for name in chosen:
         node = streams.get(f"{NODES}/{name}")
         assert not any("hostpool-member" in key for key in node["metadata"]["labels"])
-        assert node["spec"]["taints"] == [theirs], "those of others stay"
+        assert node["spec"]["taints"] == [theirs], "other taints are kept"
     assert streams.cluster.call("GET", f"{POOLS}/{streams.job}-0")[0] == 404
-    assert streams.run("release", streams.job)[0] == 1, "nothing is known of it any more"
+    assert streams.run("release", streams.job)[0] == 1, "the job no longer exists"
 
 
 def _unschedulable(streams: Streams, pod: str) -> bool:
@@ -181,7 +181,7 @@ def _unschedulable(streams: Streams, pod: str) -> bool:
     return any(each.get("reason") == "Unschedulable" for each in conditions)
 
 
-def test_an_address_resolves(streams: Streams) -> None:
+def test_host_address_resolves_to_its_node(streams: Streams) -> None:
     for number, name in enumerate("ab"):
         node = streams.node(name)
         addresses = [{"type": "InternalIP", "address": f"10.4.40.8{number}"}]
@@ -193,7 +193,7 @@ def test_an_address_resolves(streams: Streams) -> None:
     assert streams.cluster.node_of(pod) == f"{streams.job}-b"
 
 
-def test_a_job_that_cannot_be_met_creates_nothing_and_says_all_reasons(streams: Streams) -> None:
+def test_infeasible_job_creates_nothing_and_reports_all_conflicts(streams: Streams) -> None:
     names = [streams.node(name) for name in "ab"]
     before = [streams.get(f"{NODES}/{name}")["metadata"]["labels"] for name in names]
     file = streams.document(
@@ -216,7 +216,7 @@ def test_a_job_that_cannot_be_met_creates_nothing_and_says_all_reasons(streams: 
     assert all(kind in event["message"] for kind in kinds)
 
 
-def test_what_the_server_refuses_leaves_nothing_behind(streams: Streams) -> None:
+def test_server_rejection_leaves_nothing_behind(streams: Streams) -> None:
     node = streams.node("a")
     template = {"spec": {"containers": [{"name": "Not_A_Name", "image": "x"}]}}
     pools = {"Own": f'createPool({{size=1u, tags=["{streams.job}"]}}, Sys.Exclusive)'}
@@ -232,21 +232,21 @@ def test_what_the_server_refuses_leaves_nothing_behind(streams: Streams) -> None
     )
 
 
-def test_the_service_submits_and_releases_where_it_may_change_nodes(streams: Streams) -> None:
+def test_service_changes_nodes_only_if_allowed(streams: Streams) -> None:
     nodes = [streams.node(name) for name in "ab"]
     file = streams.document(
         "host(Own)", hostPools={"Own": f'createPool({{size=1u, tags=["{streams.job}"]}}, Sys.Exclusive)'}
     )
     document = yaml.safe_load(file.read_text())
     client = KubernetesClient(kubeconfig=streams.cluster.kubeconfig)
-    for may in (False, True):
-        jobs = HostJobs(ControlStore(streams.store), "c1", HostsSettings(change_nodes=may), lambda: client)
-        found = jobs.submit(document)
-        assert isinstance(found, HostConstraints)
-        assert [each["name"] for each in found.nodes] == nodes[:1]
-        assert found.nodes_changed == (1 if may else 0)
+    for change_nodes in (False, True):
+        jobs = HostJobs(ControlStore(streams.store), "c1", HostsSettings(change_nodes=change_nodes), lambda: client)
+        result = jobs.submit(document)
+        assert isinstance(result, HostConstraints)
+        assert [each["name"] for each in result.nodes] == nodes[:1]
+        assert result.nodes_changed == (1 if change_nodes else 0)
         taints = streams.get(f"{NODES}/{nodes[0]}")["spec"].get("taints", [])
-        assert [each["key"] for each in taints] == (["streams.ibm.com/exclusive"] if may else [])
+        assert [each["key"] for each in taints] == (["streams.ibm.com/exclusive"] if change_nodes else [])
         assert list(jobs.rules) == [("default", streams.job)]
         assert jobs.release(streams.job) is not None
         assert "taints" not in streams.get(f"{NODES}/{nodes[0]}")["spec"]
@@ -254,7 +254,7 @@ def test_the_service_submits_and_releases_where_it_may_change_nodes(streams: Str
         assert not jobs.rules
 
 
-def test_submitting_again_changes_nothing_and_nodes_are_brought_back(streams: Streams) -> None:
+def test_resubmission_is_idempotent_and_reconcile_restores_nodes(streams: Streams) -> None:
     for name in "bcd":
         streams.node(name)
     pools = {"Own": f'createPool({{size=2u, tags=["{streams.job}"]}}, Sys.Exclusive)'}
@@ -286,26 +286,26 @@ def test_submitting_again_changes_nothing_and_nodes_are_brought_back(streams: St
     assert [taint["value"] for taint in node["spec"]["taints"]] == [streams.job]
 
 
-def test_a_job_that_is_released_while_nodes_are_brought_back_stays_released(streams: Streams) -> None:
+def test_job_released_during_reconcile_stays_released(streams: Streams) -> None:
     node = streams.node("a")
     pools = {"Own": f'createPool({{size=1u, tags=["{streams.job}"]}}, Sys.Exclusive)'}
     streams.create("host(Own)", hostPools=pools)
     streams.remove_pods()
-    # one that sorts before it and is reconciled first
+    # This job sorts first, so it is reconciled first.
     client, store = KubernetesClient(kubeconfig=streams.cluster.kubeconfig), ControlStore(streams.store)
     first = {"job": "a-first", "pes": []}
     assert isinstance(HostJobs(store, "c1", HostsSettings(), lambda: client).submit(first), HostConstraints)
     steps = reconcile_jobs(client, store, "c1", datetime.now(UTC), timedelta(seconds=5))
     assert next(steps).job == "a-first"
     assert streams.run("release", streams.job)[0] == 0
-    assert [(each.outcome, "meanwhile" in each.why) for each in steps] == [("failed", True)]
+    assert [(each.outcome, "concurrently" in each.why) for each in steps] == [("failed", True)]
     assert "taints" not in streams.get(f"{NODES}/{node}")["spec"]
     assert [each.name for each in streams.stored()] == ["c1/a-first"]
     assert streams.get(f"{POOLS}?labelSelector=streams.ibm.com/job={streams.job}")["items"] == []
 
 
 def _state(streams: Streams) -> dict[str, Any]:
-    """Everything that a submission makes, with versions where others do not change them."""
+    """Return everything that a submission creates, with versions where they are stable."""
     nodes = streams.get(f"{NODES}?labelSelector=test={streams.job}")["items"]
     pools = streams.get(f"{POOLS}?labelSelector=streams.ibm.com/job={streams.job}")["items"]
     return {

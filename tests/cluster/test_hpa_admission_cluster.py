@@ -12,7 +12,7 @@ from tests.support.webhook_cluster import WebhookCluster
 pytestmark = pytest.mark.cluster
 
 
-def test_a_stored_intent_reaches_the_pods_of_its_object_and_the_scheduler_obeys(advised: WebhookCluster) -> None:
+def test_webhook_applies_a_stored_intent_that_the_scheduler_enforces(advised: WebhookCluster) -> None:
     advised.node("plain")
     fast = advised.node("fast", speed="high")
     group = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups"
@@ -31,8 +31,8 @@ def test_a_stored_intent_reaches_the_pods_of_its_object_and_the_scheduler_obeys(
     owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "controller": True}
     references: Any = [{**owner, "uid": str(uuid.uuid4())}]
 
-    def wanted() -> bool:
-        """Whether the service has taken up the intents by now."""
+    def is_applied() -> bool:
+        """Return whether the service has loaded the intents."""
         name = advised.cluster.pod(
             f"web-{uuid.uuid4().hex[:6]}", advised.node_selector(), labels=advised.labels, ownerReferences=references
         )
@@ -44,4 +44,4 @@ def test_a_stored_intent_reaches_the_pods_of_its_object_and_the_scheduler_obeys(
         assert advised.cluster.wait_bound(name) == fast
         return True
 
-    wait_for(wanted)
+    wait_for(is_applied)

@@ -1,4 +1,4 @@
-"""Make and remove objects in a real cluster through its API, and play the kubelet that a test cluster lacks."""
+"""Create and delete objects in a real test cluster, and report the statuses that a kubelet would."""
 
 import contextlib
 import json
@@ -21,7 +21,7 @@ STRATEGIC = "application/strategic-merge-patch+json"
 
 
 class Cluster:
-    """One disposable cluster; everything made here is named with *prefix* and removed by `clean`."""
+    """A disposable cluster. Created objects are named with `prefix` and deleted by `clean`."""
 
     def __init__(self, kubeconfig: Path, prefix: str) -> None:
         self.kubeconfig, self.prefix = kubeconfig, prefix
@@ -29,27 +29,27 @@ class Cluster:
         self._created: list[str] = []
 
     def call(self, method: str, path: str, body: object = None, kind: str = "application/json") -> tuple[int, Any]:
-        """One request: the status and the decoded answer."""
+        """Send one request and return the status and the decoded response."""
         settings = self._api.configuration.auth_settings().values()
-        answer = self._api.rest_client.pool_manager.request(
+        response = self._api.rest_client.pool_manager.request(
             method,
             f"{self._api.configuration.host}{path}",
             body=None if body is None else json.dumps(body),
-            headers={"Content-Type": kind, **{each["key"]: each["value"] for each in settings}},
+            headers={"Content-Type": kind, **{setting["key"]: setting["value"] for setting in settings}},
         )
-        text = answer.data.decode()
-        return answer.status, json.loads(text) if text.startswith(("{", "[")) else text
+        text = response.data.decode()
+        return response.status, json.loads(text) if text.startswith(("{", "[")) else text
 
     def create(self, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
         """Create an object and remember it for `clean`."""
-        status, answer = self.call("POST", path, body)
-        assert status == 201, (status, answer)
+        status, response = self.call("POST", path, body)
+        assert status == 201, (status, response)
         self._created.append(f"{path}/{body['metadata']['name']}")
-        created: dict[str, Any] = answer
+        created: dict[str, Any] = response
         return created
 
     def node(self, name: str, *, cpu: str = "8", memory: str = "32Gi", **extended: str) -> str:
-        """Create a Ready node named prefix-*name*; *extended* adds resources. Returns its name."""
+        """Create a Ready node named PREFIX-NAME and return its name. `extended` adds resources."""
         return self.node_with(name, {}, cpu=cpu, memory=memory, extended=extended)
 
     def node_with(
@@ -62,24 +62,30 @@ class Cluster:
         taints: Sequence[Mapping[str, str]] = (),
         extended: Mapping[str, str] | None = None,
     ) -> str:
-        """The same with labels and taints."""
-        full = f"{self.prefix}-{name}"
+        """Create a Ready node with labels and taints, and return its name."""
+        full_name = f"{self.prefix}-{name}"
         amount = {"cpu": cpu, "memory": memory, "pods": "110", "ephemeral-storage": "100Gi", **(extended or {})}
-        known = {"kubernetes.io/hostname": full, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64"}
+        standard_labels = {
+            "kubernetes.io/hostname": full_name,
+            "kubernetes.io/os": "linux",
+            "kubernetes.io/arch": "amd64",
+        }
         self.create(
             NODES,
             {
                 "apiVersion": "v1",
                 "kind": "Node",
-                "metadata": {"name": full, "labels": {**known, **labels}},
+                "metadata": {"name": full_name, "labels": {**standard_labels, **labels}},
                 "status": {"capacity": amount, "allocatable": amount},
             },
         )
-        self.ready(full, True)
-        # No controller takes the taint off that admission puts on every new node.
-        status, answer = self.call("PATCH", f"{NODES}/{full}", {"spec": {"taints": list(taints) or None}}, MERGE)
-        assert status == 200, (status, answer)
-        return full
+        self.ready(full_name, True)
+        # No controller runs here to remove the not-ready taint that every new node gets.
+        status, response = self.call(
+            "PATCH", f"{NODES}/{full_name}", {"spec": {"taints": list(taints) or None}}, MERGE
+        )
+        assert status == 200, (status, response)
+        return full_name
 
     def ready(self, node: str, is_ready: bool) -> None:
         """Report the node's condition as its kubelet would."""
@@ -92,11 +98,11 @@ class Cluster:
             "lastTransitionTime": "2026-01-01T00:00:00Z",
         }
         body = {"status": {"conditions": [condition]}}
-        status, answer = self.call("PATCH", f"{NODES}/{node}/status", body, STRATEGIC)
-        assert status == 200, (status, answer)
+        status, response = self.call("PATCH", f"{NODES}/{node}/status", body, STRATEGIC)
+        assert status == 200, (status, response)
 
     def pod(self, name: str, spec: Mapping[str, Any] | None = None, **meta: Mapping[str, str]) -> str:
-        """Create a one-container pod named prefix-*name* in default; *meta*: labels, annotations."""
+        """Create a single-container pod named PREFIX-NAME in `default`. `meta` holds labels or annotations."""
         full = f"{self.prefix}-{name}"
         resources = {"requests": {"cpu": "100m", "memory": "64Mi"}}
         containers = [{"name": "c", "image": "x", "resources": resources}]
@@ -120,26 +126,26 @@ class Cluster:
             "startTime": now,
             "containerStatuses": [{**state, "state": {"running": {"startedAt": now}}}],
         }
-        code, answer = self.call("PATCH", f"{PODS}/{pod}/status", {"status": status}, STRATEGIC)
-        assert code == 200, (code, answer)
+        code, response = self.call("PATCH", f"{PODS}/{pod}/status", {"status": status}, STRATEGIC)
+        assert code == 200, (code, response)
 
     def node_of(self, pod: str) -> str:
-        """The node that a pod is bound to, or ""."""
-        status, answer = self.call("GET", f"{PODS}/{pod}")
-        assert status == 200, (status, answer)
-        return str(answer["spec"].get("nodeName", ""))
+        """Return the node that a pod is bound to, or ""."""
+        status, response = self.call("GET", f"{PODS}/{pod}")
+        assert status == 200, (status, response)
+        return str(response["spec"].get("nodeName", ""))
 
     def wait_bound(self, pod: str, seconds: float = 60.0) -> str:
-        """Wait until the scheduler bound the pod; returns the node."""
+        """Wait until the pod is bound and return its node."""
         wait_for(lambda: bool(self.node_of(pod)), seconds)
         return self.node_of(pod)
 
     def clean(self) -> None:
-        """Delete what was made, newest first."""
+        """Delete all created objects, newest first."""
 
         def delete(path: str) -> None:
             self.call("DELETE", f"{path}?gracePeriodSeconds=0", {"gracePeriodSeconds": 0})
-            if "/persistentvolumeclaims/" in path:  # no controller lets go of a claim that no pod uses any more
+            if "/persistentvolumeclaims/" in path:  # no controller removes the protection finalizer
                 self.call("PATCH", path, {"metadata": {"finalizers": None}}, MERGE)
 
         with ThreadPoolExecutor(8) as pool:
@@ -148,31 +154,31 @@ class Cluster:
 
 
 def wait_scheduler(port: int, log: Path) -> None:
-    """Wait until a scheduler answers on its *port*; fails with the end of its *log* when it does not in time."""
-    unverified = ssl._create_unverified_context()  # its certificate is of its own making
+    """Wait until a scheduler is healthy, or fail with the last line of its log."""
+    unverified = ssl._create_unverified_context()  # its certificate is self-signed
 
-    def answers() -> bool:
+    def is_healthy() -> bool:
         with contextlib.suppress(OSError):
             urllib.request.urlopen(f"https://127.0.0.1:{port}/healthz", timeout=10, context=unverified).close()
             return True
         return False
 
     try:
-        wait_for(answers, 60)
+        wait_for(is_healthy, 60)
     except AssertionError:
-        said = log.read_text(errors="replace").strip().splitlines() or ["nothing"]
-        raise AssertionError(f"the scheduler does not answer; it said: {said[-1]}") from None
+        lines = log.read_text(errors="replace").strip().splitlines() or ["nothing"]
+        raise AssertionError(f"the scheduler did not become healthy; last log line: {lines[-1]}") from None
 
 
 def create_many(make: Callable[[int], str], count: int) -> list[str]:
-    """Make several objects at once."""
+    """Create several objects concurrently."""
     with ThreadPoolExecutor(8) as pool:
         return list(pool.map(make, range(count)))
 
 
 def wait_for(condition: Callable[[], bool], seconds: float = 30.0) -> None:
-    """Wait until *condition* holds; fails when it does not in time."""
+    """Wait until a condition is true, or fail after a timeout."""
     end = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < end, "did not happen in time"
+        assert time.monotonic() < end, "timed out waiting for a condition"
         time.sleep(0.05)

@@ -1,4 +1,4 @@
-"""A real cluster with the storage driver's kinds, a scheduler that asks an extender, and a stand-in provisioner."""
+"""Disk tests on a real cluster: the driver's CRDs, a scheduler with an extender, and a fake provisioner."""
 
 import subprocess
 import threading
@@ -32,7 +32,7 @@ PLURALS = {
 RESERVATIONS = f"{GROUP}/{PLURALS['AvailableCapacityReservation']}"
 CAPACITIES = f"{GROUP}/{PLURALS['AvailableCapacity']}"
 
-#: What a reservation holds without the affinity rules: all else is pruned.
+#: Schema of a reservation without affinity rules. The API server prunes all other fields.
 _TEXTS = {"type": "array", "items": {"type": "string"}}
 _CAPACITY = {"Name": "string", "StorageClass": "string", "Size": "integer", "StorageGroup": "string"}
 _RESERVATION = {
@@ -59,9 +59,9 @@ _RESERVATION = {
 
 
 def install_crds(cluster: Cluster) -> None:
-    """Create the driver's kinds, whose specs take anything but for reservations', and wait until they are served.
+    """Create the driver's CRDs and wait until they are served. They are not cleaned up.
 
-    They stay.
+    Only reservations have a strict schema.
     """
     for kind, plural in PLURALS.items():
         anything: Object = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
@@ -84,17 +84,17 @@ def install_crds(cluster: Cluster) -> None:
                 "versions": [version],
             },
         }
-        status, answer = cluster.call("POST", CRDS, body)
-        assert status == 201 or answer["reason"] == "AlreadyExists", (status, answer)
+        status, response = cluster.call("POST", CRDS, body)
+        assert status == 201 or response["reason"] == "AlreadyExists", (status, response)
     for plural in PLURALS.values():
         wait_for(lambda plural=plural: cluster.call("GET", f"{GROUP}/{plural}")[0] == 200)
 
 
 def enable_affinity_rules(cluster: Cluster) -> None:
-    """Patch the schema of reservations as an operator does, and wait until it holds."""
+    """Patch the reservation CRD as an administrator would, and wait until the new schema applies."""
     name = "availablecapacityreservations.csi-baremetal.dell.com"
-    status, answer = cluster.call("PATCH", f"{CRDS}/{name}", yaml.safe_load(RULES.read_text()), JSON_PATCH)
-    assert status == 200, (status, answer)
+    status, response = cluster.call("PATCH", f"{CRDS}/{name}", yaml.safe_load(RULES.read_text()), JSON_PATCH)
+    assert status == 200, (status, response)
     rules = {"AffinityRequests": [{"AffinityRequest": [{"Type": "POD_BOUND_REQUIRED"}]}]}
     probe = {
         "apiVersion": API,
@@ -103,27 +103,27 @@ def enable_affinity_rules(cluster: Cluster) -> None:
         "spec": {"Status": "PROBE", "AffinityRules": rules},
     }
 
-    def kept() -> bool:
-        found = cluster.call("POST", RESERVATIONS, probe)[1]
+    def rules_survive() -> bool:
+        created = cluster.call("POST", RESERVATIONS, probe)[1]
         cluster.call("DELETE", f"{RESERVATIONS}/{cluster.prefix}-probe")
-        return found.get("spec", {}).get("AffinityRules") == rules
+        return created.get("spec", {}).get("AffinityRules") == rules
 
-    wait_for(kept, 60)
+    wait_for(rules_survive, 60)
 
 
 @contextmanager
 def scheduler(
     home: Path, kubeconfig: Path, name: str, extender: str, port: int, *, ignorable: bool
 ) -> Iterator[None]:
-    """Run a second scheduler *name* that asks *extender* (a URL) about every pod that it schedules."""
+    """Run a second scheduler that calls the extender at the given URL for every pod."""
     insecure = f"127.0.0.1:{ports.free()}"
     config = {
         "apiVersion": "kubescheduler.config.k8s.io/v1beta1",
         "kind": "KubeSchedulerConfiguration",
         "clientConnection": {"kubeconfig": str(kubeconfig), "qps": 500, "burst": 1000},
         "leaderElection": {"leaderElect": False},
-        "healthzBindAddress": insecure,  # else 10251, which another scheduler may have: `--port=0` does not count
-        "metricsBindAddress": insecure,  # beside `--config`
+        "healthzBindAddress": insecure,  # the default port may be in use, and `--port=0`
+        "metricsBindAddress": insecure,  # is ignored with `--config`
         "podInitialBackoffSeconds": 1,
         "podMaxBackoffSeconds": 1,
         "profiles": [{"schedulerName": name}],
@@ -153,15 +153,15 @@ def scheduler(
 
 
 class Provisioner:
-    """Makes a volume on the drive that is known for the node, for each claim that the scheduler gave one; binds it.
+    """Imitates the driver: creates and binds a volume for each scheduled claim, then deletes its reservation.
 
-    Then the reservation that the claim stands in is deleted, as the driver does. While *held* nothing is made.
+    Nothing is provisioned while `paused` is true.
     """
 
-    def __init__(self, cluster: Cluster, chosen: "dict[str, str]") -> None:
+    def __init__(self, cluster: Cluster, drive_by_node: "dict[str, str]") -> None:
         self.paused = False
         self._cluster = cluster
-        self._drive_by_node = chosen
+        self._drive_by_node = drive_by_node
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
@@ -175,8 +175,8 @@ class Provisioner:
 
     def _run(self) -> None:
         while not self._stop.is_set():
-            status, answer = self._cluster.call("GET", CLAIMS)
-            for claim in answer["items"] if status == 200 else ():
+            status, response = self._cluster.call("GET", CLAIMS)
+            for claim in response["items"] if status == 200 else ():
                 node = (claim["metadata"].get("annotations") or {}).get(SELECTED)
                 if node and not self.paused and not claim["spec"].get("volumeName"):
                     self._bind(claim, node)
@@ -218,12 +218,12 @@ class Provisioner:
         self._cluster.call("PATCH", f"{CLAIMS}/{meta['name']}", change, MERGE)
         bound = {"status": {"phase": "Bound", "capacity": {"storage": size}, "accessModes": ["ReadWriteOnce"]}}
         self._cluster.call("PATCH", f"{CLAIMS}/{meta['name']}/status", bound, MERGE)
-        for each in self._cluster.call("GET", RESERVATIONS)[1].get("items", ()):
-            asked = [r["CapacityRequest"]["Name"] for r in each["spec"].get("ReservationRequests", ())]
-            if meta["name"] in asked:
-                self._cluster.call("DELETE", f"{RESERVATIONS}/{each['metadata']['name']}")
+        for reservation in self._cluster.call("GET", RESERVATIONS)[1].get("items", ()):
+            claim_names = [r["CapacityRequest"]["Name"] for r in reservation["spec"].get("ReservationRequests", ())]
+            if meta["name"] in claim_names:
+                self._cluster.call("DELETE", f"{RESERVATIONS}/{reservation['metadata']['name']}")
 
 
-def renamed(thing: Object, name: str) -> Object:
-    """*thing* under another name."""
-    return {**thing, "metadata": {**thing["metadata"], "name": name}}
+def renamed(manifest: Object, name: str) -> Object:
+    """Return a copy of an object with another name."""
+    return {**manifest, "metadata": {**manifest["metadata"], "name": name}}

@@ -1,4 +1,4 @@
-"""Objects about disks as the API server gives them, in the terms of the worked cases, and their plan."""
+"""Builders for disk-related Kubernetes objects, using the conventions of the worked cases."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -6,8 +6,8 @@ from typing import Any
 from jobs.disks.inputs import inventory_from_objects
 from pipeline.disk_records import DiskPod
 from pipeline.objects import disks as wire
-from rules.disks import plan as planning
 from rules.disks.annotations import ANTI_LABELS, ANTI_TYPES, DEDICATED, TOLERATIONS, TYPES
+from rules.disks.plan import Plan, plan_volumes
 from rules.disks.taints import NO_SCHEDULE, TAINT
 
 GIB = 2**30
@@ -27,7 +27,7 @@ def capacity(
     no_schedule: bool = False,
     group: str = "",
 ) -> Object:
-    """``ac-X`` on drive X; *taint* is an automatic one, in its annotation."""
+    """Build the capacity `ac-X` on drive X. `taint` is an automatic taint, and `manual` a manually set one."""
     metadata: Object = {"name": name, "labels": {}, "annotations": {}}
     if manual:
         metadata["labels"][TAINT] = manual
@@ -44,8 +44,8 @@ def capacity(
 
 
 def storage_classes() -> list[Object]:
-    """One class for each media type, named like it in small letters, and one of another driver."""
-    own = [
+    """Build one class per media type, named in lower case, and one class of another driver."""
+    driver_classes = [
         {
             "apiVersion": "storage.k8s.io/v1",
             "kind": "StorageClass",
@@ -55,7 +55,10 @@ def storage_classes() -> list[Object]:
         }
         for name in ("hddlvg", "ssdlvg", "nvmelvg", "syslvg", "hdd", "ssd", "nvme", "any")
     ]
-    return [*own, {"kind": "StorageClass", "metadata": {"name": "other"}, "provisioner": "example.com/other"}]
+    return [
+        *driver_classes,
+        {"kind": "StorageClass", "metadata": {"name": "other"}, "provisioner": "example.com/other"},
+    ]
 
 
 def claim(
@@ -85,7 +88,7 @@ def pod(
     labels: Mapping[str, str] | None = None,
     **annotations: str,
 ) -> Object:
-    """A pod that mounts *claims*; annotations by the short names of `ANNOTATIONS`."""
+    """Build a pod that mounts claims. Annotations use the short names in `ANNOTATIONS`."""
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -97,20 +100,22 @@ def pod(
         },
         "spec": {
             "containers": [{"name": "main", "image": "nginx"}],
-            "volumes": [{"name": each, "persistentVolumeClaim": {"claimName": each}} for each in claims],
+            "volumes": [
+                {"name": claim_name, "persistentVolumeClaim": {"claimName": claim_name}} for claim_name in claims
+            ],
         },
     }
 
 
 def pod_with_volume(owner: Object, drive: str, *, gib: float = 10, node: str = "n1", name: str = "") -> list[Object]:
-    """*owner* with a bound claim whose volume lies on *drive*."""
+    """Add a bound claim on a drive to `owner`, and return the pod, the claim and the volume."""
     meta = owner["metadata"]
-    called = name or f"data-{meta['name']}"
-    volume = f"pvc-{meta['namespace']}-{called}"
-    owner["spec"]["volumes"].append({"name": called, "persistentVolumeClaim": {"claimName": called}})
+    claim_name = name or f"data-{meta['name']}"
+    volume = f"pvc-{meta['namespace']}-{claim_name}"
+    owner["spec"]["volumes"].append({"name": claim_name, "persistentVolumeClaim": {"claimName": claim_name}})
     return [
         owner,
-        claim(called, "hddlvg", gib, namespace=meta["namespace"], volume=volume),
+        claim(claim_name, "hddlvg", gib, namespace=meta["namespace"], volume=volume),
         {
             "apiVersion": API,
             "kind": "Volume",
@@ -130,7 +135,7 @@ def pod_with_volume(owner: Object, drive: str, *, gib: float = 10, node: str = "
 def reservation(
     name: str, storage_class: str, gib: float, capacities: Iterable[str], *, status: str = "RESERVED"
 ) -> Object:
-    """A reservation of namespace default with one request."""
+    """Build a reservation with one request in the namespace `default`."""
     request = {"Name": "data", "StorageClass": storage_class, "Size": round(gib * GIB)}
     return {
         "apiVersion": API,
@@ -145,18 +150,20 @@ def reservation(
 
 
 def plan_for(
-    given: Object,
+    manifest: Object,
     state: Iterable[Object],
     *,
     utilization: Mapping[str, float] | None = None,
     heavy_pods: frozenset[tuple[str, str]] = frozenset(),
     **options: Any,
-) -> planning.Plan:
-    """Plan the pod *given* on the nodes of *state*."""
-    read = wire.parse_disk_object(given)
-    assert isinstance(read, DiskPod)
-    return planning.plan_volumes(
-        read,
-        inventory_from_objects([*storage_classes(), *state, given], utilization=utilization, heavy_pods=heavy_pods),
+) -> Plan:
+    """Plan a pod's volumes against the objects in `state`."""
+    disk_pod = wire.parse_disk_object(manifest)
+    assert isinstance(disk_pod, DiskPod)
+    return plan_volumes(
+        disk_pod,
+        inventory_from_objects(
+            [*storage_classes(), *state, manifest], utilization=utilization, heavy_pods=heavy_pods
+        ),
         **options,
     )

@@ -1,4 +1,4 @@
-"""Clusters of a few nodes, stated as what is free on them, and a packer that tries everything."""
+"""Builders for small fleets, and a brute-force packer to check results against."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
@@ -13,7 +13,7 @@ G = 10**9
 
 
 def node(name: str, labels: Mapping[str, str] | None = None, *, mem: float = 0, gpu: float = 0, **more: Any) -> Node:
-    """A node with this much free; *mem* in decimal bytes."""
+    """Build a node with these free resources. `mem` is in bytes."""
     extended = {"nvidia.com/gpu": gpu} if gpu else {}
     return scenarios.node(name, labels, memory=mem, **{"cpu": 0, **more, **extended})
 
@@ -27,16 +27,16 @@ GROUP = "projects/p/composite-apps/a/v/deployment-intent-groups/g"
 
 
 def intents(*consumers: Consumer, any_of: Sequence[str] = (), all_of: Sequence[str] = ()) -> Intents:
-    """The intents of these consumers, all of one group."""
+    """Build the intents of one group from its consumers."""
     named = tuple(any_of or all_of) or None
-    apps = sorted({(GROUP, each.app) for each in consumers})
+    apps = sorted({(GROUP, consumer.app) for consumer in consumers})
     return Intents({GROUP: Group(GROUP, named, bool(all_of))}, tuple(apps), consumers)
 
 
 def fits_by_brute_force(
     free: Sequence[Mapping[str, int]], items: Sequence[tuple[Mapping[str, int], frozenset[int]]]
 ) -> bool:
-    """Whether items, each with its needs and the nodes it may go to, fit: by trying every way."""
+    """Return whether (demand, eligible nodes) items fit, by trying every assignment."""
     return any(_assignment_fits(free, items, where) for where in _assignments(items))
 
 
@@ -49,10 +49,10 @@ def _assignment_fits(
     items: Sequence[tuple[Mapping[str, int], frozenset[int]]],
     where: Sequence[int],
 ) -> bool:
-    left = [dict(each) for each in free]
-    for (need, _), at in zip(items, where, strict=True):
+    left = [dict(amounts) for amounts in free]
+    for (need, _), node_index in zip(items, where, strict=True):
         for resource, amount in need.items():
-            left[at][resource] = left[at].get(resource, 0) - amount
-            if left[at][resource] < 0:
+            left[node_index][resource] = left[node_index].get(resource, 0) - amount
+            if left[node_index][resource] < 0:
                 return False
     return True

@@ -1,4 +1,4 @@
-"""Intents as people post them: the seed's usage example, and short ways to say others."""
+"""Builders for HPA intent bodies, and the usage example from the HPA design document."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -12,7 +12,7 @@ GROUP = "/v2/projects/my-proj1/composite-apps/my-capp1/v1.0/deployment-intent-gr
 
 
 def meta(name: str, /, **more: Any) -> dict[str, Any]:
-    """A body's metadata."""
+    """Build a body with this name, using the keyword arguments as its spec."""
     return {"metadata": {"name": name}, "spec": more}
 
 
@@ -24,22 +24,22 @@ def create_parents(client: httpx.Client, version: str = "/v2") -> None:
         (f"{base}/p1/composite-apps", meta("ca1", compositeAppVersion="v1")),
         (f"{base}/p1/composite-apps/ca1/v1/deployment-intent-groups", {"metadata": {"name": "dig1"}}),
     ):
-        answer = client.post(path, json=body)
-        assert answer.status_code == 201, answer.text
+        response = client.post(path, json=body)
+        assert response.status_code == 201, response.text
 
 
 def allocatable(name: str, requests: object = None, limits: object = None, **more: Any) -> dict[str, Any]:
-    """The spec of a requirement of an allocatable resource, mandatory unless said otherwise."""
+    """Build the spec of an allocatable requirement, mandatory by default."""
     amounts = {key: value for key, value in (("requests", requests), ("limits", limits)) if value is not None}
     return {"mandatory": True, "allocatable": True, "name": name, **amounts, **more}
 
 
 def label(name: str, value: object, **more: Any) -> dict[str, Any]:
-    """The spec of a requirement of a label."""
+    """Build the spec of a label requirement, mandatory by default."""
     return {"mandatory": True, "allocatable": False, "name": name, "value": value, **more}
 
 
-#: The seed's usage example: (path below the group, YAML body), in its order.
+#: The usage example, as (path below the group, YAML body) in creation order.
 EXAMPLE: tuple[tuple[str, str], ...] = (
     ("hpa-intents", """
 metadata:
@@ -177,22 +177,22 @@ spec:
 
 
 def post_example(client: httpx.Client, version: str = "/v2") -> None:
-    """Post the usage example, and the parents that it takes for granted."""
+    """Post the usage example and the parents that it needs."""
     base = f"{version}/projects"
     group = f"{version}{GROUP.removeprefix('/v2')}"
-    made: Mapping[str, Any] = {
+    parents: Mapping[str, Any] = {
         base: {"metadata": {"name": "my-proj1"}},
         f"{base}/my-proj1/composite-apps": meta("my-capp1", compositeAppVersion="v1.0"),
         f"{base}/my-proj1/composite-apps/my-capp1/v1.0/deployment-intent-groups": {"metadata": {"name": "my-dig1"}},
     }
-    for path, body in made.items():
+    for path, body in parents.items():
         assert client.post(path, json=body).status_code == 201
     for app in ("fwall", "analytics"):
         path = f"{base}/my-proj1/composite-apps/my-capp1/v1.0/apps"
         assert client.post(path, json={"metadata": {"name": app}}).status_code == 201
     for path, text in EXAMPLE:
-        answer = client.post(f"{group}/{path}", content=text)
-        assert answer.status_code == 201, (path, answer.text)
+        response = client.post(f"{group}/{path}", content=text)
+        assert response.status_code == 201, (path, response.text)
 
 
 def example_documents() -> Iterator[str]:
@@ -211,7 +211,7 @@ def consumer(
     where: str = "projects/p/composite-apps/a/v/deployment-intent-groups/g/hpa-intents/i",
     **more: Any,
 ) -> Consumer:
-    """A consumer with requirements r0, r1, ... of these specs, read as the API reads bodies."""
+    """Build a validated consumer with requirements r0, r1, ... from their specs."""
     target = {"kind": kind, "name": object, **({"container-name": container} if container else {}), **more}
     requirements = [
         model.build_requirement(validation.validate_requirement(meta(f"r{number}", **spec)))

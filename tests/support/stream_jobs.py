@@ -1,4 +1,4 @@
-"""Jobs and clusters for tests of host constraints, stated in a line each."""
+"""Builders for stream jobs and nodes, for tests of host constraints."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -25,7 +25,7 @@ SINK = "E53E8D5300C878019A997D4CFB7201C7ED2EE003"
 
 
 def job(*placements: str, **fields: Any) -> Job:
-    """A job of one PE for each of *placements*, with the operators A, B, C...; *fields* are the document's."""
+    """Build a job with one PE per placement clause and operators A, B, C... `fields` are added to the document."""
     pes = [
         {"id": number, "operators": [{"name": chr(ord("A") + number), "placement": placement}]}
         for number, placement in enumerate(placements)
@@ -34,7 +34,7 @@ def job(*placements: str, **fields: Any) -> Job:
 
 
 def host(name: str, labels: Mapping[str, str] | None = None, *addresses: str, **state: Any) -> HostNode:
-    """A node that can be used, unless *state* says otherwise."""
+    """Build a node that is usable unless `state` overrides it."""
     return HostNode(scenarios.node(name, labels, **state), addresses)
 
 
@@ -43,40 +43,40 @@ def hosts(*names: str) -> list[HostNode]:
 
 
 def try_plan(job: Job, nodes: Sequence[HostNode], pods: Sequence[StreamPod] = (), **more: Any) -> Plan | Rejection:
-    """What comes of *job* on *nodes*."""
+    """Return the job's plan or rejection."""
     cluster = Cluster(nodes, pods, job.name, job.namespace)
     return plan_job(job, cluster, make_solver(timedelta(seconds=20)), **more)
 
 
 def expect_plan(job: Job, nodes: Sequence[HostNode], pods: Sequence[StreamPod] = (), **more: Any) -> Plan:
-    """The plan; fails where there is none."""
-    found = try_plan(job, nodes, pods, **more)
-    assert isinstance(found, Plan), found
-    return found
+    """Return the job's plan, asserting that it is feasible."""
+    result = try_plan(job, nodes, pods, **more)
+    assert isinstance(result, Plan), result
+    return result
 
 
 def expect_conflicts(
     job: Job, nodes: Sequence[HostNode], pods: Sequence[StreamPod] = (), **more: Any
 ) -> tuple[Conflict, ...]:
-    """Why there is no plan; fails where there is one."""
-    found = try_plan(job, nodes, pods, **more)
-    assert isinstance(found, Rejection), found
-    return found.conflicts
+    """Return the job's conflicts, asserting that it is rejected."""
+    result = try_plan(job, nodes, pods, **more)
+    assert isinstance(result, Rejection), result
+    return result.conflicts
 
 
-def manifests(found: Plan) -> list[Json]:
+def manifests(plan: Plan) -> list[Json]:
     """The pods of a plan."""
-    return [build_manifest(found.job, pe, found.rules[pe.id]) for pe in found.job.pes]
+    return [build_manifest(plan.job, pe, plan.rules[pe.id]) for pe in plan.job.pes]
 
 
 def constraint_labels(pod: Json) -> dict[str, str]:
-    """The pod's labels but those that every pod of a job has."""
-    every = ("app", labels.JOB_LABEL, labels.PE_LABEL)
-    return {key: value for key, value in pod["metadata"]["labels"].items() if key not in every}
+    """Return a pod's labels without those that every pod of a job has."""
+    common = ("app", labels.JOB_LABEL, labels.PE_LABEL)
+    return {key: value for key, value in pod["metadata"]["labels"].items() if key not in common}
 
 
 def term(key: str, value: str, job: str | None = "ex") -> Json:
-    """The term T of the cases, with the second expression of scope job; *job* None: of scope token."""
+    """Build the expected pod affinity term. With `job=None` it has token scope."""
     expressions: list[Json] = [{"key": key, "operator": "In", "values": [value]}]
     if job is not None:
         expressions.append({"key": "streams.ibm.com/job", "operator": "In", "values": [job]})
@@ -84,9 +84,9 @@ def term(key: str, value: str, job: str | None = "ex") -> Json:
 
 
 def apply_action(node: HostNode, labels: Mapping[str, str], taints: Sequence[Json] = ()) -> HostNode:
-    """*node* after an action."""
+    """Return the node with the labels and taints added."""
     record: Node = node.node
-    more = tuple(Taint(each["key"], each["effect"], each["value"]) for each in taints)
+    added = tuple(Taint(taint["key"], taint["effect"], taint["value"]) for taint in taints)
     return replace(
-        node, node=structs.replace(record, labels={**record.labels, **labels}, taints=record.taints + more)
+        node, node=structs.replace(record, labels={**record.labels, **labels}, taints=record.taints + added)
     )

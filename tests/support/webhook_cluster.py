@@ -1,4 +1,4 @@
-"""A running service that a real API server asks about new pods: what tests of the webhook on a cluster share."""
+"""Run the service as an admission webhook of a real API server."""
 
 import base64
 import re
@@ -29,7 +29,7 @@ DEFINITION = Path(__file__).resolve().parents[2] / "deploy" / "workflows" / "crd
 
 @dataclass
 class WebhookCluster:
-    """A cluster whose new pods with the label ``advised: PREFIX`` are asked about at a running service."""
+    """A cluster that sends new pods with the label `advised: PREFIX` to a running service."""
 
     cluster: Cluster
     process: "subprocess.Popen[bytes]"
@@ -39,17 +39,17 @@ class WebhookCluster:
     labels: dict[str, str] = field(default_factory=dict)
 
     def create_workflow(self, workflow: str, action: Mapping[str, Any]) -> None:
-        """Create *workflow* of the one *action* in the cluster, and wait until the service has seen it."""
+        """Create a workflow with one action, and wait until the service has cached it."""
         body = {"apiVersion": "wp5.physics-faas.eu/v1alpha1", "kind": "Workflow", "metadata": {"name": workflow}}
         path = workflows.PATH.replace("/workflows", "/namespaces/default/workflows")
         self.cluster.create(path, {**body, "spec": {"actions": [action]}})
-        asked = {"name": "hello", "labels": LABELS, "annotations": {"workflow": workflow}}
+        metadata = {"name": "hello", "labels": LABELS, "annotations": {"workflow": workflow}}
 
         def seen() -> bool:
             with self.client() as client:
-                pod = {"metadata": asked, "spec": {"containers": []}}
-                answer = client.post(f"{self.url}/v1/recommendations", json=pod).json()
-            return not any("not known here" in each["sentence"] for each in answer["reasons"])
+                pod = {"metadata": metadata, "spec": {"containers": []}}
+                response = client.post(f"{self.url}/v1/recommendations", json=pod).json()
+            return not any("not known here" in entry["sentence"] for entry in response["reasons"])
 
         wait_for(seen)
 
@@ -58,38 +58,38 @@ class WebhookCluster:
             return client.get(self.url + path)
 
     def wait_for_aggressor(self, node: str) -> None:
-        """Wait until the service sees the disturbing function on *node*."""
+        """Wait until the service reports the aggressor on a node."""
         pod = {"metadata": {"name": "hello", "labels": LABELS}, "spec": {**self.node_selector(), "containers": []}}
 
-        def disturbed() -> bool:
+        def reported() -> bool:
             with self.client() as client:
-                answer = client.post(f"{self.url}/v1/recommendations", json=pod).json()
-            reasons = {each["name"]: each["reasons"] for each in answer["nodes"]}
+                response = client.post(f"{self.url}/v1/recommendations", json=pod).json()
+            reasons = {entry["name"]: entry["reasons"] for entry in response["nodes"]}
             return any("longer beside" in reason for reason in reasons.get(node, ()))
 
-        wait_for(disturbed)
+        wait_for(reported)
 
     def client(self) -> httpx.Client:
         return httpx.Client(verify=ssl.create_default_context(cafile=str(self.certificate)))
 
     def run_aggressor(self, node: str, name: str) -> None:
-        """Run a pod of the disturbing function on *node*."""
+        """Run a pod of the aggressor on a node."""
         pod = self.cluster.pod(name, {"nodeSelector": {"kubernetes.io/hostname": node}}, labels=AGGRESSOR_LABELS)
         assert self.cluster.wait_bound(pod) == node
         self.cluster.run(pod)
 
     def create_victim(self, name: str, spec: dict[str, Any] | None = None, **annotations: str) -> dict[str, Any]:
-        """Create a pod of the disturbed function, as it came out of admission."""
+        """Create a pod of the victim and return it as admitted."""
         pod = self.cluster.pod(
             name, {**self.node_selector(), **(spec or {})}, labels={**LABELS, **self.labels}, annotations=annotations
         )
-        status, answer = self.cluster.call("GET", f"{PODS}/{pod}")
-        assert status == 200, answer
-        found: dict[str, Any] = answer
-        return found
+        status, response = self.cluster.call("GET", f"{PODS}/{pod}")
+        assert status == 200, response
+        admitted: dict[str, Any] = response
+        return admitted
 
     def node_selector(self) -> dict[str, Any]:
-        """Keep to the nodes of this test."""
+        """Return the pod spec fields that restrict a pod to this test's nodes."""
         return {"nodeSelector": {"test": self.cluster.prefix}}
 
     def node(self, name: str, **labels: str) -> str:
@@ -98,7 +98,7 @@ class WebhookCluster:
 
 @contextmanager
 def serving(cluster: Cluster, tmp_path: Path) -> Iterator[WebhookCluster]:
-    """Keep a service up whose files lie in *tmp_path*, and have the API server of *cluster* ask it."""
+    """Run the service with its files in `tmp_path`, registered as a webhook of the cluster."""
     _define_workflows(cluster)
     certificate, key = make_certificate(tmp_path)
     snapshot_file.write_snapshot(make_sample_snapshot(version="first"), tmp_path / "snapshot")
@@ -116,39 +116,39 @@ def serving(cluster: Cluster, tmp_path: Path) -> Iterator[WebhookCluster]:
         process = subprocess.Popen(command, stderr=stderr)
     try:
         wait_for(lambda: '"listening"' in log.read_text())
-        found = re.search(r'"port": (\d+)', log.read_text())
-        assert found is not None
-        made = WebhookCluster(cluster, process, f"https://127.0.0.1:{found[1]}", certificate, tmp_path)
-        made.labels = {"advised": cluster.prefix}
-        wait_for(lambda: is_live(made))
-        _register(made)
-        yield made
+        match = re.search(r'"port": (\d+)', log.read_text())
+        assert match is not None
+        service = WebhookCluster(cluster, process, f"https://127.0.0.1:{match[1]}", certificate, tmp_path)
+        service.labels = {"advised": cluster.prefix}
+        wait_for(lambda: is_live(service))
+        _register(service)
+        yield service
     finally:
-        if process.poll() is None:  # else the test has killed it
+        if process.poll() is None:  # The test may have killed it.
             process.send_signal(signal.SIGTERM)
             assert process.wait(60) == 0, log.read_text()[-8000:]
 
 
 def _define_workflows(cluster: Cluster) -> None:
-    """Let the API server know workflows, unless it does, and wait until it answers for them."""
+    """Install the Workflow CRD if it is missing, and wait until it is served."""
     definition = yaml.safe_load(DEFINITION.read_text(encoding="utf-8"))
     path = f"{CRDS}/{definition['metadata']['name']}"
-    # That of the test before may be going still.
+    # The previous test's CRD may still be terminating.
     wait_for(lambda: "deletionTimestamp" not in (cluster.call("GET", path)[1].get("metadata") or {}))
     if cluster.call("GET", path)[0] == 404:
         cluster.create(CRDS, definition)
     wait_for(lambda: cluster.call("GET", workflows.PATH)[0] == 200)
 
 
-def is_live(made: WebhookCluster) -> bool:
+def is_live(service: WebhookCluster) -> bool:
     try:
-        return bool(made.get("/readyz").json()["live"])
+        return bool(service.get("/readyz").json()["live"])
     except httpx.TransportError:
         return False
 
 
-def _register(made: WebhookCluster) -> None:
-    """Have the API server ask the service, and wait until it does."""
+def _register(service: WebhookCluster) -> None:
+    """Register the webhook and wait until the API server calls it."""
     webhook = {
         "name": "pods.colocation.internal",
         "admissionReviewVersions": ["v1"],
@@ -157,23 +157,23 @@ def _register(made: WebhookCluster) -> None:
         "sideEffects": "NoneOnDryRun",
         "reinvocationPolicy": "IfNeeded",
         "clientConfig": {
-            "url": f"{made.url}/mutate",
-            "caBundle": base64.b64encode(made.certificate.read_bytes()).decode(),
+            "url": f"{service.url}/mutate",
+            "caBundle": base64.b64encode(service.certificate.read_bytes()).decode(),
         },
         "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}],
-        "objectSelector": {"matchLabels": made.labels},
+        "objectSelector": {"matchLabels": service.labels},
     }
-    body = {"metadata": {"name": made.cluster.prefix}, "webhooks": [webhook]}
-    made.cluster.create(WEBHOOKS, {"apiVersion": "admissionregistration.k8s.io/v1",
+    body = {"metadata": {"name": service.cluster.prefix}, "webhooks": [webhook]}
+    service.cluster.create(WEBHOOKS, {"apiVersion": "admissionregistration.k8s.io/v1",
                                    "kind": "MutatingWebhookConfiguration", **body})  # fmt: skip
     probe = {
-        "metadata": {"name": f"{made.cluster.prefix}-probe", "labels": {**LABELS, **made.labels}},
+        "metadata": {"name": f"{service.cluster.prefix}-probe", "labels": {**LABELS, **service.labels}},
         "spec": {"containers": [{"name": "c", "image": "x"}]},
     }
 
-    def asked() -> bool:
-        status, answer = made.cluster.call("POST", f"{PODS}?dryRun=All", probe)
-        assert status == 201, answer
-        return "colocation.internal/function" in answer["metadata"]["labels"]
+    def is_called() -> bool:
+        status, response = service.cluster.call("POST", f"{PODS}?dryRun=All", probe)
+        assert status == 201, response
+        return "colocation.internal/function" in response["metadata"]["labels"]
 
-    wait_for(asked)
+    wait_for(is_called)

@@ -1,4 +1,4 @@
-"""Pods with claims at the webhook: each is answered from the disks as they are now, all others as without disks."""
+"""Admission of pods with claims uses the current disk inventory, and other pods are unaffected."""
 
 import base64
 import json
@@ -33,8 +33,8 @@ CLAIMS = "/api/v1/namespaces/ow/persistentvolumeclaims"
 POLICY = Policy(mode="prefer")
 
 
-class Here:
-    """A state of one view, as the desk reads it."""
+class FixedState:
+    """A serving state with one fixed view."""
 
     cluster = "c1"
 
@@ -63,43 +63,48 @@ def api(tmp_path_factory) -> Iterator[tuple[KubeApi, DiskCache]]:
             live.close()
 
 
-def until(said: Callable[[], bool], seconds: float = 30.0) -> None:
+def until(condition: Callable[[], bool], seconds: float = 30.0) -> None:
     end = time.monotonic() + seconds
-    while not said():
-        assert time.monotonic() < end, "waited in vain"
+    while not condition():
+        assert time.monotonic() < end, "timed out"
         time.sleep(0.02)
 
 
-def desk(live: DiskCache | None) -> Advisor:
+def make_advisor(live: DiskCache | None) -> Advisor:
     disks = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: empty_snapshot(NOW), live)
     volumes = disks.volumes if live is not None else None
-    return Advisor(Here(), POLICY, AssumedPods(), deadline=60.0, now=lambda: NOW, volumes=volumes)
+    return Advisor(FixedState(), POLICY, AssumedPods(), deadline=60.0, now=lambda: NOW, volumes=volumes)
 
 
-def mounting(*claims: str, **given):
-    """A pod of one function, of whatever name, with *claims*."""
-    return pod("guest/hello", spec={"volumes": [volume(each) for each in claims], **given.pop("spec", {})}, **given)
+def mounting(*claims: str, **options):
+    """Build a pod of `guest/hello` that mounts the claims."""
+    return pod(
+        "guest/hello", spec={"volumes": [volume(each) for each in claims], **options.pop("spec", {})}, **options
+    )
 
 
 def volume(name: str):
     return {"name": name, "persistentVolumeClaim": {"claimName": name}}
 
 
-def preferred(asked: Advisor, manifest, number: int) -> list[list[str]]:
-    """The nodes that each term of weight 100 names in the admitted pod."""
-    return [term["preference"]["matchExpressions"][0]["values"] for term in wishes(admitted(asked, manifest, number))]
+def preferred(advisor: Advisor, manifest, number: int) -> list[list[str]]:
+    """Return the nodes named by each term of weight 100 in the admitted pod."""
+    return [
+        term["preference"]["matchExpressions"][0]["values"]
+        for term in heaviest_terms(admitted(advisor, manifest, number))
+    ]
 
 
-def wishes(manifest):
+def heaviest_terms(manifest):
     node_affinity = manifest["spec"].get("affinity", {}).get("nodeAffinity", {})
     terms = node_affinity.get("preferredDuringSchedulingIgnoredDuringExecution", [])
     return [each for each in terms if each["weight"] == 100]
 
 
-def admitted(asked: Advisor, manifest, number: int):
+def admitted(advisor: Advisor, manifest, number: int):
     uid = f"{number:08d}-0000-4000-8000-000000000000"
     body = msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))
-    answer = json.loads(asked.decide(review.decode_review(body).request, NOW, dry_run=True).encode_response(uid))[
+    answer = json.loads(advisor.decide(review.decode_review(body).request, NOW, dry_run=True).encode_response(uid))[
         "response"
     ]
     assert answer["allowed"]
@@ -107,7 +112,7 @@ def admitted(asked: Advisor, manifest, number: int):
     return jsonpatch.apply_patch(manifest, patch)
 
 
-def test_each_watch_tells_how_current_it_is_and_a_kind_that_is_not_there_tells_nothing(tmp_path):
+def test_staleness_is_reported_for_installed_kinds_only(tmp_path):
     with serving() as api:
         api.put(PATHS["AvailableCapacity"], capacity("ac-A", "HDD", 5, node="A"))
         for each in storage_classes():
@@ -117,87 +122,87 @@ def test_each_watch_tells_how_current_it_is_and_a_kind_that_is_not_there_tells_n
         live.start()
         try:
             until(lambda: live.synced)
-            told = live.staleness()
-            assert set(told) == {"availablecapacities", "storageclasses", "pods"}
-            assert all(age is not None and age < 60 and live.list_counts[name] == 1 for name, age in told.items())
+            ages = live.staleness()
+            assert set(ages) == {"availablecapacities", "storageclasses", "pods"}
+            assert all(age is not None and age < 60 and live.list_counts[name] == 1 for name, age in ages.items())
         finally:
             live.close()
 
 
-def test_pods_of_one_function_get_each_the_nodes_of_their_own_claims(api):
+def test_pods_of_one_function_get_the_nodes_for_their_own_claims(api):
     _, live = api
-    asked = desk(live)
-    assert preferred(asked, mounting("small"), 1) == [["B", "C"]]
-    assert preferred(asked, mounting("large"), 2) == [["C"]]
-    assert preferred(asked, mounting("everywhere"), 3) == []
-    assert preferred(asked, mounting("small"), 4) == [["B", "C"]]
+    advisor = make_advisor(live)
+    assert preferred(advisor, mounting("small"), 1) == [["B", "C"]]
+    assert preferred(advisor, mounting("large"), 2) == [["C"]]
+    assert preferred(advisor, mounting("everywhere"), 3) == []
+    assert preferred(advisor, mounting("small"), 4) == [["B", "C"]]
 
 
-def test_pods_without_claims_share_their_answer_as_ever(api):
+def test_pods_without_claims_share_a_cached_response(api):
     _, live = api
-    asked, off = desk(live), desk(None)
+    advisor, off = make_advisor(live), make_advisor(None)
     token = {"name": "token", "projected": {"sources": []}}
     plain = mounting(spec={"volumes": [token]})
-    preferred(asked, mounting("large"), 1)
-    assert admitted(asked, plain, 2) == admitted(off, plain, 2)
-    assert len(asked._prepared) == 1
-    admitted(asked, mounting(spec={"volumes": []}), 3)
-    assert len(asked._prepared) == 1, "what else it mounts tells no pod apart"
+    preferred(advisor, mounting("large"), 1)
+    assert admitted(advisor, plain, 2) == admitted(off, plain, 2)
+    assert len(advisor._prepared) == 1
+    admitted(advisor, mounting(spec={"volumes": []}), 3)
+    assert len(advisor._prepared) == 1, "other volumes are not part of the cache key"
 
 
-def test_with_the_disks_off_claims_change_nothing(api):
-    off = desk(None)
+def test_claims_are_ignored_if_disks_are_disabled(api):
+    off = make_advisor(None)
     with_claim, without = admitted(off, mounting("large"), 1), admitted(off, mounting(), 1)
     assert with_claim["spec"].get("affinity") == without["spec"].get("affinity")
     assert len(off._prepared) == 1
 
 
-def test_a_claim_that_nobody_has_seen_advises_nothing(api):
-    assert preferred(desk(api[1]), mounting("never-made"), 1) == []
+def test_unknown_claim_adds_no_terms(api):
+    assert preferred(make_advisor(api[1]), mounting("never-made"), 1) == []
 
 
-def test_a_disk_that_is_taken_counts_for_the_next_pod_at_once(api):
+def test_capacity_change_affects_the_next_pod(api):
     server, live = api
-    asked = desk(live)
+    advisor = make_advisor(live)
     server.put(PATHS["AvailableCapacity"], capacity("ac-C", "HDD", 0, node="C"))
     try:
-        until(lambda: preferred(asked, mounting("small"), 1) == [["B"]])
+        until(lambda: preferred(advisor, mounting("small"), 1) == [["B"]])
     finally:
         server.put(PATHS["AvailableCapacity"], capacity("ac-C", "HDD", 500, node="C"))
-        until(lambda: preferred(asked, mounting("small"), 2) == [["B", "C"]])
+        until(lambda: preferred(advisor, mounting("small"), 2) == [["B", "C"]])
 
 
-def test_generic_ephemeral_volumes_of_pods_without_a_name_yet(api):
+def test_ephemeral_volume_of_a_pod_with_a_generated_name(api):
     _, live = api
     template = {"spec": {"storageClassName": "hdd", "resources": {"requests": {"storage": "100Gi"}}}}
     manifest = mounting(spec={"volumes": [{"name": "scratch", "ephemeral": {"volumeClaimTemplate": template}}]})
     del manifest["metadata"]["name"]
     manifest["metadata"]["generateName"] = "hello-"
-    assert preferred(desk(live), manifest, 1) == [["C"]]
+    assert preferred(make_advisor(live), manifest, 1) == [["C"]]
 
 
-def test_a_person_is_shown_the_plan(api):
+def test_recommendation_includes_the_plan(api):
     _, live = api
-    found = desk(live).recommend(RecommendationRequest(mounting("large")))
-    assert found.disks is not None
-    assert (found.disks["status"], found.disks["plan"]) == ("RESERVED", {"C": {"large": "ac-C"}})
-    assert [each.name for each in found.nodes] == ["C"]
-    assert "ac-A" not in str(found.disks["plan"]) and set(found.disks["failed"]) == {"A", "B"}
-    assert desk(live).recommend(RecommendationRequest(mounting())).disks is None
+    result = make_advisor(live).recommend(RecommendationRequest(mounting("large")))
+    assert result.disks is not None
+    assert (result.disks["status"], result.disks["plan"]) == ("RESERVED", {"C": {"large": "ac-C"}})
+    assert [each.name for each in result.nodes] == ["C"]
+    assert "ac-A" not in str(result.disks["plan"]) and set(result.disks["failed"]) == {"A", "B"}
+    assert make_advisor(live).recommend(RecommendationRequest(mounting())).disks is None
 
 
-def test_the_scheduler_s_priorities_count_company_where_that_is_asked_for():
-    """One batch on A, always running, makes hello 80 % longer: A's company is worth 1 / 1.8 of B's."""
+def test_extender_priorities_include_interference_if_enabled():
+    """A batch pod on A slows hello by 80 %, so A's interference score is 1 / 1.8 of B's."""
     slowed = {("guest/hello", "guest/batch"): 0.8}
     world = Scenario([node("A"), node("B")], pods=[running_pod("guest/batch", "A")], slowdowns=slowed)
-    asked = Advisor(Here(world), POLICY, AssumedPods(), now=lambda: NOW)
+    advisor = Advisor(FixedState(world), POLICY, AssumedPods(), now=lambda: NOW)
     plans = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: empty_snapshot(NOW), None).plan
 
-    def scores(manifest, names, company=asked.interference_scores):
+    def scores(manifest, names, interference=advisor.interference_scores):
         question = ExtenderArgs({**manifest, "kind": "Pod"}, nodenames=names)
-        return {each.host: each.score for each in prioritize_nodes(question, plans, company)}
+        return {each.host: each.score for each in prioritize_nodes(question, plans, interference)}
 
-    found = scores(mounting(), ["A", "B", "new"])
-    assert found == {"A": round((10 + 10 / 1.8) / 2), "B": 10, "new": 10}
+    result = scores(mounting(), ["A", "B", "new"])
+    assert result == {"A": round((10 + 10 / 1.8) / 2), "B": 10, "new": 10}
     assert scores(mounting(), ["A", "B"], None) == {"A": 10, "B": 10}, "off, as it is by default"
     assert scores(pod("guest/never-seen"), ["A", "B"]) == {"A": 10, "B": 10}

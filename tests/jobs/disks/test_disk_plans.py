@@ -1,4 +1,4 @@
-"""``colocate disks plan``: from files of a directory, and from what was collected into the store."""
+"""`colocate disks plan`, using a state directory or the collected store."""
 
 import dataclasses
 import json
@@ -36,7 +36,7 @@ NODE = {
 }
 BASE = [capacity("ac-d1", "HDDLVG", 12), capacity("ac-d2", "HDD", 100), capacity("ac-d3", "HDD", 200)]
 
-#: The example of the proposal, with the claims and annotations that it has.
+#: The StatefulSet from the driver's affinity proposal, with placeholders for annotations and claims.
 NGINX = """
 apiVersion: apps/v1
 kind: StatefulSet
@@ -89,8 +89,8 @@ def run(capsys, *arguments):
     return code, out, err
 
 
-def test_the_first_example_of_the_proposal_lies_on_one_disk(state, tmp_path, capsys):
-    """One disk for each pod, away from two other applications where that can be."""
+def test_first_proposal_example_uses_one_drive(state, tmp_path, capsys):
+    """All volumes share one drive, which preferably is not used by two other applications."""
     annotations = {
         f"{AFFINITY}types": "pod-bound-required",
         f"{ANTI}types": "pod-label-preferred",
@@ -101,11 +101,11 @@ def test_the_first_example_of_the_proposal_lies_on_one_disk(state, tmp_path, cap
     users = pod_with_volume(pod("ss-0", labels={"app": "ecs-cluster-ss"}), "d1")
     (state / "users.json").write_text(json.dumps({"items": [*users, {"kind": "List", "items": []}]}))
     code, out, _ = run(capsys, "disks", "plan", "-f", file, "--state", state, "-o", "json")
-    found = json.loads(out)
+    result = json.loads(out)
     assert code == 0
-    assert set(found) == {"status", "plan", "denied", "violated", "taint", "scores", "failed"}
-    assert found["plan"] == {"worker-1": {"www-1-web-0": "ac-d2", "www-2-web-0": "ac-d2"}}
-    assert (found["status"], found["violated"], found["taint"]) == ("RESERVED", {}, {})
+    assert set(result) == {"status", "plan", "denied", "violated", "taint", "scores", "failed"}
+    assert result["plan"] == {"worker-1": {"www-1-web-0": "ac-d2", "www-2-web-0": "ac-d2"}}
+    assert (result["status"], result["violated"], result["taint"]) == ("RESERVED", {}, {})
 
 
 def test_the_second_example_of_the_proposal_dedicates_a_disk(tmp_path, capsys):
@@ -116,15 +116,15 @@ def test_the_second_example_of_the_proposal_dedicates_a_disk(tmp_path, capsys):
     file = tmp_path / "web.yaml"
     file.write_text(example({f"{AFFINITY}dedicated": "true"}, "ssdlvg", "www-1"))
     code, out, _ = run(capsys, "disks", "plan", "-f", file, "--state", directory, "-o", "yaml")
-    found = yaml.safe_load(out)
-    assert (code, found["plan"]) == (0, {"worker-1": {"www-1-web-0": "ac-s1"}})
-    assert found["taint"] == {"ac-s1": "app=nginx:default"}
+    result = yaml.safe_load(out)
+    assert (code, result["plan"]) == (0, {"worker-1": {"www-1-web-0": "ac-s1"}})
+    assert result["taint"] == {"ac-s1": "app=nginx:default"}
 
 
-def test_a_refusal_exits_with_1_and_says_why(state, tmp_path, capsys):
+def test_rejection_exits_1_with_the_reason(state, tmp_path, capsys):
     file = tmp_path / "pod.yaml"
-    given = [pod(claims=["big"]), claim("big", "hddlvg", 500)]
-    file.write_text(yaml.safe_dump_all(given))
+    objects = [pod(claims=["big"]), claim("big", "hddlvg", 500)]
+    file.write_text(yaml.safe_dump_all(objects))
     code, out, _ = run(capsys, "disks", "plan", "-f", file, "--state", state, "-o", "json")
     assert code == 1
     assert json.loads(out)["failed"] == {
@@ -133,7 +133,7 @@ def test_a_refusal_exits_with_1_and_says_why(state, tmp_path, capsys):
     }
 
 
-def test_a_refusal_says_that_no_disk_is_known(tmp_path, capsys):
+def test_rejection_reports_that_there_are_no_disks(tmp_path, capsys):
     file = tmp_path / "pod.yaml"
     file.write_text(yaml.safe_dump_all([pod(claims=["a"]), claim("a", "hdd", 1), *storage_classes()]))
     config = tmp_path / "colocate.toml"
@@ -142,7 +142,7 @@ def test_a_refusal_says_that_no_disk_is_known(tmp_path, capsys):
     assert (code, out.splitlines()[1]) == (1, "web-0,,,REJECTED,no node with disks is known")
 
 
-def test_a_claim_that_nobody_knows_is_waited_for(state, tmp_path, capsys):
+def test_unknown_claim_gives_requeue(state, tmp_path, capsys):
     file = tmp_path / "pod.json"
     file.write_text(json.dumps(pod(claims=["later"])))
     code, out, _ = run(capsys, "disks", "plan", "-f", file, "--state", state)
@@ -150,7 +150,7 @@ def test_a_claim_that_nobody_knows_is_waited_for(state, tmp_path, capsys):
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("kind: Pod\nmetadata: {name: p, annotations: {a: 1}}\nspec: {containers: []}", "yaml: Pod p: annotations"),
         ("kind: Service\nmetadata: {name: s}", "pod.yaml: no pod or workload in it"),
@@ -163,29 +163,29 @@ def test_a_claim_that_nobody_knows_is_waited_for(state, tmp_path, capsys):
          "pod.yaml: PersistentVolumeClaim 1: metadata.name is missing"),
     ],
 )  # fmt: skip
-def test_a_bad_file_is_one_line_and_exit_2(state, tmp_path, capsys, text, said):
+def test_a_bad_file_is_one_line_and_exit_2(state, tmp_path, capsys, text, expected):
     file = tmp_path / "pod.yaml"
     file.write_text(text)
     code, out, err = run(capsys, "disks", "plan", "-f", file, "--state", state)
     assert (code, out, err.count("\n")) == (2, "", 1)
-    assert said in err and "Traceback" not in err
+    assert expected in err and "Traceback" not in err
 
 
-@pytest.mark.parametrize(("make", "said"), [(False, "no such directory"), (True, "no file of .json")])
-def test_a_bad_directory_is_one_line(tmp_path, capsys, make, said):
+@pytest.mark.parametrize(("make", "expected"), [(False, "no such directory"), (True, "contains no .json")])
+def test_a_bad_directory_is_one_line(tmp_path, capsys, make, expected):
     file = tmp_path / "pod.yaml"
     file.write_text(json.dumps(pod()))
     if make:
         (tmp_path / "nothing").mkdir()
     code, _, err = run(capsys, "disks", "plan", "-f", file, "--state", tmp_path / "nothing")
-    assert code == 2 and said in err and err.count("\n") == 1
+    assert code == 2 and expected in err and err.count("\n") == 1
 
 
 KINDS = {path: kind for kind, path in PATHS.items()}
 
 
 def served(objects):
-    """A cluster that holds *objects*, as lists give them: without their kind."""
+    """Return a fake API server with these objects. As in real lists, items have no `kind`."""
     collections = {path: [] for path in PATHS.values()}
     for each in objects:
         if path := PATHS.get(each["kind"]):
@@ -232,10 +232,10 @@ def collected(server, tmp_path, settings):
     return store, batch, written
 
 
-def test_what_was_collected_is_planned_from(cluster, tmp_path, capsys):
+def test_plan_uses_collected_objects(cluster, tmp_path, capsys):
     settings = Settings(store=StoreSettings(path=tmp_path / "s.duckdb", snapshot=tmp_path / "snapshot"))
     store, batch, written = collected(cluster, tmp_path, settings)
-    assert not batch.refused and written.rows == batch.rows.num_rows
+    assert not batch.rejected and written.rows == batch.rows.num_rows
     names = {(row["kind"], row["name"]) for row in batch.rows.to_pylist()}
     assert ("Pod", "ss-0") in names and ("Pod", "plain") not in names
     assert collected(cluster, tmp_path, settings)[2].rows == 0
@@ -250,7 +250,7 @@ def test_what_was_collected_is_planned_from(cluster, tmp_path, capsys):
     file.write_text(yaml.safe_dump_all([pod(claims=["a"]), claim("a", "hdd", 50)]))
     code, out, _ = run(capsys, "--config", config, "disks", "plan", "-f", file, "-o", "json")
     assert code == 0 and json.loads(out)["plan"] == {"worker-1": {"a": "ac-d2"}}
-    # A drive as large as the busy one, and quiet, is taken before it.
+    # An idle drive is preferred to a busy one of the same size.
     cluster.put(PATHS["AvailableCapacity"], [capacity("ac-d3", "HDD", 200), capacity("ac-d4", "HDD", 200)])
     collected(cluster, tmp_path, settings)
     publish_snapshot(settings, store, NOON)
@@ -268,26 +268,26 @@ def test_a_cluster_without_the_driver_has_nothing_to_collect(tmp_path):
     assert [path for path, _ in server.requests] == [PATHS["AvailableCapacity"]]
 
 
-def test_an_object_that_cannot_be_read_is_told_and_not_taken_for_deleted(cluster, tmp_path):
+def test_malformed_object_is_reported_and_not_treated_as_deleted(cluster, tmp_path):
     settings = Settings(store=StoreSettings(path=Path(tmp_path / "s.duckdb")))
     store, _, _ = collected(cluster, tmp_path, settings)
-    odd = {"metadata": {"name": "ac-d1"}, "spec": {"Size": "big"}}
-    cluster.put(PATHS["AvailableCapacity"], [odd, capacity("ac-d2", "HDD", 100)])
+    malformed = {"metadata": {"name": "ac-d1"}, "spec": {"Size": "big"}}
+    cluster.put(PATHS["AvailableCapacity"], [malformed, capacity("ac-d2", "HDD", 100)])
     _, batch, _ = collected(cluster, tmp_path, settings)
-    assert [each.what for each in batch.refused] == ["AvailableCapacity/ac-d1"]
-    kept = select(store, "SELECT name FROM disks WHERE kind = 'AvailableCapacity' ORDER BY name")
-    assert kept == [("ac-d1",), ("ac-d2",)]
+    assert [each.what for each in batch.rejected] == ["AvailableCapacity/ac-d1"]
+    rows = select(store, "SELECT name FROM disks WHERE kind = 'AvailableCapacity' ORDER BY name")
+    assert rows == [("ac-d1",), ("ac-d2",)]
 
 
-def knowing(*objects):
-    """A snapshot of two nodes and *objects* about their disks: 5 GiB on the first, 50 on the second."""
+def snapshot_with(*objects):
+    """Build a snapshot with two nodes (5 and 50 GiB free) and further disk objects."""
     snapshot = Scenario([node("worker-1"), node("worker-2")]).snapshot()
-    held = [capacity("ac-a", "HDD", 5, node="n1"), capacity("ac-b", "HDD", 50, node="n2"), *storage_classes()]
-    known = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2)]
-    records = [(each["kind"], wire.parse_disk_object(each)) for each in (*held, *known, *objects)]
+    capacities = [capacity("ac-a", "HDD", 5, node="n1"), capacity("ac-b", "HDD", 50, node="n2"), *storage_classes()]
+    nodes = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2)]
+    records = [(each["kind"], wire.parse_disk_object(each)) for each in (*capacities, *nodes, *objects)]
     rows = [
-        {"cluster": "c1", "kind": kind, "namespace": getattr(record, "namespace", ""), "name": wire.record_name(record),
-         "document": msgspec.json.encode(record).decode()}
+        {"cluster": "c1", "kind": kind, "namespace": getattr(record, "namespace", ""),
+         "name": wire.record_name(record), "document": msgspec.json.encode(record).decode()}
         for kind, record in records
         if record is not None
     ]  # fmt: skip
@@ -295,59 +295,59 @@ def knowing(*objects):
     return dataclasses.replace(snapshot, tables={**snapshot.tables, "disks": table})
 
 
-def recommended(given, snapshot, **more):
+def recommended(pod_input, snapshot, **more):
     more = {"cluster": "c1", "namespace": None, "at": WORLDS_NOW, **more}
-    return answer(given, snapshot, Policy(mode="prefer"), **more).recommendation
+    return answer(pod_input, snapshot, Policy(mode="prefer"), **more).recommendation
 
 
 def test_a_recommendation_counts_the_disks_that_were_collected(tmp_path):
     [manifest] = read_manifests(tmp_path / "p.json", json.dumps(pod(claims=["data"], namespace="ow")))
-    found = recommended(manifest, knowing(claim("data", "hdd", 10, namespace="ow")))
-    assert [each.name for each in found.nodes] == ["worker-2"]
-    assert found.disks is not None and found.disks["plan"] == {"worker-2": {"data": "ac-b"}}
+    result = recommended(manifest, snapshot_with(claim("data", "hdd", 10, namespace="ow")))
+    assert [each.name for each in result.nodes] == ["worker-2"]
+    assert result.disks is not None and result.disks["plan"] == {"worker-2": {"data": "ac-b"}}
 
 
 def test_a_recommendation_counts_the_claims_of_the_pods_own_file(tmp_path):
     file = tmp_path / "p.yaml"
     file.write_text(yaml.safe_dump_all([pod(claims=["data"]), claim("data", "hdd", 10)]))
-    [given] = read_pods(file)
-    assert recommended(given, knowing()).disks["plan"] == {"worker-2": {"data": "ac-b"}}
-    # Of the cluster's claim of that name, which is for a smaller disk, another namespace knows nothing.
+    [pod_input] = read_pods(file)
+    assert recommended(pod_input, snapshot_with()).disks["plan"] == {"worker-2": {"data": "ac-b"}}
+    # The cluster's smaller claim of the same name is in another namespace, so it is ignored.
     [elsewhere] = read_pods(file, namespace="ow")
-    found = recommended(elsewhere, knowing(claim("data", "hdd", 1)), namespace="ow")
-    assert found.disks["plan"] == {"worker-2": {"data": "ac-b"}}
+    result = recommended(elsewhere, snapshot_with(claim("data", "hdd", 1)), namespace="ow")
+    assert result.disks["plan"] == {"worker-2": {"data": "ac-b"}}
 
 
-def test_a_claim_that_exists_stands_whatever_the_file_says_of_it(state, tmp_path, capsys):
-    """The set is planned again: www-1 of its first replica is bound on d3, and its disk binds the pod."""
-    held = pod_with_volume(pod("web-0", labels={"app": "nginx"}), "d3", name="www-1-web-0", gib=1)
-    (state / "held.json").write_text(json.dumps({"kind": "List", "items": held}))
+def test_existing_claim_overrides_the_one_in_the_file(state, tmp_path, capsys):
+    """The first replica's claim www-1 is already bound on d3, so pod-bound puts www-2 there too."""
+    existing = pod_with_volume(pod("web-0", labels={"app": "nginx"}), "d3", name="www-1-web-0", gib=1)
+    (state / "held.json").write_text(json.dumps({"kind": "List", "items": existing}))
     file = tmp_path / "web.yaml"
     file.write_text(example({f"{AFFINITY}types": "pod-bound-required"}, "hddlvg", "www-1", "www-2"))
     code, out, _ = run(capsys, "disks", "plan", "-f", file, "--state", state, "-o", "json")
     assert (code, json.loads(out)["plan"]) == (0, {"worker-1": {"www-2-web-0": "ac-d3"}})
     new = claim("www-1-web-0", "hddlvg", 1)
-    known = inventory_from_snapshot(knowing(*held), "c1", [new])
-    for held_by in (known, with_objects(known, [new]), with_objects(known, [new, *storage_classes()])):
+    stored = inventory_from_snapshot(snapshot_with(*existing), "c1", [new])
+    for held_by in (stored, with_objects(stored, [new]), with_objects(stored, [new, *storage_classes()])):
         assert held_by.claims["default", "www-1-web-0"].volume == "pvc-default-www-1-web-0"
 
 
 def test_a_recommendation_counts_the_claims_of_a_stateful_sets_templates(tmp_path):
     file = tmp_path / "web.yaml"
     file.write_text(example({}, "hdd", "www-1").replace('"1Gi"', '"10Gi"'))
-    [given] = read_pods(file)
-    assert recommended(given, knowing()).disks["plan"] == {"worker-2": {"www-1-web-0": "ac-b"}}
+    [pod_input] = read_pods(file)
+    assert recommended(pod_input, snapshot_with()).disks["plan"] == {"worker-2": {"www-1-web-0": "ac-b"}}
 
 
-def test_where_asked_for_a_recommendation_keeps_off_drives_whose_users_want_to_be_apart(tmp_path):
-    """Case 5c: ss-1 says nothing itself; who lies on the only drive that holds its volume wants to be apart."""
+def test_symmetric_recommendation_respects_anti_affinity_of_other_pods(tmp_path):
+    """Case 5c: ss-1 has no annotations, but the user of drive d9 has anti-affinity to it."""
     apart = pod("web-0", ATYPES="pod-label-required", ALABELS="app=ecs-cluster-ss:default")
-    held = [capacity("ac-d9", "HDDLVG", 50, node="n2"), *pod_with_volume(apart, "d9", node="n2")]
+    existing = [capacity("ac-d9", "HDDLVG", 50, node="n2"), *pod_with_volume(apart, "d9", node="n2")]
     file = tmp_path / "p.yaml"
     file.write_text(
         yaml.safe_dump_all([pod("ss-1", ["www-1"], labels={"app": "ecs-cluster-ss"}), claim("www-1", "hddlvg", 45)])
     )
-    [given] = read_pods(file)
-    known = knowing(*held)
-    assert recommended(given, known).disks["plan"] == {"worker-2": {"www-1": "ac-d9"}}
-    assert recommended(given, known, symmetric=True).disks["plan"] == {"worker-2": {"www-1": "ac-b"}}
+    [pod_input] = read_pods(file)
+    stored = snapshot_with(*existing)
+    assert recommended(pod_input, stored).disks["plan"] == {"worker-2": {"www-1": "ac-d9"}}
+    assert recommended(pod_input, stored, symmetric=True).disks["plan"] == {"worker-2": {"www-1": "ac-b"}}

@@ -1,4 +1,4 @@
-"""The extender that reserves and the controller that settles, against an API server that is written to."""
+"""The reserving extender and the reservation controller, against a fake API server."""
 
 import dataclasses
 import time
@@ -36,25 +36,25 @@ def put(api: KubeApi, *objects):
         api.put(path, each)
 
 
-def until(said: Callable[[], bool], seconds: float = 20.0) -> None:
-    """Wait until *said*; the time limit only ends a test that fails."""
+def until(condition: Callable[[], bool], seconds: float = 20.0) -> None:
+    """Wait for a condition. The timeout only ends failing tests."""
     end = time.monotonic() + seconds
-    while not said():
-        assert time.monotonic() < end, "waited in vain"
+    while not condition():
+        assert time.monotonic() < end, "timed out"
         time.sleep(0.02)
 
 
-class World:
-    """A cluster, its live disks, the extender and the controller."""
+class Environment:
+    """A fake cluster with its disk cache, extender and controller."""
 
     def __init__(self, api: KubeApi, live: DiskCache, **options: bool) -> None:
         self.api, self.live = api, live
         self.reserving = ReservingPlanner(live.client, live.inventory_for)
         self.controller = ReservationController(live.client, lambda: live.inventory, grace=0.2, **options)
 
-    def filter(self, given, *names: str):
-        asked = ExtenderArgs(given, nodenames=list(names or ("worker-1", "worker-2")))
-        return filter_nodes(asked, self.reserving)
+    def filter(self, manifest, *names: str):
+        args = ExtenderArgs(manifest, nodenames=list(names or ("worker-1", "worker-2")))
+        return filter_nodes(args, self.reserving)
 
     def spec(self, name: str):
         return self.api.get(f"{RESERVATIONS_PATH}/{name}")["spec"]
@@ -63,29 +63,31 @@ class World:
         status: str = self.spec(name)["Status"]
         return status
 
-    def shows(self, said) -> None:
-        until(lambda: self.live.inventory is not None and said(self.live.inventory))
+    def wait_for_cache(self, condition) -> None:
+        until(lambda: self.live.inventory is not None and condition(self.live.inventory))
 
-    def settle(self, name: str, status: str = "RESERVED") -> None:
-        self.shows(lambda disks: any(each.name == name for each in disks.objects.reservations))
+    def wait_for_decision(self, name: str, status: str = "RESERVED") -> None:
+        self.wait_for_cache(lambda disks: any(each.name == name for each in disks.objects.reservations))
 
         def done() -> bool:
             self.controller.reconcile()
             return self.status(name) == status
 
         until(done)
-        self.shows(lambda disks: any(e.name == name and e.status == status for e in disks.objects.reservations))
+        self.wait_for_cache(
+            lambda disks: any(e.name == name and e.status == status for e in disks.objects.reservations)
+        )
 
 
 @contextmanager
-def world(tmp_path, *objects, **options: bool) -> Iterator[World]:
+def environment(tmp_path, *objects, **options: bool) -> Iterator[Environment]:
     with serving() as api:
         put(api, *NODES, *storage_classes(), *objects)
         live = DiskCache(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "c1")
         live.start()
         try:
             until(lambda: live.inventory is not None)
-            yield World(api, live, **options)
+            yield Environment(api, live, **options)
         finally:
             live.close()
 
@@ -93,12 +95,12 @@ def world(tmp_path, *objects, **options: bool) -> Iterator[World]:
 BASE = [capacity("ac-d1", "HDDLVG", 50), capacity("ac-d2", "HDDLVG", 60, node="n2")]
 
 
-def test_a_reservation_is_asked_for_settled_and_passed_on(tmp_path):
-    given = pod(claims=["www-1"])
-    with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 10)) as here:
-        found = here.filter(given)
-        assert (found.nodenames, found.failed_nodes, found.error) == ([], {}, ""), "the scheduler tries again"
-        assert here.spec("default-web-0") == {
+def test_reservation_is_requested_decided_and_returned_to_the_scheduler(tmp_path):
+    manifest = pod(claims=["www-1"])
+    with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 10)) as env:
+        result = env.filter(manifest)
+        assert (result.nodenames, result.failed_nodes, result.error) == ([], {}, ""), "the scheduler tries again"
+        assert env.spec("default-web-0") == {
             "Namespace": "default",
             "Status": "REQUESTED",
             "NodeRequests": {"Requested": ["n1", "n2"]},
@@ -106,53 +108,53 @@ def test_a_reservation_is_asked_for_settled_and_passed_on(tmp_path):
                 {"CapacityRequest": {"Name": "www-1", "StorageClass": "HDDLVG", "Size": 10 * 2**30}}
             ],
         }
-        here.settle("default-web-0")
-        assert here.spec("default-web-0")["NodeRequests"]["Reserved"] == ["n1", "n2"]
-        assert here.filter(given).nodenames == ["worker-1", "worker-2"]
-        one = here.filter(given, "worker-2", "worker-9")
+        env.wait_for_decision("default-web-0")
+        assert env.spec("default-web-0")["NodeRequests"]["Reserved"] == ["n1", "n2"]
+        assert env.filter(manifest).nodenames == ["worker-1", "worker-2"]
+        one = env.filter(manifest, "worker-2", "worker-9")
         assert one.nodenames == ["worker-2"]
         assert one.failed_nodes == {
             "worker-9": "No available capacity found on the node worker-9: capacity: no drive of class HDDLVG"
         }
 
 
-def test_what_cannot_be_held_is_rejected_and_asked_for_again_when_there_is_more(tmp_path):
-    given = pod(claims=["www-1"])
-    with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 100)) as here:
-        here.filter(given)
-        here.settle("default-web-0", "REJECTED")
-        put(here.api, capacity("ac-d3", "HDD", 200, node="n2"))
-        here.shows(lambda disks: "n2" in disks.node_names and len(disks.objects.capacities) == 3)
-        here.filter(pod(claims=["www-1"], TYPES="pod-bound-preferred"))
-        assert here.status("default-web-0") == "REQUESTED", "asked for again, with the rules that it has now"
+def test_rejected_reservation_is_requested_again(tmp_path):
+    manifest = pod(claims=["www-1"])
+    with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 100)) as env:
+        env.filter(manifest)
+        env.wait_for_decision("default-web-0", "REJECTED")
+        put(env.api, capacity("ac-d3", "HDD", 200, node="n2"))
+        env.wait_for_cache(lambda disks: "n2" in disks.node_names and len(disks.objects.capacities) == 3)
+        env.filter(pod(claims=["www-1"], TYPES="pod-bound-preferred"))
+        assert env.status("default-web-0") == "REQUESTED", "requested again with the pod's current rules"
         rules = [{"AffinityRequest": [{"Type": "POD_BOUND_PREFERRED"}]}]
-        assert here.spec("default-web-0")["AffinityRules"] == {"AffinityRequests": rules}
-        here.settle("default-web-0")
-        assert here.filter(given).nodenames == ["worker-2"]
+        assert env.spec("default-web-0")["AffinityRules"] == {"AffinityRequests": rules}
+        env.wait_for_decision("default-web-0")
+        assert env.filter(manifest).nodenames == ["worker-2"]
 
 
-def test_what_is_reserved_at_the_price_of_a_wish_scores_lower(tmp_path):
-    """On the first node the volume lies beside a pod that it would rather be apart from."""
-    given = pod(claims=["www-1"], ATYPES="pod-label-preferred", ALABELS="app=else")
+def test_node_that_violates_a_preference_scores_lower(tmp_path):
+    """On the first node, the volume shares a drive with a pod that it prefers to avoid."""
+    manifest = pod(claims=["www-1"], ATYPES="pod-label-preferred", ALABELS="app=else")
     user = pod_with_volume(pod("else-0", labels={"app": "else"}), "d1", gib=1)
-    with world(tmp_path, *BASE, *user, given, claim("www-1", "hddlvg", 10)) as here:
-        here.filter(given)
-        here.settle("default-web-0")
-        asked = ExtenderArgs(given, nodenames=["worker-1", "worker-2"])
-        until(lambda: here.filter(given).nodenames == ["worker-1", "worker-2"])
-        scores = {each.host: each.score for each in prioritize_nodes(asked, here.reserving)}
+    with environment(tmp_path, *BASE, *user, manifest, claim("www-1", "hddlvg", 10)) as env:
+        env.filter(manifest)
+        env.wait_for_decision("default-web-0")
+        args = ExtenderArgs(manifest, nodenames=["worker-1", "worker-2"])
+        until(lambda: env.filter(manifest).nodenames == ["worker-1", "worker-2"])
+        scores = {each.host: each.score for each in prioritize_nodes(args, env.reserving)}
         assert scores["worker-1"] < scores["worker-2"] == 10
 
 
-def test_a_reservation_that_cannot_be_settled_keeps_no_other_waiting(tmp_path):
-    """The API server refuses every taint, so that the second, which dedicates its disk, is never settled."""
+def test_failing_reservation_does_not_block_others(tmp_path):
+    """The API server rejects every taint, so the second pod, which needs a dedicated drive, stays REQUESTED."""
     first, second, third = pod("a-0", ["a"]), pod("b-0", ["b"], DED="true"), pod("c-0", ["c"])
     claims = [claim("a", "hddlvg", 1), claim("b", "hddlvg", 1), claim("c", "hddlvg", 1)]
-    with world(tmp_path, *BASE, first, second, third, *claims) as here:
+    with environment(tmp_path, *BASE, first, second, third, *claims) as env:
         for each in (first, second, third):
-            here.filter(each)
-        here.shows(lambda disks: len(disks.objects.reservations) == 3)
-        api = here.live.client
+            env.filter(each)
+        env.wait_for_cache(lambda disks: len(disks.objects.reservations) == 3)
+        api = env.live.client
 
         class Refusing:
             def get(self, path):
@@ -163,249 +165,251 @@ def test_a_reservation_that_cannot_be_settled_keeps_no_other_waiting(tmp_path):
                     raise SourceError("kubernetes", "status_422", "refused")
                 return api.send(method, path, body, *more)
 
-        controller = ReservationController(Refusing(), lambda: here.live.inventory)
-        until(lambda: controller.reconcile() or here.status("default-c-0") == "RESERVED")
-        assert here.status("default-b-0") == "REQUESTED"
+        controller = ReservationController(Refusing(), lambda: env.live.inventory)
+        until(lambda: controller.reconcile() or env.status("default-c-0") == "RESERVED")
+        assert env.status("default-b-0") == "REQUESTED"
 
 
-def test_no_capacity_is_given_twice(tmp_path):
-    """Two pods of one drive each, on a node with one drive: the second is rejected."""
+def test_capacity_is_not_reserved_twice(tmp_path):
+    """Two pods each need a whole drive and there is only one, so the second is rejected."""
     first, second = pod("a-0", ["a"]), pod("b-0", ["b"])
     claims = [claim("a", "ssd", 1), claim("b", "ssd", 1)]
-    with world(tmp_path, capacity("ac-s1", "SSD", 10), first, second, *claims) as here:
-        here.filter(first)
-        here.filter(second)
-        here.settle("default-a-0")
-        here.settle("default-b-0", "REJECTED")
+    with environment(tmp_path, capacity("ac-s1", "SSD", 10), first, second, *claims) as env:
+        env.filter(first)
+        env.filter(second)
+        env.wait_for_decision("default-a-0")
+        env.wait_for_decision("default-b-0", "REJECTED")
 
 
 def test_a_pod_waits_while_another_holds_the_same_class(tmp_path):
     first, second = pod("a-0", ["a"]), pod("b-0", ["b"])
-    with world(
+    with environment(
         tmp_path, *BASE, first, second, claim("a", "hddlvg", 1), claim("b", "hddlvg", 1), sequential=True
-    ) as here:
-        here.filter(first)
-        here.settle("default-a-0")
-        here.filter(second)
-        here.shows(lambda disks: len(disks.objects.reservations) == 2)
-        now, asked = [0.0], []
-        here.controller = ReservationController(
-            here.live.client, lambda: here.live.inventory, sequential=True, clock=lambda: now[0]
+    ) as env:
+        env.filter(first)
+        env.wait_for_decision("default-a-0")
+        env.filter(second)
+        env.wait_for_cache(lambda disks: len(disks.objects.reservations) == 2)
+        now, read_times = [0.0], []
+        env.controller = ReservationController(
+            env.live.client, lambda: env.live.inventory, sequential=True, clock=lambda: now[0]
         )
         for tick in range(300):  # a quarter of a second each
             now[0] = tick / 4
-            before = len(here.api.log)
-            here.controller.reconcile()
-            asked += [now[0]] * (("GET", f"{RESERVATIONS_PATH}/default-b-0") in here.api.log[before:])
-        assert asked[:32] == [1.5 * n for n in range(31)] + [45.0 + 12.0]
-        assert here.status("default-b-0") == "REQUESTED"
+            before = len(env.api.log)
+            env.controller.reconcile()
+            read_times += [now[0]] * (("GET", f"{RESERVATIONS_PATH}/default-b-0") in env.api.log[before:])
+        assert read_times[:32] == [1.5 * n for n in range(31)] + [45.0 + 12.0]
+        assert env.status("default-b-0") == "REQUESTED"
 
 
 def test_a_dedicated_disk_is_tainted_before_it_is_reserved_and_released_afterwards(tmp_path):
-    given = pod(claims=["www-1"], labels={"app": "nginx"}, DED="true")
+    manifest = pod(claims=["www-1"], labels={"app": "nginx"}, DED="true")
     state = [capacity("ac-s1", "SSD", 400), capacity("ac-s2", "SSD", 400, node="n2")]
-    with world(tmp_path, *state, given, claim("www-1", "ssdlvg", 1)) as here:
-        here.filter(given)
-        here.settle("default-web-0")
-        writes = [path for method, path in here.api.log if method in ("PATCH", "PUT")]
+    with environment(tmp_path, *state, manifest, claim("www-1", "ssdlvg", 1)) as env:
+        env.filter(manifest)
+        env.wait_for_decision("default-web-0")
+        writes = [path for method, path in env.api.log if method in ("PATCH", "PUT")]
         assert writes == [
             f"{CAPACITIES_PATH}/ac-s1",
             f"{CAPACITIES_PATH}/ac-s2",
             f"{RESERVATIONS_PATH}/default-web-0",
         ]
         for name in ("ac-s1", "ac-s2"):
-            meta = here.api.get(f"{CAPACITIES_PATH}/{name}")["metadata"]
+            meta = env.api.get(f"{CAPACITIES_PATH}/{name}")["metadata"]
             assert meta["labels"][TAINT] == encode_taint("app=nginx:default")
             assert meta["annotations"] == {TAINT: "app=nginx:default", PROVISIONAL: "default-web-0"}
         # The pod got its volume on s1, and the driver deleted the reservation.
-        put(here.api, *pod_with_volume(given, "s1", name="made"))
-        here.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
-        here.shows(lambda disks: not disks.objects.reservations and "s1" in disks.users)
+        put(env.api, *pod_with_volume(manifest, "s1", name="made"))
+        env.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
+        env.wait_for_cache(lambda disks: not disks.objects.reservations and "s1" in disks.users)
 
         def tended() -> bool:
-            here.controller.reconcile()
-            one, two = (here.api.get(f"{CAPACITIES_PATH}/{name}")["metadata"] for name in ("ac-s1", "ac-s2"))
+            env.controller.reconcile()
+            one, two = (env.api.get(f"{CAPACITIES_PATH}/{name}")["metadata"] for name in ("ac-s1", "ac-s2"))
             return PROVISIONAL not in one["annotations"] and TAINT not in two["labels"]
 
         until(tended)
-        assert here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"] == {TAINT: "app=nginx:default"}
-        assert here.api.get(f"{CAPACITIES_PATH}/ac-s2")["metadata"]["annotations"] == {}
+        assert env.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"] == {TAINT: "app=nginx:default"}
+        assert env.api.get(f"{CAPACITIES_PATH}/ac-s2")["metadata"]["annotations"] == {}
 
 
-def test_a_claim_that_was_made_this_moment_is_waited_for(tmp_path):
-    """The layout is taken up every half second: the question sees the claim as soon as the watch does."""
-    given = pod(claims=["www-1"])
-    with world(tmp_path, *BASE, given) as here:
-        put(here.api, claim("www-1", "hddlvg", 1))
-        here.filter(given)
-        assert here.status("default-web-0") == "REQUESTED"
-        gone = here.filter(pod("x-0", ["nobody-makes-it"]))
+def test_extender_waits_for_a_new_claim(tmp_path):
+    """The inventory is rebuilt every half second, but a request sees a claim as soon as the watch does."""
+    manifest = pod(claims=["www-1"])
+    with environment(tmp_path, *BASE, manifest) as env:
+        put(env.api, claim("www-1", "hddlvg", 1))
+        env.filter(manifest)
+        assert env.status("default-web-0") == "REQUESTED"
+        gone = env.filter(pod("x-0", ["nobody-makes-it"]))
         assert (gone.nodenames, gone.error) == ([], "")
 
 
-def test_who_does_not_act_writes_nothing(tmp_path):
-    given = pod(claims=["www-1"])
-    with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 1)) as here:
-        here.filter(given)
-        here.shows(lambda disks: disks.objects.reservations)
-        ReservationController(here.live.client, lambda: here.live.inventory, is_leader=lambda: False).reconcile()
-        assert here.status("default-web-0") == "REQUESTED"
+def test_non_leader_writes_nothing(tmp_path):
+    manifest = pod(claims=["www-1"])
+    with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 1)) as env:
+        env.filter(manifest)
+        env.wait_for_cache(lambda disks: disks.objects.reservations)
+        ReservationController(env.live.client, lambda: env.live.inventory, is_leader=lambda: False).reconcile()
+        assert env.status("default-web-0") == "REQUESTED"
 
 
 def test_annotation_errors_make_no_reservation(tmp_path):
-    given = pod(claims=["www-1"], TYPES="pod-bond")
-    with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 1)) as here:
-        assert "pod-bond" in here.filter(given).error
-        assert here.api.all(RESERVATIONS_PATH) == {}
+    manifest = pod(claims=["www-1"], TYPES="pod-bond")
+    with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 1)) as env:
+        assert "pod-bond" in env.filter(manifest).error
+        assert env.api.all(RESERVATIONS_PATH) == {}
 
 
-def test_a_write_that_was_overtaken_is_no_error(tmp_path):
-    """Another process asked first: this one finds that out from the answer, and waits like it."""
-    given = pod(claims=["www-1"])
-    with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 1)) as here:
-        here.api.fault = lambda method, path: 409 if method == "POST" else None
-        found = here.filter(given)
-        assert (found.nodenames, found.error) == ([], "")
+def test_create_conflict_is_not_an_error(tmp_path):
+    """If another process created the reservation first, this one waits for it too."""
+    manifest = pod(claims=["www-1"])
+    with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 1)) as env:
+        env.api.fault = lambda method, path: 409 if method == "POST" else None
+        result = env.filter(manifest)
+        assert (result.nodenames, result.error) == ([], "")
 
 
 @pytest.mark.parametrize("status", ["CANCELLED", "SOMETHING"])
-def test_a_state_that_nobody_knows_is_an_error(tmp_path, status):
-    given = pod(claims=["www-1"])
-    odd = {"kind": "AvailableCapacityReservation", "metadata": {"name": "default-web-0"}, "spec": {"Status": status}}
-    with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 1), odd) as here:
-        assert here.filter(given).error == f"unsupported reservation status: {status}"
+def test_unsupported_status_is_an_error(tmp_path, status):
+    manifest = pod(claims=["www-1"])
+    unsupported = {
+        "kind": "AvailableCapacityReservation",
+        "metadata": {"name": "default-web-0"},
+        "spec": {"Status": status},
+    }
+    with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 1), unsupported) as env:
+        assert env.filter(manifest).error == f"unsupported reservation status: {status}"
 
 
 DEDICATED = pod(claims=["www-1"], labels={"app": "nginx"}, DED="true")
 
 
-def test_a_controller_that_died_between_the_taint_and_the_reservation_is_followed_by_another(tmp_path):
-    """The taint is there, the reservation still REQUESTED: the next one takes both up, and never twice."""
+def test_new_controller_resumes_after_a_crash_between_taint_and_reservation(tmp_path):
+    """The taint exists and the reservation is still REQUESTED. The new controller reuses the taint."""
     state = [capacity("ac-s1", "SSD", 400), capacity("ac-s2", "SSD", 400)]
-    with world(tmp_path, *state, DEDICATED, claim("www-1", "ssdlvg", 1)) as here:
-        here.filter(DEDICATED)
-        here.shows(lambda disks: disks.objects.reservations)
-        here.api.fault = lambda method, path: 500 if method == "PUT" else None
+    with environment(tmp_path, *state, DEDICATED, claim("www-1", "ssdlvg", 1)) as env:
+        env.filter(DEDICATED)
+        env.wait_for_cache(lambda disks: disks.objects.reservations)
+        env.api.fault = lambda method, path: 500 if method == "PUT" else None
 
         def tainted() -> bool:
-            here.controller.reconcile()
-            return any(method == "PATCH" for method, _ in here.api.log)
+            env.controller.reconcile()
+            return any(method == "PATCH" for method, _ in env.api.log)
 
         until(tainted)
-        here.api.fault = lambda method, path: None
-        here.shows(lambda disks: any(taint_of(each) for each in disks.objects.capacities))
-        here.controller = ReservationController(here.live.client, lambda: here.live.inventory, grace=0.2)
-        here.settle("default-web-0")
-        patched = [path for method, path in here.api.log if method == "PATCH"]
-        assert patched == [f"{CAPACITIES_PATH}/ac-s1"], (
-            "what is tainted already is not tainted again, nor another drive"
-        )
-        meta = here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]
+        env.api.fault = lambda method, path: None
+        env.wait_for_cache(lambda disks: any(taint_of(each) for each in disks.objects.capacities))
+        env.controller = ReservationController(env.live.client, lambda: env.live.inventory, grace=0.2)
+        env.wait_for_decision("default-web-0")
+        patched = [path for method, path in env.api.log if method == "PATCH"]
+        assert patched == [f"{CAPACITIES_PATH}/ac-s1"], "the existing taint is reused"
+        meta = env.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]
         assert meta["annotations"] == {TAINT: "app=nginx:default", PROVISIONAL: "default-web-0"}
-        assert here.spec("default-web-0")["ReservationRequests"][0]["Reservations"] == ["ac-s1"]
+        assert env.spec("default-web-0")["ReservationRequests"][0]["Reservations"] == ["ac-s1"]
 
 
 class Lagging:
-    """Live disks that show everything but the taints of capacities, as where one watch is behind another."""
+    """An inventory that hides taints, as if the capacity watch were lagging."""
 
     def __init__(self, live: DiskCache) -> None:
         self.live, self.shows_taints = live, False
 
     def __call__(self):
-        found = self.live.inventory
-        if found is None or self.shows_taints:
-            return found
-        bare = [structs.replace(each, labels={}, annotations={}) for each in found.objects.capacities]
-        return build_inventory(dataclasses.replace(found.objects, capacities=tuple(bare)))
+        inventory = self.live.inventory
+        if inventory is None or self.shows_taints:
+            return inventory
+        bare = [structs.replace(each, labels={}, annotations={}) for each in inventory.objects.capacities]
+        return build_inventory(dataclasses.replace(inventory.objects, capacities=tuple(bare)))
 
 
-def test_the_next_reservation_waits_until_the_taints_of_the_last_are_seen(tmp_path):
+def test_next_reservation_waits_until_taints_are_cached(tmp_path):
     other = pod("cache-0", ["scratch"], labels={"app": "cache"})
     claims = [claim("www-1", "ssdlvg", 1), claim("scratch", "ssdlvg", 1)]
-    with world(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, other, *claims) as here:
-        seen = Lagging(here.live)
-        here.controller = ReservationController(here.live.client, seen, grace=0.2)
-        here.filter(DEDICATED)
-        here.settle("default-web-0")
-        here.filter(other)
-        here.shows(lambda disks: len(disks.objects.reservations) == 2)
+    with environment(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, other, *claims) as env:
+        seen = Lagging(env.live)
+        env.controller = ReservationController(env.live.client, seen, grace=0.2)
+        env.filter(DEDICATED)
+        env.wait_for_decision("default-web-0")
+        env.filter(other)
+        env.wait_for_cache(lambda disks: len(disks.objects.reservations) == 2)
         for _ in range(5):
-            here.controller.reconcile()
-        assert here.status("default-cache-0") == "REQUESTED"
+            env.controller.reconcile()
+        assert env.status("default-cache-0") == "REQUESTED"
         seen.shows_taints = True
-        here.settle("default-cache-0", "REJECTED")
+        env.wait_for_decision("default-cache-0", "REJECTED")
 
 
-def test_a_volume_that_is_seen_after_the_end_of_its_reservation_keeps_its_taint(tmp_path):
-    with world(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, claim("www-1", "ssdlvg", 1)) as here:
-        here.controller = ReservationController(here.live.client, lambda: here.live.inventory, grace=60.0)
-        here.filter(DEDICATED)
-        here.settle("default-web-0")
-        here.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
-        here.shows(lambda disks: not disks.objects.reservations)
-        here.controller.reconcile()
-        put(here.api, *pod_with_volume(pod("web-0", labels={"app": "nginx"}), "s1", name="made"))
-        here.shows(lambda disks: "s1" in disks.users)
+def test_taint_survives_if_the_volume_appears_after_the_reservation_ends(tmp_path):
+    with environment(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, claim("www-1", "ssdlvg", 1)) as env:
+        env.controller = ReservationController(env.live.client, lambda: env.live.inventory, grace=60.0)
+        env.filter(DEDICATED)
+        env.wait_for_decision("default-web-0")
+        env.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
+        env.wait_for_cache(lambda disks: not disks.objects.reservations)
+        env.controller.reconcile()
+        put(env.api, *pod_with_volume(pod("web-0", labels={"app": "nginx"}), "s1", name="made"))
+        env.wait_for_cache(lambda disks: "s1" in disks.users)
 
-        def kept() -> bool:
-            here.controller.reconcile()
-            return PROVISIONAL not in here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"]
+        def is_permanent() -> bool:
+            env.controller.reconcile()
+            return PROVISIONAL not in env.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"]
 
-        until(kept)
-        assert here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"] == {TAINT: "app=nginx:default"}
+        until(is_permanent)
+        assert env.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"] == {TAINT: "app=nginx:default"}
 
 
-def test_taints_set_by_hand_outlive_everything(tmp_path):
+def test_manual_taints_are_never_changed(tmp_path):
     manual = capacity("ac-m", "SSD", 400, manual="db-pool")
-    with world(tmp_path, manual, capacity("ac-s1", "SSD", 400), DEDICATED, claim("www-1", "ssdlvg", 1)) as here:
-        here.filter(DEDICATED)
-        here.settle("default-web-0")
-        here.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
+    with environment(tmp_path, manual, capacity("ac-s1", "SSD", 400), DEDICATED, claim("www-1", "ssdlvg", 1)) as env:
+        env.filter(DEDICATED)
+        env.wait_for_decision("default-web-0")
+        env.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
 
         def released() -> bool:
-            here.controller.reconcile()
-            return TAINT not in here.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["labels"]
+            env.controller.reconcile()
+            return TAINT not in env.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["labels"]
 
         until(released)
-        assert here.api.get(f"{CAPACITIES_PATH}/ac-m")["metadata"]["labels"] == {TAINT: "db-pool"}
-        assert f"{CAPACITIES_PATH}/ac-m" not in [path for method, path in here.api.log if method != "GET"]
+        assert env.api.get(f"{CAPACITIES_PATH}/ac-m")["metadata"]["labels"] == {TAINT: "db-pool"}
+        assert f"{CAPACITIES_PATH}/ac-m" not in [path for method, path in env.api.log if method != "GET"]
 
 
-def test_questions_at_the_same_time_make_one_reservation(tmp_path):
-    given = pod(claims=["www-1"])
-    with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 10)) as here, ThreadPoolExecutor(8) as pool:
-        found = list(pool.map(lambda _: here.filter(given), range(16)))
-        assert all((each.nodenames, each.error) == ([], "") for each in found)
-        assert len(here.api.all(RESERVATIONS_PATH)) == 1
-        here.settle("default-web-0")
-        found = list(pool.map(lambda _: here.filter(given), range(16)))
-        assert all(each.nodenames == ["worker-1", "worker-2"] for each in found)
+def test_concurrent_requests_create_one_reservation(tmp_path):
+    manifest = pod(claims=["www-1"])
+    with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 10)) as env, ThreadPoolExecutor(8) as pool:
+        result = list(pool.map(lambda _: env.filter(manifest), range(16)))
+        assert all((each.nodenames, each.error) == ([], "") for each in result)
+        assert len(env.api.all(RESERVATIONS_PATH)) == 1
+        env.wait_for_decision("default-web-0")
+        result = list(pool.map(lambda _: env.filter(manifest), range(16)))
+        assert all(each.nodenames == ["worker-1", "worker-2"] for each in result)
 
 
-def test_what_was_settled_meanwhile_is_not_asked_for_again(tmp_path):
-    """The extender still sees REJECTED while the server has RESERVED: it looks before it writes."""
-    given = pod(claims=["www-1"])
-    with world(tmp_path, *BASE, given, claim("www-1", "hddlvg", 100)) as here:
-        here.filter(given)
-        here.settle("default-web-0", "REJECTED")
-        before = here.live.inventory
-        behind = ReservingPlanner(here.live.client, lambda pod: before)
-        thing = here.api.get(f"{RESERVATIONS_PATH}/default-web-0")
+def test_stale_cache_does_not_reset_a_decided_reservation(tmp_path):
+    """The cache shows REJECTED while the server has RESERVED. The extender reads before it writes."""
+    manifest = pod(claims=["www-1"])
+    with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 100)) as env:
+        env.filter(manifest)
+        env.wait_for_decision("default-web-0", "REJECTED")
+        before = env.live.inventory
+        behind = ReservingPlanner(env.live.client, lambda pod: before)
+        current = env.api.get(f"{RESERVATIONS_PATH}/default-web-0")
         put(
-            here.api,
-            {**thing, "kind": "AvailableCapacityReservation", "spec": {**thing["spec"], "Status": "RESERVED"}},
+            env.api,
+            {**current, "kind": "AvailableCapacityReservation", "spec": {**current["spec"], "Status": "RESERVED"}},
         )
-        found = filter_nodes(ExtenderArgs(given, nodenames=["worker-1"]), behind)
-        assert (found.nodenames, found.error, here.status("default-web-0")) == ([], "", "RESERVED")
+        result = filter_nodes(ExtenderArgs(manifest, nodenames=["worker-1"]), behind)
+        assert (result.nodenames, result.error, env.status("default-web-0")) == ([], "", "RESERVED")
 
 
-def test_pods_whose_reservations_have_one_name_do_not_share_it(tmp_path):
-    """Namespace default, pod a-0 and namespace default-a, pod 0: what the first holds, the second does not have."""
+def test_pods_with_colliding_reservation_names_do_not_share_it(tmp_path):
+    """Pod a-0 in `default` and pod 0 in `default-a` have the same reservation name."""
     first, second = pod("a-0", ["www-1"]), pod("0", ["www-1"], namespace="default-a")
     claims = [claim("www-1", "ssd", 1), claim("www-1", "ssd", 1, namespace="default-a")]
-    with world(tmp_path, capacity("ac-s1", "SSD", 10), first, second, *claims) as here:
-        here.filter(first)
-        here.settle("default-a-0")
-        assert here.filter(second).nodenames == []
-        assert here.spec("default-a-0")["Namespace"] == "default"
-        assert plan_volumes(wire.parse_disk_object(second), here.live.inventory).status == "REJECTED"
+    with environment(tmp_path, capacity("ac-s1", "SSD", 10), first, second, *claims) as env:
+        env.filter(first)
+        env.wait_for_decision("default-a-0")
+        assert env.filter(second).nodenames == []
+        assert env.spec("default-a-0")["Namespace"] == "default"
+        assert plan_volumes(wire.parse_disk_object(second), env.live.inventory).status == "REJECTED"

@@ -1,4 +1,4 @@
-"""Changes are made whole or taken back; submitted jobs are stored once, by name."""
+"""Transactions of cluster changes, and the store of submitted jobs."""
 
 from datetime import UTC, datetime
 
@@ -7,8 +7,17 @@ import pytest
 from featurestore.store import control
 from featurestore.store.control import ControlStore
 from jobs.config import Settings
-from jobs.hosts import store as hosts_store
 from jobs.hosts.apply import Change, Transaction
+from jobs.hosts.store import (
+    KIND,
+    delete_job,
+    find_job,
+    get_job,
+    list_jobs,
+    load_host_rules,
+    save_job,
+    save_job_change,
+)
 from jobs.supervisor.scheduler import plan_jobs
 from pipeline.errors import BadInput, PermanentError, TemporaryError
 from rules.hosts.pod_rules import rules_for_pod
@@ -17,8 +26,8 @@ from tests.support.stream_jobs import expect_plan, hosts, job
 AT = datetime(2026, 3, 1, tzinfo=UTC)
 
 
-class World:
-    """Remembers what was done to it; *fails* names what goes wrong: when asked dry, made or undone."""
+class ChangeRecorder:
+    """Records calls. `fails` maps a step (ask for a dry run, make or undo) to the change that fails in it."""
 
     def __init__(self, **fails: str) -> None:
         self.done: list[str] = []
@@ -33,28 +42,28 @@ class World:
         return Change(name, lambda dry: act("ask" if dry else "make"), lambda: act("undo"))
 
 
-def test_everything_is_asked_about_before_anything_is_made():
-    world = World()
-    Transaction().apply([world.change("a"), world.change("b")])
-    assert world.done == ["ask a", "ask b", "make a", "make b"]
-    world = World(ask="b")
+def test_all_changes_are_dry_run_before_any_is_applied():
+    recorder = ChangeRecorder()
+    Transaction().apply([recorder.change("a"), recorder.change("b")])
+    assert recorder.done == ["ask a", "ask b", "make a", "make b"]
+    recorder = ChangeRecorder(ask="b")
     with pytest.raises(PermanentError):
-        Transaction().apply([world.change("a"), world.change("b")])
-    assert world.done == ["ask a"]
+        Transaction().apply([recorder.change("a"), recorder.change("b")])
+    assert recorder.done == ["ask a"]
 
 
-def test_what_was_made_before_a_failure_is_taken_back_newest_first():
-    world = World(make="c")
+def test_failure_rolls_back_in_reverse_order():
+    recorder = ChangeRecorder(make="c")
     with pytest.raises(PermanentError, match="c: refused"):
-        Transaction().apply([world.change(name) for name in "abcd"])
-    assert world.done[4:] == ["make a", "make b", "undo b", "undo a"]
+        Transaction().apply([recorder.change(name) for name in "abcd"])
+    assert recorder.done[4:] == ["make a", "make b", "undo b", "undo a"]
 
 
-def test_one_that_cannot_be_taken_back_keeps_no_other():
-    world = World(make="c", undo="b")
+def test_failed_undo_does_not_stop_the_rollback():
+    recorder = ChangeRecorder(make="c", undo="b")
     with pytest.raises(PermanentError, match="c: refused"):
-        Transaction().apply([world.change(name) for name in "abc"])
-    assert world.done[-1] == "undo a"
+        Transaction().apply([recorder.change(name) for name in "abc"])
+    assert recorder.done[-1] == "undo a"
 
 
 @pytest.fixture
@@ -63,95 +72,89 @@ def store(tmp_path):
 
 
 def _revisions(store):
-    return [
-        (each.name, each.revision) for each in store.read(lambda con: control.list_documents(con, hosts_store.KIND))
-    ]
+    return [(each.name, each.revision) for each in store.read(lambda con: control.list_documents(con, KIND))]
 
 
-def test_a_job_is_stored_once_and_comes_back_as_it_was(store):
-    found = expect_plan(
+def test_job_round_trips_and_is_written_once(store):
+    result = expect_plan(
         job('host("n1"), hostColocation("t")', "host(P)", hostPools={"P": ["n2", "n1"]}), hosts("n1", "n2")
     )
-    hosts_store.save_job(store, "c1", found, {"job": "ex"}, AT)
-    hosts_store.save_job(store, "c1", found, {"job": "ex"}, AT)
+    save_job(store, "c1", result, {"job": "ex"}, AT)
+    save_job(store, "c1", result, {"job": "ex"}, AT)
     assert _revisions(store) == [("c1/ex", 1)]
-    rules = hosts_store.load_host_rules(store, "c1")
+    rules = load_host_rules(store, "c1")
     labels = {"streams.ibm.com/job": "ex", "streams.ibm.com/pe": "ex-1"}
-    mine = rules_for_pod(rules, "default", labels)
-    assert mine is not None
-    assert (mine.needs, mine.terms, mine.labels) == (
-        found.rules[1].needs, found.rules[1].terms, found.rules[1].labels,
+    pod_rules = rules_for_pod(rules, "default", labels)
+    assert pod_rules is not None
+    assert (pod_rules.needs, pod_rules.terms, pod_rules.labels) == (
+        result.rules[1].needs, result.rules[1].terms, result.rules[1].labels,
     )  # fmt: skip
-    assert rules_for_pod(rules, "default", {**labels, "streams.ibm.com/pe": "1"}) == mine
+    assert rules_for_pod(rules, "default", {**labels, "streams.ibm.com/pe": "1"}) == pod_rules
     assert rules_for_pod(rules, "team", labels) is None
-    assert hosts_store.load_host_rules(store, "c2") == {}
-    assert hosts_store.delete_job(store, "c1", "ex")
-    assert not hosts_store.delete_job(store, "c1", "ex")
+    assert load_host_rules(store, "c2") == {}
+    assert delete_job(store, "c1", "ex")
+    assert not delete_job(store, "c1", "ex")
 
 
-def test_two_namespaces_cannot_have_jobs_of_one_name(store):
-    hosts_store.save_job(store, "c1", expect_plan(job("", namespace="team"), hosts("n1")), {}, AT)
-    with pytest.raises(BadInput, match="job ex: is in namespace team already"):
-        hosts_store.find_job(store, "c1", job(""))
-    with pytest.raises(BadInput, match="job ex: is in namespace team already"):
-        hosts_store.save_job(store, "c1", expect_plan(job(""), hosts("n1")), {}, AT)
+def test_job_name_is_unique_across_namespaces(store):
+    save_job(store, "c1", expect_plan(job("", namespace="team"), hosts("n1")), {}, AT)
+    with pytest.raises(BadInput, match="job ex: already exists in namespace team"):
+        find_job(store, "c1", job(""))
+    with pytest.raises(BadInput, match="job ex: already exists in namespace team"):
+        save_job(store, "c1", expect_plan(job(""), hosts("n1")), {}, AT)
 
 
-def test_a_stored_job_that_cannot_be_read_costs_only_itself(store):
-    hosts_store.save_job(store, "c1", expect_plan(job(""), hosts("n1")), {}, AT)
-    store.write(
-        lambda con: control.put_document(con, hosts_store.KIND, "c1/old", {"job": "old", "was": "otherwise"}, AT)
-    )
-    assert [each.job for each in hosts_store.list_jobs(store, "c1")] == ["ex"]
+def test_unreadable_stored_job_is_skipped(store):
+    save_job(store, "c1", expect_plan(job(""), hosts("n1")), {}, AT)
+    store.write(lambda con: control.put_document(con, KIND, "c1/old", {"job": "old", "was": "otherwise"}, AT))
+    assert [each.job for each in list_jobs(store, "c1")] == ["ex"]
 
 
-def test_a_job_that_was_released_or_submitted_meanwhile_is_not_stored_over(store):
+def test_concurrently_changed_job_is_not_overwritten(store):
     old = expect_plan(job('host("n1")'), hosts("n1", "n2"))
-    hosts_store.save_job(store, "c1", old, {"was": 1}, AT)
-    known = hosts_store.get_job(store, "c1", "ex")
-    hosts_store.save_job(store, "c1", old, {"was": 2}, AT)
-    with pytest.raises(TemporaryError, match="job ex: submitted or released meanwhile"):
-        hosts_store.save_job(store, "c1", old, {"was": 1}, AT, expected=known)
-    assert hosts_store.get_job(store, "c1", "ex").document == {"was": 2}
-    hosts_store.delete_job(store, "c1", "ex")
-    with pytest.raises(TemporaryError, match="job ex: submitted or released meanwhile"):
-        hosts_store.save_job(store, "c1", old, {"was": 1}, AT, expected=known)
-    assert hosts_store.get_job(store, "c1", "ex") is None
+    save_job(store, "c1", old, {"was": 1}, AT)
+    expected = get_job(store, "c1", "ex")
+    save_job(store, "c1", old, {"was": 2}, AT)
+    with pytest.raises(TemporaryError, match="job ex: was resubmitted or released concurrently"):
+        save_job(store, "c1", old, {"was": 1}, AT, expected=expected)
+    assert get_job(store, "c1", "ex").document == {"was": 2}
+    delete_job(store, "c1", "ex")
+    with pytest.raises(TemporaryError, match="job ex: was resubmitted or released concurrently"):
+        save_job(store, "c1", old, {"was": 1}, AT, expected=expected)
+    assert get_job(store, "c1", "ex") is None
 
 
-def test_a_job_that_could_not_be_submitted_anew_is_stored_as_before(store):
+def test_failed_resubmission_restores_the_stored_job(store):
     def submit(host, document):
         plan = expect_plan(job(f'host("{host}")'), hosts("n1", "n2"))
-        fails = World(make="pod").change("pod")
+        fails = ChangeRecorder(make="pod").change("pod")
         with pytest.raises(PermanentError):
             Transaction().apply(
                 [
-                    hosts_store.save_job_change(
-                        store, "c1", plan, document, AT, hosts_store.get_job(store, "c1", "ex")
-                    ),
+                    save_job_change(store, "c1", plan, document, AT, get_job(store, "c1", "ex")),
                     fails,
                 ]
             )
 
     submit("n1", {"was": 1})
-    assert hosts_store.get_job(store, "c1", "ex") is None
-    hosts_store.save_job(store, "c1", expect_plan(job('host("n1")'), hosts("n1", "n2")), {"was": 1}, AT)
-    before = hosts_store.get_job(store, "c1", "ex")
+    assert get_job(store, "c1", "ex") is None
+    save_job(store, "c1", expect_plan(job('host("n1")'), hosts("n1", "n2")), {"was": 1}, AT)
+    before = get_job(store, "c1", "ex")
     submit("n2", {"was": 2})
-    assert hosts_store.get_job(store, "c1", "ex") == before
+    assert get_job(store, "c1", "ex") == before
 
 
-def test_a_store_that_is_not_there_is_not_made(store):
-    assert hosts_store.list_jobs(store, "c1") == []
-    assert hosts_store.get_job(store, "c1", "ex") is None
-    assert not hosts_store.delete_job(store, "c1", "ex")
+def test_reading_does_not_create_the_store(store):
+    assert list_jobs(store, "c1") == []
+    assert get_job(store, "c1", "ex") is None
+    assert not delete_job(store, "c1", "ex")
     assert not store.path.exists()
 
 
-@pytest.mark.parametrize("may", [False, True])
-def test_nodes_are_brought_back_on_a_schedule_only_where_they_may_be_changed(may):
+@pytest.mark.parametrize("change_nodes", [False, True])
+def test_reconcile_is_scheduled_only_if_nodes_may_be_changed(change_nodes):
     settings = Settings.model_validate(
-        {"clusters": [{"name": "c1", "kubernetes": {}}], "hosts": {"change_nodes": may}}
+        {"clusters": [{"name": "c1", "kubernetes": {}}], "hosts": {"change_nodes": change_nodes}}
     )
-    found = {each.name: each.arguments for each in plan_jobs(settings, None)}
-    assert found.get("hosts") == (("hosts", "reconcile", "--change-nodes") if may else None)
+    result = {each.name: each.arguments for each in plan_jobs(settings, None)}
+    assert result.get("hosts") == (("hosts", "reconcile", "--change-nodes") if change_nodes else None)

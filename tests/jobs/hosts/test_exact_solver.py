@@ -1,4 +1,4 @@
-"""The exact solver against every assignment of small problems."""
+"""The exact solver, checked against exhaustive enumeration of small problems."""
 
 from datetime import timedelta
 from itertools import product
@@ -10,7 +10,7 @@ from jobs.hosts.solver import make_solver
 from rules.hosts.nodes import iter_nodes
 from rules.hosts.search import Problem
 
-ANY = timedelta(seconds=30)
+TIME_LIMIT = timedelta(seconds=30)
 
 
 def meets(problem, values):
@@ -35,10 +35,10 @@ groups = st.lists(numbers, min_size=2, max_size=4, unique=True).map(tuple)
     st.lists(st.tuples(numbers, groups), max_size=1),
     st.lists(st.tuples(numbers, numbers), max_size=3),
 )
-def test_it_finds_a_solution_just_where_there_is_one_and_the_most_wanted(domains, different, equal, one_of, wanted):
+def test_finds_an_optimal_solution_whenever_one_exists(domains, different, equal, one_of, wanted):
     problem = Problem(tuple(domains), tuple(different), tuple(equal), tuple(one_of), tuple(dict(wanted).items()))
     solutions = [each for each in product(*(list(iter_nodes(nodes)) for nodes in domains)) if meets(problem, each)]
-    answer = make_solver(ANY)(problem)
+    answer = make_solver(TIME_LIMIT)(problem)
     if not solutions:
         assert answer == "impossible"
         return
@@ -47,11 +47,11 @@ def test_it_finds_a_solution_just_where_there_is_one_and_the_most_wanted(domains
     assert score[answer] == max(score.values())
 
 
-def test_no_time_is_undecided():
+def test_timeout_is_undecided():
     clock = iter([0.0, 5.0])
     assert make_solver(timedelta(seconds=1), lambda: next(clock))(Problem((1,), (), (), (), ())) == "undecided"
 
 
-def test_the_same_question_gets_the_same_answer():
+def test_solver_is_deterministic():
     problem = Problem(tuple([2**30 - 1] * 20), (tuple(range(20)),), (), (), ())
-    assert make_solver(ANY)(problem) == make_solver(ANY)(problem)
+    assert make_solver(TIME_LIMIT)(problem) == make_solver(TIME_LIMIT)(problem)

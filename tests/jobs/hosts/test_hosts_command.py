@@ -1,4 +1,4 @@
-"""``colocate hosts apply`` and ``release`` on files: forms, exit codes, and one line for what cannot be read."""
+"""`colocate hosts apply` and `release` on files: output formats, exit codes and error messages."""
 
 import json
 
@@ -48,39 +48,41 @@ def files(tmp_path, monkeypatch):
 
 def run(capsys, *arguments):
     code = main(["hosts", *arguments])
-    said = capsys.readouterr()
-    return code, said.out, said.err
+    captured = capsys.readouterr()
+    return code, captured.out, captured.err
 
 
 def test_pods_and_node_changes_in_the_documented_form(files, capsys):
     code, out, _ = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "json")
     assert code == 0
-    found = json.loads(out)
-    assert list(found) == ["pods", "nodes"]
-    assert [each["pe"] for each in found["pods"]] == [0, 1, "sink"]
-    first = found["pods"][0]["manifest"]
+    output = json.loads(out)
+    assert list(output) == ["pods", "nodes"]
+    assert [each["pe"] for each in output["pods"]] == [0, 1, "sink"]
+    first = output["pods"][0]["manifest"]
     assert (first["apiVersion"], first["kind"]) == ("v1", "Pod")
     assert (first["metadata"]["name"], first["metadata"]["namespace"]) == ("ex-0", "team")
     assert first["spec"]["containers"] == [{"name": "pe", "image": "example"}]
-    assert [each["name"] for each in found["nodes"]] == ["n3", "n4"]
-    for each in found["nodes"]:
+    assert [each["name"] for each in output["nodes"]] == ["n3", "n4"]
+    for each in output["nodes"]:
         assert each["taints"] == [{"key": "streams.ibm.com/exclusive", "value": "ex", "effect": "NoSchedule"}]
-    assert [len(each["labels"]) for each in found["nodes"]] == [1, 2], "the second is the host of index 1"
+    assert [len(each["labels"]) for each in output["nodes"]] == [1, 2], "the second is the host of index 1"
     code, again, _ = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "yaml")
-    assert (code, yaml.safe_load(again)) == (0, found)
+    assert (code, yaml.safe_load(again)) == (0, output)
     assert sorted(each.name for each in files.iterdir()) == ["job.yaml", "nodes.json"], "nothing is stored"
 
 
-def test_a_job_as_json_and_of_spl_alone(files, capsys):
+def test_job_can_be_json_with_only_spl(files, capsys):
     spl = 'stream<T> A = Beacon() { config placement: host("fd00:0::1"); }\n() as B = Custom(A) { }'
     (files / "job.json").write_text(json.dumps({"job": "spl", "spl": spl}))
     code, out, _ = run(capsys, "apply", "-f", "job.json", "--nodes", "nodes.json", "-o", "json")
     assert code == 0
     pods = [each["manifest"] for each in json.loads(out)["pods"]]
-    assert [pod["spec"].get("nodeName") for pod in pods] == ["n5", None], "an address of any entry, by value"
+    assert [pod["spec"].get("nodeName") for pod in pods] == ["n5", None], (
+        "every address of a node is compared by value"
+    )
 
 
-def test_a_refusal_is_exit_1_and_names_everything(files, capsys):
+def test_rejection_exits_1_and_lists_all_conflicts(files, capsys):
     (files / "job.yaml").write_text(JOB.replace("size=2u", "size=9u").replace("MyPool[1]", "MyPool[9]"))
     code, out, err = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "json")
     assert (code, err) == (1, "")
@@ -95,7 +97,7 @@ def test_a_refusal_is_exit_1_and_names_everything(files, capsys):
     assert "pool-too-small" in out
 
 
-def test_people_get_tables(files, capsys):
+def test_default_output_is_tables(files, capsys):
     code, out, _ = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json")
     assert code == 0
     for part in ("ex-sink", "hostisolation In Sink", "node In n2", "streams.ibm.com/exclusive=ex:NoSchedule"):
@@ -103,53 +105,56 @@ def test_people_get_tables(files, capsys):
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         (
             ("hostIsolation", "hostIsolated"),
             "job.yaml: pes[2].operators[0].placement: line 1, column 1: expected one of",
         ),
-        (("id: sink", "id: 0"), "job.yaml: pes[2].id: 0 stands twice"),
+        (("id: sink", "id: 0"), "job.yaml: pes[2].id: 0 is used twice"),
         (("hostPools", "hostpools"), "job.yaml: Object contains unknown field `hostpools`"),
         (("job: ex", "job: [ex"), "job.yaml, line"),
         (("job: ex", "job: ex\njob: other"), "job.yaml, line 3: not YAML or JSON: duplicate key 'job'"),
         (("job: ex", "on: ex"), "job.yaml, line 2: not YAML or JSON: the key on must be a string; put it in quotes"),
-        (("job: ex", "---\njob: x\n---\njob: ex"), "job.yaml: holds 2 documents where one job should be"),
+        (("job: ex", "---\njob: x\n---\njob: ex"), "job.yaml: expected one job, found 2 documents"),
         (("template: {", "template: &t {metadata: *t, "), "job.yaml: not YAML or JSON: aliases"),
         (("spec: {", "spec: {tolerations: [5], "), "pod job.yaml: pes[0].template: Expected `object`, got `int`"),
         (
             ("template: {", "template: {kind: Deployment, "),
-            "job.yaml: pes[0].template.kind: 'Deployment': a PE is a Pod",
+            "job.yaml: pes[0].template.kind: 'Deployment': must be Pod",
         ),
         (("job: ex", "job: " + 62 * "x"), "job.yaml: pes[0].id: 0: xxx"),
-        (("id: sink", "id: '0.'"), "job.yaml: pes[2].id: '0.' cannot be in a label"),
+        (("id: sink", "id: '0.'"), "job.yaml: pes[2].id: '0.' is not a valid label value"),
         (
             ("id: sink", "id: A\n  operators: []\n- id: a"),
-            "job.yaml: pes[3]: its pod is called ex-a, as that of PE A is",
+            "job.yaml: pes[3]: pod name ex-a is already used by PE A",
         ),
         (
             ("namespace: team", "template: {metadata: {name: p}}"),
-            "job.yaml: pes[2]: its pod is called p, as that of PE 1 is",
+            "job.yaml: pes[2]: pod name p is already used by PE 1",
         ),
-        (("MyPool:", "My-Pool:"), "job.yaml: hostPools.My-Pool: 'My-Pool' is no name that host() could say"),
+        (("MyPool:", "My-Pool:"), "job.yaml: hostPools.My-Pool: 'My-Pool' is not a valid pool name"),
     ],
 )
-def test_a_job_that_cannot_be_read_is_exit_2_and_one_line(files, capsys, change, said):
+def test_invalid_job_exits_2_with_one_line(files, capsys, change, expected):
     (files / "job.yaml").write_text(JOB.replace(*change))
     code, out, err = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json")
     assert (code, out) == (2, "")
-    assert err.startswith(f"colocate: {said}")
+    assert err.startswith(f"colocate: {expected}")
     assert err.count("\n") == 1
 
 
 @pytest.mark.parametrize(
-    ("nodes", "said"),
+    ("nodes", "expected"),
     [
         ("{", "nodes.json, line"),
-        ('{"kind": "Service", "metadata": {"name": "x"}}', "nodes.json: kind Service: is no Node"),
+        ('{"kind": "Service", "metadata": {"name": "x"}}', "nodes.json: kind Service: expected Node or Pod"),
         ('{"items": [{"metadata": {}}]}', "nodes.json: node without a name"),
-        ('{"items": [{"metadata": {"name": "a"}}, {"metadata": {"name": "a"}}]}', "nodes.json: node a stands twice"),
-        ("[3]", "nodes.json: a int where a Kubernetes object should be"),
+        (
+            '{"items": [{"metadata": {"name": "a"}}, {"metadata": {"name": "a"}}]}',
+            "nodes.json: node a is listed twice",
+        ),
+        ("[3]", "nodes.json: expected a Kubernetes object, found int"),
         ("&a\n- *a", "nodes.json: not YAML or JSON: aliases"),
         (
             "a0: &a0 [x, x]\n" + "".join(f"a{at}: &a{at} [*a{at - 1}, *a{at - 1}]\n" for at in range(1, 60)),
@@ -157,15 +162,15 @@ def test_a_job_that_cannot_be_read_is_exit_2_and_one_line(files, capsys, change,
         ),
     ],
 )
-def test_nodes_that_cannot_be_read_are_exit_2_and_one_line(files, capsys, nodes, said):
+def test_invalid_nodes_exit_2_with_one_line(files, capsys, nodes, expected):
     (files / "nodes.json").write_text(nodes)
     code, _, err = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json")
     assert code == 2
-    assert err.startswith(f"colocate: {said}")
+    assert err.startswith(f"colocate: {expected}")
     assert err.count("\n") == 1
 
 
-def test_aliases_are_written_out(files, capsys):
+def test_yaml_aliases_are_expanded(files, capsys):
     (files / "job.yaml").write_text(
         JOB.replace("template: {", "template: &t {").replace("- id: 1", "- id: 1\n  template: *t")
     )
@@ -175,8 +180,8 @@ def test_aliases_are_written_out(files, capsys):
     assert containers[0] == containers[1] == [{"name": "pe", "image": "example"}]
 
 
-def test_merged_keys_may_stand_beside_the_same_of_a_mapping_itself(files, capsys):
-    """Whether the mapping that merges is read before or after one that merges it in turn."""
+def test_yaml_merge_keys_can_be_overridden(files, capsys):
+    """A mapping may override keys that it merges with `<<`, in whichever order the mappings are read."""
     merging = """
 job: ex
 hostPools: {}
@@ -199,7 +204,7 @@ pes:
     assert (second["labels"]["x"], second["labels"]["y"]) == ("2", "1")
 
 
-def test_create_asks_the_cluster_itself(files, capsys):
+def test_create_rejects_a_nodes_file(files, capsys):
     code, _, err = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "--create")
     assert code == 2
     assert "--create" in err
@@ -217,7 +222,7 @@ def test_pods_of_other_jobs_in_the_file_count(files, capsys):
     assert [each["name"] for each in json.loads(out)["nodes"]] == ["n4", "n5"]
 
 
-def test_release_shows_what_goes_from_the_nodes_of_a_file(files, capsys):
+def test_release_lists_the_removals_for_a_nodes_file(files, capsys):
     _, out, _ = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "json")
     nodes = json.loads((files / "nodes.json").read_text())
     for action in json.loads(out)["nodes"]:

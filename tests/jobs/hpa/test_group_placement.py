@@ -1,4 +1,4 @@
-"""Where the applications of a stored group may go: asked over HTTP, answered from the snapshot."""
+"""The placement endpoint of a deployment intent group, which uses the snapshot's nodes."""
 
 import json
 from pathlib import Path
@@ -19,10 +19,10 @@ def _node(cluster: str, name: str, **more: Any) -> dict[str, Any]:
     return {**row, "allocatable": json.dumps({**json.loads(row["allocatable"]), **more})}
 
 
-def test_a_group_is_placed_by_what_the_snapshot_last_saw(tmp_path: Path) -> None:
-    """Of eight cores each: pods hold some of c2, the node of c3 is cordoned, nothing is known of c4; c5 has a GPU.
+def test_group_is_placed_using_the_snapshot(tmp_path: Path) -> None:
+    """Each node has 8 cores. c2 is partly used, c3 is cordoned, c4 has no nodes, and c5 has a free GPU.
 
-    c6 has one too, which a pod holds that requests no cpu.
+    The GPU of c6 is taken by a pod that requests no CPU.
     """
     gpu = {"nvidia.com/gpu": 1.0}
     nodes = [
@@ -42,12 +42,12 @@ def test_a_group_is_placed_by_what_the_snapshot_last_saw(tmp_path: Path) -> None
         client.post("/v2/clusters", json={"metadata": {"name": "c4"}})
         assert client.get(f"{GROUP}/hpa-placement").json() == {"candidates": {}, "scores": {}, "unsatisfied": []}
         below = f"{GROUP}/hpa-intents/i1/hpa-resource-consumers"
-        wish = {**allocatable("nvidia.com/gpu", limits=1), "mandatory": False, "weight": 7}
+        optional = {**allocatable("nvidia.com/gpu", limits=1), "mandatory": False, "weight": 7}
         for path, body in (
             (f"{GROUP}/hpa-intents", meta("i1", appName="web")),
             (below, meta("c1", consumer={"name": "web", "container-name": "main"})),
             (f"{below}/c1/resource-requirements", meta("r1", **allocatable("cpu", 8))),
-            (f"{below}/c1/resource-requirements", meta("r2", **wish)),
+            (f"{below}/c1/resource-requirements", meta("r2", **optional)),
         ):
             assert client.post(path, json=body).status_code == 201
         answer = client.get(f"{GROUP}/hpa-placement").json()

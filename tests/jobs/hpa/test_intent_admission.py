@@ -1,4 +1,4 @@
-"""Pods at admission under stored intents: whose they are, what is written into them, and conflicts."""
+"""Admission with stored intents: matching pods to consumers, patching them, and conflicts."""
 
 import base64
 import json
@@ -37,7 +37,7 @@ PARENTS = {
     "intent": "i1",
     "consumer": "c1",
 }
-WISH = {"mandatory": False, "weight": 9}
+OPTIONAL = {"mandatory": False, "weight": 9}
 
 
 class Fixed:
@@ -53,7 +53,7 @@ class Fixed:
 
 
 class Served:
-    """A desk over stored intents and a small cluster; `admit` gives the pod as it comes out of admission."""
+    """The webhook with stored intents and a small cluster. `admit` returns the admitted pod."""
 
     def __init__(self, path: Path, nodes: Sequence[Node], mode: str = "prefer") -> None:
         self.watched = IntentWatcher(path, lambda: "c1")
@@ -95,7 +95,7 @@ class Served:
         return json.loads(msgspec.json.encode(self.kept[-1].to_record().document))
 
 
-def a_pod(owner: str = "web-6d4cf56db6", kind: str = "ReplicaSet", **spec: Any) -> dict[str, Any]:
+def make_pod(owner: str = "web-6d4cf56db6", kind: str = "ReplicaSet", **spec: Any) -> dict[str, Any]:
     containers = [{"name": "main", "image": "x", "resources": {"requests": {"cpu": "1", "memory": "1Gi"}}},
                   {"name": "side", "image": "y"}]  # fmt: skip
     metadata: dict[str, Any] = {"generateName": f"{owner}-", "labels": {"app": "web"}}
@@ -113,9 +113,9 @@ def served(tmp_path: Path) -> Iterator[Served]:
     yield Served(tmp_path / "control.sqlite", PLAIN)
 
 
-def test_a_pod_gets_what_the_intents_of_its_deployment_ask_for(served: Served) -> None:
+def test_pod_gets_the_requirements_of_its_deployment(served: Served) -> None:
     served.consume(allocatable("cpu", 2, 2), allocatable(GPU, limits=1), label("fast", "yes"))
-    before = a_pod()
+    before = make_pod()
     after = served.admit(before)
     main, side = after["spec"]["containers"]
     assert main["resources"] == {
@@ -124,83 +124,88 @@ def test_a_pod_gets_what_the_intents_of_its_deployment_ask_for(served: Served) -
     assert side == before["spec"]["containers"][1]
     assert after["spec"]["nodeSelector"] == {"fast": "yes"}
     assert served.tally.decisions["prefer", "patched", "unsatisfiable"] == 1  # no node has a GPU
-    told = served.document()
-    assert told["hpa"]["wanted"] == ["cpu 2", f"{GPU} 1", "fast=yes"]
-    assert any("0 of 2 nodes have it" in each["sentence"] for each in told["reasons"])
+    document = served.document()
+    assert document["hpa"]["wanted"] == ["cpu 2", f"{GPU} 1", "fast=yes"]
+    assert any("0 of 2 nodes match" in each["sentence"] for each in document["reasons"])
 
 
 def test_a_second_run_changes_no_resources(served: Served) -> None:
     served.consume(allocatable("cpu", 2, 2), label("fast", "yes"))
-    once = served.admit(a_pod())
+    once = served.admit(make_pod())
     assert served.admit(once)["spec"] == once["spec"]
 
 
-def test_pods_that_are_alike_share_an_answer_only_under_the_same_intents(served: Served) -> None:
-    assert "limits" not in served.admit(a_pod())["spec"]["containers"][0]["resources"]
+def test_cached_response_is_not_reused_after_intents_change(served: Served) -> None:
+    assert "limits" not in served.admit(make_pod())["spec"]["containers"][0]["resources"]
     served.consume(allocatable("cpu", 2, 2))
-    assert served.admit(a_pod())["spec"]["containers"][0]["resources"]["limits"] == {"cpu": "2"}
+    assert served.admit(make_pod())["spec"]["containers"][0]["resources"]["limits"] == {"cpu": "2"}
     assert (
-        served.admit(a_pod("other-6d4cf56db6"))["spec"]
-        == a_pod()["spec"] | {"affinity": served.admit(a_pod("other-6d4cf56db6"))["spec"].get("affinity")}
-        or "limits" not in served.admit(a_pod("other-6d4cf56db6"))["spec"]["containers"][0]["resources"]
+        served.admit(make_pod("other-6d4cf56db6"))["spec"]
+        == make_pod()["spec"] | {"affinity": served.admit(make_pod("other-6d4cf56db6"))["spec"].get("affinity")}
+        or "limits" not in served.admit(make_pod("other-6d4cf56db6"))["spec"]["containers"][0]["resources"]
     )
     served.intents.delete("requirement", {**PARENTS, "requirement": "r0"})
-    assert "limits" not in served.admit(a_pod())["spec"]["containers"][0]["resources"]
+    assert "limits" not in served.admit(make_pod())["spec"]["containers"][0]["resources"]
 
 
 @pytest.mark.parametrize(("gpus", "granted"), [(1, True), (0, False)])
-def test_a_wish_is_granted_where_a_node_has_it_free(tmp_path: Path, gpus: int, granted: bool) -> None:
+def test_optional_requirement_is_granted_if_a_node_has_it_free(tmp_path: Path, gpus: int, granted: bool) -> None:
     more = {GPU: gpus} if gpus else {}
     served = Served(tmp_path / "control.sqlite", [node("n1", **more), node("n2")])
-    served.consume(allocatable("cpu", 2), {**allocatable(GPU, limits=1), **WISH})
-    resources = served.admit(a_pod())["spec"]["containers"][0]["resources"]
+    served.consume(allocatable("cpu", 2), {**allocatable(GPU, limits=1), **OPTIONAL})
+    resources = served.admit(make_pod())["spec"]["containers"][0]["resources"]
     assert (resources.get("limits") == {GPU: "1"}) is granted
     assert served.document()["hpa"].get("withheld", []) == ([] if granted else [f"{GPU} 1"])
-    # The node that has it is forbidden by the pod itself.
-    elsewhere = a_pod(nodeSelector={"kubernetes.io/hostname": "n2"})
+    # The pod's own selector excludes the node with the GPU.
+    elsewhere = make_pod(nodeSelector={"kubernetes.io/hostname": "n2"})
     assert "limits" not in served.admit(elsewhere)["spec"]["containers"][0]["resources"]
 
 
 def test_a_conflict_leaves_the_pod_unchanged_allowed_counted_and_recorded(served: Served) -> None:
     served.consume(allocatable("cpu", 2), label("fast", "yes"))
-    pod = a_pod(nodeSelector={"fast": "no"})
+    pod = make_pod(nodeSelector={"fast": "no"})
     assert served.admit(pod) == pod
     assert served.tally.decisions == {("prefer", "unchanged", "hpa_conflict"): 1}
-    kept, told = served.kept[0].decision, served.document()
-    assert (kept.outcome, told["cause"]) == ("unchanged", "hpa_conflict")
-    assert "nodeSelector fast is 'no' and has to be 'yes'" in told["hpa"]["conflict"]
-    assert "nodeSelector fast" in told["reasons"][0]["sentence"]
+    kept, document = served.kept[0].decision, served.document()
+    assert (kept.outcome, document["cause"]) == ("unchanged", "hpa_conflict")
+    assert "nodeSelector fast is 'no' but an intent requires 'yes'" in document["hpa"]["conflict"]
+    assert "nodeSelector fast" in document["reasons"][0]["sentence"]
 
 
-def test_observing_changes_nothing_and_says_what_it_would(tmp_path: Path) -> None:
+def test_observe_mode_only_records_the_requirements(tmp_path: Path) -> None:
     served = Served(tmp_path / "control.sqlite", PLAIN, mode="observe")
     served.consume(allocatable("cpu", 2))
-    assert served.admit(a_pod()) == a_pod()
+    assert served.admit(make_pod()) == make_pod()
     assert served.document()["hpa"]["wanted"] == ["cpu 2"]
 
 
 @pytest.mark.parametrize(
-    ("pod", "namespace", "target", "is_it"),
+    ("pod", "namespace", "target", "matches"),
     [
-        (a_pod(), "default", {}, True),
-        (a_pod(), "other", {}, False),
-        (a_pod(), "other", {"namespace": "other"}, True),
-        (a_pod(), "default", {"kind": "StatefulSet"}, False),
-        (a_pod("web", "StatefulSet"), "default", {"kind": "StatefulSet"}, True),
-        (a_pod("web-28123456", "Job"), "default", {"kind": "CronJob"}, True),
-        (a_pod("web", "Job"), "default", {"kind": "Job"}, True),
-        (a_pod("web2-6d4cf56db6"), "default", {}, False),
-        (a_pod(), "default", {"container-name": "absent"}, False),
-        (a_pod("web", "DaemonSet"), "default", {"kind": "DaemonSet"}, False),  # has its node already: left alone
-        (a_pod(), "kube-system", {"namespace": "kube-system"}, False),
+        (make_pod(), "default", {}, True),
+        (make_pod(), "other", {}, False),
+        (make_pod(), "other", {"namespace": "other"}, True),
+        (make_pod(), "default", {"kind": "StatefulSet"}, False),
+        (make_pod("web", "StatefulSet"), "default", {"kind": "StatefulSet"}, True),
+        (make_pod("web-28123456", "Job"), "default", {"kind": "CronJob"}, True),
+        (make_pod("web", "Job"), "default", {"kind": "Job"}, True),
+        (make_pod("web2-6d4cf56db6"), "default", {}, False),
+        (make_pod(), "default", {"container-name": "absent"}, False),
+        (
+            make_pod("web", "DaemonSet"),
+            "default",
+            {"kind": "DaemonSet"},
+            False,
+        ),  # already has a node, so it is skipped
+        (make_pod(), "kube-system", {"namespace": "kube-system"}, False),
     ],
 )
-def test_a_pod_is_a_consumer_by_its_top_owner_namespace_and_container(
-    served: Served, pod: dict[str, Any], namespace: str, target: dict[str, Any], is_it: bool
+def test_pod_matches_a_consumer_by_owner_namespace_and_container(
+    served: Served, pod: dict[str, Any], namespace: str, target: dict[str, Any], matches: bool
 ) -> None:
     served.consume(allocatable("cpu", 2, 2), **target)
     resources = served.admit(pod, namespace)["spec"]["containers"][0]["resources"]
-    assert ("limits" in resources) is is_it
+    assert ("limits" in resources) is matches
 
 
 def test_the_top_owner_is_found_by_the_template_hash_first() -> None:
@@ -210,15 +215,15 @@ def test_the_top_owner_is_found_by_the_template_hash_first() -> None:
     assert list(candidate_owners(("", ""), "alone", {})) == [("Pod", "alone")]
 
 
-def test_a_group_that_names_other_clusters_is_none_of_ours(served: Served) -> None:
+def test_group_for_other_clusters_is_ignored(served: Served) -> None:
     served.consume(allocatable("cpu", 2, 2))
     for cluster, ours in (("c2", False), ("c1", True)):
         served.intents.replace("group", PARENTS, meta("dig1", placement={"anyOf": [cluster]}))
-        resources = served.admit(a_pod())["spec"]["containers"][0]["resources"]
+        resources = served.admit(make_pod())["spec"]["containers"][0]["resources"]
         assert ("limits" in resources) is ours
 
 
-def test_a_store_that_is_not_there_is_not_made_by_looking(tmp_path: Path) -> None:
+def test_watcher_does_not_create_the_store(tmp_path: Path) -> None:
     watched = IntentWatcher(tmp_path / "none.sqlite", lambda: "c1")
     watched.refresh()
     assert not watched.current.consumers

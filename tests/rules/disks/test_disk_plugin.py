@@ -1,4 +1,4 @@
-"""What the webhook's rule about disks advises: nodes by name where few hold the volumes, and nothing that harms."""
+"""The disks plugin: which affinity terms it adds, and that it never makes a pod unschedulable."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -25,9 +25,9 @@ WORLD = Scenario([node(name, {"zone": "z1" if name in "AB" else "z2"}) for name 
 
 
 def state(sizes=None, *more):
-    """One drive of so many GiB on each node, and a class of each medium."""
-    held = [capacity(f"ac-{name}", "HDD", gib, node=name) for name, gib in (sizes or SIZES).items()]
-    return [*storage_classes(), *held, *more]
+    """Build the storage classes and one drive per node, with sizes in GiB."""
+    capacities = [capacity(f"ac-{name}", "HDD", gib, node=name) for name, gib in (sizes or SIZES).items()]
+    return [*storage_classes(), *capacities, *more]
 
 
 def mounting(*claims, spec=None, **annotations):
@@ -46,8 +46,8 @@ def advise(manifest, objects, mode="prefer", world=WORLD, **limits):
 
 
 def node_terms(answer, strength):
-    found = (answer.affinity.get("nodeAffinity") or {}).get(strength) or []
-    return found["nodeSelectorTerms"] if strength == REQUIRED and found else found
+    terms = (answer.affinity.get("nodeAffinity") or {}).get(strength) or []
+    return terms["nodeSelectorTerms"] if strength == REQUIRED and terms else terms
 
 
 def by_name(*nodes):
@@ -57,15 +57,15 @@ def by_name(*nodes):
 TEN = claim("data", "hdd", 10, namespace="ow")
 
 
-def test_the_few_nodes_that_hold_the_volumes_are_preferred():
+def test_nodes_that_fit_are_preferred():
     answer = advise(mounting("data"), state(None, TEN))
     assert node_terms(answer, PREFERRED)[0] == {"weight": 100, "preference": by_name("B", "D")}
     assert node_terms(answer, REQUIRED) == []
     assert sorted(ranked_names(answer)) == ["B", "D"]
-    assert "disks of 2 of 4 nodes hold the volumes" in [each.sentence for each in answer.reasons]
+    assert "the volumes fit on 2 of 4 nodes" in [each.sentence for each in answer.reasons]
 
 
-def test_in_mode_require_the_pod_is_held_to_them_beside_its_own_rules():
+def test_require_mode_adds_the_nodes_to_the_pods_own_term():
     own = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [
         {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}]}}}  # fmt: skip
     manifest = mounting("data", spec={"affinity": own})
@@ -76,53 +76,51 @@ def test_in_mode_require_the_pod_is_held_to_them_beside_its_own_rules():
     assert term["matchExpressions"] == [{"key": "zone", "operator": "Exists"}, *by_name("B", "D")["matchExpressions"]]
 
 
-def test_a_label_says_it_where_one_tells_them_apart():
+def test_term_uses_a_label_if_one_identifies_the_nodes():
     answer = advise(mounting("data"), state({"A": 50, "B": 50, "C": 5, "D": 5}, TEN))
     expected = {"matchExpressions": [{"key": "zone", "operator": "In", "values": ["z1"]}]}
     assert node_terms(answer, PREFERRED)[0] == {"weight": 100, "preference": expected}
 
 
 @pytest.mark.parametrize("mode", ["prefer", "require"])
-def test_nothing_is_added_where_every_node_holds_them_or_where_too_many_would_be_named(mode):
+def test_no_term_if_all_nodes_fit_or_too_many_would_be_listed(mode):
     everywhere = advise(mounting("data"), state(dict.fromkeys(SIZES, 50), TEN), mode)
     many = advise(mounting("data"), state(None, TEN), mode, named=1)
     for answer in (everywhere, many):
         assert node_terms(answer, REQUIRED) == [] and answer.satisfiable
         assert all(each["weight"] != 100 for each in node_terms(answer, PREFERRED))
-    assert sorted(ranked_names(many)) == ["B", "D"], "what is not told to the scheduler is known all the same"
+    assert sorted(ranked_names(many)) == ["B", "D"], "nodes are filtered even if no term is added"
 
 
 @pytest.mark.parametrize("mode", ["prefer", "require"])
-def test_volumes_that_no_node_holds_are_told_and_bind_the_pod_to_nothing(mode):
+def test_volumes_that_fit_nowhere_are_explained_without_terms(mode):
     answer = advise(mounting("data"), state(None, claim("data", "hdd", 500, namespace="ow")), mode)
     assert node_terms(answer, REQUIRED) == node_terms(answer, PREFERRED) == []
     assert not answer.satisfiable and answer.disks["status"] == "REJECTED"
-    [said] = [each.sentence for each in answer.reasons if each.rule == "disks"]
-    assert said.startswith(
-        "disks of 0 of 4 nodes hold the volumes; No available capacity found on the node A: capacity"
-    )
+    [sentence] = [each.sentence for each in answer.reasons if each.rule == "disks"]
+    assert sentence.startswith("the volumes fit on 0 of 4 nodes; No available capacity found on the node A: capacity")
 
 
-def test_a_pod_that_may_run_on_none_of_them_is_not_held_to_them():
+def test_term_is_only_preferred_if_the_pod_cannot_run_on_those_nodes():
     manifest = mounting("data", spec={"nodeSelector": {"kubernetes.io/hostname": "A"}})
     answer = advise(manifest, state(None, TEN), "require")
     assert node_terms(answer, REQUIRED) == [] and "too_few" in {each.rule for each in answer.reasons}
     assert node_terms(answer, PREFERRED)[0] == {"weight": 100, "preference": by_name("B", "D")}
 
 
-def test_those_that_give_up_less_are_preferred_among_them():
-    """On B both volumes share the drive; on D, of two small drives, they cannot."""
+def test_nodes_with_fewer_violations_get_an_extra_preference():
+    """On B both volumes share one drive. On D, which has two small drives, they cannot."""
     two = [claim("one", "hddlvg", 10, namespace="ow"), claim("two", "hddlvg", 10, namespace="ow")]
-    held = [capacity("ac-b", "HDDLVG", 50, node="B")]
-    held += [capacity(f"ac-d{i}", "HDDLVG", 12, node="D") for i in (1, 2)]
-    answer = advise(mounting("one", "two", TYPES="pod-bound-preferred"), [*storage_classes(), *held, *two])
-    found = node_terms(answer, PREFERRED)
-    assert {"weight": 100, "preference": by_name("B", "D")} in found
-    assert {"weight": 50, "preference": by_name("B")} in found
+    capacities = [capacity("ac-b", "HDDLVG", 50, node="B")]
+    capacities += [capacity(f"ac-d{i}", "HDDLVG", 12, node="D") for i in (1, 2)]
+    answer = advise(mounting("one", "two", TYPES="pod-bound-preferred"), [*storage_classes(), *capacities, *two])
+    terms = node_terms(answer, PREFERRED)
+    assert {"weight": 100, "preference": by_name("B", "D")} in terms
+    assert {"weight": 50, "preference": by_name("B")} in terms
     assert answer.disks["violated"] == {"D": ("pod-bound",)}
 
 
-def test_annotations_that_cannot_be_read_cost_only_this_rule():
+def test_invalid_annotations_affect_only_this_plugin():
     answer = advise(mounting("data", TYPES="pod-bond"), state(None, TEN))
     assert answer.disks == {"error": next(each.sentence for each in answer.reasons if each.rule == "disks")}
     assert "pod-bond" in answer.disks["error"]
@@ -131,10 +129,10 @@ def test_annotations_that_cannot_be_read_cost_only_this_rule():
     )
 
 
-def test_claims_that_nobody_has_seen_are_named():
+def test_unknown_claims_are_named():
     answer = advise(mounting("later"), state())
     assert [each.sentence for each in answer.reasons if each.rule == "disks"] == [
-        "nothing can be said before there are claim ow/later"
+        "cannot plan disks yet; waiting for claim ow/later"
     ]
     assert node_terms(answer, PREFERRED) == [] and answer.satisfiable
 
@@ -155,35 +153,35 @@ def test_volumes_of_other_drivers_change_nothing():
     st.sampled_from([1, 50]),
 )
 def test_a_pod_that_could_be_scheduled_with_its_volumes_still_can(sizes, ready, mode, spec, named):
-    """A drive of 5 GiB does not hold 10, one of 50 does: where the disks let the pod run needs no plan."""
+    """A 10 GiB claim fits on 50 GiB drives but not on 5 GiB ones, which gives an independent expectation."""
     world = Scenario([replace_ready(each, is_ready) for each, is_ready in zip(WORLD.nodes, ready, strict=True)])
     manifest = mounting("data", spec=spec)
     answer = advise(manifest, state(dict(zip(SIZES, sizes, strict=True)), TEN), mode, world, named=named)
     patched = jsonpatch.apply_patch(manifest, list(answer.patch))
     room = {name for name, gib in zip(SIZES, sizes, strict=True) if gib == 50}
 
-    def open_to(given, nodes):
+    def open_to(candidate, nodes):
         return {
             each.name
             for each in nodes
-            if each.ready and scheduler_oracle.may_run(given, each, world.nodes, world.pods)
+            if each.ready and scheduler_oracle.may_run(candidate, each, world.nodes, world.pods)
         }
 
     before, after = open_to(manifest, world.nodes), open_to(patched, world.nodes)
-    assert after & room == before & room, "nothing that holds the volumes is lost"
+    assert after & room == before & room, "no node that fits the volumes is excluded"
     assert bool(after) == bool(before)
     if mode == "prefer":
         assert after == before
     assert {each.name for each in answer.nodes} <= after
 
 
-def replace_ready(each, ready):
-    return node(each.name, dict(each.labels), ready=ready)
+def replace_ready(record, ready):
+    return node(record.name, dict(record.labels), ready=ready)
 
 
 @pytest.mark.parametrize("mode", ["prefer", "require"])
-def test_of_an_old_snapshot_the_pods_own_need_stays_and_the_wish_for_disks_goes(mode):
-    """The disks are today's, whatever the snapshot's age: in mode require the pod is still held to them."""
+def test_stale_snapshot_drops_preferred_terms_and_keeps_required_ones(mode):
+    """The disk inventory does not come from the snapshot, so in require mode its term remains."""
     own = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [
         {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}]}}}  # fmt: skip
     answer = advise(

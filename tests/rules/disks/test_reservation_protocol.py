@@ -1,4 +1,4 @@
-"""Reservations: the extender's states, the rules as they are written, what a plan settles, and the life of taints."""
+"""The reservation protocol: extender steps, encoded affinity rules, decisions, and the lifecycle of taints."""
 
 import json
 
@@ -13,35 +13,35 @@ from rules.disks.reservations import ExtenderStep, decided_spec, encode_affinity
 from rules.disks.taints import TAINT, encode_taint
 from tests.support.disks import ANNOTATIONS, capacity, inventory_from_objects, pod, pod_with_volume, reservation
 
-KNOWN_AS = {"w1": "u1", "w2": "u2"}
+NODE_IDS = {"w1": "u1", "w2": "u2"}
 
 
-def held(status, reserved=()):
+def with_status(status, reserved=()):
     return Reservation("default-web-0", "default", status, ("u1", "u2"), tuple(reserved))
 
 
 @pytest.mark.parametrize(
-    ("given", "expected"),
+    ("current", "expected"),
     [
         (None, ExtenderStep("create")),
-        (held("REQUESTED"), ExtenderStep()),
-        (held("REJECTED"), ExtenderStep("resend")),
+        (with_status("REQUESTED"), ExtenderStep()),
+        (with_status("REJECTED"), ExtenderStep("resend")),
         (
-            held("RESERVED", ["u2"]),
+            with_status("RESERVED", ["u2"]),
             ExtenderStep("", ("w2",), {"w1": "No available capacity found on the node w1"}),
         ),
-        (held("RESERVED", ["u9"]), ExtenderStep("resend")),
-        (held("CANCELLED"), ExtenderStep(error="unsupported reservation status: CANCELLED")),
+        (with_status("RESERVED", ["u9"]), ExtenderStep("resend")),
+        (with_status("CANCELLED"), ExtenderStep(error="unsupported reservation status: CANCELLED")),
     ],
 )
-def test_the_states_of_the_extender(given, expected):
-    assert next_step(given, ["w1", "w2"], KNOWN_AS) == expected
+def test_extender_step_for_each_status(current, expected):
+    assert next_step(current, ["w1", "w2"], NODE_IDS) == expected
 
 
-def test_the_rules_are_written_as_the_proposal_writes_them(csi_baremetal):
-    """The sample of the proposed form is what the first example's annotations come to."""
+def test_affinity_rules_match_the_proposal(csi_baremetal):
+    """The annotations of the proposal's first example produce its sample reservation."""
     sample = json.loads((csi_baremetal / "acr_proposed.json").read_text())["spec"]
-    asked = parse_affinities(
+    affinities = parse_affinities(
         {
             ANNOTATIONS["TYPES"]: "pod-bound-required",
             ANNOTATIONS["ATYPES"]: "pod-label-preferred",
@@ -49,44 +49,44 @@ def test_the_rules_are_written_as_the_proposal_writes_them(csi_baremetal):
         },
         "default",
     )
-    assert encode_affinity_rules(asked) == sample["AffinityRules"]
+    assert encode_affinity_rules(affinities) == sample["AffinityRules"]
     requests = [CapacityRequest(f"www-{i}-web-0", "HDDLVG", 2**30) for i in (1, 2)]
-    spec = requested_spec("default", requests, sample["NodeRequests"]["Requested"], asked)
+    spec = requested_spec("default", requests, sample["NodeRequests"]["Requested"], affinities)
     assert spec["Status"] == "REQUESTED" and spec["AffinityRules"] == sample["AffinityRules"]
     node, ac = sample["NodeRequests"]["Reserved"][0], sample["ReservationRequests"][0]["Reservations"][0]
     plan = Plan("RESERVED", plan={"w1": {"www-1-web-0": ac, "www-2-web-0": ac}})
     assert decided_spec(spec, plan, {"w1": node}) == sample
 
 
-def test_rules_that_nobody_asks_for_are_not_written():
+def test_pod_without_rules_encodes_nothing():
     assert encode_affinity_rules(parse_affinities({}, "default")) == {}
 
 
 def test_dedication_is_written_with_its_tolerations():
-    asked = parse_affinities({ANNOTATIONS["TYPES"]: "dedicated-required", ANNOTATIONS["TOL"]: "pool"}, "default")
+    affinities = parse_affinities({ANNOTATIONS["TYPES"]: "dedicated-required", ANNOTATIONS["TOL"]: "pool"}, "default")
     request = {"Type": "DEDICATED_REQUIRED", "AffinityDedicatedRequest": {"Tolerations": ["pool"]}}
-    assert encode_affinity_rules(asked) == {"AffinityRequests": [{"AffinityRequest": [request]}]}
+    assert encode_affinity_rules(affinities) == {"AffinityRequests": [{"AffinityRequest": [request]}]}
 
 
-def test_a_request_that_the_pod_no_longer_has_holds_nothing():
-    """The claim b was bound meanwhile: the plan has a alone."""
+def test_bound_claim_reserves_nothing():
+    """Claim b has been bound in the meantime, so the plan covers only a."""
     requests = [{"CapacityRequest": {"Name": name}} for name in "ab"]
     spec = {"NodeRequests": {"Requested": ["u1"]}, "ReservationRequests": [*requests, {}]}
-    reserved = decided_spec(spec, Plan("RESERVED", plan={"w1": {"a": "ac-1"}}), KNOWN_AS)
+    reserved = decided_spec(spec, Plan("RESERVED", plan={"w1": {"a": "ac-1"}}), NODE_IDS)
     assert reserved["Status"] == "RESERVED"
     assert [each.get("Reservations") for each in reserved["ReservationRequests"]] == [["ac-1"], None, None]
 
 
-def test_a_rejection_holds_nothing_and_a_wait_settles_nothing():
+def test_decided_spec_for_each_plan_status():
     request = {"Name": "a", "StorageClass": "HDD", "Size": 1}
     spec = {"NodeRequests": {"Requested": ["u2", "u1"]}, "ReservationRequests": [{"CapacityRequest": request}]}
-    rejected = decided_spec(spec, Plan("REJECTED"), KNOWN_AS)
+    rejected = decided_spec(spec, Plan("REJECTED"), NODE_IDS)
     assert rejected["Status"] == "REJECTED" and rejected["NodeRequests"] == {"Requested": ["u2", "u1"]}
     assert rejected["ReservationRequests"] == [{"CapacityRequest": request}]
-    assert decided_spec(spec, Plan("REQUEUE"), KNOWN_AS) is None
+    assert decided_spec(spec, Plan("REQUEUE"), NODE_IDS) is None
     both = Plan("RESERVED", plan={"w1": {"a": "ac-1"}, "w2": {"a": "ac-2"}})
-    reserved = decided_spec(spec, both, KNOWN_AS)
-    assert reserved["NodeRequests"]["Reserved"] == ["u2", "u1"], "in the order in which they were asked for"
+    reserved = decided_spec(spec, both, NODE_IDS)
+    assert reserved["NodeRequests"]["Reserved"] == ["u2", "u1"], "in request order"
     assert reserved["ReservationRequests"][0]["Reservations"] == ["ac-2", "ac-1"]
 
 
@@ -94,15 +94,15 @@ NGINX = "app=nginx:default"
 
 
 def tainted(name, by=""):
-    """A capacity as `dedication.patch` leaves it."""
-    thing = capacity(name, "SSDLVG", 100)
+    """Build a capacity with an automatic taint, provisional for the reservation `by` if that is set."""
+    manifest = capacity(name, "SSDLVG", 100)
     change = dedication_patch(NGINX, by)["metadata"]
-    thing["metadata"]["labels"] |= change["labels"]
-    thing["metadata"]["annotations"] |= {key: value for key, value in change["annotations"].items() if value}
-    return thing
+    manifest["metadata"]["labels"] |= change["labels"]
+    manifest["metadata"]["annotations"] |= {key: value for key, value in change["annotations"].items() if value}
+    return manifest
 
 
-def test_a_patch_has_a_legal_label_and_the_full_text_beside_it():
+def test_dedication_patch_has_a_hashed_label_and_the_full_text():
     metadata = dedication_patch(NGINX, "default-web-0")["metadata"]
     assert metadata["labels"] == {TAINT: encode_taint(NGINX)}
     assert metadata["annotations"] == {TAINT: NGINX, dedication.PROVISIONAL: "default-web-0"}
@@ -136,17 +136,17 @@ def owner():
         "reservation gone, volume there",
         "volume there",
         "last volume gone",
-        "others alone on it",
+        "used only by another application",
         "a volume whose pod is being replaced",
         "set by hand",
-        "a label set by hand beside a text",
+        "manual label with an unrelated annotation",
     ],
 )
-def test_the_life_of_an_automatic_taint(state, expected):
+def test_automatic_taint_lifecycle(state, expected):
     assert list(taint_changes(inventory_from_objects(state))) == expected
 
 
-def test_what_is_undone():
+def test_taint_change_patches():
     gone = {TAINT: None}
     assert taint_change_patch(TaintChange("x", "drop")) == {
         "metadata": {"labels": gone, "annotations": gone | {dedication.PROVISIONAL: None}}

@@ -1,4 +1,4 @@
-"""The worked cases of host constraints, one test each, named after the case."""
+"""The numbered worked cases of host constraints."""
 
 import hashlib
 
@@ -42,7 +42,7 @@ def test_case_1_keys_and_hashes(value, expected):
     assert labels.digest(value) == expected
 
 
-def test_case_1_length_of_the_part_behind_the_slash():
+def test_case_1_key_name_lengths():
     lengths = [
         len(key("x").partition("/")[2])
         for key in (labels.colocation_key, labels.exlocation_key, labels.isolation_key)
@@ -84,7 +84,7 @@ def test_case_4_host_isolation_on_sink():
 
 
 @pytest.mark.parametrize("value", ["two words", "x-", "a/b", "é", "a" * 64])
-def test_case_7_values_that_no_label_can_have(value):
+def test_case_7_invalid_label_values(value):
     [conflict] = expect_conflicts(job(f'hostColocation("{value}")'), hosts("n1"))
     assert (conflict.conflict, conflict.operators, conflict.tokens) == ("illegal-token", ("A",), (value,))
     assert "A" in conflict.message
@@ -109,7 +109,7 @@ def test_case_8_an_address_is_resolved():
 
 
 @pytest.mark.parametrize("text", ["10.4.40.99", "10.4.40.256", "010.4.40.83", "1.2.3.4/24", "fe80::1%eth0"])
-def test_case_8_addresses_of_no_node_and_what_is_none(text):
+def test_case_8_unknown_and_malformed_addresses(text):
     [conflict] = expect_conflicts(job(f'host("{text}")'), ADDRESSED)
     assert (conflict.conflict, conflict.pes) == ("no-such-node", (0,))
 
@@ -177,8 +177,8 @@ def test_case_13a_colocated_and_exlocated():
 
 
 def test_case_13c_two_hosts_for_one_group():
-    found = job('host("node-a"), hostColocation("t")', 'host("node-b"), hostColocation("t")')
-    [conflict] = expect_conflicts(found, hosts("node-a", "node-b"))
+    stream_job = job('host("node-a"), hostColocation("t")', 'host("node-b"), hostColocation("t")')
+    [conflict] = expect_conflicts(stream_job, hosts("node-a", "node-b"))
     assert (conflict.conflict, conflict.pes, conflict.tokens) == ("several-hosts", (0, 1), ("t",))
 
 
@@ -194,16 +194,16 @@ def _one_pe(*placements, **fields):
 
 @pytest.mark.parametrize("named", [('host("node-a")', 'host("node-b")'), ("host(P[0])", "host(P[1])")])
 def test_case_13g_two_hosts_for_one_pe(named):
-    found = _one_pe(*named, hostPools={"P": "createPool({size=2u}, Sys.Shared)"})
-    [conflict] = expect_conflicts(found, hosts("node-a", "node-b"))
+    stream_job = _one_pe(*named, hostPools={"P": "createPool({size=2u}, Sys.Shared)"})
+    [conflict] = expect_conflicts(stream_job, hosts("node-a", "node-b"))
     assert (conflict.conflict, conflict.pes, conflict.operators) == ("several-hosts", (0,), ("Op0", "Op1"))
 
 
-def test_case_13_no_failure_of_one_host_said_twice():
+def test_case_13_same_host_twice_is_no_conflict():
     [pod] = manifests(expect_plan(_one_pe('host("node-a")', 'host("node-a")'), hosts("node-a", "node-b")))
     assert pod["spec"]["nodeName"] == "node-a"
 
 
-def test_case_13_no_failure_of_isolation_with_a_token_of_its_own():
+def test_case_13_isolation_with_an_unshared_token_is_no_conflict():
     pods = manifests(expect_plan(job('hostIsolation, hostColocation("t")', ""), hosts("n1", "n2")))
     assert len(pods) == 2

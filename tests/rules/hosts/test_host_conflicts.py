@@ -1,4 +1,4 @@
-"""Every kind of conflict, who is named in it, and that all of a job are told at once."""
+"""Every kind of conflict, the PEs that it names, and that all conflicts of a job are reported together."""
 
 import pytest
 
@@ -11,12 +11,12 @@ from tests.support.stream_jobs import expect_conflicts, expect_plan, host, hosts
 BLUE = {"streams.ibm.com/hostpool": "blue"}
 
 
-def kinds(*given, **more):
-    return [(each.conflict, each.pes) for each in expect_conflicts(*given, **more)]
+def kinds(*args, **more):
+    return [(each.conflict, each.pes) for each in expect_conflicts(*args, **more)]
 
 
-def test_everything_wrong_with_a_job_is_told_at_once():
-    found = expect_conflicts(
+def test_all_conflicts_are_reported_together():
+    conflicts = expect_conflicts(
         job(
             'hostColocation("two words")',
             'host("nowhere")',
@@ -34,7 +34,7 @@ def test_everything_wrong_with_a_job_is_told_at_once():
         ),
         hosts("n1", "n2"),
     )
-    assert sorted((each.conflict, each.pes) for each in found) == [
+    assert sorted((each.conflict, each.pes) for each in conflicts) == [
         ("duplicate-host", ()),
         ("illegal-token", (0,)),
         ("index-out-of-range", (4,)),
@@ -73,7 +73,7 @@ def test_everything_wrong_with_a_job_is_told_at_once():
             ['hostIsolation, host("n1")', 'host("n1")', "hostIsolation", "hostIsolation"],
             [("isolation-and-shared-host", (0, 1)), ("infeasible", (0, 2, 3))],
         ),
-        # what only follows from a conflict is none of its own
+        # Consequences of a conflict are not reported separately.
         (
             ['host("n1"), hostExlocation("x")', 'host("n1"), hostExlocation("x")', 'hostExlocation("x")'],
             [("colocated-and-exlocated", (0, 1))],
@@ -90,8 +90,8 @@ def test_no_conflict_hides_another(placements, expected):
 
 @pytest.mark.parametrize("index", [0, 1])
 def test_indices_of_a_literal_pool(index):
-    found = expect_plan(job(f"host(P[{index}])", hostPools={"P": ["n2", "n1"]}), hosts("n1", "n2"))
-    [pod] = manifests(found)
+    plan = expect_plan(job(f"host(P[{index}])", hostPools={"P": ["n2", "n1"]}), hosts("n1", "n2"))
+    [pod] = manifests(plan)
     terms = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     named = {"key": "metadata.name", "operator": "In", "values": [["n2", "n1"][index]]}
     assert terms == {"nodeSelectorTerms": [{"matchFields": [named]}]}
@@ -109,28 +109,28 @@ def test_a_name_and_an_address_of_one_node_are_a_duplicate():
     assert kinds(job("", hostPools={"P": ["n1", "n1"]}), nodes) == [("duplicate-host", ())]
 
 
-def test_conflicts_reach_over_transitive_groups():
-    found = job(
+def test_conflicts_span_transitive_groups():
+    stream_job = job(
         'host("n1"), hostColocation("a")',
         'hostColocation("a"), hostColocation("b")',
         'hostColocation("b"), host("n2")',
     )
-    [conflict] = expect_conflicts(found, hosts("n1", "n2"))
+    [conflict] = expect_conflicts(stream_job, hosts("n1", "n2"))
     assert (conflict.conflict, conflict.pes, conflict.tokens) == ("several-hosts", (0, 2), ("a", "b"))
 
 
 def test_exlocation_over_a_transitive_group():
-    found = job(
+    stream_job = job(
         'hostExlocation("x"), hostColocation("a")',
         'hostColocation("a"), hostColocation("b")',
         'hostColocation("b"), hostExlocation("x")',
     )
-    [conflict] = expect_conflicts(found, hosts("n1", "n2"))
+    [conflict] = expect_conflicts(stream_job, hosts("n1", "n2"))
     assert (conflict.conflict, conflict.pes) == ("colocated-and-exlocated", (0, 2))
     assert conflict.tokens == ("a", "b", "x")
 
 
-def test_two_operators_of_one_pe_that_say_the_same_exlocation():
+def test_exlocation_within_one_pe():
     operators = [{"name": name, "placement": 'hostExlocation("x")'} for name in ("A", "B")]
     [conflict] = expect_conflicts(job(pes=[{"id": 0, "operators": operators}]), hosts("n1", "n2"))
     assert (conflict.conflict, conflict.operators, conflict.tokens) == ("colocated-and-exlocated", ("A", "B"), ("x",))
@@ -144,8 +144,8 @@ def test_one_host_named_by_pes_that_must_be_apart():
         ("isolation-and-shared-host", (0, 1))
     ]
     pool = {"P": "createPool({size=2u}, Sys.Shared)"}
-    found = job("host(P[1]), hostIsolation", "", "host(P[1])", hostPools=pool)
-    assert kinds(found, hosts("n1", "n2", "n3")) == [("isolation-and-shared-host", (0, 2))]
+    stream_job = job("host(P[1]), hostIsolation", "", "host(P[1])", hostPools=pool)
+    assert kinds(stream_job, hosts("n1", "n2", "n3")) == [("isolation-and-shared-host", (0, 2))]
 
 
 def test_more_exlocated_pes_than_nodes():
@@ -153,10 +153,10 @@ def test_more_exlocated_pes_than_nodes():
     assert (conflict.conflict, conflict.pes, conflict.tokens) == ("exlocation-exceeds-nodes", (0, 1, 2), ("x",))
 
 
-def test_of_exlocated_pes_only_those_are_named_that_have_too_few_nodes():
+def test_only_exlocated_pes_with_too_few_nodes_are_named():
     in_pool = 'host(P), hostExlocation("x")'
-    found = job(in_pool, 'hostExlocation("x")', in_pool, in_pool, hostPools={"P": ["n1", "n2"]})
-    assert kinds(found, hosts("n1", "n2", "n3", "n4")) == [("exlocation-exceeds-nodes", (0, 2, 3))]
+    stream_job = job(in_pool, 'hostExlocation("x")', in_pool, in_pool, hostPools={"P": ["n1", "n2"]})
+    assert kinds(stream_job, hosts("n1", "n2", "n3", "n4")) == [("exlocation-exceeds-nodes", (0, 2, 3))]
     sized = job(in_pool, 'hostExlocation("x")', in_pool, hostPools={"P": "createPool({size=1u}, Sys.Shared)"})
     assert kinds(sized, hosts("n1", "n2", "n3", "n4")) == [("exlocation-exceeds-nodes", (0, 2))]
 
@@ -176,13 +176,13 @@ def test_overlapping_tokens_are_a_colouring():
     expect_plan(job(*ring, ""), hosts("n1", "n2", "n3"))
 
 
-def test_tokens_that_have_nothing_to_do_with_it_are_not_blamed():
+def test_unrelated_tokens_are_not_blamed():
     ring = [f'hostExlocation("t{at}"), hostExlocation("t{(at + 1) % 3}")' for at in range(3)]
     [conflict] = expect_conflicts(job(*ring, *['hostExlocation("other")'] * 2), hosts("n1", "n2"))
     assert (conflict.conflict, conflict.pes) == ("infeasible", (0, 1, 2))
 
 
-def test_time_that_runs_out_is_undecided_and_refused():
+def test_timeout_is_reported_as_undecided():
     from datetime import timedelta
 
     from jobs.hosts.solver import make_solver
@@ -190,18 +190,20 @@ def test_time_that_runs_out_is_undecided_and_refused():
     from rules.hosts.plan import Rejection, plan_job
 
     ring = [f'hostExlocation("t{at}"), hostExlocation("t{(at + 1) % 5}")' for at in range(5)]
-    given = job(*ring)
+    stream_job = job(*ring)
     clock = iter([0.0, 10.0])
-    found = plan_job(
-        given, Cluster(hosts("n1", "n2"), (), "ex", "default"), make_solver(timedelta(seconds=1), lambda: next(clock))
+    result = plan_job(
+        stream_job,
+        Cluster(hosts("n1", "n2"), (), "ex", "default"),
+        make_solver(timedelta(seconds=1), lambda: next(clock)),
     )
-    assert isinstance(found, Rejection)
-    [conflict] = found.conflicts
+    assert isinstance(result, Rejection)
+    [conflict] = result.conflicts
     assert (conflict.conflict, conflict.pes) == ("undecided", (0, 1, 2, 3, 4))
 
 
 @pytest.mark.parametrize(
-    ("state", "template", "said"),
+    ("state", "template", "expected"),
     [
         ({"ready": False}, {}, "not Ready"),
         ({"schedulable": False}, {}, "cordoned"),
@@ -210,15 +212,15 @@ def test_time_that_runs_out_is_undecided_and_refused():
         ({}, {"nodeSelector": {"disk": "ssd"}}, "nodeSelector"),
     ],
 )
-def test_a_named_node_that_the_pod_cannot_use(state, template, said):
-    given = job('host("n1")', template={"spec": template})
-    [conflict] = expect_conflicts(given, [host("n1", **state), host("n2", {"disk": "ssd"})])
+def test_a_named_node_that_the_pod_cannot_use(state, template, expected):
+    stream_job = job('host("n1")', template={"spec": template})
+    [conflict] = expect_conflicts(stream_job, [host("n1", **state), host("n2", {"disk": "ssd"})])
     assert (conflict.conflict, conflict.operators) == ("node-unusable", ("A",))
-    assert said in conflict.message
+    assert expected in conflict.message
     assert "n1" in conflict.message
 
 
-def test_a_taint_of_the_jobs_value_but_another_effect_keeps_its_pods_off():
+def test_job_taint_with_another_effect_is_not_ignored():
     state = {"taints": [Taint("streams.ibm.com/exclusive", "NoExecute", "ex")]}
     assert kinds(job('host("n1")'), [host("n1", **state), host("n2")]) == [("node-unusable", (0,))]
     state = {"taints": [Taint("streams.ibm.com/exclusive", "NoSchedule", "ex")]}
@@ -227,8 +229,8 @@ def test_a_taint_of_the_jobs_value_but_another_effect_keeps_its_pods_off():
 
 def test_a_template_that_tolerates_the_taint_can_use_the_node():
     tolerations = [{"key": "gpu", "operator": "Exists"}]
-    found = job('host("n1")', template={"spec": {"tolerations": tolerations}})
-    [pod] = manifests(expect_plan(found, [host("n1", taints=[Taint("gpu", "NoSchedule", "yes")])]))
+    stream_job = job('host("n1")', template={"spec": {"tolerations": tolerations}})
+    [pod] = manifests(expect_plan(stream_job, [host("n1", taints=[Taint("gpu", "NoSchedule", "yes")])]))
     assert pod["spec"]["nodeName"] == "n1"
     assert tolerations[0] in pod["spec"]["tolerations"]
 
@@ -268,8 +270,8 @@ def test_a_preferred_colocation_contradicts_nothing():
     both = 'hostColocation("t"), hostExlocation("x")'
     pods = manifests(expect_plan(job(both, both, colocation="preferred"), hosts("n1", "n2")))
     for pod in pods:
-        [wish] = pod["spec"]["affinity"]["podAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
-        assert wish["weight"] == 100
+        [preferred] = pod["spec"]["affinity"]["podAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
+        assert preferred["weight"] == 100
         assert "requiredDuringSchedulingIgnoredDuringExecution" not in pod["spec"]["affinity"]["podAffinity"]
 
 
@@ -284,29 +286,27 @@ def test_tokens_of_other_jobs_count_in_scope_token_only():
     expect_plan(job('hostExlocation("apart")', scope="token"), hosts("n1"), [elsewhere])
 
 
-def test_pods_of_other_jobs_keep_their_own_nodes_free_of_the_job():
-    """One of scope token does not look at which job a pod is of."""
+def test_anti_affinity_of_other_jobs_excludes_nodes():
+    """An anti-affinity term with token scope matches the pods of any job."""
     key = "streams.ibm.com/hostexlocation.B76ADE163D874CC5BC0F408D70CFC165667EEC5F"
     term = PodSelection((Requirement(key, "In", ("apart",)),), "kubernetes.io/hostname", ("default",))
     other = StreamPod("other", "default", "n1", {"streams.ibm.com/job": "other"}, (term,))
-    found = expect_plan(
-        job("host(P)", 'hostExlocation("apart")', hostPools={"P": ["n1"]}), hosts("n1", "n2"), [other]
-    )
-    assert found.rules[1].freedom[2] == 1, "n2 alone"
+    plan = expect_plan(job("host(P)", 'hostExlocation("apart")', hostPools={"P": ["n1"]}), hosts("n1", "n2"), [other])
+    assert plan.rules[1].freedom[2] == 1, "n2 alone"
     [(kind, pes)] = kinds(job('hostExlocation("apart")'), hosts("n1"), [other])
     assert (kind, pes) == ("exlocation-exceeds-nodes", (0,))
     expect_plan(job('hostExlocation("apart")', namespace="team"), hosts("n1"), [other])
 
 
-def test_a_cluster_without_nodes_refuses():
-    found = try_plan(job("", ""), [])
-    assert [each.conflict for each in found.conflicts] == ["node-unusable", "node-unusable"]
+def test_cluster_without_nodes_rejects_the_job():
+    result = try_plan(job("", ""), [])
+    assert [each.conflict for each in result.conflicts] == ["node-unusable", "node-unusable"]
 
 
 def test_a_job_without_pes_is_placed():
     assert manifests(expect_plan(job(), hosts("n1"))) == []
 
 
-def test_pools_that_no_operator_could_name_are_errors():
-    with pytest.raises(BadInput, match=r"hostPools\.P: a pool of no hosts"):
+def test_empty_literal_pool_is_an_error():
+    with pytest.raises(BadInput, match=r"hostPools\.P: a pool must list at least one host"):
         job("", hostPools={"P": []})

@@ -1,4 +1,4 @@
-"""On small clusters: what is accepted can be placed, what is refused cannot, and the pods say just that."""
+"""Property test on small clusters: planning is exact, and the pods allow exactly the valid placements."""
 
 from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
@@ -35,7 +35,8 @@ nodes = st.lists(
 def jobs(draw):
     pools = {name: draw(st.sampled_from(forms)) for name, forms in POOLS.items() if draw(st.integers(0, 2)) == 0}
     named = [each for each in HOSTS if each[5] == '"' or each[5] in pools]
-    named = draw(st.lists(st.sampled_from(named), min_size=1, max_size=2))  # the same ones meet more often
+    # few distinct hosts make collisions likely
+    named = draw(st.lists(st.sampled_from(named), min_size=1, max_size=2))
     tokens = st.lists(st.sampled_from(TOKENS), max_size=2, unique=True)
     hosts = st.sampled_from([[], [], []] + [[each] for each in named] + [named])
     placement = st.tuples(tokens, hosts).map(lambda parts: ", ".join([*parts[0], *parts[1]]))
@@ -56,26 +57,28 @@ def cluster(drawn):
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(jobs(), nodes)
-def test_the_checker_is_exact_and_the_pods_admit_just_the_placements(given_job, drawn):
-    there = cluster(drawn)
-    found = try_plan(given_job, there)
-    possible = next(valid_placements(given_job, there), None)
-    if not isinstance(found, Plan):
-        event("refused: " + ", ".join(sorted({each.conflict for each in found.conflicts})))
-        assert possible is None, found
-        assert "undecided" not in {each.conflict for each in found.conflicts}
+def test_planning_is_exact_and_pods_allow_exactly_the_valid_placements(stream_job, drawn):
+    cluster_nodes = cluster(drawn)
+    result = try_plan(stream_job, cluster_nodes)
+    possible = next(valid_placements(stream_job, cluster_nodes), None)
+    if not isinstance(result, Plan):
+        event("refused: " + ", ".join(sorted({each.conflict for each in result.conflicts})))
+        assert possible is None, result
+        assert "undecided" not in {each.conflict for each in result.conflicts}
         return
     event("accepted")
     assert possible is not None
-    actions = {each.name: each for each in node_actions(found, [each.node for each in there])}
+    actions = {each.name: each for each in node_actions(result, [each.node for each in cluster_nodes])}
     prepared = [
         apply_action(each, actions[each.node.name].labels, actions[each.node.name].taints)
         if each.node.name in actions
         else each
-        for each in there
+        for each in cluster_nodes
     ]
-    assert schedulable_placements(manifests(found), prepared) == set(valid_placements(given_job, there, found.pools))
-    again = try_plan(given_job, prepared)
+    assert schedulable_placements(manifests(result), prepared) == set(
+        valid_placements(stream_job, cluster_nodes, result.pools)
+    )
+    again = try_plan(stream_job, prepared)
     assert isinstance(again, Plan)
-    assert again.pools == found.pools
-    assert manifests(again) == manifests(found)
+    assert again.pools == result.pools
+    assert manifests(again) == manifests(result)

@@ -1,4 +1,4 @@
-"""The documents that host constraints were designed by, put right: expressions as a list, containers with a name."""
+"""The example manifests of the host constraints design, corrected to be valid Kubernetes objects."""
 
 import kubernetes_validate
 import pytest
@@ -69,7 +69,7 @@ TOKEN = 'stream<Type> Out = Functor(In) { config placement: %s("%s"); }'
 
 
 def _pods(spl, job="parallel", nodes=()):
-    """The pods in the form of the documents, where tokens stand alone in a term."""
+    """Plan the SPL with token scope, as the examples do, and return the validated pods."""
     document = {"job": job, "spl": spl, "scope": "token", "template": TEMPLATE}
     pods = manifests(expect_plan(parse_job(document, "job.yaml"), [*nodes, *hosts("n1", "n2", "n3")]))
     for pod in pods:

@@ -1,4 +1,4 @@
-"""SPL: placement clauses, pools in all their forms, whole programs, fusion, and where an error stands."""
+"""SPL parsing: placement clauses, pools, whole programs, fusion and error positions."""
 
 import pytest
 
@@ -85,9 +85,9 @@ def test_an_error_in_a_clause_names_line_and_column(text, where):
 @pytest.mark.parametrize(
     ("text", "where"),
     [
-        ("[]", "line 1, column 1: a pool of no hosts"),
-        ("createPool({size=0u}, Sys.Shared)", "line 1, column 18: a pool of size 0"),
-        ("createPool({size=1u, size=2u}, Sys.Shared)", "line 1, column 22: a second size"),
+        ("[]", "line 1, column 1: a pool must list at least one host"),
+        ("createPool({size=0u}, Sys.Shared)", "line 1, column 18: the pool size must be at least 1"),
+        ("createPool({size=1u, size=2u}, Sys.Shared)", "line 1, column 22: size is set twice"),
         ('createPool({tags=["1a"]}, Sys.Shared)', "line 1, column 18: tag '1a'"),
         ("createPool(Sys.Mine)", "line 1, column 16: expected Shared or Exclusive"),
         ("createPool({colour=1}, Sys.Shared)", "line 1, column 13: expected size or tags"),
@@ -160,15 +160,15 @@ composite Main {
 """
 
 
-def test_composites_are_opened_and_hand_their_placement_on():
+def test_composites_are_expanded_and_members_inherit_their_placement():
     operators, _ = spl_program.parse_program(NESTED, "here")
-    found = {each.name: each.placement for each in operators}
-    assert list(found) == ["Source", "Comp.Out", "Comp.Log", "Comp2.Out", "Comp2.Log"]
-    assert found["Comp.Out"] == Placement(
+    by_name = {each.name: each.placement for each in operators}
+    assert list(by_name) == ["Source", "Comp.Out", "Comp.Log", "Comp2.Out", "Comp2.Log"]
+    assert by_name["Comp.Out"] == Placement(
         hosts=(Host(name="n1"),), colocations=("inner",), exlocations=("x",), partition_colocations=("p",)
     )
-    assert found["Comp.Log"].hosts == (Host(name="n2"),), "what is named nearer"
-    assert found["Comp2.Out"].hosts == ()
+    assert by_name["Comp.Log"].hosts == (Host(name="n2"),), "the innermost host wins"
+    assert by_name["Comp2.Out"].hosts == ()
 
 
 @pytest.mark.parametrize(
@@ -176,30 +176,36 @@ def test_composites_are_opened_and_hand_their_placement_on():
     [
         ("composite A { graph () as X = Op() { config placement: hostIsolation }", "line 1, column 70: expected ';'"),
         ("composite A { graph\n () = Op() {}\n}", "line 2, column 2: an operator without output needs a name"),
-        ("composite A { graph\n @parallel(width=3)() as X = Op() {}\n}", "line 2, column 2: @parallel is not opened"),
-        ("composite A { graph () as X = B() {} }\ncomposite B { graph () as Y = A(){} }", "line 2, column 11: which"),
-        ("composite A { graph () as X = Op(){} () as X = Op(){} }", "line 1, column 11: two operators of the name X"),
+        (
+            "composite A { graph\n @parallel(width=3)() as X = Op() {}\n}",
+            "line 2, column 2: @parallel is not supported",
+        ),
+        (
+            "composite A { graph () as X = B() {} }\ncomposite B { graph () as Y = A(){} }",
+            "line 2, column 11: cannot identify",
+        ),
+        ("composite A { graph () as X = Op(){} () as X = Op(){} }", "line 1, column 11: two operators are named X"),
         ("composite A { graph () as X = Op() {", "line 1, column 36: the operator is not closed"),
         ("composite A { stream<T> X = Op() {} }", "line 1, column 15: expected one of param, type, graph, config"),
         ("composite A {", "line 1, column 13: composite A is not closed"),
         ("composite A { graph oops }", "line 1, column 21: expected an operator"),
-        ("", "line 1, column 1: no operators"),
+        ("", "line 1, column 1: the program has no operators"),
         (
-            "composite B { graph () as Y = Op() {} config hostPool: P = [\"a\"]; }\n"
+            'composite B { graph () as Y = Op() {} config hostPool: P = ["a"]; }\n'
             "composite A { graph () as X = B() {} }",
-            "line 1, column 46: composite B is not the main one",
+            "line 1, column 46: composite B defines pools",
         ),
     ],
-)  # fmt: skip
+)
 def test_an_error_in_a_program_names_line_and_column(text, where):
     with pytest.raises(BadInput) as caught:
         spl_program.parse_program(text, "here")
     assert str(caught.value).startswith(f"here: {where}")
 
 
-def test_a_composite_that_holds_itself_is_an_error_and_no_endless_loop():
+def test_recursive_composite_is_an_error():
     text = "composite Main { graph () as X = A() {} }\ncomposite A { graph () as Y = A() {} }"
-    with pytest.raises(BadInput, match="line 2, column 11: composite A holds itself"):
+    with pytest.raises(BadInput, match="line 2, column 11: composite A invokes itself"):
         spl_program.parse_program(text, "here")
 
 
@@ -208,7 +214,7 @@ def _operator(name, *tokens):
     return f"() as {name} = Op() {{ {f'config placement: {placed};' if placed else ''} }}"
 
 
-def test_operators_that_share_a_partition_token_directly_or_over_others_are_one_pe():
+def test_operators_sharing_a_partition_token_transitively_are_fused():
     spl = "\n".join(
         [_operator("A", "p"), _operator("B"), _operator("C", "q"), _operator("D", "p", "q"), _operator("E", "r")]
     )
@@ -217,7 +223,7 @@ def test_operators_that_share_a_partition_token_directly_or_over_others_are_one_
     assert [pe.id for pe in job.pes] == [0, 1, 2]
 
 
-def test_pes_of_the_job_win_and_take_placements_from_the_spl():
+def test_explicit_pes_override_fusion_and_default_to_spl_placements():
     spl = 'stream<T> A = Op() { config placement: hostColocation("t"), partitionColocation("p"); }\n'
     spl += 'stream<T> B = Op() { config placement: partitionColocation("p"); }'
     pes = [{"id": "x", "operators": [{"name": "A"}]}, {"id": "y", "operators": [{"name": "B", "placement": ""}]}]
@@ -229,14 +235,14 @@ def test_pes_of_the_job_win_and_take_placements_from_the_spl():
 
 
 @pytest.mark.parametrize(
-    ("document", "said"),
+    ("document", "expected"),
     [
-        ({"job": "ex"}, "job.yaml: pes: missing, and no spl either"),
-        ({"job": "two words", "pes": []}, "job.yaml: job: 'two words' cannot be a label's value"),
+        ({"job": "ex"}, "job.yaml: pes: missing; set pes, spl or both"),
+        ({"job": "two words", "pes": []}, "job.yaml: job: 'two words' is not a valid label value"),
         ({"job": "ex", "namespace": "A_b", "pes": []}, "job.yaml: namespace: 'A_b'"),
         ({"job": "ex", "scope": "cluster", "pes": []}, "job.yaml: scope: 'cluster' is not one of job, token"),
         ({"job": "ex", "pez": []}, "job.yaml: Object contains unknown field `pez`"),
-        ({"job": "ex", "pes": [{"id": 0}, {"id": "0"}]}, "job.yaml: pes[1].id: '0' stands twice"),
+        ({"job": "ex", "pes": [{"id": 0}, {"id": "0"}]}, "job.yaml: pes[1].id: '0' is used twice"),
         (
             {"job": "ex", "pes": [{"id": 0, "operators": [{"name": "A", "placement": "host(Nope)"}]}]},
             "job.yaml: pes[0]: operator A: host(Nope): no such pool",
@@ -247,31 +253,34 @@ def test_pes_of_the_job_win_and_take_placements_from_the_spl():
         ),
         (
             {"job": "ex", "pes": [{"id": 0, "operators": [{"name": "A"}]}, {"id": 1, "operators": [{"name": "A"}]}]},
-            "job.yaml: pes[1]: operator A is in PE 0 too",
+            "job.yaml: pes[1]: operator A is already in PE 0",
         ),
         ({"job": "ex", "hostPools": {"P": "createPool("}, "pes": []}, "job.yaml: hostPools.P: line 1, column 12"),
-        ({"job": "ex", "spl": "() as A = Op() {}", "pes": []}, "job.yaml: pes: none holds operator A of the spl"),
+        (
+            {"job": "ex", "spl": "() as A = Op() {}", "pes": []},
+            "job.yaml: pes: operator A of the spl is not assigned to a PE",
+        ),
         ({"job": "ex", "pes": [{"id": 0, "template": {"spec": {"affinity": 3}}}]}, "pes[0].template"),
         ([], "job.yaml: Expected `object`"),
     ],
 )
-def test_a_job_that_cannot_be_read_is_one_line_that_names_the_field(document, said):
+def test_invalid_job_gives_one_line_naming_the_field(document, expected):
     with pytest.raises(BadInput) as caught:
         parse_job(document, "job.yaml")
-    assert said in str(caught.value)
+    assert expected in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize("last", ["() as Z = F() {}", ""])
-def test_a_short_text_of_too_many_operators_is_an_error(last):
+def test_exponential_expansion_is_an_error(last):
     """Forty composites, each of which invokes the next one twice."""
     text = "".join(
         f"composite C{at} {{ graph () as A = C{at + 1}() {{}} () as B = C{at + 1}() {{}} }}\n" for at in range(40)
     )
-    with pytest.raises(BadInput, match=r"spl: line 1, column 11: composite C0 holds more than 20000 operators"):
+    with pytest.raises(BadInput, match=r"spl: line 1, column 11: composite C0 expands to more than 20000 operators"):
         spl_program.parse_program(f"{text} composite C40 {{ graph {last} }}", "spl")
 
 
-def test_a_text_longer_than_any_program_is_an_error():
+def test_oversized_source_is_an_error():
     with pytest.raises(BadInput, match=r"^spl: longer than 1048576 characters$"):
         spl_program.parse_program(1024 * 1024 * "(" + ")", "spl")

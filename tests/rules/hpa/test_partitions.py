@@ -1,4 +1,4 @@
-"""Partition candidates: their two forms, and disjoint clusters for apps that contend."""
+"""The partition document, and the separation of applications that must not share clusters."""
 
 from itertools import combinations
 
@@ -30,7 +30,7 @@ def clusters(partition: Partition) -> set[str]:
 
 
 def test_ranked_clusters_are_allowed_in_the_order_of_their_rank():
-    """The published example: B with the optional device ranks before A, C lacks what is needed."""
+    """The published example: B has the optional device and ranks before A; C lacks a mandatory one."""
     ranked = partition("fwall", "A", "B", scores=(0.0, 9.0, 0.0, 0.0))
     assert render_partition(ranked, CLUSTERS) == {"replication-count": 1, "allow": ["B", "A"]}
 
@@ -45,13 +45,13 @@ def test_ranked_clusters_are_allowed_in_the_order_of_their_rank():
         ("", {"allow": []}),
     ],
 )
-def test_of_equal_clusters_the_shorter_list_is_written(allowed, expected):
+def test_shorter_list_is_written_for_equal_scores(allowed, expected):
     assert render_partition(partition("a", *allowed, count=2), CLUSTERS) == {"replication-count": 2, **expected}
 
 
-def test_the_only_cluster_is_said_by_its_name():
-    found = combine([FakeRuleResult("sizes", Candidates.from_ids(True, [0], 1), np.zeros(1))], 1)
-    assert render_partition(Partition("a", found), ("A",)) == {"replication-count": 1, "allow": ["A"]}
+def test_single_cluster_is_listed_explicitly():
+    result = combine([FakeRuleResult("sizes", Candidates.from_ids(True, [0], 1), np.zeros(1))], 1)
+    assert render_partition(Partition("a", result), ("A",)) == {"replication-count": 1, "allow": ["A"]}
 
 
 @given(st.sets(st.sampled_from(CLUSTERS)), st.booleans())
@@ -77,29 +77,29 @@ def test_answers_of_several_controllers_intersect_and_an_empty_result_names_them
     assert combine(conflict, 4).emptied_by == ("hpa", "other")
 
 
-def test_a_name_that_is_no_cluster_changes_nothing():
+def test_unknown_cluster_names_are_ignored():
     read = parse_candidates({"a": {"allow": ["A", "gone"]}, "b": {"deny": ["gone"]}}, CLUSTERS)
-    assert [len(found) for _, found in read.values()] == [1, 4]
+    assert [len(result) for _, result in read.values()] == [1, 4]
 
 
 @pytest.mark.parametrize(
-    ("document", "told"),
+    ("document", "message"),
     [
-        ({"a": ["A"]}, "a: is no object"),
-        ({"a": {}}, "a: needs one of allow and deny"),
-        ({"a": {"allow": [], "deny": []}}, "a: needs one of allow and deny"),
-        ({"a": {"allow": "A"}}, "a: allow: is no list of names"),
-        ({"a": {"deny": [1]}}, "a: deny: is no list of names"),
-        ({"a": {"allow": ["A"], "replication-count": 0}}, "a: replication-count: 0 is no number of clusters"),
+        ({"a": ["A"]}, "a: must be an object"),
+        ({"a": {}}, "a: set exactly one of allow and deny"),
+        ({"a": {"allow": [], "deny": []}}, "a: set exactly one of allow and deny"),
+        ({"a": {"allow": "A"}}, "a: allow: must be a list of names"),
+        ({"a": {"deny": [1]}}, "a: deny: must be a list of names"),
+        ({"a": {"allow": ["A"], "replication-count": 0}}, "a: replication-count: 0 is not a positive integer"),
         ({"a": {"allow": ["A"], "replicas": 1}}, "a: replicas: no such field"),
     ],
 )
-def test_what_cannot_be_read_is_told_by_app_and_field(document, told):
-    with pytest.raises(BadInput, match=told):
+def test_errors_name_the_app_and_field(document, message):
+    with pytest.raises(BadInput, match=message):
         parse_candidates(document, CLUSTERS)
 
 
-def test_the_form_of_apps_takes_no_count():
+def test_sharing_rules_reject_a_count():
     with pytest.raises(BadInput, match="a: replication-count: no such field"):
         parse_sharing_rules({"a": {"allow": ["b"], "replication-count": 1}})
 
@@ -111,39 +111,39 @@ def test_an_allow_list_of_apps_admits_these_alone_and_a_deny_list_all_others():
 
 
 def test_apps_that_contend_get_disjoint_clusters():
-    parted = separate_apps(
+    separated = separate_apps(
         [partition("a", *"ABCD"), partition("b", *"ABCD")], parse_sharing_rules({"a": {"deny": ["b"]}})
     )
-    a, b = map(clusters, parted.partitions)
+    a, b = map(clusters, separated.partitions)
     assert a and b and not a & b
     assert a | b == set("ABCD")
-    assert parted.unplaced == ()
+    assert separated.unplaced == ()
 
 
-def test_apps_that_stand_each_other_keep_all_they_had():
-    parted = separate_apps(
+def test_compatible_apps_keep_all_their_clusters():
+    separated = separate_apps(
         [partition("a", *"ABC"), partition("b", *"ABD")], parse_sharing_rules({"a": {"allow": ["b"]}})
     )
-    assert [clusters(each) for each in parted.partitions] == [set("ABC"), set("ABD")]
+    assert [clusters(each) for each in separated.partitions] == [set("ABC"), set("ABD")]
 
 
 def test_the_app_with_less_to_choose_from_is_served_first():
     """a ranks A first, but b can go nowhere else."""
     preferring = partition("a", "A", "B", scores=(9.0, 0.0, 0.0, 0.0))
-    parted = separate_apps([preferring, partition("b", "A")], parse_sharing_rules({"b": {"deny": ["a"]}}))
-    assert [clusters(each) for each in parted.partitions] == [{"B"}, {"A"}]
+    separated = separate_apps([preferring, partition("b", "A")], parse_sharing_rules({"b": {"deny": ["a"]}}))
+    assert [clusters(each) for each in separated.partitions] == [{"B"}, {"A"}]
 
 
-def test_too_few_clusters_are_told_with_the_apps_that_contend_for_them():
+def test_too_few_clusters_reports_the_conflicting_apps():
     three = [partition(app, "A", "B") for app in "abc"]
     alone = parse_sharing_rules({app: {"allow": []} for app in "abc"})
-    [told] = separate_apps([*three, partition("d", "D")], alone).unplaced
-    # d stands everybody, but the others do not stand it: it contends with them all the same.
-    assert told.apps == ("a", "b", "c", "d")
-    assert not told.undecided
+    [unplaced] = separate_apps([*three, partition("d", "D")], alone).unplaced
+    # d has no rule itself, but the others exclude it, so it is part of the conflict.
+    assert unplaced.apps == ("a", "b", "c", "d")
+    assert not unplaced.undecided
 
 
-def test_an_app_that_its_own_rules_leave_too_few_clusters_is_told_with_these():
+def test_app_without_clusters_reports_the_rules_that_removed_them():
     empty = combine(
         [
             FakeRuleResult("cpu", Candidates.from_ids(True, [0], 4)),
@@ -151,8 +151,8 @@ def test_an_app_that_its_own_rules_leave_too_few_clusters_is_told_with_these():
         ],
         4,
     )
-    [told] = separate_apps([Partition("a", empty), partition("b", "A")], ()).unplaced
-    assert (told.apps, told.rules) == (("a",), ("cpu", "gpu"))
+    [unplaced] = separate_apps([Partition("a", empty), partition("b", "A")], ()).unplaced
+    assert (unplaced.apps, unplaced.rules) == (("a",), ("cpu", "gpu"))
 
 
 @st.composite
@@ -163,58 +163,58 @@ def _contentions(draw):
         names = draw(st.sets(st.sampled_from(CLUSTERS), min_size=1))
         scores = tuple(float(each) for each in draw(st.lists(st.integers(0, 2), min_size=4, max_size=4)))
         parts.append(partition(app, *sorted(names), count=draw(st.integers(1, len(names))), scores=scores))
-    stated = {
+    rules = {
         app: {draw(st.sampled_from(["allow", "deny"])): sorted(draw(st.sets(st.sampled_from(apps))))}
         for app in draw(st.sets(st.sampled_from(apps)))
     }
-    return parts, parse_sharing_rules(stated)
+    return parts, parse_sharing_rules(rules)
 
 
-def _contend(one: str, other: str, stated: tuple[SharingRule, ...]) -> bool:
-    said = {each.app: each for each in stated}
-    return any(a in said and not said[a].admits(b) for a, b in ((one, other), (other, one)))
+def _contend(one: str, other: str, rules: tuple[SharingRule, ...]) -> bool:
+    by_app = {each.app: each for each in rules}
+    return any(a in by_app and not by_app[a].admits(b) for a, b in ((one, other), (other, one)))
 
 
-def _possible(parts: list[Partition], stated: tuple[SharingRule, ...], chosen: tuple[set[str], ...] = ()) -> bool:
-    """Whether there are clusters for all, by trying every choice."""
+def _possible(parts: list[Partition], rules: tuple[SharingRule, ...], chosen: tuple[set[str], ...] = ()) -> bool:
+    """Return whether all applications can be separated, by trying every choice."""
     if len(chosen) == len(parts):
         return True
     here = parts[len(chosen)]
     taken = set().union(
-        *(held for other, held in zip(parts, chosen, strict=False) if _contend(here.app, other.app, stated))
+        *(used for other, used in zip(parts, chosen, strict=False) if _contend(here.app, other.app, rules))
     )
     choices = combinations(sorted(clusters(here) - taken), here.count)
-    return any(_possible(parts, stated, (*chosen, set(each))) for each in choices)
+    return any(_possible(parts, rules, (*chosen, set(each))) for each in choices)
 
 
 @settings(max_examples=100, deadline=None)
 @given(_contentions(), st.randoms(use_true_random=False))
-def test_parting_agrees_with_trying_every_choice(drawn, shuffler):
-    parts, stated = drawn
-    parted = separate_apps(parts, stated)
-    assert (parted.unplaced == ()) == _possible(parts, stated)
+def test_separation_agrees_with_brute_force(drawn, shuffler):
+    parts, rules = drawn
+    separated = separate_apps(parts, rules)
+    assert (separated.unplaced == ()) == _possible(parts, rules)
     shuffled = list(parts)
     shuffler.shuffle(shuffled)
-    assert [clusters(each) for each in separate_apps(shuffled, stated).partitions] == [
-        *map(clusters, parted.partitions)
+    assert [clusters(each) for each in separate_apps(shuffled, rules).partitions] == [
+        *map(clusters, separated.partitions)
     ]
-    if parted.unplaced:
+    if separated.unplaced:
         return
-    kept = {each.app: clusters(each) for each in parted.partitions}
+    remaining = {each.app: clusters(each) for each in separated.partitions}
     for before in parts:
-        after = kept[before.app]
+        after = remaining[before.app]
         assert after <= clusters(before)
         assert len(after) >= before.count
         for other in parts:
-            if other.app != before.app and _contend(before.app, other.app, stated):
-                assert not after & kept[other.app]
-        # Nothing is given away that no contender holds.
+            if other.app != before.app and _contend(before.app, other.app, rules):
+                assert not after & remaining[other.app]
+        # A cluster is only removed if a conflicting application has it.
         for left in clusters(before) - after:
-            assert any(left in kept[other.app] and _contend(before.app, other.app, stated) for other in parts)
+            assert any(left in remaining[other.app] and _contend(before.app, other.app, rules) for other in parts)
 
 
-def test_a_hundred_thousand_clusters_are_dealt_out_among_twenty_apps():
-    """Half of them each, for two classes of apps that do not stand each other; every app still finds its best."""
+def test_100000_clusters_are_distributed_among_twenty_apps():
+    """Two conflicting groups of applications each get about half of the clusters."""
     size, rng = 100_000, np.random.default_rng(0)
     parts = []
     for number in range(20):
@@ -223,10 +223,10 @@ def test_a_hundred_thousand_clusters_are_dealt_out_among_twenty_apps():
         )
         parts.append(Partition(f"a{number:02}", combine([opinion], size), 3))
     odd = [each.app for each in parts[1::2]]
-    parted = separate_apps(parts, parse_sharing_rules({each.app: {"deny": odd} for each in parts[::2]}))
-    assert parted.unplaced == ()
-    held = [np.zeros(size, dtype=bool) for _ in range(2)]
-    for number, each in enumerate(parted.partitions):
+    separated = separate_apps(parts, parse_sharing_rules({each.app: {"deny": odd} for each in parts[::2]}))
+    assert separated.unplaced == ()
+    used = [np.zeros(size, dtype=bool) for _ in range(2)]
+    for number, each in enumerate(separated.partitions):
         assert 40_000 < len(each.combined.order) < 60_000
-        held[number % 2] |= each.combined.allowed
-    assert not (held[0] & held[1]).any()
+        used[number % 2] |= each.combined.allowed
+    assert not (used[0] & used[1]).any()

@@ -1,4 +1,4 @@
-"""Placement over clusters, against the worked cases; nodes are stated as what is free on them."""
+"""Placement of applications on clusters, against the worked cases. Node resources are the free amounts."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -18,41 +18,41 @@ from tests.support.intents import allocatable, consumer, label
 
 
 def allowed(placed: PlacementResult, app: str = "app") -> list[str]:
-    """The clusters that are left to *app*, best first, whichever form they are told in."""
+    """Return an application's candidate clusters, best first, from either an allow or a deny list."""
     assert not placed.unsatisfied, placed.unsatisfied
-    told = placed.candidates()[app]
-    if "allow" in told:
-        return list(told["allow"])
-    return [name for name in placed.fleet.clusters if name not in told["deny"]]
+    entry = placed.candidates()[app]
+    if "allow" in entry:
+        return list(entry["allow"])
+    return [name for name in placed.fleet.clusters if name not in entry["deny"]]
 
 
 def placed(clusters: Fleet, *specs: dict[str, Any], **more: Any) -> list[str]:
     return allowed(place_applications(intents(consumer(*specs, **more)), clusters))
 
 
-def refused(found: PlacementResult) -> dict[str, set[str]]:
-    """The clusters that every app was refused."""
-    told: dict[str, set[str]] = {}
-    for each in found.unsatisfied:
-        told.setdefault(each.app, set()).update(each.clusters)
-    return told
+def refused(result: PlacementResult) -> dict[str, set[str]]:
+    """Return the rejected clusters by application."""
+    rejected: dict[str, set[str]] = {}
+    for each in result.unsatisfied:
+        rejected.setdefault(each.app, set()).update(each.clusters)
+    return rejected
 
 
 GPU = {"mandatory": False, "weight": 9, "allocatable": True, "name": "nvidia.com/gpu", "limits": 1}
 FWALL = (allocatable("cpu", 4, 4), allocatable("memory", 1000, 1000, units="MB"), GPU)
 
 
-def test_case_1_a_wish_ranks_and_a_need_filters() -> None:
+def test_case_1_optional_requirements_rank_and_mandatory_ones_filter() -> None:
     clusters = fleet(
         A=[node("n1", cpu=6, mem=8 * G)],
         B=[node("n1", cpu=6, mem=8 * G, gpu=1)],
         C=[node("n1", cpu=3, mem=8 * G, gpu=2)],
     )
-    found = place_applications(intents(consumer(*FWALL, app="fwall"), any_of=["C", "B", "A"]), clusters)
-    assert found.candidates() == {"fwall": {"replication-count": 1, "allow": ["B", "A"]}}
-    assert found.scores() == {"fwall": {"B": 9, "A": 0}}
-    assert [r.name for _, r in found.granted_requirements("B")["fwall"]] == ["r2"]
-    assert found.granted_requirements("A")["fwall"] == []
+    result = place_applications(intents(consumer(*FWALL, app="fwall"), any_of=["C", "B", "A"]), clusters)
+    assert result.candidates() == {"fwall": {"replication-count": 1, "allow": ["B", "A"]}}
+    assert result.scores() == {"fwall": {"B": 9, "A": 0}}
+    assert [r.name for _, r in result.granted_requirements("B")["fwall"]] == ["r2"]
+    assert result.granted_requirements("A")["fwall"] == []
 
 
 def test_case_2_the_total_of_a_cluster_is_not_enough() -> None:
@@ -60,31 +60,31 @@ def test_case_2_the_total_of_a_cluster_is_not_enough() -> None:
     assert placed(clusters, allocatable("cpu", 4)) == ["B"]
 
 
-@pytest.mark.parametrize("given", ["500m", 0.5])
-def test_case_4_a_fraction_of_a_core(given: object) -> None:
-    assert placed(fleet(A=[node("n1", cpu=0.6)], B=[node("n1", cpu=0.4)]), allocatable("cpu", given)) == ["A"]
+@pytest.mark.parametrize("amount", ["500m", 0.5])
+def test_case_4_a_fraction_of_a_core(amount: object) -> None:
+    assert placed(fleet(A=[node("n1", cpu=0.6)], B=[node("n1", cpu=0.4)]), allocatable("cpu", amount)) == ["A"]
 
 
-@pytest.mark.parametrize(("units", "found"), [("MB", ["A", "C"]), (None, ["A", "C"]), ("Mi", ["C"])])
-def test_case_5_units_of_memory(units: str | None, found: list[str]) -> None:
+@pytest.mark.parametrize(("units", "expected"), [("MB", ["A", "C"]), (None, ["A", "C"]), ("Mi", ["C"])])
+def test_case_5_units_of_memory(units: str | None, expected: list[str]) -> None:
     sizes = {"A": 1_000_000_000, "B": 999_999_999, "C": 1_048_576_000}
     clusters = fleet(**{name: [node("n1", mem=size)] for name, size in sizes.items()})
-    assert placed(clusters, allocatable("memory", 1000, **({"units": units} if units else {}))) == found
+    assert placed(clusters, allocatable("memory", 1000, **({"units": units} if units else {}))) == expected
 
 
-def test_case_6_limits_stand_for_requests() -> None:
+def test_case_6_limit_implies_request() -> None:
     assert placed(fleet(A=[node("n1", cpu=1)], B=[node("n1", cpu=2)]), allocatable("cpu", limits=2)) == ["B"]
 
 
-def test_case_7_a_label_is_an_exact_text() -> None:
+def test_case_7_label_value_must_match_exactly() -> None:
     key = "feature.node.kubernetes.io/cpu-cpuid.AVX512F"
-    said = {"A": {key: "true"}, "B": {key: "false"}, "C": {}, "D": {key: "True"}}
-    clusters = fleet(**{name: [node("n1", labels, cpu=1)] for name, labels in said.items()})
+    labels_by_cluster = {"A": {key: "true"}, "B": {key: "false"}, "C": {}, "D": {key: "True"}}
+    clusters = fleet(**{name: [node("n1", labels, cpu=1)] for name, labels in labels_by_cluster.items()})
     assert placed(clusters, label(key, "true"), container=None) == ["A"]
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_case_11_the_order_of_requirements_is_nothing(order: int) -> None:
+def test_case_11_order_of_requirements_is_irrelevant(order: int) -> None:
     clusters = fleet(A=[node("n1", cpu=8)], B=[node("n1", cpu=8, gpu=1)])
     needs = [allocatable("cpu", 2), allocatable("nvidia.com/gpu", 1)]
     assert placed(clusters, *needs[::order]) == ["B"]
@@ -111,8 +111,8 @@ def test_case_16_controllers_are_combined() -> None:
 
 def test_case_16_all_of_is_all_or_nothing() -> None:
     clusters = fleet(A=[node("n", cpu=8)], B=[node("n", cpu=8)], C=[node("n", cpu=1)])
-    [why] = place_applications(intents(consumer(allocatable("cpu", 2)), all_of=["A", "C"]), clusters).unsatisfied
-    assert (why.consumer, why.requirement, why.clusters) == ("c1", "r0", ("C",))
+    [reason] = place_applications(intents(consumer(allocatable("cpu", 2)), all_of=["A", "C"]), clusters).unsatisfied
+    assert (reason.consumer, reason.requirement, reason.clusters) == ("c1", "r0", ("C",))
     both = place_applications(intents(consumer(allocatable("cpu", 2)), all_of=["B", "A"]), clusters)
     assert allowed(both) == ["A", "B"]
     assert both.candidates()["app"]["replication-count"] == 2
@@ -128,7 +128,7 @@ def test_labels_and_amounts_have_to_be_on_one_node() -> None:
 
 
 def test_replicas_are_packed_together_with_other_consumers() -> None:
-    """Three times 2 and once 3 on nodes of 4 and 6: 2+2+2 on the second, 3 on the first; of 5 and 5 not."""
+    """Three 2-core pods and one 3-core pod fit on nodes of 6 and 4 cores, but not on two of 4."""
     both = (consumer(allocatable("cpu", 2), replicas=3), consumer(allocatable("cpu", 3), name="c2", object="other"))
     clusters = fleet(A=[node("n1", cpu=4), node("n2", cpu=6)], B=[node("n1", cpu=4), node("n2", cpu=4)])
     assert allowed(place_applications(intents(*both), clusters)) == ["A"]
@@ -150,7 +150,7 @@ def _pod(phase: str, cpu: str, where: str = "n1") -> Pod:
     return pod_from_mapping({"metadata": {"name": f"{phase}-{cpu}"}, "spec": spec, "status": {"phase": phase}})
 
 
-def test_free_is_allocatable_less_what_pods_that_have_not_ended_request() -> None:
+def test_free_is_allocatable_minus_requests_of_non_terminal_pods() -> None:
     nodes = [node("n1", cpu=4)]
     pods = (_pod("Running", "1500m"), _pod("Succeeded", "4"), _pod("Failed", "4"), _pod("Pending", "500m"))
     assert placed(_cluster(nodes, *pods), allocatable("cpu", 2)) == ["A"]
@@ -174,14 +174,14 @@ def test_nodes_that_take_no_pods_do_not_count(wrong: dict[str, Any]) -> None:
     assert placed(_cluster([soft]), allocatable("cpu", 1)) == ["A"]
 
 
-def test_a_full_node_takes_no_pod_though_it_has_room() -> None:
-    [why] = place_applications(
+def test_node_without_pod_slots_is_rejected() -> None:
+    [reason] = place_applications(
         intents(consumer(allocatable("cpu", 1))), _cluster([node("n1", cpu=4, pods=0)])
     ).unsatisfied
-    assert (why.requirement, why.message) == ("", "no room for another pod on its nodes")
+    assert (reason.requirement, reason.message) == ("", "its nodes have no free slots for another pod")
     many = intents(consumer(allocatable("cpu", 1), replicas=3))
-    [why] = place_applications(many, fleet(A=[node("n1", cpu=4, pods=2)], B=[node("n1", cpu=2)])).unsatisfied[:1]
-    assert (why.clusters, why.message) == (("A",), "no room for 3 more pods on its nodes")
+    [reason] = place_applications(many, fleet(A=[node("n1", cpu=4, pods=2)], B=[node("n1", cpu=2)])).unsatisfied[:1]
+    assert (reason.clusters, reason.message) == (("A",), "its nodes have no free slots for 3 more pods")
 
 
 def _apps(*cpus: float) -> list[Consumer]:
@@ -193,85 +193,87 @@ def _apps(*cpus: float) -> list[Consumer]:
 
 def test_applications_that_contend_get_disjoint_clusters() -> None:
     clusters = fleet(A=[node("n", cpu=6)], B=[node("n", cpu=6)])
-    found = place_applications(intents(*_apps(4, 4)), clusters)
-    assert sorted([allowed(found, "app0"), allowed(found, "app1")]) == [["A"], ["B"]]
+    result = place_applications(intents(*_apps(4, 4)), clusters)
+    assert sorted([allowed(result, "app0"), allowed(result, "app1")]) == [["A"], ["B"]]
     together = place_applications(intents(*_apps(4, 2)), clusters)
     assert allowed(together, "app0") == allowed(together, "app1") == ["A", "B"]
     assert set(refused(place_applications(intents(*_apps(4, 4, 4)), clusters))) == {"app0", "app1", "app2"}
 
 
-def test_who_has_but_one_cluster_gets_it() -> None:
+def test_application_with_one_option_gets_it() -> None:
     clusters = fleet(A=[node("n", cpu=6)], B=[node("n", {"k": "v"}, cpu=6)])
     picky = consumer(allocatable("cpu", 4), label("k", "v"), app="zz", object="z")
-    found = place_applications(intents(*_apps(4), picky), clusters)
-    assert (allowed(found, "app0"), allowed(found, "zz")) == (["A"], ["B"])
+    result = place_applications(intents(*_apps(4), picky), clusters)
+    assert (allowed(result, "app0"), allowed(result, "zz")) == (["A"], ["B"])
 
 
 def test_three_that_fit_in_pairs_do_not_share_one_cluster() -> None:
     clusters = fleet(A=[node("n", cpu=6)], B=[node("n", cpu=6)], C=[node("n", cpu=6)])
-    found = place_applications(intents(*_apps(2.5, 2.5, 2.5)), clusters)
+    result = place_applications(intents(*_apps(2.5, 2.5, 2.5)), clusters)
     for name in clusters.clusters:
-        assert sum(name in allowed(found, f"app{n}") for n in range(3)) == 2
-    assert all(allowed(found, f"app{n}") for n in range(3))
+        assert sum(name in allowed(result, f"app{n}") for n in range(3)) == 2
+    assert all(allowed(result, f"app{n}") for n in range(3))
 
 
 def test_applications_that_are_kept_apart_share_no_cluster() -> None:
     clusters = fleet(A=[node("n", cpu=9)], B=[node("n", cpu=9)])
-    company = [SharingRule("app0", False, frozenset(["app1"]))]
-    found = place_applications(intents(*_apps(1, 1)), clusters, sharing_rules=company)
-    assert not set(allowed(found, "app0")) & set(allowed(found, "app1"))
+    rules = [SharingRule("app0", False, frozenset(["app1"]))]
+    result = place_applications(intents(*_apps(1, 1)), clusters, sharing_rules=rules)
+    assert not set(allowed(result, "app0")) & set(allowed(result, "app1"))
 
 
-def test_a_refusal_names_the_requirement_the_consumer_or_the_packing() -> None:
+def test_rejection_names_the_requirement_the_consumer_or_the_packing() -> None:
     clusters = fleet(A=[node("n1", cpu=8)], B=[node("n1", {"fast": "yes"}, cpu=1)])
     needs = (allocatable("cpu", 2), label("fast", "yes"))
-    found = place_applications(intents(consumer(*needs)), clusters).unsatisfied
-    assert {(each.consumer, each.requirement, each.clusters) for each in found} == {
+    result = place_applications(intents(consumer(*needs)), clusters).unsatisfied
+    assert {(each.consumer, each.requirement, each.clusters) for each in result} == {
         ("c1", "r0", ("B",)), ("c1", "r1", ("A",)),
     }  # fmt: skip
     apart = fleet(A=[node("n1", cpu=8), node("n2", {"fast": "yes"}, cpu=1)])
-    [found_] = place_applications(intents(consumer(*needs)), apart).unsatisfied
-    assert (found_.consumer, found_.requirement) == ("c1", "")
-    assert "no single node has cpu 2, fast=yes" in found_.message
+    [reason] = place_applications(intents(consumer(*needs)), apart).unsatisfied
+    assert (reason.consumer, reason.requirement) == ("c1", "")
+    assert "no single node has all of cpu 2, fast=yes" in reason.message
     [packed] = place_applications(intents(*(consumer(allocatable("cpu", 3), object=n, name=n) for n in "ab")),
                      fleet(A=[node("n1", cpu=5)])).unsatisfied  # fmt: skip
     assert "do not fit together" in packed.message
 
 
-def test_a_refusal_beyond_the_exact_size_is_undecided() -> None:
-    """One of 3 cores fits on each node of 5: eleven are too many for ten nodes, though the sum of cores is enough."""
-    things = [consumer(allocatable("cpu", 3), object=f"o{n}", name=f"c{n}") for n in range(11)]
+def test_problem_beyond_the_exact_limit_is_undecided() -> None:
+    """Each 5-core node holds one 3-core pod, so eleven do not fit on ten nodes despite enough total cores."""
+    consumers = [consumer(allocatable("cpu", 3), object=f"o{n}", name=f"c{n}") for n in range(11)]
     hopeless = fleet(A=[node(f"n{n}", cpu=5) for n in range(10)])
-    [why] = place_applications(intents(*things), hopeless).unsatisfied
-    assert why.message.startswith("undecided")
-    exact = place_applications(intents(*things[:9]), fleet(A=[node(f"n{n}", cpu=5) for n in range(8)]))
+    [reason] = place_applications(intents(*consumers), hopeless).unsatisfied
+    assert reason.message.startswith("undecided")
+    exact = place_applications(intents(*consumers[:9]), fleet(A=[node(f"n{n}", cpu=5) for n in range(8)]))
     assert "do not fit together" in exact.unsatisfied[0].message
 
 
-def test_the_best_combination_of_wishes_counts() -> None:
-    """One GPU or one FPGA beside it, but both wishes of 5 together outweigh the 8 that shuts them out."""
+def test_score_uses_the_best_combination_of_optional_requirements() -> None:
+    """On A, two compatible requirements of weight 5 outweigh the one of weight 8 that excludes them."""
 
-    def wish(weight: int, spec: dict[str, Any]) -> dict[str, Any]:
+    def optional(weight: int, spec: dict[str, Any]) -> dict[str, Any]:
         return {**spec, "mandatory": False, "weight": weight}
 
-    who = consumer(wish(8, label("kind", "x")), wish(5, label("kind", "y")), wish(5, allocatable("cpu", 4)))
+    owner = consumer(
+        optional(8, label("kind", "x")), optional(5, label("kind", "y")), optional(5, allocatable("cpu", 4))
+    )
     clusters = fleet(
         A=[node("n1", {"kind": "x"}, cpu=1), node("n2", {"kind": "y"}, cpu=4)],
         B=[node("n1", {"kind": "x"}, cpu=1)],
         C=[node("n1", {"kind": "x"}, cpu=4)],
     )
-    assert place_applications(intents(who), clusters).scores() == {"app": {"C": 13, "A": 10, "B": 8}}
+    assert place_applications(intents(owner), clusters).scores() == {"app": {"C": 13, "A": 10, "B": 8}}
 
 
-def test_nodes_and_pods_that_claim_more_than_any_number_holds_are_counted() -> None:
+def test_huge_amounts_do_not_overflow() -> None:
     boundless = node("n", cpu=1e300, gpu=1e30, mem=2.0**80)
-    asked = consumer(allocatable("cpu", 1000), allocatable("memory", "1T"), allocatable("nvidia.com/gpu", 8))
-    assert allowed(place_applications(intents(asked), fleet(A=[boundless], B=[node("n", cpu=1)]))) == ["A"]
+    large = consumer(allocatable("cpu", 1000), allocatable("memory", "1T"), allocatable("nvidia.com/gpu", 8))
+    assert allowed(place_applications(intents(large), fleet(A=[boundless], B=[node("n", cpu=1)]))) == ["A"]
     full = _cluster([node("n1", cpu=8)], _pod("Running", "1e300"))
     assert place_applications(intents(consumer(allocatable("cpu", 1))), full).unsatisfied
 
 
-def test_the_shorter_form_is_told_where_all_rank_equal() -> None:
+def test_shorter_list_is_used_if_all_scores_are_equal() -> None:
     clusters = fleet(**{f"c{n}": [node("n", cpu=1 if n == 3 else 4)] for n in range(6)})
     assert place_applications(intents(consumer(allocatable("cpu", 2))), clusters).candidates() == {
         "app": {"replication-count": 1, "deny": ["c3"]}

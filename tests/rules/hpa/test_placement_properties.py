@@ -1,4 +1,4 @@
-"""What holds of every placement, on random small clusters, and what trying everything says of the packing."""
+"""Properties of placement on small random clusters, and the packing checked against brute force."""
 
 import random
 from collections.abc import Mapping, Sequence
@@ -37,39 +37,39 @@ _CONSUMER = st.tuples(st.lists(st.one_of(_SPECS, _WEIGHTED), max_size=3), st.int
 _APPS = st.lists(st.tuples(st.integers(0, 1), _CONSUMER), min_size=1, max_size=3)
 
 
-def _nodes(stated: Sequence[Mapping[str, Any]]) -> list[Node]:
+def _nodes(drawn: Sequence[Mapping[str, Any]]) -> list[Node]:
     return [
         node(f"n{number}", {"kind": each["kind"]}, cpu=each["cpu"], gpu=each["gpu"])
-        for number, each in enumerate(stated)
+        for number, each in enumerate(drawn)
     ]
 
 
-def _clusters(stated: Sequence[Sequence[Mapping[str, Any]]]) -> dict[str, list[Node]]:
-    return {f"c{number}": _nodes(nodes) for number, nodes in enumerate(stated)}
+def _clusters(drawn: Sequence[Sequence[Mapping[str, Any]]]) -> dict[str, list[Node]]:
+    return {f"c{number}": _nodes(nodes) for number, nodes in enumerate(drawn)}
 
 
-def _consumers(stated: Sequence[tuple[int, tuple[list[dict[str, Any]], int]]]) -> list[Consumer]:
+def _consumers(drawn: Sequence[tuple[int, tuple[list[dict[str, Any]], int]]]) -> list[Consumer]:
     return [
         consumer(*specs, app=f"app{app}", name=f"c{number}", object=f"web{number}", replicas=replicas)
-        for number, (app, (specs, replicas)) in enumerate(stated)
+        for number, (app, (specs, replicas)) in enumerate(drawn)
     ]
 
 
-def _allowed(found: PlacementResult) -> dict[str, set[str]]:
-    """What the intents of each app alone allow."""
+def _allowed(result: PlacementResult) -> dict[str, set[str]]:
+    """Return the clusters that each application's intents allow in isolation."""
     return {
-        each.key: {name for name, on in zip(found.fleet.clusters, each.scored.verdicts == YES, strict=True) if on}
-        for each in found.applications
+        each.key: {name for name, on in zip(result.fleet.clusters, each.scored.verdicts == YES, strict=True) if on}
+        for each in result.applications
     }
 
 
 @settings(max_examples=50, deadline=None)
 @given(_CLUSTERS, _APPS, _NODES, st.integers(0, 3))
-def test_adding_a_node_never_removes_a_cluster(stated: Any, apps: Any, more: Any, where: int) -> None:
+def test_adding_a_node_never_removes_a_cluster(drawn: Any, apps: Any, more: Any, where: int) -> None:
     wanted = intents(*_consumers(apps))
-    before = place_applications(wanted, fleet(**_clusters(stated)))
-    stated[where % len(stated)].append(more)
-    after = place_applications(wanted, fleet(**_clusters(stated)))
+    before = place_applications(wanted, fleet(**_clusters(drawn)))
+    drawn[where % len(drawn)].append(more)
+    after = place_applications(wanted, fleet(**_clusters(drawn)))
     assert all(names <= _allowed(after)[app] for app, names in _allowed(before).items())
     for one, other in zip(before.applications, after.applications, strict=True):
         still = one.scored.verdicts == YES
@@ -78,8 +78,8 @@ def test_adding_a_node_never_removes_a_cluster(stated: Any, apps: Any, more: Any
 
 @settings(max_examples=50, deadline=None)
 @given(_CLUSTERS, _APPS, _SPECS)
-def test_adding_a_mandatory_requirement_never_adds_a_cluster(stated: Any, apps: Any, more: Any) -> None:
-    clusters = fleet(**_clusters(stated))
+def test_adding_a_mandatory_requirement_never_adds_a_cluster(drawn: Any, apps: Any, more: Any) -> None:
+    clusters = fleet(**_clusters(drawn))
     before = _allowed(place_applications(intents(*_consumers(apps)), clusters))
     apps[0][1][0].append(more)
     after = _allowed(place_applications(intents(*_consumers(apps)), clusters))
@@ -88,44 +88,44 @@ def test_adding_a_mandatory_requirement_never_adds_a_cluster(stated: Any, apps: 
 
 @settings(max_examples=50, deadline=None)
 @given(_CLUSTERS, _APPS)
-def test_either_form_denotes_the_set_that_is_left(stated: Any, apps: Any) -> None:
-    found = place_applications(intents(*_consumers(apps)), fleet(**_clusters(stated)))
-    names = found.fleet.clusters
-    read = partitions.parse_candidates(found.candidates(), names)
-    for each in found.partitions:
+def test_allow_and_deny_lists_denote_the_same_set(drawn: Any, apps: Any) -> None:
+    result = place_applications(intents(*_consumers(apps)), fleet(**_clusters(drawn)))
+    names = result.fleet.clusters
+    read = partitions.parse_candidates(result.candidates(), names)
+    for each in result.partitions:
         count, candidates = read[each.app]
         assert count == each.count
         assert (candidates.mask() == each.combined.allowed).all()
         for form, on in (("allow", True), ("deny", False)):
-            told = [name for name, left in zip(names, each.combined.allowed, strict=True) if left == on]
-            again = partitions.parse_candidates({each.app: {form: told}}, names)[each.app][1]
+            listed = [name for name, left in zip(names, each.combined.allowed, strict=True) if left == on]
+            again = partitions.parse_candidates({each.app: {form: listed}}, names)[each.app][1]
             assert (again.mask() == each.combined.allowed).all()
 
 
 @settings(max_examples=50, deadline=None)
 @given(_CLUSTERS, _APPS, st.randoms(use_true_random=False))
-def test_no_order_changes_the_answer(stated: Any, apps: Any, rng: random.Random) -> None:
-    clusters, consumers = _clusters(stated), _consumers(apps)
+def test_result_does_not_depend_on_input_order(drawn: Any, apps: Any, rng: random.Random) -> None:
+    clusters, consumers = _clusters(drawn), _consumers(apps)
     expected = place_applications(intents(*consumers), fleet(**clusters))
     names = list(clusters)
     rng.shuffle(names)
     rng.shuffle(consumers)
     shuffled = {name: rng.sample(clusters[name], len(clusters[name])) for name in names}
-    found = place_applications(
+    result = place_applications(
         intents(*consumers), fleet_from_records({name: (nodes, ()) for name, nodes in shuffled.items()})
     )
-    assert found.candidates() == expected.candidates()
-    assert found.scores() == expected.scores()
-    assert sorted(map(str, found.unsatisfied)) == sorted(map(str, expected.unsatisfied))
+    assert result.candidates() == expected.candidates()
+    assert result.scores() == expected.scores()
+    assert sorted(map(str, result.unsatisfied)) == sorted(map(str, expected.unsatisfied))
 
 
-def _brute(nodes: Sequence[Node], consumers: Sequence[Consumer], wishes: bool = False) -> bool:
-    """Whether all mandatory needs of *consumers* fit on *nodes*, by trying every way."""
+def _brute(nodes: Sequence[Node], consumers: Sequence[Consumer], with_optional: bool = False) -> bool:
+    """Return whether the consumers' requirements fit on the nodes, by trying every assignment."""
     free = [{"cpu": int(n.allocatable["cpu"] * 1000), "nvidia.com/gpu": int(n.allocatable.get("nvidia.com/gpu", 0))}
             for n in nodes]  # fmt: skip
     items = []
     for each in consumers:
-        chosen = [(each, need) for need in each.requirements if need.mandatory or wishes]
+        chosen = [(each, need) for need in each.requirements if need.mandatory or with_optional]
         try:
             wanted = merge_requirements(chosen)
         except Contradiction:
@@ -140,42 +140,42 @@ def _brute(nodes: Sequence[Node], consumers: Sequence[Consumer], wishes: bool = 
 
 @settings(max_examples=80, deadline=None)
 @given(st.lists(_NODES, min_size=1, max_size=4), st.lists(_CONSUMER, min_size=1, max_size=3))
-def test_the_packing_agrees_with_trying_everything(stated: Any, wanted: Any) -> None:
+def test_packing_agrees_with_brute_force(drawn: Any, wanted: Any) -> None:
     consumers = _consumers([(0, each) for each in wanted])
-    found = place_applications(intents(*consumers), fleet(A=_nodes(stated)))
-    [application] = found.applications
-    assert (application.scored.verdicts[0] == YES) == _brute(_nodes(stated), consumers)
+    result = place_applications(intents(*consumers), fleet(A=_nodes(drawn)))
+    [application] = result.applications
+    assert (application.scored.verdicts[0] == YES) == _brute(_nodes(drawn), consumers)
     if application.scored.verdicts[0] == YES:
         everything = sum(need.weight for each in consumers for need in each.requirements if not need.mandatory)
-        assert (application.scored.scores[0] == everything) == _brute(_nodes(stated), consumers, wishes=True)
+        assert (application.scored.scores[0] == everything) == _brute(_nodes(drawn), consumers, with_optional=True)
 
 
 @settings(max_examples=50, deadline=None)
 @given(_CLUSTERS, _APPS)
-def test_applications_on_a_shared_cluster_fit_there_together(stated: Any, apps: Any) -> None:
-    clusters, consumers = _clusters(stated), _consumers(apps)
-    found = place_applications(intents(*consumers), fleet(**clusters))
-    if found.unsatisfied:
+def test_applications_on_a_shared_cluster_fit_there_together(drawn: Any, apps: Any) -> None:
+    clusters, consumers = _clusters(drawn), _consumers(apps)
+    result = place_applications(intents(*consumers), fleet(**clusters))
+    if result.unsatisfied:
         return
-    for number, name in enumerate(found.fleet.clusters):
-        there = {each.app for each in found.partitions if each.combined.allowed[number]}
+    for number, name in enumerate(result.fleet.clusters):
+        there = {each.app for each in result.partitions if each.combined.allowed[number]}
         assert _brute(clusters[name], [each for each in consumers if each.app in there])
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.integers(0, 2**32 - 1))
 def test_larger_packings_are_never_wrong_and_undecided_only_beyond_the_exact_size(seed: int) -> None:
-    """Random instances with a solution by construction are never refused for certain."""
+    """Instances that are feasible by construction are never rejected."""
     rng = np.random.default_rng(seed)
-    nodes, things = [], []
+    nodes, amounts = [], []
     for number in range(int(rng.integers(2, 6))):
         cuts = np.sort(rng.integers(1, 8000, int(rng.integers(1, 6))))
         parts = np.diff(np.concatenate(([0], cuts, [8000])))
         nodes.append(node(f"n{number}", cpu=8))
-        things += [int(each) for each in parts if each]
+        amounts += [int(each) for each in parts if each]
     clusters = fleet_from_records({"A": (nodes, ())})
     everywhere = np.ones(len(nodes), dtype=np.bool_)
-    wanted = [PackItem(1, {"cpu": amount}, everywhere) for amount in things]
+    wanted = [PackItem(1, {"cpu": amount}, everywhere) for amount in amounts]
     [answer] = pack(clusters, wanted).tolist()
     assert answer == YES or (answer == UNDECIDED and 2 ** len(wanted) > 1024)
     one_more = [*wanted, PackItem(1, {"cpu": 1}, everywhere)]
