@@ -133,7 +133,7 @@ def test_case_22_7_an_unknown_parent(client: httpx.Client, path: str) -> None:
 
 
 def test_case_22_8_body_name_must_match_path(intent: httpx.Client) -> None:
-    _assert_problem(intent.put(f"{INTENTS}/i1", json=meta("i2", appName="fwall")), 400, "metadata.name: i2 is not i1")
+    _assert_problem(intent.put(f"{INTENTS}/i1", json=meta("i2", appName="fwall")), 400, "metadata.name: i2 does not match i1")
 
 
 def test_case_22_9_an_intent_without_consumers_is_replaced(intent: httpx.Client) -> None:
@@ -214,7 +214,7 @@ def test_case_22_18_names_are_unique_per_parent(consumer: httpx.Client) -> None:
     ("spec", "status", "message"),
     [
         (allocatable("cpu", "0.0005"), 400, "less than 1 millicore"),  # case 4
-        (allocatable("cpu", 1.0005), 400, "no whole number of millicores"),
+        (allocatable("cpu", 1.0005), 400, "not a whole number of millicores"),
         (allocatable("cpu", 0), 400, "spec.requests"),
         (allocatable("cpu", -1), 400, "spec.requests"),
         (allocatable("memory", 1, units="m"), 400, "spec.units"),  # case 5
@@ -226,9 +226,9 @@ def test_case_22_18_names_are_unique_per_parent(consumer: httpx.Client) -> None:
         (label("a", "not a value"), 400, "spec.value"),
         (allocatable("nvidia.com/gpu", 1, 2), 400, "spec.limits"),  # case 17
         (allocatable("nvidia.com/gpu", 0.5), 400, "less than 1"),
-        (allocatable("nvidia.com/gpu", 1.5), 400, "no whole number"),
+        (allocatable("nvidia.com/gpu", 1.5), 400, "not a whole number"),
         (allocatable("cpu", 3, 2), 400, "spec.requests"),
-        (allocatable("hugepages-2Mi", "3Mi"), 400, "no whole number of pages"),
+        (allocatable("hugepages-2Mi", "3Mi"), 400, "not a whole number of pages"),
         (allocatable("hugepages-2Mi", "4Mi", "6Mi"), 400, "spec.limits"),
         (allocatable("gpu", 1), 400, "spec.name"),
         (allocatable("cpu", 1, weight=0), 400, "spec.weight"),
@@ -286,7 +286,7 @@ def test_usage_example_is_accepted(tmp_path: Path, version: str) -> None:
         stored = model.build_intents((item.path, item.body) for item in items)
         assert stored == files.read_intents([written]).intents
         app = f"{GROUP.rpartition('/deployment')[0]}/apps/fwall"
-        _assert_problem(client.delete(app), 409, "hpa-intents/fwall-hpa-intent is for it")
+        _assert_problem(client.delete(app), 409, "hpa-intents/fwall-hpa-intent refers to it")
 
 
 def test_group_placement_is_validated(client: httpx.Client) -> None:
