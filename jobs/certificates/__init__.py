@@ -1,1 +1,1 @@
-"""The certificates package."""
+"""Create and rotate the TLS certificates and tokens of an installation."""

@@ -1,7 +1,7 @@
-"""When which certificate is made anew: a decision over what is kept, at one moment.
+"""Decide which certificates to renew.
 
-A CA is followed by a *next* one in time, which everybody trusts for a while before anything is signed by it, and
-stays trusted as the *former* one after that: at no moment is a certificate in use whose CA is not trusted.
+A CA is rotated in stages. Its successor is trusted for a while before it signs anything, and the old CA stays trusted
+until it expires. Every certificate in use therefore has a trusted CA at all times.
 """
 
 from collections.abc import Sequence
@@ -12,15 +12,15 @@ from typing import Final
 from jobs.certificates.issue import KeyPair, dns_names, is_signed_by, issue_ca, issue_server_certificate
 
 CA_LIFETIME, SERVER_LIFETIME = timedelta(days=5 * 365), timedelta(days=90)
-#: A certificate is renewed when less than this share of its life is left.
+#: A certificate is renewed when less than this fraction of its lifetime remains.
 RENEWAL_THRESHOLD: Final = 1 / 3
-#: How long a new CA is trusted before it signs: mounted secrets arrive minutes after they were written.
+#: Time between trusting a new CA and using it. Mounted Secrets take minutes to update.
 CA_PROPAGATION_DELAY: Final = timedelta(days=1)
 
 
 @dataclass(frozen=True)
 class CertificateSet:
-    """What an installation has: the CA that signs, the *next* one, the *former* one's certificate, the server's."""
+    """An installation's current CA, its successor, the previous CA's certificate, and the server certificate."""
 
     ca: KeyPair | None = None
     next: KeyPair | None = None
@@ -29,29 +29,39 @@ class CertificateSet:
 
     @property
     def trust_bundle(self) -> bytes:
-        """Every CA that certificates in use may be signed by, as PEM, the one that signs first."""
-        found = [each.certificate for each in (self.ca, self.next) if each is not None]
-        return b"".join([*found, *([self.previous] if self.previous else [])])
+        """PEM bundle of all CAs that clients must trust, starting with the current one."""
+        certificates = [ca.certificate for ca in (self.ca, self.next) if ca is not None]
+        return b"".join([*certificates, *([self.previous] if self.previous else [])])
 
 
-def rotate_certificates(kept: CertificateSet, name: str, hosts: Sequence[str], now: datetime) -> CertificateSet:
-    """Return what an installation with *kept* should have at *now*; equal to *kept* where nothing is due.
+def rotate_certificates(current: CertificateSet, name: str, hosts: Sequence[str], now: datetime) -> CertificateSet:
+    """Return the certificates that should be in use at `now`.
 
-    What cannot be read is as if it were not there.
+    Malformed certificates are replaced. The result equals `current` if nothing is due.
+
+    Args:
+        current: The stored certificates.
+        name: Common name for a new CA.
+        hosts: Host names of the server.
+        now: Current time.
     """
-    ca = kept.ca if kept.ca is not None and kept.ca.is_consistent and kept.ca.remaining_fraction(now) > 0 else None
-    coming = kept.next if ca is not None and kept.next is not None and kept.next.is_consistent else None
-    former = kept.previous if _is_unexpired(kept.previous, now) else b""
+    ca = (
+        current.ca
+        if current.ca is not None and current.ca.is_consistent and current.ca.remaining_fraction(now) > 0
+        else None
+    )
+    next_ca = current.next if ca is not None and current.next is not None and current.next.is_consistent else None
+    previous = current.previous if _is_unexpired(current.previous, now) else b""
     if ca is None:
         ca = issue_ca(name, now, CA_LIFETIME)
-    elif ca.remaining_fraction(now) < RENEWAL_THRESHOLD and coming is None:
-        coming = issue_ca(name, now, CA_LIFETIME)
-    elif coming is not None and coming.age(now) >= CA_PROPAGATION_DELAY:
-        ca, coming, former = coming, None, ca.certificate
-    server = kept.server
+    elif ca.remaining_fraction(now) < RENEWAL_THRESHOLD and next_ca is None:
+        next_ca = issue_ca(name, now, CA_LIFETIME)
+    elif next_ca is not None and next_ca.age(now) >= CA_PROPAGATION_DELAY:
+        ca, next_ca, previous = next_ca, None, ca.certificate
+    server = current.server
     if server is None or not _is_usable(server, ca, hosts, now):
         server = issue_server_certificate(ca, hosts, now, SERVER_LIFETIME)
-    return replace(kept, ca=ca, next=coming, previous=former, server=server)
+    return replace(current, ca=ca, next=next_ca, previous=previous, server=server)
 
 
 def _is_usable(server: KeyPair, ca: KeyPair, hosts: Sequence[str], now: datetime) -> bool:

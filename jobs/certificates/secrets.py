@@ -1,4 +1,4 @@
-"""Tokens and certificates in the cluster: three Secrets, and the CA that the API server trusts at the webhook."""
+"""Maintain the Secrets for tokens, CA and server certificate, and the webhook's CA bundle."""
 
 import base64
 import secrets
@@ -23,7 +23,15 @@ _TOKEN_KEYS: Final = ("token", "replica")
 
 @dataclass(frozen=True)
 class CertificateConfig:
-    """What is kept, and where: *prefix* begins the names of the Secrets, *webhook* "" where nothing is to trust."""
+    """Objects that the certificate controller maintains.
+
+    Attributes:
+        namespace: Namespace of the Secrets.
+        hosts: Host names of the server certificate.
+        webhook: Name of the MutatingWebhookConfiguration, or "" if there is none.
+        prefix: Prefix of the Secret names.
+        tokens_only: Maintain only the tokens, because certificates come from elsewhere.
+    """
 
     namespace: str
     hosts: Sequence[str]
@@ -33,103 +41,111 @@ class CertificateConfig:
 
 
 class CertificateController:
-    """Brings the objects to what they should be; `turn` may be done again at any time, and changes what is due."""
+    """Creates missing tokens and certificates, and rotates certificates before they expire."""
 
     def __init__(
         self,
         client: KubernetesClient,
-        objects: CertificateConfig,
+        config: CertificateConfig,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self._client = client
-        self._config = objects
+        self._config = config
         self._now = now
-        self._path = f"/api/v1/namespaces/{objects.namespace}/secrets"
+        self._path = f"/api/v1/namespaces/{config.namespace}/secrets"
 
     def reconcile(self) -> bool:
-        """Make and renew what is due; returns whether all is in place. Raises `SourceError` where a write fails.
+        """Create or renew whatever is due. Idempotent.
 
-        The order is what keeps everybody served: a CA is stored, then trusted, then used.
+        A new CA is stored first, then trusted, and only then used, so that requests never fail.
+
+        Returns:
+            False if the webhook configuration does not exist yet, else True.
+
+        Raises:
+            SourceError: If a request to the API server fails.
         """
         self._ensure_tokens()
         if self._config.tokens_only:
             return True
         ca_name, tls_name = f"{self._config.prefix}-ca", f"{self._config.prefix}-tls"
         ca, tls = self._read_secret(ca_name), self._read_secret(tls_name)
-        kept = CertificateSet(
+        current = CertificateSet(
             _key_pair_from_data(ca, "tls"),
             _key_pair_from_data(ca, "next"),
             ca.get("former.crt", b""),
             _key_pair_from_data(tls, "tls"),
         )
-        after = rotate_certificates(kept, ca_name, self._config.hosts, self._now())
-        assert after.ca is not None and after.server is not None
+        rotated = rotate_certificates(current, ca_name, self._config.hosts, self._now())
+        assert rotated.ca is not None and rotated.server is not None
         self._write_secret(
             ca_name,
             ca,
             {
-                **_key_pair_to_data("tls", after.ca),
-                **_key_pair_to_data("next", after.next),
-                "former.crt": after.previous,
+                **_key_pair_to_data("tls", rotated.ca),
+                **_key_pair_to_data("next", rotated.next),
+                "former.crt": rotated.previous,
             },
         )
-        trusted = self._update_ca_bundle(after.trust_bundle)
-        # An own CA that others were told of before is in use until the secret below is taken up.
-        self._write_secret(tls_name, tls, {**_key_pair_to_data("tls", after.server), "ca.crt": after.trust_bundle})
+        trusted = self._update_ca_bundle(rotated.trust_bundle)
+        # Workers keep their previous certificate until they reload this Secret.
+        self._write_secret(
+            tls_name, tls, {**_key_pair_to_data("tls", rotated.server), "ca.crt": rotated.trust_bundle}
+        )
         return trusted
 
     def _ensure_tokens(self) -> None:
         name = f"{self._config.prefix}-tokens"
-        known = self._read_secret(name)
-        made = {key: known.get(key) or secrets.token_hex(32).encode() for key in _TOKEN_KEYS}
-        self._write_secret(name, known, {**known, **made})
+        existing = self._read_secret(name)
+        tokens = {key: existing.get(key) or secrets.token_hex(32).encode() for key in _TOKEN_KEYS}
+        self._write_secret(name, existing, {**existing, **tokens})
 
     def _update_ca_bundle(self, bundle: bytes) -> bool:
         name = self._config.webhook
         if not name:
             return True
         try:
-            found = msgspec.json.decode(self._client.get(f"{_WEBHOOKS_PATH}/{name}"))
+            configuration = msgspec.json.decode(self._client.get(f"{_WEBHOOKS_PATH}/{name}"))
         except SourceError as error:
             if error.reason != "status_404":
                 raise
-            _log.warning("the webhook is not there yet", name=name)
+            _log.warning("webhook configuration does not exist yet", name=name)
             return False
         encoded = base64.b64encode(bundle).decode()
         changes: list[dict[str, Any]] = []
-        for number, each in enumerate(found.get("webhooks") or ()):
-            if each["clientConfig"].get("caBundle") != encoded:
-                at = f"/webhooks/{number}"
-                changes.append({"op": "test", "path": f"{at}/name", "value": each["name"]})
-                changes.append({"op": "add", "path": f"{at}/clientConfig/caBundle", "value": encoded})
+        for number, webhook in enumerate(configuration.get("webhooks") or ()):
+            if webhook["clientConfig"].get("caBundle") != encoded:
+                pointer = f"/webhooks/{number}"
+                changes.append({"op": "test", "path": f"{pointer}/name", "value": webhook["name"]})
+                changes.append({"op": "add", "path": f"{pointer}/clientConfig/caBundle", "value": encoded})
         if changes:
             self._client.send("PATCH", f"{_WEBHOOKS_PATH}/{name}", msgspec.json.encode(changes), _JSON_PATCH)
-            _log.info("the API server was told which CA to trust", webhook=name)
+            _log.info("updated the webhook's CA bundle", webhook=name)
         return True
 
     def _read_secret(self, name: str) -> dict[str, bytes]:
-        """Return what a Secret holds, nothing where there is none."""
+        """Return a Secret's data and resource version, or an empty dictionary if it is missing."""
         try:
-            found = msgspec.json.decode(self._client.get(f"{self._path}/{name}"))
+            secret = msgspec.json.decode(self._client.get(f"{self._path}/{name}"))
         except SourceError as error:
             if error.reason != "status_404":
                 raise
             return {}
-        version = found["metadata"]["resourceVersion"].encode()
-        data = {key: base64.b64decode(value) for key, value in (found.get("data") or {}).items()}
+        version = secret["metadata"]["resourceVersion"].encode()
+        data = {key: base64.b64decode(value) for key, value in (secret.get("data") or {}).items()}
         return {**data, _VERSION_KEY: version}
 
-    def _write_secret(self, name: str, known: Mapping[str, bytes], data: Mapping[str, bytes]) -> None:
-        """Create or replace a Secret where it holds anything else; what others changed meanwhile is a conflict."""
+    def _write_secret(self, name: str, existing: Mapping[str, bytes], data: Mapping[str, bytes]) -> None:
+        """Create or update a Secret if its data differs. Concurrent changes cause a conflict."""
         wanted = {key: value for key, value in data.items() if key != _VERSION_KEY and value}
-        if wanted == {key: value for key, value in known.items() if key != _VERSION_KEY}:
+        if wanted == {key: value for key, value in existing.items() if key != _VERSION_KEY}:
             return
         meta: dict[str, Any] = {
             "name": name,
             "namespace": self._config.namespace,
             "labels": {"app.kubernetes.io/name": "colocation-advisor"},
         }
-        if version := known.get(_VERSION_KEY):
+        if version := existing.get(_VERSION_KEY):
             meta["resourceVersion"] = version.decode()
         body = {
             "apiVersion": "v1",
@@ -145,7 +161,7 @@ class CertificateController:
         _log.info("secret written", name=name, keys=sorted(wanted))
 
 
-#: Stands for the version of a Secret among its keys, which cannot hold a colon.
+#: Pseudo-key for a Secret's resource version. Real keys cannot contain a colon.
 _VERSION_KEY: Final = ":version"
 
 
@@ -158,16 +174,21 @@ def _key_pair_to_data(name: str, pair: KeyPair | None) -> dict[str, bytes]:
     return {} if pair is None else {f"{name}.crt": pair.certificate, f"{name}.key": pair.key}
 
 
-def run_controller(keeper: CertificateController, wait: Callable[[float], bool], every: float) -> None:
-    """Take turns until *wait* (seconds) says that it is over: *every* so many seconds, and soon after a failure."""
+def run_controller(controller: CertificateController, wait: Callable[[float], bool], interval: float) -> None:
+    """Reconcile periodically, and sooner after a failure.
+
+    Args:
+        controller: The controller to run.
+        wait: Sleeps for the given seconds, and returns True if the loop should stop.
+        interval: Seconds between successful runs.
+    """
     pause = 0.0
     while not wait(pause):
         try:
-            pause = every if keeper.reconcile() else _RETRY_DELAY_S
+            pause = interval if controller.reconcile() else _RETRY_DELAY_S
         except SourceError as error:
-            _log.error("tokens and certificates not kept", error=str(error))
-            pause = _RETRY_DELAY_S if isinstance(error, TemporaryError) else min(every, 6 * _RETRY_DELAY_S)
+            _log.error("failed to update tokens and certificates", error=str(error))
+            pause = _RETRY_DELAY_S if isinstance(error, TemporaryError) else min(interval, 6 * _RETRY_DELAY_S)
 
 
-#: After a failure it is tried again so soon, in seconds.
 _RETRY_DELAY_S: Final = 10.0

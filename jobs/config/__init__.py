@@ -1,7 +1,6 @@
-"""Settings: typed, grouped and documented in place; from a TOML file and the environment.
+"""Typed settings, loaded from a TOML file and environment variables.
 
-A wrong setting is one line that names the field and the file; a secret is a `SecretStr`, a file, or an environment
-variable, and never printed.
+An invalid setting produces a one-line error that names the file and the field. Secrets are never printed.
 """
 
 from jobs.config.server import LogSettings, ReplicaSettings, ServeSettings, TraceSettings

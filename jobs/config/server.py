@@ -1,4 +1,4 @@
-"""Settings of processes that run for long: where they listen, whom they follow, what they log and trace."""
+"""Settings for long-running processes: the HTTP server, replicas, logging and tracing."""
 
 from datetime import timedelta
 from typing import Annotated, Literal
@@ -10,73 +10,86 @@ from jobs.config.types import Duration, File, Headers, Secret, SettingsGroup, ba
 
 
 class ServeSettings(SettingsGroup):
+    """Address, TLS, authentication and workers of the HTTP server."""
+
     cluster: str | None = Field(
         None,
         min_length=1,
         pattern=CLUSTER_NAME_PATTERN,
-        description="the cluster whose pods are admitted; default: the only one configured, else the only one known",
+        description="cluster that the webhook serves; default: the only configured cluster, else the only one in the snapshot",
     )
     host: str | None = Field(
-        None, description="address to listen on; default: all with a token or a client CA, else loopback"
+        None,
+        description="address to listen on; default: all interfaces if a token or client CA is set, else loopback",
     )
-    port: int | None = Field(None, ge=0, le=65535, description="default 8443 with TLS, else 8080")
+    port: int | None = Field(None, ge=0, le=65535, description="port to listen on; default: 8443 with TLS, else 8080")
     tls_cert: File | None = Field(None, description="certificate file, reloaded when it changes")
     tls_key: File | None = Field(None, description="key file, reloaded when it changes")
     client_ca: File | None = Field(
         None, description="CA whose clients may call /mutate and /extender without a token"
     )
-    token: Secret | None = Field(None, description="bearer token asked for by everything but health")
-    token_file: File | None = Field(None, description="file holding the bearer token")
+    token: Secret | None = Field(None, description="bearer token required by all endpoints except the health checks")
+    token_file: File | None = Field(None, description="file that contains the bearer token")
     replica_token: Secret | None = Field(
-        None, description="bearer token that opens only what replicas ask their writer for"
+        None, description="bearer token that grants access to the replication endpoints only"
     )
-    replica_token_file: File | None = Field(None, description="file holding the token of replicas")
+    replica_token_file: File | None = Field(None, description="file that contains the replica token")
     open_admission: bool = Field(
-        False, description="answer /mutate to anybody: for API servers that show webhooks no certificate"
+        False,
+        description="allow unauthenticated calls to /mutate, for API servers that send webhooks no client certificate",
     )
-    workers: int = Field(1, ge=1, description="serving processes")
-    metrics_pairs: int = Field(100, ge=0, description="pairs, functions and drives in the metrics: the strongest")
+    workers: int = Field(1, ge=1, description="number of worker processes")
+    metrics_pairs: int = Field(
+        100, ge=0, description="maximum number of pairs, functions and drives in the metrics; the strongest are kept"
+    )
 
 
 class ReplicaSettings(SettingsGroup):
-    writer: Annotated[str, base_url_validator("give token or token_file")] | None = Field(
+    """Connection from a replica to the writer, the instance that collects and learns."""
+
+    writer: Annotated[str, base_url_validator("set token or token_file instead")] | None = Field(
         None,
-        description="base URL of the service that collects and learns: this one then answers from that one's "
-        "snapshot, and hands its decisions back",
+        description="base URL of the instance that collects and learns; if set, this instance serves that instance's "
+        "snapshot and forwards its decisions there",
     )
     token: Secret | None = Field(None, description="bearer token for the writer (its `serve.replica_token`)")
-    token_file: File | None = Field(None, description="file holding the bearer token, read again each time")
-    ca_file: File | None = Field(None, description="CA certificates to verify the writer with, read again each time")
+    token_file: File | None = Field(None, description="file that contains the bearer token; reread for each request")
+    ca_file: File | None = Field(None, description="CA bundle for verifying the writer; reread for each request")
     every: Duration = Field(
-        timedelta(seconds=5), description="how often the writer is asked for news and decisions are handed back"
+        timedelta(seconds=5), description="interval for polling the writer and forwarding decisions"
     )
-    timeout: Duration = Field(timedelta(seconds=30), description="limit of one request")
+    timeout: Duration = Field(timedelta(seconds=30), description="timeout of one request")
 
     @model_validator(mode="after")
     def _check_one_token(self) -> "ReplicaSettings":
         if self.token is not None and self.token_file is not None:
-            raise ValueError("give token or token_file, not both")
+            raise ValueError("set either token or token_file, not both")
         return self
 
 
 class LogSettings(SettingsGroup):
+    """Log format and level."""
+
     form: Literal["json", "console"] = Field(
-        "json", description="json: an object a line, for programs; console: a line for people"
+        "json", description="log format; json: one object per line; console: human-readable lines"
     )
     level: Literal["debug", "info", "warning", "error"] = Field(
-        "info", description="least of what runs for long logs; a command logs warnings, with `--verbose` this"
+        "info",
+        description="minimum log level of servers; other commands use it with `--verbose`, and log warnings otherwise",
     )
 
 
 class TraceSettings(SettingsGroup):
-    endpoint: Annotated[str, base_url_validator("give headers")] | None = Field(
+    """Export of OpenTelemetry traces."""
+
+    endpoint: Annotated[str, base_url_validator("set headers instead")] | None = Field(
         None,
-        description="base URL that takes OpenTelemetry traces by OTLP over HTTP, such as http://collector:4318; "
-        "needs the extra `otel`",
+        description="base URL of an OTLP/HTTP receiver for OpenTelemetry traces, such as http://collector:4318; "
+        "requires the `otel` extra",
     )
     headers: Headers = Field(default_factory=dict, description="extra headers, such as Authorization")
-    ca_file: File | None = Field(None, description="CA certificates to verify it with")
+    ca_file: File | None = Field(None, description="CA bundle for verifying the receiver")
     ratio: float = Field(
-        1.0, ge=0, le=1, description="share of traces that are kept, where the caller has not decided that already"
+        1.0, ge=0, le=1, description="fraction of traces to sample, unless the caller has already decided"
     )
-    timeout: Duration = Field(timedelta(seconds=5), description="limit of one batch, its repetitions included")
+    timeout: Duration = Field(timedelta(seconds=5), description="timeout for exporting one batch, including retries")

@@ -1,4 +1,4 @@
-"""All settings, and how they are read from a TOML file and the environment (``COLOCATE_``, ``__``)."""
+"""The top-level `Settings` model, and loading it from a TOML file and ``COLOCATE_*`` environment variables."""
 
 import contextlib
 import os
@@ -32,24 +32,26 @@ from pipeline.errors import BadInput
 
 
 class _EnvironmentSource(EnvSettingsSource):
-    """The environment, where nesting of any depth is an error like others."""
+    """Environment source that names the variable when its JSON value is invalid or too deeply nested."""
 
     def decode_complex_value(self, field_name: str, field: FieldInfo, value: Any) -> Any:
-        """Return the JSON *value* of a variable that ends in *field_name*; raises `ValueError` of its name."""
+        """Decode a JSON value, or raise `ValueError` with the name of the variable."""
         try:
             return super().decode_complex_value(field_name, field, value)
         except (ValueError, RecursionError):
-            ends = (f"_{field_name}".upper(), value)
-            found = [name for name, given in os.environ.items() if (name[-len(ends[0]) :].upper(), given) == ends]
-            raise ValueError(" or ".join(found)) from None
+            target = (f"_{field_name}".upper(), value)
+            variables = [
+                name for name, content in os.environ.items() if (name[-len(target[0]) :].upper(), content) == target
+            ]
+            raise ValueError(" or ".join(variables)) from None
 
 
 class Settings(BaseSettings):
-    """All settings; see README.md for the reference made from these descriptions."""
+    """All settings. The configuration reference is generated from the field descriptions."""
 
     model_config = SettingsConfigDict(env_prefix="COLOCATE_", env_nested_delimiter="__", extra="forbid", frozen=True)
 
-    # Asks for the working directory, which may be gone: as settings are read, not as this is imported.
+    # A factory, because validation reads the working directory, which must not happen at import time.
     store: StoreSettings = Field(default_factory=StoreSettings)
     clusters: list[ClusterSettings] = Field(default_factory=list, description="the clusters to collect from")
     schedule: ScheduleSettings = ScheduleSettings()
@@ -72,6 +74,7 @@ class Settings(BaseSettings):
         dotenv_settings: PydanticBaseSettingsSource,
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
+        """Give environment variables precedence over the settings file."""
         return _EnvironmentSource(settings_cls), init_settings
 
     @model_validator(mode="after")
@@ -83,18 +86,21 @@ class Settings(BaseSettings):
 
 
 def served_cluster_name(settings: Settings) -> str:
-    """Return the cluster whose pods are admitted; raises `BadInput` where it is not clear."""
+    """Return the name of the cluster that the webhook serves.
+
+    Raises:
+        BadInput: If `serve.cluster` is unknown, or is unset although several clusters are configured.
+    """
     names = [cluster.name for cluster in settings.clusters]
     if settings.serve.cluster is not None:
         if names and settings.serve.cluster not in names:
             raise BadInput(f"serve.cluster: {settings.serve.cluster!r} is not one of {', '.join(names)}")
         return settings.serve.cluster
     if len(names) > 1:
-        raise BadInput(f"serve.cluster: name the one whose pods are admitted: {', '.join(names)}")
+        raise BadInput(f"serve.cluster: several clusters are configured; set it to one of {', '.join(names)}")
     return names[0] if names else "default"
 
 
-#: Bytes of a settings file.
 _MAX_FILE_BYTES: Final = 1 << 20
 
 #: Environment variables with the prefix that are not settings.
@@ -102,72 +108,75 @@ _NOT_SETTINGS = frozenset({"COLOCATE_CONFIG", "COLOCATE_LOGGED"})
 
 
 def load_settings(path: Path | None) -> Settings:
-    """Read the settings from *path* (default ``colocate.toml`` if present) under the environment's.
+    """Load the settings. Environment variables override the file.
 
-    Files that they name are relative to the working directory, wherever they are named, or begin with ``~``, and come
-    out in full.
-    Raises `BadInput` in one line naming the file or variable and the field.
+    Paths in the settings are made absolute: ``~`` is expanded, and relative paths start at the working directory.
+
+    Args:
+        path: Settings file. Defaults to ``$COLOCATE_CONFIG``, then to ``colocate.toml`` if it exists.
+
+    Raises:
+        BadInput: If a setting is invalid. The message names the file or variable, and the field.
     """
-    where = path if path is not None else Path(os.environ.get("COLOCATE_CONFIG", "colocate.toml"))
-    given: dict[str, Any] = {}
-    if path is not None or "COLOCATE_CONFIG" in os.environ or where.exists():
+    file = path if path is not None else Path(os.environ.get("COLOCATE_CONFIG", "colocate.toml"))
+    values: dict[str, Any] = {}
+    if path is not None or "COLOCATE_CONFIG" in os.environ or file.exists():
         try:
-            given = tomllib.loads(files.read_text(_absolute_if_possible(where), _MAX_FILE_BYTES))
+            values = tomllib.loads(files.read_text(_absolute_if_possible(file), _MAX_FILE_BYTES))
         except tomllib.TOMLDecodeError as error:
-            raise BadInput(f"{where}: {str(error).splitlines()[0]}") from None
-        except ValueError:  # of Python's, that reads no number of thousands of digits
-            raise BadInput(f"{where}: a number has too many digits") from None
+            raise BadInput(f"{file}: {str(error).splitlines()[0]}") from None
+        except ValueError:  # Python rejects integers with thousands of digits
+            raise BadInput(f"{file}: a number has too many digits") from None
         except RecursionError:
-            raise BadInput(f"{where}: nested too deep") from None
-    known = {f"COLOCATE_{name.upper()}" for name in Settings.model_fields}
+            raise BadInput(f"{file}: nested too deeply") from None
+    prefixes = {f"COLOCATE_{name.upper()}" for name in Settings.model_fields}
     for variable in os.environ:
         upper = variable.upper()
-        if upper.startswith("COLOCATE_") and upper not in _NOT_SETTINGS and upper.split("__")[0] not in known:
-            raise BadInput(f"environment variable {variable}: no such setting")
+        if upper.startswith("COLOCATE_") and upper not in _NOT_SETTINGS and upper.split("__")[0] not in prefixes:
+            raise BadInput(f"environment variable {variable}: unknown setting")
     try:
-        return _with_absolute_paths(Settings(**given))
-    except FileNotFoundError:  # of the working directory: nothing else is looked for
-        raise BadInput("the working directory, which files are relative to, is not there any more") from None
+        return _with_absolute_paths(Settings(**values))
+    except FileNotFoundError:  # only the working directory is accessed here
+        raise BadInput("the working directory no longer exists; change to an existing directory") from None
     except SettingsError as error:
-        raise BadInput(f"environment variable {error.__cause__}: is no JSON") from None
-    except RecursionError:  # of what both say of one setting
-        raise BadInput(f"{where} or environment: nested too deep") from None
+        raise BadInput(f"environment variable {error.__cause__}: invalid JSON") from None
+    except RecursionError:  # raised while merging the file with the environment
+        raise BadInput(f"{file} or environment: nested too deeply") from None
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False)[0]
         field = ".".join(str(part) for part in first["loc"])
         reason = _describe_error_type(first["type"]) or first["msg"].removeprefix("Value error, ")
-        raise BadInput(f"{where} or environment: {field or 'settings'}: {reason}") from None
+        raise BadInput(f"{file} or environment: {field or 'settings'}: {reason}") from None
 
 
 _Model = TypeVar("_Model", bound=BaseModel)
 
 
 def _with_absolute_paths(group: _Model) -> _Model:
-    """Return *group* with each file that it names in full, so that every message says which one is meant."""
+    """Return a copy with absolute paths, so that messages identify files unambiguously."""
     return group.model_copy(update={name: _make_absolute(getattr(group, name)) for name in type(group).model_fields})
 
 
 def _make_absolute(value: Any) -> Any:
     if isinstance(value, Path):
-        with contextlib.suppress(RuntimeError):  # of a user without a home, as containers have them
+        with contextlib.suppress(RuntimeError):  # container users may have no home directory
             value = value.expanduser()
         return value.absolute()
     if isinstance(value, BaseModel):
         return _with_absolute_paths(value)
-    return [_make_absolute(each) for each in value] if isinstance(value, list) else value
+    return [_make_absolute(item) for item in value] if isinstance(value, list) else value
 
 
 def _absolute_if_possible(path: Path) -> Path:
-    with contextlib.suppress(FileNotFoundError):  # without a working directory there is no more to say
+    with contextlib.suppress(FileNotFoundError):  # the working directory may have been deleted
         return path.absolute()
     return path
 
 
 def _describe_error_type(kind: str) -> str:
-    """Return what is wrong in the words of this product, where its own settings have a form that pydantic does not
-    know."""
+    """Return a clearer message for some pydantic error types, or "" for the rest."""
     if kind == "extra_forbidden":
-        return "no such setting"
+        return "unknown setting"
     if kind.startswith("time_delta"):
-        return "must be a span such as 30s, 5m, 24h or 14d"
+        return "must be a duration such as 30s, 5m, 24h or 14d"
     return ""

@@ -1,4 +1,4 @@
-"""Settings of what is collected from: clusters, and of each its API server, Prometheus and OpenWhisk."""
+"""Settings for data sources: clusters and their Kubernetes API, Prometheus and OpenWhisk endpoints."""
 
 from datetime import timedelta
 from typing import Annotated
@@ -9,32 +9,38 @@ from jobs.config.types import BearerToken, Duration, File, Headers, SettingsGrou
 
 
 class KubernetesSettings(SettingsGroup):
+    """Connection to a Kubernetes API server, and the labels to read from its objects."""
+
     kubeconfig: File | None = Field(
         None, description="kubeconfig file; default: KUBECONFIG, else in-cluster, else ~/.kube/config"
     )
-    context: str | None = Field(None, description="context of the kubeconfig")
-    page: int = Field(500, ge=1, description="objects a page")
-    timeout: Duration = Field(timedelta(seconds=30), description="limit of one request")
+    context: str | None = Field(None, description="kubeconfig context to use")
+    page: int = Field(500, ge=1, description="number of objects per list request")
+    timeout: Duration = Field(timedelta(seconds=30), description="timeout of one request")
     bandwidth_label: str = Field(
         "colocation.internal/network-bandwidth",
-        description="node label with the network bandwidth, a quantity of bits per second",
+        description="node label that holds the network bandwidth in bits per second, as a Kubernetes quantity",
     )
-    disk_label: str = Field("disktype", description="node label with the disk type")
+    disk_label: str = Field("disktype", description="node label that holds the disk type")
     function_labels: tuple[str, str] = Field(
         ("openwhisk/namespace", "openwhisk/action"),
-        description="pod labels naming the function's namespace and action",
+        description="pod labels that hold the function's namespace and action",
     )
 
 
 class PrometheusSettings(SettingsGroup):
-    url: Annotated[str, base_url_validator("give username and password, or token or token_file")] = Field(
+    """Connection to a Prometheus server, and the queries to run."""
+
+    url: Annotated[str, base_url_validator("set username and password, token, or token_file instead")] = Field(
         description="base URL, without credentials"
     )
     token: BearerToken | None = Field(None, description="bearer token")
-    token_file: File | None = Field(None, description="file holding the bearer token, read again for each collection")
+    token_file: File | None = Field(
+        None, description="file that contains the bearer token; reread for each collection"
+    )
     username: str | None = Field(None, description="basic auth user")
     password: SecretStr | None = Field(None, description="basic auth password")
-    ca_file: File | None = Field(None, description="CA certificates to verify the server with")
+    ca_file: File | None = Field(None, description="CA bundle for verifying the server")
     insecure: bool = Field(False, description="do not verify the server's certificate")
     headers: Headers = Field(default_factory=dict, description="extra headers, such as X-Scope-OrgID")
     replica_labels: tuple[str, ...] = Field(
@@ -45,65 +51,73 @@ class PrometheusSettings(SettingsGroup):
         ("node", "kubernetes_node", "instance"),
         description="labels that name the node in node_exporter series, tried in order",
     )
-    timeout: Duration = Field(timedelta(seconds=60), description="limit of one request")
+    timeout: Duration = Field(timedelta(seconds=60), description="timeout of one request")
     queries: dict[str, str] = Field(
         default_factory=dict,
-        description="PromQL by scope and metric (`node.cpu_cores`) for the built-in one, "
-        "`$step`, `$match` and `$by` filled in; empty: none",
+        description="PromQL that replaces built-in queries, keyed by scope and metric (`node.cpu_cores`); "
+        "`$step`, `$match` and `$by` are substituted; an empty query disables the metric",
     )
     match: str = Field("", description='label matchers that all series of this cluster have, such as cluster="c1"')
 
     @model_validator(mode="after")
     def _check_credentials(self) -> "PrometheusSettings":
         if (self.token or self.token_file) and self.username:
-            raise ValueError("give a bearer token or a user name, not both")
+            raise ValueError("set either a bearer token or a username, not both")
         if self.token is not None and self.token_file is not None:
-            raise ValueError("give token or token_file, not both")
+            raise ValueError("set either token or token_file, not both")
         if self.password is not None and self.username is None:
-            raise ValueError("password: needs username")
+            raise ValueError("password requires username")
         return self
 
 
 class OpenWhiskNamespace(SettingsGroup):
+    """An OpenWhisk namespace and its API key."""
+
     name: str = Field(description="namespace whose activations are collected")
-    key: SecretStr | None = Field(None, description="user:password key")
-    key_file: File | None = Field(None, description="file holding the key")
-    key_env: str | None = Field(None, description="environment variable holding the key")
+    key: SecretStr | None = Field(None, description="API key, as user:password")
+    key_file: File | None = Field(None, description="file that contains the API key")
+    key_env: str | None = Field(None, description="environment variable that contains the API key")
 
     @model_validator(mode="after")
     def _check_one_key(self) -> "OpenWhiskNamespace":
-        if sum(given is not None for given in (self.key, self.key_file, self.key_env)) != 1:
-            raise ValueError("give exactly one of key, key_file, key_env")
+        if sum(source is not None for source in (self.key, self.key_file, self.key_env)) != 1:
+            raise ValueError("set exactly one of key, key_file, key_env")
         return self
 
 
 class OpenWhiskSettings(SettingsGroup):
-    url: Annotated[str, base_url_validator("give the key of each of namespaces, as key_file, key_env or key")] = (
-        Field(description="API host, https://HOST[:PORT]")
+    """Connection to an OpenWhisk API host."""
+
+    url: Annotated[str, base_url_validator("set key_file, key_env or key for each namespace instead")] = Field(
+        description="API host, https://HOST[:PORT]"
     )
-    namespaces: list[OpenWhiskNamespace] = Field(min_length=1, description="namespaces with a key each")
-    ca_file: File | None = Field(None, description="CA certificates to verify the server with")
+    namespaces: list[OpenWhiskNamespace] = Field(min_length=1, description="namespaces to collect from")
+    ca_file: File | None = Field(None, description="CA bundle for verifying the server")
     insecure: bool = Field(False, description="do not verify the server's certificate")
-    page: int = Field(200, ge=1, le=2000, description="records a page; halved when the server refuses it")
-    timeout: Duration = Field(timedelta(seconds=60), description="limit of one request")
+    page: int = Field(
+        200, ge=1, le=2000, description="number of records per request; halved if the server rejects it"
+    )
+    timeout: Duration = Field(timedelta(seconds=60), description="timeout of one request")
 
     @model_validator(mode="after")
     def _check_unique_names(self) -> "OpenWhiskSettings":
         names = [namespace.name for namespace in self.namespaces]
         if len(set(names)) != len(names):
-            raise ValueError("namespaces: two have the same name")
+            raise ValueError("namespaces: two entries have the same name")
         return self
 
 
-#: What a cluster may be called.
+#: A cluster name may contain anything except control characters.
 CLUSTER_NAME_PATTERN = r"^[^\x00-\x1f\x7f]*$"
 
 
 class ClusterSettings(SettingsGroup):
+    """A cluster and its data sources."""
+
     name: str = Field(
         min_length=1,
         pattern=CLUSTER_NAME_PATTERN,
-        description="name of the cluster in every table, metric and answer",
+        description="name of the cluster in tables, metrics and API responses",
     )
     kubernetes: KubernetesSettings | None = None
     prometheus: PrometheusSettings | None = None

@@ -1,4 +1,4 @@
-"""Settings of the work: what is kept, when it is collected and learned, and what is advised of it."""
+"""Settings for storage, schedules, training, recommendations, hosts, regions and disks."""
 
 import os
 from datetime import timedelta
@@ -11,12 +11,22 @@ from rules.view.policy import Mode
 
 
 class StoreSettings(SettingsGroup):
-    path: File = Field(Path("colocation.duckdb"), description="the DuckDB file of what happened and was learned")
-    control: File = Field(Path("colocation.control.sqlite"), description="the SQLite file of what was asked for")
-    snapshot: File = Field(Path("colocation.snapshot"), description="the published snapshot that answers come from")
-    spool: File = Field(Path("colocation.spool"), description="directory for pages and decisions not yet stored")
+    """File locations and retention periods."""
+
+    path: File = Field(Path("colocation.duckdb"), description="DuckDB file that stores the history and the models")
+    control: File = Field(
+        Path("colocation.control.sqlite"),
+        description="SQLite file that stores user requests, such as intents and stream jobs",
+    )
+    snapshot: File = Field(
+        Path("colocation.snapshot"), description="snapshot file from which recommendations are served"
+    )
+    spool: File = Field(
+        Path("colocation.spool"),
+        description="directory for API result pages and decisions that are not yet in the database",
+    )
     deadline: Duration = Field(
-        timedelta(seconds=30), description="how long to wait for the file while another holds it"
+        timedelta(seconds=30), description="maximum wait while another process has the database open"
     )
     retain_usage: Duration = Field(timedelta(days=30), description="usage older than this is deleted")
     retain_activations: Duration = Field(timedelta(days=30), description="activations older than this are deleted")
@@ -27,18 +37,22 @@ class StoreSettings(SettingsGroup):
 
     @model_validator(mode="after")
     def _check_distinct_paths(self) -> "StoreSettings":
-        """A snapshot replaces the file that has its name: under that of the history nothing would be left of it."""
+        """Reject equal paths: publishing a snapshot could otherwise overwrite the database."""
         seen: dict[Path, str] = {}
         for name in ("path", "control", "snapshot", "spool"):
-            where = Path(os.path.abspath(getattr(self, name)))  # noqa: PTH100 - links are not followed
-            if where in seen:
-                raise ValueError(f"{seen[where]} and {name} are the same file")
-            seen[where] = name
+            path = Path(os.path.abspath(getattr(self, name)))  # noqa: PTH100 - links are not followed
+            if path in seen:
+                raise ValueError(f"{seen[path]} and {name} are the same file")
+            seen[path] = name
         return self
 
 
 class ScheduleSettings(SettingsGroup):
-    built_in: bool = Field(True, description="collect and learn while serving; false where cron does")
+    """Intervals and timeouts of collection and training."""
+
+    built_in: bool = Field(
+        True, description="collect and learn while serving; set to false if cron runs these commands"
+    )
     usage: Duration = Field(timedelta(minutes=5), description="how often usage is collected")
     activations: Duration = Field(timedelta(minutes=5), description="how often activations are collected")
     placements: Duration = Field(
@@ -50,57 +64,73 @@ class ScheduleSettings(SettingsGroup):
         timedelta(days=1), description="how often nodes are listed; changes are watched while serving"
     )
     learn: Duration = Field(
-        timedelta(minutes=15), description="how often what is new is learned and the snapshot published"
+        timedelta(minutes=15), description="how often the model is updated and the snapshot published"
     )
     overlap: Duration = Field(
-        timedelta(minutes=10), description="how much before the watermark a collection reads again"
+        timedelta(minutes=10), description="how far before the watermark each collection starts, to pick up late data"
     )
     first_window: Duration = Field(timedelta(hours=24), description="how far back the first collection reads")
     step: Duration = Field(timedelta(minutes=5), description="step of usage series")
-    job_limit: Duration = Field(timedelta(minutes=10), description="a job running longer than this is ended")
+    job_limit: Duration = Field(timedelta(minutes=10), description="timeout of one scheduled job")
 
 
-#: So many activations of a thousand functions are learned from together in some 2.6 gigabytes; parts cost more time.
+#: Fitting this many activations of 1,000 functions needs about 2.6 GB. Smaller chunks take longer in total.
 DEFAULT_MAX_ACTIVATIONS = 1_000_000
 
 
 class LearnSettings(SettingsGroup):
-    skew: Duration = Field(timedelta(seconds=1), description="tolerated difference between clocks of machines")
-    window: Duration = Field(timedelta(days=14), description="history that a full fit looks at")
+    """Training window and thresholds."""
+
+    skew: Duration = Field(timedelta(seconds=1), description="tolerated clock skew between machines")
+    window: Duration = Field(timedelta(days=14), description="length of the history used by a full fit")
     activations: int = Field(
         DEFAULT_MAX_ACTIVATIONS,
         ge=1,
-        description="activations fitted together, in memory (two hours at least); older ones stay known as folded",
+        description="maximum activations fitted in memory at once (at least two hours); older ones enter as summaries",
     )
     full_every: Duration = Field(
-        timedelta(days=1), description="how long increments go on before all is fitted in full"
+        timedelta(days=1), description="interval between full fits; updates in between are incremental"
     )
     min_overlaps: float = Field(
-        30.0, ge=0, allow_inf_nan=False, description="effective overlaps below which a pair is unknown"
+        30.0,
+        ge=0,
+        allow_inf_nan=False,
+        description="minimum effective number of overlaps; pairs with fewer are unknown",
     )
-    min_effect: float = Field(0.05, ge=0, allow_inf_nan=False, description="slowdown that counts as interference")
+    min_effect: float = Field(
+        0.05, ge=0, allow_inf_nan=False, description="minimum slowdown that counts as interference (0.05 is +5 %)"
+    )
 
 
 class AdviceSettings(SettingsGroup):
+    """Mode and scope of recommendations."""
+
     mode: Mode = Field(
-        "observe", description="observe: record only; prefer: preferred rules; require: required where sure"
+        "observe",
+        description="observe: only record decisions; prefer: add preferred rules; require: add required rules if confident",
     )
-    namespaces: dict[str, Mode] = Field(default_factory=dict, description="mode by namespace")
-    probability: float = Field(0.9, gt=0, le=1, description="probability from which a pair is acted upon")
+    namespaces: dict[str, Mode] = Field(default_factory=dict, description="mode overrides by namespace")
+    probability: float = Field(
+        0.9, gt=0, le=1, description="minimum probability of interference for acting on a pair"
+    )
     topology_key: str = Field(
-        "kubernetes.io/hostname", pattern=LABEL_KEY_PATTERN, description="topology key of emitted pod terms"
+        "kubernetes.io/hostname",
+        pattern=LABEL_KEY_PATTERN,
+        description="topology key of generated pod affinity terms",
     )
     label_prefix: str = Field(
         "colocation.internal",
         pattern=DOMAIN_PATTERN,
-        description="prefix of the product's own labels and annotations",
+        description="prefix of the advisor's labels and annotations",
     )
-    stale_after: Duration = Field(timedelta(hours=1), description="older snapshots give stated hard needs only")
+    stale_after: Duration = Field(
+        timedelta(hours=1), description="with an older snapshot, only user-specified requirements are applied"
+    )
     deadline: Duration = Field(
-        timedelta(milliseconds=250), description="rules that a pod would wait longer for are left out of its answer"
+        timedelta(milliseconds=250), description="time budget per pod; rules that exceed it are skipped"
     )
     excluded_namespaces: tuple[str, ...] = Field(
-        ("kube-system", "colocation-system"), description="namespaces left alone"
+        ("kube-system", "colocation-system"), description="namespaces whose pods are never changed"
     )
     across_namespaces: tuple[str, ...] = Field(
         (),
@@ -109,20 +139,26 @@ class AdviceSettings(SettingsGroup):
 
 
 class HostsSettings(SettingsGroup):
-    deadline: Duration = Field(timedelta(seconds=5), description="how long to search for a placement of a stream job")
+    """Placement of stream jobs on host pools."""
+
+    deadline: Duration = Field(
+        timedelta(seconds=5), description="time limit of the search for a stream job's placement"
+    )
     change_nodes: bool = Field(
         False, description="let the service label and taint nodes for the host pools of stream jobs"
     )
     reconcile: Duration = Field(
         timedelta(minutes=1),
-        description="how often nodes are brought back to what stored jobs ask for, if they may be",
+        description="how often node labels and taints are reconciled with stored jobs, if `change_nodes` is true",
     )
 
 
 class RegionsSettings(SettingsGroup):
-    follow: bool = Field(True, description="list consistent regions, while serving every ten seconds")
+    """Monitoring and management of consistent regions."""
+
+    follow: bool = Field(True, description="collect consistent regions; while serving, poll them every ten seconds")
     manage: bool = Field(False, description="while serving, run an operator for each job with consistent regions")
-    image: str | None = Field(None, description="image of the operators, needed to manage them")
+    image: str | None = Field(None, description="container image of the operators; required if `manage` is true")
     service_account: str = Field(
         "colocation-regions", description="service account of the operators, in the namespace of each job"
     )
@@ -130,35 +166,37 @@ class RegionsSettings(SettingsGroup):
     @model_validator(mode="after")
     def _check_image(self) -> "RegionsSettings":
         if self.manage and not self.image:
-            raise ValueError("image: needed where manage is true")
+            raise ValueError("image: required if manage is true")
         return self
 
 
 class DiskSettings(SettingsGroup):
+    """Disk-aware scheduling with csi-baremetal."""
+
     collect: bool = Field(True, description="list drives, volumes and claims for the history")
     live: bool = Field(
         False,
         description="watch drives, volumes and claims while serving, for the scheduler's extender and the webhook",
     )
     sequential: bool = Field(
-        False, description="let a pod wait while another reservation asks for the same class of volume group"
+        False, description="make a pod wait while another reservation requests the same class of volume group"
     )
     reserve: bool = Field(
         False,
-        description="make and settle reservations, never beside csi-baremetal's own controller; needs `disks.live`",
+        description="create and resolve reservations; requires `disks.live`, and csi-baremetal's controller must be off",
     )
     interference: bool = Field(
         False,
-        description="let half of the extender's priorities be how a pod and its neighbours would disturb each other",
+        description="base half of the extender's score on the interference between a pod and its neighbours",
     )
-    namespace: str = Field("default", description="where the lease of the process that settles reservations lies")
+    namespace: str = Field("default", description="namespace of the reservation controller's lease")
     symmetric: bool = Field(
         False,
-        description="keep pods off drives whose users, there before, require to be apart from them",
+        description="also keep a pod off drives whose current users have required anti-affinity against it",
     )
 
     @model_validator(mode="after")
     def _check_reserve_needs_live(self) -> "DiskSettings":
         if self.reserve and not self.live:
-            raise ValueError("reserve: needs live = true")
+            raise ValueError("reserve: requires live = true")
         return self

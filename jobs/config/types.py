@@ -1,4 +1,4 @@
-"""The forms that settings are given in: spans of time, files, headers, names of labels."""
+"""Validated field types for settings: durations, files, URLs, secrets and headers."""
 
 import re
 from datetime import timedelta
@@ -14,7 +14,7 @@ _UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 def _parse_duration(value: object) -> object:
-    """Read ``30s``, ``5m``, ``24h``, ``14d`` and ``1h30m``; leave other forms to pydantic."""
+    """Parse ``30s``, ``5m``, ``24h``, ``14d`` and ``1h30m``. Leave other formats to pydantic."""
     if isinstance(value, str):
         parts = re.findall(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)", value)
         if parts and "".join(number + unit for number, unit in parts) == value:
@@ -41,7 +41,7 @@ Duration = Annotated[timedelta, BeforeValidator(_parse_duration), AfterValidator
 
 def _check_file_name(value: Path) -> Path:
     if "\0" in str(value) or value == Path():
-        raise ValueError("is no file name")
+        raise ValueError("is not a valid file name")
     return value
 
 
@@ -49,9 +49,10 @@ File = Annotated[Path, AfterValidator(_check_file_name)]
 
 
 def base_url_validator(credentials_hint: str) -> AfterValidator:
-    """Return the check of a base URL; where it has a user or a password, *instead* says where these belong.
+    """Return a validator for a base URL. Its messages never quote the URL, which may contain a secret.
 
-    No message has a part of the URL: what stands in it may be a secret.
+    Args:
+        credentials_hint: Advice to show if the URL contains a user name or password.
     """
 
     def check(url: str) -> str:
@@ -60,7 +61,7 @@ def base_url_validator(credentials_hint: str) -> AfterValidator:
         except BadInput:
             raise ValueError("must be http(s)://HOST[:PORT][/PATH]") from None
         if "@" in parts.netloc:
-            raise ValueError(f"must be without user and password: {credentials_hint}")
+            raise ValueError(f"must not contain a user name or password: {credentials_hint}")
         if parts.query or parts.fragment:
             raise ValueError("must be http(s)://HOST[:PORT][/PATH], without a query")
         return url.strip()
@@ -70,17 +71,17 @@ def base_url_validator(credentials_hint: str) -> AfterValidator:
 
 def _check_not_blank(value: SecretStr) -> SecretStr:
     if not value.get_secret_value().strip():
-        raise ValueError("is empty: nobody would be asked for it")
+        raise ValueError("must not be empty; remove the setting to run without a token")
     return value
 
 
-#: A token that is empty, such as that of a variable which is not set, is a mistake and never no token.
+#: An empty token usually comes from an unset variable. It must not silently disable authentication.
 Secret = Annotated[SecretStr, AfterValidator(_check_not_blank)]
 
 
 def _check_printable(value: SecretStr) -> SecretStr:
     if not is_header_safe(value.get_secret_value()):
-        raise ValueError("is not one line of plain characters")
+        raise ValueError("must be a single line of printable ASCII characters")
     return value
 
 
@@ -92,22 +93,22 @@ _HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 
 def _check_headers(value: dict[str, SecretStr]) -> dict[str, SecretStr]:
     for name, secret in value.items():
-        given = secret.get_secret_value()
+        header_value = secret.get_secret_value()
         if not _HEADER_NAME.fullmatch(name):
-            raise ValueError(f"{name!r} is no name of a header")
-        if not is_header_safe(given) or given != given.strip():
-            raise ValueError(f"{name}: the value is not one line of plain characters")
+            raise ValueError(f"{name!r} is not a valid header name")
+        if not is_header_safe(header_value) or header_value != header_value.strip():
+            raise ValueError(f"{name}: the value must be a single line of printable ASCII characters")
     return value
 
 
 Headers = Annotated[dict[str, SecretStr], AfterValidator(_check_headers)]
 
-#: What a label's key, and the domain before its slash, look like.
+#: Syntax of a Kubernetes label key, and of its domain prefix.
 LABEL_KEY_PATTERN = r"^([a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$"
 DOMAIN_PATTERN = r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$"
 
 
 class SettingsGroup(BaseModel):
-    """A group of settings; a misspelled field is an error, not a default."""
+    """Base class for immutable groups of settings. Unknown fields are errors."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)

@@ -1,7 +1,4 @@
-"""The composition root: settings in, clients and collectors out; the only place where they meet.
-
-Clusters by name: those that the settings name, and those of which history was imported.
-"""
+"""Build clients, collectors and the rule policy from the settings, and resolve cluster names."""
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -40,10 +37,14 @@ Collector = Callable[[Window, Path], Batch]
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One thing to collect from one cluster: *client* opens the connection and gives the collector.
+    """One kind of data to collect from one cluster.
 
-    *slice* is how much time one transaction covers at most; None where the answer is the present and not a history.
-    *idle* says why nothing is asked, "" where something is.
+    Attributes:
+        name: Name of the source, one of `SOURCES`.
+        scope: Part of the source with its own watermark, such as an OpenWhisk namespace.
+        slice: Maximum time range per transaction, or None if the source reports only the current state.
+        open_collector: Returns a context manager that connects and yields the collector.
+        skip_reason: Why the source is not queried, or "" if it is.
     """
 
     name: str
@@ -53,32 +54,36 @@ class Source:
     skip_reason: str = ""
 
 
-#: Every source that ``colocate collect`` knows, in the order in which a first collection profits most.
+#: All sources of ``colocate collect``. Later sources use data from earlier ones.
 SOURCES = ("nodes", "workflows", "placements", "disks", "regions", "usage", "activations")
 
-#: History that one transaction covers at most.
+#: Maximum time range per transaction.
 _USAGE_SLICE = timedelta(hours=6)
 _ACTIVATIONS_SLICE = timedelta(hours=1)
 
 
 def configured_sources(settings: Settings, cluster: ClusterSettings, store: Store) -> Iterator[Source]:
-    """Yield what is configured to be collected from *cluster*, in the order of `SOURCES`.
+    """Yield a cluster's configured sources, in the order of `SOURCES`.
 
-    Nothing but the store is asked before a source's *client* is entered.
+    No server is contacted until a source's `open_collector` is entered.
     """
     if cluster.kubernetes is not None:
-        off = {"disks": not settings.disks.collect, "regions": not settings.regions.follow}
+        disabled = {"disks": not settings.disks.collect, "regions": not settings.regions.follow}
         for name, collector in _KUBERNETES_COLLECTORS.items():
-            if off.get(name):
+            if disabled.get(name):
                 continue
             client = partial(_kubernetes_source, cluster.kubernetes, collector, store, cluster.name)
             yield Source(name, "", None, client)
     if cluster.prometheus is not None:
         drives = store.read(lambda con: queries.has_drives(con, cluster.name))
         for scope, usage in _USAGE_COLLECTORS.items():
-            if scope == "drive" and not drives:  # nothing would read it
+            if scope == "drive" and not drives:  # drive usage is useless without drives
                 yield Source(
-                    "usage", scope, None, _empty_drive_source, "not asked: the cluster has no drive that is known"
+                    "usage",
+                    scope,
+                    None,
+                    _empty_drive_source,
+                    "skipped: no drives have been collected for this cluster",
                 )
                 continue
             opened = partial(_usage_source, cluster.prometheus, settings, usage, store, cluster.name)
@@ -97,15 +102,19 @@ def connect_kubernetes(settings: KubernetesSettings) -> KubernetesClient:
 
 
 def connect_cluster(settings: Settings, cluster: str) -> KubernetesClient:
-    """Connect to the API server of *cluster*: as it is configured, and as usual where no cluster is."""
-    given = next((each for each in settings.clusters if each.name == cluster), None)
-    if given is None and settings.clusters:
-        names = ", ".join(each.name for each in settings.clusters)
+    """Connect to the named cluster's API server, or to the default one if no clusters are configured.
+
+    Raises:
+        BadInput: If the cluster is unknown or has no Kubernetes settings.
+    """
+    cluster_settings = next((entry for entry in settings.clusters if entry.name == cluster), None)
+    if cluster_settings is None and settings.clusters:
+        names = ", ".join(entry.name for entry in settings.clusters)
         raise BadInput(f"--cluster: {cluster!r} is not one of {names}")
-    found = given.kubernetes if given is not None else KubernetesSettings()
-    if found is None:
-        raise BadInput(f"clusters.kubernetes: cluster {cluster} has none")
-    return connect_kubernetes(found)
+    api_settings = cluster_settings.kubernetes if cluster_settings is not None else KubernetesSettings()
+    if api_settings is None:
+        raise BadInput(f"cluster {cluster} has no Kubernetes settings; add [clusters.kubernetes]")
+    return connect_kubernetes(api_settings)
 
 
 def connect_prometheus(settings: PrometheusSettings) -> PrometheusClient:
@@ -141,9 +150,9 @@ def connect_openwhisk(
 
 
 def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> Policy:
-    """Return the rules' limits for *cluster*; *mode* stands for the configured ones, everywhere."""
+    """Build the rule policy for a cluster. `mode` overrides the configured mode in all namespaces."""
     advice = settings.advice
-    given = next((each.kubernetes for each in settings.clusters if each.name == cluster), None)
+    api_settings = next((entry.kubernetes for entry in settings.clusters if entry.name == cluster), None)
     return Policy(
         mode=mode or advice.mode,
         namespaces={} if mode else advice.namespaces,
@@ -152,7 +161,7 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
         min_slowdown=settings.learn.min_effect,
         topology_key=advice.topology_key,
         label_prefix=advice.label_prefix,
-        function_labels=(given or KubernetesSettings()).function_labels,
+        function_labels=(api_settings or KubernetesSettings()).function_labels,
         stale_after=advice.stale_after,
         excluded_namespaces=advice.excluded_namespaces,
         across=frozenset(advice.across_namespaces),
@@ -171,8 +180,8 @@ def _collect_nodes(
 def _collect_placements(
     client: KubernetesClient, settings: KubernetesSettings, at: datetime, store: Store, cluster: str
 ) -> Batch:
-    known = FunctionIndex(store.read(lambda con: queries.list_functions(con, cluster)))
-    return placements.collect(client.list, at, function_labels=settings.function_labels, functions=known)
+    functions = FunctionIndex(store.read(lambda con: queries.list_functions(con, cluster)))
+    return placements.collect(client.list, at, function_labels=settings.function_labels, functions=functions)
 
 
 def _collect_workflows(
@@ -193,7 +202,7 @@ def _collect_regions(
     return regions.collect(client.list, at)
 
 
-#: One line a collector that lists Kubernetes objects.
+#: Collectors that list Kubernetes objects, by source name.
 _KUBERNETES_COLLECTORS: Mapping[str, _KubernetesCollector] = {
     "nodes": _collect_nodes,
     "workflows": _collect_workflows,
@@ -215,7 +224,7 @@ _UsageCollector = Callable[[PrometheusClient, PrometheusSettings, Window, timede
 
 
 def _with_node_addresses(collect: Callable[..., Batch]) -> _UsageCollector:
-    """Hand a collector of node_exporter's series what names their nodes."""
+    """Adapt a node_exporter collector, which needs addresses and labels to identify nodes."""
 
     def usage(
         client: PrometheusClient,
@@ -247,7 +256,7 @@ def _collect_pod_usage(
     return pod_usage.collect_pod_usage(client, window, step=step, queries=settings.queries, match=settings.match)
 
 
-#: One line a collector of usage, by the scope of its rows.
+#: Usage collectors by scope.
 _USAGE_COLLECTORS: Mapping[str, _UsageCollector] = {
     "node": _with_node_addresses(node_usage.collect_node_usage),
     "pod": _collect_pod_usage,
@@ -275,7 +284,7 @@ def _usage_source(
 
 @contextmanager
 def _empty_drive_source() -> Iterator[Collector]:
-    """Stand for the usage of drives where none of the cluster is known: up to now there is nothing to be had."""
+    """Yield a collector that only advances the watermark, for clusters without drives."""
     yield lambda window, spool: Batch("usage", watermark=window.until, scope="drive")
 
 
@@ -291,46 +300,50 @@ def _secret_value(secret: SecretStr | None) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class ServedCluster:
-    """Which cluster's pods are admitted, and which is meant where nobody says one: that of a *name*, or, where the
-    settings have not *named* any, the only one that is known."""
+    """The cluster that the webhook serves and that API requests use by default.
+
+    Attributes:
+        name: Name of the cluster.
+        explicit: Whether the settings name any cluster. If not, the snapshot's only cluster takes precedence.
+    """
 
     name: str
     explicit: bool = True
 
     @classmethod
     def from_settings(cls, settings: Settings) -> "ServedCluster":
-        """Return what *settings* say; raises `BadInput` where they leave it open."""
+        """Determine the served cluster, or raise `BadInput` if the settings are ambiguous."""
         return cls(served_cluster_name(settings), bool(configured_clusters(settings)))
 
-    def resolve(self, known: Sequence[str]) -> str | None:
-        """Return the cluster that is meant among those *known*; None where it may be any of several."""
-        if self.explicit or not known or self.name in known:
+    def resolve(self, available: Sequence[str]) -> str | None:
+        """Choose the served cluster from the available ones. Return None if the choice is ambiguous."""
+        if self.explicit or not available or self.name in available:
             return self.name
-        return known[0] if len(known) == 1 else None
+        return available[0] if len(available) == 1 else None
 
     def __call__(self, snapshot: Snapshot) -> str:
-        """Return the cluster whose pods are advised from *snapshot*; the one of the name where it is not clear."""
+        """Return the snapshot's served cluster, or `name` if the choice is ambiguous."""
         return self.resolve(snapshot.clusters) or self.name
 
 
 def validate_cluster_name(name: str) -> str:
-    """Return the *name* that ``--cluster`` was given; raises `BadInput` where no setting could name one so."""
+    """Return the value of ``--cluster``, or raise `BadInput` if it is not a valid cluster name."""
     if not name:
-        raise BadInput("--cluster: names no cluster")
+        raise BadInput("--cluster: must not be empty")
     if not re.fullmatch(CLUSTER_NAME_PATTERN, name):
-        raise BadInput(f"--cluster {name[:60]!r}: a name holds no control characters")
+        raise BadInput(f"--cluster {name[:60]!r}: must not contain control characters")
     return name
 
 
 def configured_clusters(settings: Settings) -> tuple[str, ...]:
-    """Return the names of the clusters that *settings* name, that which is served among them."""
+    """Return the names of all clusters in the settings, including `serve.cluster`."""
     served = (settings.serve.cluster,) if settings.serve.cluster is not None else ()
     return tuple(dict.fromkeys((*(cluster.name for cluster in settings.clusters), *served)))
 
 
 def require_known_cluster(name: str, configured: Iterable[str], imported: Iterable[str]) -> str:
-    """Return the *name* of a cluster; raises `BadInput` where it is none of those known, if any is."""
+    """Return `name`, or raise `BadInput` if other clusters exist but this one does not."""
     names = tuple(dict.fromkeys((*configured, *imported)))
     if names and name not in names:
-        raise BadInput(f"cluster {name!r}: neither configured nor imported; there are {', '.join(names)}")
+        raise BadInput(f"cluster {name!r}: neither configured nor imported; available clusters: {', '.join(names)}")
     return name

@@ -1,1 +1,1 @@
-"""The doctor package."""
+"""Diagnostics behind ``colocate doctor``."""

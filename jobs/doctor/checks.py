@@ -1,4 +1,4 @@
-"""``colocate doctor``: reaches every source, checks each metric and label that is needed, and says what to fix."""
+"""Run all checks of ``colocate doctor``: connect to each source and verify the required metrics and labels."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -27,18 +27,17 @@ _log = structlog.get_logger(__name__)
 
 
 class _UsageOptions(TypedDict):
-    """What both collectors of usage are handed."""
+    """Keyword arguments shared by the node and pod usage collectors."""
 
     step: timedelta
     queries: Mapping[str, str]
     match: str
 
 
-#: Unreadable objects that are told one by one.
+#: Maximum number of malformed objects that a finding describes.
 _MAX_LISTED_ERRORS = 3
-#: HTTP's dates are whole seconds.
 _HTTP_DATE_RESOLUTION = timedelta(seconds=1)
-#: What an API server says that is there and gives something else: of all other reasons one finding is enough.
+#: These errors show that the API server is reachable, so the remaining checks still run.
 _REACHABLE_REASONS = ("status_403", "status_404")
 
 
@@ -47,20 +46,23 @@ def _utc_now() -> datetime:
 
 
 def run_checks(settings: Settings, now: datetime, clock: sources.Clock = _utc_now) -> Iterator[Finding]:
-    """Check everything that is configured; a dead source costs only its own checks.
+    """Check the files and all configured sources. An unreachable source does not affect other checks.
 
-    *now* is where histories end; *clock* is this machine's, which those of the sources are compared with.
+    Args:
+        settings: The loaded settings.
+        now: Reference time for data freshness and queries.
+        clock: Local clock, which is compared with each server's clock.
     """
-    told = list(storage.check_files(settings, now))
-    yield from told
+    file_findings = list(storage.check_files(settings, now))
+    yield from file_findings
     for cluster in settings.clusters:
         for source, check in _SOURCE_CHECKS.items():
             yield from _run_guarded(cluster.name, source, partial(check, settings, cluster, now, clock))
     yield from sources.check_peers(settings)
     if not settings.clusters and settings.replica.writer is None:
-        known = _run_guarded("", "settings", partial(storage.check_without_clusters, settings))
-        broken = {(each.source, each.check) for each in told if each.verdict == "failed"}
-        yield from (each for each in known if (each.source, each.check) not in broken)
+        cluster_findings = _run_guarded("", "settings", partial(storage.check_without_clusters, settings))
+        failed = {(finding.source, finding.check) for finding in file_findings if finding.verdict == "failed"}
+        yield from (finding for finding in cluster_findings if (finding.source, finding.check) not in failed)
 
 
 def _run_guarded(cluster: str, source: str, check: Callable[[], Iterator[Finding]]) -> Iterator[Finding]:
@@ -70,26 +72,28 @@ def _run_guarded(cluster: str, source: str, check: Callable[[], Iterator[Finding
         yield Finding(cluster, source, "reach", "failed", str(error), suggest_fix(error.reason, source))
     except ColocationError as error:
         yield Finding(cluster, source, "settings", "failed", str(error), "correct the setting")
-    except Exception as error:  # a fault of ours in one check must not cost the others
+    except Exception as error:  # a bug in one check must not prevent the others
         _log.exception("check failed", cluster=cluster, source=source)
-        yield Finding(cluster, source, "check", "failed", f"{type(error).__name__} in the check itself", "report it")
+        yield Finding(
+            cluster, source, "check", "failed", f"{type(error).__name__} in the check itself", "report this bug"
+        )
 
 
 def _check_kubernetes(
     settings: Settings, cluster: ClusterSettings, now: datetime, clock: sources.Clock
 ) -> Iterator[Finding]:
-    given = cluster.kubernetes
-    if given is None:
+    source_settings = cluster.kubernetes
+    if source_settings is None:
         yield Finding(
             cluster.name, "kubernetes", "settings", "warning", "not configured", "add [clusters.kubernetes]"
         )
         return
-    client = wiring.connect_kubernetes(given)
-    seen = _AutoscalerSigns()
+    client = wiring.connect_kubernetes(source_settings)
+    signs = _AutoscalerSigns()
     try:
         reading = _probe(
             "kubernetes",
-            given.timeout,
+            source_settings.timeout,
             client.host,
             lambda: sources.read_server_clock(client.server_time, clock, _HTTP_DATE_RESOLUTION),
         )
@@ -101,26 +105,33 @@ def _check_kubernetes(
         (
             "nodes",
             lambda: nodes.collect(
-                client.list, now, bandwidth_label=given.bandwidth_label, disk_label=given.disk_label
+                client.list,
+                now,
+                bandwidth_label=source_settings.bandwidth_label,
+                disk_label=source_settings.disk_label,
             ),
         ),
-        ("pods", lambda: placements.collect(client.list, now, function_labels=given.function_labels)),
+        ("pods", lambda: placements.collect(client.list, now, function_labels=source_settings.function_labels)),
         ("workflows", lambda: workflows.collect(client.list, now)),
         *([("regions", lambda: regions.collect(client.list, now))] if settings.regions.follow else []),
     ):
-        yield from _check_listing(cluster.name, name, check, seen)
+        yield from _check_listing(cluster.name, name, check, signs)
     yield from kubernetes.check_namespace_modes(client.list, cluster.name, settings)
     yield from kubernetes.check_permissions(client, cluster.name, settings)
     yield from sources.check_clock(cluster.name, "kubernetes", reading, settings.learn.skew)
-    if autoscalers := detect_autoscalers(*seen.decode()):
-        said = f"{' and '.join(autoscalers)} found: {AUTOSCALER_WARNING}"
-        fix = "see Modes in README.md" if settings.advice.mode == "observe" else "set advice.mode to observe at first"
-        yield Finding(cluster.name, "kubernetes", "node autoscaler", "warning", said, fix)
+    if autoscalers := detect_autoscalers(*signs.decode()):
+        message = f"{' and '.join(autoscalers)} found: {AUTOSCALER_WARNING}"
+        fix = (
+            "keep advice.mode at observe until you have reviewed the recommendations"
+            if settings.advice.mode == "observe"
+            else "start with advice.mode set to observe"
+        )
+        yield Finding(cluster.name, "kubernetes", "node autoscaler", "warning", message, fix)
 
 
 @dataclass(slots=True)
 class _AutoscalerSigns:
-    """What nodes and pods carry, as JSON texts."""
+    """Distinct labels and taints of nodes and pods, as JSON strings, for detecting node autoscalers."""
 
     labels: set[str] = field(default_factory=set)
     taints: set[str] = field(default_factory=set)
@@ -133,7 +144,7 @@ class _AutoscalerSigns:
         return keys, taints, [json.loads(text) for text in self.pods]
 
 
-def _check_listing(cluster: str, name: str, check: Callable[[], Batch], seen: _AutoscalerSigns) -> Iterator[Finding]:
+def _check_listing(cluster: str, name: str, check: Callable[[], Batch], signs: _AutoscalerSigns) -> Iterator[Finding]:
     try:
         batch = check()
     except SourceError as error:
@@ -145,24 +156,29 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], seen: _A
         yield Finding(cluster, "kubernetes", f"list {name}", "failed", str(error), fix)
         return
     count = batch.rows.num_rows if batch.rows is not None else 0
-    said = f"{count} found{_describe_unreadable(batch)}"
-    needed = name == "nodes" and not count
-    verdict: Verdict = "failed" if needed else "warning" if batch.rejected else "ok"
-    fix = "check that this is the cluster that is meant" if needed else ""
+    message = f"{count} found{_describe_unreadable(batch)}"
+    no_nodes = name == "nodes" and not count
+    verdict: Verdict = "failed" if no_nodes else "warning" if batch.rejected else "ok"
+    fix = "check that the kubeconfig points to the right cluster" if no_nodes else ""
     yield Finding(
-        cluster, "kubernetes", f"list {name}", verdict, said, fix or ("mend the objects" if batch.rejected else "")
+        cluster,
+        "kubernetes",
+        f"list {name}",
+        verdict,
+        message,
+        fix or ("fix the malformed objects" if batch.rejected else ""),
     )
     if name == "pods" and batch.rows is not None:
-        seen.pods |= _distinct_strings(batch.rows["labels"])
+        signs.pods |= _distinct_strings(batch.rows["labels"])
     if name == "nodes" and batch.rows is not None:
-        seen.labels |= _distinct_strings(batch.rows["labels"])
-        seen.taints |= _distinct_strings(batch.rows["taints"])
+        signs.labels |= _distinct_strings(batch.rows["labels"])
+        signs.taints |= _distinct_strings(batch.rows["taints"])
     if name == "pods" and batch.rows is not None and count:
         labelled = count - batch.rows["function"].null_count
         hint = (
             ""
             if labelled
-            else "no pod has the function labels: are kubernetes.function_labels those of this installation?"
+            else "no pod has the function labels; check that kubernetes.function_labels matches your installation"
         )
         yield Finding(
             cluster,
@@ -174,27 +190,29 @@ def _check_listing(cluster: str, name: str, check: Callable[[], Batch], seen: _A
         )
     if name == "nodes" and batch.rows is not None and count:
         for column, setting in (("disk_type", "disk_label"), ("network_bytes_per_s", "bandwidth_label")):
-            known = pc.sum(pc.fill_null(pc.not_equal(batch.rows[column].cast("string"), ""), False)).as_py() or 0
-            hint = "" if known else f"label the nodes, or name the label in kubernetes.{setting}"
+            labelled_nodes = (
+                pc.sum(pc.fill_null(pc.not_equal(batch.rows[column].cast("string"), ""), False)).as_py() or 0
+            )
+            hint = "" if labelled_nodes else f"label the nodes, or set kubernetes.{setting} to an existing label"
             yield Finding(
                 cluster,
                 "kubernetes",
                 column,
-                "ok" if known else "warning",
-                f"known of {known:,} of {count:,} nodes",
+                "ok" if labelled_nodes else "warning",
+                f"set on {labelled_nodes:,} of {count:,} nodes",
                 hint,
             )
 
 
 def _describe_unreadable(batch: Batch) -> str:
-    """Say which objects of a list could not be read, and why."""
+    """Describe the malformed objects of a batch, or return "" if there are none."""
     if not batch.rejected:
         return ""
-    told = "; ".join(each.why for each in batch.rejected[:_MAX_LISTED_ERRORS])
+    reasons = "; ".join(rejection.why for rejection in batch.rejected[:_MAX_LISTED_ERRORS])
     more = (
         f"; and {len(batch.rejected) - _MAX_LISTED_ERRORS} more" if len(batch.rejected) > _MAX_LISTED_ERRORS else ""
     )
-    return f", {len(batch.rejected)} unreadable: {told}{more}"
+    return f", {len(batch.rejected)} unreadable: {reasons}{more}"
 
 
 def _distinct_strings(column: pa.ChunkedArray) -> set[str]:
@@ -204,27 +222,32 @@ def _distinct_strings(column: pa.ChunkedArray) -> set[str]:
 def _check_prometheus(
     settings: Settings, cluster: ClusterSettings, now: datetime, clock: sources.Clock
 ) -> Iterator[Finding]:
-    given = cluster.prometheus
-    if given is None:
+    source_settings = cluster.prometheus
+    if source_settings is None:
         yield Finding(
             cluster.name, "prometheus", "settings", "warning", "not configured", "add [clusters.prometheus]"
         )
         return
-    client = wiring.connect_prometheus(given)
+    client = wiring.connect_prometheus(source_settings)
     try:
-        _probe("prometheus", given.timeout, client.url, lambda: client.instant("vector(1)", now))
+        _probe("prometheus", source_settings.timeout, client.url, lambda: client.instant("vector(1)", now))
         yield Finding(cluster.name, "prometheus", "reach", "ok", client.url)
         reading = sources.read_server_clock(client.server_time, clock)
         yield from sources.check_clock(cluster.name, "prometheus", reading, settings.learn.skew)
         step = settings.schedule.step
         yield from sources.check_scrape_interval(cluster.name, client, step, now)
         window = Window(now - 3 * step, now)
-        known = _node_addresses(settings, cluster.name)
-        common: _UsageOptions = {"step": step, "queries": given.queries, "match": given.match}
-        of_nodes = partial(
-            node_usage.collect_node_usage, client, window, addresses=known, node_labels=given.node_label, **common
+        addresses = _node_addresses(settings, cluster.name)
+        common: _UsageOptions = {"step": step, "queries": source_settings.queries, "match": source_settings.match}
+        collect_nodes = partial(
+            node_usage.collect_node_usage,
+            client,
+            window,
+            addresses=addresses,
+            node_labels=source_settings.node_label,
+            **common,
         )
-        yield from sources.check_metrics(cluster.name, "node", of_nodes)
+        yield from sources.check_metrics(cluster.name, "node", collect_nodes)
         yield from sources.check_metrics(
             cluster.name, "pod", partial(pod_usage.collect_pod_usage, client, window, **common)
         )
@@ -232,36 +255,36 @@ def _check_prometheus(
         client.close()
 
 
-def _probe(source: str, timeout: timedelta, where: str, ask: Callable[[], T]) -> T:
-    """Ask a source for the first time: whatever it does, within about its *timeout*."""
+def _probe(source: str, timeout: timedelta, url: str, request: Callable[[], T]) -> T:
+    """Send the first request to a source, with an overall timeout."""
     try:
-        return call_with_timeout(timeout, ask)
+        return call_with_timeout(timeout, request)
     except TimeoutError as error:
-        raise TemporaryError(source, "timeout", f"{where}: {error}") from None
+        raise TemporaryError(source, "timeout", f"{url}: {error}") from None
 
 
 def _check_openwhisk(
     settings: Settings, cluster: ClusterSettings, now: datetime, clock: sources.Clock
 ) -> Iterator[Finding]:
-    given = cluster.openwhisk
-    if given is None:
+    source_settings = cluster.openwhisk
+    if source_settings is None:
         yield Finding(cluster.name, "openwhisk", "settings", "warning", "not configured", "add [clusters.openwhisk]")
         return
-    for namespace in given.namespaces:
+    for namespace in source_settings.namespaces:
         check = f"namespace {namespace.name}"
         try:
-            with wiring.connect_openwhisk(given, namespace, attempts=1) as client:
-                ask = partial(client.count, now - timedelta(hours=1), now)
+            with wiring.connect_openwhisk(source_settings, namespace, attempts=1) as client:
+                count_activations = partial(client.count, now - timedelta(hours=1), now)
                 before = clock()
-                count = _probe("openwhisk", given.timeout, client.url, ask)
+                count = _probe("openwhisk", source_settings.timeout, client.url, count_activations)
                 after, date = clock(), client.date
         except ColocationError as error:
             reason = error.reason if isinstance(error, SourceError) else ""
             if isinstance(error, SourceError) and not reason.startswith("status_4"):
-                raise  # of the host, whatever the namespace
+                raise  # a host-level error affects all namespaces
             yield Finding(cluster.name, "openwhisk", check, "failed", str(error), suggest_fix(reason))
             continue
-        fix = "" if count else "nothing ran; if something did, look at the clock below"
+        fix = "" if count else "if functions did run, see the clock check below"
         yield Finding(
             cluster.name,
             "openwhisk",
@@ -270,14 +293,13 @@ def _check_openwhisk(
             f"{count:,} activations in the last hour",
             fix,
         )
-        if namespace is given.namespaces[0] and date is not None:
+        if namespace is source_settings.namespaces[0] and date is not None:
             reading = sources.ClockReading(before, date, after, _HTTP_DATE_RESOLUTION)
             yield from sources.check_clock(cluster.name, "openwhisk", reading, settings.learn.skew)
 
 
 _Check = Callable[[Settings, ClusterSettings, datetime, sources.Clock], Iterator[Finding]]
 
-#: One line a source.
 _SOURCE_CHECKS: dict[str, _Check] = {
     "kubernetes": _check_kubernetes,
     "prometheus": _check_prometheus,

@@ -1,4 +1,4 @@
-"""What one check of ``colocate doctor`` saw."""
+"""The result of a doctor check, and suggested fixes for source errors."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ Verdict = Literal["ok", "warning", "failed"]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What one check saw; *fix* says what to do about a warning or a failure."""
+    """Result of one check. `said` describes what was observed, and `fix` how to resolve a warning or failure."""
 
     cluster: str
     source: str
@@ -19,26 +19,26 @@ class Finding:
     fix: str = ""
 
 
-_WRONG_SERVER: Final = "check the address: something else than the API answers there"
-_REDIRECTED: Final = "give the address that it redirects to"
+_WRONG_SERVER: Final = "check the address: the server there is not the expected API"
+_REDIRECTED: Final = "use the address that the server redirects to"
 
-#: What to do about a source's error, by the stable word of its reason.
+#: Suggested fix by `SourceError.reason`.
 _REMEDIES: Final[Mapping[str, str]] = {
-    "timeout": "check that the address is right and reachable from here, or raise timeout",
-    "connection": "check the address, the port and that the server runs",
-    "half_page": "check the address, and what its own log says",
+    "timeout": "check that the address is correct and reachable from here, or raise timeout",
+    "connection": "check the address, the port and that the server is running",
+    "half_page": "check the address and the server's log",
     "request": _WRONG_SERVER,
-    "tls": "name the server's authority in ca_file",
-    "tls_expired": "have the server's certificate renewed, or this machine's clock set",
-    "tls_name": "give the address that the server's certificate is for",
+    "tls": "set ca_file to the server's certificate authority",
+    "tls_expired": "renew the server's certificate, or correct this machine's clock",
+    "tls_name": "use a host name that the server's certificate covers",
     "redirect": _REDIRECTED,
-    "credentials": "renew what the kubeconfig names",
-    "token_file": "let this account read the file",
-    "token": "let the file hold the token and nothing else",
-    "status_401": "give a valid key or token",
-    "status_403": "give a key or token that may read this",
-    "status_404": "check the address: no such API there",
-    "status_429": "ask less often, or have its limit raised",
+    "credentials": "renew the credentials in the kubeconfig",
+    "token_file": "make the file readable for this user",
+    "token": "make sure that the file contains only the token",
+    "status_401": "configure a valid key or token",
+    "status_403": "configure a key or token with read permission",
+    "status_404": "check the address: the API was not found there",
+    "status_429": "collect less often, or raise the server's rate limit",
     "not_json": _WRONG_SERVER,
     "not_a_list": _WRONG_SERVER,
     "not_prometheus": _WRONG_SERVER,
@@ -47,20 +47,20 @@ _REMEDIES: Final[Mapping[str, str]] = {
     "bad_query": "correct the configured query",
 }
 
-#: The same for a cluster's API server, whose address and authority the kubeconfig tells.
+#: Overrides for Kubernetes, whose CA and credentials come from the kubeconfig.
 _KUBERNETES_REMEDIES: Final[Mapping[str, str]] = {
-    "tls": "name the server's authority in the kubeconfig (certificate-authority)",
-    "status_401": "give a kubeconfig with valid credentials",
+    "tls": "set certificate-authority in the kubeconfig to the server's CA",
+    "status_401": "use a kubeconfig with valid credentials",
 }
 
 
 def suggest_fix(reason: str, source: str = "") -> str:
-    """Return what to do about an error of *source*, by the stable word of its *reason*."""
-    found = (_KUBERNETES_REMEDIES.get(reason) if source == "kubernetes" else None) or _REMEDIES.get(reason)
-    if found is not None:
-        return found
+    """Return the suggested fix for an error reason of a source."""
+    fix = (_KUBERNETES_REMEDIES.get(reason) if source == "kubernetes" else None) or _REMEDIES.get(reason)
+    if fix is not None:
+        return fix
     if reason.startswith("status_3"):
         return _REDIRECTED
     if reason.startswith("status_5"):
-        return "look at the server's own log"
+        return "check the server's log"
     return "see the message, and check the address" if reason.startswith("status_4") else "see the message"

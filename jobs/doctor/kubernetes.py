@@ -1,7 +1,4 @@
-"""The rights that what is switched on needs of a cluster's API server, and whether this account has them.
-
-A mode that stands on a namespace, where nobody looks for it: it is told, since it changes nothing there.
-"""
+"""Doctor checks of a Kubernetes cluster: RBAC permissions and misplaced mode labels."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
@@ -19,7 +16,7 @@ _READ_VERBS: Final = ("get", "list", "watch")
 
 
 class Permission(NamedTuple):
-    """May *verbs* be done to *resource* of the API group *group*."""
+    """Verbs that are required on a resource of an API group."""
 
     group: str
     resource: str
@@ -27,7 +24,14 @@ class Permission(NamedTuple):
 
 
 class FeaturePermissions(NamedTuple):
-    """A feature that needs *rights* where *on* says so, *inside* a namespace; *off* tells how to do without it."""
+    """The permissions that a feature requires.
+
+    Attributes:
+        enabled: Returns whether the feature is enabled.
+        permissions: Required permissions.
+        disable_hint: How to disable the feature.
+        namespace: Returns the namespace in which they are required, or "" for the whole cluster.
+    """
 
     enabled: Callable[[Settings], bool]
     permissions: tuple[Permission, ...]
@@ -39,12 +43,12 @@ _CSI: Final = "csi-baremetal.dell.com"
 _STREAMS: Final = "streams.ibm.com"
 _MANAGE_VERBS: Final = ("get", "list", "create", "update", "delete")
 
-#: One line a feature; the same rights as the roles in deploy/, as a test compares.
+#: Permissions by feature. A test checks that they match the roles in deploy/.
 FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
     "answering": FeaturePermissions(
         lambda settings: True,
         (
-            *(Permission("", each, _READ_VERBS) for each in ("namespaces", "nodes", "pods", "services")),
+            *(Permission("", name, _READ_VERBS) for name in ("namespaces", "nodes", "pods", "services")),
             Permission("wp5.physics-faas.eu", "workflows", _READ_VERBS),
         ),
         "",
@@ -53,14 +57,14 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
         lambda settings: settings.disks.live or (settings.disks.collect and settings.replica.writer is None),
         (
             *(
-                Permission(_CSI, each, _READ_VERBS)
-                for each in (
+                Permission(_CSI, name, _READ_VERBS)
+                for name in (
                     *("availablecapacities", "availablecapacityreservations"),
                     *("drives", "volumes", "logicalvolumegroups"),
                 )
             ),
             Permission("", "persistentvolumeclaims", _READ_VERBS),
-            *(Permission("storage.k8s.io", each, _READ_VERBS) for each in ("storageclasses", "csinodes")),
+            *(Permission("storage.k8s.io", name, _READ_VERBS) for name in ("storageclasses", "csinodes")),
         ),
         "set disks.collect and disks.live to false",
     ),
@@ -94,7 +98,7 @@ FEATURE_PERMISSIONS: Mapping[str, FeaturePermissions] = {
     "region operators": FeaturePermissions(
         lambda settings: settings.regions.manage,
         (
-            *(Permission(_STREAMS, each, _READ_VERBS) for each in ("streamscrs", "streamscros")),
+            *(Permission(_STREAMS, name, _READ_VERBS) for name in ("streamscrs", "streamscros")),
             Permission("apps", "deployments", _MANAGE_VERBS),
             Permission("", "services", _MANAGE_VERBS),
         ),
@@ -115,46 +119,46 @@ _REVIEW_DECODER = msgspec.json.Decoder(_Review)
 
 
 def check_permissions(client: KubernetesClient, cluster: str, settings: Settings) -> Iterator[Finding]:
-    """Ask the server about each right that is needed (a SelfSubjectAccessReview each); one finding a feature."""
-    for feature, need in FEATURE_PERMISSIONS.items():
-        if not need.enabled(settings):
+    """Check each required permission with a SelfSubjectAccessReview. Yield one finding per enabled feature."""
+    for feature, requirement in FEATURE_PERMISSIONS.items():
+        if not requirement.enabled(settings):
             continue
-        namespace = need.namespace(settings)
+        namespace = requirement.namespace(settings)
         try:
             missing = [
-                f"{verb} {right.resource}{f'.{right.group}' if right.group else ''}"
-                for right in need.permissions
-                for verb in right.verbs
-                if not _is_allowed(client, right, verb, namespace)
+                f"{verb} {permission.resource}{f'.{permission.group}' if permission.group else ''}"
+                for permission in requirement.permissions
+                for verb in permission.verbs
+                if not _is_allowed(client, permission, verb, namespace)
             ]
         except SourceError as error:
-            said = f"could not be asked: {error}"
-            yield Finding(cluster, "kubernetes", "permissions", "warning", said, "see the message")
+            message = f"access review failed: {error}"
+            yield Finding(cluster, "kubernetes", "permissions", "warning", message, "see the message")
             return
         where = f" in namespace {namespace}" if namespace else ""
         check = f"permissions: {feature}"
         if missing:
             fix = "bind the role of this feature to this account (deploy/README.md)"
-            fix += f", or {need.disable_hint}" if need.disable_hint else ""
-            yield Finding(cluster, "kubernetes", check, "failed", f"may not {', '.join(missing)}{where}", fix)
+            fix += f", or {requirement.disable_hint}" if requirement.disable_hint else ""
+            yield Finding(cluster, "kubernetes", check, "failed", f"not allowed to {', '.join(missing)}{where}", fix)
         else:
-            count = sum(len(right.verbs) for right in need.permissions)
-            yield Finding(cluster, "kubernetes", check, "ok", f"{count} of {count} rights{where}")
+            count = sum(len(permission.verbs) for permission in requirement.permissions)
+            yield Finding(cluster, "kubernetes", check, "ok", f"{count} of {count} granted{where}")
 
 
-def _is_allowed(client: KubernetesClient, right: Permission, verb: str, namespace: str) -> bool:
-    attributes = {"group": right.group, "resource": right.resource, "verb": verb}
+def _is_allowed(client: KubernetesClient, permission: Permission, verb: str, namespace: str) -> bool:
+    attributes = {"group": permission.group, "resource": permission.resource, "verb": verb}
     review = {
         "apiVersion": "authorization.k8s.io/v1",
         "kind": "SelfSubjectAccessReview",
         "spec": {"resourceAttributes": {**attributes, **({"namespace": namespace} if namespace else {})}},
     }
-    answer = client.send("POST", _ACCESS_REVIEW_PATH, msgspec.json.encode(review))
+    response = client.send("POST", _ACCESS_REVIEW_PATH, msgspec.json.encode(review))
     try:
-        return _REVIEW_DECODER.decode(answer).status.allowed
+        return _REVIEW_DECODER.decode(response).status.allowed
     except JSON_ERRORS:
         raise SourceError(
-            "kubernetes", "not_json", f"{client.host}{_ACCESS_REVIEW_PATH}: the answer is no review"
+            "kubernetes", "not_json", f"{client.host}{_ACCESS_REVIEW_PATH}: unexpected response"
         ) from None
 
 
@@ -175,23 +179,25 @@ _NAMESPACE_DECODER = msgspec.json.Decoder(_Namespace)
 
 
 def check_namespace_modes(list_objects: ListObjects, cluster: str, settings: Settings) -> Iterator[Finding]:
-    """Yield a warning for the namespaces of *cluster* that carry a mode; nothing where they cannot be listed, which
-    only the service needs to."""
+    """Warn about namespaces with a mode label or annotation, which only has an effect on pods.
+
+    Yields nothing if namespaces cannot be listed, because only the server needs that permission.
+    """
     key = f"{settings.advice.label_prefix}/mode"
     try:
         items = list_objects(NAMESPACES_PATH).items
     except SourceError:
         return
-    found = []
+    names = []
     for raw in items:
         try:
             metadata = _NAMESPACE_DECODER.decode(raw).metadata
         except JSON_ERRORS:
             continue
         if key in (metadata.labels or {}) or key in (metadata.annotations or {}):
-            found.append(metadata.name)
-    if found:
-        more = f" and {len(found) - 3} more" if len(found) > 3 else ""
-        said = f"{', '.join(sorted(found)[:3])}{more} carry {key}, which counts on pods alone"
-        fix = "name the namespace and its mode in advice.namespaces"
-        yield Finding(cluster, "kubernetes", "modes of namespaces", "warning", said, fix)
+            names.append(metadata.name)
+    if names:
+        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+        message = f"{key} only affects pods, but is set on {', '.join(sorted(names)[:3])}{more}"
+        fix = "set the namespace's mode in advice.namespaces"
+        yield Finding(cluster, "kubernetes", "modes of namespaces", "warning", message, fix)

@@ -1,11 +1,4 @@
-"""What Prometheus has for ``colocate doctor``: scrapes enough in a step, and each metric that is asked for.
-
-Asks whom nobody knows yet: within a limit of time, whatever comes back, or does not.
-
-Whether a server's clock and this machine's agree: times of both meet in the history.
-
-What ``colocate doctor`` reaches beside the clusters: the writer of a replica, and who takes traces.
-"""
+"""Doctor checks of remote endpoints: Prometheus metrics, clock skew, a replica's writer and the trace receiver."""
 
 import ssl
 from collections.abc import Callable, Iterator, Mapping
@@ -31,9 +24,8 @@ from pipeline.records import Batch
 from pipeline.schemas import METRICS
 from rules.framework.messages import format_number
 
-#: Scrapes that a step should hold.
 _MIN_SCRAPES_PER_STEP: Final = 4
-#: How each metric is asked for, by scope, and whether something has to come.
+#: Metric definitions by scope. They specify which metrics are required.
 _METRICS_BY_SCOPE: Final[Mapping[str, Mapping[str, MetricQuery]]] = {
     "node": node_usage.NODE_QUERIES,
     "pod": pod_usage.POD_QUERIES,
@@ -44,40 +36,38 @@ _OPTIONAL_METRIC_FIX: Final = "optional: scrape it, or replace the query under p
 def check_scrape_interval(
     cluster: str, client: PrometheusClient, step: timedelta, now: datetime
 ) -> Iterator[Finding]:
-    """Check that a rate over a step has samples enough: it misses what happens between two of its windows."""
-    asked = f"quantile(0.5, count_over_time(up[{int(step.total_seconds())}s]))"
-    for series in client.instant(asked, now):
+    """Check that each step contains enough scrapes to compute rates."""
+    query = f"quantile(0.5, count_over_time(up[{int(step.total_seconds())}s]))"
+    for series in client.instant(query, now):
         scrapes = float(series.values[-1])
-        few = scrapes < _MIN_SCRAPES_PER_STEP
-        fix = f"make schedule.step at least {_MIN_SCRAPES_PER_STEP} scrape intervals" if few else ""
-        said = (
-            f"half of the targets are scraped {scrapes:.0f} times in a step of {step.total_seconds():.0f} s or more"
-        )
-        yield Finding(cluster, "prometheus", "scrapes", "warning" if few else "ok", said, fix)
+        too_few = scrapes < _MIN_SCRAPES_PER_STEP
+        fix = f"make schedule.step at least {_MIN_SCRAPES_PER_STEP} scrape intervals" if too_few else ""
+        message = f"the median target is scraped {scrapes:.0f} times per step of {step.total_seconds():.0f} s"
+        yield Finding(cluster, "prometheus", "scrapes", "warning" if too_few else "ok", message, fix)
 
 
 def check_metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Iterator[Finding]:
-    """Check each metric of *scope* that *collect* brings: one that has to be there fails, another is a hint."""
+    """Check each metric of a scope. A missing required metric fails, and a missing optional one warns."""
     try:
         batch = collect()
     except SourceError as error:
         fix = suggest_fix(error.reason)
         yield Finding(cluster, "prometheus", f"{scope} usage", "failed", str(error), fix)
         return
-    counted = {}
+    counts = {}
     if batch.rows is not None:
         grouped = batch.rows.group_by("metric").aggregate([("name", "count_distinct")])
-        counted = dict(zip(grouped["metric"].to_pylist(), grouped["name_count_distinct"].to_pylist(), strict=True))
+        counts = dict(zip(grouped["metric"].to_pylist(), grouped["name_count_distinct"].to_pylist(), strict=True))
     for failure in batch.failures:
-        if failure.reason != "empty":  # which is told of the metric itself
+        if failure.reason != "empty":  # empty results are reported per metric below
             yield Finding(
                 cluster, "prometheus", f"{scope} usage", "failed", str(failure), suggest_fix(failure.reason)
             )
     for metric in METRICS[scope]:
-        found, needed = counted.get(metric, 0), _METRICS_BY_SCOPE[scope][metric].required
-        verdict: Verdict = "ok" if found else "failed" if needed else "warning"
-        fix = "" if found else suggest_fix("empty") if needed else _OPTIONAL_METRIC_FIX
-        yield Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, f"of {found} {scope}s", fix)
+        count, required = counts.get(metric, 0), _METRICS_BY_SCOPE[scope][metric].required
+        verdict: Verdict = "ok" if count else "failed" if required else "warning"
+        fix = "" if count else suggest_fix("empty") if required else _OPTIONAL_METRIC_FIX
+        yield Finding(cluster, "prometheus", f"{scope}.{metric}", verdict, f"found for {count} {scope}s", fix)
     if batch.rejected:
         first = batch.rejected[0]
         yield Finding(
@@ -86,46 +76,50 @@ def check_metrics(cluster: str, scope: str, collect: Callable[[], Batch]) -> Ite
             f"{scope} labels",
             "warning",
             f"{first.what}: {first.why}",
-            "prometheus.node_label names the labels that name a node" if scope == "node" else "check the relabelling",
+            "set prometheus.node_label to the label with the node name"
+            if scope == "node"
+            else "check the relabelling",
         )
 
 
 T = TypeVar("T")
 
-#: Beyond the limits of connecting and of the answer itself, for what this machine does meanwhile.
+#: Extra time for local processing, on top of the connect and read timeouts.
 _GRACE: Final = timedelta(seconds=1)
 
 
-def call_with_timeout(timeout: timedelta, ask: Callable[[], T]) -> T:
-    """Return what *ask* returns, or raise what it raises; `TimeoutError` where it takes longer than connecting and an
-    answer may, each limited by *timeout*.
+def call_with_timeout(timeout: timedelta, request: Callable[[], T]) -> T:
+    """Call a function in a daemon thread with an overall timeout.
 
-    Clients limit the silence between two pieces of an answer's head, not the head: one that trickles would hold them
-    for hours. The thread that is held goes with the process.
+    HTTP clients only limit the time between two reads, so a server that sends its headers slowly could block them for
+    hours.
+
+    Raises:
+        TimeoutError: If the call takes longer than twice `timeout` (to connect and to read) plus one second.
     """
-    got: SimpleQueue[T | Exception] = SimpleQueue()
+    results: SimpleQueue[T | Exception] = SimpleQueue()
 
     def work() -> None:
         try:
-            got.put(ask())
+            results.put(request())
         except Exception as error:
-            got.put(error)
+            results.put(error)
 
     Thread(target=work, name="reach", daemon=True).start()
     try:
-        answer = got.get(timeout=(2 * timeout + _GRACE).total_seconds())
+        result = results.get(timeout=(2 * timeout + _GRACE).total_seconds())
     except Empty:
-        raise TimeoutError("no whole answer in time") from None
-    if isinstance(answer, Exception):
-        raise answer
-    return answer
+        raise TimeoutError("timed out before the response was complete") from None
+    if isinstance(result, Exception):
+        raise result
+    return result
 
 
 Clock = Callable[[], datetime]
 
 
 class ClockReading(NamedTuple):
-    """A *server*'s time between two readings of the own clock; it is cut off to *resolution*."""
+    """A server's time, truncated to `resolution`, between two readings of the local clock."""
 
     before: datetime
     server: datetime
@@ -134,18 +128,18 @@ class ClockReading(NamedTuple):
 
 
 def read_server_clock(
-    ask: Callable[[], datetime | None], clock: Clock, resolution: timedelta = timedelta(0)
+    server_time: Callable[[], datetime | None], clock: Clock, resolution: timedelta = timedelta(0)
 ) -> ClockReading | None:
-    """Have a server's time *ask*ed, between two looks at the own *clock*; None where it gave none."""
+    """Read a server's time between two readings of the local clock. Return None if it reports none."""
     before = clock()
-    server = ask()
+    server = server_time()
     return None if server is None else ClockReading(before, server, clock(), resolution)
 
 
 def clock_offset(reading: ClockReading) -> timedelta:
-    """Return how far the server's clock is surely ahead of ours (negative: behind), zero where it may agree.
+    """Return the smallest offset of the server's clock that explains a reading. Positive means ahead.
 
-    The server looked at its clock at a moment between *before* and *after*, and cut off less than *resolution*.
+    The server read its clock between `before` and `after`, and truncated it by less than `resolution`.
     """
     if reading.server > reading.after:
         return reading.server - reading.after
@@ -155,29 +149,29 @@ def clock_offset(reading: ClockReading) -> timedelta:
 
 
 def check_clock(cluster: str, source: str, reading: ClockReading | None, limit: timedelta) -> Iterator[Finding]:
-    """Yield what *reading* says of a source's clock; a difference beyond *limit* is a warning."""
+    """Warn if a source's clock differs from the local clock by more than `limit`."""
     if reading is None:
         return
-    off = clock_offset(reading)
-    if abs(off) <= limit:
+    offset = clock_offset(reading)
+    if abs(offset) <= limit:
         yield Finding(cluster, source, "clock", "ok", f"agrees with this machine's within {_format_seconds(limit)}")
         return
-    way = "ahead of" if off > timedelta(0) else "behind"
-    said = f"at least {_format_seconds(abs(off))} {way} this machine's"
-    fix = "synchronise both clocks (NTP); where they cannot be, raise learn.skew"
-    yield Finding(cluster, source, "clock", "warning", said, fix)
+    direction = "ahead of" if offset > timedelta(0) else "behind"
+    message = f"at least {_format_seconds(abs(offset))} {direction} this machine's"
+    fix = "synchronise both clocks (NTP); if that is not possible, raise learn.skew"
+    yield Finding(cluster, source, "clock", "warning", message, fix)
 
 
 def _format_seconds(span: timedelta) -> str:
     return f"{format_number(span.total_seconds())} s"
 
 
-#: What a writer is asked for: a few rows at most, and only with the token of replicas.
+#: This endpoint has a small response and requires the replica token.
 _WRITER_PROBE_PATH: Final = f"{REPLICATION_PREFIX}control"
 
 
 def check_peers(settings: Settings) -> Iterator[Finding]:
-    """Reach what is configured; what is not costs no line."""
+    """Check the writer and the trace receiver, if they are configured."""
     writer = settings.replica.writer
     if writer is not None:
         url = writer.rstrip("/") + _WRITER_PROBE_PATH
@@ -207,46 +201,53 @@ def _probe_peer(
     url: str,
     timeout: timedelta,
     connect: Callable[[], httpx.Client],
-    ask: Callable[[httpx.Client], AbstractContextManager[httpx.Response]],
-    speaks: Callable[[httpx.Response], bool],
+    send: Callable[[httpx.Client], AbstractContextManager[httpx.Response]],
+    is_expected: Callable[[httpx.Response], bool],
 ) -> Finding:
-    """Ask once; the answer's status and headers count, its body is not read. *speaks* tells who is meant by them."""
+    """Send one request and check only its status and headers. `is_expected` recognizes the right kind of server."""
 
-    def first() -> tuple[int, bool]:
-        with connect() as client, ask(client) as answer:
-            return answer.status_code, speaks(answer)
+    def probe() -> tuple[int, bool]:
+        with connect() as client, send(client) as response:
+            return response.status_code, is_expected(response)
 
     try:
-        status, is_it = call_with_timeout(timeout, first)
+        status, recognized = call_with_timeout(timeout, probe)
     except BadInput as error:
         return Finding("", source, "settings", "failed", str(error), "correct the setting")
     except (httpx.HTTPError, httpx.InvalidURL, ssl.SSLError, TimeoutError) as error:
-        told = _classify_error(error)
-        return Finding("", source, "reach", "failed", f"{url}: {told.message}", suggest_fix(told.reason))
+        failure = _classify_error(error)
+        return Finding("", source, "reach", "failed", f"{url}: {failure.message}", suggest_fix(failure.reason))
     if 200 <= status < 300:
-        if is_it:
+        if recognized:
             return Finding("", source, "reach", "ok", url)
-        return Finding("", source, "reach", "failed", f"{url}: something else answers", suggest_fix("not_json"))
+        return Finding(
+            "",
+            source,
+            "reach",
+            "failed",
+            f"{url}: unexpected response from a different kind of server",
+            suggest_fix("not_json"),
+        )
     return Finding("", source, "reach", "failed", f"{url}: status {status}", suggest_fix(f"status_{status}"))
 
 
-def _has_digest(answer: httpx.Response) -> bool:
-    """Whether an answer carries the digest that a writer's do."""
-    return "Repr-Digest" in answer.headers
+def _has_digest(response: httpx.Response) -> bool:
+    """Return whether a response has the digest header that a writer sends."""
+    return "Repr-Digest" in response.headers
 
 
-def _is_not_html(answer: httpx.Response) -> bool:
-    """Receivers of traces answer in the form of the question or in none, a page is somebody else's."""
-    return not answer.headers.get("Content-Type", "").startswith("text/html")
+def _is_not_html(response: httpx.Response) -> bool:
+    """Return whether a response could come from a trace receiver, which never sends HTML."""
+    return not response.headers.get("Content-Type", "").startswith("text/html")
 
 
 def _classify_error(error: Exception) -> CertificateProblem:
-    """Return the stable word and the sentence of what a transport says."""
+    """Return the reason code and message for a transport error."""
     if isinstance(error, (httpx.TimeoutException, TimeoutError)):
-        return CertificateProblem("timeout", "no answer in time")
-    found = find_certificate_problem(error)
-    if found is not None:
-        return found
+        return CertificateProblem("timeout", "timed out")
+    certificate_error = find_certificate_problem(error)
+    if certificate_error is not None:
+        return certificate_error
     if isinstance(error, ssl.SSLError):
-        return CertificateProblem("tls", "no TLS connection")
-    return CertificateProblem("connection", "no connection")
+        return CertificateProblem("tls", "TLS handshake failed")
+    return CertificateProblem("connection", "connection failed")

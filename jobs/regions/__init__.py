@@ -1,1 +1,4 @@
-"""Consistent regions that run: the operator of one job, and the instance side that starts it."""
+"""Kubernetes operator and tools for the consistent regions of stream jobs.
+
+The state machine is in `rules.regions`.
+"""

@@ -1,8 +1,7 @@
-"""A job's regions into the cluster: one ConsistentRegion each and one ConsistentRegionOperator, owned by the job.
+"""Read a stream job's file and apply its consistent regions to a cluster.
 
-Applying again changes what differs, and deletes regions that the job no longer has; what a region did so far stays.
-
-The file of a stream job: its regions as they are asked for, and what becomes of them when they are merged.
+The job owns one ConsistentRegion per region and one ConsistentRegionOperator. Applying the file again updates changed
+objects, deletes removed regions, and preserves the status of the others.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -21,10 +20,10 @@ from pipeline.records import Listing
 from rules.regions.model import RegionSpec
 from rules.regions.resource import API_VERSION, OPERATOR_KIND, REGION_KIND, parse_region_spec, to_wire_format
 
-#: Words for the trigger that files use, and that of the resource.
+#: Trigger names in job files that are spelled differently in the resource.
 _TRIGGER_ALIASES = {"operatorDriven": "operator driven"}
 
-#: What a job may say of its operator: the first value where it says nothing, and all values; none: any text.
+#: Allowed values of each operator option. The first is the default; an empty tuple allows any string.
 _OPERATOR_OPTIONS: Mapping[str, tuple[str, ...]] = {
     "imagePullPolicy": ("Always", "IfNotPresent", "Never"),
     "logLevel": ("info", "debug", "warn", "error"),
@@ -34,7 +33,15 @@ _OPERATOR_OPTIONS: Mapping[str, tuple[str, ...]] = {
 
 @dataclass(frozen=True, slots=True)
 class StreamJob:
-    """One job: *document* is the file's own, for the cluster; *regions* by index; *operator* for its resource."""
+    """A parsed job file.
+
+    Attributes:
+        name: Name of the job.
+        namespace: Namespace from the file, if it specifies one.
+        document: The original Job document.
+        regions: Region specs by index.
+        operator: Options for the ConsistentRegionOperator resource.
+    """
 
     name: str
     namespace: str | None
@@ -44,13 +51,19 @@ class StreamJob:
 
 
 def read_job_file(file: Path) -> StreamJob:
-    """Read the one Job of *file*; raises `BadInput` naming the file and the field."""
-    found = [each for each in yaml_io.read_documents(file) if isinstance(each, Mapping) and each.get("kind") == "Job"]
-    if len(found) != 1:
-        raise BadInput(f"{file}: {len(found)} documents of kind Job; one is needed")
-    [document] = found
+    """Read the single Job document in a file, merging regions that have the same index.
+
+    Raises:
+        BadInput: If the file is invalid. The message names the file and the field.
+    """
+    job_documents = [
+        item for item in yaml_io.read_documents(file) if isinstance(item, Mapping) and item.get("kind") == "Job"
+    ]
+    if len(job_documents) != 1:
+        raise BadInput(f"{file}: {len(job_documents)} documents of kind Job; expected exactly one")
+    [document] = job_documents
     if document.get("apiVersion") != API_VERSION:
-        raise BadInput(f"{file}: apiVersion: {document.get('apiVersion')!r}; {API_VERSION} is needed")
+        raise BadInput(f"{file}: apiVersion: {document.get('apiVersion')!r}; expected {API_VERSION}")
     metadata = document.get("metadata")
     if not isinstance(metadata, Mapping) or metadata.get("name") is None:
         raise BadInput(f"{file}: metadata.name: missing")
@@ -63,88 +76,98 @@ def read_job_file(file: Path) -> StreamJob:
     if not isinstance(spec, Mapping) or not isinstance(listed, list) or not listed:
         raise BadInput(f"{file}: spec.consistentRegions: missing or empty")
     regions: dict[int, RegionSpec] = {}
-    for number, each in enumerate(listed):
+    for number, item in enumerate(listed):
         where = f"{file}: spec.consistentRegions[{number}]"
-        if not isinstance(each, Mapping):
+        if not isinstance(item, Mapping):
             raise BadInput(f"{where}: not a mapping")
-        one = _parse_region(each, where)
-        index = one.region_index
-        regions[index] = _merge_regions(regions[index], one, where) if index in regions else one
+        region = _parse_region(item, where)
+        index = region.region_index
+        regions[index] = _merge_regions(regions[index], region, where) if index in regions else region
     operator = _parse_operator_options(spec.get("consistentRegionOperator"), f"{file}: spec.consistentRegionOperator")
     return StreamJob(name, namespace, document, regions, operator)
 
 
-def _parse_operator_options(given: object, where: str) -> Mapping[str, str]:
-    """Read what the job says of its operator, with what holds where it says nothing."""
-    found = {key: values[0] for key, values in _OPERATOR_OPTIONS.items() if values}
-    if given is None:
-        return found
-    if not isinstance(given, Mapping):
+def _parse_operator_options(section: object, where: str) -> Mapping[str, str]:
+    """Validate the operator options and fill in their defaults."""
+    options = {key: values[0] for key, values in _OPERATOR_OPTIONS.items() if values}
+    if section is None:
+        return options
+    if not isinstance(section, Mapping):
         raise BadInput(f"{where}: not a mapping")
-    for key, value in given.items():
+    for key, value in section.items():
         if key not in _OPERATOR_OPTIONS:
-            raise BadInput(f"{where}.{key}: unknown; there are {', '.join(_OPERATOR_OPTIONS)}")
+            raise BadInput(f"{where}.{key}: unknown field; expected one of {', '.join(_OPERATOR_OPTIONS)}")
         if not isinstance(value, str) or (_OPERATOR_OPTIONS[key] and value not in _OPERATOR_OPTIONS[key]):
-            raise BadInput(f"{where}.{key}: {value!r}; {' or '.join(_OPERATOR_OPTIONS[key]) or 'text'} is needed")
-        found[key] = value
-    return found
+            raise BadInput(f"{where}.{key}: {value!r}; expected {' or '.join(_OPERATOR_OPTIONS[key]) or 'a string'}")
+        options[key] = value
+    return options
 
 
-def _parse_region(given: Mapping[str, Any], where: str) -> RegionSpec:
-    """Read one region, with what the compiler assumes where nothing is said."""
-    trigger = given.get("trigger")
-    starts = given.get("operatorsToStartRegionMap")
-    for key in given:
+def _parse_region(section: Mapping[str, Any], where: str) -> RegionSpec:
+    """Parse one region, with the defaults of the Streams compiler."""
+    trigger = section.get("trigger")
+    starts = section.get("operatorsToStartRegionMap")
+    for key in section:
         if key not in RegionSpec.__struct_encode_fields__:
-            raise BadInput(f"{where}.{key}: unknown; there are {', '.join(RegionSpec.__struct_encode_fields__)}")
-    index = given.get("regionIndex")
-    known = {
+            raise BadInput(
+                f"{where}.{key}: unknown field; expected one of {', '.join(RegionSpec.__struct_encode_fields__)}"
+            )
+    index = section.get("regionIndex")
+    fields = {
         **({"logicalIndex": index} if type(index) is int else {}),
         "numStartOperators": len(starts) if isinstance(starts, Mapping) and starts else 1,
-        **given,
+        **section,
     }
     if isinstance(trigger, str):
-        known["trigger"] = _TRIGGER_ALIASES.get(trigger, trigger)
-    spec = parse_region_spec(known, where)
+        fields["trigger"] = _TRIGGER_ALIASES.get(trigger, trigger)
+    spec = parse_region_spec(fields, where)
     if not spec.periodic and spec.num_start_operators != 1:
-        raise BadInput(f"{where}.numStartOperators: {spec.num_start_operators}; an operator-driven region has one")
+        raise BadInput(
+            f"{where}.numStartOperators: {spec.num_start_operators}; must be 1 in an operator-driven region"
+        )
     if not spec.periodic and not any(spec.operators_to_trigger_map.values()):
-        raise BadInput(f"{where}.operatorsToTriggerMap: no operator that triggers an operator-driven region")
+        raise BadInput(f"{where}.operatorsToTriggerMap: an operator-driven region needs a trigger operator")
     return spec
 
 
-def _merge_regions(one: RegionSpec, other: RegionSpec, where: str) -> RegionSpec:
-    """Two regions with one index are one: the larger of each number, the PEs and operators of both."""
-    if not (one.periodic and other.periodic):
-        raise BadInput(f"{where}.regionIndex: {one.region_index} twice; operator-driven regions cannot be merged")
-    starts = {**one.operators_to_start_region_map, **other.operators_to_start_region_map}
+def _merge_regions(first: RegionSpec, second: RegionSpec, where: str) -> RegionSpec:
+    """Merge two periodic regions: take the larger of each number, and the union of PEs and operators."""
+    if not (first.periodic and second.periodic):
+        raise BadInput(
+            f"{where}.regionIndex: {first.region_index} is used twice; operator-driven regions cannot be merged"
+        )
+    starts = {**first.operators_to_start_region_map, **second.operators_to_start_region_map}
     return replace(
-        one,
-        period=max(one.period or 0.0, other.period or 0.0),
-        drain_timeout=max(one.drain_timeout, other.drain_timeout),
-        reset_timeout=max(one.reset_timeout, other.reset_timeout),
-        max_consecutive_reset_attempts=max(one.max_consecutive_reset_attempts, other.max_consecutive_reset_attempts),
-        pes_in_region=tuple(sorted({*one.pes_in_region, *other.pes_in_region})),
-        num_start_operators=max(len(starts), one.num_start_operators, other.num_start_operators),
+        first,
+        period=max(first.period or 0.0, second.period or 0.0),
+        drain_timeout=max(first.drain_timeout, second.drain_timeout),
+        reset_timeout=max(first.reset_timeout, second.reset_timeout),
+        max_consecutive_reset_attempts=max(
+            first.max_consecutive_reset_attempts, second.max_consecutive_reset_attempts
+        ),
+        pes_in_region=tuple(sorted({*first.pes_in_region, *second.pes_in_region})),
+        num_start_operators=max(len(starts), first.num_start_operators, second.num_start_operators),
         operators_to_start_region_map=starts,
-        operators_to_trigger_map={**one.operators_to_trigger_map, **other.operators_to_trigger_map},
+        operators_to_trigger_map={**first.operators_to_trigger_map, **second.operators_to_trigger_map},
     )
 
 
 _T = TypeVar("_T")
 
-#: Times that an object is tried which others change at the same time.
+#: Number of attempts when an update conflicts with another change.
 _MAX_CONFLICT_ATTEMPTS = 10
 
 
 class ClusterApi(KubernetesApi, Protocol):
-    """What is needed of `pipeline.clients.kubernetes.KubernetesClient`."""
+    """The part of the Kubernetes client that is needed to read, write and list objects."""
 
-    def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing: ...
+    def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
+        """List the objects at an API path."""
+        ...
 
 
 class ApplyResult(NamedTuple):
-    """What became of one object: created, changed, unchanged or deleted."""
+    """Result for one object. `outcome` is created, changed, unchanged or deleted."""
 
     kind: str
     name: str
@@ -153,7 +176,11 @@ class ApplyResult(NamedTuple):
 
 
 def apply_job(cluster: ClusterApi, job: StreamJob, namespace: str) -> Iterator[ApplyResult]:
-    """Bring the regions of *job* into *namespace*; raises `SourceError` where the API server refuses."""
+    """Create, update and delete a job's region resources, yielding the result for each object.
+
+    Raises:
+        SourceError: If a request to the API server fails.
+    """
     owner = _retry_on_conflict(lambda: _get_or_create_job(cluster, job, namespace))
     if owner["created"]:
         yield ApplyResult("Job", job.name, namespace, "created")
@@ -178,7 +205,6 @@ def apply_job(cluster: ClusterApi, job: StreamJob, namespace: str) -> Iterator[A
 
 
 def _retry_on_conflict(work: Callable[[], _T]) -> _T:
-    """Do *work*, and again where another changed the object between its reading and its writing."""
     for _ in range(_MAX_CONFLICT_ATTEMPTS - 1):
         try:
             return work()
@@ -189,7 +215,7 @@ def _retry_on_conflict(work: Callable[[], _T]) -> _T:
 
 
 def _get_or_create_job(cluster: ClusterApi, job: StreamJob, namespace: str) -> dict[str, Any]:
-    """The job as the cluster has it; one that it does not have is created as the file says."""
+    """Return the job's UID and generation, creating the job if it does not exist."""
     path = resources.jobs_path(namespace)
     created = False
     try:
@@ -200,10 +226,10 @@ def _get_or_create_job(cluster: ClusterApi, job: StreamJob, namespace: str) -> d
         meta = {**job.document["metadata"], "namespace": namespace}
         try:
             raw = cluster.send("POST", path, msgspec.json.encode({**job.document, "metadata": meta}))
-        except PermanentError as refused:
-            if refused.reason == "status_404":
-                message = "the cluster does not know stream jobs: apply deploy/regions/crds.yaml first"
-                raise PermanentError(refused.source, refused.reason, message) from None
+        except PermanentError as create_error:
+            if create_error.reason == "status_404":
+                message = "the stream job CRDs are not installed; apply deploy/regions/crds.yaml first"
+                raise PermanentError(create_error.source, create_error.reason, message) from None
             raise
         created = True
     meta = msgspec.json.decode(raw)["metadata"]
@@ -239,27 +265,26 @@ def _build_object(
 
 
 def _put(cluster: ClusterApi, path: str, body: dict[str, Any]) -> str:
-    """Bring the object to the cluster; say what became of it."""
     return _retry_on_conflict(lambda: _put_once(cluster, path, body))
 
 
 def _put_once(cluster: ClusterApi, path: str, body: dict[str, Any]) -> str:
-    """Create the object, or change what differs of its labels, owners and spec; say which."""
+    """Create the object, or update its labels, owners and spec. Return the outcome."""
     name = body["metadata"]["name"]
     try:
-        found = msgspec.json.decode(cluster.get(f"{path}/{name}"))
+        existing = msgspec.json.decode(cluster.get(f"{path}/{name}"))
     except SourceError as error:
         if error.reason != "status_404":
             raise
         cluster.send("POST", path, msgspec.json.encode(body))
         return "created"
     wanted = msgspec.json.decode(msgspec.json.encode(body))
-    meta = found["metadata"]
+    meta = existing["metadata"]
     labels = {**(meta.get("labels") or {}), **wanted["metadata"]["labels"]}
     owners = wanted["metadata"]["ownerReferences"]
-    same = (found.get("spec"), meta.get("labels"), meta.get("ownerReferences")) == (wanted["spec"], labels, owners)
+    same = (existing.get("spec"), meta.get("labels"), meta.get("ownerReferences")) == (wanted["spec"], labels, owners)
     if same:
         return "unchanged"
-    changed = {**found, "spec": wanted["spec"], "metadata": {**meta, "labels": labels, "ownerReferences": owners}}
+    changed = {**existing, "spec": wanted["spec"], "metadata": {**meta, "labels": labels, "ownerReferences": owners}}
     cluster.send("PUT", f"{path}/{name}", msgspec.json.encode(changed))
     return "changed"

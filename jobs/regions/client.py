@@ -1,4 +1,4 @@
-"""Regions as people look at them: rows for a list, one region whole, and requests to an operator."""
+"""Client functions behind ``colocate regions``: list regions, read one, and send requests to an operator."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -14,7 +14,7 @@ from jobs.regions.resources import parse_region_resource
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from rules.regions.model import Region
 
-#: Columns of a list, in its order.
+#: Columns of ``colocate regions list``, in display order.
 COLUMNS = (
     *("job", "region", "trigger", "state", "healthy", "current_seq_id", "last_completed_seq_id", "reset_attempts"),
     *("max_reset_attempts", "average_drain_ms", "average_reset_ms", "pes", "namespace"),
@@ -22,21 +22,24 @@ COLUMNS = (
 
 
 def list_regions(cluster: ClusterApi, namespace: str | None, job: str | None) -> Iterator[dict[str, Any]]:
-    """Yield a row a region, of all namespaces and jobs by default; one that cannot be read has only its name."""
+    """Yield one row per region, optionally filtered by namespace and job.
+
+    The row of an invalid resource has the error message as its state.
+    """
     path = resources.regions_path(namespace) if namespace else resources.ALL_REGIONS_PATH
     selector = f"{resources.JOB_LABEL}={job}" if job else ""
     for raw in cluster.list(path, label_selector=selector).items:
         meta = msgspec.json.decode(raw)["metadata"]
-        where = {
+        identity = {
             "job": (meta.get("labels") or {}).get(resources.JOB_LABEL, ""),
             "namespace": meta.get("namespace", ""),
         }
         try:
             region = parse_region_resource(raw).region
         except BadInput as error:
-            yield {**dict.fromkeys(COLUMNS), **where, "region": meta["name"], "state": str(error)}
+            yield {**dict.fromkeys(COLUMNS), **identity, "region": meta["name"], "state": str(error)}
             continue
-        yield {**_summarize(region), **where}
+        yield {**_summarize(region), **identity}
 
 
 def _summarize(region: Region) -> dict[str, Any]:
@@ -57,25 +60,34 @@ def _summarize(region: Region) -> dict[str, Any]:
 
 
 def get_region(cluster: ClusterApi, namespace: str, job: str, index: int) -> dict[str, Any]:
-    """Return the resource of one region; raises `BadInput` where there is none."""
+    """Return a region's resource, or raise `BadInput` if it does not exist."""
     try:
-        found: dict[str, Any] = msgspec.json.decode(
+        resource: dict[str, Any] = msgspec.json.decode(
             cluster.get(f"{resources.regions_path(namespace)}/{resources.region_name(job, index)}")
         )
     except SourceError as error:
         if error.reason == "status_404":
             raise BadInput(f"region {index} of job {job} in namespace {namespace}: no such region") from None
         raise
-    found["metadata"].pop("managedFields", None)
-    return found
+    resource["metadata"].pop("managedFields", None)
+    return resource
 
 
 def send_operator_request(
     cluster: ClusterApi, url: str | None, namespace: str, job: str, request: str, body: Mapping[str, Any]
 ) -> None:
-    """PUT *request* (``region/0/reset``) to the operator of *job*: at *url*, else through the API server.
+    """Send a PUT request to a job's operator.
 
-    Raises `SourceError` where the operator cannot be reached or refuses.
+    Args:
+        cluster: Kubernetes client.
+        url: Base URL of the operator. If None, the request goes through the API server's service proxy.
+        namespace: Namespace of the job.
+        job: Name of the job.
+        request: Path relative to the operator's API, such as ``region/0/reset``.
+        body: JSON body.
+
+    Raises:
+        SourceError: If the operator is unreachable or rejects the request.
     """
     encoded = msgspec.json.encode(body)
     if url is None:
@@ -85,11 +97,13 @@ def send_operator_request(
         except SourceError as error:
             if error.reason not in ("status_404", "status_503"):
                 raise
-            message = f"no operator of job {job} in namespace {namespace} answers ({error.reason}): does it run?"
+            message = (
+                f"cannot reach the operator of job {job} in namespace {namespace} ({error.reason}); is it running?"
+            )
             raise TemporaryError("operator", error.reason, message) from None
         return
     try:
-        answer = httpx.put(
+        response = httpx.put(
             f"{url.rstrip('/')}{BASE_PATH}/{request}",
             content=encoded,
             headers={"Content-Type": "application/json"},
@@ -97,6 +111,6 @@ def send_operator_request(
             trust_env=False,
         )
     except (httpx.HTTPError, httpx.InvalidURL) as error:
-        raise TemporaryError("operator", "connection", f"{url}: {type(error).__name__}: no answer") from None
-    if answer.status_code != 204:
-        raise PermanentError("operator", f"status_{answer.status_code}", f"{url}: status {answer.status_code}")
+        raise TemporaryError("operator", "connection", f"{url}: {type(error).__name__}: no response") from None
+    if response.status_code != 204:
+        raise PermanentError("operator", f"status_{response.status_code}", f"{url}: status {response.status_code}")

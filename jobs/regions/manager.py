@@ -1,9 +1,4 @@
-"""The instance side: a Deployment and a Service for each ConsistentRegionOperator, as long as it is there.
-
-The Deployment and the headless Service of one job's operator, as objects of the Kubernetes API.
-
-What `colocate serve` does about consistent regions: follows them, and manages their operators where told to.
-"""
+"""Keep a Deployment and a Service in sync with each ConsistentRegionOperator resource."""
 
 import hashlib
 import threading
@@ -24,7 +19,7 @@ from pipeline.clients.watch import Watcher
 from pipeline.errors import BadInput, PermanentError, SourceError
 from rules.regions.resource import API_VERSION, OPERATOR_KIND
 
-#: Which objects are ours, and what they were made of.
+#: Labels that mark the objects as managed by the advisor.
 MANAGED_LABELS = {
     "app.kubernetes.io/managed-by": "colocation-advisor",
     "app": "streams",
@@ -36,7 +31,7 @@ REST_PORT, METRICS_PORT = 10000, 9696
 
 
 class OperatorSpec(NamedTuple):
-    """A ConsistentRegionOperator: whose operator is to run, and how."""
+    """Fields of a ConsistentRegionOperator resource that determine its Deployment and Service."""
 
     name: str
     namespace: str
@@ -51,17 +46,17 @@ class OperatorSpec(NamedTuple):
 
 
 def parse_operator_spec(resource: Mapping[str, Any]) -> OperatorSpec:
-    """Read a ConsistentRegionOperator; raises `BadInput` in one line where it is none."""
+    """Parse a ConsistentRegionOperator, or raise `BadInput` if it is invalid."""
     meta, spec = resource.get("metadata"), resource.get("spec")
     if not isinstance(meta, Mapping) or not isinstance(spec, Mapping):
-        raise BadInput(f"{OPERATOR_KIND}: without metadata or spec")
+        raise BadInput(f"{OPERATOR_KIND}: metadata or spec is missing")
     job, regions = spec.get("jobName"), spec.get("numRegions")
     if not isinstance(job, str) or not job or not isinstance(regions, int):
         raise BadInput(f"{OPERATOR_KIND} {meta.get('name')}: spec.jobName or spec.numRegions: missing")
     resources.validate_job_name(job, f"{OPERATOR_KIND} {meta.get('name')}: spec.jobName")
-    if meta.get("name") != resources.operator_name(job):  # two of one job would take turns with one Deployment
+    if meta.get("name") != resources.operator_name(job):  # two resources for one job would compete for its Deployment
         raise BadInput(
-            f"{OPERATOR_KIND} {meta.get('name')}: the one of job {job} is named {resources.operator_name(job)}"
+            f"{OPERATOR_KIND} {meta.get('name')}: the operator of job {job} must be named {resources.operator_name(job)}"
         )
     return OperatorSpec(
         name=str(meta["name"]),
@@ -77,22 +72,25 @@ def parse_operator_spec(resource: Mapping[str, Any]) -> OperatorSpec:
     )
 
 
-def build_deployment(of: OperatorSpec, image: str, service_account: str) -> dict[str, Any]:
-    """The Deployment: one replica, replaced and not rolled, since a second one could not become ready beside it."""
-    selector = {"app": MANAGED_LABELS["app"], "svc": MANAGED_LABELS["svc"], resources.JOB_LABEL: of.job}
+def build_deployment(operator: OperatorSpec, image: str, service_account: str) -> dict[str, Any]:
+    """Build the operator's Deployment.
+
+    It uses the Recreate strategy, because a new pod cannot become ready while the old one holds the lease.
+    """
+    selector = {"app": MANAGED_LABELS["app"], "svc": MANAGED_LABELS["svc"], resources.JOB_LABEL: operator.job}
     environment: list[dict[str, Any]] = [
-        {"name": "STREAMS_JOB_NAME", "value": of.job},
-        {"name": "STREAMS_LOG_LEVEL", "value": of.log_level},
+        {"name": "STREAMS_JOB_NAME", "value": operator.job},
+        {"name": "STREAMS_LOG_LEVEL", "value": operator.log_level},
         {"name": "MY_POD_NAMESPACE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}},
         {"name": "MY_POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
-        {"name": "NUM_CONSISTENT_REGIONS", "value": str(of.regions)},
-        {"name": "STREAMS_JOB_ID", "value": of.job_id},
-        {"name": "STREAMS_GENERATION_ID", "value": of.generation},
+        {"name": "NUM_CONSISTENT_REGIONS", "value": str(operator.regions)},
+        {"name": "STREAMS_JOB_ID", "value": operator.job_id},
+        {"name": "STREAMS_GENERATION_ID", "value": operator.generation},
     ]
     container = {
         "name": "operator",
         "image": image,
-        "imagePullPolicy": of.pull_policy,
+        "imagePullPolicy": operator.pull_policy,
         "command": ["colocate", "regions", "serve"],
         "env": environment,
         "ports": [
@@ -112,7 +110,7 @@ def build_deployment(of: OperatorSpec, image: str, service_account: str) -> dict
     pod: dict[str, Any] = {
         "serviceAccountName": service_account,
         "containers": [container],
-        **({"imagePullSecrets": [{"name": of.pull_secret}]} if of.pull_secret else {}),
+        **({"imagePullSecrets": [{"name": operator.pull_secret}]} if operator.pull_secret else {}),
     }
     spec = {
         "replicas": 1,
@@ -120,41 +118,41 @@ def build_deployment(of: OperatorSpec, image: str, service_account: str) -> dict
         "selector": {"matchLabels": selector},
         "template": {"metadata": {"labels": selector}, "spec": pod},
     }
-    return _build_object("apps/v1", "Deployment", resources.operator_name(of.job), of, spec)
+    return _build_object("apps/v1", "Deployment", resources.operator_name(operator.job), operator, spec)
 
 
-def build_service(of: OperatorSpec) -> dict[str, Any]:
-    """The headless Service by which PEs, Prometheus and people find the operator."""
+def build_service(operator: OperatorSpec) -> dict[str, Any]:
+    """Build the headless Service through which PEs, Prometheus and users reach the operator."""
     spec = {
         "clusterIP": "None",
-        "selector": {"app": MANAGED_LABELS["app"], "svc": MANAGED_LABELS["svc"], resources.JOB_LABEL: of.job},
+        "selector": {"app": MANAGED_LABELS["app"], "svc": MANAGED_LABELS["svc"], resources.JOB_LABEL: operator.job},
         "ports": [
             {"name": "sys-api", "port": REST_PORT, "targetPort": "sys-api", "protocol": "TCP"},
             {"name": "sys-metrics", "port": METRICS_PORT, "targetPort": "sys-metrics", "protocol": "TCP"},
         ],
     }
-    return _build_object("v1", "Service", resources.service_name(of.job), of, spec)
+    return _build_object("v1", "Service", resources.service_name(operator.job), operator, spec)
 
 
-def _build_object(version: str, kind: str, name: str, of: OperatorSpec, spec: dict[str, Any]) -> dict[str, Any]:
+def _build_object(version: str, kind: str, name: str, operator: OperatorSpec, spec: dict[str, Any]) -> dict[str, Any]:
     owner = {
         "apiVersion": API_VERSION,
         "kind": OPERATOR_KIND,
-        "name": of.name,
-        "uid": of.uid,
+        "name": operator.name,
+        "uid": operator.uid,
         "controller": True,
         "blockOwnerDeletion": True,
     }
     meta: dict[str, Any] = {
         "name": name,
-        "namespace": of.namespace,
-        "labels": {**MANAGED_LABELS, resources.JOB_LABEL: of.job},
+        "namespace": operator.namespace,
+        "labels": {**MANAGED_LABELS, resources.JOB_LABEL: operator.job},
         "ownerReferences": [owner],
     }
-    made = {"apiVersion": version, "kind": kind, "metadata": meta, "spec": spec}
-    # What the API server fills in cannot be told from what others changed: what was asked for is kept as a hash.
-    digest = hashlib.blake2b(msgspec.json.encode(made, order="sorted"), digest_size=8).hexdigest()
-    return {**made, "metadata": {**meta, "annotations": {HASH_ANNOTATION: digest}}}
+    manifest = {"apiVersion": version, "kind": kind, "metadata": meta, "spec": spec}
+    # Server-side defaults make a direct comparison impossible, so store a hash of the desired manifest.
+    digest = hashlib.blake2b(msgspec.json.encode(manifest, order="sorted"), digest_size=8).hexdigest()
+    return {**manifest, "metadata": {**meta, "annotations": {HASH_ANNOTATION: digest}}}
 
 
 _log = structlog.get_logger(__name__)
@@ -164,7 +162,7 @@ _MANAGED_SELECTOR = ",".join(f"{name}={value}" for name, value in MANAGED_LABELS
 
 
 class OperatorManager:
-    """Keeps one cluster's operators as their resources ask; several instances may do so at once."""
+    """Manages the region operators of one cluster. Several instances may run at the same time."""
 
     def __init__(self, name: str, settings: KubernetesSettings, regions: RegionsSettings) -> None:
         self._name, self._regions = name, regions
@@ -180,11 +178,11 @@ class OperatorManager:
         )
 
     def start(self) -> None:
-        """Begin to watch."""
+        """Start watching ConsistentRegionOperator resources."""
         self._watcher.start()
 
     def close(self) -> None:
-        """Stop; what runs in the cluster goes on."""
+        """Stop watching. Operators that are running in the cluster are not affected."""
         self._watcher.stop()
 
     def _connect(self) -> KubernetesClient:
@@ -194,86 +192,90 @@ class OperatorManager:
             return self._client
 
     def _on_list(self, raws: Sequence[msgspec.Raw]) -> None:
-        """Make what is missing, and remove what belongs to no resource any more.
+        """Create or update each operator's objects, and delete orphaned ones.
 
-        What the API server refuses is that operator's trouble and no other's. Where it cannot be reached, or where an
-        object changed meanwhile, the failure is raised and all is looked at again.
+        A rejected object affects only its own operator. Connection errors and conflicts propagate, which makes the
+        watcher list again.
         """
         wanted = list(_parse_all(raws))
         cluster = self._connect()
-        for of in wanted:
-            self._ensure(cluster, of)
-        names = {(of.namespace, name) for of in wanted for name in _object_names(of)}
+        for operator in wanted:
+            self._ensure(cluster, operator)
+        names = {(operator.namespace, name) for operator in wanted for name in _object_names(operator)}
         for path in (_ALL_DEPLOYMENTS, _ALL_SERVICES):
             for raw in cluster.list(path, label_selector=_MANAGED_SELECTOR).items:
                 meta = msgspec.json.decode(raw)["metadata"]
                 if (meta["namespace"], meta["name"]) not in names:
-                    one = (resources.deployments_path if path is _ALL_DEPLOYMENTS else resources.services_path)(
-                        meta["namespace"]
-                    )
-                    self._delete(cluster, f"{one}/{meta['name']}")
+                    collection = (
+                        resources.deployments_path if path is _ALL_DEPLOYMENTS else resources.services_path
+                    )(meta["namespace"])
+                    self._delete(cluster, f"{collection}/{meta['name']}")
 
     def _on_event(self, kind: str, raw: msgspec.Raw) -> None:
-        for of in _parse_all([raw]):
+        for operator in _parse_all([raw]):
             if kind == "DELETED":
-                for path in _object_paths(of):
+                for path in _object_paths(operator):
                     self._delete_if_managed(self._connect(), path)
             else:
-                self._ensure(self._connect(), of)
+                self._ensure(self._connect(), operator)
 
-    def _ensure(self, cluster: ClusterApi, of: OperatorSpec) -> None:
+    def _ensure(self, cluster: ClusterApi, operator: OperatorSpec) -> None:
         image = self._regions.image
         assert image is not None
         service_account = self._regions.service_account
-        made = (build_service(of), build_deployment(of, image, service_account))
-        for body, path in zip(made, _object_paths(of), strict=True):
+        manifests = (build_service(operator), build_deployment(operator, image, service_account))
+        for body, path in zip(manifests, _object_paths(operator), strict=True):
             try:
                 self._create_or_update(cluster, path, body)
             except PermanentError as error:
-                if error.reason == "status_409":  # changed meanwhile
+                if error.reason == "status_409":  # concurrent update
                     raise
-                _log.error("operator of regions refused", cluster=self._name, path=path, error=str(error))
+                _log.error(
+                    "API server rejected a region operator's object", cluster=self._name, path=path, error=str(error)
+                )
 
     def _create_or_update(self, cluster: ClusterApi, path: str, body: dict[str, Any]) -> None:
-        found = _get_or_none(cluster, path)
-        if found is None:
+        existing = _get_or_none(cluster, path)
+        if existing is None:
             try:
                 cluster.send("POST", path.rpartition("/")[0], msgspec.json.encode(body))
-                _log.info("made", cluster=self._name, path=path)
+                _log.info("object created", cluster=self._name, path=path)
             except PermanentError as error:
                 if error.reason != "status_409":  # another instance was faster
                     raise
             return
-        meta = found["metadata"]
+        meta = existing["metadata"]
         if not _is_managed(meta):
-            _log.error("left alone: an object of that name is not ours", cluster=self._name, path=path)
+            _log.error("skipping an existing object that the advisor does not manage", cluster=self._name, path=path)
             return
         if (meta.get("annotations") or {}).get(HASH_ANNOTATION) == body["metadata"]["annotations"][HASH_ANNOTATION]:
             return
         changed = {**body, "metadata": {**body["metadata"], "resourceVersion": meta["resourceVersion"]}}
         if body["kind"] == "Service":
-            kept = {key: value for key, value in found["spec"].items() if key.startswith(("clusterIP", "ipFamil"))}
-            changed["spec"] = {**kept, **body["spec"]}
+            allocated = {
+                key: value for key, value in existing["spec"].items() if key.startswith(("clusterIP", "ipFamil"))
+            }
+            changed["spec"] = {**allocated, **body["spec"]}
         cluster.send("PUT", path, msgspec.json.encode(changed))
-        _log.info("changed", cluster=self._name, path=path)
+        _log.info("object updated", cluster=self._name, path=path)
 
     def _delete_if_managed(self, cluster: ClusterApi, path: str) -> None:
-        found = _get_or_none(cluster, path)
-        if found is not None and _is_managed(found["metadata"]):
+        existing = _get_or_none(cluster, path)
+        if existing is not None and _is_managed(existing["metadata"]):
             self._delete(cluster, path)
 
     def _delete(self, cluster: ClusterApi, path: str) -> None:
         try:
             options = {"kind": "DeleteOptions", "apiVersion": "v1", "propagationPolicy": "Background"}
             cluster.send("DELETE", path, msgspec.json.encode(options))
-            _log.info("removed", cluster=self._name, path=path)
+            _log.info("object deleted", cluster=self._name, path=path)
         except SourceError as error:
             if error.reason != "status_404":
                 raise
 
     def _on_error(self, error: Exception) -> None:
-        if getattr(error, "reason", "") != "status_404":  # a cluster that does not know the kind has no operators
-            _log.warning("operators of regions not managed", cluster=self._name, error=str(error))
+        if getattr(error, "reason", "") != "status_404":  # without the CRD there are no operators to manage
+            _log.warning("failed to reconcile region operators", cluster=self._name, error=str(error))
 
 
 def _parse_all(raws: Sequence[msgspec.Raw]) -> Iterator[OperatorSpec]:
@@ -281,29 +283,29 @@ def _parse_all(raws: Sequence[msgspec.Raw]) -> Iterator[OperatorSpec]:
         try:
             yield parse_operator_spec(msgspec.json.decode(raw))
         except BadInput as error:
-            _log.error("operator of regions left alone", error=str(error))
+            _log.error("skipping invalid ConsistentRegionOperator", error=str(error))
 
 
-def _object_names(of: OperatorSpec) -> tuple[str, str]:
-    return resources.service_name(of.job), resources.operator_name(of.job)
+def _object_names(operator: OperatorSpec) -> tuple[str, str]:
+    return resources.service_name(operator.job), resources.operator_name(operator.job)
 
 
-def _object_paths(of: OperatorSpec) -> tuple[str, str]:
-    service, deployment = _object_names(of)
+def _object_paths(operator: OperatorSpec) -> tuple[str, str]:
+    service, deployment = _object_names(operator)
     return (
-        f"{resources.services_path(of.namespace)}/{service}",
-        f"{resources.deployments_path(of.namespace)}/{deployment}",
+        f"{resources.services_path(operator.namespace)}/{service}",
+        f"{resources.deployments_path(operator.namespace)}/{deployment}",
     )
 
 
 def _get_or_none(cluster: ClusterApi, path: str) -> dict[str, Any] | None:
     try:
-        found: dict[str, Any] = msgspec.json.decode(cluster.get(path))
+        existing: dict[str, Any] = msgspec.json.decode(cluster.get(path))
     except SourceError as error:
         if error.reason == "status_404":
             return None
         raise
-    return found
+    return existing
 
 
 def _is_managed(meta: dict[str, Any]) -> bool:
@@ -312,23 +314,26 @@ def _is_managed(meta: dict[str, Any]) -> bool:
 
 
 class RegionServices:
-    """Both, for every cluster that has a Kubernetes API; *follow* where this process feeds the history."""
+    """The region pollers and operator managers that ``colocate serve`` runs.
+
+    Regions are polled if `follow` is true, and operators are managed if `regions.manage` is set.
+    """
 
     def __init__(self, settings: Settings, directory: Path, *, follow: bool) -> None:
         self._parts: list[RegionPoller | OperatorManager] = [
-            OperatorManager(each.name, each.kubernetes, settings.regions)
-            for each in settings.clusters
-            if each.kubernetes is not None and settings.regions.manage
+            OperatorManager(cluster.name, cluster.kubernetes, settings.regions)
+            for cluster in settings.clusters
+            if cluster.kubernetes is not None and settings.regions.manage
         ]
         if follow:
             self._parts.append(RegionPoller(settings, directory))
 
     def start(self) -> None:
-        """Begin."""
+        """Start the background threads."""
         for part in self._parts:
             part.start()
 
     def close(self) -> None:
-        """Stop."""
+        """Stop the background threads."""
         for part in self._parts:
             part.close()

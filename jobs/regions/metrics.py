@@ -1,4 +1,4 @@
-"""The metrics of one job's regions, under the names that their dashboards know."""
+"""Prometheus metrics of the region operator. Gauge names match those of the IBM Streams operator."""
 
 from collections.abc import Callable, Iterable, Mapping
 
@@ -11,41 +11,41 @@ from rules.regions.model import RegionStatus
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-#: Name, help and value of each gauge.
+#: Name, help text and value function of each gauge.
 GAUGES: tuple[tuple[str, str, Callable[[RegionStatus], int]], ...] = (
     (
         "average_drain_time_milliseconds",
-        "Mean time of the last ten drains",
+        "Mean duration of the last ten drains",
         lambda status: status.avg_drain_time_metric,
     ),
     (
         "average_reset_time_milliseconds",
-        "Mean time of the last ten resets",
+        "Mean duration of the last ten resets",
         lambda status: status.avg_reset_time_metric,
     ),
     (
         "last_consistent_state_time_milliseconds",
-        "When the last drain was completed, epoch milliseconds",
+        "Completion time of the last drain, in epoch milliseconds",
         lambda status: status.last_consistent_state_time,
     ),
     (
         "last_reset_time_milliseconds",
-        "When the last reset was completed, epoch milliseconds",
+        "Completion time of the last reset, in epoch milliseconds",
         lambda status: status.last_reset_time,
     ),
     (
         "last_completed_drain_seq_id",
-        "Sequence id of the last completed drain, -1 before the first",
+        "Sequence ID of the last completed drain, -1 before the first",
         lambda status: status.last_completed_drain,
     ),
     (
         "last_completed_reset_seq_id",
-        "Sequence id of the last completed reset, -1 before the first",
+        "Sequence ID of the last completed reset, -1 before the first",
         lambda status: status.last_completed_reset,
     ),
     (
         "state",
-        "0 started, 1 processing, 2 unhealthy, 3 draining, 4 resetting, 5 attempts used up, 6 checkpoint pending",
+        "Region state: 0 started, 1 processing, 2 unhealthy, 3 draining, 4 resetting, 5 out of attempts, 6 checkpoint pending",
         lambda status: status.state.ordinal,
     ),
     (
@@ -55,33 +55,33 @@ GAUGES: tuple[tuple[str, str, Callable[[RegionStatus], int]], ...] = (
     ),
     (
         "last_completed_seq_id",
-        "Sequence id of the last completed checkpoint",
+        "Sequence ID of the last completed checkpoint",
         lambda status: status.last_completed_seq_id,
     ),
 )
 
 LABEL = "ConsistentRegion"
 
-#: What the operator counts, by name, and its help.
+#: Help text of each counter, by name.
 COUNTERS = {
     "events": "Events that changed a region",
-    "ignored_events": "Events that no state expected",
+    "ignored_events": "Events that matched no transition",
     "datagrams": "Notifications sent",
     "datagrams_failed": "Notifications that could not be sent",
 }
 
 
-def region_gauges(shown: Mapping[int, RegionStatus]) -> Iterable[Metric]:
-    """Yield the gauges of the regions as their resources hold them."""
+def region_gauges(statuses: Mapping[int, RegionStatus]) -> Iterable[Metric]:
+    """Yield the gauges for the given region statuses."""
     for name, text, value in GAUGES:
         family = GaugeMetricFamily(name, text, labels=(LABEL,))
-        for index, status in sorted(shown.items()):
+        for index, status in sorted(statuses.items()):
             family.add_metric((f"{LABEL}_{index}",), value(status))
         yield family
 
 
 def operator_counters(counts: Mapping[str, int]) -> Iterable[Metric]:
-    """Yield the counters of what the operator did, by the names of `COUNTED`."""
+    """Yield the operator's counters. The keys of `counts` must be in `COUNTERS`."""
     for name, count in counts.items():
         family = CounterMetricFamily(f"colocation_region_operator_{name}", COUNTERS[name])
         family.add_metric((), count)
@@ -89,12 +89,12 @@ def operator_counters(counts: Mapping[str, int]) -> Iterable[Metric]:
 
 
 class OperatorMetrics(Collector):
-    """Makes the page: the regions, what the operator did, and the process itself."""
+    """Collects the region gauges, the operator's counters and the process metrics."""
 
     def __init__(
-        self, shown: Callable[[], Mapping[int, RegionStatus]], counts: Callable[[], Mapping[str, int]]
+        self, statuses: Callable[[], Mapping[int, RegionStatus]], counts: Callable[[], Mapping[str, int]]
     ) -> None:
-        self._statuses, self._counts = shown, counts
+        self._statuses, self._counts = statuses, counts
         self._registry = CollectorRegistry()
         self._registry.register(self)
         ProcessCollector(registry=self._registry)
@@ -102,9 +102,10 @@ class OperatorMetrics(Collector):
         GCCollector(registry=self._registry)
 
     def collect(self) -> Iterable[Metric]:
+        """Yield the region gauges and the operator's counters."""
         yield from region_gauges(self._statuses())
         yield from operator_counters(self._counts())
 
     def render(self) -> bytes:
-        """Return the page in Prometheus' text format."""
+        """Return all metrics in the Prometheus text format."""
         return generate_latest(self._registry)

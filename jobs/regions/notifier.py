@@ -1,8 +1,7 @@
-"""What each PE is told at the moment: one notification a region, kept until the next one of that region.
+"""Store the latest notifications for each PE and send them over UDP.
 
-Sends each PE its board as one datagram; what is lost the PE finds when it asks.
-
-Names are resolved and datagrams sent in a thread of their own: a slow name server delays nothing else.
+Delivery is best effort: PEs also poll the REST API. A background thread resolves names and sends datagrams, so that
+slow DNS does not delay the reconciler.
 """
 
 import socket
@@ -18,7 +17,7 @@ from rules.regions.events import Notification
 
 
 class NotificationStore:
-    """The latest notification by PE and region; read by many threads."""
+    """The latest notification per PE and region. Thread-safe."""
 
     def __init__(self) -> None:
         self._by_pe: dict[int, dict[int, dict[str, str]]] = {}
@@ -26,7 +25,7 @@ class NotificationStore:
         self._lock = threading.Lock()
 
     def put(self, region: int, pes: Iterable[int], notification: Notification) -> None:
-        """Tell *pes* the notification of *region*."""
+        """Replace a region's notification for the given PEs."""
         entry = notification._asdict()
         with self._lock:
             for pe in pes:
@@ -34,7 +33,7 @@ class NotificationStore:
                 self._encoded.pop(pe, None)
 
     def clear(self, region: int) -> None:
-        """Forget everything of *region*."""
+        """Remove all notifications of a region."""
         with self._lock:
             for pe in [pe for pe, entries in self._by_pe.items() if region in entries]:
                 del self._by_pe[pe][region]
@@ -43,7 +42,7 @@ class NotificationStore:
                     del self._by_pe[pe]
 
     def encode_all(self, pe: int) -> bytes | None:
-        """Return all of a PE as JSON, by region; None where there is nothing."""
+        """Return a PE's notifications as a JSON object keyed by region, or None if it has none."""
         with self._lock:
             encoded = self._encoded.get(pe)
             if encoded is None and (entries := self._by_pe.get(pe)):
@@ -51,7 +50,7 @@ class NotificationStore:
             return encoded
 
     def encode_one(self, pe: int, region: int) -> bytes | None:
-        """Return one notification as JSON; None where there is none."""
+        """Return a PE's notification for one region as JSON, or None if it has none."""
         with self._lock:
             entry = self._by_pe.get(pe, {}).get(region)
         return None if entry is None else msgspec.json.encode(entry)
@@ -59,18 +58,19 @@ class NotificationStore:
 
 _log = structlog.get_logger(__name__)
 
-#: How long a resolved name is used, in seconds: a pod that is replaced has another address.
+#: Addresses are cached only briefly, because a replaced pod gets a new one.
 _DNS_CACHE_TTL_S = 5.0
 
 
-#: The family of a socket and where it sends to.
+#: Address family and socket address.
 Address = tuple[socket.AddressFamily, tuple[Any, ...]]
 
 
 class AddressResolver:
-    """Where the PEs listen: *template* holds ``{job}``, ``{pe}`` and ``{namespace}``.
+    """Resolves and caches the UDP addresses of PEs.
 
-    On loopback ``127.0.{high}.{low}`` gives each PE an address: high is pe // 250, low is pe % 250 + 1.
+    The host template may contain ``{job}``, ``{pe}`` and ``{namespace}``. For local runs, ``127.0.{high}.{low}``
+    gives each PE its own loopback address, with high = pe // 250 and low = pe % 250 + 1.
     """
 
     def __init__(self, template: str, port: int, job: str, namespace: str) -> None:
@@ -79,24 +79,24 @@ class AddressResolver:
         self._resolved: dict[int, tuple[float, Address]] = {}
 
     def resolve(self, pe: int, now: float) -> Address:
-        """Resolve the family and address of *pe*; raises OSError where it has none."""
-        known = self._resolved.get(pe)
-        if known is not None and known[0] > now:
-            return known[1]
+        """Return the address of a PE. Raises `OSError` if its name does not resolve."""
+        cached = self._resolved.get(pe)
+        if cached is not None and cached[0] > now:
+            return cached[1]
         host = self._template.format(
             job=self._job, pe=pe, namespace=self._namespace, high=pe // 250, low=pe % 250 + 1
         )
-        family, _, _, _, where = socket.getaddrinfo(host, self._port, type=socket.SOCK_DGRAM)[0]
-        self._resolved[pe] = now + _DNS_CACHE_TTL_S, (family, where)
-        return family, where
+        family, _, _, _, address = socket.getaddrinfo(host, self._port, type=socket.SOCK_DGRAM)[0]
+        self._resolved[pe] = now + _DNS_CACHE_TTL_S, (family, address)
+        return family, address
 
     def invalidate(self, pe: int) -> None:
-        """Resolve *pe* anew next time."""
+        """Remove a PE's address from the cache."""
         self._resolved.pop(pe, None)
 
 
 class Notifier:
-    """Tells PEs what is on their boards."""
+    """Sends each PE all of its current notifications in one datagram."""
 
     def __init__(
         self,
@@ -109,22 +109,22 @@ class Notifier:
         self._condition = threading.Condition()
         self._closing = threading.Event()
         self._sockets: dict[socket.AddressFamily, socket.socket] = {}
-        self._thread = threading.Thread(target=self._run, name="messenger", daemon=True)
-        #: Datagrams that were sent, and that could not be.
+        self._thread = threading.Thread(target=self._run, name="notifier", daemon=True)
+        #: Numbers of datagrams that were sent and that failed.
         self.sent = self.failed = 0
 
     def start(self) -> None:
-        """Begin to send."""
+        """Start the sender thread."""
         self._thread.start()
 
     def notify(self, pes: Iterable[int]) -> None:
-        """Have each of *pes* sent its board, as it is when it is sent."""
+        """Schedule a datagram to each PE. Its content is read when it is sent."""
         with self._condition:
             self._pending.update(dict.fromkeys(pes))
             self._condition.notify()
 
     def close(self) -> None:
-        """Stop; what waits is not sent."""
+        """Stop the sender thread and discard unsent datagrams."""
         with self._condition:
             self._closing.set()
             self._condition.notify()
@@ -160,4 +160,4 @@ class Notifier:
         except (OSError, UnicodeError) as error:
             self.failed += 1
             self._addresses.invalidate(pe)
-            _log.info("notification not sent", pe=pe, error=str(error))
+            _log.info("failed to send notification", pe=pe, error=str(error))

@@ -1,6 +1,6 @@
-"""The operator of one job: watches, queue, consumer, REST, metrics, and the lease that lets it act.
+"""The consistent region operator of one stream job.
 
-What an operator is told of its job when it is started, held against the job's own resource.
+It acquires the job's lease and then runs the watches, the reconciler, the REST API and the metrics endpoint.
 """
 
 import threading
@@ -31,45 +31,52 @@ _log_told = structlog.get_logger(__name__)
 
 
 class OperatorArgs(NamedTuple):
-    """The number of regions, the uid of the job and the job's generation; None and "" where nothing was said.
+    """Job identity that the Deployment passes to the operator in environment variables.
 
-    A Deployment that was made of the resource says so in variables; where they differ it is not of that resource.
+    Attributes:
+        regions: Number of regions, or None if not specified.
+        job_id: UID of the job, or "" if not specified.
+        generation: Generation of the job, or None if not specified.
     """
 
     regions: int | None = None
     job_id: str = ""
     generation: int | None = None
 
-    def check(self, started: OperatorResource, name: str) -> None:
-        """Raise `BadInput` where the resource *name* is that of another job, or has other regions.
+    def check(self, operator_resource: OperatorResource, name: str) -> None:
+        """Raise `BadInput` if the job ID or the number of regions differs from the operator's resource.
 
-        Another generation alone is only logged: it may differ in nothing that an operator does.
+        A different generation is only logged, because the change may not affect the operator.
         """
-        if self.job_id and started.job_id and self.job_id != started.job_id:
+        if self.job_id and operator_resource.job_id and self.job_id != operator_resource.job_id:
             raise BadInput(
-                f"STREAMS_JOB_ID (--job-id): {self.job_id[:60]!r}, but {name} is of the job {started.job_id!r}"
+                f"STREAMS_JOB_ID (--job-id): {self.job_id[:60]!r}, but {name} belongs to job {operator_resource.job_id!r}"
             )
-        if self.regions is not None and self.regions != started.regions:
+        if self.regions is not None and self.regions != operator_resource.regions:
             raise BadInput(
-                f"NUM_CONSISTENT_REGIONS (--regions): {self.regions}, but {name} says numRegions {started.regions}"
+                f"NUM_CONSISTENT_REGIONS (--regions): {self.regions}, but {name} has numRegions {operator_resource.regions}"
             )
-        if self.generation is not None and started.generation not in ("", str(self.generation)):
-            _log_told.warning("started for another generation", told=self.generation, resource=started.generation)
+        if self.generation is not None and operator_resource.generation not in ("", str(self.generation)):
+            _log_told.warning(
+                "operator was started for a different job generation",
+                argument=self.generation,
+                resource=operator_resource.generation,
+            )
 
 
-#: An operator that a person starts is told nothing.
+#: Arguments of an operator that was started manually.
 NO_ARGS = OperatorArgs()
 
 
 _log = structlog.get_logger(__name__)
 
-#: Pauses between tries to read the job's resource at the start, in seconds: doubled from the first to the last.
+#: Minimum and maximum delay between attempts to read the operator's resource at startup.
 _BACKOFF_RANGE_S = (0.2, 10.0)
 
 
 @dataclass(frozen=True, slots=True)
 class OperatorOptions:
-    """What an operator is told: *address* is the template of a PE's host (`jobs.regions.notifier.AddressResolver`)."""
+    """Options of an operator. `address` is the host name template of a PE (see `AddressResolver`)."""
 
     job: str
     namespace: str
@@ -85,21 +92,29 @@ class OperatorOptions:
 
 @dataclass(slots=True)
 class Operator:
-    """Runs until `stop`; `run` returns whether it ended because it was asked to."""
+    """Runs the consistent regions of one job while it holds the job's lease."""
 
     client: KubernetesClient
     options: OperatorOptions
     _stopped: ShutdownEvent = field(default_factory=ShutdownEvent)
-    #: The ports that are listened on, once they are: REST and metrics.
+    #: REST and metrics ports, set once the servers are listening.
     ports: tuple[int, int] = (0, 0)
     listening: threading.Event = field(default_factory=threading.Event)
 
     def stop(self) -> None:
-        """End `run` soon; may be called from a signal handler."""
+        """Make `run` return soon. Safe to call from a signal handler."""
         self._stopped.set()
 
     def run(self) -> bool:
-        """Wait for the lease, act until stopped or until the lease is lost; raises `BadInput`, `SourceError`."""
+        """Acquire the lease and run until stopped.
+
+        Returns:
+            True if `stop` was called, False if the lease was lost.
+
+        Raises:
+            BadInput: If the operator's resource is invalid or belongs to another job.
+            SourceError: If the resource is missing or the API server rejects the request.
+        """
         options = self.options
         resources = JobResources(self.client, options.namespace, options.job)
         name = regions_resources.operator_name(options.job)
@@ -110,27 +125,25 @@ class Operator:
             options.identity,
             seconds=options.lease_seconds,
         )
-        if (
-            self._read_operator_resource(resources) is None
-        ):  # a job without one is said at once, and not when the lease is free
+        if self._read_operator_resource(resources) is None:  # report a missing resource before waiting for the lease
             return True
         if not lease.acquire(self._stopped.is_set):
             lease.release()
             return True
         try:
-            started = self._mark_started(resources)
-            return True if started is None else self._lead(resources, started, lease)
+            operator_resource = self._mark_started(resources)
+            return True if operator_resource is None else self._lead(resources, operator_resource, lease)
         finally:
             lease.release()
 
     def _mark_started(self, resources: JobResources) -> OperatorResource | None:
-        """Note that an operator runs, before anything else happens; return what was noted before."""
-        while (started := self._read_operator_resource(resources)) is not None:
-            if started.has_started:
-                return started
+        """Set `hasStarted` on the operator's resource, and return the resource as it was before."""
+        while (operator_resource := self._read_operator_resource(resources)) is not None:
+            if operator_resource.has_started:
+                return operator_resource
             try:
-                resources.mark_started(started)
-                return started
+                resources.mark_started(operator_resource)
+                return operator_resource
             except Conflict:
                 continue
             except TemporaryError as error:
@@ -138,122 +151,122 @@ class Operator:
         return None
 
     def _read_operator_resource(self, resources: JobResources) -> OperatorResource | None:
-        """Read the job's own resource, for as long as it takes; None where `stop` came first.
-
-        Raises `Permanent` where the API server refuses, and `BadInput` where the resource is not the one that this
-        operator was started for: trying again would change nothing.
-        """
-        tries = 0
+        """Read the operator's resource, retrying temporary errors. Return None if stopped."""
+        attempt = 0
         while not self._stopped.is_set():
             try:
-                found = resources.read_operator()
-                self.options.args.check(found, regions_resources.operator_name(self.options.job))
-                return found
+                resource = resources.read_operator()
+                self.options.args.check(resource, regions_resources.operator_name(self.options.job))
+                return resource
             except TemporaryError as error:
-                self._back_off(error, tries)
-                tries += 1
+                self._back_off(error, attempt)
+                attempt += 1
         return None
 
-    def _back_off(self, error: TemporaryError, tries: int) -> None:
-        _log.warning("operator not started yet", error=str(error))
-        pause = min(_BACKOFF_RANGE_S[1], _BACKOFF_RANGE_S[0] * 2.0 ** min(tries, 20))
+    def _back_off(self, error: TemporaryError, attempt: int) -> None:
+        _log.warning("API server is unavailable; retrying operator startup", error=str(error))
+        pause = min(_BACKOFF_RANGE_S[1], _BACKOFF_RANGE_S[0] * 2.0 ** min(attempt, 20))
         self._stopped.wait(max(pause, min(error.delay, _BACKOFF_RANGE_S[1])))
 
-    def _lead(self, resources: JobResources, started: OperatorResource, lease: Lease) -> bool:
+    def _lead(self, resources: JobResources, operator_resource: OperatorResource, lease: Lease) -> bool:
         options = self.options
-        inbox, boards = WorkQueue(), NotificationStore()
-        surroundings = HealthWatch(options.job, inbox.put_recheck)
+        work_queue, notifications = WorkQueue(), NotificationStore()
+        health_watch = HealthWatch(options.job, work_queue.put_recheck)
         addresses = AddressResolver(options.address, options.notify_port, options.job, options.namespace)
-        messenger = Notifier(boards, addresses)
-        consumer = Reconciler(
-            inbox,
+        notifier = Notifier(notifications, addresses)
+        reconciler = Reconciler(
+            work_queue,
             resources,
-            boards,
-            messenger,
-            surroundings.health,
-            expected=started.regions,
-            restarted=started.has_started,
+            notifications,
+            notifier,
+            health_watch.health,
+            expected=operator_resource.regions,
+            restarted=operator_resource.has_started,
             is_leader=lease.is_held,
         )
         gauges = OperatorMetrics(
-            lambda: consumer.observed_statuses,
+            lambda: reconciler.observed_statuses,
             lambda: {
-                "events": consumer.handled,
-                "ignored_events": consumer.ignored,
-                "datagrams": messenger.sent,
-                "datagrams_failed": messenger.failed,
+                "events": reconciler.handled,
+                "ignored_events": reconciler.ignored,
+                "datagrams": notifier.sent,
+                "datagrams_failed": notifier.failed,
             },
         )
-        rest = Rest(boards.encode_all, boards.encode_one, consumer.region, inbox.put_event)
+        rest = Rest(notifications.encode_all, notifications.encode_one, reconciler.region, work_queue.put_event)
         with ServerThread(
             (rest, options.rest_port), (metrics(gauges.render), options.metrics_port), host=options.host
         ) as web:
             self.ports = web.ports
-            watchers = _create_watchers(self.client, options, inbox, surroundings)
-            consuming = threading.Thread(
-                target=consumer.run, args=(lambda: self._stopped.is_set() or not lease.is_held(),), name="consumer"
+            watchers = _create_watchers(self.client, options, work_queue, health_watch)
+            reconciler_thread = threading.Thread(
+                target=reconciler.run,
+                args=(lambda: self._stopped.is_set() or not lease.is_held(),),
+                name="reconciler",
             )
             _log.info(
                 "operator started",
                 job=options.job,
-                regions=started.regions,
-                restarted=started.has_started,
+                regions=operator_resource.regions,
+                restarted=operator_resource.has_started,
                 ports=web.ports,
             )
             try:
-                messenger.start()
-                consuming.start()
+                notifier.start()
+                reconciler_thread.start()
                 for watcher in watchers:
                     watcher.start()
                 self.listening.set()
-                while consuming.is_alive() and not self._stopped.wait(0.1):
+                while reconciler_thread.is_alive() and not self._stopped.wait(0.1):
                     pass
                 lost = not lease.is_held()
             finally:
                 self._stopped.set()
-                inbox.close()
+                work_queue.close()
                 for watcher in watchers:
                     watcher.stop()
-                consuming.join(15.0)
-                messenger.close()
+                reconciler_thread.join(15.0)
+                notifier.close()
         if lost:
-            _log.error("the lease was lost: another operator may act", job=options.job)
+            _log.error("lost the lease; stopping so that another operator can take over", job=options.job)
         return not lost
 
 
 def _create_watchers(
-    client: KubernetesClient, options: OperatorOptions, inbox: WorkQueue, surroundings: HealthWatch
+    client: KubernetesClient, options: OperatorOptions, work_queue: WorkQueue, health_watch: HealthWatch
 ) -> Sequence[Watcher]:
     def warn(error: Exception) -> None:
         _log.warning("watch failed", error=str(error))
 
-    def listed(raws: Sequence[msgspec.Raw]) -> None:
+    def on_list(raws: Sequence[msgspec.Raw]) -> None:
         names = frozenset(object_name(raw).rpartition("/")[2] for raw in raws)
-        inbox.put_watch_event(RegionsListed([found for raw in raws if (found := _try_parse(raw)) is not None], names))
+        work_queue.put_watch_event(
+            RegionsListed([region for raw in raws if (region := _try_parse(raw)) is not None], names)
+        )
 
-    def event(kind: str, raw: msgspec.Raw) -> None:
-        found = _try_parse(raw)
-        if found is not None:
-            inbox.put_watch_event(RegionDeleted(found.name) if kind == "DELETED" else RegionChanged(found))
+    def on_event(kind: str, raw: msgspec.Raw) -> None:
+        region = _try_parse(raw)
+        if region is not None:
+            work_queue.put_watch_event(RegionDeleted(region.name) if kind == "DELETED" else RegionChanged(region))
 
     kinds: tuple[tuple[str, str, Callable[..., None], Callable[..., None]], ...] = (
         (
             regions_resources.pes_path(options.namespace),
             regions_resources.pe_selector(options.job),
-            surroundings.replace_elements,
-            surroundings.on_element_event,
+            health_watch.replace_elements,
+            health_watch.on_element_event,
         ),
         (
             regions_resources.pods_path(options.namespace),
             regions_resources.pod_selector(options.job),
-            surroundings.replace_pods,
-            surroundings.on_pod_event,
+            health_watch.replace_pods,
+            health_watch.on_pod_event,
         ),
         (
             regions_resources.regions_path(options.namespace),
             f"{regions_resources.JOB_LABEL}={options.job}",
-            listed,
-            event,
+            on_list,
+            on_event,
         ),
     )
     return [
@@ -274,5 +287,5 @@ def _try_parse(raw: msgspec.Raw) -> RegionResource | None:
     try:
         return parse_region_resource(raw)
     except BadInput as error:
-        _log.error("region left alone", error=str(error))
+        _log.error("skipping invalid region", error=str(error))
         return None

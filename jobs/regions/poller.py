@@ -1,7 +1,7 @@
-"""While serving: consistent regions of all clusters, every few seconds, for the history and the serving processes.
+"""Poll the consistent regions of all clusters while serving, for the store and the workers.
 
-Regions are few and drain by the minute: they are listed, not watched, so that a cluster without them costs one answer
-of 404 now and then. The last drains of each come with its resource, so that none is missed between two lists.
+There are few regions, so they are listed instead of watched. Each resource includes its recent drains, so none are
+missed between polls.
 """
 
 from collections.abc import Mapping
@@ -23,21 +23,23 @@ from pipeline.records import Batch
 
 _log = structlog.get_logger(__name__)
 
-#: The file's name in the directory that the supervisor shares with the serving processes.
+#: File in the directory that the supervisor shares with its workers.
 REGIONS_FILE = "regions.arrow"
 
-#: Seconds between two lists; runs are recorded, and what did not change is written again, that often.
+#: Polling interval, and the interval at which unchanged regions are stored again.
 POLL_INTERVAL_S, _REWRITE_INTERVAL = 10.0, timedelta(minutes=1)
 
-#: How long a write waits for the store before it is put off to the next turn.
+#: Maximum wait for the store. A failed write is retried in the next poll.
 _STORE_TIMEOUT = timedelta(seconds=3)
 
 
 class RegionPoller:
-    """Lists the regions of every cluster that is reached by the Kubernetes API."""
+    """Periodically lists the regions of every cluster that has Kubernetes settings."""
 
     def __init__(self, settings: Settings, directory: Path, interval: float = POLL_INTERVAL_S) -> None:
-        self._clusters = {each.name: each.kubernetes for each in settings.clusters if each.kubernetes is not None}
+        self._clusters = {
+            cluster.name: cluster.kubernetes for cluster in settings.clusters if cluster.kubernetes is not None
+        }
         self._store = Store(settings.store.path, min(_STORE_TIMEOUT, settings.store.deadline))
         self._path = directory / REGIONS_FILE
         self._clients: dict[str, KubernetesClient] = {}
@@ -47,12 +49,12 @@ class RegionPoller:
         self._periodic = PeriodicTask("regions", interval, self._poll)
 
     def start(self) -> None:
-        """Begin to list."""
+        """Start polling in a background thread."""
         if self._clusters:
             self._periodic.start()
 
     def close(self) -> None:
-        """Stop."""
+        """Stop polling."""
         self._periodic.close()
 
     def _poll(self) -> None:
@@ -60,7 +62,7 @@ class RegionPoller:
             try:
                 self._poll_cluster(cluster, settings)
             except ColocationError as error:
-                _log.warning("regions not followed", cluster=cluster, error=str(error))
+                _log.warning("failed to poll regions", cluster=cluster, error=str(error))
         if self._published != self._latest:
             write_regions_file(self._path, self._latest)
             self._published = dict(self._latest)
@@ -84,29 +86,29 @@ class RegionPoller:
         ingest(self._store, cluster, batch, collected=at, overlap=timedelta(0), source="regions", started=at)
 
 
-def write_regions_file(path: Path, seen: Mapping[str, tuple[pa.Table, datetime]]) -> None:
-    """Leave the regions of all clusters as one table, written aside and renamed."""
+def write_regions_file(path: Path, regions_by_cluster: Mapping[str, tuple[pa.Table, datetime]]) -> None:
+    """Atomically write the regions of all clusters as one Arrow table."""
     schema = TABLES["regions"]
     tables = [schema.empty_table()]
-    for cluster, (rows, at) in seen.items():
+    for cluster, (rows, at) in regions_by_cluster.items():
         count = rows.num_rows
-        whole = rows.append_column("cluster", pa.array([cluster] * count, pa.string()))
-        whole = whole.append_column("seen", pa.array([at] * count, schema.field("seen").type))
-        tables.append(whole.select(schema.names).cast(schema))
+        extended = rows.append_column("cluster", pa.array([cluster] * count, pa.string()))
+        extended = extended.append_column("seen", pa.array([at] * count, schema.field("seen").type))
+        tables.append(extended.select(schema.names).cast(schema))
     table = pa.concat_tables(tables).unify_dictionaries().combine_chunks()
-    aside = path.with_name(f".{path.name}")
-    with pa.OSFile(str(aside), "wb") as file, pa.ipc.new_file(file, schema) as writer:
+    temporary = path.with_name(f".{path.name}")
+    with pa.OSFile(str(temporary), "wb") as file, pa.ipc.new_file(file, schema) as writer:
         writer.write_table(table)
-    aside.replace(path)
+    temporary.replace(path)
 
 
-def read_latest_regions(directory: Path | None, known: pa.Table) -> pa.Table:
-    """The regions as the supervisor saw them last, else those that are *known* from the snapshot."""
+def read_latest_regions(directory: Path | None, fallback: pa.Table) -> pa.Table:
+    """Return the regions from the supervisor's last poll, or `fallback` if they are unavailable."""
     if directory is None:
-        return known
+        return fallback
     try:
         with pa.OSFile(str(directory / REGIONS_FILE), "rb") as file:
-            found = pa.ipc.open_file(file).read_all()
+            table = pa.ipc.open_file(file).read_all()
     except (OSError, pa.ArrowException):
-        return known
-    return found if found.schema.equals(TABLES["regions"]) else known
+        return fallback
+    return table if table.schema.equals(TABLES["regions"]) else fallback

@@ -1,7 +1,4 @@
-"""The event queue: everything that happens to the regions of a job, in the order in which it came.
-
-What is due when: one moment a key, the last one set, in memory as small as the keys.
-"""
+"""The operator's work queue and its deadline queue."""
 
 import heapq
 import threading
@@ -12,23 +9,23 @@ from typing import Generic, NamedTuple, TypeVar
 from jobs.regions.resources import RegionResource
 from rules.regions.events import Event
 
-#: Events that wait at most; the PEs repeat what is refused.
+#: Maximum number of queued events. PEs retry reports that are rejected.
 MAX_QUEUE_SIZE = 100_000
 
 
 class Recheck(NamedTuple):
-    """A PE or pod of the region changed: its health is to be looked at."""
+    """Request to recompute a region's health after one of its PEs or pods changed."""
 
 
 class RegionsListed(NamedTuple):
-    """All regions of the job that can be read; one whose name is not among *names* is gone."""
+    """Result of listing a job's regions. `names` includes invalid resources; all others were deleted."""
 
     resources: Sequence[RegionResource]
     names: frozenset[str]
 
 
 class RegionChanged(NamedTuple):
-    """A region's resource was made or changed."""
+    """A region's resource was created or updated."""
 
     resource: RegionResource
 
@@ -43,14 +40,14 @@ WatchEvent = RegionsListed | RegionChanged | RegionDeleted
 
 
 class QueueItem(NamedTuple):
-    """*what* happened to *region*, -1 where the resource itself says which."""
+    """A queued event and its region index. The index is -1 for watch events."""
 
     region: int
     payload: Event | Recheck | WatchEvent
 
 
 class WorkQueue:
-    """A bounded queue of many producers and one consumer; equal rechecks that wait are one."""
+    """Bounded FIFO queue with many producers and one consumer. Duplicate rechecks are merged."""
 
     def __init__(self, max_size: int = MAX_QUEUE_SIZE) -> None:
         self._max_size = max_size
@@ -63,7 +60,7 @@ class WorkQueue:
         return len(self._items)
 
     def put_event(self, index: int, event: Event) -> bool:
-        """Put in what PEs and people say; False where too much waits already."""
+        """Add an event from a PE or user. Return False if the queue is full or closed."""
         with self._condition:
             if len(self._items) >= self._max_size or self._closed:
                 return False
@@ -72,21 +69,21 @@ class WorkQueue:
             return True
 
     def put_recheck(self, index: int) -> None:
-        """Have a region's health looked at, once for all that asked since it was last done."""
+        """Request a health check of a region, unless one is already queued."""
         with self._condition:
             if index not in self._rechecks:
                 self._rechecks.add(index)
                 self._items.append(QueueItem(index, Recheck()))
                 self._condition.notify()
 
-    def put_watch_event(self, what: WatchEvent) -> None:
-        """Put in what is seen of the resources themselves; never refused."""
+    def put_watch_event(self, event: WatchEvent) -> None:
+        """Add a watch event, even if the queue is full."""
         with self._condition:
-            self._items.append(QueueItem(-1, what))
+            self._items.append(QueueItem(-1, event))
             self._condition.notify()
 
     def take(self, seconds: float) -> QueueItem | None:
-        """Return the next item; None where none came for *seconds*, or where the queue is closed."""
+        """Return the next item, or None if none arrives within `seconds` or the queue is closed."""
         with self._condition:
             if not self._items and not self._closed and seconds > 0:
                 self._condition.wait(seconds)
@@ -98,7 +95,7 @@ class WorkQueue:
             return item
 
     def close(self) -> None:
-        """Wake the consumer; nothing is given out any more."""
+        """Close the queue and wake the consumer."""
         with self._condition:
             self._closed = True
             self._condition.notify_all()
@@ -109,7 +106,7 @@ V = TypeVar("V")
 
 
 class Deadlines(Generic[K, V]):
-    """Setting a key again replaces what it waited for."""
+    """Priority queue with at most one deadline per key."""
 
     def __init__(self) -> None:
         self._entries: dict[K, tuple[float, int, V]] = {}
@@ -120,23 +117,23 @@ class Deadlines(Generic[K, V]):
         return len(self._heap)
 
     def set(self, key: K, at: float, value: V) -> None:
-        """Have *value* due at *at* under *key*."""
+        """Schedule `value` for time `at`, replacing the key's previous deadline."""
         self._count += 1
         self._entries[key] = (at, self._count, value)
         heapq.heappush(self._heap, (at, self._count, key))
-        if len(self._heap) > 4 * len(self._entries) + 64:  # mostly what was replaced
+        if len(self._heap) > 4 * len(self._entries) + 64:  # most heap entries are stale
             self._heap = [(at, number, key) for key, (at, number, _) in self._entries.items()]
             heapq.heapify(self._heap)
 
     def drop(self, key: K) -> None:
-        """Forget what *key* waits for."""
+        """Cancel the key's deadline, if it has one."""
         self._entries.pop(key, None)
 
     def __contains__(self, key: K) -> bool:
         return key in self._entries
 
     def next(self) -> float | None:
-        """Return when the next one is due, None for never."""
+        """Return the earliest deadline, or None if there is none."""
         while self._heap:
             at, number, key = self._heap[0]
             if key in self._entries and self._entries[key][1] == number:
@@ -145,7 +142,7 @@ class Deadlines(Generic[K, V]):
         return None
 
     def pop_due(self, now: float) -> Iterator[tuple[K, V]]:
-        """Yield and forget what is due at *now*, earliest first."""
+        """Remove and yield the keys and values that are due at `now`, earliest first."""
         while (at := self.next()) is not None and at <= now:
             _, _, key = heapq.heappop(self._heap)
             yield key, self._entries.pop(key)[2]

@@ -1,8 +1,8 @@
-"""The one consumer of the event queue: write the resource, then act.
+"""Apply queued events to the regions of a job.
 
-A transition is worked out, its resource is written at the version that is known, and only when the API server has
-accepted it are the PEs told and the timer set. Marks of single PEs are not written one by one: a controller that
-starts again resets the region anyway. What changes nothing is not written and waits for nothing.
+The reconciler computes a transition and writes the new status with optimistic locking. Only after the API server
+accepts it are PEs notified and timers started. Progress marks of individual PEs are written in batches, because a
+restarted controller resets the region anyway. Transitions that change nothing are not written.
 """
 
 import time
@@ -32,27 +32,38 @@ from rules.regions.model import Region, RegionStatus, State, restart_region
 
 _log = structlog.get_logger(__name__)
 
-#: How long marks of single PEs wait to be written, in seconds.
+#: Maximum delay before the progress marks of individual PEs are written.
 MARK_WRITE_DELAY_S = 1.0
 
-#: Pauses between tries of a write, in seconds: doubled from the first to the last.
+#: Minimum and maximum delay between attempts to write a status.
 _BACKOFF_RANGE_S = (0.1, 10.0)
 
-#: How long the consumer sleeps at most; items that wait for the regions to be known, at most.
+#: Maximum wait for a queue item, and maximum number of items buffered until all regions are loaded.
 _MAX_WAIT_S, _MAX_EARLY_ITEMS = 1.0, 10_000
 
 
 class PeNotifier(Protocol):
-    """What is needed of `jobs.regions.notifier.Notifier`."""
+    """The part of `jobs.regions.notifier.Notifier` that the reconciler uses."""
 
-    def notify(self, pes: Iterable[int]) -> None: ...
+    def notify(self, pes: Iterable[int]) -> None:
+        """Send the current notifications to the given PEs."""
+        ...
 
 
 class Reconciler:
-    """Keeps the regions of one job; `run` it in one thread.
+    """Owns the regions of one job and processes their events in a single thread.
 
-    *expected* is the number of regions without which nothing begins. *leading* says whether this operator may act.
-    *clock* gives seconds that only grow, *now* epoch milliseconds.
+    Args:
+        work_queue: Source of events.
+        resources: Reads and writes the region resources.
+        notifications: Stores the latest notification per PE and region.
+        notifier: Sends notifications to PEs.
+        health: Returns the health of a set of PEs, or None if it is unknown.
+        expected: Number of regions that must be loaded before events are processed.
+        restarted: Whether an operator has run for this job before.
+        is_leader: Returns whether this operator still holds the lease.
+        clock: Monotonic clock in seconds.
+        now: Wall clock in epoch milliseconds.
     """
 
     def __init__(
@@ -82,37 +93,37 @@ class Reconciler:
         self._deadlines: Deadlines[tuple[str, int], Timer | None] = Deadlines()
         self._early_items: list[QueueItem] = []
         self.started = False
-        #: Events that led to something, and that were ignored.
+        #: Numbers of events that caused a transition and that were ignored.
         self.handled = self.ignored = 0
 
     @property
     def regions(self) -> dict[int, Region]:
-        """The regions as they are now, for those who only read."""
-        return {index: held.region for index, held in list(self._entries.items())}
+        """Current regions by index. Safe to read from other threads."""
+        return {index: entry.region for index, entry in list(self._entries.items())}
 
     @property
     def observed_statuses(self) -> dict[int, RegionStatus]:
-        """The statuses that the resources have, as the last write or event of each said."""
-        return {index: held.observed for index, held in list(self._entries.items())}
+        """Latest status of each region in the API server, by index."""
+        return {index: entry.observed for index, entry in list(self._entries.items())}
 
     def region(self, index: int) -> Region | None:
-        """One region as it is now."""
-        held = self._entries.get(index)
-        return None if held is None else held.region
+        """Return the current state of a region, or None if it does not exist."""
+        entry = self._entries.get(index)
+        return None if entry is None else entry.region
 
     def run(self, stopped: Callable[[], bool]) -> None:
-        """Consume until *stopped*."""
+        """Process events until `stopped` returns True."""
         while not stopped():
             self.process_next(_MAX_WAIT_S)
 
     def process_next(self, timeout: float = 0.0) -> bool:
-        """Do what is due, then take one item, waiting for it for *longest* seconds at most; whether there was one."""
+        """Handle expired deadlines, then wait up to `timeout` seconds for an item. Return whether one came."""
         if not self._is_leader():
             return False
-        for (what, index), timer in list(self._deadlines.pop_due(self._clock())):
-            held = self._entries.get(index)
-            if held is not None:
-                self._call_safely(self._handle_deadline, held, what, timer)
+        for (kind, index), timer in list(self._deadlines.pop_due(self._clock())):
+            entry = self._entries.get(index)
+            if entry is not None:
+                self._call_safely(self._handle_deadline, entry, kind, timer)
         due = self._deadlines.next()
         wait = timeout if due is None else min(timeout, max(0.0, due - self._clock()))
         item = self._queue.take(wait)
@@ -124,16 +135,16 @@ class Reconciler:
     def _call_safely(self, work: Callable[..., None], *arguments: object) -> None:
         try:
             work(*arguments)
-        except Exception:  # a fault of ours in one event must not end all regions
-            _log.exception("event dropped", what=repr(arguments)[:500])
+        except Exception:  # a bug triggered by one event must not stop all regions
+            _log.exception("failed to process event; dropping it", what=repr(arguments)[:500])
 
-    def _handle_deadline(self, held: RegionEntry, what: str, timer: Timer | None) -> None:
+    def _handle_deadline(self, entry: RegionEntry, kind: str, timer: Timer | None) -> None:
         if timer is not None:
-            self._submit(held, timeout_event(timer))
-        elif held.pending is None:
-            self._write(held, Outcome(held.region))
-        elif what == "write":
-            self._flush_pending(held)
+            self._submit(entry, timeout_event(timer))
+        elif entry.pending is None:
+            self._write(entry, Outcome(entry.region))
+        elif kind == "write":
+            self._flush_pending(entry)
 
     def _handle(self, item: QueueItem) -> None:
         if isinstance(item.payload, (RegionsListed, RegionChanged, RegionDeleted)):
@@ -141,94 +152,94 @@ class Reconciler:
         elif not self.started:
             if len(self._early_items) < _MAX_EARLY_ITEMS:
                 self._early_items.append(item)
-        elif (held := self._entries.get(item.region)) is None:
+        elif (entry := self._entries.get(item.region)) is None:
             self._count_ignored(item.region, item.payload, "no such region")
         else:
-            self._submit(held, None if isinstance(item.payload, Recheck) else item.payload)
+            self._submit(entry, None if isinstance(item.payload, Recheck) else item.payload)
 
-    def _submit(self, held: RegionEntry, event: Event | None) -> None:
-        """Play *event*, None for a look at the health, unless a write of the region has to succeed first."""
-        if held.pending is not None or held.deferred:
-            held.defer(event)
+    def _submit(self, entry: RegionEntry, event: Event | None) -> None:
+        """Apply an event (None: a health check), or defer it while a status write is pending."""
+        if entry.pending is not None or entry.deferred:
+            entry.defer(event)
         else:
-            self._apply_event(held, event)
+            self._apply_event(entry, event)
 
-    def _apply_event(self, held: RegionEntry, event: Event | None) -> None:
-        region = held.region
+    def _apply_event(self, entry: RegionEntry, event: Event | None) -> None:
+        region = entry.region
         if event is None:
-            found = self._health(region.spec.pes_in_region)
-            if found is None or found.healthy is region.status.region_healthy:
+            health = self._health(region.spec.pes_in_region)
+            if health is None or health.healthy is region.status.region_healthy:
                 return
-            event = BecameHealthy(found.clean, held.restarted) if found.healthy else BecameUnhealthy(found.clean)
+            event = BecameHealthy(health.clean, entry.restarted) if health.healthy else BecameUnhealthy(health.clean)
         elif isinstance(event, OperatorReset):
-            found = self._health(region.spec.pes_in_region)
-            event = event._replace(healthy=None if found is None else found.healthy)
+            health = self._health(region.spec.pes_in_region)
+            event = event._replace(healthy=None if health is None else health.healthy)
         outcome = step(region, event, self._now())
         if outcome.ignored:
-            self._count_ignored(held.index, event, region.status.state.value)
+            self._count_ignored(entry.index, event, region.status.state.value)
             return
         self.handled += 1
         if not changes_only_marks(region.status, outcome):
-            self._write(held, outcome)
+            self._write(entry, outcome)
             return
-        held.region = outcome.region
-        if ("marks", held.index) not in self._deadlines:
-            self._deadlines.set(("marks", held.index), self._clock() + MARK_WRITE_DELAY_S, None)
+        entry.region = outcome.region
+        if ("marks", entry.index) not in self._deadlines:
+            self._deadlines.set(("marks", entry.index), self._clock() + MARK_WRITE_DELAY_S, None)
 
-    def _write(self, held: RegionEntry, outcome: Outcome) -> None:
-        """Write the resource, then act; what cannot be written now is tried again."""
-        self._deadlines.drop(("marks", held.index))
-        if outcome.region.status == held.written:
-            self._apply_effects(held, outcome)  # no update, so none to wait for
+    def _write(self, entry: RegionEntry, outcome: Outcome) -> None:
+        """Write the new status, then apply the effects. Failed writes are retried later."""
+        self._deadlines.drop(("marks", entry.index))
+        if outcome.region.status == entry.written:
+            self._apply_effects(entry, outcome)  # the stored status is already correct
             return
-        held.pending = outcome
-        self._flush_pending(held)
+        entry.pending = outcome
+        self._flush_pending(entry)
 
-    def _flush_pending(self, held: RegionEntry) -> None:
-        """Try to write what is not written yet; act, and go on with what waited for it."""
-        # Set until its outcome is known: a failure that nobody foresaw must not leave the region waiting for ever.
-        self._deadlines.set(("write", held.index), self._clock() + _BACKOFF_RANGE_S[1], None)
-        wrote = self._status_writer.write(held)
-        self._deadlines.drop(("write", held.index))
-        if wrote is WriteResult.GONE:
-            self._remove(held)
-        elif wrote is WriteResult.RETRY:
-            pause = min(_BACKOFF_RANGE_S[1], _BACKOFF_RANGE_S[0] * 2.0 ** min(held.failures - 1, 20))
-            self._deadlines.set(("write", held.index), self._clock() + pause, None)
-        elif held.pending is not None:
-            self._apply_effects(held, held.pending)
+    def _flush_pending(self, entry: RegionEntry) -> None:
+        """Try to write the pending transition. On success, apply its effects and the deferred events."""
+        # Schedule a retry first, so that an unexpected exception cannot block the region forever.
+        self._deadlines.set(("write", entry.index), self._clock() + _BACKOFF_RANGE_S[1], None)
+        result = self._status_writer.write(entry)
+        self._deadlines.drop(("write", entry.index))
+        if result is WriteResult.GONE:
+            self._remove(entry)
+        elif result is WriteResult.RETRY:
+            pause = min(_BACKOFF_RANGE_S[1], _BACKOFF_RANGE_S[0] * 2.0 ** min(entry.failures - 1, 20))
+            self._deadlines.set(("write", entry.index), self._clock() + pause, None)
+        elif entry.pending is not None:
+            self._apply_effects(entry, entry.pending)
             self._start_if_ready()
-            self._catch_up(held)
+            self._catch_up(entry)
 
-    def _catch_up(self, held: RegionEntry) -> None:
-        if held.catching_up:  # further out on the stack
+    def _catch_up(self, entry: RegionEntry) -> None:
+        if entry.catching_up:  # avoid recursion
             return
-        held.catching_up = True
+        entry.catching_up = True
         try:
-            if held.desired_spec != held.region.spec:
-                self._apply_new_spec(held)
-            while held.deferred and held.pending is None:
-                self._apply_event(held, held.deferred.popleft())
+            if entry.desired_spec != entry.region.spec:
+                self._apply_new_spec(entry)
+            while entry.deferred and entry.pending is None:
+                self._apply_event(entry, entry.deferred.popleft())
         finally:
-            held.catching_up = False
+            entry.catching_up = False
 
-    def _apply_new_spec(self, held: RegionEntry) -> None:
-        """Take over what is asked for now, before anything else that waits."""
-        triggered = held.region.spec.trigger
-        held.region, report = update_spec(held.region, held.desired_spec)
+    def _apply_new_spec(self, entry: RegionEntry) -> None:
+        """Adopt the changed spec before any deferred event is applied."""
+        previous_trigger = entry.region.spec.trigger
+        entry.region, report = update_spec(entry.region, entry.desired_spec)
         if report is not None:
-            held.deferred.appendleft(report)
-        held.defer(None)
-        if triggered is not held.desired_spec.trigger and held.region.status.state is State.PROCESSING:
-            # Between drains runs the timer of the next one, or none: whichever the trigger that was there needed.
-            self._deadlines.drop(("timer", held.index))
-            if (timer := next_drain_timer(held.region)) is not None:
-                self._deadlines.set(("timer", held.index), self._clock() + timer.seconds, timer)
+            entry.deferred.appendleft(report)
+        entry.defer(None)
+        if previous_trigger is not entry.desired_spec.trigger and entry.region.status.state is State.PROCESSING:
+            # The trigger changed between drains, so replace or cancel the periodic timer.
+            self._deadlines.drop(("timer", entry.index))
+            if (timer := next_drain_timer(entry.region)) is not None:
+                self._deadlines.set(("timer", entry.index), self._clock() + timer.seconds, timer)
 
-    def _apply_effects(self, held: RegionEntry, outcome: Outcome) -> None:
-        """The resource holds the transition now: tell the PEs, set the timer."""
-        region, before, index = outcome.region, held.written, held.index
-        held.region, held.written, held.pending = region, region.status, None
+    def _apply_effects(self, entry: RegionEntry, outcome: Outcome) -> None:
+        """Notify the PEs and update the timers after a transition has been stored."""
+        region, before, index = outcome.region, entry.written, entry.index
+        entry.region, entry.written, entry.pending = region, region.status, None
         if outcome.clear_notifications:
             self._notifications.clear(index)
         if before is not None and region.status.current_timer_seq_id != before.current_timer_seq_id:
@@ -239,77 +250,87 @@ class Reconciler:
         if outcome.timer is not None:
             self._deadlines.set(("timer", index), self._clock() + outcome.timer.seconds, outcome.timer)
         if before is None or before.state is not region.status.state:
-            _log.info("region", region=index, state=region.status.state.value, told=outcome.notification)
+            _log.info(
+                "region state changed",
+                region=index,
+                state=region.status.state.value,
+                notification=outcome.notification,
+            )
 
-    def _handle_watch_event(self, what: WatchEvent) -> None:
-        seen: Iterable[RegionResource] = ()
-        if isinstance(what, RegionsListed):
-            seen = what.resources
-            gone = [held for held in self._entries.values() if held.name not in what.names]
-        elif isinstance(what, RegionChanged):
-            seen, gone = (what.resource,), []
+    def _handle_watch_event(self, event: WatchEvent) -> None:
+        changed: Iterable[RegionResource] = ()
+        if isinstance(event, RegionsListed):
+            changed = event.resources
+            deleted = [entry for entry in self._entries.values() if entry.name not in event.names]
+        elif isinstance(event, RegionChanged):
+            changed, deleted = (event.resource,), []
         else:
-            gone = [held for held in self._entries.values() if held.name == what.name]
-        for held in gone:
-            self._remove(held)
-        for resource in seen:
+            deleted = [entry for entry in self._entries.values() if entry.name == event.name]
+        for entry in deleted:
+            self._remove(entry)
+        for resource in changed:
             self._add_or_update(resource)
         self._start_if_ready()
 
     def _add_or_update(self, resource: RegionResource) -> None:
         spec, status = resource.region.spec, resource.region.status
-        held = self._entries.get(spec.region_index)
-        if held is not None and held.name != resource.name:
-            _log.error("two resources of one region", region=held.index, used=held.name, unused=resource.name)
-        elif held is not None:
-            # Its dynamic part is ours, and newer here than what is seen of it.
-            held.desired_spec = spec
-            held.observe(resource.version, status)
-            if held.pending is None:
-                self._catch_up(held)
+        entry = self._entries.get(spec.region_index)
+        if entry is not None and entry.name != resource.name:
+            _log.error(
+                "two resources have the same region index; ignoring one",
+                region=entry.index,
+                used=entry.name,
+                unused=resource.name,
+            )
+        elif entry is not None:
+            # Adopt only the spec: the status in memory is at least as new as the watched one.
+            entry.desired_spec = spec
+            entry.observe(resource.version, status)
+            if entry.pending is None:
+                self._catch_up(entry)
         else:
-            for other in [each for each in self._entries.values() if each.name == resource.name]:
-                self._remove(other)  # it has another index now; two regions would write one resource
-            used = status.state is not State.STARTED or status.region_healthy or self.started
-            again = resource.has_status and (self._restarted or used)
-            region = restart_region(resource.region) if again else resource.region
+            for other in [candidate for candidate in self._entries.values() if candidate.name == resource.name]:
+                self._remove(other)  # its index changed, and two regions must not write the same resource
+            was_active = status.state is not State.STARTED or status.region_healthy or self.started
+            needs_restart = resource.has_status and (self._restarted or was_active)
+            region = restart_region(resource.region) if needs_restart else resource.region
             written = status if resource.has_status else None
-            held = RegionEntry(
+            entry = RegionEntry(
                 resource.name,
                 resource.version,
                 region,
                 written,
                 spec,
-                again or self._restarted,
+                needs_restart or self._restarted,
                 status,
                 resource.version,
             )
-            self._entries[held.index] = held
-            self._write(held, Outcome(region))
+            self._entries[entry.index] = entry
+            self._write(entry, Outcome(region))
             if self.started:
-                self._submit(held, None)
+                self._submit(entry, None)
 
-    def _remove(self, held: RegionEntry) -> None:
-        self._entries.pop(held.index, None)
-        self._notifications.clear(held.index)
-        for what in ("timer", "write", "marks"):
-            self._deadlines.drop((what, held.index))
-        _log.info("region is gone", region=held.index)
+    def _remove(self, entry: RegionEntry) -> None:
+        self._entries.pop(entry.index, None)
+        self._notifications.clear(entry.index)
+        for kind in ("timer", "write", "marks"):
+            self._deadlines.drop((kind, entry.index))
+        _log.info("region was deleted", region=entry.index)
 
     def _start_if_ready(self) -> None:
-        """Begin to handle events once all regions are known and their resources written."""
+        """Start processing events once all regions are loaded and their statuses are written."""
         if self.started or len(self._entries) < self._expected:
             return
-        if any(held.written is None or held.pending is not None for held in self._entries.values()):
+        if any(entry.written is None or entry.pending is not None for entry in self._entries.values()):
             return
         self.started = True
-        _log.info("all regions are known", regions=len(self._entries), restarted=self._restarted)
-        for held in list(self._entries.values()):
-            self._submit(held, None)
+        _log.info("all regions loaded", regions=len(self._entries), restarted=self._restarted)
+        for entry in list(self._entries.values()):
+            self._submit(entry, None)
         early, self._early_items = self._early_items, []
         for item in early:
             self._call_safely(self._handle, item)
 
-    def _count_ignored(self, index: int, event: object, why: str) -> None:
+    def _count_ignored(self, index: int, event: object, reason: str) -> None:
         self.ignored += 1
-        _log.debug("ignored", region=index, what=repr(event), why=why)
+        _log.debug("event ignored", region=index, what=repr(event), why=reason)

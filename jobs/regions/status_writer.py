@@ -1,7 +1,4 @@
-"""Writes regions' resources at the version that is known, and finds out what became of a write that was refused.
-
-One region in the operator's memory: as it is, as its resource was last written, and what waits for a write.
-"""
+"""Track each region's unwritten changes, and write its status with optimistic locking."""
 
 from collections import deque
 from dataclasses import dataclass, field
@@ -15,18 +12,27 @@ from pipeline.errors import BadInput, SourceError
 from rules.regions.events import Event, Outcome
 from rules.regions.model import Region, RegionSpec, RegionStatus, restart_region
 
-#: Events that wait behind a write that does not succeed, for one region; the oldest go first.
+#: Maximum number of deferred events per region. The oldest are dropped first.
 MAX_DEFERRED_EVENTS = 10_000
 
 
 @dataclass(slots=True)
 class RegionEntry:
-    """*written* is the status that the API server accepted last, at *version*; None before the first write.
+    """The operator's in-memory state of one region.
 
-    *shown* is the status that the resource has at *shown_at*, as an accepted write or an event said: what the gauges
-    show, whoever wrote it. *unwritten* is a transition whose resource is not written yet: nothing more happens to the
-    region until it is, and what comes is *waiting* (None: a look at the health). *asked* is the static part that was
-    seen last. *restarted*: the region's first healthy moment has to reset it.
+    Attributes:
+        name: Name of the resource.
+        version: Resource version for the next write.
+        region: Current state, including marks that are not written yet.
+        written: Last status that the API server accepted, or None before the first write.
+        desired_spec: Latest spec from the watch.
+        restarted: Whether the region must be reset when it first becomes healthy.
+        observed: Latest status in the API server, whoever wrote it. The metrics report this one.
+        observed_version: Resource version of `observed`.
+        pending: Transition that is not written yet. It blocks all further events.
+        failures: Number of consecutive failed writes.
+        catching_up: Whether deferred events are being applied.
+        deferred: Events that arrived while a write was pending. None stands for a health check.
     """
 
     name: str
@@ -44,26 +50,27 @@ class RegionEntry:
 
     @property
     def index(self) -> int:
+        """Index of the region within its job."""
         return self.region.spec.region_index
 
     def observe(self, version: str, status: RegionStatus) -> None:
-        """Have the gauges show *status*, unless what they show is known to be newer."""
+        """Record a status from the API server, unless a newer one has already been observed."""
         if not _is_older(version, self.observed_version):
             self.observed, self.observed_version = status, version
 
     def defer(self, event: Event | None) -> None:
-        """Keep *event* for later; looks at the health in a row are one."""
+        """Queue an event until the pending write succeeds. Consecutive health checks are merged."""
         if event is not None or not self.deferred or self.deferred[-1] is not None:
             self.deferred.append(event)
 
 
-def _is_older(one: str, other: str) -> bool:
-    """Whether version *one* of a resource came before *other*; versions that are no numbers have no order."""
-    return one.isdecimal() and other.isdecimal() and int(one) < int(other)
+def _is_older(version: str, other: str) -> bool:
+    """Compare resource versions. Versions that are not numeric have no order."""
+    return version.isdecimal() and other.isdecimal() and int(version) < int(other)
 
 
 def changes_only_marks(before: RegionStatus, outcome: Outcome) -> bool:
-    """Whether a PE was marked and nothing else happened."""
+    """Return whether a transition only updates the progress mark of a PE."""
     after = outcome.region.status
     return (
         outcome.notification is None
@@ -75,20 +82,24 @@ def changes_only_marks(before: RegionStatus, outcome: Outcome) -> bool:
 
 _log = structlog.get_logger(__name__)
 
-#: Times that a write is tried at once where others change the resource meanwhile.
+#: Number of immediate attempts when a write conflicts with another change.
 _MAX_CONFLICT_ATTEMPTS = 5
 
 
 class RegionApi(Protocol):
-    """What is needed of `jobs.regions.resources.JobResources`."""
+    """The part of `jobs.regions.resources.JobResources` that the status writer uses."""
 
-    def read_region(self, name: str) -> RegionResource: ...
+    def read_region(self, name: str) -> RegionResource:
+        """Read a region's resource."""
+        ...
 
-    def write_status(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str: ...
+    def write_status(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
+        """Replace a region's status at `version`, and return the new version."""
+        ...
 
 
 class WriteResult(Enum):
-    """What became of a write."""
+    """Result of a status write: accepted, to be retried later, or the resource was deleted."""
 
     ACCEPTED = "accepted"
     RETRY = "later"
@@ -96,63 +107,63 @@ class WriteResult(Enum):
 
 
 class RegionStatusWriter:
-    """Writes what a region has *unwritten*."""
+    """Writes pending transitions to the API server and resolves conflicts."""
 
     def __init__(self, resources: RegionApi) -> None:
         self._resources = resources
 
-    def write(self, held: RegionEntry) -> WriteResult:
-        """Write once, and again only where the refusal itself says how.
+    def write(self, entry: RegionEntry) -> WriteResult:
+        """Write the entry's pending transition, retrying immediately after conflicts.
 
-        LATER leaves everything as it is, with one failure more. Where others changed the dynamic part, *unwritten*
-        is replaced by what a controller does that starts again: nobody here knows what was told meanwhile.
+        If another client changed the status, this operator cannot know which notifications the PEs received. The
+        pending transition is then replaced by a controller restart, which leads to a reset.
         """
         for _ in range(_MAX_CONFLICT_ATTEMPTS):
-            outcome = held.pending
+            outcome = entry.pending
             assert outcome is not None
             try:
-                held.version = self._resources.write_status(
-                    held.name, held.version, outcome.region.spec, outcome.region.status
+                entry.version = self._resources.write_status(
+                    entry.name, entry.version, outcome.region.spec, outcome.region.status
                 )
             except Conflict as conflict:
-                wrote = self._resolve_conflict(held, outcome, conflict)
-                if wrote is None:
+                result = self._resolve_conflict(entry, outcome, conflict)
+                if result is None:
                     continue
-                return wrote
+                return result
             except SourceError as error:
-                return self._handle_error(held, error)
-            held.failures = 0
-            held.observe(held.version, outcome.region.status)
+                return self._handle_error(entry, error)
+            entry.failures = 0
+            entry.observe(entry.version, outcome.region.status)
             return WriteResult.ACCEPTED
-        return self._retry_later(held, "others change it all the time")
+        return self._retry_later(entry, "too many conflicting updates")
 
-    def _resolve_conflict(self, held: RegionEntry, outcome: Outcome, conflict: SourceError) -> WriteResult | None:
-        """Look at what the resource is now; None where the write is to be tried again."""
+    def _resolve_conflict(self, entry: RegionEntry, outcome: Outcome, conflict: SourceError) -> WriteResult | None:
+        """Reread the resource after a conflict. Return None if the write should be repeated now."""
         try:
-            current = self._resources.read_region(held.name)
+            current = self._resources.read_region(entry.name)
         except SourceError as error:
-            return self._handle_error(held, error)
+            return self._handle_error(entry, error)
         except BadInput as error:
-            return self._retry_later(held, f"{conflict}; {error}")
-        held.version = current.version
+            return self._retry_later(entry, f"{conflict}; {error}")
+        entry.version = current.version
         status = current.region.status
-        held.observe(current.version, status)
-        if status == outcome.region.status:  # our own write, whose answer was lost
+        entry.observe(current.version, status)
+        if status == outcome.region.status:  # an earlier write succeeded, but its response was lost
             return WriteResult.ACCEPTED
-        if status != held.written and (held.written is not None or current.has_status):
-            _log.warning("region was changed by others: taken up as after a restart", region=held.index)
+        if status != entry.written and (entry.written is not None or current.has_status):
+            _log.warning("region status was changed externally; resetting it as after a restart", region=entry.index)
             region = restart_region(current.region)
-            held.restarted, held.written = True, status
-            held.pending = Outcome(region, clear_notifications=True)
-            held.defer(None)
+            entry.restarted, entry.written = True, status
+            entry.pending = Outcome(region, clear_notifications=True)
+            entry.defer(None)
         return None
 
-    def _handle_error(self, held: RegionEntry, error: SourceError) -> WriteResult:
+    def _handle_error(self, entry: RegionEntry, error: SourceError) -> WriteResult:
         if error.reason == "status_404":
             return WriteResult.GONE
-        return self._retry_later(held, str(error))
+        return self._retry_later(entry, str(error))
 
-    def _retry_later(self, held: RegionEntry, why: str) -> WriteResult:
-        held.failures += 1
-        _log.warning("region not written yet", region=held.index, error=why)
+    def _retry_later(self, entry: RegionEntry, reason: str) -> WriteResult:
+        entry.failures += 1
+        _log.warning("failed to write region status; will retry", region=entry.index, error=reason)
         return WriteResult.RETRY

@@ -1,1 +1,1 @@
-"""What stays up: the scheduler, the writer, the watches that feed the history, and the processes that serve."""
+"""The parent process of ``colocate serve``: runs workers, scheduled jobs and watches."""

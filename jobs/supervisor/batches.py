@@ -1,6 +1,6 @@
-"""What a watch sees, as batches for the history: changes gathered by object, whole lists, and no more than fits.
+"""Collect watch events for pods and nodes into batches for the store.
 
-A feed is written by its watch's thread and read by the writer's. It knows no network and no database.
+The watch thread adds events, and the writer thread takes batches. This module does no I/O.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -23,7 +23,7 @@ from pipeline.schemas import NODES, PLACEMENTS
 
 _log = structlog.get_logger(__name__)
 
-#: Objects whose changes wait to be written, at most.
+#: Maximum number of objects with unwritten changes.
 MAX_PENDING = 100_000
 
 Row = tuple[object, ...]
@@ -35,38 +35,38 @@ _FUNCTION_FROM = PLACEMENTS.get_field_index("function_from")
 
 
 class BacklogOverflowError(Exception):
-    """More changes wait than are kept: they were dropped, and the objects are to be listed anew."""
+    """Too many changes were pending. They were dropped, and the objects must be listed again."""
 
 
 @dataclass(frozen=True, slots=True)
 class TimedBatch:
-    """A batch of what was so at *at*; parts are written in their order."""
+    """A batch and the time at which it was observed. Batches must be written in order."""
 
     batch: Batch
     at: datetime
 
 
 class Batcher(Protocol):
-    """What `jobs.supervisor.watches` needs of a feed; *table* is the name of the source too."""
+    """Turns the watch events of one resource into batches. `table` is also the name of the source."""
 
     table: str
     path: str
     field_selector: str
 
     def replace(self, raws: Sequence[msgspec.Raw], at: datetime) -> None:
-        """Take a whole list."""
+        """Add the result of a full list."""
 
     def event(self, kind: str, raw: msgspec.Raw, at: datetime) -> None:
-        """Take one change; raises `OverflowingError`."""
+        """Add a watch event. Raises `BacklogOverflowError` if too many changes are pending."""
 
     def take(self) -> list[TimedBatch]:
-        """Return what is new since the last call."""
+        """Return the batches collected since the last call."""
 
     def pending_count(self) -> int:
-        """Return the number of objects whose changes were not taken yet."""
+        """Return the number of objects with pending changes."""
 
     def take_rejected_count(self) -> int:
-        """Return how many objects could not be used since the last call."""
+        """Return the number of malformed objects since the last call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,10 +88,13 @@ _POD_DECODER = msgspec.json.Decoder(_PodObject)
 
 
 class PodBatcher:
-    """Pods that have a node. *known* functions, for the names of pods, may be replaced at any time.
+    """Turns events of scheduled pods into placement rows.
 
-    Of each pod that lives it keeps whether its function is known and what its row was made of, as a hash: a change of
-    nothing that is kept makes no row, and a label that comes later is dated by its event.
+    For each pod it remembers a hash of the last row and whether the function was known. Irrelevant updates therefore
+    produce no row, and a function label that is added later gets the time of its event.
+
+    Attributes:
+        functions: Known functions, used to identify pods by name. May be replaced at any time.
     """
 
     table = "placements"
@@ -109,19 +112,21 @@ class PodBatcher:
         self._rejected = 0
 
     def replace(self, raws: Sequence[msgspec.Raw], at: datetime) -> None:
-        found, refused = parse_items("pods", raws, objects.parse_pod)
-        rows = [placements.placement_row(each, at, self._labels, self.functions) for each in found if each.node]
+        """Add the result of a full list."""
+        pods, rejected = parse_items("pods", raws, objects.parse_pod)
+        rows = [placements.placement_row(pod, at, self._labels, self.functions) for pod in pods if pod.node]
         with self._lock:
-            # A list that was not taken yet is as good as so many changes: the next says what has gone since.
+            # Keep an unwritten list as individual changes. The new list then shows which pods are gone.
             for row in (*(self._list.rows if self._list is not None else ()), *self._changed.values()):
                 _merge_row(self._before_list, row)
             if len(self._before_list) > self._limit:
                 self._before_list.clear()
-            self._list, self._changed = _PodList(rows, refused, at), {}
+            self._list, self._changed = _PodList(rows, rejected, at), {}
             self._seen = {str(row[0]): _summary(row) for row in rows}
-            self._rejected += len(refused)
+            self._rejected += len(rejected)
 
     def event(self, kind: str, raw: msgspec.Raw, at: datetime) -> None:
+        """Add a watch event. Raises `BacklogOverflowError` if too many changes are pending."""
         try:
             pod = objects.parse_pod(raw)
         except BadInput as error:
@@ -133,22 +138,23 @@ class PodBatcher:
             return
         row = placements.placement_row(pod, at, self._labels, self.functions, deleted=kind == "DELETED")
         with self._lock:
-            had_function, facts = self._seen.get(pod.uid, (True, 0))
+            had_function, previous_hash = self._seen.get(pod.uid, (True, 0))
             if not had_function and row[_FUNCTION] is not None and not row[_NAMED]:
                 row = (*row[:_FUNCTION_FROM], at, *row[_FUNCTION_FROM + 1 :])
             summary = _summary(row)
             if kind == "DELETED":
                 self._seen.pop(pod.uid, None)
-            elif summary[1] == facts:
+            elif summary[1] == previous_hash:
                 return
             else:
                 self._seen[pod.uid] = summary
             _merge_row(self._changed, row)
             if len(self._changed) > self._limit:
                 self._before_list, self._list, self._changed = {}, None, {}
-                raise BacklogOverflowError(f"changes of more than {self._limit} pods wait to be written")
+                raise BacklogOverflowError(f"more than {self._limit} pods have unwritten changes; listing again")
 
     def take(self) -> list[TimedBatch]:
+        """Return the changes before the latest list, the list itself, and the changes after it."""
         with self._lock:
             before, listed, changed = self._before_list, self._list, self._changed
             self._before_list, self._list, self._changed = {}, None, {}
@@ -159,9 +165,11 @@ class PodBatcher:
         return [*parts, _pod_changes(changed)] if changed else parts
 
     def pending_count(self) -> int:
+        """Return the number of pods with pending changes. A pending list counts as one."""
         return len(self._changed) + len(self._before_list) + (1 if self._list is not None else 0)
 
     def take_rejected_count(self) -> int:
+        """Return the number of malformed pods since the last call."""
         with self._lock:
             count, self._rejected = self._rejected, 0
         return count
@@ -169,10 +177,10 @@ class PodBatcher:
     def _reject(self, error: BadInput) -> None:
         with self._lock:
             self._rejected += 1
-        _log.warning("pod left out of the history", error=str(error))
+        _log.warning("skipping malformed pod", error=str(error))
 
     def _forget(self, raw: msgspec.Raw) -> None:
-        """Nobody can say more of a pod that was unreadable to its end; the next list ends what was known of it."""
+        """Stop tracking a deleted pod that cannot be decoded. The next full list ends its placement."""
         try:
             uid = _POD_DECODER.decode(raw).metadata.uid
         except msgspec.MsgspecError:
@@ -182,30 +190,32 @@ class PodBatcher:
 
 
 def _summary(row: Row) -> tuple[bool, int]:
-    """Whether the function is known, and what tells two rows of one pod apart, their time aside."""
+    """Return whether the function is known, and a hash of the row without its observation times."""
     return row[_FUNCTION] is not None, hash((*row[:_POD_AT], *row[_POD_AT + 1 : _FUNCTION_FROM]))
 
 
 def _merge_row(rows: dict[str, Row], row: Row) -> None:
-    """Put the newer *row* of a pod over a former one, whose date of the label stays."""
+    """Replace a pod's row, keeping the time at which its function label first appeared."""
     uid = str(row[0])
-    former = rows.get(uid)
-    if former is not None and row[_FUNCTION_FROM] is None and former[_FUNCTION_FROM] is not None:
-        row = (*row[:_FUNCTION_FROM], former[_FUNCTION_FROM], *row[_FUNCTION_FROM + 1 :])
+    previous = rows.get(uid)
+    if previous is not None and row[_FUNCTION_FROM] is None and previous[_FUNCTION_FROM] is not None:
+        row = (*row[:_FUNCTION_FROM], previous[_FUNCTION_FROM], *row[_FUNCTION_FROM + 1 :])
     rows[uid] = row
 
 
 def _pod_changes(rows: dict[str, Row]) -> TimedBatch:
-    given = list(rows.values())
-    return TimedBatch(Batch("placements", rows_to_table(PLACEMENTS, given), complete=False), _latest(given, _POD_AT))
+    changed = list(rows.values())
+    return TimedBatch(
+        Batch("placements", rows_to_table(PLACEMENTS, changed), complete=False), _latest(changed, _POD_AT)
+    )
 
 
-def _latest(rows: Iterable[Row], place: int) -> datetime:
-    return max(at for row in rows if isinstance(at := row[place], datetime))
+def _latest(rows: Iterable[Row], column: int) -> datetime:
+    return max(at for row in rows if isinstance(at := row[column], datetime))
 
 
 class NodeBatcher:
-    """All nodes; *reader* makes one of an object. A change of nothing but a heartbeat is none."""
+    """Turns node events into node rows. Heartbeat-only updates are ignored."""
 
     table = "nodes"
     path = nodes.PATH
@@ -221,14 +231,16 @@ class NodeBatcher:
         self._rejected = 0
 
     def replace(self, raws: Sequence[msgspec.Raw], at: datetime) -> None:
-        found, refused = parse_items(self.table, raws, self._reader)
+        """Add the result of a full list."""
+        parsed, rejected = parse_items(self.table, raws, self._reader)
         with self._lock:
-            self._rows = {each.name: nodes.node_row(each, at) for each in found}
-            self._malformed = {refusal.what.rpartition("/")[2]: refusal for refusal in refused}
+            self._rows = {node.name: nodes.node_row(node, at) for node in parsed}
+            self._malformed = {refusal.what.rpartition("/")[2]: refusal for refusal in rejected}
             self._changed, self._full_list_at = set(), at
-            self._rejected += len(refused)
+            self._rejected += len(rejected)
 
     def event(self, kind: str, raw: msgspec.Raw, at: datetime) -> None:
+        """Add a watch event."""
         if kind == "DELETED":
             self._remove(object_name(raw), at)
             return
@@ -240,30 +252,32 @@ class NodeBatcher:
         row = nodes.node_row(node, at)
         with self._lock:
             self._malformed.pop(node.name, None)
-            former = self._rows.get(node.name)
-            if former is None or _without_time(former) != _without_time(row):
+            previous = self._rows.get(node.name)
+            if previous is None or _without_time(previous) != _without_time(row):
                 self._rows[node.name] = row
                 self._changed.add(node.name)
 
     def take(self) -> list[TimedBatch]:
-        """Return the changed nodes; all of them where one is gone, as only a whole list can say so."""
+        """Return the changed nodes, or all nodes after a deletion, which only a full list can express."""
         with self._lock:
-            changed, whole = self._changed, self._full_list_at
+            changed, full_list_at = self._changed, self._full_list_at
             self._changed, self._full_list_at = set(), None
-            if whole is None:
+            if full_list_at is None:
                 rows = [self._rows[name] for name in changed]
             else:
-                rows = [row if name in changed else _with_time(row, whole) for name, row in self._rows.items()]
-            odd = tuple(self._malformed.values())
-        given = Batch(self.table, rows_to_table(NODES, rows), rejected=odd, complete=whole is not None)
+                rows = [row if name in changed else _with_time(row, full_list_at) for name, row in self._rows.items()]
+            malformed = tuple(self._malformed.values())
+        batch = Batch(self.table, rows_to_table(NODES, rows), rejected=malformed, complete=full_list_at is not None)
         if rows:
-            return [TimedBatch(given, _latest(rows, _NODE_AT))]
-        return [TimedBatch(given, whole)] if whole is not None else []
+            return [TimedBatch(batch, _latest(rows, _NODE_AT))]
+        return [TimedBatch(batch, full_list_at)] if full_list_at is not None else []
 
     def pending_count(self) -> int:
+        """Return the number of nodes with pending changes. A pending list counts as one."""
         return len(self._changed) + (1 if self._full_list_at is not None else 0)
 
     def take_rejected_count(self) -> int:
+        """Return the number of malformed nodes since the last call."""
         with self._lock:
             count, self._rejected = self._rejected, 0
         return count
@@ -276,11 +290,11 @@ class NodeBatcher:
             self._full_list_at = at
 
     def _reject(self, name: str, error: BadInput) -> None:
-        """An odd node is still there: what was known of it stands."""
+        """Record a malformed node. It still exists, so its last valid row is kept."""
         with self._lock:
             self._malformed[name] = Rejection(f"{self.table}/{name}", str(error))
             self._rejected += 1
-        _log.warning("node left out of the history", error=str(error))
+        _log.warning("skipping malformed node", error=str(error))
 
 
 def _without_time(row: Row) -> Row:

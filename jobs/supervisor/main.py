@@ -1,8 +1,8 @@
-"""``colocate serve``: the supervisor, which owns the scheduler and the writer and keeps the serving processes.
+"""Entry point of ``colocate serve``.
 
-It opens the listening socket, runs collections and learning as child processes with a limit, writes decisions and
-what it sees of nodes and pods to the history, replaces serving processes that end, and takes everything with it when
-it ends. As a replica (`replica.writer`) it has no history of its own: it fetches and hands back instead.
+The supervisor opens the listening socket, starts the workers and restarts those that exit. It runs collection and
+training as child processes, and writes decisions and watched changes to the store. A replica (`replica.writer`) has
+no store: it fetches the writer's snapshot and forwards its decisions instead.
 """
 
 import contextlib
@@ -36,19 +36,30 @@ from pipeline.errors import TemporaryError
 
 _log = structlog.get_logger(__name__)
 
-#: How often the serving processes are looked at, decisions are written to the history, and it is read what became of
-#: them, in seconds.
+#: Intervals for polling workers, flushing decisions to the store, and reading decision outcomes.
 _POLL_INTERVAL_S, _FLUSH_INTERVAL_S, _OUTCOME_INTERVAL_S = 0.2, 10.0, 30.0
 
-#: How long what became of decisions waits for the store before it is put off to the next turn.
+#: Maximum wait for the store when reading outcomes. A failed read is retried in the next interval.
 _STORE_TIMEOUT = timedelta(seconds=3)
 
-#: How long the last flush may take in seconds; what it does not get to lies in the spool for the next start.
+#: Decisions that the final flush misses stay in the spool until the next start.
 _FINAL_FLUSH_TIMEOUT_S = 10.0
 
 
 def serve(settings: Settings, config_path: Path | None, *, schedule: bool) -> int:
-    """Serve until SIGTERM, SIGINT or SIGHUP; returns the exit code. Raises `BadInput` before anything starts."""
+    """Run the supervisor until it receives SIGTERM, SIGINT or SIGHUP.
+
+    Args:
+        settings: The loaded settings.
+        config_path: Settings file to pass to child processes.
+        schedule: Whether to run collection and training.
+
+    Returns:
+        The exit code.
+
+    Raises:
+        BadInput: If the settings are invalid. Nothing has been started at that point.
+    """
     logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
     served_cluster_name(settings)
     create_tls_context(settings.serve)
@@ -57,7 +68,7 @@ def serve(settings: Settings, config_path: Path | None, *, schedule: bool) -> in
     jobs = plan_jobs(settings, config_path) if schedule else []
     with (
         listener.bind_socket(settings.serve) as sock,
-        # What is still being written into it must not make the end an error.
+        # Files that are still being written must not make the shutdown fail.
         tempfile.TemporaryDirectory(prefix=f"colocate-serve-{os.getpid()}-", ignore_cleanup_errors=True) as name,
     ):
         return _Supervisor(settings, config_path, jobs, sock.fileno(), Path(name)).run(sock.getsockname())
@@ -124,8 +135,7 @@ class _Supervisor:
         return code or 0
 
     def _close(self, servers: WorkerPool) -> None:
-        """End all parts side by side, since each may take seconds of the time that ending has (`ending.LIMIT`); then
-        write what they decided last."""
+        """Stop all components concurrently to meet the shutdown deadline, then flush the last decisions."""
         parts: list[Callable[[], None]] = [self._refresher.close, servers.stop]
         if self._republisher is not None:
             parts.append(self._republisher.close)
@@ -135,33 +145,33 @@ class _Supervisor:
             parts.append(self._watches.close)
         if self._scheduler is not None:
             parts.append(self._scheduler.stop)
-        with ThreadPoolExecutor(len(parts)) as beside:
-            ending = [beside.submit(part) for part in parts]
+        with ThreadPoolExecutor(len(parts)) as executor:
+            futures = [executor.submit(part) for part in parts]
         self._flusher.close(timeout=_FINAL_FLUSH_TIMEOUT_S)
-        for each in ending:
-            each.result()
+        for future in futures:
+            future.result()
 
     def _start_worker(self, slot: int) -> processes.Process:
         config = ("--config", str(self._config_path)) if self._config_path is not None else ()
-        given = ("--descriptor", str(self._descriptor), "--directory", str(self._directory), "--slot", str(slot))
+        arguments = ("--descriptor", str(self._descriptor), "--directory", str(self._directory), "--slot", str(slot))
         if (shared := self._unwritten) is None:
-            return processes.start_child("jobs.server.main", (*config, *given), (self._descriptor,))
+            return processes.start_child("jobs.server.main", (*config, *arguments), (self._descriptor,))
         more = ("--unwritten", str(shared))
-        return processes.start_child("jobs.server.main", (*config, *given, *more), (self._descriptor, shared))
+        return processes.start_child("jobs.server.main", (*config, *arguments, *more), (self._descriptor, shared))
 
     def _report_source_health(self) -> None:
-        """Say how the sources fare as soon as a collection has ended, not only with the next snapshot."""
+        """Publish source health right after a collection, without waiting for the next snapshot."""
         try:
             self._status_writer.set_source_health(health_from_table(self._store.read(queries.read_source_health)))
         except Exception as error:
-            _log.warning("health not read", error=f"{type(error).__name__}: {error}")
+            _log.warning("failed to read source health", error=f"{type(error).__name__}: {error}")
 
     def _report_outcomes(self) -> None:
         if self._store.path.exists():
-            # Numbers that change with the learning can wait for who holds the store; ending must not wait for them.
+            # Outcomes change slowly, so skip this read if the store is busy instead of delaying a shutdown.
             with contextlib.suppress(TemporaryError):
-                found = Store(self._store.path, _STORE_TIMEOUT).read(decisions.summarize_outcomes)
-                self._status_writer.set_outcomes([status.OutcomeStatus(**row) for row in found.to_pylist()])
+                outcomes = Store(self._store.path, _STORE_TIMEOUT).read(decisions.summarize_outcomes)
+                self._status_writer.set_outcomes([status.OutcomeStatus(**row) for row in outcomes.to_pylist()])
 
     def _flush_decisions(self) -> None:
         try:

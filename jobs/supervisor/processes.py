@@ -1,14 +1,6 @@
-"""Child processes of the supervisor: in a process group of their own, tied to it, ended when they take too long.
+"""Start, supervise and stop child processes: scheduled jobs and HTTP workers.
 
-Runs a module as a child that does not outlive its supervisor.
-
-``python -m jobs.supervisor.processes PARENT NICENESS MODULE ARGUMENT...``
-
-On Linux the kernel kills the child when the thread that started it ends (``PR_SET_PDEATHSIG``), also where the
-supervisor was killed itself. It is set here and not between fork and exec, which is not safe in a process with
-threads.
-
-Keeps the serving processes: starts them, and starts one again, with growing pauses, when it ends by itself.
+Each child runs in its own process group and exits when the supervisor does.
 """
 
 import ctypes
@@ -25,10 +17,10 @@ from threading import Event, Lock
 
 import structlog
 
-#: How long a child has between the request to end and being killed.
+#: Time between SIGTERM and SIGKILL.
 GRACE_PERIOD_S = 5.0
 
-#: How much a job gives way (https://man7.org/linux/man-pages/man2/nice.2.html): some minutes' work waits for no pod.
+#: Background jobs run at a lower CPU priority, so that they do not delay webhook requests.
 _JOB_NICENESS = 10
 
 Process = subprocess.Popen[bytes]
@@ -36,7 +28,7 @@ Process = subprocess.Popen[bytes]
 
 @dataclass(frozen=True, slots=True)
 class ExitStatus:
-    """How a child ended: its exit code (negative: the signal), or that it ran into its limit."""
+    """Result of a child process. A negative `code` is the signal that killed it."""
 
     code: int
     seconds: float
@@ -46,10 +38,15 @@ class ExitStatus:
 def start_child(
     module: str, arguments: Sequence[str], pass_fds: Sequence[int] = (), *, quiet: bool = False
 ) -> Process:
-    """Start ``python -m MODULE ARGUMENT...``; call it from a thread that lives as long as the child may.
+    """Start ``python -m MODULE ARGUMENT...`` as a child process.
 
-    The child reads nothing, and writes where the supervisor does; when *quiet*, on standard error alone, as lines of
-    the log, and it gives way to those that answer where they share a core.
+    On Linux the child is killed when the calling thread exits, so that thread must outlive it.
+
+    Args:
+        module: Module to run.
+        arguments: Its command-line arguments.
+        pass_fds: File descriptors that the child inherits.
+        quiet: Run as a background job: discard standard output, write only log lines, and lower the CPU priority.
     """
     niceness = _JOB_NICENESS if quiet else 0
     logged = {"COLOCATE_LOGGED": "1"} if quiet else {}
@@ -65,7 +62,7 @@ def start_child(
 
 
 def terminate_children(processes: Sequence[Process], grace: float | None = None) -> None:
-    """Ask *processes* to end, wait, and kill with all their children what is left after *grace* (`GRACE`) seconds."""
+    """Send SIGTERM to the process groups, and SIGKILL to those still running after `grace` seconds."""
     for process in processes:
         _signal_group(process, signal.SIGTERM)
     until = time.monotonic() + (GRACE_PERIOD_S if grace is None else grace)
@@ -78,7 +75,7 @@ def terminate_children(processes: Sequence[Process], grace: float | None = None)
 
 
 def _signal_group(process: Process, number: signal.Signals) -> None:
-    """Signal the whole group, which exists for as long as the child was not waited for."""
+    """Signal a child's process group, unless the child has already exited."""
     if process.poll() is None:
         try:
             os.killpg(process.pid, number)
@@ -87,7 +84,7 @@ def _signal_group(process: Process, number: signal.Signals) -> None:
 
 
 class JobRunner:
-    """Runs children one at a time a thread, each at most for its limit; `stop` ends all and refuses more."""
+    """Runs child processes with a timeout. Several threads may share one runner."""
 
     def __init__(self) -> None:
         self._running: set[Process] = set()
@@ -95,7 +92,7 @@ class JobRunner:
         self._lock = Lock()
 
     def run(self, module: str, arguments: Sequence[str], timeout: float) -> ExitStatus | None:
-        """Run a child to its end; None where the runner is stopped, before or meanwhile."""
+        """Run a module and wait for it to exit. Return None if the runner was stopped."""
         with self._lock:
             if self._stopped.is_set():
                 return None
@@ -116,7 +113,7 @@ class JobRunner:
         return ExitStatus(process.returncode, time.monotonic() - began, timed_out)
 
     def stop(self) -> None:
-        """End every child that runs."""
+        """Terminate all running children and prevent new ones from starting."""
         with self._lock:
             self._stopped.set()
             running = list(self._running)
@@ -147,18 +144,18 @@ def main() -> None:
 
 _log = structlog.get_logger(__name__)
 
-#: Pause before a process is started again: doubled from the first to the last while it keeps ending young.
+#: The restart delay doubles within this range while a worker keeps crashing.
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.25, 30.0
 
-#: A process that lived this long in seconds starts again with the first pause.
+#: A worker that ran this long resets the restart delay.
 _STABLE_UPTIME_S = 60.0
 
-#: Exit code of a command that was given bad input; starting it again would not help.
+#: Exit code for invalid configuration. Restarting the worker would not help.
 EXIT_BAD_INPUT = 2
 
 
 class WorkerSlot:
-    """One serving process and its successors."""
+    """Keeps one worker process running, restarting it with exponential backoff."""
 
     def __init__(self, start: Callable[[], Process]) -> None:
         self._start = start
@@ -168,7 +165,7 @@ class WorkerSlot:
         self.process: Process | None = start()
 
     def poll(self, now: float) -> int | None:
-        """Start the process again when it is due; returns the exit code where it has just ended."""
+        """Restart the worker if its backoff has elapsed. Return its exit code if it has just exited."""
         if self.process is None:
             if now >= self._restart_at:
                 self._started_at = now
@@ -184,30 +181,30 @@ class WorkerSlot:
 
 
 class WorkerPool:
-    """All serving processes of one supervisor."""
+    """The supervisor's HTTP worker processes."""
 
     def __init__(self, start: Callable[[int], Process], count: int, on_restart: Callable[[], None]) -> None:
         self._on_restart = on_restart
         self._slots = [WorkerSlot(partial(start, slot)) for slot in range(count)]
 
     def poll(self) -> int | None:
-        """Replace what has ended; returns an exit code that makes going on pointless, else None."""
-        for place in self._slots:
-            code = place.poll(time.monotonic())
+        """Restart workers that have exited. Return an exit code if the supervisor should stop, else None."""
+        for worker in self._slots:
+            code = worker.poll(time.monotonic())
             if code == EXIT_BAD_INPUT:
                 return code
             if code is not None:
                 self._on_restart()
-                _log.error("serving process ended", code=code)
+                _log.error("worker process exited", code=code)
         return None
 
     def stop(self, grace: float = 10.0) -> None:
-        """End all of them: each answers what it has begun to."""
+        """Stop all workers, giving them `grace` seconds to finish their requests."""
         terminate_children(self.processes(), grace)
 
     def processes(self) -> Sequence[Process]:
-        """The processes that run now."""
-        return [place.process for place in self._slots if place.process is not None]
+        """Return the running worker processes."""
+        return [worker.process for worker in self._slots if worker.process is not None]
 
 
 if __name__ == "__main__":

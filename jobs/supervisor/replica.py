@@ -1,8 +1,7 @@
-"""A replica's dealings with the writer: fetches what answers come from, hands back what was decided.
+"""Synchronize a replica with its writer: fetch the snapshot and control store, and forward decisions.
 
-The serving processes know nothing of it: they see the snapshot file and the control store change, and spool
-decisions, as they do beside the writer. When the writer is away they go on with what was last fetched, and decisions
-wait on disk.
+Workers behave the same on a replica: they reload changed files and spool decisions. While the writer is unavailable,
+they serve the last snapshot and decisions stay on disk.
 """
 
 import os
@@ -31,13 +30,13 @@ from pipeline.errors import BadInput, ColocationError, TemporaryError
 
 _log = structlog.get_logger(__name__)
 
-#: Bytes of decisions sent at once, and bytes that may wait on disk; beyond, the oldest are given up.
+#: Size limits of one request and of the spool. If the spool is full, the oldest decisions are dropped.
 _MAX_BATCH_BYTES, _MAX_SPOOL_BYTES = 2 << 20, 256 << 20
 _RECEIPT_DECODER: Final = msgspec.json.Decoder(ReceiveResult)
 
 
 class Replica:
-    """Keeps the files of *settings.store* as the writer's; *report* is told how it goes after each turn."""
+    """Mirrors the writer's files, and calls `report` with its status after each exchange."""
 
     def __init__(
         self, settings: Settings, report: Callable[[WriterStatus], None], now: Callable[[], float] = time.time
@@ -51,93 +50,92 @@ class Replica:
         self._report = report
         self._now = now
         self._status = WriterStatus()
-        self._control_digest = (
-            ""  # after a start the control store is fetched once more: its rows may have been changed by hand
-        )
-        self._rejected_snapshot: tuple[str, str] | None = None  # a snapshot that cannot be read: its digest, and why
+        self._control_digest = ""  # empty, so that a restart refetches the control store and discards local edits
+        self._rejected_snapshot: tuple[str, str] | None = None  # digest and error of an unreadable snapshot
         self._failing: set[str] = set()
-        self._lock = Lock()  # of the counts: fetching and handing back run apart
-        for left in self._snapshot.parent.glob(f".{self._snapshot.name}.*.fetched"):
-            left.unlink(missing_ok=True)
+        self._lock = Lock()  # fetching and forwarding run in different threads
+        for leftover in self._snapshot.parent.glob(f".{self._snapshot.name}.*.fetched"):
+            leftover.unlink(missing_ok=True)
 
     def fetch(self) -> None:
-        """Take over the writer's snapshot and control store where they changed; what cannot be used is not taken."""
-        whole = [
+        """Download the snapshot and control store if they changed. Invalid downloads do not replace valid files."""
+        succeeded = [
             self._attempt(
                 "snapshot", lambda: self._fetch("snapshot", self._install_snapshot, self._snapshot_digest())
             ),
             self._attempt("control", lambda: self._fetch("control", self._install_control, self._control_digest)),
         ]
         with self._lock:
-            if all(whole):
+            if all(succeeded):
                 self._status.confirmed = self._now()
             self._report(deepcopy(self._status))
 
     def forward_decisions(self) -> None:
-        """Hand decisions that wait to the writer, the oldest first; each file is deleted when the writer has it."""
+        """Send spooled decisions to the writer, oldest first, and delete each file once it is accepted."""
         if lost := spool.trim_spool(self._spool, _MAX_SPOOL_BYTES):
             self._count_decisions(lost=lost)
-            _log.error("decisions given up: too many wait for the writer", decisions=lost)
+            _log.error("spool is full; dropped the oldest decisions that were waiting for the writer", decisions=lost)
         self._attempt("decisions", self._send_spool_files)
         with self._lock:
             self._status.waiting = sum(_file_size(path) for path in spool.list_ready_files(self._spool))
             self._report(deepcopy(self._status))
 
     def _snapshot_digest(self) -> str:
-        """The digest of the snapshot on disk, which may be an earlier run's, or of the one refused since."""
+        """Return the digest of the last rejected snapshot, or else of the one on disk."""
         return self._rejected_snapshot[0] if self._rejected_snapshot else replication.sha256_path(self._snapshot)
 
-    def _fetch(self, what: str, take: Callable[[httpx.Response, str], None], known: str) -> None:
-        headers = {"If-None-Match": f'"{known}"'} if known else {}
+    def _fetch(self, resource: str, install: Callable[[httpx.Response, str], None], current_digest: str) -> None:
+        headers = {"If-None-Match": f'"{current_digest}"'} if current_digest else {}
         with (
             connect_to_writer(self._settings) as client,
-            client.stream("GET", self._url + what, headers=headers) as answer,
+            client.stream("GET", self._url + resource, headers=headers) as response,
         ):
-            if answer.status_code == 304:
-                if what == "snapshot" and self._rejected_snapshot:
+            if response.status_code == 304:
+                if resource == "snapshot" and self._rejected_snapshot:
                     raise BadInput(self._rejected_snapshot[1])
-                self._count_exchange(what, "unchanged")
-            elif what == "snapshot" and answer.status_code == 404:
-                self._count_exchange(what, "none")  # a new installation: the writer has not learned yet
+                self._count_exchange(resource, "unchanged")
+            elif resource == "snapshot" and response.status_code == 404:
+                self._count_exchange(resource, "none")  # a new installation: the writer has not learned yet
             else:
-                _raise_for_status(answer)
-                take(answer, replication.parse_digest(answer.headers))
-                self._count_exchange(what, "changed")
+                _raise_for_status(response)
+                install(response, replication.parse_digest(response.headers))
+                self._count_exchange(resource, "changed")
 
-    def _install_snapshot(self, answer: httpx.Response, digest: str) -> None:
-        """Write what comes aside, look whether it is whole and a snapshot, and put it in place by renaming.
+    def _install_snapshot(self, response: httpx.Response, digest: str) -> None:
+        """Download to a temporary file, verify it, and rename it into place.
 
-        One that cannot be read takes only the place of nothing: who answers is then told that there is one.
+        An unreadable snapshot is installed only if there is no other, so that workers report it as unreadable instead
+        of missing.
         """
         path = self._snapshot
-        aside = path.with_name(f".{path.name}.{os.getpid()}.fetched")
+        temporary = path.with_name(f".{path.name}.{os.getpid()}.fetched")
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            with aside.open("wb") as file:
-                for block in answer.iter_bytes():
+            with temporary.open("wb") as file:
+                for block in response.iter_bytes():
                     file.write(block)
                 file.flush()
                 os.fsync(file.fileno())
-            if replication.sha256_path(aside) != digest:
-                raise BadInput("the snapshot that came is not the one that was sent: its SHA-256 differs")
+            if replication.sha256_path(temporary) != digest:
+                raise BadInput("the downloaded snapshot does not match its SHA-256 digest")
             try:
-                snapshot_file.load_snapshot(aside)
+                snapshot_file.load_snapshot(temporary)
             except BadInput as error:
-                self._rejected_snapshot = digest, str(error).replace(str(aside), f"{self._url}snapshot")
+                self._rejected_snapshot = digest, str(error).replace(str(temporary), f"{self._url}snapshot")
                 if not path.exists():
-                    aside.replace(path)
+                    temporary.replace(path)
                 raise BadInput(self._rejected_snapshot[1]) from error
             self._rejected_snapshot = None
-            aside.replace(path)
+            temporary.replace(path)
         except OSError as error:
             raise BadInput(f"{path}: cannot be written: {error.strerror}") from error
         finally:
-            aside.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
 
-    def _install_control(self, answer: httpx.Response, digest: str) -> None:
-        content = answer.read()
+    def _install_control(self, response: httpx.Response, digest: str) -> None:
+        content = response.read()
         if replication.sha256_bytes(content) != digest:
-            raise BadInput("the copy of the control store is not the one that was sent: its SHA-256 differs")
+            raise BadInput("the downloaded control store does not match its SHA-256 digest")
         control.restore_control_store(self._control, content)
         self._control_digest = digest
 
@@ -148,30 +146,32 @@ class Replica:
         with connect_to_writer(self._settings) as client:
             for path in files:
                 for batch in spool.read_batches(path, _MAX_BATCH_BYTES):
-                    with client.stream("POST", self._url + "decisions", content=batch) as answer:
-                        _raise_for_status(answer)
-                        received = _RECEIPT_DECODER.decode(answer.read())
+                    with client.stream("POST", self._url + "decisions", content=batch) as response:
+                        _raise_for_status(response)
+                        received = _RECEIPT_DECODER.decode(response.read())
                     self._count_decisions(handed_back=received.accepted, lost=received.refused)
                 path.unlink(missing_ok=True)
 
-    def _attempt(self, what: str, work: Callable[[], None]) -> bool:
-        """Do *work*; a failure is counted, said when it begins and when it is over, and tried again next time."""
+    def _attempt(self, resource: str, work: Callable[[], None]) -> bool:
+        """Run an exchange and return whether it succeeded. Log only the first failure and the recovery."""
         try:
             work()
         except (httpx.HTTPError, ssl.SSLError, ColocationError, msgspec.MsgspecError, OSError) as error:
-            self._count_exchange(what, "failed")
-            if what not in self._failing:
-                _log.warning("the writer cannot be used, what was fetched stays", what=what, error=_first_line(error))
-            self._failing.add(what)
+            self._count_exchange(resource, "failed")
+            if resource not in self._failing:
+                _log.warning(
+                    "request to the writer failed; keeping the current data", what=resource, error=_first_line(error)
+                )
+            self._failing.add(resource)
             return False
-        if what in self._failing:
-            self._failing.discard(what)
-            _log.info("the writer can be used again", what=what)
+        if resource in self._failing:
+            self._failing.discard(resource)
+            _log.info("requests to the writer succeed again", what=resource)
         return True
 
-    def _count_exchange(self, what: str, outcome: str) -> None:
+    def _count_exchange(self, resource: str, outcome: str) -> None:
         with self._lock:
-            counts = self._status.exchanges.setdefault(what, {})
+            counts = self._status.exchanges.setdefault(resource, {})
             counts[outcome] = counts.get(outcome, 0) + 1
 
     def _count_decisions(self, *, handed_back: int = 0, lost: int = 0) -> None:
@@ -181,7 +181,11 @@ class Replica:
 
 
 def connect_to_writer(settings: ReplicaSettings) -> httpx.Client:
-    """Connect anew: token and CA may have been renewed meanwhile; raises `BadInput` where they cannot be used."""
+    """Create an HTTP client for the writer. The token and CA are reread, because they may have been rotated.
+
+    Raises:
+        BadInput: If the token or CA file is invalid.
+    """
     headers = _authorization(settings)
     try:
         verify = ssl.create_default_context(cafile=settings.ca_file) if settings.ca_file is not None else True
@@ -201,14 +205,15 @@ def _authorization(settings: ReplicaSettings) -> dict[str, str]:
             raise BadInput(f"replica.token_file: {settings.token_file}: {error}") from None
     if not is_header_safe(token):
         where = "token" if settings.token_file is None else f"token_file: {settings.token_file}"
-        raise BadInput(f"replica.{where}: not one line of plain characters")
+        raise BadInput(f"replica.{where}: must be a single line of printable ASCII characters")
     return {"Authorization": f"Bearer {token}"} if token else {}
 
 
-def _raise_for_status(answer: httpx.Response) -> None:
-    """Raise where the writer did not do what it was asked."""
-    if answer.status_code != 200:
-        raise TemporaryError("writer", f"status_{answer.status_code}", f"{answer.url}: answered {answer.status_code}")
+def _raise_for_status(response: httpx.Response) -> None:
+    if response.status_code != 200:
+        raise TemporaryError(
+            "writer", f"status_{response.status_code}", f"{response.url}: HTTP status {response.status_code}"
+        )
 
 
 def _first_line(error: Exception) -> str:

@@ -1,6 +1,7 @@
-"""At its start a service publishes anew what cannot be read of what is published, as after an upgrade.
+"""Rebuild an unreadable snapshot from the store at startup, for example after an upgrade.
 
-Where clusters are collected the first learning would do it some minutes later, and where files are imported nobody.
+Otherwise the service would have no model until the next training run, and an installation that only imports files
+schedules none.
 """
 
 import argparse
@@ -24,7 +25,7 @@ _log = structlog.get_logger(__name__)
 
 
 class Republisher:
-    """Looks once whether there is a snapshot that cannot be read, and has it made anew by a child process."""
+    """Checks the snapshot once, and rebuilds it in a child process if it is unreadable."""
 
     def __init__(self, settings: Settings, config_path: Path | None, directory: Path) -> None:
         self._settings = settings
@@ -34,11 +35,11 @@ class Republisher:
         self._thread = Thread(target=self._run, name="renewal", daemon=True)
 
     def start(self) -> None:
-        """Look, beside what else begins."""
+        """Start the check in a background thread."""
         self._thread.start()
 
     def close(self) -> None:
-        """End the child where it has not ended."""
+        """Terminate the child process if it is still running."""
         self._runner.stop()
         if self._thread.ident is not None:
             self._thread.join()
@@ -47,10 +48,10 @@ class Republisher:
         store, path = self._settings.store.path, self._settings.store.snapshot
         if not store.exists() or not path.exists() or _is_readable(path, self._directory):
             return
-        limit = self._settings.schedule.job_limit.total_seconds()
-        ended = self._runner.run("jobs.supervisor.republish", self._arguments, limit)
-        if ended is not None and (ended.timed_out or ended.code):
-            _log.warning("snapshot not made anew: colocate learn publishes one", code=ended.code)
+        timeout = self._settings.schedule.job_limit.total_seconds()
+        exit_status = self._runner.run("jobs.supervisor.republish", self._arguments, timeout)
+        if exit_status is not None and (exit_status.timed_out or exit_status.code):
+            _log.warning("failed to rebuild the snapshot; run colocate learn", code=exit_status.code)
 
 
 def _is_readable(path: Path, directory: Path | None = None) -> bool:
@@ -62,28 +63,28 @@ def _is_readable(path: Path, directory: Path | None = None) -> bool:
 
 
 def republish_snapshot(settings: Settings, now: datetime) -> bool:
-    """Publish all that is known at *now*; returns False where somebody else has published meanwhile."""
+    """Rebuild and publish the snapshot. Return False if another process published one in the meantime."""
     store = Store(settings.store.path, settings.store.deadline)
     snapshot = store.read(lambda con: snapshot_builder.build_snapshot(con, now))
     if _is_readable(settings.store.snapshot):
         return False
     write_snapshot_file(settings, snapshot)
-    _log.info("snapshot made anew: what was published could not be read", version=snapshot.version)
+    _log.info("rebuilt the unreadable snapshot from the store", version=snapshot.version)
     return True
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the child."""
+    """Rebuild the snapshot in the child process and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m jobs.supervisor.republish")
     parser.add_argument("--config", type=Path)
-    given = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     logs.configure()
     try:
-        settings = load_settings(given.config)
+        settings = load_settings(args.config)
         logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
         republish_snapshot(settings, datetime.now(UTC))
     except ColocationError as error:
-        _log.error("snapshot not made anew", error=str(error))
+        _log.error("failed to rebuild the snapshot", error=str(error))
         return 2
     return 0
 

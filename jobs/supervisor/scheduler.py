@@ -1,10 +1,8 @@
-"""The built-in scheduler: what runs when, each run as a child process with a limit.
+"""Run collection and training periodically, each run in a child process with a timeout.
 
-APScheduler's defaults drop a run that is a second late and let a hung job block its later runs for ever; here late
-runs are made up for once, each run has an end, and what was missed or overrun is counted. Intervals in UTC only: a
-cron trigger at midnight in a zone with daylight saving would skip a day.
-
-What runs when: the settings' intervals as jobs of the built-in scheduler.
+By default, APScheduler drops a run that is one second late, and a hung job blocks its later runs forever. This
+scheduler runs a late job once, enforces a timeout, and counts missed and overlapping runs. It uses UTC intervals,
+because a cron trigger can skip a day when daylight saving time changes.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -25,16 +23,19 @@ from jobs.supervisor.status_writer import StatusWriter, job_outcome
 
 _log = structlog.get_logger(__name__)
 
-#: Children at once; each collects from all clusters, and the store admits one writer at a time anyway.
+#: More would not help, because the store allows only one writer at a time.
 _MAX_CONCURRENT_JOBS = 3
 
-#: A run later than this is missed; until then it is made up for.
+#: A run that is later than this is skipped and counted as missed.
 _MISFIRE_GRACE_TIME = timedelta(hours=1)
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduledJob:
-    """A command that is run *every* so often; *after_first* waits for the first runs of all jobs without it."""
+    """A command that runs periodically.
+
+    If `after_first` is set, its first run waits until all other jobs have run once.
+    """
 
     name: str
     module: str
@@ -45,7 +46,7 @@ class ScheduledJob:
 
 
 class Scheduler:
-    """Runs *jobs* until stopped; *afterwards* is called after each run, in the thread of the run."""
+    """Runs jobs until it is stopped. Calls `after_run` in the job's thread after each run."""
 
     def __init__(
         self, jobs: Sequence[ScheduledJob], status_writer: StatusWriter, after_run: Callable[[], None] = lambda: None
@@ -69,7 +70,7 @@ class Scheduler:
         self._scheduler.add_listener(self._on_overrun, EVENT_JOB_MAX_INSTANCES)
 
     def start(self) -> None:
-        """Begin; every job that waits for none runs at once."""
+        """Start the scheduler. Jobs that do not wait for others run immediately."""
         now = datetime.now(UTC)
         for job in self._jobs.values():
             first = now if job.name in self._first_run_pending or not self._first_run_pending else now + job.interval
@@ -78,7 +79,7 @@ class Scheduler:
         self._scheduler.start()
 
     def stop(self) -> None:
-        """Start nothing more, end what runs, and wait for it."""
+        """Stop scheduling, terminate the running jobs, and wait for them."""
         if self._scheduler.running:
             self._scheduler.pause()
             self._runner.stop()
@@ -86,18 +87,24 @@ class Scheduler:
 
     def _run(self, job: ScheduledJob) -> None:
         self._status_writer.job_started(job.name)
-        ended = self._runner.run(job.module, job.arguments, job.timeout.total_seconds())
-        if ended is None:
+        exit_status = self._runner.run(job.module, job.arguments, job.timeout.total_seconds())
+        if exit_status is None:
             return
-        how = job_outcome(ended)
-        self._status_writer.job_ended(job.name, how, ended.seconds)
-        if how != "ok":
-            _log.warning("job ended", job=job.name, outcome=how, code=ended.code, seconds=round(ended.seconds, 1))
+        result = job_outcome(exit_status)
+        self._status_writer.job_ended(job.name, result, exit_status.seconds)
+        if result != "ok":
+            _log.warning(
+                "job did not succeed",
+                job=job.name,
+                outcome=result,
+                code=exit_status.code,
+                seconds=round(exit_status.seconds, 1),
+            )
         self._after_run()
         self._release_dependents(job)
 
     def _release_dependents(self, job: ScheduledJob) -> None:
-        """Once every job has run for the first time, run those that waited for it."""
+        """Run the `after_first` jobs as soon as all other jobs have run once."""
         with self._lock:
             waited = bool(self._first_run_pending)
             self._first_run_pending.discard(job.name)
@@ -109,45 +116,48 @@ class Scheduler:
 
     def _on_missed(self, event: JobExecutionEvent) -> None:
         self._status_writer.job_missed(event.job_id)
-        _log.warning("job missed", job=event.job_id, due=str(event.scheduled_run_time))
+        _log.warning("job missed its scheduled time", job=event.job_id, due=str(event.scheduled_run_time))
 
     def _on_overrun(self, event: JobSubmissionEvent) -> None:
         self._status_writer.job_overran(event.job_id)
-        _log.warning("job overrun: its former run has not ended", job=event.job_id)
+        _log.warning("job skipped because its previous run is still active", job=event.job_id)
 
 
 def job_names(jobs: Iterable[ScheduledJob]) -> list[str]:
-    """The names of *jobs*, for the board."""
+    """Return the names of the jobs."""
     return [job.name for job in jobs]
 
 
 def plan_jobs(settings: Settings, config_path: Path | None) -> list[ScheduledJob]:
-    """Return what runs when: one job a source that is configured, over all clusters, and learning after them."""
+    """Return one collection job per configured source, covering all clusters, followed by the training job."""
     schedule = settings.schedule
     config = ("--config", str(config_path)) if config_path is not None else ()
-    every: dict[str, timedelta] = {}
+    intervals: dict[str, timedelta] = {}
     if any(cluster.kubernetes is not None for cluster in settings.clusters):
-        every |= {
+        intervals |= {
             "nodes": schedule.nodes,
             "workflows": schedule.workflows,
             "placements": schedule.placements,
         }
         if settings.disks.collect:
-            every["disks"] = schedule.disks
+            intervals["disks"] = schedule.disks
     if any(cluster.prometheus is not None for cluster in settings.clusters):
-        every["usage"] = schedule.usage
+        intervals["usage"] = schedule.usage
     if any(cluster.openwhisk is not None for cluster in settings.clusters):
-        every["activations"] = schedule.activations
-    if not every:
+        intervals["activations"] = schedule.activations
+    if not intervals:
         return []
-    jobs = [_cli_job(name, (*config, "collect", name), span, schedule.job_limit) for name, span in every.items()]
-    if "nodes" in every and settings.hosts.change_nodes:
+    jobs = [
+        _cli_job(name, (*config, "collect", name), interval, schedule.job_limit)
+        for name, interval in intervals.items()
+    ]
+    if "nodes" in intervals and settings.hosts.change_nodes:
         reconcile = (*config, "hosts", "reconcile", "--change-nodes")
         jobs.append(_cli_job("hosts", reconcile, settings.hosts.reconcile, schedule.job_limit))
     return [*jobs, _cli_job("learn", (*config, "learn"), schedule.learn, schedule.job_limit, after_first=True)]
 
 
 def _cli_job(
-    name: str, arguments: Sequence[str], every: timedelta, limit: timedelta, after_first: bool = False
+    name: str, arguments: Sequence[str], interval: timedelta, timeout: timedelta, after_first: bool = False
 ) -> ScheduledJob:
-    return ScheduledJob(name, "jobs.cli", tuple(arguments), every, limit, after_first)
+    return ScheduledJob(name, "jobs.cli", tuple(arguments), interval, timeout, after_first)

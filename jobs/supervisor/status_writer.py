@@ -1,4 +1,4 @@
-"""The supervisor's record of its jobs: what the scheduler's threads report, written down for the metrics."""
+"""Write the supervisor's status file, which the workers read to export metrics."""
 
 import time
 from collections.abc import Callable, Iterable
@@ -8,17 +8,17 @@ from threading import Lock
 from jobs.runtime import status
 from jobs.supervisor.processes import ExitStatus
 
-#: Outcome of a job by the exit code of its command; any other is a failure.
+#: Job outcome by exit code. All other codes are failures.
 OUTCOMES = {0: "ok", 3: "partial"}
 
 
-def job_outcome(ended: ExitStatus) -> str:
-    """Name how a job ended."""
-    return "timeout" if ended.timed_out else OUTCOMES.get(ended.code, "failed")
+def job_outcome(exit_status: ExitStatus) -> str:
+    """Classify an exit status as ok, partial, failed or timeout."""
+    return "timeout" if exit_status.timed_out else OUTCOMES.get(exit_status.code, "failed")
 
 
 class StatusWriter:
-    """Keeps the `jobs.runtime.status.Status` and writes it to *path* after every change."""
+    """Holds the supervisor's status and rewrites the status file after every change. Thread-safe."""
 
     def __init__(self, path: Path, names: Iterable[str], now: Callable[[], float] = time.time) -> None:
         self._path = path
@@ -28,74 +28,74 @@ class StatusWriter:
         self._write()
 
     def job_started(self, name: str) -> None:
-        """A run of job *name* began."""
+        """Record that a job has started."""
         with self._lock:
             job = self._status.jobs[name]
             job.running, job.last_start = True, self._now()
             self._write()
 
-    def job_ended(self, name: str, how: str, seconds: float) -> None:
-        """A run of job *name* ended with outcome *how*."""
+    def job_ended(self, name: str, outcome: str, seconds: float) -> None:
+        """Record the outcome and duration of a job run."""
         with self._lock:
             job = self._status.jobs[name]
             job.running, job.last_seconds = False, seconds
-            job.runs[how] = job.runs.get(how, 0) + 1
-            if how == "ok":
+            job.runs[outcome] = job.runs.get(outcome, 0) + 1
+            if outcome == "ok":
                 job.last_success = self._now()
             self._write()
 
     def job_missed(self, name: str) -> None:
-        """A start of job *name* came too late."""
+        """Count a run that was skipped because it was too late."""
         with self._lock:
             self._status.jobs[name].missed += 1
             self._write()
 
     def job_overran(self, name: str) -> None:
-        """A start of job *name* fell into its former run."""
+        """Count a run that was skipped because the previous one was still active."""
         with self._lock:
             self._status.jobs[name].overrun += 1
             self._write()
 
     def worker_restarted(self) -> None:
-        """A serving process ended and is started again."""
+        """Count a worker restart."""
         with self._lock:
             self._status.restarts += 1
             self._write()
 
     def set_source_health(self, health: list[status.SourceHealth]) -> None:
-        """Take over what the store says of the sources."""
+        """Update the health of the data sources."""
         with self._lock:
             self._status.health = health
             self._write()
 
     def set_outcomes(self, outcomes: list[status.OutcomeStatus]) -> None:
-        """Take over what became of decisions."""
+        """Update the summary of decision outcomes."""
         with self._lock:
             if outcomes != self._status.outcomes:
                 self._status.outcomes = outcomes
                 self._write()
 
     def set_watches(self, watches: list[status.WatchStatus]) -> None:
-        """Take over how the watches fare."""
+        """Update the status of the watches."""
         with self._lock:
             self._status.watches = watches
             self._write()
 
     def set_writer_status(self, writer: status.WriterStatus) -> None:
-        """Take over how a replica fares with its writer."""
+        """Update the status of a replica's connection to its writer."""
         with self._lock:
             self._status.writer = writer
             self._write()
 
     def decisions_flushed(self, count: int) -> None:
-        """Decisions were written to the history."""
+        """Count decisions that were written to the store."""
         if count:
             with self._lock:
                 self._status.decisions_flushed += count
                 self._write()
 
     def flush_failed(self) -> None:
-        """Decisions could not be written to the history; they are tried again."""
+        """Count a failed attempt to write decisions to the store."""
         with self._lock:
             self._status.flush_errors += 1
             self._write()

@@ -1,7 +1,7 @@
-"""Watches that feed the history while serving: placements and node specifications, seconds after they change.
+"""Watch pods and nodes while serving, and write their changes to the store within seconds.
 
-The scheduled lists go on as a safety net. What cannot be written now is kept, up to a bound, and tried again; beyond
-the bound the objects are listed anew, and only what came and went in between is lost.
+Scheduled collections continue as a fallback. While the store is busy, changes are buffered up to a limit. Beyond it,
+the objects are listed again, and only pods that were created and deleted in the meantime are lost.
 """
 
 from collections import deque
@@ -31,16 +31,16 @@ from pipeline.records import Listing
 
 _log = structlog.get_logger(__name__)
 
-#: Seconds between two writes; sooner where so many objects wait.
+#: Changes are written at this interval, or earlier if this many objects are pending.
 WRITE_INTERVAL_S, _EARLY_WRITE_THRESHOLD = 5.0, 1000
 
-#: How long a write waits for the file before it is put off to the next turn.
+#: Maximum wait for the store. A failed write is retried in the next interval.
 _STORE_TIMEOUT = timedelta(seconds=3)
 
-#: How often a run is recorded, and the names of functions are read, for pods that have only a name.
+#: Intervals for recording a run, and for reloading the function names that identify unlabelled pods.
 RUN_RECORD_INTERVAL, _FUNCTION_REFRESH_INTERVAL = timedelta(minutes=1), timedelta(minutes=5)
 
-#: Failures in a row that make a run a failed one; a single broken connection is none.
+#: Number of consecutive watch errors after which a run is recorded as failed.
 _FAILURE_THRESHOLD = 3
 
 
@@ -77,10 +77,10 @@ class LazySource:
 
 
 class HistoryWatch:
-    """One kind of object of one cluster: its watcher, its feed, and what is to be said of them."""
+    """Watches one resource of one cluster and writes its changes to the store."""
 
     def __init__(self, cluster: str, source: WatchSource, batcher: Batcher, wake_writer: Callable[[], None]) -> None:
-        """*many* is called when so many objects wait that they should be written at once."""
+        """Create the watch. `wake_writer` is called when pending changes should be written immediately."""
         self.cluster, self.batcher = cluster, batcher
         self.watcher = Watcher(
             source,
@@ -99,15 +99,19 @@ class HistoryWatch:
         self._next_record_at = self._last_recorded_at
 
     def write(self, store: Store) -> None:
-        """Write what is new; raises `ColocationError` where the store cannot be written, and keeps it then."""
+        """Write the pending changes.
+
+        Raises:
+            ColocationError: If the store cannot be written. The changes stay pending.
+        """
         self._ingest_unwritten(store)
-        known = self._last_contact()
+        last_contact = self._last_contact()
         self._unwritten.extend(self.batcher.take())
         self._ingest_unwritten(store)
-        self._watermark = known
+        self._watermark = last_contact
 
     def due_run(self, now: datetime) -> queries.JobRun | None:
-        """Return the run to be recorded at *now*, if one is due: all since the last one."""
+        """Return a run record for the time since the previous one, or None if none is due."""
         failing = self._persistent_error()
         if now < self._next_record_at or not (self.watcher.synced.is_set() or failing is not None):
             return None
@@ -130,19 +134,19 @@ class HistoryWatch:
         )
 
     def record(self, con: DuckDBPyConnection, run: queries.JobRun) -> None:
-        """Write *run*, and up to when the objects are known."""
+        """Insert a run record and advance the watermark."""
         queries.record_run(con, run)
         if self._watermark is not None:
             queries.advance_watermark(con, self.cluster, self.batcher.table, "", self._watermark)
 
     def mark_recorded(self, run: queries.JobRun) -> None:
-        """*run* was written."""
+        """Start a new reporting period after `run` has been committed."""
         self._rows -= run.rows
         self._rejected -= run.refused
         self._last_recorded_at, self._next_record_at = run.finished, run.finished + RUN_RECORD_INTERVAL
 
     def status(self) -> WatchStatus:
-        """Return what the metrics show."""
+        """Return the watch's status for the metrics."""
         alive = self._last_contact()
         unsent = sum(part.batch.rows.num_rows for part in self._unwritten if part.batch.rows is not None)
         return WatchStatus(
@@ -154,7 +158,7 @@ class HistoryWatch:
         )
 
     def _persistent_error(self) -> Exception | None:
-        """Return the last error where there were several in a row and no proof of life since."""
+        """Return the last error if the watch failed repeatedly and has not recovered."""
         if self._error is None or self.watcher.failures < _FAILURE_THRESHOLD:
             return None
         at, error = self._error
@@ -180,8 +184,12 @@ class HistoryWatch:
                 self._rows += written.rows
             except ColocationError:
                 raise
-            except Exception:  # a fault of ours must not stop all that follows; the next list mends what it cost
-                _log.exception("watched changes dropped", cluster=self.cluster, source=self.batcher.table)
+            except Exception:  # a bug must not block later batches; the next full list repairs the gap
+                _log.exception(
+                    "failed to store watched changes; dropping the batch",
+                    cluster=self.cluster,
+                    source=self.batcher.table,
+                )
             self._unwritten.popleft()
 
     def _on_list(self, raws: Sequence[msgspec.Raw]) -> None:
@@ -200,7 +208,7 @@ class HistoryWatch:
 
 
 class HistoryWatches:
-    """All watches of one supervisor, and the thread that writes what they see."""
+    """The pod and node watches of all clusters, and the thread that writes their changes."""
 
     def __init__(
         self,
@@ -209,7 +217,7 @@ class HistoryWatches:
         after_record: Callable[[], None] = lambda: None,
         interval: float = WRITE_INTERVAL_S,
     ) -> None:
-        """*recorded* is called after runs were recorded."""
+        """Create the watches. `after_record` is called after runs have been recorded."""
         self._store = Store(settings.store.path, min(_STORE_TIMEOUT, settings.store.deadline))
         self._status_writer, self._after_record = status_writer, after_record
         self._writer = PeriodicTask("watches", interval, self._write_changes, run_on_close=True)
@@ -222,12 +230,12 @@ class HistoryWatches:
                 self._add(cluster.name, cluster.kubernetes)
 
     def start(self) -> None:
-        """Begin to watch."""
+        """Start watching in background threads."""
         if self._watches:
             self._writer.start()
 
     def close(self, timeout: float = 10.0) -> None:
-        """End the watches and write what they saw; waits for at most *timeout* seconds."""
+        """Stop the watches and write pending changes, waiting at most `timeout` seconds."""
         self._closing = True
         for watch in self._watches:
             watch.watcher.stop()
@@ -238,14 +246,14 @@ class HistoryWatches:
         reader = partial(objects.parse_node, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label)
         pods = self._pods[cluster] = PodBatcher(settings.function_labels)
         self._watches += [
-            HistoryWatch(cluster, source, feed, self._writer.wake) for feed in (NodeBatcher(reader), pods)
+            HistoryWatch(cluster, source, batcher, self._writer.wake) for batcher in (NodeBatcher(reader), pods)
         ]
 
     def _write_changes(self) -> None:
         try:
             self._refresh_functions()
         except ColocationError as error:
-            _log.warning("names of functions not read", error=str(error))
+            _log.warning("failed to read function names", error=str(error))
         if not self._started and not self._closing:
             self._started = True
             for watch in self._watches:
@@ -255,18 +263,18 @@ class HistoryWatches:
                 watch.write(self._store)
             self._record_runs()
         except ColocationError as error:
-            _log.warning("watched changes wait for the store", error=str(error))
+            _log.warning("store is unavailable; watched changes will be retried", error=str(error))
         self._status_writer.set_watches([watch.status() for watch in self._watches])
 
     def _refresh_functions(self) -> None:
-        """Tell the feeds the names of functions, now and then; without them a pod waits for its label."""
+        """Periodically reload function names, so that pods without labels can be identified by name."""
         now = _now()
         if self._closing or (
             self._functions_read_at is not None and now < self._functions_read_at + _FUNCTION_REFRESH_INTERVAL
         ):
             return
-        for cluster, feed in self._pods.items():
-            feed.functions = FunctionIndex(self._store.read(partial(queries.list_functions, cluster=cluster)))
+        for cluster, batcher in self._pods.items():
+            batcher.functions = FunctionIndex(self._store.read(partial(queries.list_functions, cluster=cluster)))
         self._functions_read_at = now
 
     def _record_runs(self) -> None:

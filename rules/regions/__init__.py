@@ -1,4 +1,5 @@
-"""Consistent regions: parts of a stream job whose processing elements (PEs) checkpoint and reset together.
+"""State machine of consistent regions, without I/O or clocks.
 
-Pure: (region, event, now) -> (region, notification, timer). Who runs it keeps the resource, the clock and the PEs.
+A consistent region is a group of processing elements (PEs) of a stream job that checkpoint together (a drain) and
+roll back together (a reset). `jobs.regions` runs this state machine as a Kubernetes operator.
 """

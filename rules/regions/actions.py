@@ -1,4 +1,9 @@
-"""What the transitions do: each takes a region, the event and the moment, and returns the outcome."""
+"""Actions of the transition table.
+
+Each action takes a region, an event and the time in epoch milliseconds, and returns an `Outcome`. In the
+descriptions, `cur`, `last`, `pending` and `retire` are the region's sequence IDs, `limit` is the current limit on
+reset attempts, and `max` is `maxConsecutiveResetAttempts`.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -9,12 +14,19 @@ from rules.regions import events
 from rules.regions.events import Outcome, Timer, TimerKind
 from rules.regions.model import MAX_SAMPLES, Average, Mark, Region, RegionStatus, Span, State, empty_marks
 
-#: The event's type is that of the row, which a table cannot tell the type checker; *now* in epoch milliseconds.
+#: The event is typed as Any because its type depends on the transition.
 Effect = Callable[[Region, Any, int], Outcome]
 
 
 class Action(NamedTuple):
-    """An effect, how the table words it, and the notifications (type, message) and timers that it may give."""
+    """A transition's effect, and its entry in the generated documentation.
+
+    Attributes:
+        description: Summary of the effect.
+        apply: Function that computes the outcome.
+        notifications: Type and message template of each notification that the action may send.
+        timers: Timers that the action may start.
+    """
 
     description: str
     apply: Effect
@@ -27,7 +39,7 @@ def _with_status(region: Region, **changes: Any) -> Region:
 
 
 def next_drain_timer(region: Region) -> Timer | None:
-    """The timer of the next drain, where drains are periodic."""
+    """Return the timer for the next periodic drain, or None if the region is operator-driven."""
     if not region.spec.periodic or region.spec.period is None:
         return None
     return Timer(TimerKind.DRAIN_PERIOD, region.spec.period, region.status.current_timer_seq_id)
@@ -58,25 +70,25 @@ def _start(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _start_by_reset(region: Region, event: Any, now: int) -> Outcome:
-    known = _with_status(
+    healthy = _with_status(
         region, region_healthy=True, clean_start=event.clean, healthy_first_time=True, must_reset=False
     )
-    return _reset(known, event, now)
+    return _reset(healthy, event, now)
 
 
 def _reset(region: Region, event: Any, now: int) -> Outcome:
-    """The reset procedure: back to the last completed checkpoint, unless the attempts are used up."""
+    """Start a reset to the last completed checkpoint, or give up if no attempts remain."""
     status = region.status
     marks = empty_marks(region.spec.pes_in_region)
     timer = status.current_timer_seq_id + 1
     if status.current_reset_attempt >= status.current_max_reset_attempts:
-        given_up = _with_status(
+        exhausted = _with_status(
             region,
             state=State.MAXIMUM_RESET_ATTEMPTS_REACHED,
             pe_to_completion=marks,
             current_timer_seq_id=timer,
         )
-        return Outcome(given_up, events.reset_failed_notification(given_up.status))
+        return Outcome(exhausted, events.reset_failed_notification(exhausted.status))
     resetting = _with_status(
         region,
         state=State.RESETTING,
@@ -85,8 +97,8 @@ def _reset(region: Region, event: Any, now: int) -> Outcome:
         reset_start_timestamp=now,
         current_timer_seq_id=timer,
     )
-    limit = Timer(TimerKind.RESET_TIMEOUT, region.spec.reset_timeout, timer)
-    return Outcome(resetting, events.reset_notification(resetting.status), limit)
+    timeout = Timer(TimerKind.RESET_TIMEOUT, region.spec.reset_timeout, timer)
+    return Outcome(resetting, events.reset_notification(resetting.status), timeout)
 
 
 def _reset_healthy(region: Region, event: Any, now: int) -> Outcome:
@@ -107,7 +119,7 @@ def _forced_reset_of_exhausted(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _wait_for_health(region: Region, event: Any, now: int) -> Outcome:
-    """The stored health is unhealthy now, whatever it was: the next healthy moment has to be a change."""
+    """Mark the region as unhealthy, so that the next healthy observation counts as a change and resets it."""
     return Outcome(_with_status(_raise_attempt_limit(region), state=State.UNHEALTHY, region_healthy=False))
 
 
@@ -136,14 +148,14 @@ def _store_unhealthy(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _become_unhealthy(region: Region, event: Any, now: int) -> Outcome:
-    lost = _with_status(
+    unhealthy = _with_status(
         region,
         state=State.UNHEALTHY,
         region_healthy=False,
         clean_start=event.clean,
         current_timer_seq_id=region.status.current_timer_seq_id + 1,
     )
-    return Outcome(lost, clear_notifications=True)
+    return Outcome(unhealthy, clear_notifications=True)
 
 
 def _drain(region: Region, event: Any, now: int) -> Outcome:
@@ -173,10 +185,10 @@ def _mark_reset(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _with_completed_checkpoint(region: Region, completed: int, current: int, now: int) -> Region:
-    """The region after the checkpoint *completed*, with *current* as the next id and no attempt used."""
+    """Record the checkpoint `completed`, continue with the ID `current`, and clear the reset attempts."""
     status: RegionStatus = region.status
-    took = max(0, now - status.drain_start_timestamp)
-    average = _add_sample(status.avg_drain_time, took)
+    duration = max(0, now - status.drain_start_timestamp)
+    average = _add_sample(status.avg_drain_time, duration)
     return _with_status(
         region,
         state=State.PROCESSING,
@@ -192,7 +204,7 @@ def _with_completed_checkpoint(region: Region, completed: int, current: int, now
         avg_drain_time_metric=average.mean,
         last_consistent_state_time=now,
         last_completed_drain=completed,
-        recent_drains=_append_span(status.recent_drains, Span(completed, status.drain_start_timestamp, took)),
+        recent_drains=_append_span(status.recent_drains, Span(completed, status.drain_start_timestamp, duration)),
     )
 
 
@@ -208,7 +220,7 @@ def _complete_pending(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _resume_pending(region: Region, mark: Mark, event: Any) -> Outcome:
-    """The PEs may go on while some still write their checkpoint; the limit of the drain goes on too."""
+    """Let the PEs resume while some are still writing their checkpoints. The drain timeout keeps running."""
     current = region.status.current_seq_id
     waiting = _with_status(
         _with_mark(region, event.pe, mark),
@@ -228,10 +240,10 @@ def _resume_after_blocking(region: Region, event: Any, now: int) -> Outcome:
 
 
 def _complete_reset(region: Region, event: Any, now: int) -> Outcome:
-    """Attempts stay counted: only a completed drain shows that the region is well again."""
+    """Resume after a reset. Attempts stay counted until a drain completes and proves recovery."""
     status = region.status
-    took = max(0, now - status.reset_start_timestamp)
-    average = _add_sample(status.avg_reset_time, took)
+    duration = max(0, now - status.reset_start_timestamp)
+    average = _add_sample(status.avg_reset_time, duration)
     done = _with_status(
         region,
         state=State.PROCESSING,
@@ -243,7 +255,7 @@ def _complete_reset(region: Region, event: Any, now: int) -> Outcome:
         last_reset_time=now,
         last_completed_reset=status.last_completed_seq_id,
         recent_resets=_append_span(
-            status.recent_resets, Span(status.last_completed_seq_id, status.reset_start_timestamp, took)
+            status.recent_resets, Span(status.last_completed_seq_id, status.reset_start_timestamp, duration)
         ),
     )
     return Outcome(done, events.resume_notification(done.status, pending=False), next_drain_timer(done))
@@ -258,44 +270,55 @@ _RESUME = ("resumeSubmission", "seqId=<cur>;retId=<retire>;pendCkpt=0")
 _RESUME_PENDING = ("resumeSubmission", "seqId=<cur>;retId=<retire>;pendCkpt=1")
 _NEXT_DRAIN = (TimerKind.DRAIN_PERIOD,)
 
-START = Action("first healthy", _start, timers=_NEXT_DRAIN)
+START = Action("record first health", _start, timers=_NEXT_DRAIN)
 START_BY_RESET = Action(
-    "first healthy, no reset asked for any more, R", _start_by_reset, _RESET_NOTIFICATIONS, _RESET_TIMERS
+    "record first health, clear the reset request, start a reset",
+    _start_by_reset,
+    _RESET_NOTIFICATIONS,
+    _RESET_TIMERS,
 )
-RESET = Action("R", _reset, _RESET_NOTIFICATIONS, _RESET_TIMERS)
-RESET_HEALTHY = Action("store health, R", _reset_healthy, _RESET_NOTIFICATIONS, _RESET_TIMERS)
-FORCED_RESET = Action("limit = attempt + max, R", _forced_reset, _RESET_NOTIFICATIONS[:1], _RESET_TIMERS)
+RESET = Action("start a reset", _reset, _RESET_NOTIFICATIONS, _RESET_TIMERS)
+RESET_HEALTHY = Action("store health, start a reset", _reset_healthy, _RESET_NOTIFICATIONS, _RESET_TIMERS)
+FORCED_RESET = Action("limit = attempt + max, start a reset", _forced_reset, _RESET_NOTIFICATIONS[:1], _RESET_TIMERS)
 FORCED_RESET_OF_EXHAUSTED = Action(
-    "limit = attempt + max, store healthy, R", _forced_reset_of_exhausted, _RESET_NOTIFICATIONS[:1], _RESET_TIMERS
+    "limit = attempt + max, store healthy, start a reset",
+    _forced_reset_of_exhausted,
+    _RESET_NOTIFICATIONS[:1],
+    _RESET_TIMERS,
 )
 WAIT_FOR_HEALTH = Action("limit = attempt + max, store unhealthy", _wait_for_health)
 ALLOW_MORE_ATTEMPTS = Action("limit = attempt + max", _allow_more_attempts)
-REQUEST_RESET = Action("a reset is asked for", _request_reset)
-REQUEST_FORCED_RESET = Action("a reset is asked for, limit = attempt + max", _request_forced_reset)
-STAY_UNHEALTHY = Action("store health, clear the region's board", _stay_unhealthy)
+REQUEST_RESET = Action("request a reset", _request_reset)
+REQUEST_FORCED_RESET = Action("request a reset, limit = attempt + max", _request_forced_reset)
+STAY_UNHEALTHY = Action("store health, clear notifications", _stay_unhealthy)
 STORE_HEALTHY = Action("store health", _store_healthy)
 STORE_UNHEALTHY = Action("store health", _store_unhealthy)
-BECOME_UNHEALTHY = Action("store health, clear the region's board, cancel timers", _become_unhealthy)
-DRAIN = Action("stamp the drain's start", _drain, (("triggerDrain", "seqId=<cur>"),), (TimerKind.DRAIN_TIMEOUT,))
-DRAIN_ON_REQUEST = Action("stamp the drain's start", _drain_on_request, timers=(TimerKind.DRAIN_TIMEOUT,))
+BECOME_UNHEALTHY = Action("store health, clear notifications, cancel timers", _become_unhealthy)
+DRAIN = Action(
+    "record the drain's start time", _drain, (("triggerDrain", "seqId=<cur>"),), (TimerKind.DRAIN_TIMEOUT,)
+)
+DRAIN_ON_REQUEST = Action("record the drain's start time", _drain_on_request, timers=(TimerKind.DRAIN_TIMEOUT,))
 MARK_CHECKPOINT = Action("mark the PE", _mark_checkpoint)
 MARK_BLOCKING = Action("mark the PE", _mark_blocking)
 MARK_RESET = Action("mark the PE", _mark_reset)
 COMPLETE = Action(
-    "retire = last, last = cur, cur + 1, attempt = 0, limit = max, pending = cur, cancel timers, marks off, metrics",
+    "retire = last, last = cur, cur + 1, attempt = 0, limit = max, pending = cur, cancel timers, clear marks, update metrics",
     _complete,
     (_RESUME,),
     _NEXT_DRAIN,
 )
 COMPLETE_PENDING = Action(
-    "retire = last, last = pending, attempt = 0, limit = max, pending = cur, cancel timers, marks off, metrics",
+    "retire = last, last = pending, attempt = 0, limit = max, pending = cur, cancel timers, clear marks, update metrics",
     _complete_pending,
     (("drained", "seqId=<pending>"),),
     _NEXT_DRAIN,
 )
-_RESUME_PENDING_DESCRIPTION = "mark the PE, pending = cur, cur + 1, timers and marks stay"
+_RESUME_PENDING_DESCRIPTION = "mark the PE, pending = cur, cur + 1, keep timers and marks"
 RESUME_AFTER_CHECKPOINT = Action(_RESUME_PENDING_DESCRIPTION, _resume_after_checkpoint, (_RESUME_PENDING,))
 RESUME_AFTER_BLOCKING = Action(_RESUME_PENDING_DESCRIPTION, _resume_after_blocking, (_RESUME_PENDING,))
 COMPLETE_RESET = Action(
-    "cur + 1, cancel timers, marks off, attempts stay counted, metrics", _complete_reset, (_RESUME,), _NEXT_DRAIN
+    "cur + 1, cancel timers, clear marks, keep the attempt count, update metrics",
+    _complete_reset,
+    (_RESUME,),
+    _NEXT_DRAIN,
 )

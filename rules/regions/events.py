@@ -1,7 +1,4 @@
-"""What can happen to a region, and what a transition asks for besides the new state.
-
-The five notifications of a region to its PEs; each message is made from the region after its transition.
-"""
+"""Inputs and outputs of the region state machine: events, timers and notifications to PEs."""
 
 import re
 from enum import Enum
@@ -11,27 +8,32 @@ from rules.regions.model import Region, RegionStatus
 
 
 class BecameHealthy(NamedTuple):
-    """All PEs are connected and their pods run; *clean*: none was started before. *restarted*: the controller was."""
+    """All PEs are connected and their pods are running.
+
+    Attributes:
+        clean: No PE has been relaunched.
+        restarted: The controller has restarted.
+    """
 
     clean: bool
     restarted: bool = False
 
 
 class BecameUnhealthy(NamedTuple):
-    """A PE is not fully connected or a pod does not run."""
+    """A PE is not fully connected, or its pod is not running."""
 
     clean: bool = False
 
 
 class OperatorDrain(NamedTuple):
-    """An operator of the region asks for the drain of *seq*."""
+    """A stream operator in the region requests the drain with sequence ID `seq`."""
 
     operator: str
     seq: int
 
 
 class OperatorReset(NamedTuple):
-    """An operator or a person asks for a reset; *healthy* is the health at that moment, None where it is unknown."""
+    """A stream operator or a user requests a reset. `healthy` is the region's health, or None if unknown."""
 
     operator: str
     force: bool
@@ -39,32 +41,42 @@ class OperatorReset(NamedTuple):
 
 
 class CheckpointDone(NamedTuple):
+    """A PE has written its checkpoint for sequence ID `seq`."""
+
     pe: int
     seq: int
 
 
 class BlockingCheckpointDone(NamedTuple):
-    """The PE's state is taken, and is being written while the PE goes on."""
+    """A PE has captured its state and can resume while the checkpoint is still being written."""
 
     pe: int
     seq: int
 
 
 class ResetDone(NamedTuple):
+    """A PE has restored the checkpoint `seq` in the given reset attempt."""
+
     pe: int
     seq: int
     attempt: int
 
 
 class DrainPeriod(NamedTuple):
+    """The interval between two periodic drains has elapsed."""
+
     timer: int
 
 
 class DrainTimeout(NamedTuple):
+    """A drain did not complete in time."""
+
     timer: int
 
 
 class ResetTimeout(NamedTuple):
+    """A reset did not complete in time."""
+
     timer: int
 
 
@@ -74,7 +86,7 @@ Event = BecameHealthy | BecameUnhealthy | OperatorDrain | OperatorReset | Report
 
 
 class TimerKind(Enum):
-    """Which event a timer gives when it is over."""
+    """Type of the event that a timer produces when it expires."""
 
     DRAIN_PERIOD = "DrainPeriod"
     DRAIN_TIMEOUT = "DrainTimeout"
@@ -82,7 +94,7 @@ class TimerKind(Enum):
 
 
 class Timer(NamedTuple):
-    """A timer to start: it is over after *seconds* and means nothing once the region's timer number went on."""
+    """Request to start a timer. It becomes stale once the region's timer sequence ID differs from `seq`."""
 
     kind: TimerKind
     seconds: float
@@ -97,21 +109,26 @@ _TIMEOUT_EVENTS: dict[TimerKind, type[DrainPeriod] | type[DrainTimeout] | type[R
 
 
 def timeout_event(timer: Timer) -> Timeout:
-    """The event of a timer that is over."""
+    """Return the event that an expired timer produces."""
     return _TIMEOUT_EVENTS[timer.kind](timer.seq)
 
 
 class Notification(NamedTuple):
-    """What the PEs of a region are told: *message* is ``key=value`` in a fixed order, joined with ``;``."""
+    """Message to the PEs of a region. `message` holds ``key=value`` pairs in a fixed order, joined by ``;``."""
 
     type: str
     message: str
 
 
 class Outcome(NamedTuple):
-    """What follows from an event.
+    """Result of applying an event to a region.
 
-    *clear_board*: what was told to the PEs before holds no longer. *ignored* says that the event was dropped.
+    Attributes:
+        region: The region after the transition.
+        notification: Message to send to the region's PEs.
+        timer: Timer to start.
+        clear_notifications: Whether the region's earlier notifications must be withdrawn.
+        ignored: Whether no transition matched the event.
     """
 
     region: Region
@@ -122,35 +139,42 @@ class Outcome(NamedTuple):
 
 
 def drain_notification(status: RegionStatus) -> Notification:
-    """Checkpoint as the current id."""
+    """Build the notification that makes PEs checkpoint with the current sequence ID."""
     return Notification("triggerDrain", f"seqId={status.current_seq_id}")
 
 
 def reset_notification(status: RegionStatus) -> Notification:
-    """Go back to the last completed checkpoint; the attempt is the one that the answer has to name."""
+    """Build the notification that makes PEs restore the last completed checkpoint.
+
+    PEs must repeat the attempt number in their reports.
+    """
     attempt = status.current_reset_attempt - 1
     return Notification("triggerReset", f"seqId={status.last_completed_seq_id};resetAttempt={attempt}")
 
 
 def resume_notification(status: RegionStatus, *, pending: bool) -> Notification:
-    """Go on with the current id; checkpoints up to the retired one may be deleted."""
+    """Build the notification that lets PEs resume and delete checkpoints up to the retired ID."""
     ids = f"seqId={status.current_seq_id};retId={status.to_retire_seq_id}"
     return Notification("resumeSubmission", f"{ids};pendCkpt={int(pending)}")
 
 
 def drained_notification(status: RegionStatus) -> Notification:
-    """The checkpoint that was pending is completed, and is the last completed one now."""
+    """Build the notification that the pending checkpoint has completed."""
     return Notification("drained", f"seqId={status.last_completed_seq_id}")
 
 
 def reset_failed_notification(status: RegionStatus) -> Notification:
-    """The attempts are used up."""
+    """Build the notification that all reset attempts have failed."""
     return Notification("resetFailed", f"seqId={status.last_completed_seq_id}")
 
 
 def parse_notification(notification: Notification) -> dict[str, int]:
-    """The numbers of a message; raises ValueError for another form."""
+    """Return the integer fields of a notification's message.
+
+    Raises:
+        ValueError: If the message is malformed.
+    """
     if not re.fullmatch(r"\w+=-?\d+(;\w+=-?\d+)*", notification.message):
-        raise ValueError(f"{notification.type}: message {notification.message!r}")
+        raise ValueError(f"{notification.type}: malformed message {notification.message!r}")
     pairs = (part.split("=") for part in notification.message.split(";"))
     return {key: int(value) for key, value in pairs}

@@ -1,4 +1,7 @@
-"""The conditions of the transition table; each is asked only in the states and of the events of its rows."""
+"""Guard conditions of the transition table.
+
+Each guard is only evaluated for the states and the event type of the transitions that use it.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -7,12 +10,12 @@ from rules.regions.model import Mark, Region
 
 _DRAINED_MARKS = (Mark.CHECKPOINT_DONE, Mark.BLOCKING_CHECKPOINT_DONE)
 
-#: Holds or not; the event's type is that of the row, which a table cannot tell the type checker.
+#: The event is typed as Any because its type depends on the transition.
 Condition = Callable[[Region, Any], bool]
 
 
 class Guard(NamedTuple):
-    """A condition and how the table words it."""
+    """A transition's condition, and its description in the generated documentation."""
 
     description: str
     holds: Condition
@@ -35,18 +38,18 @@ def _is_current_timer(region: Region, event: Any) -> bool:
 
 
 def _is_new_report(region: Region, event: Any, mark: Mark, seq: int) -> bool:
-    """Whether a member's report is about *seq* and says more than what it said before."""
-    known = region.status.pe_to_completion.get(event.pe)
-    if known is None or known is mark or event.seq != seq:
+    """Return whether a member PE reports on `seq` and has progressed since its last report."""
+    previous = region.status.pe_to_completion.get(event.pe)
+    if previous is None or previous is mark or event.seq != seq:
         return False
-    return not (mark is Mark.BLOCKING_CHECKPOINT_DONE and known is Mark.CHECKPOINT_DONE)
+    return not (mark is Mark.BLOCKING_CHECKPOINT_DONE and previous is Mark.CHECKPOINT_DONE)
 
 
 def _all_others_marked(region: Region, event: Any, *marks: Mark) -> bool:
-    """Whether every PE but the one that reports has one of *marks*; counted, which takes a microsecond."""
-    known = list(region.status.pe_to_completion.values())
-    have = sum(map(known.count, marks)) - (region.status.pe_to_completion[event.pe] in marks)
-    return have == len(known) - 1
+    """Return whether every PE except the reporting one has one of `marks`."""
+    all_marks = list(region.status.pe_to_completion.values())
+    matching = sum(map(all_marks.count, marks)) - (region.status.pe_to_completion[event.pe] in marks)
+    return matching == len(all_marks) - 1
 
 
 def _is_new_checkpoint(region: Region, event: Any) -> bool:
@@ -89,20 +92,22 @@ def _completes_reset(region: Region, event: Any) -> bool:
 
 
 ALWAYS = Guard("-", lambda region, event: True)
-CLEAN = Guard("clean, the controller not restarted, no reset asked for", _is_clean_start)
+CLEAN = Guard("clean start, controller not restarted, no reset requested", _is_clean_start)
 FORCED = Guard("force", lambda region, event: bool(event.force))
 FORCED_HEALTHY = Guard("force, healthy", lambda region, event: bool(event.force) and event.healthy is True)
-TRIGGER_OPERATOR = Guard("a trigger operator of an operator-driven region", _is_trigger_operator)
-CURRENT_DRAIN_REQUEST = Guard(
-    "a trigger operator of an operator-driven region, the current id", _is_current_drain_request
-)
+TRIGGER_OPERATOR = Guard("sent by a trigger operator of an operator-driven region", _is_trigger_operator)
+CURRENT_DRAIN_REQUEST = Guard("sent by a trigger operator, for the current ID", _is_current_drain_request)
 CURRENT_TIMER = Guard("the timer is not stale", _is_current_timer)
-CHECKPOINT = Guard("a PE of the region, the current id, not reported before", _is_new_checkpoint)
-ALL_CHECKPOINTED = Guard("the last PE, all others CheckpointDone", _completes_checkpoint)
-CHECKPOINT_LEAVES_BLOCKING = Guard("the last PE, another one is still blocking", _is_last_checkpoint_with_blocking)
-BLOCKING = Guard("a PE of the region, the current id, nothing reported before", _is_new_blocking_checkpoint)
-ALL_DRAINED = Guard("the last PE, all others CheckpointDone or BlockingCheckpointDone", _is_last_blocking_checkpoint)
-PENDING = Guard("a PE of the region, the pending id, not reported before", _is_new_pending_checkpoint)
-ALL_PENDING = Guard("the last PE, all others CheckpointDone", _completes_pending_checkpoint)
-RESET = Guard("a PE of the region, the last completed id, the attempt announced, not reported before", _is_new_reset)
-ALL_RESET = Guard("the last PE, all others ResetDone", _completes_reset)
+CHECKPOINT = Guard("member PE, current ID, not a duplicate", _is_new_checkpoint)
+ALL_CHECKPOINTED = Guard("last PE to report, all others CheckpointDone", _completes_checkpoint)
+CHECKPOINT_LEAVES_BLOCKING = Guard(
+    "last PE to report, another PE is still writing its checkpoint", _is_last_checkpoint_with_blocking
+)
+BLOCKING = Guard("member PE, current ID, its first report", _is_new_blocking_checkpoint)
+ALL_DRAINED = Guard(
+    "last PE to report, all others CheckpointDone or BlockingCheckpointDone", _is_last_blocking_checkpoint
+)
+PENDING = Guard("member PE, pending ID, not a duplicate", _is_new_pending_checkpoint)
+ALL_PENDING = Guard("last PE to report, all others CheckpointDone", _completes_pending_checkpoint)
+RESET = Guard("member PE, last completed ID, current attempt, not a duplicate", _is_new_reset)
+ALL_RESET = Guard("last PE to report, all others ResetDone", _completes_reset)

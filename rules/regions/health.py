@@ -1,4 +1,4 @@
-"""Whether a region is well: every PE fully connected, every pod of its current launch running."""
+"""Compute a region's health from its processing elements (PEs) and their pods."""
 
 from collections.abc import Iterable, Mapping
 from enum import Enum
@@ -6,13 +6,15 @@ from typing import NamedTuple
 
 
 class Connectivity(Enum):
+    """State of a PE's connections to other PEs."""
+
     FULL = "Full"
     PARTIAL = "Partial"
     NONE = "None"
 
 
 class ProcessingElement(NamedTuple):
-    """One processing element: *regions* are the indices of those that it belongs to."""
+    """State of a PE. `launch` is its launch count, and `regions` lists the regions that contain it."""
 
     pe: int
     uid: str
@@ -22,7 +24,7 @@ class ProcessingElement(NamedTuple):
 
 
 class PePod(NamedTuple):
-    """One pod of a processing element; *owner* is the uid of the element that it was made for."""
+    """A pod that runs a PE. `owner_uid` is the UID of the ProcessingElement that owns it."""
 
     pe: int
     owner_uid: str
@@ -31,31 +33,38 @@ class PePod(NamedTuple):
 
 
 class Health(NamedTuple):
-    """*clean*: no PE was ever launched again."""
+    """Health of a region. `clean` means that no PE has been relaunched."""
 
     healthy: bool
     clean: bool
 
 
 def region_health(
-    pes: Iterable[int], elements: Mapping[int, ProcessingElement], runners: Mapping[int, Iterable[PePod]]
+    pes: Iterable[int], elements: Mapping[int, ProcessingElement], pods: Mapping[int, Iterable[PePod]]
 ) -> Health | None:
-    """Return the health of the region of *pes*; None where a PE or the pod of its launch is not there.
+    """Return a region's health: healthy if every PE is fully connected and its current pod is running.
 
-    A pod that is missing says nothing: it may be about to be replaced, and what replaces it will tell.
+    Args:
+        pes: IDs of the region's PEs.
+        elements: ProcessingElement resources by PE ID.
+        pods: Pods by PE ID.
+
+    Returns:
+        The health, or None if a PE or the pod of its current launch is missing. A missing pod may be about to be
+        replaced, so it does not count as unhealthy.
     """
     healthy = clean = True
     for pe in pes:
         element = elements.get(pe)
         if element is None:
             return None
-        runner = next((each for each in runners.get(pe, ()) if _is_current_pod(each, element)), None)
-        if runner is None:
+        pod = next((candidate for candidate in pods.get(pe, ()) if _is_current_pod(candidate, element)), None)
+        if pod is None:
             return None
-        healthy = healthy and element.connectivity is Connectivity.FULL and runner.phase == "Running"
+        healthy = healthy and element.connectivity is Connectivity.FULL and pod.phase == "Running"
         clean = clean and element.launch <= 1
     return Health(healthy, clean)
 
 
-def _is_current_pod(runner: PePod, element: ProcessingElement) -> bool:
-    return runner.launch == element.launch and runner.owner_uid == element.uid
+def _is_current_pod(pod: PePod, element: ProcessingElement) -> bool:
+    return pod.launch == element.launch and pod.owner_uid == element.uid

@@ -1,8 +1,6 @@
-"""The state machine of a region: a table of transitions and the one function that looks it up.
+"""Transition table of a consistent region, and the functions that apply events and spec changes.
 
-No event in any state is an error: what the table does not expect is ignored.
-
-A region whose static part is changed while it runs: who came, who left, and what that ends.
+An event that matches no transition is ignored. It is never an error.
 """
 
 from collections import defaultdict
@@ -39,9 +37,14 @@ _RESET_STATES = (RESETTING, MAX)
 
 
 class Transition(NamedTuple):
-    """One line of the table: in any of *states* an *event* for which *guard* holds leads to one of *next*.
+    """One row of the transition table. The first matching row applies.
 
-    The first row that holds counts; no *next* means that the state stays.
+    Attributes:
+        states: States in which the row applies.
+        event: Event type that the row handles.
+        guard: Additional condition.
+        action: Effect of the transition.
+        next: Possible resulting states. Empty if the state does not change.
     """
 
     states: tuple[State, ...]
@@ -90,20 +93,20 @@ TRANSITIONS: tuple[Transition, ...] = (
 
 
 def _index_transitions() -> dict[tuple[State, type[Any]], tuple[Transition, ...]]:
-    found: dict[tuple[State, type[Any]], list[Transition]] = defaultdict(list)
+    index: dict[tuple[State, type[Any]], list[Transition]] = defaultdict(list)
     for row in TRANSITIONS:
         for state in row.states:
-            found[state, row.event].append(row)
-    return {key: tuple(rows) for key, rows in found.items()}
+            index[state, row.event].append(row)
+    return {key: tuple(rows) for key, rows in index.items()}
 
 
 _TRANSITION_INDEX = _index_transitions()
 
 
 def find_transition(region: Region, event: Event) -> Transition | None:
-    """The row that *event* falls under, None where the table expects nothing of it."""
+    """Return the first transition that matches the event, or None."""
     if type(event) in _HEALTH_BY_EVENT and _HEALTH_BY_EVENT[type(event)] is region.status.region_healthy:
-        return None  # the health that is known already
+        return None  # the health did not change
     for row in _TRANSITION_INDEX.get((region.status.state, type(event)), ()):
         if row.guard.holds(region, event):
             return row
@@ -114,12 +117,12 @@ _HEALTH_BY_EVENT: dict[type[Any], bool] = {BecameHealthy: True, BecameUnhealthy:
 
 
 def step(region: Region, event: Event, now: int) -> Outcome:
-    """Return what follows from *event* at *now* (epoch milliseconds)."""
+    """Apply an event to a region at time `now` (epoch milliseconds)."""
     row = find_transition(region, event)
     return Outcome(region, ignored=True) if row is None else row.action.apply(region, event, now)
 
 
-#: What has to be known of every PE before the state is left.
+#: Marks that every PE must have before the region leaves the state.
 _REQUIRED_MARKS: dict[State, tuple[Mark, ...]] = {
     State.DRAINING: (Mark.CHECKPOINT_DONE, Mark.BLOCKING_CHECKPOINT_DONE),
     State.CHECKPOINT_PENDING: (Mark.CHECKPOINT_DONE,),
@@ -128,22 +131,26 @@ _REQUIRED_MARKS: dict[State, tuple[Mark, ...]] = {
 
 
 def update_spec(region: Region, spec: RegionSpec) -> tuple[Region, Report | None]:
-    """Return the region with another *spec*, and a report to play, None for none.
+    """Replace the spec of a running region.
 
-    Marks of PEs that left go, those of PEs that came are empty. Where all who are left have reported already, nobody
-    would report any more and the drain or reset would run into its limit: the report of one of them counts anew.
+    Marks of removed PEs are dropped, and added PEs start without a mark. If all remaining PEs have already reported,
+    no further report would arrive and the drain or reset would time out. One PE's mark is then cleared, and its
+    report is returned so that it can be applied again.
+
+    Returns:
+        The updated region, and a report that the caller must apply, or None.
     """
     status = region.status
     marks = {pe: status.pe_to_completion.get(pe, Mark.NONE) for pe in spec.pes_in_region}
-    again = None
+    replay = None
     if marks and all(mark in _REQUIRED_MARKS.get(status.state, ()) for mark in marks.values()):
         pe = next(iter(marks))
-        again, marks[pe] = _report_for_mark(status, pe, marks[pe]), Mark.NONE
-    return Region(spec, msgspec.structs.replace(status, pe_to_completion=marks)), again
+        replay, marks[pe] = _report_for_mark(status, pe, marks[pe]), Mark.NONE
+    return Region(spec, msgspec.structs.replace(status, pe_to_completion=marks)), replay
 
 
 def _report_for_mark(status: RegionStatus, pe: int, mark: Mark) -> Report:
-    """The report by which *pe* got its *mark*."""
+    """Reconstruct the report that gave a PE its mark."""
     if mark is Mark.RESET_DONE:
         return ResetDone(pe, status.last_completed_seq_id, status.current_reset_attempt - 1)
     if mark is Mark.BLOCKING_CHECKPOINT_DONE:

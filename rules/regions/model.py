@@ -1,7 +1,7 @@
-"""What a consistent region is: its static part (`spec` of the resource) and its dynamic part (`status`).
+"""Data model of a consistent region: the `spec` and `status` of its custom resource.
 
-The names on the wire are those of the custom resource. Identifiers are whole numbers that only grow, durations are
-seconds in the spec and milliseconds in the status, moments are epoch milliseconds.
+Fields are serialized under the custom resource's names. Sequence IDs are integers that only increase. Durations are
+seconds in the spec and milliseconds in the status. Timestamps are epoch milliseconds.
 """
 
 from collections.abc import Iterable
@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 import msgspec
 
-#: How many drains and resets a mean looks back on.
+#: Number of recent drains or resets that are averaged.
 MAX_SAMPLES = 10
 
 
 class State(Enum):
-    """What a region does; the order of the members is the value of the metric."""
+    """State of a region. The member order defines the value of the `state` metric."""
 
     STARTED = "STARTED"
     PROCESSING = "PROCESSING"
@@ -25,10 +25,11 @@ class State(Enum):
     MAXIMUM_RESET_ATTEMPTS_REACHED = "MAXIMUM_RESET_ATTEMPTS_REACHED"
     CHECKPOINT_PENDING = "CHECKPOINT_PENDING"
 
-    __hash__ = object.__hash__  # the enumeration's own takes longer than a transition's look-up
+    __hash__ = object.__hash__  # Enum.__hash__ is slower than the transition lookup itself
 
     @property
     def ordinal(self) -> int:
+        """Value of this state in the `state` metric."""
         return _ORDINALS[self]
 
 
@@ -36,7 +37,7 @@ _ORDINALS = {state: number for number, state in enumerate(State)}
 
 
 class Mark(Enum):
-    """How far one PE is in the drain or reset under way."""
+    """Progress of one PE in the current drain or reset."""
 
     NONE = "None"
     CHECKPOINT_DONE = "CheckpointDone"
@@ -45,7 +46,7 @@ class Mark(Enum):
 
 
 class Trigger(Enum):
-    """What begins a drain: a timer, or an operator of the region."""
+    """Cause of a drain: a timer, or a request from a stream operator in the region."""
 
     PERIODIC = "periodic"
     OPERATOR = "operator driven"
@@ -66,7 +67,7 @@ def _wire_name(name: str) -> str:
 
 
 class RegionSpec(msgspec.Struct, frozen=True, kw_only=True, rename=_wire_name):
-    """The static part; *period* is needed where drains are periodic."""
+    """Static configuration of a region. Periodic regions require `period`."""
 
     region_index: int
     pes_in_region: tuple[int, ...]
@@ -82,11 +83,12 @@ class RegionSpec(msgspec.Struct, frozen=True, kw_only=True, rename=_wire_name):
 
     @property
     def periodic(self) -> bool:
+        """Whether a timer triggers the drains."""
         return self.trigger is Trigger.PERIODIC
 
 
 class Span(msgspec.Struct, frozen=True, rename=_wire_name):
-    """One completed drain or reset: the sequence id, when it began, how long it took (both milliseconds)."""
+    """Sequence ID, start time and duration of a completed drain or reset, in milliseconds."""
 
     seq_id: int
     started_at: int
@@ -94,7 +96,7 @@ class Span(msgspec.Struct, frozen=True, rename=_wire_name):
 
 
 class Average(msgspec.Struct, frozen=True, rename=_wire_name):
-    """The last durations in milliseconds and their sum."""
+    """The most recent durations in milliseconds, and their sum."""
 
     samples: tuple[int, ...] = ()
     max_size: int = MAX_SAMPLES
@@ -102,12 +104,12 @@ class Average(msgspec.Struct, frozen=True, rename=_wire_name):
 
     @property
     def mean(self) -> int:
-        """The mean, cut to whole milliseconds; 0 without samples."""
+        """Mean duration, rounded down to milliseconds, or 0 without samples."""
         return self.total // len(self.samples) if self.samples else 0
 
 
 class RegionStatus(msgspec.Struct, frozen=True, kw_only=True, rename=_wire_name):
-    """The dynamic part."""
+    """Runtime state of a region, as stored in the resource's `status`."""
 
     state: State = State.STARTED
     pe_to_completion: dict[int, Mark]
@@ -137,19 +139,19 @@ class RegionStatus(msgspec.Struct, frozen=True, kw_only=True, rename=_wire_name)
 
 
 class Region(NamedTuple):
-    """One region as it is now."""
+    """Spec and current status of a region."""
 
     spec: RegionSpec
     status: RegionStatus
 
 
 def empty_marks(pes: Iterable[int]) -> dict[int, Mark]:
-    """No PE has reported anything."""
+    """Return the marks for PEs that have not reported any progress."""
     return dict.fromkeys(pes, Mark.NONE)
 
 
 def create_region(spec: RegionSpec) -> Region:
-    """The region before anything happened."""
+    """Return a region in its initial state."""
     return Region(
         spec,
         RegionStatus(
@@ -160,6 +162,6 @@ def create_region(spec: RegionSpec) -> Region:
 
 
 def restart_region(region: Region) -> Region:
-    """The region as a controller that starts again takes it up: nothing but state and health is forgotten."""
+    """Return the region as seen by a restarted controller: STARTED and unhealthy, with all other fields kept."""
     status = msgspec.structs.replace(region.status, state=State.STARTED, region_healthy=False)
     return region if status == region.status else Region(region.spec, status)

@@ -1,4 +1,4 @@
-"""A region as a custom resource: read with one line about what is wrong, written with the names of the wire."""
+"""Parse, validate and serialize the ConsistentRegion custom resource."""
 
 import math
 import re
@@ -12,10 +12,10 @@ from rules.regions.model import Region, RegionSpec, RegionStatus, create_region
 
 _T = TypeVar("_T")
 
-#: The largest whole number of a resource, so that counts still fit 64 bits when they have grown.
+#: Largest accepted integer. It leaves room for counters to grow within 64 bits.
 _MAX_INTEGER = 2**53
 
-#: The least of each number of the dynamic part that is not 0.
+#: Status fields whose minimum is not 0.
 _STATUS_MINIMUMS = {"last_completed_drain": -1, "last_completed_reset": -1}
 
 GROUP, VERSION = "streams.ibm.com", "v1"
@@ -26,18 +26,26 @@ PE_KIND, PE_PLURAL = "ProcessingElement", "streamspes"
 
 
 def parse_region_spec(value: Mapping[str, Any], where: str) -> RegionSpec:
-    """Read the static part; raises `BadInput` naming *where* and the field."""
+    """Parse and validate a region's spec.
+
+    Args:
+        value: The decoded `spec` object.
+        where: Location of the spec, used as the prefix of error messages.
+
+    Raises:
+        BadInput: If a field is missing or invalid.
+    """
     spec = _convert(value, RegionSpec, where)
-    for name, number, least in (
+    for name, number, minimum in (
         ("regionIndex", spec.region_index, 0),
         *(("pesInRegion", pe, 0) for pe in spec.pes_in_region),
         ("logicalIndex", spec.logical_index, 0),
         ("numStartOperators", spec.num_start_operators, 0),
         ("maxConsecutiveResetAttempts", spec.max_consecutive_reset_attempts, 1),
     ):
-        _check_range(number, least, f"{where}.{name}")
+        _check_range(number, minimum, f"{where}.{name}")
     if not spec.pes_in_region:
-        raise BadInput(f"{where}.pesInRegion: empty")
+        raise BadInput(f"{where}.pesInRegion: must list at least one PE")
     if spec.periodic and spec.period is None:
         raise BadInput(f"{where}.period: missing; a periodic region needs one")
     for name, seconds in (
@@ -46,14 +54,22 @@ def parse_region_spec(value: Mapping[str, Any], where: str) -> RegionSpec:
         ("resetTimeout", spec.reset_timeout),
     ):
         if seconds is not None and not (math.isfinite(seconds) and seconds > 0):
-            raise BadInput(f"{where}.{name}: {seconds:g} is no time above 0")
+            raise BadInput(f"{where}.{name}: must be a positive number of seconds, got {seconds:g}")
     return msgspec.structs.replace(spec, pes_in_region=tuple(sorted(set(spec.pes_in_region))))
 
 
 def parse_region(resource: Mapping[str, Any], where: str) -> tuple[Region, bool]:
-    """Read a resource, and whether it has been run before: without a status it is new.
+    """Parse and validate a ConsistentRegion resource.
 
-    Raises `BadInput` naming *where* and the field.
+    Args:
+        resource: The decoded resource.
+        where: Location of the resource, used as the prefix of error messages.
+
+    Returns:
+        The region, and whether the resource had a status. Without one, the region is in its initial state.
+
+    Raises:
+        BadInput: If a field is missing or invalid.
     """
     spec = parse_region_spec(_require_mapping(resource, "spec", where), f"{where}: spec")
     if not resource.get("status"):
@@ -62,7 +78,7 @@ def parse_region(resource: Mapping[str, Any], where: str) -> tuple[Region, bool]
 
 
 def _parse_status(value: Mapping[str, Any], where: str) -> RegionStatus:
-    """Read the dynamic part: with numbers that can grow on, and no checkpoint completed that was not begun."""
+    """Parse a status and check its integer ranges and the order of its sequence IDs."""
     status = _convert(value, RegionStatus, where)
     for field in msgspec.structs.fields(status):
         number = getattr(status, field.name)
@@ -70,19 +86,19 @@ def _parse_status(value: Mapping[str, Any], where: str) -> RegionStatus:
             _check_range(number, _STATUS_MINIMUMS.get(field.name, 0), f"{where}.{field.encode_name}")
     if status.last_completed_seq_id >= status.current_seq_id:
         completed, current = status.last_completed_seq_id, status.current_seq_id
-        raise BadInput(f"{where}.lastCompletedSeqID: {completed} is not below currentSeqID, which is {current}")
+        raise BadInput(f"{where}.lastCompletedSeqID: {completed} must be less than currentSeqID ({current})")
     return status
 
 
-def _check_range(number: int, least: int, where: str) -> None:
-    if not least <= number <= _MAX_INTEGER:
-        raise BadInput(f"{where}: {number} is {f'below {least}' if number < least else f'above {_MAX_INTEGER}'}")
+def _check_range(number: int, minimum: int, where: str) -> None:
+    if not minimum <= number <= _MAX_INTEGER:
+        raise BadInput(f"{where}: {number} is outside the range {minimum} to {_MAX_INTEGER}")
 
 
 def to_wire_format(part: RegionSpec | RegionStatus) -> dict[str, Any]:
-    """Write a part as the resource holds it: JSON's own types, keys as text, nothing that is null."""
-    written: dict[str, Any] = msgspec.to_builtins(part, str_keys=True)
-    return {key: value for key, value in written.items() if value is not None}
+    """Convert a spec or status to JSON types, with string keys and without null values."""
+    fields: dict[str, Any] = msgspec.to_builtins(part, str_keys=True)
+    return {key: value for key, value in fields.items() if value is not None}
 
 
 def _require_mapping(resource: Mapping[str, Any], name: str, where: str) -> Mapping[str, Any]:
@@ -97,8 +113,8 @@ def _convert(value: Mapping[str, Any], kind: type[_T], where: str) -> _T:
         return msgspec.convert(value, kind, str_keys=True)
     except msgspec.ValidationError as error:
         message, _, path = str(error).partition(" - at ")
-        of_key = path.startswith("`key`")  # ``key` in `$.field`: the key itself, not what it holds
-        field = path.removeprefix("`key` in ").strip("`").removeprefix("$") + (": a key" if of_key else "")
+        is_key_error = path.startswith("`key`")  # the error concerns a key, not its value
+        field = path.removeprefix("`key` in ").strip("`").removeprefix("$") + (": a key" if is_key_error else "")
         missing = re.search(r"missing required field `(\w+)`", message)
         field = f"{field}.{missing[1]}" if missing else field
         raise BadInput(f"{where}{field}: {message[0].lower()}{message[1:]}") from None

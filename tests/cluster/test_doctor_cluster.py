@@ -1,4 +1,4 @@
-"""`colocate doctor` asks a real API server for its rights and its time."""
+"""`colocate doctor` checks permissions and the clock against a real API server."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster
 pytestmark = pytest.mark.cluster
 
 
-def test_an_administrator_has_every_right_and_the_clocks_agree(
+def test_administrator_has_all_permissions_and_clocks_agree(
     kubeconfig: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -24,29 +24,31 @@ def test_an_administrator_has_every_right_and_the_clocks_agree(
         hosts=HostsSettings(change_nodes=True),
         regions=RegionsSettings(manage=True, image="example"),
     )
-    found = {each.check: each for each in run_checks(settings, datetime.now(UTC)) if each.source == "kubernetes"}
-    told = {check: each.verdict for check, each in found.items() if check.startswith("permissions")}
-    assert told == {f"permissions: {name}": "ok" for name in kubernetes.FEATURE_PERMISSIONS}
-    assert found["clock"].verdict == "ok"
+    findings = {item.check: item for item in run_checks(settings, datetime.now(UTC)) if item.source == "kubernetes"}
+    verdicts = {check: item.verdict for check, item in findings.items() if check.startswith("permissions")}
+    assert verdicts == {f"permissions: {name}": "ok" for name in kubernetes.FEATURE_PERMISSIONS}
+    assert findings["clock"].verdict == "ok"
 
 
-def test_an_account_without_roles_is_told_each_right_that_it_lacks(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_permissions_are_listed(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     accounts, name = "/api/v1/namespaces/default/serviceaccounts", f"{cluster.prefix}-nobody"
     cluster.create(accounts, {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}})
-    asked = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 3600}}
-    _, answer = cluster.call("POST", f"{accounts}/{name}/token", asked)
-    given = yaml.safe_load(cluster.kubeconfig.read_text())
-    given["users"] = [{"name": name, "user": {"token": answer["status"]["token"]}}]
-    for each in given["contexts"]:
-        each["context"]["user"] = name
+    token_request = {
+        "apiVersion": "authentication.k8s.io/v1",
+        "kind": "TokenRequest",
+        "spec": {"expirationSeconds": 3600},
+    }
+    _, response = cluster.call("POST", f"{accounts}/{name}/token", token_request)
+    config = yaml.safe_load(cluster.kubeconfig.read_text())
+    config["users"] = [{"name": name, "user": {"token": response["status"]["token"]}}]
+    for item in config["contexts"]:
+        item["context"]["user"] = name
     file = tmp_path / "kubeconfig"
-    file.write_text(yaml.safe_dump(given))
+    file.write_text(yaml.safe_dump(config))
     settings = Settings(clusters=[ClusterSettings(name="c", kubernetes=KubernetesSettings(kubeconfig=file))])
-    found = {each.check: each for each in run_checks(settings, datetime.now(UTC))}
-    answering = found["permissions: answering"]
+    findings = {item.check: item for item in run_checks(settings, datetime.now(UTC))}
+    answering = findings["permissions: answering"]
     kinds = ("namespaces", "nodes", "pods", "services", "workflows.wp5.physics-faas.eu")
-    rights = [f"{verb} {kind}" for kind in kinds for verb in ("get", "list", "watch")]
-    assert (answering.verdict, answering.said) == ("failed", f"may not {', '.join(rights)}")
+    required = [f"{verb} {kind}" for kind in kinds for verb in ("get", "list", "watch")]
+    assert (answering.verdict, answering.said) == ("failed", f"not allowed to {', '.join(required)}")

@@ -1,6 +1,6 @@
-"""A child process for tests of what runs children: ``python -m tests.support.child exit CODE | hang FILE``.
+"""Child process for supervisor tests: ``python -m tests.support.child exit CODE | hang FILE``.
 
-*hang* ignores the request to end, starts a grandchild that does too, and writes both process ids to FILE.
+In `hang` mode it ignores SIGTERM, starts a grandchild that does the same, and writes both process IDs to FILE.
 """
 
 import os
@@ -11,16 +11,16 @@ import time
 from pathlib import Path
 
 
-def main(what: str, argument: str) -> int:
-    """Do what was asked for."""
-    if what == "exit":
+def main(mode: str, argument: str) -> int:
+    """Exit with the given code, or hang."""
+    if mode == "exit":
         return int(argument)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     script = "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); time.sleep(600)"
     grandchild = subprocess.Popen([sys.executable, "-c", script])
-    aside = Path(f"{argument}.part")
-    aside.write_text(f"{os.getpid()} {grandchild.pid}")
-    aside.replace(argument)
+    temporary = Path(f"{argument}.part")
+    temporary.write_text(f"{os.getpid()} {grandchild.pid}")
+    temporary.replace(argument)
     time.sleep(600)
     return 0
 

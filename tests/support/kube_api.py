@@ -1,7 +1,4 @@
-"""A stand-in for the Kubernetes API server that is written to: versions, conflicts, status subresources, watches.
-
-In memory and in threads of this process; what it does was compared with the real server by the cluster suite.
-"""
+"""A writable in-memory fake of the Kubernetes API server, with versions, conflicts, status subresources and watches."""
 
 import json
 import socket
@@ -14,8 +11,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-#: A request may be refused or mishandled: (method, path) -> None for the truth, a status, or ``"drop"`` to do it and
-#: break the connection before the answer.
+#: Fault injector. It maps (method, path) to None for normal handling, an HTTP status to fail with, or ``"drop"`` to
+#: apply the request and close the connection without responding.
 Fault = Callable[[str, str], "int | str | None"]
 
 #: Plurals whose status is a subresource.
@@ -23,7 +20,7 @@ _WITH_STATUS = ("streamscrs", "streamscros", "streamspes", "deployments", "pods"
 
 
 class KubeApi:
-    """Collections by path, ``/api/v1/namespaces/x/pods``; made as they are written."""
+    """The fake server. Collections are keyed by API path and created on first write."""
 
     def __init__(self) -> None:
         self.version = 1
@@ -63,30 +60,30 @@ class KubeApi:
         """One object; raises KeyError."""
         collection, _, name = path.rpartition("/")
         with self._changed:
-            found: dict[str, Any] = json.loads(json.dumps(self._objects[collection][name]))
-            return found
+            result: dict[str, Any] = json.loads(json.dumps(self._objects[collection][name]))
+            return result
 
     def all(self, collection: str) -> dict[str, dict[str, Any]]:
         """All objects of a collection by name."""
         with self._changed:
-            found: dict[str, dict[str, Any]] = json.loads(json.dumps(self._objects.get(collection, {})))
-            return found
+            result: dict[str, dict[str, Any]] = json.loads(json.dumps(self._objects.get(collection, {})))
+            return result
 
-    def put(self, collection: str, thing: Mapping[str, Any]) -> dict[str, Any]:
+    def put(self, collection: str, obj: Mapping[str, Any]) -> dict[str, Any]:
         """Create or replace an object, status included."""
-        name = thing["metadata"]["name"]
+        name = obj["metadata"]["name"]
         with self._changed:
             before = self._objects.get(collection, {}).get(name)
-            return self._store(collection, name, json.loads(json.dumps(thing)), before)
+            return self._store(collection, name, json.loads(json.dumps(obj)), before)
 
     def delete(self, path: str) -> bool:
         """Delete an object; whether it was there."""
         collection, _, name = path.rpartition("/")
         with self._changed:
-            thing = self._objects.get(collection, {}).pop(name, None)
-            if thing is not None:
-                self._emit("DELETED", collection, thing)
-            return thing is not None
+            obj = self._objects.get(collection, {}).pop(name, None)
+            if obj is not None:
+                self._emit("DELETED", collection, obj)
+            return obj is not None
 
     def close(self) -> None:
         with self._changed:
@@ -97,31 +94,31 @@ class KubeApi:
         self._thread.join()
 
     def _store(
-        self, collection: str, name: str, thing: dict[str, Any], before: dict[str, Any] | None
+        self, collection: str, name: str, obj: dict[str, Any], before: dict[str, Any] | None
     ) -> dict[str, Any]:
-        meta = thing["metadata"]
+        meta = obj["metadata"]
         if before is None:
             namespace = collection.split("/namespaces/")[-1].split("/")[0] if "/namespaces/" in collection else ""
             meta |= {"uid": meta.get("uid") or f"uid-{self.version + 1}", "namespace": namespace, "generation": 1}
         else:
             meta |= {"uid": before["metadata"]["uid"], "resourceVersion": before["metadata"]["resourceVersion"]}
-            if thing == before:
-                return before  # an update without a change is none
-        self._emit("ADDED" if before is None else "MODIFIED", collection, thing)
-        self._objects.setdefault(collection, {})[name] = thing
-        return thing
+            if obj == before:
+                return before  # a no-op update keeps the version
+        self._emit("ADDED" if before is None else "MODIFIED", collection, obj)
+        self._objects.setdefault(collection, {})[name] = obj
+        return obj
 
-    def _emit(self, kind: str, collection: str, thing: dict[str, Any]) -> None:
+    def _emit(self, kind: str, collection: str, obj: dict[str, Any]) -> None:
         self.version += 1
-        thing["metadata"]["resourceVersion"] = str(self.version)
+        obj["metadata"]["resourceVersion"] = str(self.version)
         if len(self._events) == self._events.maxlen:
             self._compacted_version = self._events[0][0]
-        line = json.dumps({"type": kind, "object": thing}).encode() + b"\n"
-        self._events.append((self.version, kind, collection, thing["metadata"].get("labels") or {}, line))
+        line = json.dumps({"type": kind, "object": obj}).encode() + b"\n"
+        self._events.append((self.version, kind, collection, obj["metadata"].get("labels") or {}, line))
         self._changed.notify_all()
 
     def write(self, method: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-        """Do one write as the server does it."""
+        """Apply a POST, PUT or PATCH, and return the status code and body."""
         parts = path.split("/")
         with self._changed:
             if method == "POST":
@@ -146,39 +143,38 @@ class KubeApi:
             if status:
                 after["status"] = body.get("status")
             else:
-                kept = after.get("status")
+                previous_status = after.get("status")
                 after = {**body, "metadata": {**body["metadata"]}}
                 if collection.rpartition("/")[2] in _WITH_STATUS:
                     after.pop("status", None)
-                    after |= {} if kept is None else {"status": kept}
+                    after |= {} if previous_status is None else {"status": previous_status}
                 for field in ("namespace", "generation"):
                     after["metadata"].setdefault(field, before["metadata"].get(field))
             return 200, self._store(collection, name, after, before)
 
     def dry_run(self, method: str, path: str, body: Mapping[str, Any]) -> tuple[int, dict[str, Any]]:
-        """Return what a dry run is answered; nothing is kept."""
+        """Return the response to a dry-run request without storing anything."""
         collection, name = (path, body["metadata"]["name"]) if method == "POST" else path.rsplit("/", 1)
         with self._changed:
-            there = self._objects.get(collection, {}).get(name)
+            existing = self._objects.get(collection, {}).get(name)
         if method == "POST":
-            return (201, dict(body)) if there is None else _status(409, "AlreadyExists")
-        return _status(404, "NotFound") if there is None else (200, there)
+            return (201, dict(body)) if existing is None else _status(409, "AlreadyExists")
+        return _status(404, "NotFound") if existing is None else (200, existing)
 
     def find(self, path: str) -> list[tuple[str, dict[str, dict[str, Any]]]]:
         """The collections under *path*: itself, or those of every namespace."""
         group, _, plural = path.rpartition("/")
         return [
-            (each, things)
-            for each, things in self._objects.items()
-            if each == path or (each.startswith(f"{group}/namespaces/") and each.endswith(f"/{plural}"))
+            (collection_path, objects)
+            for collection_path, objects in self._objects.items()
+            if collection_path == path
+            or (collection_path.startswith(f"{group}/namespaces/") and collection_path.endswith(f"/{plural}"))
         ]
 
     def list_objects(self, path: str, labels: Mapping[str, str]) -> tuple[list[dict[str, Any]], int]:
         with self._changed:
-            things = [thing for _, found in self.find(path) for thing in found.values()]
-            return [
-                thing for thing in things if _matches(thing["metadata"].get("labels") or {}, labels)
-            ], self.version
+            objects = [obj for _, result in self.find(path) for obj in result.values()]
+            return [obj for obj in objects if _matches(obj["metadata"].get("labels") or {}, labels)], self.version
 
     def watch_lines(
         self,
@@ -188,7 +184,7 @@ class KubeApi:
         seconds: float,
         gone: Callable[[], bool] = lambda: False,
     ) -> Iterator[bytes]:
-        """Events after *since* as lines of a watch, until the client is *gone* or nothing came for *seconds*."""
+        """Yield watch events after version `since`, until the client disconnects or is idle for `seconds`."""
         group, _, plural = path.rpartition("/")
         if since < self._compacted_version:
             yield json.dumps({"type": "ERROR", "object": _status(410, "Expired")[1]}).encode() + b"\n"
@@ -222,19 +218,19 @@ def serving() -> Iterator[KubeApi]:
 
 
 def _matches(labels: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
-    """Whether *labels* have each value that is wanted; "" wants the label alone."""
+    """Return whether the labels match the selector. An empty value matches any value."""
     return all(key in labels and value in ("", labels[key]) for key, value in wanted.items())
 
 
-def _merge_patch(thing: dict[str, Any], patch: Mapping[str, Any]) -> dict[str, Any]:
+def _merge_patch(obj: dict[str, Any], patch: Mapping[str, Any]) -> dict[str, Any]:
     for key, value in patch.items():
         if value is None:
-            thing.pop(key, None)
-        elif isinstance(value, dict) and isinstance(thing.get(key), dict):
-            _merge_patch(thing[key], value)
+            obj.pop(key, None)
+        elif isinstance(value, dict) and isinstance(obj.get(key), dict):
+            _merge_patch(obj[key], value)
         else:
-            thing[key] = value
-    return thing
+            obj[key] = value
+    return obj
 
 
 def _status(code: int, reason: str) -> tuple[int, dict[str, Any]]:
@@ -253,7 +249,7 @@ class _Http(ThreadingHTTPServer):
     request_queue_size = 128
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Say nothing of clients that went away."""
+        """Ignore disconnected clients."""
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -295,8 +291,8 @@ class _Handler(BaseHTTPRequestHandler):
     def do_DELETE(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length") or 0))
         path, _ = self._parse_request()
-        found = self.api.delete(path)
-        self._respond(*((200, {"kind": "Status", "status": "Success"}) if found else _status(404, "NotFound")))
+        result = self.api.delete(path)
+        self._respond(*((200, {"kind": "Status", "status": "Success"}) if result else _status(404, "NotFound")))
 
     def _write(self, method: str) -> None:
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length") or 0)))
@@ -306,12 +302,12 @@ class _Handler(BaseHTTPRequestHandler):
             self._respond(*_status(fault, "Fault"))
             return
         act = self.api.dry_run if query.get("dryRun") == "All" else self.api.write
-        answer = act(method, path, body)
+        response = act(method, path, body)
         if fault == "drop":
             self.close_connection = True
             self.connection.close()
             return
-        self._respond(*answer)
+        self._respond(*response)
 
     def _parse_request(self) -> tuple[str, dict[str, str]]:
         parts = urlsplit(self.path)
@@ -339,7 +335,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
 
     def _client_disconnected(self) -> bool:
-        """Whether the client of a watch went away, which would keep its thread for as long as nothing concerns it."""
+        """Return whether the watch client has disconnected, so that its thread can exit."""
         try:
             seen: bytes = self.connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
             return not seen
@@ -348,8 +344,8 @@ class _Handler(BaseHTTPRequestHandler):
         except OSError:
             return True
 
-    def _respond(self, code: int, thing: Mapping[str, Any]) -> None:
-        body = json.dumps(thing).encode()
+    def _respond(self, code: int, obj: Mapping[str, Any]) -> None:
+        body = json.dumps(obj).encode()
         self.send_response(code)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))

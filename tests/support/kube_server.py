@@ -1,6 +1,6 @@
-"""A stand-in for the Kubernetes API server: lists in pages, watches, and the ways in which they go wrong.
+"""A read-only fake of the Kubernetes API server, with paged lists, watches and scripted failures.
 
-Bodies are put together from bytes encoded beforehand, so that a benchmark measures the reader and not this server.
+Responses are assembled from pre-encoded bytes, so that benchmarks measure the client instead of this server.
 """
 
 import json
@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-#: What one request of a script may be answered with instead of the truth.
+#: Scripted response that imitates a login page.
 HTML = (200, b"<html><body>Sign in</body></html>", "text/html")
 
 
 def status(code: int, message: str = "", reason: str = "") -> tuple[int, bytes, str]:
-    """An API error as the server words it."""
+    """Return a scripted response with a Kubernetes Status error."""
     body = {
         "kind": "Status",
         "apiVersion": "v1",
@@ -30,11 +30,12 @@ def status(code: int, message: str = "", reason: str = "") -> tuple[int, bytes, 
 
 
 class KubeServer:
-    """Serve *collections*, objects by path, until closed.
+    """Serves collections of objects, keyed by API path.
 
-    *script* answers requests first, used up from the front: each entry is (status, body, content type), ``"half"``
-    for half of the true answer, ``"hang"`` for none, ``"trickle"`` for a byte now and then, or None for the truth.
-    *token* is the bearer token asked for; None admits everybody.
+    Attributes:
+        script: Responses for the next requests. Each entry is (status, body, content type), ``"half"`` for a
+            truncated response, ``"hang"`` for none, ``"trickle"`` for a very slow one, or None for the normal one.
+        token: Required bearer token, or None to accept any client.
     """
 
     def __init__(self, collections: Mapping[str, Sequence[Mapping[str, Any]]] | None = None) -> None:
@@ -43,11 +44,11 @@ class KubeServer:
         self.token: str | None = None
         self.script: list[Any] = []
         self.requests: list[tuple[str, dict[str, str]]] = []
-        #: Continue tokens given out so far are answered with 410 while this is above zero (one less each time).
+        #: Number of upcoming continue requests that fail with 410.
         self.expire = 0
         #: A watch from a version below this one gets ERROR 410.
         self.oldest = 0
-        #: Rights that a SelfSubjectAccessReview denies, as (group, resource, verb).
+        #: Permissions that SelfSubjectAccessReviews deny, as (group, resource, verb).
         self.denied: set[tuple[str, str, str]] = set()
         self.put("/version", [])
         self._events: list[tuple[int, str, bytes]] = []
@@ -68,14 +69,14 @@ class KubeServer:
 
     def put(self, path: str, objects: Sequence[Mapping[str, Any] | bytes]) -> None:
         """Replace a collection without an event."""
-        self.collections[path] = [each if isinstance(each, bytes) else json.dumps(each).encode() for each in objects]
+        self.collections[path] = [item if isinstance(item, bytes) else json.dumps(item).encode() for item in objects]
 
-    def event(self, path: str, kind: str, thing: Mapping[str, Any]) -> int:
+    def event(self, path: str, kind: str, obj: Mapping[str, Any]) -> int:
         """Send an event to every watch of *path*; returns its version. A BOOKMARK carries only the version."""
         with self._changed:
             self.version += 1
-            meta = {**thing.get("metadata", {}), "resourceVersion": str(self.version)}
-            body = json.dumps({"type": kind, "object": {**thing, "metadata": meta}}).encode()
+            meta = {**obj.get("metadata", {}), "resourceVersion": str(self.version)}
+            body = json.dumps({"type": kind, "object": {**obj, "metadata": meta}}).encode()
             self._events.append((self.version, path, body))
             self._changed.notify_all()
             return self.version
@@ -98,7 +99,7 @@ class KubeServer:
             ends = self._ends
         while True:
             with self._changed:
-                new = [each for each in self._events if each[0] > since and each[1] == path]
+                new = [item for item in self._events if item[0] > since and item[1] == path]
                 if not new:
                     if self._ends != ends or not self._changed.wait(seconds):
                         return
@@ -108,7 +109,7 @@ class KubeServer:
                 yield body
 
     def kubeconfig(self, directory: Path, token: str | None = None) -> Path:
-        """Write a kubeconfig for this server that reads its token from a file beside it."""
+        """Write a kubeconfig and a token file for this server."""
         (directory / "token").write_text(token or self.token or "none")
         user = {"tokenFile": str(directory / "token")}
         config = {
@@ -170,13 +171,13 @@ class _Handler(BaseHTTPRequestHandler):
             self._list(parts.path, query, half=scripted == "half")
 
     def do_POST(self) -> None:
-        asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if asked.get("kind") != "SelfSubjectAccessReview":
+        review = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if review.get("kind") != "SelfSubjectAccessReview":
             self._respond(*status(404, "the server could not find the requested resource", "NotFound"))
             return
-        right = asked["spec"]["resourceAttributes"]
-        allowed = (right["group"], right["resource"], right["verb"]) not in self.server_of.denied
-        self._respond(201, json.dumps({**asked, "status": {"allowed": allowed}}).encode(), "application/json")
+        attributes = review["spec"]["resourceAttributes"]
+        allowed = (attributes["group"], attributes["resource"], attributes["verb"]) not in self.server_of.denied
+        self._respond(201, json.dumps({**review, "status": {"allowed": allowed}}).encode(), "application/json")
 
     def _list(self, path: str, query: dict[str, str], half: bool) -> None:
         server = self.server_of

@@ -1,4 +1,4 @@
-"""Which processes there are, read from /proc; and how one that a test started is ended."""
+"""Inspect processes through /proc, and terminate those that a test started."""
 
 import contextlib
 import subprocess
@@ -16,19 +16,19 @@ def is_alive(pid: int) -> bool:
 
 def child_processes(pid: int) -> dict[int, str]:
     """The command lines of the children of *pid* that run, by process id."""
-    found = {}
+    commands = {}
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError, ValueError):
             number = int(entry.name)
             state, parent = Path(f"/proc/{number}/stat").read_text().rpartition(")")[2].split()[:2]
             if int(parent) == pid and state != "Z":
                 command = Path(f"/proc/{number}/cmdline").read_bytes().replace(b"\0", b" ").decode().strip()
-                found[number] = command
-    return found
+                commands[number] = command
+    return commands
 
 
 def terminate_process(process: "subprocess.Popen[Any]", timeout: float = 60.0) -> None:
-    """Ask *process* to end, if it still runs, and kill it where it does not within *patience* seconds."""
+    """Send SIGTERM to a running process, and kill it if it has not exited after `timeout` seconds."""
     if process.poll() is None:
         process.terminate()
         try:
@@ -40,7 +40,7 @@ def terminate_process(process: "subprocess.Popen[Any]", timeout: float = 60.0) -
 
 @contextlib.contextmanager
 def terminating(process: "subprocess.Popen[Any]") -> Iterator[None]:
-    """See to it that *process* has ended afterwards, whatever fails meanwhile."""
+    """Terminate the process when the block exits."""
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""A job with regions, its processing elements and pods in a cluster, real or stood in for, and what was written."""
+"""Create a stream job with regions, PEs and pods in a real or fake cluster, and record its status writes."""
 
 import contextlib
 import json
@@ -17,7 +17,7 @@ from tests.support.kube_api import KubeApi
 
 JSON, MERGE = "application/json", "application/merge-patch+json"
 API_VERSION = "streams.ibm.com/v1"
-#: Where simulated PEs listen.
+#: Address template of simulated PEs.
 ADDRESS = "127.0.{high}.{low}"
 
 
@@ -34,13 +34,13 @@ def free_udp_port() -> int:
 
 
 def free_ports() -> tuple[int, int]:
-    """Two free ports, for an operator: one that starts again needs the same ones."""
+    """Return two adjacent free ports for an operator."""
     first = ports.free(neighbours=2)
     return first, first + 1
 
 
 class JobFixture:
-    """One job in a namespace; *regions* are regions of its file, PEs belong to those that name them."""
+    """A stream job in a namespace. `regions` are the entries of its job file."""
 
     def __init__(
         self,
@@ -64,8 +64,10 @@ class JobFixture:
         self.launches = dict.fromkeys(self.pes, 1)
 
     def apply(self) -> list[str]:
-        """Apply the file as the command does; return what became of each object."""
-        return [each.outcome for each in apply.apply_job(self.client, apply.read_job_file(self.file), self.namespace)]
+        """Apply the job file and return the outcome for each object."""
+        return [
+            entry.outcome for entry in apply.apply_job(self.client, apply.read_job_file(self.file), self.namespace)
+        ]
 
     def send(
         self, method: str, path: str, body: Mapping[str, Any] | None = None, kind: str = "application/json"
@@ -136,7 +138,7 @@ class JobFixture:
         self.send("PATCH", f"{self.element_path(pe)}/status", {"status": {"connectivity": connectivity}}, MERGE)
 
     def relaunch(self, pe: int) -> None:
-        """Replace a PE's pod as a platform does: the pod goes, the launch count grows, a pending pod comes."""
+        """Delete a PE's pod, increment its launch count, and create a pending replacement."""
         with contextlib.suppress(SourceError):
             self.client.send("DELETE", self.pod_path(pe), json.dumps({"gracePeriodSeconds": 0}).encode())
         self.launches[pe] += 1
@@ -145,10 +147,10 @@ class JobFixture:
 
     def resource(self, region: int = 0) -> dict[str, Any]:
         """One region's resource."""
-        found: dict[str, Any] = self.send(
+        result: dict[str, Any] = self.send(
             "GET", f"{resources.regions_path(self.namespace)}/{resources.region_name(self.name, region)}"
         )
-        return found
+        return result
 
     def status(self, region: int = 0) -> dict[str, Any]:
         status: dict[str, Any] = self.resource(region).get("status") or {}
@@ -163,72 +165,72 @@ class JobFixture:
         """Wait until the status of a region has the *wanted* values."""
         last: dict[str, Any] = {}
 
-        def there() -> bool:
+        def matches() -> bool:
             nonlocal last
             last = self.status(region)
             return all(last.get(key) == value for key, value in wanted.items())
 
         try:
-            wait_for(there, seconds)
+            wait_for(matches, seconds)
         except AssertionError:
             raise AssertionError(f"region {region} is not {wanted} but {last}") from None
         return last
 
 
 class StatusRecorder:
-    """All statuses that were written of a job's regions, and a kill in the middle of a write's answer."""
+    """Records every status written for a job's regions, and can kill the operator during a write."""
 
     def __init__(self, api: KubeApi, job: JobFixture) -> None:
         prefix = f"{resources.regions_path(job.namespace)}/{job.name}-cr"
-        self.statuses: dict[int, list[dict[str, Any]]] = {each["regionIndex"]: [] for each in job.regions}
+        self.statuses: dict[int, list[dict[str, Any]]] = {entry["regionIndex"]: [] for entry in job.regions}
         self.killed = False
         self._kill: Callable[[], None] | None = None
         self._after = 0
         write = api.write
 
-        def kept(method: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-            answer = write(method, path, body)
-            if path.startswith(prefix) and path.endswith("/status") and answer[0] == 200:
+        def recording_write(method: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+            response = write(method, path, body)
+            if path.startswith(prefix) and path.endswith("/status") and response[0] == 200:
                 index = int(path.removeprefix(prefix).split("/")[0])
-                self.statuses[index].append(json.loads(json.dumps(answer[1]["status"])))
+                self.statuses[index].append(json.loads(json.dumps(response[1]["status"])))
                 self._after -= 1
                 if self._kill is not None and self._after < 0:
                     kill, self._kill = self._kill, None
                     kill()
                     self.killed = True
-            return answer
+            return response
 
-        api.write = kept  # type: ignore[method-assign]
+        api.write = recording_write  # type: ignore[method-assign]
 
     def kill_during_write(self, after: int, kill: Callable[[], None]) -> None:
-        """Call *kill* when the write after *after* others was done and not answered yet."""
+        """Call `kill` after `after` more writes, once the next write is applied but not yet answered."""
         self.killed, self._after, self._kill = False, after, kill
 
     def violations(self, checkpoints: Mapping[int, list[set[int]]]) -> list[str]:
-        """What must never be: an id drained twice or going back, a checkpoint completed that a PE has not taken."""
-        found = []
+        """Return invariant violations, such as reused IDs or checkpoints that a PE never took."""
+        result = []
         for index, statuses in self.statuses.items():
             drained = [
-                each["currentSeqID"]
-                for before, each in pairwise(statuses)
-                if each["state"] == "DRAINING" and before["state"] != "DRAINING"
+                entry["currentSeqID"]
+                for before, entry in pairwise(statuses)
+                if entry["state"] == "DRAINING" and before["state"] != "DRAINING"
             ]
-            completed = [each["lastCompletedSeqID"] for each in statuses]
+            completed = [entry["lastCompletedSeqID"] for entry in statuses]
             if drained != sorted(set(drained)):
-                found.append(f"region {index}: drained {drained}")
+                result.append(f"region {index}: drained {drained}")
             if completed != sorted(completed):
-                found.append(f"region {index}: completed {completed}")
+                result.append(f"region {index}: completed {completed}")
             untaken = [
                 last for last in set(completed) - {0} if not all(last in taken for taken in checkpoints[index])
             ]
-            found += [f"region {index}: {last} was completed without a checkpoint" for last in untaken]
+            result += [f"region {index}: {last} was completed without a checkpoint" for last in untaken]
             resets = [
-                each
-                for before, each in pairwise(statuses)
-                if (before["state"], each["state"]) == ("RESETTING", "PROCESSING")
+                entry
+                for before, entry in pairwise(statuses)
+                if (before["state"], entry["state"]) == ("RESETTING", "PROCESSING")
             ]
-            if any(each["lastCompletedReset"] != each["lastCompletedSeqID"] for each in resets):
-                found.append(f"region {index}: reset to another checkpoint than the last completed one")
-            if any(each["lastCompletedSeqID"] >= each["currentSeqID"] for each in statuses):
-                found.append(f"region {index}: completed what was not begun")
-        return found
+            if any(entry["lastCompletedReset"] != entry["lastCompletedSeqID"] for entry in resets):
+                result.append(f"region {index}: reset to another checkpoint than the last completed one")
+            if any(entry["lastCompletedSeqID"] >= entry["currentSeqID"] for entry in statuses):
+                result.append(f"region {index}: completed what was not begun")
+        return result

@@ -1,4 +1,4 @@
-"""Operators of regions: in a thread, as the command starts them, and forked to be killed; and PEs that answer."""
+"""Run region operators in a thread, a subprocess or a forked process, and simulate their PEs."""
 
 import asyncio
 import json
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 class OperatorClient:
-    """What is asked of an operator over HTTP, wherever it runs."""
+    """HTTP client for an operator's REST API and metrics."""
 
     ports: tuple[int, int]
 
@@ -40,7 +40,7 @@ class OperatorClient:
         return f"http://127.0.0.1:{self.ports[0]}"
 
     def is_listening(self) -> bool:
-        """Whether both interfaces answer."""
+        """Return whether both ports respond."""
         try:
             self.metrics()
             return self.request("GET", "region/0/state")[0] in (200, 404)
@@ -51,16 +51,16 @@ class OperatorClient:
         """One request to the REST interface: status and decoded body."""
         request = urllib.request.Request(f"{self.url}/api/consistentregion/{path}", data=body, method=method)
         try:
-            with urllib.request.urlopen(request, timeout=10) as answer:
-                text = answer.read()
-                return answer.status, json.loads(text) if text else None
+            with urllib.request.urlopen(request, timeout=10) as response:
+                text = response.read()
+                return response.status, json.loads(text) if text else None
         except urllib.error.HTTPError as error:
             return error.code, json.loads(error.read())
 
     def metrics(self) -> dict[tuple[str, str], float]:
         """The gauges by name and the value of their label."""
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.ports[1]}/metrics", timeout=10) as answer:
-            families = text_string_to_metric_families(answer.read().decode())
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.ports[1]}/metrics", timeout=10) as response:
+            families = text_string_to_metric_families(response.read().decode())
             return {
                 (sample.name, sample.labels["ConsistentRegion"]): sample.value
                 for family in families
@@ -97,7 +97,7 @@ class ThreadOperator(OperatorClient):
             self.error = error
 
     def wait_until_listening(self) -> "ThreadOperator":
-        """Wait until it acts."""
+        """Wait until the operator holds the lease and is listening."""
         wait_for(lambda: self.operator.listening.is_set() or self.error is not None, what="listening")
         assert self.error is None, self.error
         self.ports = self.operator.ports
@@ -110,7 +110,7 @@ class ThreadOperator(OperatorClient):
 
 
 class ProcessOperator(OperatorClient):
-    """An operator that is a process of its own, as the command starts it; it can be killed and started again."""
+    """An operator started with the command line, which can be killed and restarted."""
 
     def __init__(
         self, kubeconfig: Path, job: JobFixture, notify_port: int, ports: tuple[int, int], log: Path
@@ -129,12 +129,12 @@ class ProcessOperator(OperatorClient):
             self.process = subprocess.Popen(self._command, env=self._environment, stderr=log, cwd=self._log.parent)
 
     def kill(self) -> None:
-        """End it without a chance to say good-bye."""
+        """Kill the process with SIGKILL."""
         self.process.kill()
         self.process.wait(10)
 
     def stop(self) -> int:
-        """Ask it to end; return its exit code."""
+        """Send SIGTERM and return the exit code."""
         self.process.terminate()
         return self.process.wait(20)
 
@@ -144,7 +144,7 @@ _LOG_TAIL_BYTES = 20_000
 
 
 def _dump_stacks(*_: object) -> None:
-    """Write where all threads are; in Python, since faulthandler's look at threads that run can end the process."""
+    """Write all thread stacks to standard error. faulthandler can crash while threads are running."""
     for number, frame in sys._current_frames().items():
         sys.stderr.write(f"thread {number}:\n{''.join(traceback.format_stack(frame))}\n")
     sys.stderr.flush()
@@ -160,9 +160,9 @@ def _serve(kubeconfig: Path, options: OperatorOptions, log: Path, level: int) ->
 
 
 class ForkedOperator(OperatorClient):
-    """An operator in a process that is forked from one that has everything loaded: quick to start again.
+    """An operator forked from a preloaded process, so that restarts are fast.
 
-    It writes a log beside *kubeconfig*, from *level* on; that of the one before it is kept as well.
+    It logs to the kubeconfig's directory, and keeps the log of the previous run.
     """
 
     _context = multiprocessing.get_context("forkserver")
@@ -199,22 +199,22 @@ class ForkedOperator(OperatorClient):
         self.process.start()
 
     def kill(self) -> None:
-        """End it without a chance to say good-bye."""
+        """Kill the process with SIGKILL."""
         self.process.kill()
         self.process.join(10.0)
 
     def diagnostics(self) -> str:
-        """What explains a failure: how it ended or where its threads are, and the last lines of both logs."""
+        """Return the exit code or thread stacks, and the end of both logs."""
         if self.process.is_alive() and self.process.pid is not None:
             os.kill(self.process.pid, signal.SIGUSR1)  # the stacks go to the log
             time.sleep(1.0)
-            found = [f"operator runs as process {self.process.pid}"]
+            sections = [f"operator runs as process {self.process.pid}"]
         else:
-            found = [f"operator ended by itself with {self.process.exitcode}"]
-        for name, path in (("log of the one before", self.previous_log), ("log", self.log)):
+            sections = [f"operator ended by itself with {self.process.exitcode}"]
+        for name, path in (("previous log", self.previous_log), ("log", self.log)):
             text = path.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace") if path.exists() else "none"
-            found.append(f"--- {name}\n{text}")
-        return "\n".join(found)
+            sections.append(f"--- {name}\n{text}")
+        return "\n".join(sections)
 
     def cpu(self) -> float:
         """Seconds of CPU time that it used so far."""

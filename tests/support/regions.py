@@ -1,4 +1,4 @@
-"""Regions for tests: the one of the worked cases, and short words for events and what comes of them."""
+"""Test regions from the worked cases, and a driver that applies events to them."""
 
 from msgspec.structs import replace
 
@@ -43,7 +43,7 @@ __all__ = [
     "with_status",
 ]  # fmt: skip
 
-#: When the first event of a played case happens, epoch milliseconds; one second passes before each event.
+#: Start time of a driver, in epoch milliseconds.
 START_MS = 1_800_000_000_000
 
 
@@ -55,7 +55,7 @@ def periodic_region(pes: tuple[int, ...] = (0, 1), period: float = 5.0, **more: 
 
 
 def operator_driven_region(**triggers: bool) -> Region:
-    """A region whose operators ask for drains: those that are true."""
+    """Return an operator-driven region. Operators with a true value may trigger drains."""
     spec = RegionSpec(
         region_index=0, pes_in_region=(0, 1), trigger=Trigger.OPERATOR, operators_to_trigger_map=triggers
     )
@@ -84,14 +84,14 @@ def attempts(region: Region) -> tuple[int, int]:
 
 
 class RegionDriver:
-    """A region that events are played to, and the timer that runs."""
+    """Applies events to a region and remembers the last outcome."""
 
     def __init__(self, region: Region, now: int = START_MS) -> None:
         self.region, self.now = region, now
         self.outcome = Outcome(region)
 
     def __call__(self, event: Event) -> Outcome:
-        """Play one event, a second after the one before."""
+        """Advance the clock by one second and apply an event."""
         self.now += 1000
         self.outcome = step(self.region, event, self.now)
         self.region = self.outcome.region

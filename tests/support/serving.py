@@ -1,4 +1,4 @@
-"""``colocate serve`` as a process that a test runs."""
+"""Run ``colocate serve`` as a subprocess in tests."""
 
 import json
 import subprocess
@@ -26,7 +26,7 @@ class SupervisorProcess:
         self.url = ""
 
     def wait(self) -> "SupervisorProcess":
-        """Wait until it answers; its log says on which port."""
+        """Read the port from the log and wait until the server is ready."""
         wait_until(lambda: self.address() is not None, TIMEOUT_S)
         self.url = f"http://127.0.0.1:{self.address()}"
         wait_until(self.ready, TIMEOUT_S)
@@ -59,12 +59,12 @@ class SupervisorProcess:
         return None
 
     def descendants(self) -> dict[int, str]:
-        """Everything that it started, by process id."""
+        """Return the command lines of its child processes by process ID."""
         return child_processes(self.process.pid)
 
 
 def write_config(directory: Path, serve: Mapping[str, Any] | None = None, rest: str = "") -> Path:
-    """Write a settings file whose files lie in *directory*."""
+    """Write a settings file that keeps all data in `directory`."""
     lines = ["[store]"]
     names = {"path": "store.duckdb", "control": "control.sqlite", "snapshot": "snapshot", "spool": "spool"}
     lines += [f"{name} = {str(directory / file)!r}" for name, file in names.items()]
@@ -76,7 +76,7 @@ def write_config(directory: Path, serve: Mapping[str, Any] | None = None, rest: 
 
 @contextmanager
 def run_supervisor(config: Path, *arguments: str) -> Iterator[SupervisorProcess]:
-    """Run ``colocate serve`` and kill what is left of it."""
+    """Run ``colocate serve`` and terminate it when the block exits."""
     log = config.with_suffix(".log")
     with log.open("wb") as stderr:
         command = [sys.executable, "-m", "jobs.cli", "--config", str(config), "serve", *arguments]

@@ -1,4 +1,4 @@
-"""Certificates are good by openssl's and TLS' own judgement, and in ten years none in use is untrusted."""
+"""Certificates pass OpenSSL and TLS verification, and stay trusted through ten years of rotation."""
 
 import shutil
 import ssl
@@ -25,24 +25,24 @@ NOW = datetime(2026, 11, 1, 12, tzinfo=UTC)
 HOSTS = ("colocation-advisor.colocation-system.svc", "localhost")
 
 
-def _made(now: datetime = NOW, kept: CertificateSet | None = None) -> CertificateSet:
-    return rotate_certificates(kept or CertificateSet(), "test-ca", HOSTS, now)
+def _rotate(now: datetime = NOW, certificates: CertificateSet | None = None) -> CertificateSet:
+    return rotate_certificates(certificates or CertificateSet(), "test-ca", HOSTS, now)
 
 
-def _written(directory: Path, pair: KeyPair, name: str) -> tuple[Path, Path]:
+def _write_pair(directory: Path, pair: KeyPair, name: str) -> tuple[Path, Path]:
     certificate, key = directory / f"{name}.crt", directory / f"{name}.key"
     certificate.write_bytes(pair.certificate)
     key.write_bytes(pair.key)
     return certificate, key
 
 
-def test_openssl_trusts_what_was_signed_for_its_hosts_and_nothing_else(tmp_path: Path) -> None:
+def test_openssl_accepts_certificate_only_for_its_hosts_and_ca(tmp_path: Path) -> None:
     if shutil.which("openssl") is None:
         pytest.skip("not installed: openssl")
-    kept = _made(datetime.now(UTC))
-    assert kept.ca is not None and kept.server is not None
-    ca, _ = _written(tmp_path, kept.ca, "ca")
-    server, _ = _written(tmp_path, kept.server, "server")
+    certificates = _rotate(datetime.now(UTC))
+    assert certificates.ca is not None and certificates.server is not None
+    ca, _ = _write_pair(tmp_path, certificates.ca, "ca")
+    server, _ = _write_pair(tmp_path, certificates.server, "server")
 
     def verified(*more: str) -> bool:
         command = ["openssl", "verify", "-x509_strict", "-purpose", "sslserver", "-CAfile", str(ca), *more]
@@ -50,17 +50,19 @@ def test_openssl_trusts_what_was_signed_for_its_hosts_and_nothing_else(tmp_path:
 
     assert all(verified("-verify_hostname", host) for host in HOSTS)
     assert not verified("-verify_hostname", "elsewhere.svc")
-    other, _ = _written(tmp_path, issue.issue_ca("other", NOW, SERVER_LIFETIME), "other")
+    other, _ = _write_pair(tmp_path, issue.issue_ca("other", NOW, SERVER_LIFETIME), "other")
     ca = other
     assert not verified()
 
 
-def test_a_client_that_trusts_the_bundle_speaks_to_the_server(tmp_path: Path) -> None:
-    kept = _made(datetime.now(UTC))
-    assert kept.server is not None
+def test_client_with_trust_bundle_connects(tmp_path: Path) -> None:
+    certificates = _rotate(datetime.now(UTC))
+    assert certificates.server is not None
     bundle = tmp_path / "bundle"
-    bundle.write_bytes(issue.issue_ca("another", datetime.now(UTC), SERVER_LIFETIME).certificate + kept.trust_bundle)
-    with answering(lambda _: Reply("yes"), _written(tmp_path, kept.server, "server")) as url:
+    bundle.write_bytes(
+        issue.issue_ca("another", datetime.now(UTC), SERVER_LIFETIME).certificate + certificates.trust_bundle
+    )
+    with answering(lambda _: Reply("yes"), _write_pair(tmp_path, certificates.server, "server")) as url:
         name = url.replace("127.0.0.1", "localhost")
         context = ssl.create_default_context(cafile=str(bundle))
         assert httpx.get(name, verify=context, trust_env=False).text == "yes"
@@ -68,11 +70,11 @@ def test_a_client_that_trusts_the_bundle_speaks_to_the_server(tmp_path: Path) ->
             httpx.get(name, verify=ssl.create_default_context(), trust_env=False)
 
 
-def test_nothing_is_made_anew_before_it_is_due() -> None:
-    kept = _made()
-    assert _made(NOW + SERVER_LIFETIME * 0.66, kept) == kept
-    later = _made(NOW + SERVER_LIFETIME * 0.67, kept)
-    assert (later.ca, later.server == kept.server) == (kept.ca, False)
+def test_certificate_is_renewed_only_when_due() -> None:
+    certificates = _rotate()
+    assert _rotate(NOW + SERVER_LIFETIME * 0.66, certificates) == certificates
+    later = _rotate(NOW + SERVER_LIFETIME * 0.67, certificates)
+    assert (later.ca, later.server == certificates.server) == (certificates.ca, False)
 
 
 @pytest.mark.parametrize(
@@ -80,58 +82,58 @@ def test_nothing_is_made_anew_before_it_is_due() -> None:
     [KeyPair(b"junk", b"junk"), None, issue.issue_ca("someone", NOW, SERVER_LIFETIME)],
     ids=["junk", "gone", "foreign"],
 )
-def test_a_certificate_that_cannot_be_used_is_replaced_and_the_ca_stays(broken: KeyPair | None) -> None:
-    kept = _made()
-    after = _made(NOW, replace(kept, server=broken))
-    assert after.ca == kept.ca and after.ca is not None and after.server is not None
+def test_invalid_server_certificate_is_replaced_and_ca_is_kept(broken: KeyPair | None) -> None:
+    certificates = _rotate()
+    after = _rotate(NOW, replace(certificates, server=broken))
+    assert after.ca == certificates.ca and after.ca is not None and after.server is not None
     assert issue.is_signed_by(after.server, after.ca)
 
 
-def test_a_key_that_is_not_the_certificates_makes_all_anew() -> None:
-    kept = _made()
-    assert kept.ca is not None and kept.server is not None
-    after = _made(NOW, replace(kept, ca=KeyPair(kept.ca.certificate, kept.server.key)))
-    assert after.ca is not None and after.ca.certificate != kept.ca.certificate
+def test_ca_with_mismatched_key_is_replaced() -> None:
+    certificates = _rotate()
+    assert certificates.ca is not None and certificates.server is not None
+    after = _rotate(NOW, replace(certificates, ca=KeyPair(certificates.ca.certificate, certificates.server.key)))
+    assert after.ca is not None and after.ca.certificate != certificates.ca.certificate
 
 
-def test_other_hosts_get_another_certificate() -> None:
-    kept = _made()
-    after = rotate_certificates(kept, "test-ca", [*HOSTS, "new.svc"], NOW)
+def test_changed_hosts_get_new_certificate() -> None:
+    certificates = _rotate()
+    after = rotate_certificates(certificates, "test-ca", [*HOSTS, "new.svc"], NOW)
     assert after.server is not None
     assert issue.dns_names(after.server) == {*HOSTS, "new.svc"}
 
 
-def test_in_ten_years_of_looks_whatever_is_in_use_was_trusted_long_before() -> None:
-    """What serves at each look is signed by a CA that was in the bundle at the look before; neither has expired.
+def test_ca_is_trusted_before_use_over_ten_years() -> None:
+    """The signing CA was already in the bundle at the previous check, and no certificate has expired.
 
-    A CA of 1,825 days is followed at two thirds of it: by days 1,217 and 2,434, and again by 3,651.
+    A CA lasts 1,825 days and gets a successor after two thirds of that: on days 1,217, 2,434 and 3,651.
     """
-    step, kept, authorities, servers = timedelta(days=2), _made(), set(), set()
-    trusted_before = kept.trust_bundle
+    step, certificates, authorities, servers = timedelta(days=2), _rotate(), set(), set()
+    trusted_before = certificates.trust_bundle
     for number in range(1, int(2 * CA_LIFETIME / step)):
         now = NOW + number * step
-        kept = _made(now, kept)
-        assert kept.ca is not None and kept.server is not None
-        assert kept.ca.certificate in trusted_before  # trusted since the last look, two days ago
-        assert issue.is_signed_by(kept.server, kept.ca)
-        for each in (kept.ca, kept.server):
-            assert each.parsed.not_valid_before_utc <= now < each.parsed.not_valid_after_utc - SERVER_LIFETIME / 4
-        trusted_before = kept.trust_bundle
-        authorities.add(kept.ca.certificate)
-        servers.add(kept.server.certificate)
+        certificates = _rotate(now, certificates)
+        assert certificates.ca is not None and certificates.server is not None
+        assert certificates.ca.certificate in trusted_before  # trusted since the previous check, two days ago
+        assert issue.is_signed_by(certificates.server, certificates.ca)
+        for pair in (certificates.ca, certificates.server):
+            assert pair.parsed.not_valid_before_utc <= now < pair.parsed.not_valid_after_utc - SERVER_LIFETIME / 4
+        trusted_before = certificates.trust_bundle
+        authorities.add(certificates.ca.certificate)
+        servers.add(certificates.server.certificate)
     assert step >= CA_PROPAGATION_DELAY
     assert len(authorities) == 3
     assert len(servers) >= 10 * 365 // 62
 
 
-def test_the_former_ca_stays_trusted_until_it_expires() -> None:
-    old = _made()
+def test_previous_ca_stays_trusted_until_it_expires() -> None:
+    old = _rotate()
     assert old.ca is not None
     due = NOW + CA_LIFETIME * 0.7
-    coming = _made(due, old)
-    assert (coming.ca, coming.next is None) == (old.ca, False)
-    assert _made(due + CA_PROPAGATION_DELAY / 2, coming).ca == old.ca
-    after = _made(due + CA_PROPAGATION_DELAY, coming)
-    assert after.ca == coming.next
+    staged = _rotate(due, old)
+    assert (staged.ca, staged.next is None) == (old.ca, False)
+    assert _rotate(due + CA_PROPAGATION_DELAY / 2, staged).ca == old.ca
+    after = _rotate(due + CA_PROPAGATION_DELAY, staged)
+    assert after.ca == staged.next
     assert old.ca.certificate in after.trust_bundle
-    assert old.ca.certificate not in _made(NOW + CA_LIFETIME + CA_PROPAGATION_DELAY, after).trust_bundle
+    assert old.ca.certificate not in _rotate(NOW + CA_LIFETIME + CA_PROPAGATION_DELAY, after).trust_bundle

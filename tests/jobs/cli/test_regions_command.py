@@ -1,4 +1,4 @@
-"""``colocate regions``: what it says and how it ends."""
+"""Output and exit codes of ``colocate regions``."""
 
 import json
 from collections.abc import Iterator
@@ -38,16 +38,16 @@ def job(api: KubeApi, tmp_path: Path) -> JobFixture:
 
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
     code = main(["regions", *arguments])
-    said = capsys.readouterr()
-    return code, said.out, said.err
+    captured = capsys.readouterr()
+    return code, captured.out, captured.err
 
 
-def test_apply_creates_what_belongs_to_the_job(
+def test_apply_creates_objects_owned_by_the_job(
     api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, out, _ = run(capsys, "apply", "-f", str(job.file), "-o", "json")
     assert code == 0
-    assert [(each["kind"], each["name"], each["outcome"]) for each in json.loads(out)] == [
+    assert [(item["kind"], item["name"], item["outcome"]) for item in json.loads(out)] == [
         ("Job", "j", "created"),
         ("ConsistentRegion", "j-cr0", "created"),
         ("ConsistentRegion", "j-cr1", "created"),
@@ -73,17 +73,17 @@ def test_apply_creates_what_belongs_to_the_job(
     }
 
 
-def test_apply_again_changes_only_what_differs_and_deletes_what_is_gone(
+def test_reapply_updates_changed_and_deletes_removed_regions(
     api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert job.apply()[0] == "created"
-    thing = api.get(f"{resources.regions_path('default')}/j-cr0")
-    api.put(resources.regions_path("default"), thing | {"status": {"state": "PROCESSING"}})
+    resource = api.get(f"{resources.regions_path('default')}/j-cr0")
+    api.put(resources.regions_path("default"), resource | {"status": {"state": "PROCESSING"}})
     document = json.loads(job.file.read_text())
     document["spec"]["consistentRegions"] = [{**PERIODIC, "period": 9}]
     job.file.write_text(json.dumps(document))
     code, out, _ = run(capsys, "apply", "-f", str(job.file), "-o", "json")
-    assert (code, [each["outcome"] for each in json.loads(out)]) == (0, ["changed", "deleted", "changed"])
+    assert (code, [item["outcome"] for item in json.loads(out)]) == (0, ["changed", "deleted", "changed"])
     left = api.all(resources.regions_path("default"))
     assert set(left) == {"j-cr0"}
     assert (left["j-cr0"]["spec"]["period"], left["j-cr0"]["status"]) == (9.0, {"state": "PROCESSING"})
@@ -111,7 +111,9 @@ def test_list_and_show(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixt
     assert (code, err) == (2, "colocate: region 7 of job j in namespace default: no such region\n")
 
 
-def test_a_bad_file_is_one_line(job: JobFixture, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_file_gives_one_line_error(
+    job: JobFixture, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "bad.yaml"
     file.write_text(
         "apiVersion: streams.ibm.com/v1\nkind: Job\nmetadata: {name: j}\n"
@@ -129,8 +131,8 @@ def test_drain_and_reset_reach_the_operator(job: JobFixture, capsys: pytest.Capt
     try:
         wait_for(lambda: job.status(1).get("state") == "STARTED")
         code, out, _ = run(capsys, "drain", "j", "1", "--url", running.url, "-o", "json")
-        said = {"job": "j", "region": 1, "asked": "drain", "accepted": True, "state": "STARTED", "why": ""}
-        assert (code, json.loads(out)) == (0, [said | {"namespace": "default"}])
+        expected = {"job": "j", "region": 1, "asked": "drain", "accepted": True, "state": "STARTED", "why": ""}
+        assert (code, json.loads(out)) == (0, [expected | {"namespace": "default"}])
         job.wait(1, mustReset=True)
         assert run(capsys, "reset", "j", "0", "--force", "--url", running.url)[0] == 0
         job.wait(0, mustReset=True)
@@ -138,32 +140,32 @@ def test_drain_and_reset_reach_the_operator(job: JobFixture, capsys: pytest.Capt
         running.stop()
     code, out, err = run(capsys, "drain", "j", "0", "--url", running.url, "-o", "json")
     assert (code, "drains by itself every 5 s" in err) == (1, True)
-    [told] = json.loads(out)
-    assert (told["accepted"], told["why"]) == (False, "region 0 of j is periodic: it drains by itself every 5 s")
+    [result] = json.loads(out)
+    assert (result["accepted"], result["why"]) == (False, "region 0 of j is periodic: it drains by itself every 5 s")
     code, _, err = run(capsys, "drain", "j", "1", "--operator", "Mid", "--url", running.url)
     assert (code, err) == (2, "colocate: --operator: name one of Src\n")
     code, _, err = run(capsys, "reset", "j", "0", "--url", running.url)
     assert (code, err.count("\n")) == (3, 1)
 
 
-def test_without_a_url_the_api_server_hands_it_on(
+def test_request_without_url_uses_api_server_proxy(
     api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     job.apply()
-    code, _, err = run(capsys, "reset", "j", "0")  # nobody is there in this world
-    assert (code, "no operator of job j in namespace default answers" in err) == (3, True)
+    code, _, err = run(capsys, "reset", "j", "0")  # no operator is running
+    assert (code, "cannot reach the operator of job j in namespace default" in err) == (3, True)
     service = f"{resources.services_path('default')}/streams-j-consistentregion-api:sys-api"
     assert ("PUT", f"{service}/proxy/api/consistentregion/region/0/reset") in api.log
 
 
-def test_serving_a_job_that_is_not_there_is_one_line(api: KubeApi, capsys: pytest.CaptureFixture[str]) -> None:
+def test_serve_reports_missing_job(api: KubeApi, capsys: pytest.CaptureFixture[str]) -> None:
     code, _, err = run(capsys, "serve", "--job", "nobody", "--port", "0", "--metrics-port", "0")
     assert (code, err.count("\n")) == (2, 1)
     assert "job nobody in namespace default has no ConsistentRegionOperator" in err
 
 
 @pytest.mark.parametrize(
-    ("variable", "value", "said"),
+    ("variable", "value", "expected"),
     [
         ("NUM_CONSISTENT_REGIONS", "two", "NUM_CONSISTENT_REGIONS"),
         ("NUM_CONSISTENT_REGIONS", "-1", "--regions"),
@@ -172,7 +174,7 @@ def test_serving_a_job_that_is_not_there_is_one_line(api: KubeApi, capsys: pytes
         ("STREAMS_GENERATION_ID", "first", "STREAMS_GENERATION_ID"),
     ],
 )
-def test_an_operator_that_is_told_of_another_job_ends_with_one_line(
+def test_serve_rejects_arguments_of_another_job(
     job: JobFixture,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -200,7 +202,7 @@ def test_an_operator_that_is_told_of_another_job_ends_with_one_line(
         ("serve", "--job", "j", "--lease", "nan"),
     ],
 )
-def test_what_names_nothing_is_refused_before_it_becomes_a_path(
+def test_invalid_names_are_rejected_before_any_request(
     api: KubeApi, capsys: pytest.CaptureFixture[str], arguments: tuple[str, ...]
 ) -> None:
     code, _, err = run(capsys, *arguments)
@@ -208,7 +210,7 @@ def test_what_names_nothing_is_refused_before_it_becomes_a_path(
     assert err.count("\n") == 1 and ("only" in err or "--lease" in err)
 
 
-def test_a_drain_that_no_state_expects_is_said(job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
+def test_drain_in_wrong_state_is_rejected(job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
     job.apply()
     path = f"{resources.regions_path('default')}/j-cr1/status"
     job.send("PATCH", path, {"status": {"state": "RESETTING"}}, "application/merge-patch+json")
@@ -216,20 +218,18 @@ def test_a_drain_that_no_state_expects_is_said(job: JobFixture, capsys: pytest.C
     assert (code, err) == (1, "colocate: region 1 of j is RESETTING: it drains only from PROCESSING\n")
 
 
-def test_an_apply_goes_on_where_another_makes_or_changes_the_same(
-    api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_apply_retries_after_conflicts(api: KubeApi, job: JobFixture, capsys: pytest.CaptureFixture[str]) -> None:
     write, seen = api.write, set[tuple[str, str]]()
 
-    def crossed(method: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-        """Another is faster at every first write: it does the same, and this one conflicts."""
+    def conflicting_write(method: str, path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        """Simulate another client that wins the race on each first write."""
         if (method, path) in seen or method not in ("POST", "PUT"):
             return write(method, path, body)
         seen.add((method, path))
         write(method, path, body)
         return 409, {"kind": "Status", "reason": "Conflict"}
 
-    api.write = crossed  # type: ignore[method-assign]
+    api.write = conflicting_write  # type: ignore[method-assign]
     code, _, err = run(capsys, "apply", "-f", str(job.file))
     assert (code, err) == (0, "")
     assert set(api.all(resources.regions_path("default"))) == {"j-cr0", "j-cr1"}

@@ -1,4 +1,4 @@
-"""`colocate doctor`: each check on its own, whatever goes wrong in it."""
+"""Checks of `colocate doctor` on local files, and isolation between checks."""
 
 import itertools
 import os
@@ -23,60 +23,57 @@ from tests.support.snapshots import snapshot
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
 
-def test_a_fault_of_ours_in_one_check_costs_only_that_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bug_in_one_check_does_not_affect_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
     def broken(*_: object) -> None:
-        raise RecursionError("a fault of ours")
+        raise RecursionError("a bug")
 
     monkeypatch.setitem(checks._SOURCE_CHECKS, "kubernetes", broken)
-    found = list(checks.run_checks(Settings(clusters=[ClusterSettings(name="c")]), NOW))
-    assert [each.verdict for each in found if each.source == "kubernetes"] == ["failed"]
-    assert {each.source for each in found} >= {"store", "kubernetes", "prometheus", "openwhisk"}
+    findings = list(checks.run_checks(Settings(clusters=[ClusterSettings(name="c")]), NOW))
+    assert [finding.verdict for finding in findings if finding.source == "kubernetes"] == ["failed"]
+    assert {finding.source for finding in findings} >= {"store", "kubernetes", "prometheus", "openwhisk"}
 
 
 def _verdicts(settings: Settings) -> dict[tuple[str, str, str], tuple[str, str, str]]:
-    found = checks.run_checks(settings, NOW)
-    return {(each.cluster, each.source, each.check): (each.verdict, each.said, each.fix) for each in found}
+    findings = checks.run_checks(settings, NOW)
+    return {
+        (finding.cluster, finding.source, finding.check): (finding.verdict, finding.said, finding.fix)
+        for finding in findings
+    }
 
 
 CLUSTERS = ("", "settings", "clusters")
 
 
-def test_without_any_cluster_and_anything_known_something_is_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_cluster_and_no_data_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert _verdicts(Settings())[CLUSTERS] == ("failed", "none is configured", "name one as [[clusters]]")
+    assert _verdicts(Settings())[CLUSTERS] == ("failed", "none is configured", "add a [[clusters]] section")
 
 
-def test_where_history_came_from_files_only_what_is_known_is_judged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_imported_history_needs_no_configured_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings()
     file = tmp_path / "h.csv"
     file.write_text("activation_id,function,start,end\n1,guest/a,2026-02-01T00:00:00Z,2026-02-01T00:00:01Z\n")
     import_history.import_files(settings, "activations", [file], cluster="sim", now=lambda: NOW)
-    found = _verdicts(settings)
-    assert found[CLUSTERS] == ("ok", "none is configured; sim known from files", "")
-    assert not [each for each in found.values() if each[0] == "failed"]
-    assert found["", "store", "snapshot"][2] == "run colocate learn"
+    findings = _verdicts(settings)
+    assert findings[CLUSTERS] == ("ok", "none is configured; imported from files: sim", "")
+    assert not [finding for finding in findings.values() if finding[0] == "failed"]
+    assert findings["", "store", "snapshot"][2] == "run colocate learn"
 
 
-def test_after_the_only_cluster_was_forgotten_nothing_is_stored(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_store_is_empty_after_purging_only_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings()
     file = tmp_path / "h.csv"
     file.write_text("activation_id,function,start,end\n1,guest/a,2026-02-01T00:00:00Z,2026-02-01T00:00:01Z\n")
     import_history.import_files(settings, "activations", [file], cluster="sim", now=lambda: NOW)
     import_history.forget_cluster(settings, "sim", now=lambda: NOW)
-    found = _verdicts(settings)
+    findings = _verdicts(settings)
     path = settings.store.path
-    assert found["", "store", "history"][:2] == ("warning", f"{path}: nothing is stored")
-    assert found[CLUSTERS] == ("failed", "none is configured", "name one as [[clusters]]")
+    assert findings["", "store", "history"][:2] == ("warning", f"{path}: nothing is stored")
+    assert findings[CLUSTERS] == ("failed", "none is configured", "add a [[clusters]] section")
 
 
 def test_a_replica_needs_no_cluster_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,45 +82,41 @@ def test_a_replica_needs_no_cluster_of_its_own(tmp_path: Path, monkeypatch: pyte
     assert {key[1] for key in _verdicts(Settings(replica=replica))} == {"store", "writer"}
 
 
-def test_a_history_that_is_none_is_told_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_database_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings()
     settings.store.path.write_bytes(b"no database" * 1000)
-    assert [each for each, told in _verdicts(settings).items() if told[0] == "failed"] == [("", "store", "file")]
+    assert [finding for finding, result in _verdicts(settings).items() if result[0] == "failed"] == [
+        ("", "store", "file")
+    ]
 
 
-def test_a_database_of_somebody_else_is_told_once_and_left_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_foreign_database_is_reported_once_and_not_modified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     path = Settings().store.path
     with duckdb.connect(str(path)) as con:
         con.execute("CREATE TABLE activations (a INTEGER)")
     before = path.read_bytes()
-    [broken] = [each for each in checks.run_checks(Settings(), NOW) if each.verdict == "failed"]
+    [broken] = [finding for finding in checks.run_checks(Settings(), NOW) if finding.verdict == "failed"]
     assert broken.said == f"{path}: this DuckDB file is not a Co-location Advisor store"
     assert broken.fix == "correct store.path, or see the message"
     assert path.read_bytes() == before
 
 
-def test_damage_of_what_was_collected_alone_is_told_with_what_mends_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_corrupt_data_is_reported_with_a_fix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     path = Settings().store.path
     ingest_history(Store(path), simulate_history(an_hour=200), "edge")
     with path.open("r+b") as file:
         file.seek(path.stat().st_size // 4)
         file.write(b"\xff" * (path.stat().st_size // 2))
-    [broken] = [each for each in checks.run_checks(Settings(), NOW) if each.verdict == "failed"]
+    [broken] = [finding for finding in checks.run_checks(Settings(), NOW) if finding.verdict == "failed"]
     assert "corrupt DuckDB database (Corrupt database file: " in broken.said
-    assert broken.fix == "put a copy back in its place, or move it away: a new history begins then"
+    assert broken.fix == "restore a backup, or move the file away to start with an empty store"
 
 
-def test_damage_that_each_reading_finds_elsewhere_is_told_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Threads of DuckDB read side by side, and which of them says what it found first is chance."""
+def test_corruption_with_varying_errors_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """DuckDB reads in parallel, so the first corrupt block that it reports varies."""
     monkeypatch.chdir(tmp_path)
     Store(Settings().store.path).write(lambda con: con.execute("SELECT 1"))
     block = itertools.count()
@@ -132,25 +125,25 @@ def test_damage_that_each_reading_finds_elsewhere_is_told_once(
         raise CorruptFileError(f"corrupt DuckDB database (block {next(block)})")
 
     monkeypatch.setattr(Store, "read", read)
-    broken = [each.said for each in checks.run_checks(Settings(), NOW) if each.verdict == "failed"]
+    broken = [finding.said for finding in checks.run_checks(Settings(), NOW) if finding.verdict == "failed"]
     assert broken == ["corrupt DuckDB database (block 0)"]
 
 
-def test_each_damaged_file_is_told_with_what_mends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_damaged_file_is_reported_with_a_fix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings()
     Store(settings.store.path).write(lambda con: con.execute("CREATE TABLE big AS SELECT range FROM range(99999)"))
     os.truncate(settings.store.path, 20_000)
     settings.store.snapshot.write_bytes(b"no snapshot")
-    broken = [each for each in checks.run_checks(settings, NOW) if each.verdict == "failed"]
-    assert [(each.check, each.fix) for each in broken if each.source == "store"] == [
-        ("file", "put a copy back in its place, or move it away: a new history begins then"),
+    broken = [finding for finding in checks.run_checks(settings, NOW) if finding.verdict == "failed"]
+    assert [(finding.check, finding.fix) for finding in broken if finding.source == "store"] == [
+        ("file", "restore a backup, or move the file away to start with an empty store"),
         ("snapshot", "run colocate learn"),
     ]
 
 
 @pytest.mark.parametrize(
-    ("age", "said"),
+    ("age", "expected"),
     [
         (timedelta(minutes=3), "3 minutes old"),
         (timedelta(seconds=61), ": 1 minute old"),
@@ -160,7 +153,7 @@ def test_each_damaged_file_is_told_with_what_mends_it(tmp_path: Path, monkeypatc
         (timedelta(days=327), "327 days old"),
     ],
 )
-def test_the_age_of_the_snapshot_is_told_as_people_say_it(
+def test_snapshot_age_is_human_readable(
     age: timedelta, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -169,14 +162,14 @@ def test_the_age_of_the_snapshot_is_told_as_people_say_it(
 
 
 @pytest.mark.parametrize(
-    ("cluster", "outcome", "said"),
+    ("cluster", "outcome", "expected"),
     [
         ("edge", "ok", ("warning", "run colocate collect")),
         ("edge", "failed", ("warning", "see the failures below, then run colocate collect")),
         ("gone", "ok", ("ok", "")),  # is not collected any more
     ],
 )
-def test_history_that_is_old_is_brought_up_to_date_by_what_collects_it(
+def test_stale_history_suggests_collecting(
     cluster: str, outcome: str, said: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -193,9 +186,7 @@ def test_history_that_is_old_is_brought_up_to_date_by_what_collects_it(
     assert (verdict, fix) == said
 
 
-def test_learning_looks_at_some_activations_anew_and_adds_none(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_training_reports_activations_instead_of_total_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings(clusters=[ClusterSettings(name="edge")])
     store = Store(settings.store.path, settings.store.deadline)
@@ -207,17 +198,17 @@ def test_learning_looks_at_some_activations_anew_and_adds_none(
                 queries.record_run(con, queries.JobRun("edge", source, at, at, 1500))
 
     store.write(write)
-    found = _verdicts(settings)
-    assert found["edge", "learn", "history"][1] == "last run ok, 1,500 activations"
-    assert found["edge", "placements", "history"][1] == "last run ok, 3,000 rows in all"
+    findings = _verdicts(settings)
+    assert findings["edge", "learn", "history"][1] == "last run ok, 1,500 activations"
+    assert findings["edge", "placements", "history"][1] == "last run ok, 3,000 rows in total"
 
 
 @pytest.mark.parametrize(("mebibytes", "verdict"), [(0, "failed"), (15, "failed"), (16, "warning"), (256, None)])
-def test_a_disk_that_is_full_or_nearly_is_told(
+def test_low_disk_space_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mebibytes: int, verdict: str | None
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=mebibytes * 1024**2))
-    found = _verdicts(Settings()).get(("", "store", "disk"))
-    assert (found and found[0]) == verdict
-    assert found is None or found[1].endswith(f": {mebibytes} MiB are free")
+    findings = _verdicts(Settings()).get(("", "store", "disk"))
+    assert (findings and findings[0]) == verdict
+    assert findings is None or findings[1].endswith(f": {mebibytes} MiB are free")

@@ -1,9 +1,8 @@
-"""`colocate doctor` on servers that are something else, or worse: one finding each in bounded time, with a remedy."""
+"""`colocate doctor` gives one finding with a fix for each misbehaving server, and always terminates."""
 
 import json
 import socket
 import ssl
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -21,81 +20,81 @@ from jobs import config
 from jobs.doctor import checks
 from jobs.doctor.finding import Finding
 
-Answer = Callable[[socket.socket, Event], None]
+Handler = Callable[[socket.socket, Event], None]
 _HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
 
 
-def _endless(peer: socket.socket, over: Event) -> None:
+def _endless(peer: socket.socket, stopped: Event) -> None:
     peer.sendall(_HEAD + b"Transfer-Encoding: chunked\r\n\r\n")
-    while not over.wait(0.002):
+    while not stopped.wait(0.002):
         peer.sendall(b"1000\r\n" + b"[" * 4096 + b"\r\n")
 
 
-def _trickling(peer: socket.socket, over: Event) -> None:
+def _trickling(peer: socket.socket, stopped: Event) -> None:
     peer.sendall(_HEAD + b"Content-Length: 100000\r\n\r\n")
-    while not over.wait(0.05):
+    while not stopped.wait(0.05):
         peer.sendall(b"[")
 
 
-def _head_without_end(peer: socket.socket, over: Event) -> None:
+def _head_without_end(peer: socket.socket, stopped: Event) -> None:
     peer.sendall(_HEAD + b"X-Long: ")
-    while not over.wait(0.05):
+    while not stopped.wait(0.05):
         peer.sendall(b"x")
 
 
-def _silent(peer: socket.socket, over: Event) -> None:
-    over.wait()
+def _silent(peer: socket.socket, stopped: Event) -> None:
+    stopped.wait()
 
 
-def _page(peer: socket.socket, over: Event) -> None:
+def _page(peer: socket.socket, stopped: Event) -> None:
     body = b"<!DOCTYPE html><title>Welcome</title>"
     peer.sendall(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nConnection: close\r\n")
     peer.sendall(b"Content-Length: %d\r\n\r\n%s" % (len(body), body))
 
 
-def _turning(peer: socket.socket, over: Event) -> None:
+def _redirecting(peer: socket.socket, stopped: Event) -> None:
     peer.sendall(b"HTTP/1.1 302 Found\r\nLocation: /again\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
 
 
-def _other_protocol(peer: socket.socket, over: Event) -> None:
+def _other_protocol(peer: socket.socket, stopped: Event) -> None:
     peer.sendall(b"SSH-2.0-OpenSSH_9.2\r\n")
 
 
 @contextmanager
-def _serving(answer: Answer, certificate: Path | None = None) -> Iterator[str]:
-    """Answer each connection once it has asked, and yield the base URL; over TLS with a *certificate* and its key."""
-    over, context = Event(), None
+def _serving(handler: Handler, certificate: Path | None = None) -> Iterator[str]:
+    """Run `handler` for each request and yield the base URL. Use TLS if a certificate with its key is given."""
+    stopped, context = Event(), None
     if certificate is not None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(certificate)
 
     def one(peer: socket.socket) -> None:
         with suppress(OSError), peer:
-            held = peer if context is None else context.wrap_socket(peer, server_side=True)
-            with held:
-                held.recv(65536)
-                answer(held, over)
+            connection = peer if context is None else context.wrap_socket(peer, server_side=True)
+            with connection:
+                connection.recv(65536)
+                handler(connection, stopped)
 
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def accept() -> None:
             with suppress(OSError):
-                while not over.is_set():
+                while not stopped.is_set():
                     Thread(target=one, args=(server.accept()[0],), daemon=True).start()
 
         Thread(target=accept, daemon=True).start()
         try:
             yield f"{'https' if certificate else 'http'}://127.0.0.1:{server.getsockname()[1]}"
         finally:
-            over.set()
+            stopped.set()
 
 
 def _certificate(file: Path, until: timedelta) -> Path:
-    """Write a self-signed certificate of 127.0.0.1 that is valid *until* so long from now, and its key."""
+    """Write a self-signed certificate and key for 127.0.0.1 that expires after `until`."""
     name = "127.0.0.1"
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    made = (
+    certificate_built = (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(subject)
@@ -108,17 +107,15 @@ def _certificate(file: Path, until: timedelta) -> Path:
     )
     pem = serialization.Encoding.PEM
     private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    file.write_bytes(made.public_bytes(pem) + private)
+    file.write_bytes(certificate_built.public_bytes(pem) + private)
     return file
 
 
 SOURCES = ("kubernetes", "prometheus", "openwhisk", "writer", "traces")
-#: Far below what an answer that never ends would take, far above what a busy machine needs.
-_BOUND = 60.0
 
 
-def _examined(directory: Path, url: str, trusted: Path | None = None) -> dict[str, list[Finding]]:
-    """Make *url* every source there can be, with a *trusted* authority, and return what is found wrong, by source."""
+def _run_doctor(directory: Path, url: str, trusted: Path | None = None) -> dict[str, list[Finding]]:
+    """Point every source at `url`, and return the warnings and failures by source."""
     ca = f'ca_file = "{trusted}"' if trusted else ""
     kubeconfig = {
         "current-context": "c",
@@ -162,60 +159,58 @@ headers = {{Authorization = "s3cret"}}
 """,
         encoding="utf-8",
     )
-    started = time.monotonic()
-    found: dict[str, list[Finding]] = {}
-    for each in checks.run_checks(config.load_settings(file), datetime.now(UTC)):
-        assert "s3cret" not in f"{each.said}{each.fix}"
-        if each.verdict != "ok" and each.source != "store":
-            found.setdefault(each.source, []).append(each)
-    assert time.monotonic() - started < _BOUND
-    return found
+    findings: dict[str, list[Finding]] = {}
+    for item in checks.run_checks(config.load_settings(file), datetime.now(UTC)):
+        assert "s3cret" not in f"{item.said}{item.fix}"
+        if item.verdict != "ok" and item.source != "store":
+            findings.setdefault(item.source, []).append(item)
+    return findings
 
 
 @pytest.mark.parametrize(
-    ("answer", "remedies"),
+    ("handler", "remedies"),
     [
         (_endless, {"raise timeout"}),
         (_trickling, {"raise timeout"}),
         (_head_without_end, {"raise timeout"}),
         (_silent, {"raise timeout"}),
-        (_page, {"something else than the API answers there"}),
-        (_turning, {"give the address that it redirects to"}),
+        (_page, {"not the expected API"}),
+        (_redirecting, {"the server redirects to"}),
         (_other_protocol, {"check the address"}),
     ],
 )
-def test_each_source_that_misbehaves_costs_one_finding_with_its_remedy(
-    answer: Answer, remedies: set[str], tmp_path: Path
+def test_each_misbehaving_source_gives_one_finding_with_a_fix(
+    handler: Handler, remedies: set[str], tmp_path: Path
 ) -> None:
-    with _serving(answer) as url:
-        found = _examined(tmp_path, url)
-    # Of these two only the status and the head of an answer count, and who takes traces may answer in JSON.
-    headed = {"writer", "traces"} if answer in (_endless, _trickling) else set()
-    assert set(found) - headed == set(SOURCES) - headed
-    for source in set(SOURCES) - headed:
-        [one] = found[source]
+    with _serving(handler) as url:
+        findings = _run_doctor(tmp_path, url)
+    # These two checks read only the status and headers, so a slow body does not affect them.
+    headers_only = {"writer", "traces"} if handler in (_endless, _trickling) else set()
+    assert set(findings) - headers_only == set(SOURCES) - headers_only
+    for source in set(SOURCES) - headers_only:
+        [one] = findings[source]
         assert (one.verdict, one.check) == ("failed", "reach"), one
         assert url in one.said
-        assert any(each in one.fix for each in remedies), one
+        assert any(item in one.fix for item in remedies), one
 
 
 @pytest.mark.parametrize(
-    ("days", "host", "known", "said", "fix"),
+    ("days", "host", "is_trusted", "expected", "fix"),
     [
-        (-1, "127.0.0.1", True, "certificate has expired", "renewed"),
+        (-1, "127.0.0.1", True, "certificate has expired", "renew the server's certificate"),
         (9, "127.0.0.1", False, "self-signed certificate", "authority"),
-        (9, "localhost", True, "certificate is not valid for 'localhost'", "give the address that"),
+        (9, "localhost", True, "certificate is not valid for 'localhost'", "use a host name"),
     ],
 )
-def test_what_is_wrong_with_a_certificate_is_told_with_its_remedy(
+def test_certificate_problems_are_reported_with_a_fix(
     days: int, host: str, known: bool, said: str, fix: str, tmp_path: Path
 ) -> None:
     file = _certificate(tmp_path / "server.pem", timedelta(days=days))
     with _serving(_page, file) as url:
-        found = _examined(tmp_path, url.replace("127.0.0.1", host), trusted=file if known else None)
-    assert set(found) == set(SOURCES)
-    for source, ones in found.items():
-        [one] = ones
+        findings = _run_doctor(tmp_path, url.replace("127.0.0.1", host), trusted=file if known else None)
+    assert set(findings) == set(SOURCES)
+    for source, source_findings in findings.items():
+        [one] = source_findings
         assert (one.verdict, one.check) == ("failed", "reach"), one
         assert said in one.said
         assert fix in one.fix

@@ -1,4 +1,4 @@
-"""`colocate doctor` on whom it reaches beside the clusters: the writer of a replica, and who takes traces."""
+"""Checks of `colocate doctor` on a replica's writer and on the trace receiver."""
 
 from pathlib import Path
 
@@ -16,98 +16,98 @@ from tests.support.otlp import run_otlp_receiver
 from tests.support.web import Asked, Reply, answering
 
 
-def told(**given: ReplicaSettings | TraceSettings) -> tuple[str, str, str]:
-    """Source, verdict and check of the only finding."""
-    [found] = sources.check_peers(Settings.model_validate(given))
-    return found.source, found.verdict, found.check
+def only_finding(**options: ReplicaSettings | TraceSettings) -> tuple[str, str, str]:
+    """Return the source, verdict and check of the only finding."""
+    [finding] = sources.check_peers(Settings.model_validate(options))
+    return finding.source, finding.verdict, finding.check
 
 
-def writer(asked: Asked) -> Reply:
-    if asked.headers.get("authorization") != "Bearer s3cret":
+def writer(request: Asked) -> Reply:
+    if request.headers.get("authorization") != "Bearer s3cret":
         return Reply(status=401)
     content = msgspec.json.encode([2, [], [], []])
     return Reply(content, headers=replication.digest_headers(replication.sha256_bytes(content)))
 
 
-def test_nothing_that_is_not_configured_costs_a_line() -> None:
+def test_unconfigured_peers_give_no_findings() -> None:
     assert list(sources.check_peers(Settings())) == []
 
 
-def test_a_receiver_of_traces_is_reached_with_its_headers_and_gets_no_span() -> None:
+def test_trace_probe_sends_headers_and_no_spans() -> None:
     with run_otlp_receiver() as receiver:
-        given = TraceSettings.model_validate({"endpoint": f"{receiver.url}/", "headers": {"X-Tenant": "t1"}})
-        assert told(trace=given) == ("traces", "ok", "reach")
+        options = TraceSettings.model_validate({"endpoint": f"{receiver.url}/", "headers": {"X-Tenant": "t1"}})
+        assert only_finding(trace=options) == ("traces", "ok", "reach")
         assert (receiver.spans, receiver.headers[0]["x-tenant"]) == ([], "t1")
         receiver.unavailable = True
-        [found] = sources.check_peers(Settings(trace=given))
-        assert (found.verdict, "503" in found.said) == ("failed", True)
-        [found] = sources.check_peers(Settings(trace=TraceSettings(endpoint=f"{receiver.url}/elsewhere")))
-        assert found.verdict == "failed"
-    [found] = sources.check_peers(Settings(trace=given))
-    assert found.said == f"{receiver.url}/v1/traces: no connection"
-    assert found.fix
+        [finding] = sources.check_peers(Settings(trace=options))
+        assert (finding.verdict, "503" in finding.said) == ("failed", True)
+        [finding] = sources.check_peers(Settings(trace=TraceSettings(endpoint=f"{receiver.url}/elsewhere")))
+        assert finding.verdict == "failed"
+    [finding] = sources.check_peers(Settings(trace=options))
+    assert finding.said == f"{receiver.url}/v1/traces: connection failed"
+    assert finding.fix
 
 
-def test_a_writer_is_reached_with_the_token_of_replicas() -> None:
+def test_writer_probe_uses_replica_token() -> None:
     with answering(writer) as url:
-        assert told(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))[1] == "ok"
-        [found] = sources.check_peers(Settings(replica=ReplicaSettings(writer=url)))
-    assert (found.verdict, found.said) == ("failed", f"{url}/v1/replication/control: status 401")
-    assert "token" in found.fix
+        assert only_finding(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))[1] == "ok"
+        [finding] = sources.check_peers(Settings(replica=ReplicaSettings(writer=url)))
+    assert (finding.verdict, finding.said) == ("failed", f"{url}/v1/replication/control: status 401")
+    assert "token" in finding.fix
 
 
-def test_a_page_that_answers_everything_is_neither(tmp_path: Path) -> None:
-    given = {"replica": {"writer": ""}, "trace": {"endpoint": ""}}
+def test_html_server_is_not_accepted_as_a_peer(tmp_path: Path) -> None:
+    options = {"replica": {"writer": ""}, "trace": {"endpoint": ""}}
     headers = {"Content-Type": "text/html; charset=utf-8"}
-    with answering(lambda asked: Reply("<html></html>", headers=headers)) as url:
-        given["replica"]["writer"] = given["trace"]["endpoint"] = url
-        found = list(sources.check_peers(Settings.model_validate(given)))
-    assert [(each.source, each.verdict) for each in found] == [("writer", "failed"), ("traces", "failed")]
-    assert found[0].said == f"{url}/v1/replication/control: something else answers"
+    with answering(lambda request: Reply("<html></html>", headers=headers)) as url:
+        options["replica"]["writer"] = options["trace"]["endpoint"] = url
+        finding = list(sources.check_peers(Settings.model_validate(options)))
+    assert [(item.source, item.verdict) for item in finding] == [("writer", "failed"), ("traces", "failed")]
+    assert finding[0].said == f"{url}/v1/replication/control: unexpected response from a different kind of server"
 
 
-def test_a_certificate_of_nobody_known_is_told_as_such(tmp_path: Path) -> None:
+def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
     certificate, key = make_certificate(tmp_path)
     with answering(writer, (certificate, key)) as url:
-        given = {"writer": url, "token": "s3cret"}
-        [found] = sources.check_peers(Settings(replica=ReplicaSettings.model_validate(given)))
-        assert (found.said, found.fix) == (
+        options = {"writer": url, "token": "s3cret"}
+        [finding] = sources.check_peers(Settings(replica=ReplicaSettings.model_validate(options)))
+        assert (finding.said, finding.fix) == (
             f"{url}/v1/replication/control: the certificate could not be verified: self-signed certificate",
-            "name the server's authority in ca_file",
+            "set ca_file to the server's certificate authority",
         )
-        assert told(replica=ReplicaSettings.model_validate({**given, "ca_file": certificate}))[1] == "ok"
+        assert only_finding(replica=ReplicaSettings.model_validate({**options, "ca_file": certificate}))[1] == "ok"
 
 
-def test_a_writer_that_is_silent_costs_its_timeout_and_no_more() -> None:
-    with answering(lambda asked: Reply(pause=0.6)) as url:
-        given = ReplicaSettings.model_validate({"writer": url, "timeout": "100ms"})
-        [found] = sources.check_peers(Settings(replica=given))
-    assert found.said.endswith("no answer in time")
+def test_silent_writer_times_out() -> None:
+    with answering(lambda request: Reply(pause=0.6)) as url:
+        options = ReplicaSettings.model_validate({"writer": url, "timeout": "100ms"})
+        [finding] = sources.check_peers(Settings(replica=options))
+    assert finding.said.endswith("timed out")
 
 
 @pytest.mark.parametrize("what", ["two lines", "ключ", "missing"])
-def test_a_token_file_that_cannot_be_used_is_named_without_what_it_holds(tmp_path: Path, what: str) -> None:
+def test_invalid_token_file_is_named_without_its_content(tmp_path: Path, what: str) -> None:
     file = tmp_path / "token"
     if what != "missing":
         file.write_text("hidden\nhidden" if what == "two lines" else f"hidden{what}")
-    [found] = sources.check_peers(Settings(replica=ReplicaSettings(writer="http://127.0.0.1:9", token_file=file)))
-    assert (found.verdict, found.check) == ("failed", "settings")
-    assert str(file) in found.said
-    assert "hidden" not in found.said
+    [finding] = sources.check_peers(Settings(replica=ReplicaSettings(writer="http://127.0.0.1:9", token_file=file)))
+    assert (finding.verdict, finding.check) == ("failed", "settings")
+    assert str(file) in finding.said
+    assert "hidden" not in finding.said
 
 
 @pytest.mark.parametrize("of", ["replica", "trace"])
-def test_a_file_of_no_certificates_is_named(tmp_path: Path, of: str) -> None:
+def test_invalid_ca_file_is_named(tmp_path: Path, of: str) -> None:
     file = tmp_path / "ca"
     file.write_text("none")
     where = {"replica": "writer", "trace": "endpoint"}[of]
-    [found] = sources.check_peers(Settings.model_validate({of: {where: "https://127.0.0.1:9", "ca_file": file}}))
-    assert (found.check, found.said) == ("settings", f"{of}.ca_file: {file}: no certificates")
+    [finding] = sources.check_peers(Settings.model_validate({of: {where: "https://127.0.0.1:9", "ca_file": file}}))
+    assert (finding.check, finding.said) == ("settings", f"{of}.ca_file: {file}: no certificates")
 
 
 @pytest.mark.parametrize("value", ["two\\nlines", "ключ", " before"])
 @pytest.mark.parametrize("group", ["[trace]", "[[clusters]]\nname = 'c'\n[clusters.prometheus]\nurl = 'http://h'"])
-def test_a_header_that_cannot_be_sent_is_refused_without_its_value(tmp_path: Path, group: str, value: str) -> None:
+def test_invalid_header_is_rejected_without_its_value(tmp_path: Path, group: str, value: str) -> None:
     file = tmp_path / "colocate.toml"
     file.write_text(f'{group}\nheaders = {{ X-Key = "hidden{value}hidden{" " if value[0] == " " else ""}" }}\n')
     with pytest.raises(BadInput, match="X-Key") as caught:
@@ -115,11 +115,11 @@ def test_a_header_that_cannot_be_sent_is_refused_without_its_value(tmp_path: Pat
     assert "hidden" not in str(caught.value)
 
 
-def test_a_replica_is_not_told_to_collect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_is_not_advised_to_collect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with answering(writer) as url:
         settings = Settings(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))
-        found: list[Finding] = list(checks.run_checks(settings, NOW))
-    of_store = [each for each in found if each.source == "store"]
-    assert [(each.check, each.fix) for each in of_store] == [("snapshot", "see the writer below")]
-    assert ("writer", "ok") in {(each.source, each.verdict) for each in found}
+        finding: list[Finding] = list(checks.run_checks(settings, NOW))
+    of_store = [item for item in finding if item.source == "store"]
+    assert [(item.check, item.fix) for item in of_store] == [("snapshot", "see the writer below")]
+    assert ("writer", "ok") in {(item.source, item.verdict) for item in finding}

@@ -1,4 +1,4 @@
-"""The operator as its Deployment starts it: the container's own command line and variables, in a process."""
+"""Run the operator with the command and environment from its Deployment."""
 
 import inspect
 import os
@@ -16,12 +16,12 @@ from tests.support.region_jobs import JobFixture, free_ports, wait_for
 from tests.support.region_operators import OperatorClient
 
 
-def test_the_ports_of_the_container_are_those_that_the_command_listens_on() -> None:
-    defaults = {name: each.default for name, each in inspect.signature(serve).parameters.items()}
+def test_container_ports_match_command_defaults() -> None:
+    defaults = {name: item.default for name, item in inspect.signature(serve).parameters.items()}
     assert (defaults["port"], defaults["metrics_port"]) == (manager.REST_PORT, manager.METRICS_PORT) == (10000, 9696)
 
 
-def test_what_the_manifest_runs_starts_and_ends_when_it_is_told(tmp_path: Path) -> None:
+def test_container_command_starts_and_stops_on_sigterm(tmp_path: Path) -> None:
     with serving() as api:
         client = KubernetesClient(kubeconfig=api.kubeconfig(tmp_path))
         regions = [{"regionIndex": 0, "pesInRegion": [0, 1], "trigger": "periodic", "period": 60}]
@@ -37,17 +37,17 @@ def test_what_the_manifest_runs_starts_and_ends_when_it_is_told(tmp_path: Path) 
         [container] = deployment["spec"]["template"]["spec"]["containers"]
         fields = {"metadata.namespace": "streams", "metadata.name": "the-pod"}
         variables = {
-            each["name"]: each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-            for each in container["env"]
+            item["name"]: item["value"] if "value" in item else fields[item["valueFrom"]["fieldRef"]["fieldPath"]]
+            for item in container["env"]
         }
         assert variables["NUM_CONSISTENT_REGIONS"] == "1"
         assert variables["STREAMS_JOB_ID"] == resource["spec"]["jobId"]
         assert variables["STREAMS_GENERATION_ID"] == "1"
-        # An image has the command on its path; nothing else of this machine's surroundings is passed on.
+        # Like an image, provide the command on PATH and no other environment variables.
         path = {"PATH": str(Path(sys.executable).parent), "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-        reached = OperatorClient()
-        reached.ports = free_ports()
-        rest, metrics = map(str, reached.ports)
+        operator = OperatorClient()
+        operator.ports = free_ports()
+        rest, metrics = map(str, operator.ports)
         with (tmp_path / "log").open("wb") as log:
             process = subprocess.Popen(
                 [*container["command"], *("--host", "127.0.0.1", "--port", rest, "--metrics-port", metrics)],
@@ -63,8 +63,8 @@ def test_what_the_manifest_runs_starts_and_ends_when_it_is_told(tmp_path: Path) 
                 every=0.1,
             )
             assert process.poll() is None, (tmp_path / "log").read_text()
-            assert reached.request("GET", "region/0/state") == (200, "PROCESSING")
-            assert reached.metrics()["state", "ConsistentRegion_0"] == 1
+            assert operator.request("GET", "region/0/state") == (200, "PROCESSING")
+            assert operator.metrics()["state", "ConsistentRegion_0"] == 1
             lease = job.send("GET", f"{resources.leases_path('streams')}/{resources.operator_name('j')}")
             assert lease["spec"]["holderIdentity"] == "the-pod"
             process.terminate()

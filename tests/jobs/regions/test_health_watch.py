@@ -1,4 +1,4 @@
-"""What the operator makes of processing elements and pods, and which regions a change concerns."""
+"""The health watch computes region health and reports the regions that a change affects."""
 
 import json
 from typing import Any
@@ -38,95 +38,101 @@ def pod(pe: int, phase: str = "Running", launch: int = 1, job: str = "j", **labe
     return msgspec.Raw(json.dumps(body).encode())
 
 
-class Seen:
+class Recorder:
     def __init__(self) -> None:
         self.changed: list[int] = []
-        self.of = HealthWatch("j", self.changed.append)
+        self.watch = HealthWatch("j", self.changed.append)
 
     def take(self) -> list[int]:
-        taken = list(self.changed)
+        changed_regions = list(self.changed)
         self.changed.clear()
-        return taken
+        return changed_regions
 
 
-def well() -> Seen:
-    seen = Seen()
-    seen.of.replace_elements([element(0), element(1, (0, 1))])
-    seen.of.replace_pods([pod(0), pod(1)])
-    seen.take()
-    return seen
+def healthy() -> Recorder:
+    recorder = Recorder()
+    recorder.watch.replace_elements([element(0), element(1, (0, 1))])
+    recorder.watch.replace_pods([pod(0), pod(1)])
+    recorder.take()
+    return recorder
 
 
-def test_lists_give_the_health_and_tell_the_regions() -> None:
-    seen = Seen()
-    seen.of.replace_elements([element(0), element(1, (0, 1))])
-    assert seen.take() == [0, 1]
-    assert seen.of.health((0, 1)) is None
-    seen.of.replace_pods([pod(0), pod(1)])
-    assert seen.take() == [0, 1]
-    assert seen.of.health((0, 1)) == Health(True, True)
-    seen.of.replace_pods([pod(0), pod(1)])
-    seen.of.replace_elements([element(0), element(1, (0, 1))])
-    assert seen.take() == []
+def test_lists_set_health_and_notify_regions() -> None:
+    recorder = Recorder()
+    recorder.watch.replace_elements([element(0), element(1, (0, 1))])
+    assert recorder.take() == [0, 1]
+    assert recorder.watch.health((0, 1)) is None
+    recorder.watch.replace_pods([pod(0), pod(1)])
+    assert recorder.take() == [0, 1]
+    assert recorder.watch.health((0, 1)) == Health(True, True)
+    recorder.watch.replace_pods([pod(0), pod(1)])
+    recorder.watch.replace_elements([element(0), element(1, (0, 1))])
+    assert recorder.take() == []
 
 
-def test_only_what_can_change_the_health_is_told() -> None:
-    seen = well()
-    seen.of.on_element_event("MODIFIED", element(1, (0, 1)))
-    seen.of.on_pod_event("MODIFIED", pod(1))
-    assert seen.take() == []
-    seen.of.on_element_event("MODIFIED", element(1, (0, 1), connectivity="Partial"))
-    assert seen.take() == [0, 1]
-    seen.of.on_pod_event("MODIFIED", pod(0, phase="Failed"))
-    assert seen.take() == [0]
-    assert seen.of.health((0, 1)) == Health(False, True)
+def test_only_relevant_changes_notify_regions() -> None:
+    recorder = healthy()
+    recorder.watch.on_element_event("MODIFIED", element(1, (0, 1)))
+    recorder.watch.on_pod_event("MODIFIED", pod(1))
+    assert recorder.take() == []
+    recorder.watch.on_element_event("MODIFIED", element(1, (0, 1), connectivity="Partial"))
+    assert recorder.take() == [0, 1]
+    recorder.watch.on_pod_event("MODIFIED", pod(0, phase="Failed"))
+    assert recorder.take() == [0]
+    assert recorder.watch.health((0, 1)) == Health(False, True)
 
 
-def test_a_pod_of_another_launch_concerns_nobody() -> None:
-    seen = well()
-    seen.of.on_element_event("MODIFIED", element(0, launch=2))
-    assert seen.take() == [0]
-    assert seen.of.health((0, 1)) is None
-    seen.of.on_pod_event("DELETED", pod(0))
-    assert seen.take() == []
-    seen.of.on_pod_event("ADDED", pod(0, phase="Pending", launch=2))
-    assert seen.take() == [0]
-    assert seen.of.health((0, 1)) == Health(False, False)
-    seen.of.on_pod_event("MODIFIED", pod(0, launch=2))
-    assert seen.of.health((0, 1)) == Health(True, False)
+def test_pod_of_previous_launch_is_ignored() -> None:
+    recorder = healthy()
+    recorder.watch.on_element_event("MODIFIED", element(0, launch=2))
+    assert recorder.take() == [0]
+    assert recorder.watch.health((0, 1)) is None
+    recorder.watch.on_pod_event("DELETED", pod(0))
+    assert recorder.take() == []
+    recorder.watch.on_pod_event("ADDED", pod(0, phase="Pending", launch=2))
+    assert recorder.take() == [0]
+    assert recorder.watch.health((0, 1)) == Health(False, False)
+    recorder.watch.on_pod_event("MODIFIED", pod(0, launch=2))
+    assert recorder.watch.health((0, 1)) == Health(True, False)
 
 
-def test_a_deleted_pod_makes_the_health_unknown_and_not_bad() -> None:
-    seen = well()
-    seen.of.on_pod_event("DELETED", pod(1))
-    assert seen.take() == [0, 1]
-    assert seen.of.health((0, 1)) is None
-    seen.of.on_element_event("DELETED", element(1, (0, 1)))
-    assert seen.take() == [0, 1]
+def test_deleted_pod_makes_health_unknown() -> None:
+    recorder = healthy()
+    recorder.watch.on_pod_event("DELETED", pod(1))
+    assert recorder.take() == [0, 1]
+    assert recorder.watch.health((0, 1)) is None
+    recorder.watch.on_element_event("DELETED", element(1, (0, 1)))
+    assert recorder.take() == [0, 1]
 
 
-def test_odd_objects_cost_only_themselves() -> None:
-    seen = Seen()
-    odd = [msgspec.Raw(b"{}"), msgspec.Raw(b"[]"), msgspec.Raw(b'{"metadata":{"name":"x"},"spec":{"peId":"a"}}')]
-    seen.of.replace_elements([*odd, element(0)])
-    seen.of.replace_pods([*odd, pod(0), pod(1, job="other"), pod(2, **{resources.LAUNCH_COUNT_LABEL: "first"})])
-    for each in odd:
-        seen.of.on_element_event("ADDED", each)
-        seen.of.on_pod_event("ADDED", each)
-    assert seen.of.health((0,)) == Health(True, True)
+def test_malformed_objects_are_skipped() -> None:
+    recorder = Recorder()
+    malformed = [
+        msgspec.Raw(b"{}"),
+        msgspec.Raw(b"[]"),
+        msgspec.Raw(b'{"metadata":{"name":"x"},"spec":{"peId":"a"}}'),
+    ]
+    recorder.watch.replace_elements([*malformed, element(0)])
+    recorder.watch.replace_pods(
+        [*malformed, pod(0), pod(1, job="other"), pod(2, **{resources.LAUNCH_COUNT_LABEL: "first"})]
+    )
+    for raw in malformed:
+        recorder.watch.on_element_event("ADDED", raw)
+        recorder.watch.on_pod_event("ADDED", raw)
+    assert recorder.watch.health((0,)) == Health(True, True)
 
 
-def test_a_missing_status_is_no_connection() -> None:
-    seen = well()
-    seen.of.on_element_event("MODIFIED", element(0, connectivity=None))
-    assert seen.of.health((0, 1)) == Health(False, True)
+def test_missing_connectivity_is_unhealthy() -> None:
+    recorder = healthy()
+    recorder.watch.on_element_event("MODIFIED", element(0, connectivity=None))
+    assert recorder.watch.health((0, 1)) == Health(False, True)
 
 
-def test_a_pod_that_others_own_as_well_is_its_elements_still() -> None:
-    seen = Seen()
-    seen.of.replace_elements([element(0)])
+def test_pod_with_several_owners_belongs_to_its_pe() -> None:
+    recorder = Recorder()
+    recorder.watch.replace_elements([element(0)])
     body = msgspec.json.decode(pod(0))
     owners = [("Job", "uid-job"), ("ProcessingElement", "uid-0"), ("Other", "uid-other")]
     body["metadata"]["ownerReferences"] = [{"kind": kind, "uid": uid} for kind, uid in owners]
-    seen.of.replace_pods([msgspec.Raw(msgspec.json.encode(body))])
-    assert seen.of.health((0,)) == Health(True, True)
+    recorder.watch.replace_pods([msgspec.Raw(msgspec.json.encode(body))])
+    assert recorder.watch.health((0,)) == Health(True, True)

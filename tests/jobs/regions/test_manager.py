@@ -1,4 +1,4 @@
-"""The instance side: operators' Deployments and Services come and go with their resources."""
+"""Operator Deployments and Services follow their ConsistentRegionOperator resources."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -32,23 +32,21 @@ def job(api: KubeApi, tmp_path: Path) -> JobFixture:
     return JobFixture(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "j", [PERIODIC], tmp_path)
 
 
-def managing(tmp_path: Path, regions: RegionsSettings = REGIONS) -> OperatorManager:
+def start_manager(tmp_path: Path, regions: RegionsSettings = REGIONS) -> OperatorManager:
     made = OperatorManager("c1", KubernetesSettings(kubeconfig=tmp_path / "kubeconfig"), regions)
     made.start()
     return made
 
 
-def both(api: KubeApi) -> tuple[set[str], set[str]]:
+def object_names(api: KubeApi) -> tuple[set[str], set[str]]:
     return set(api.all(DEPLOYMENTS)), set(api.all(SERVICES))
 
 
-def test_they_are_made_as_the_resource_asks_and_removed_with_it(
-    api: KubeApi, job: JobFixture, tmp_path: Path
-) -> None:
-    made = managing(tmp_path)
+def test_objects_are_created_and_deleted_with_the_resource(api: KubeApi, job: JobFixture, tmp_path: Path) -> None:
+    made = start_manager(tmp_path)
     try:
         job.apply()
-        wait_for(lambda: both(api) == ({DEPLOYMENT}, {SERVICE}))
+        wait_for(lambda: object_names(api) == ({DEPLOYMENT}, {SERVICE}))
         service = api.get(f"{SERVICES}/{SERVICE}")
         assert service["spec"]["clusterIP"] == "None"
         assert [(port["name"], port["port"]) for port in service["spec"]["ports"]] == [
@@ -59,25 +57,23 @@ def test_they_are_made_as_the_resource_asks_and_removed_with_it(
         assert deployment["spec"]["replicas"] == 1
         [container] = deployment["spec"]["template"]["spec"]["containers"]
         assert container["image"] == "registry.example/colocation:1"
-        environment = {each["name"]: each.get("value") for each in container["env"]}
+        environment = {variable["name"]: variable.get("value") for variable in container["env"]}
         assert environment["STREAMS_JOB_NAME"] == "j"
         assert environment["NUM_CONSISTENT_REGIONS"] == "1"
         assert environment["STREAMS_JOB_ID"] == api.get(f"{resources.jobs_path('default')}/j")["metadata"]["uid"]
         assert {"STREAMS_LOG_LEVEL", "MY_POD_NAMESPACE", "STREAMS_GENERATION_ID"} <= set(environment)
         assert deployment["metadata"]["ownerReferences"][0]["kind"] == "ConsistentRegionOperator"
         api.delete(f"{resources.operators_path('default')}/{DEPLOYMENT}")
-        wait_for(lambda: both(api) == (set(), set()))
+        wait_for(lambda: object_names(api) == (set(), set()))
     finally:
         made.close()
 
 
-def test_a_changed_resource_changes_the_deployment_and_nothing_else_does(
-    api: KubeApi, job: JobFixture, tmp_path: Path
-) -> None:
+def test_changed_resource_updates_only_the_deployment(api: KubeApi, job: JobFixture, tmp_path: Path) -> None:
     job.apply()
-    made = managing(tmp_path)
+    made = start_manager(tmp_path)
     try:
-        wait_for(lambda: both(api) == ({DEPLOYMENT}, {SERVICE}))
+        wait_for(lambda: object_names(api) == ({DEPLOYMENT}, {SERVICE}))
         version = api.get(f"{SERVICES}/{SERVICE}")["metadata"]["resourceVersion"]
         operator = api.get(f"{resources.operators_path('default')}/{DEPLOYMENT}")
         operator["spec"] |= {"imagePullSecret": "registry", "logLevel": "debug"}
@@ -94,9 +90,7 @@ def test_a_changed_resource_changes_the_deployment_and_nothing_else_does(
         made.close()
 
 
-def test_what_was_left_behind_while_nobody_served_is_removed_and_what_is_not_ours_stays(
-    api: KubeApi, job: JobFixture, tmp_path: Path
-) -> None:
+def test_orphans_are_deleted_and_unmanaged_objects_are_kept(api: KubeApi, job: JobFixture, tmp_path: Path) -> None:
     ours = {
         "metadata": {"name": "old-consistent-region-operator", "labels": dict(manager.MANAGED_LABELS)},
         "spec": {},
@@ -104,7 +98,7 @@ def test_what_was_left_behind_while_nobody_served_is_removed_and_what_is_not_our
     api.put(DEPLOYMENTS, ours)
     api.put(SERVICES, {"metadata": {"name": SERVICE, "labels": {"mine": "yes"}}, "spec": {"kept": True}})
     job.apply()
-    made = managing(tmp_path)
+    made = start_manager(tmp_path)
     try:
         wait_for(lambda: set(api.all(DEPLOYMENTS)) == {DEPLOYMENT})
         assert api.get(f"{SERVICES}/{SERVICE}")["spec"] == {"kept": True}
@@ -112,16 +106,14 @@ def test_what_was_left_behind_while_nobody_served_is_removed_and_what_is_not_our
         made.close()
 
 
-def test_an_operator_that_the_api_server_refuses_holds_up_no_other(
-    api: KubeApi, job: JobFixture, tmp_path: Path
-) -> None:
-    refused = "a-consistent-region-operator"
-    meta = {"name": refused, "namespace": "default", "uid": "a"}
+def test_rejected_operator_does_not_block_others(api: KubeApi, job: JobFixture, tmp_path: Path) -> None:
+    rejected = "a-consistent-region-operator"
+    meta = {"name": rejected, "namespace": "default", "uid": "a"}
     api.put(resources.operators_path("default"), {"metadata": meta, "spec": {"jobName": "a", "numRegions": 1}})
-    api.fault = lambda method, path: 403 if "streams-a-" in path or refused in path else None
+    api.fault = lambda method, path: 403 if "streams-a-" in path or rejected in path else None
     job.apply()
     api.put(DEPLOYMENTS, {"metadata": {"name": "old", "labels": dict(manager.MANAGED_LABELS)}, "spec": {}})
-    made = managing(tmp_path)
+    made = start_manager(tmp_path)
     try:
         wait_for(lambda: {DEPLOYMENT} <= set(api.all(DEPLOYMENTS)) and "old" not in api.all(DEPLOYMENTS))
         assert SERVICE in api.all(SERVICES)
@@ -130,19 +122,19 @@ def test_an_operator_that_the_api_server_refuses_holds_up_no_other(
 
 
 @pytest.mark.parametrize(("name", "job"), [("another", "j"), ("x", "a/b"), ("x", "a" * 35)])
-def test_an_operator_that_cannot_be_run_is_said_and_left_alone(name: str, job: str) -> None:
+def test_invalid_operator_resource_is_rejected(name: str, job: str) -> None:
     with pytest.raises(BadInput, match=f"ConsistentRegionOperator {name}: "):
         manager.parse_operator_spec({"metadata": {"name": name}, "spec": {"jobName": job, "numRegions": 1}})
 
 
 def test_the_objects_are_valid_without_unknown_fields() -> None:
-    of = manager.OperatorSpec("x", "default", "u", "j", "job-uid", "3", 2, "info", "Always", "secret")
-    for body in (manager.build_deployment(of, "image", "account"), manager.build_service(of)):
+    operator_spec = manager.OperatorSpec("x", "default", "u", "j", "job-uid", "3", 2, "info", "Always", "secret")
+    for body in (manager.build_deployment(operator_spec, "image", "account"), manager.build_service(operator_spec)):
         kubernetes_validate.validate(body, "1.31", strict=True)
 
 
 def test_managing_needs_an_image(tmp_path: Path) -> None:
     file = tmp_path / "colocate.toml"
     file.write_text("[regions]\nmanage = true\n")
-    with pytest.raises(BadInput, match="regions: image: needed where manage is true"):
+    with pytest.raises(BadInput, match="regions: image: required if manage is true"):
         load_settings(file)

@@ -1,4 +1,4 @@
-"""The operator against a server that is written to, with PEs that answer over UDP and REST."""
+"""Run the operator against a fake API server, with simulated PEs that use UDP and REST."""
 
 import socket
 import threading
@@ -34,14 +34,14 @@ def region(index: int = 0, pes: tuple[int, ...] = (0, 1), **more: Any) -> dict[s
     return {"regionIndex": index, "pesInRegion": list(pes), **QUICK, **more}
 
 
-def completed(job: JobFixture, seq: int, index: int = 0, seconds: float = 30.0) -> None:
+def wait_for_drain(job: JobFixture, seq: int, index: int = 0, seconds: float = 30.0) -> None:
     wait_for(lambda: job.status(index).get("lastCompletedSeqID", 0) >= seq, seconds, what=f"drain {seq}")
 
 
-def of_operators() -> set[str]:
-    """What runs of operators in this process."""
-    names = {"lease", "messenger", "consumer", "web"}
-    return {each.name for each in threading.enumerate() if each.name in names or "watch" in each.name}
+def operator_threads() -> set[str]:
+    """Return the names of the operator's threads in this process."""
+    names = {"lease", "notifier", "reconciler", "web"}
+    return {item.name for item in threading.enumerate() if item.name in names or "watch" in item.name}
 
 
 def test_a_job_starts_clean_and_drains(client: KubernetesClient, tmp_path: Path) -> None:
@@ -49,69 +49,69 @@ def test_a_job_starts_clean_and_drains(client: KubernetesClient, tmp_path: Path)
     assert job.apply() == ["created", "created", "created"]
     assert job.apply() == ["unchanged", "unchanged"]
     job.run_pes()
-    running = ThreadOperator(client, job, port).wait_until_listening()
-    assert of_operators() >= {"lease", "messenger", "consumer", "web"}
-    with simulated_pes(job, running, port, Manner(blocking=frozenset({1}))) as (simulator, _):
-        completed(job, 5)
+    operator = ThreadOperator(client, job, port).wait_until_listening()
+    assert operator_threads() >= {"lease", "notifier", "reconciler", "web"}
+    with simulated_pes(job, operator, port, Manner(blocking=frozenset({1}))) as (simulator, _):
+        wait_for_drain(job, 5)
         assert all(pe.checkpoints[0] >= {1, 2, 3, 4, 5} for pe in simulator.pes.values())
         assert job.status()["currentResetAttempt"] == 0
         assert all(pe.datagrams for pe in simulator.pes.values())
-    running.stop()
-    assert running.exit_result is True
+    operator.stop()
+    assert operator.exit_result is True
     assert (
         job.send("GET", f"{resources.leases_path('default')}/{resources.operator_name('j')}")["spec"][
             "holderIdentity"
         ]
         == ""
     )
-    # All that was begun is ended: threads, ports and, by the lease that is free, what another waits for.
-    wait_for(lambda: not of_operators(), what=f"the end of {of_operators()}")
-    for listened in running.ports:
+    # Stopping releases the threads and ports as well as the lease.
+    wait_for(lambda: not operator_threads(), what=f"the end of {operator_threads()}")
+    for listened in operator.ports:
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(("127.0.0.1", listened), timeout=5)
 
 
-def test_drains_complete_where_datagrams_are_lost_doubled_and_late(client: KubernetesClient, tmp_path: Path) -> None:
+def test_drains_complete_despite_lost_duplicated_and_late_datagrams(client: KubernetesClient, tmp_path: Path) -> None:
     job, port = (
         JobFixture(client, "j", [region(pes=(0, 1, 2, 3)), region(1, pes=(2, 3, 4))], tmp_path),
         free_udp_port(),
     )
     job.apply()
     job.run_pes()
-    running = ThreadOperator(client, job, port).wait_until_listening()
+    operator = ThreadOperator(client, job, port).wait_until_listening()
     manner = Manner(poll=0.2, faults=Faults(lost=0.2, doubled=0.2, delayed=0.2))
-    with simulated_pes(job, running, port, manner):
+    with simulated_pes(job, operator, port, manner):
         for index in (0, 1):
-            completed(job, 15, index)
+            wait_for_drain(job, 15, index)
             assert job.status(index)["lastCompletedReset"] == -1
-    running.stop()
+    operator.stop()
 
 
 def test_polling_alone_is_enough(client: KubernetesClient, tmp_path: Path) -> None:
     job, port = JobFixture(client, "j", [region()], tmp_path), free_udp_port()
     job.apply()
     job.run_pes()
-    running = ThreadOperator(client, job, port).wait_until_listening()
-    with simulated_pes(job, running, port, Manner(poll=0.05, faults=Faults(lost=1.0))):
-        completed(job, 3)
-    running.stop()
+    operator = ThreadOperator(client, job, port).wait_until_listening()
+    with simulated_pes(job, operator, port, Manner(poll=0.05, faults=Faults(lost=1.0))):
+        wait_for_drain(job, 3)
+    operator.stop()
 
 
-def test_an_operator_driven_region_drains_when_it_is_asked(client: KubernetesClient, tmp_path: Path) -> None:
-    asked = region(trigger="operatorDriven", operatorsToTriggerMap={"Src": True})
-    del asked["period"]
-    job, port = JobFixture(client, "j", [asked], tmp_path), free_udp_port()
+def test_operator_driven_region_drains_on_request(client: KubernetesClient, tmp_path: Path) -> None:
+    spec = region(trigger="operatorDriven", operatorsToTriggerMap={"Src": True})
+    del spec["period"]
+    job, port = JobFixture(client, "j", [spec], tmp_path), free_udp_port()
     job.apply()
     job.run_pes()
-    running = ThreadOperator(client, job, port).wait_until_listening()
+    operator = ThreadOperator(client, job, port).wait_until_listening()
     job.wait(state="PROCESSING")
-    with simulated_pes(job, running, port, Manner()) as (simulator, loop):
+    with simulated_pes(job, operator, port, Manner()) as (simulator, loop):
         assert loop.run(simulator.drain(0, "Src", 1)) == 204
-        completed(job, 1)
+        wait_for_drain(job, 1)
         wait_for(
             lambda: simulator.pes[0].seen.get(0) == Notification("resumeSubmission", "seqId=2;retId=0;pendCkpt=0")
         )
-    running.stop()
+    operator.stop()
 
 
 def test_two_operators_do_not_both_act(client: KubernetesClient, tmp_path: Path) -> None:
@@ -125,51 +125,47 @@ def test_two_operators_do_not_both_act(client: KubernetesClient, tmp_path: Path)
     first.stop()
     second.wait_until_listening()
     with simulated_pes(job, second, port, Manner()):
-        completed(job, 2)
+        wait_for_drain(job, 2)
         assert job.status()["lastCompletedReset"] == 0
     second.stop()
 
 
-def test_a_job_without_an_operators_resource_is_said_at_once(client: KubernetesClient, tmp_path: Path) -> None:
+def test_missing_operator_resource_fails_immediately(client: KubernetesClient, tmp_path: Path) -> None:
     job = JobFixture(client, "j", [region()], tmp_path)
-    running = ThreadOperator(client, job, free_udp_port())
-    wait_for(lambda: running.error is not None)
-    assert "has no ConsistentRegionOperator" in str(running.error)
+    operator = ThreadOperator(client, job, free_udp_port())
+    wait_for(lambda: operator.error is not None)
+    assert "has no ConsistentRegionOperator" in str(operator.error)
 
 
-def test_a_killed_operator_goes_on_where_it_was_and_uses_no_id_twice(
-    api: KubeApi, client: KubernetesClient, tmp_path: Path
-) -> None:
+def test_killed_operator_resumes_without_reusing_ids(api: KubeApi, client: KubernetesClient, tmp_path: Path) -> None:
     job, port = JobFixture(client, "j", [region(maxConsecutiveResetAttempts=1000)], tmp_path), free_udp_port()
     job.apply()
     job.run_pes()
-    watched = StatusRecorder(api, job)
-    served = ForkedOperator(tmp_path / "kubeconfig", job, port, free_ports())
+    writes = StatusRecorder(api, job)
+    forked = ForkedOperator(tmp_path / "kubeconfig", job, port, free_ports())
     try:
-        with simulated_pes(job, served, port, Manner(poll=0.2)) as (simulator, _):
+        with simulated_pes(job, forked, port, Manner(poll=0.2)) as (simulator, _):
             for number in range(6):
-                # The next write of the resource is the last thing that the operator does: its PEs hear nothing.
-                watched.kill_during_write(after=number, kill=served.process.kill)
-                wait_for(lambda: watched.killed, what="a kill")
-                served.process.join(10.0)
+                # Kill the operator during a status write, before it can notify the PEs.
+                writes.kill_during_write(after=number, kill=forked.process.kill)
+                wait_for(lambda: writes.killed, what="a kill")
+                forked.process.join(10.0)
                 last = job.status()["lastCompletedSeqID"]
-                served.start()
-                completed(job, last + 1)
-            assert watched.statuses[0]
-            assert watched.violations({0: [pe.checkpoints[0] for pe in simulator.pes.values()]}) == []
+                forked.start()
+                wait_for_drain(job, last + 1)
+            assert writes.statuses[0]
+            assert writes.violations({0: [pe.checkpoints[0] for pe in simulator.pes.values()]}) == []
     finally:
-        served.kill()
+        forked.kill()
 
 
-def test_a_start_waits_for_an_api_server_that_does_not_answer_yet(
-    api: KubeApi, client: KubernetesClient, tmp_path: Path
-) -> None:
+def test_startup_retries_until_api_server_responds(api: KubeApi, client: KubernetesClient, tmp_path: Path) -> None:
     job, port = JobFixture(client, "j", [region()], tmp_path), free_udp_port()
     job.apply()
     left = {"operators": 2, "status": 2}
 
     def failing(method: str, path: str) -> int | str | None:
-        """The first reads and the first notes fail: refused by a server that starts, or broken off."""
+        """Fail the first reads and writes with a 503 or a dropped connection."""
         what = "status" if path.endswith("/status") else "operators"
         if resources.ALL_OPERATORS_PATH.rpartition("/")[2] not in path or not left[what]:
             return None
@@ -177,52 +173,52 @@ def test_a_start_waits_for_an_api_server_that_does_not_answer_yet(
         return 503 if left[what] else "drop"
 
     api.fault = failing
-    running = ThreadOperator(client, job, port).wait_until_listening()
+    operator = ThreadOperator(client, job, port).wait_until_listening()
     assert left == {"operators": 0, "status": 0}
     assert job.has_started()
-    running.stop()
-    assert running.exit_result is True
+    operator.stop()
+    assert operator.exit_result is True
 
 
-def test_a_start_waits_while_connections_are_refused_and_may_be_ended(tmp_path: Path) -> None:
+def test_startup_can_be_stopped_while_retrying(tmp_path: Path) -> None:
     with serving() as gone:
         client = KubernetesClient(kubeconfig=gone.kubeconfig(tmp_path))
         job = JobFixture(client, "j", [region()], tmp_path)
-    running = ThreadOperator(client, job, free_udp_port())
-    running.operator.listening.wait(0.5)
-    assert running.error is None
-    running.stop()
-    assert running.exit_result is True
+    operator = ThreadOperator(client, job, free_udp_port())
+    operator.operator.listening.wait(0.5)
+    assert operator.error is None
+    operator.stop()
+    assert operator.exit_result is True
 
 
-def test_a_start_that_is_forbidden_ends_at_once(api: KubeApi, client: KubernetesClient, tmp_path: Path) -> None:
+def test_forbidden_startup_fails_immediately(api: KubeApi, client: KubernetesClient, tmp_path: Path) -> None:
     job = JobFixture(client, "j", [region()], tmp_path)
     job.apply()
     api.fault = lambda method, path: 403
-    running = ThreadOperator(client, job, free_udp_port())
-    wait_for(lambda: running.error is not None, what="the end")
-    assert resources.operator_name("j") in str(running.error)
-    assert "403" in str(running.error)
+    operator = ThreadOperator(client, job, free_udp_port())
+    wait_for(lambda: operator.error is not None, what="the end")
+    assert resources.operator_name("j") in str(operator.error)
+    assert "403" in str(operator.error)
 
 
 @pytest.mark.parametrize("fault", [503, "drop"])
-def test_an_api_server_that_is_away_for_a_while_costs_no_reset_and_no_checkpoint(
+def test_api_server_outage_causes_no_reset_or_lost_checkpoint(
     api: KubeApi, client: KubernetesClient, tmp_path: Path, fault: int | str
 ) -> None:
     job, port = JobFixture(client, "j", [region()], tmp_path), free_udp_port()
     job.apply()
     job.run_pes()
     writes = StatusRecorder(api, job)
-    running = ThreadOperator(client, job, port).wait_until_listening()
-    with simulated_pes(job, running, port, Manner(poll=0.2)) as (simulator, _):
-        completed(job, 3)
-        # The lease apart: on a busy machine it may not outlive what a test can wait for.
+    operator = ThreadOperator(client, job, port).wait_until_listening()
+    with simulated_pes(job, operator, port, Manner(poll=0.2)) as (simulator, _):
+        wait_for_drain(job, 3)
+        # Exempt the lease, which could otherwise expire on a busy machine.
         api.fault = lambda method, path: None if "/leases" in path else fault
         refused = len(api.log)
-        wait_for(lambda: len([each for each in api.log[refused:] if each[0] == "PUT"]) >= 4, what="writes that fail")
+        wait_for(lambda: len([item for item in api.log[refused:] if item[0] == "PUT"]) >= 4, what="writes that fail")
         api.fault = lambda method, path: None
         last = job.status()["lastCompletedSeqID"]
-        completed(job, last + 3)
+        wait_for_drain(job, last + 3)
         assert job.status()["lastCompletedReset"] == -1
         assert writes.violations({0: [pe.checkpoints[0] for pe in simulator.pes.values()]}) == []
-    running.stop()
+    operator.stop()

@@ -1,4 +1,4 @@
-"""Regions before the serving processes and in the history while serving."""
+"""Polled regions reach the store, the metrics and the API."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -36,7 +36,7 @@ def api() -> Iterator[KubeApi]:
         yield api
 
 
-def test_what_the_operators_write_comes_into_the_history_and_the_file(api: KubeApi, tmp_path: Path) -> None:
+def test_polled_regions_are_written_to_store_and_file(api: KubeApi, tmp_path: Path) -> None:
     settings = Settings(
         store=StoreSettings(path=tmp_path / "s.duckdb"),
         clusters=[ClusterSettings(name="c1", kubernetes=KubernetesSettings(kubeconfig=api.kubeconfig(tmp_path)))],
@@ -62,24 +62,24 @@ def test_what_the_operators_write_comes_into_the_history_and_the_file(api: KubeA
     )
 
 
-def test_without_a_file_the_snapshot_answers(tmp_path: Path) -> None:
-    known = table("regions", [ROW])
-    assert poller.read_latest_regions(None, known) is known
-    assert poller.read_latest_regions(tmp_path, known) is known
+def test_snapshot_is_fallback_without_a_valid_file(tmp_path: Path) -> None:
+    stored_regions = table("regions", [ROW])
+    assert poller.read_latest_regions(None, stored_regions) is stored_regions
+    assert poller.read_latest_regions(tmp_path, stored_regions) is stored_regions
     (tmp_path / poller.REGIONS_FILE).write_bytes(b"no arrow")
-    assert poller.read_latest_regions(tmp_path, known) is known
+    assert poller.read_latest_regions(tmp_path, stored_regions) is stored_regions
 
 
-def test_the_page_republishes_the_nine(tmp_path: Path) -> None:
+def test_metrics_include_all_nine_region_gauges(tmp_path: Path) -> None:
     metrics = MetricsExporter(counters.ServerCounters(), tmp_path, 0, 10)
     metrics.update_snapshot(snapshot(AT, {"regions": [ROW]}))
-    found = {
+    values = {
         sample.name: sample.value
         for family in text_string_to_metric_families(metrics.render().decode())
         for sample in family.samples
         if sample.labels == {"cluster": "c1", "namespace": "streams", "stream_job": "j", "region": "3"}
     }
-    assert found == {
+    assert values == {
         "colocation_region_average_drain_time_milliseconds": 1200,
         "colocation_region_average_reset_time_milliseconds": 300,
         "colocation_region_last_consistent_state_time_milliseconds": 1772323200000,
@@ -92,12 +92,12 @@ def test_the_page_republishes_the_nine(tmp_path: Path) -> None:
     }
 
 
-def test_they_are_answered_beside_what_else_is_known() -> None:
-    known = snapshot(AT, {"regions": [ROW, ROW | {"region": 4, "state": "PROCESSING"}]})
-    with serve_parts(FakeBackend(known).parts()) as url, httpx.Client(base_url=url) as client:
+def test_regions_are_served_by_the_api() -> None:
+    stored_regions = snapshot(AT, {"regions": [ROW, ROW | {"region": 4, "state": "PROCESSING"}]})
+    with serve_parts(FakeBackend(stored_regions).parts()) as url, httpx.Client(base_url=url) as client:
         items = client.get("/v1/regions").json()["items"]
         assert [(item["stream_job"], item["region"], item["state"]) for item in items] == [
             ("j", 3, "RESETTING"), ("j", 4, "PROCESSING"),
         ]  # fmt: skip
-        assert [each["region"] for each in client.get("/v1/regions?state=PROCESSING").json()["items"]] == [4]
+        assert [row["region"] for row in client.get("/v1/regions?state=PROCESSING").json()["items"]] == [4]
         assert client.get("/v1/regions?format=csv").text.splitlines()[0].startswith("stream_job,region,trigger,state")

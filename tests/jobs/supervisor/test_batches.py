@@ -1,4 +1,4 @@
-"""What watches see becomes batches: the last of each object, with the moments that only a watch knows."""
+"""Watch events become batches with the latest state of each object and the times of its changes."""
 
 import copy
 import json
@@ -24,8 +24,8 @@ def at(seconds: float) -> datetime:
     return T0 + timedelta(seconds=seconds)
 
 
-def raw(thing: dict[str, Any]) -> msgspec.Raw:
-    return msgspec.Raw(json.dumps(thing).encode())
+def raw(body: dict[str, Any]) -> msgspec.Raw:
+    return msgspec.Raw(json.dumps(body).encode())
 
 
 def pod(name: str = "p", **labels: str) -> dict[str, Any]:
@@ -41,7 +41,7 @@ def pods() -> PodBatcher:
     return PodBatcher(FUNCTION_LABELS)
 
 
-def test_a_whole_life_between_two_writes_is_one_row(pods: PodBatcher) -> None:
+def test_pod_lifecycle_between_writes_is_one_row(pods: PodBatcher) -> None:
     pods.event("ADDED", raw(pod()), at(0))
     pods.event("MODIFIED", raw(pod(**LABELS)), at(1))
     pods.event("MODIFIED", raw(pod(other="label", **LABELS)), at(2))
@@ -54,14 +54,14 @@ def test_a_whole_life_between_two_writes_is_one_row(pods: PodBatcher) -> None:
     assert pods.take() == []
 
 
-def test_a_label_that_was_there_at_first_sight_is_not_dated(pods: PodBatcher) -> None:
+def test_initial_function_label_has_no_timestamp(pods: PodBatcher) -> None:
     pods.event("ADDED", raw(pod(**LABELS)), at(0))
     pods.replace([raw(pod(**LABELS)), raw(pod("q"))], at(1))
     pods.event("MODIFIED", raw(pod(**LABELS, more="x")), at(2))
     assert {row["function_from"] for row in rows(pods.take())} == {None}
 
 
-def test_a_function_that_the_name_tells_later_is_not_dated_either(pods: PodBatcher) -> None:
+def test_function_inferred_from_name_has_no_timestamp(pods: PodBatcher) -> None:
     named = "wsk-00-1-guest-hello"
     pods.event("ADDED", raw(pod(named)), at(0))
     pods.functions = FunctionIndex(["guest/hello"])
@@ -70,17 +70,17 @@ def test_a_function_that_the_name_tells_later_is_not_dated_either(pods: PodBatch
     assert (row["function"], row["named"], row["function_from"]) == ("guest/hello", True, None)
 
 
-def test_a_change_of_nothing_that_is_kept_makes_no_row(pods: PodBatcher) -> None:
+def test_irrelevant_update_produces_no_row(pods: PodBatcher) -> None:
     pods.replace([raw(pod())], at(0))
     assert len(rows(pods.take())) == 1
-    beating = pod()
-    beating["metadata"]["resourceVersion"] = "901"
-    beating["status"]["conditions"][0]["lastProbeTime"] = "2026-01-01T00:10:01Z"
-    pods.event("MODIFIED", raw(beating), at(1))
+    heartbeat = pod()
+    heartbeat["metadata"]["resourceVersion"] = "901"
+    heartbeat["status"]["conditions"][0]["lastProbeTime"] = "2026-01-01T00:10:01Z"
+    pods.event("MODIFIED", raw(heartbeat), at(1))
     assert pods.take() == []
 
 
-def test_a_pod_that_finished_ended_when_it_says_and_not_when_it_was_deleted(pods: PodBatcher) -> None:
+def test_finished_pod_ends_at_its_termination_time(pods: PodBatcher) -> None:
     done = pod()
     done["status"]["phase"] = "Succeeded"
     done["status"]["containerStatuses"][0]["state"] = {"terminated": {"finishedAt": "2026-01-01T00:09:30Z"}}
@@ -88,7 +88,7 @@ def test_a_pod_that_finished_ended_when_it_says_and_not_when_it_was_deleted(pods
     assert rows(pods.take())[0]["ended"] == at(-30)
 
 
-def test_what_waits_when_the_pods_are_listed_anew_is_written_before_the_list(pods: PodBatcher) -> None:
+def test_pending_changes_are_written_before_a_relist(pods: PodBatcher) -> None:
     pods.replace([raw(pod("a")), raw(pod("b"))], at(0))
     pods.event("ADDED", raw(pod("c")), at(1))
     pods.event("DELETED", raw(pod("c")), at(2))
@@ -96,20 +96,20 @@ def test_what_waits_when_the_pods_are_listed_anew_is_written_before_the_list(pod
     pods.replace([raw(pod("b", **LABELS))], at(4))
     pods.event("ADDED", raw(pod("d")), at(5))
     before, listed, after = pods.take()
-    known = {row["pod"]: (row["ended"], row["function_from"]) for row in rows([before])}
-    assert known == {"a": (None, None), "b": (None, at(3)), "c": (at(2), None)}
+    rows_by_pod = {row["pod"]: (row["ended"], row["function_from"]) for row in rows([before])}
+    assert rows_by_pod == {"a": (None, None), "b": (None, at(3)), "c": (at(2), None)}
     assert [(part.batch.complete, part.at) for part in (before, listed, after)] == [
         (False, at(3)), (True, at(4)), (False, at(5))
     ]  # fmt: skip
     assert [row["pod"] for row in rows([listed, after])] == ["b", "d"]
 
 
-def test_an_odd_pod_costs_only_itself(pods: PodBatcher) -> None:
-    odd = pod("odd")
-    odd["spec"]["containers"][0]["resources"] = {"requests": {"memory": "16g"}}
-    pods.replace([raw(odd), raw(pod("a"))], at(0))
-    pods.event("MODIFIED", raw(odd), at(1))
-    pods.event("DELETED", raw(odd), at(1))
+def test_malformed_pod_is_skipped(pods: PodBatcher) -> None:
+    malformed = pod("odd")
+    malformed["spec"]["containers"][0]["resources"] = {"requests": {"memory": "16g"}}
+    pods.replace([raw(malformed), raw(pod("a"))], at(0))
+    pods.event("MODIFIED", raw(malformed), at(1))
+    pods.event("DELETED", raw(malformed), at(1))
     pods.event("ADDED", msgspec.Raw(b"[]"), at(1))
     pods.event("ADDED", raw(pod("b")), at(2))
     parts = pods.take()
@@ -118,7 +118,7 @@ def test_an_odd_pod_costs_only_itself(pods: PodBatcher) -> None:
     assert (pods.take_rejected_count(), pods.take_rejected_count()) == (4, 0)
 
 
-def test_too_much_that_waits_is_dropped_and_asks_for_a_list() -> None:
+def test_backlog_overflow_drops_changes_and_raises() -> None:
     small = PodBatcher(FUNCTION_LABELS, limit=2)
     for name in ("a", "b"):
         small.event("ADDED", raw(pod(name)), at(0))
@@ -139,15 +139,15 @@ def nodes() -> NodeBatcher:
     return nodes
 
 
-def test_only_nodes_that_changed_are_told_and_a_heartbeat_is_no_change(nodes: NodeBatcher) -> None:
-    beating = kube_objects.node("n1")
-    for condition in beating["status"]["conditions"]:
+def test_only_changed_nodes_are_batched(nodes: NodeBatcher) -> None:
+    heartbeat = kube_objects.node("n1")
+    for condition in heartbeat["status"]["conditions"]:
         condition["lastHeartbeatTime"] = "2026-01-01T00:10:00Z"
-    beating["metadata"]["resourceVersion"] = "901"
-    nodes.event("MODIFIED", raw(beating), at(1))
+    heartbeat["metadata"]["resourceVersion"] = "901"
+    nodes.event("MODIFIED", raw(heartbeat), at(1))
     assert nodes.take() == []
     nodes.event("MODIFIED", raw(kube_objects.node("n2", disk="ssd")), at(2))
-    unready = copy.deepcopy(beating)
+    unready = copy.deepcopy(heartbeat)
     unready["status"]["conditions"][3]["status"] = "Unknown"
     nodes.event("MODIFIED", raw(unready), at(3))
     [part] = nodes.take()
@@ -157,7 +157,7 @@ def test_only_nodes_that_changed_are_told_and_a_heartbeat_is_no_change(nodes: No
     }  # fmt: skip
 
 
-def test_a_node_that_is_gone_makes_a_whole_list_of_the_moment(nodes: NodeBatcher) -> None:
+def test_node_deletion_produces_full_list(nodes: NodeBatcher) -> None:
     nodes.event("DELETED", raw(kube_objects.node("n1")), at(1))
     [part] = nodes.take()
     assert (part.batch.complete, part.at) == (True, at(1))
@@ -167,11 +167,11 @@ def test_a_node_that_is_gone_makes_a_whole_list_of_the_moment(nodes: NodeBatcher
     assert (empty.batch.complete, empty.at, rows([empty])) == (True, at(2), [])
 
 
-def test_an_odd_node_is_not_gone(nodes: NodeBatcher) -> None:
-    odd = kube_objects.node("n1")
-    odd["status"]["capacity"] = {"cpu": "many"}
-    nodes.event("MODIFIED", raw(odd), at(1))
-    nodes.event("ADDED", raw(odd | {"metadata": {"name": "n3"}}), at(1))
+def test_malformed_node_is_not_treated_as_deleted(nodes: NodeBatcher) -> None:
+    malformed = kube_objects.node("n1")
+    malformed["status"]["capacity"] = {"cpu": "many"}
+    nodes.event("MODIFIED", raw(malformed), at(1))
+    nodes.event("ADDED", raw(malformed | {"metadata": {"name": "n3"}}), at(1))
     nodes.event("DELETED", raw(kube_objects.node("n2")), at(2))
     [part] = nodes.take()
     assert [row["node"] for row in rows([part])] == ["n1"]

@@ -1,4 +1,4 @@
-"""What is started beside the answers gives way to them where both share a core."""
+"""Background jobs run at a lower CPU priority than workers."""
 
 import os
 
@@ -8,8 +8,8 @@ from jobs.supervisor import processes
 
 
 @pytest.mark.parametrize(("quiet", "more"), [(True, 10), (False, 0)])
-def test_a_job_gives_way_and_a_server_does_not(quiet: bool, more: int) -> None:
+def test_only_background_jobs_are_niced(quiet: bool, more: int) -> None:
     wanted = min(os.getpriority(os.PRIO_PROCESS, 0) + more, 19)
-    asked = ("-n", "1", "-r", "1", f"import os; os._exit(os.getpriority(os.PRIO_PROCESS, 0) != {wanted})")
-    process = processes.start_child("timeit", asked, quiet=quiet)
+    arguments = ("-n", "1", "-r", "1", f"import os; os._exit(os.getpriority(os.PRIO_PROCESS, 0) != {wanted})")
+    process = processes.start_child("timeit", arguments, quiet=quiet)
     assert process.wait(60) == 0

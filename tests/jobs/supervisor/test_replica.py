@@ -1,4 +1,4 @@
-"""A replica and its writer: nothing wrong is taken over, nothing is lost, and nothing comes twice."""
+"""A replica rejects invalid downloads and delivers each decision to the writer exactly once."""
 
 import hashlib
 import itertools
@@ -33,10 +33,10 @@ from tests.support.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, 
 from tests.support.snapshots import snapshot
 from tests.support.web import Asked, Reply, answering
 
-Answer = Callable[[Asked], Reply]
+Handler = Callable[[Asked], Reply]
 
 
-def _replica(directory: Path, url: str, told: list[WriterStatus]) -> Replica:
+def _replica(directory: Path, url: str, statuses: list[WriterStatus]) -> Replica:
     settings = Settings.model_validate(
         {
             "store": {
@@ -47,7 +47,7 @@ def _replica(directory: Path, url: str, told: list[WriterStatus]) -> Replica:
             "replica": {"writer": url, "token": "s3cret"},
         }
     )
-    return Replica(settings, told.append, now=lambda: 100.0)
+    return Replica(settings, statuses.append, now=lambda: 100.0)
 
 
 @pytest.fixture
@@ -61,33 +61,33 @@ def _control(schema: int = 2) -> Reply:
     return Reply(content, headers=replication.digest_headers(replication.sha256_bytes(content)))
 
 
-def _whole(content: bytes) -> Reply:
+def _signed(content: bytes) -> Reply:
     return Reply(content, headers=replication.digest_headers(hashlib.sha256(content).hexdigest()))
 
 
-def test_what_did_not_change_is_not_fetched_again_even_after_a_start(tmp_path: Path, sent: bytes) -> None:
-    asked: list[Asked] = []
+def test_unchanged_snapshot_is_not_downloaded_after_restart(tmp_path: Path, sent: bytes) -> None:
+    requests: list[Asked] = []
 
     def reply(request: Asked) -> Reply:
-        asked.append(request)
+        requests.append(request)
         if request.path.endswith("control"):
             return _control()
-        known = request.headers.get("if-none-match")
-        return Reply(status=304) if known == f'"{hashlib.sha256(sent).hexdigest()}"' else _whole(sent)
+        etag = request.headers.get("if-none-match")
+        return Reply(status=304) if etag == f'"{hashlib.sha256(sent).hexdigest()}"' else _signed(sent)
 
-    told: list[WriterStatus] = []
+    statuses: list[WriterStatus] = []
     with answering(reply) as url:
-        _replica(tmp_path, url, told).fetch()
-        _replica(tmp_path, url + "/", told).fetch()
+        _replica(tmp_path, url, statuses).fetch()
+        _replica(tmp_path, url + "/", statuses).fetch()
     assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == "sent"
-    assert [one.exchanges["snapshot"] for one in told] == [{"changed": 1}, {"unchanged": 1}]
-    assert [one.confirmed for one in told] == [100.0, 100.0]
-    assert {request.headers["authorization"] for request in asked} == {"Bearer s3cret"}
-    assert {request.path for request in asked} == {"/v1/replication/snapshot", "/v1/replication/control"}
+    assert [one.exchanges["snapshot"] for one in statuses] == [{"changed": 1}, {"unchanged": 1}]
+    assert [one.confirmed for one in statuses] == [100.0, 100.0]
+    assert {request.headers["authorization"] for request in requests} == {"Bearer s3cret"}
+    assert {request.path for request in requests} == {"/v1/replication/snapshot", "/v1/replication/control"}
 
 
-def _bad(sent: bytes) -> dict[str, Reply]:
-    whole = _whole(sent)
+def _invalid_replies(sent: bytes) -> dict[str, Reply]:
+    whole = _signed(sent)
     changed = bytearray(sent)
     changed[len(sent) // 2] ^= 1
     return {
@@ -96,51 +96,53 @@ def _bad(sent: bytes) -> dict[str, Reply]:
         "one bit changed": Reply(bytes(changed), headers=whole.headers),
         "no digest": Reply(sent),
         "a digest of another kind": Reply(sent, headers={"Repr-Digest": "md5=:AA==:"}),
-        "no snapshot": _whole(b"COLOSNP0 of some other version"),
-        "empty": _whole(b""),
+        "no snapshot": _signed(b"COLOSNP0 of some other version"),
+        "empty": _signed(b""),
         "an error": Reply("no", status=500, headers=whole.headers),
         "elsewhere": Reply("", status=302, headers={"Location": "/", **whole.headers}),
     }
 
 
-def _file(path: Path) -> tuple[int, int, bytes]:
-    """Which file it is and what it holds; not when it was last read, for reading a snapshot is no change of it."""
-    found = path.stat()
-    return found.st_ino, found.st_mtime_ns, path.read_bytes()
+def _file_identity(path: Path) -> tuple[int, int, bytes]:
+    """Return a file's inode, modification time and content."""
+    result = path.stat()
+    return result.st_ino, result.st_mtime_ns, path.read_bytes()
 
 
-@pytest.mark.parametrize("how", list(_bad(b"x" * 10)))
-def test_a_body_that_is_not_what_the_writer_has_is_refused(tmp_path: Path, sent: bytes, how: str) -> None:
+@pytest.mark.parametrize("how", list(_invalid_replies(b"x" * 10)))
+def test_invalid_snapshot_download_is_rejected(tmp_path: Path, sent: bytes, how: str) -> None:
     snapshot_file.write_snapshot(snapshot(AT, {}, version="former"), tmp_path / "snapshot")
-    before = _file(tmp_path / "snapshot")
-    told: list[WriterStatus] = []
-    with answering(lambda asked: _control() if asked.path.endswith("control") else _bad(sent)[how]) as url:
-        _replica(tmp_path, url, told).fetch()
-    assert _file(tmp_path / "snapshot") == before
-    assert told[-1].exchanges["snapshot"] == {"failed": 1}
-    assert told[-1].confirmed is None
+    before = _file_identity(tmp_path / "snapshot")
+    statuses: list[WriterStatus] = []
+    with answering(
+        lambda request: _control() if request.path.endswith("control") else _invalid_replies(sent)[how]
+    ) as url:
+        _replica(tmp_path, url, statuses).fetch()
+    assert _file_identity(tmp_path / "snapshot") == before
+    assert statuses[-1].exchanges["snapshot"] == {"failed": 1}
+    assert statuses[-1].confirmed is None
     assert not list(tmp_path.glob("*.fetched")) and not list(tmp_path.glob(".*.fetched"))
 
 
-def test_a_snapshot_of_another_version_is_not_none_to_who_has_nothing(tmp_path: Path, sent: bytes) -> None:
+def test_incompatible_snapshot_is_reported_as_unreadable(tmp_path: Path, sent: bytes) -> None:
     other = b"COLOSNP0 of some other version"
-    offered, known = [other], []
+    offered, etags = [other], []
 
     def reply(request: Asked) -> Reply:
         if request.path.endswith("control"):
             return _control()
-        known.append(request.headers.get("if-none-match"))
-        whole = _whole(offered[0])
-        return Reply(status=304) if known[-1] == whole.headers["ETag"] else whole
+        etags.append(request.headers.get("if-none-match"))
+        whole = _signed(offered[0])
+        return Reply(status=304) if etags[-1] == whole.headers["ETag"] else whole
 
-    told: list[WriterStatus] = []
+    statuses: list[WriterStatus] = []
     with answering(reply) as url:
-        replica = _replica(tmp_path, url, told)
+        replica = _replica(tmp_path, url, statuses)
         replica.fetch()
         state = StateLoader(tmp_path / "snapshot", "c1", lambda snapshot, cluster, at: snapshot.version)
         assert (state.unreadable, state.has_snapshot) == (True, False)
-        replica.fetch()  # it is not sent again, and cannot be used all the same
-        assert (told[-1].exchanges["snapshot"], told[-1].confirmed) == ({"failed": 2}, None)
+        replica.fetch()  # not downloaded again, but still counted as a failure
+        assert (statuses[-1].exchanges["snapshot"], statuses[-1].confirmed) == ({"failed": 2}, None)
         offered[0] = sent
         replica.fetch()
         assert state.refresh()
@@ -148,23 +150,23 @@ def test_a_snapshot_of_another_version_is_not_none_to_who_has_nothing(tmp_path: 
         replica.fetch()
     assert (state.unreadable, state.current.view) == (False, "sent")
     assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == "sent"
-    assert told[-1].exchanges["snapshot"] == {"failed": 3, "changed": 1}
-    assert known == [None, *[f'"{hashlib.sha256(each).hexdigest()}"' for each in (other, other, sent)]]
+    assert statuses[-1].exchanges["snapshot"] == {"failed": 3, "changed": 1}
+    assert etags == [None, *[f'"{hashlib.sha256(body).hexdigest()}"' for body in (other, other, sent)]]
 
 
-def test_a_copy_of_the_control_store_of_another_version_is_refused(tmp_path: Path, sent: bytes) -> None:
-    told: list[WriterStatus] = []
-    with answering(lambda asked: _control(99) if asked.path.endswith("control") else _whole(sent)) as url:
-        _replica(tmp_path, url, told).fetch()
-    assert told[-1].exchanges == {"snapshot": {"changed": 1}, "control": {"failed": 1}}
-    assert told[-1].confirmed is None
+def test_incompatible_control_store_is_rejected(tmp_path: Path, sent: bytes) -> None:
+    statuses: list[WriterStatus] = []
+    with answering(lambda request: _control(99) if request.path.endswith("control") else _signed(sent)) as url:
+        _replica(tmp_path, url, statuses).fetch()
+    assert statuses[-1].exchanges == {"snapshot": {"changed": 1}, "control": {"failed": 1}}
+    assert statuses[-1].confirmed is None
 
 
 def test_a_writer_without_a_snapshot_is_no_failure(tmp_path: Path) -> None:
-    told: list[WriterStatus] = []
-    with answering(lambda asked: _control() if asked.path.endswith("control") else Reply("", status=404)) as url:
-        _replica(tmp_path, url, told).fetch()
-    assert (told[-1].exchanges["snapshot"], told[-1].confirmed) == ({"none": 1}, 100.0)
+    statuses: list[WriterStatus] = []
+    with answering(lambda request: _control() if request.path.endswith("control") else Reply("", status=404)) as url:
+        _replica(tmp_path, url, statuses).fetch()
+    assert (statuses[-1].exchanges["snapshot"], statuses[-1].confirmed) == ({"none": 1}, 100.0)
 
 
 def test_decisions_stay_until_the_writer_has_them(tmp_path: Path) -> None:
@@ -172,15 +174,15 @@ def test_decisions_stay_until_the_writer_has_them(tmp_path: Path) -> None:
     spool.append([decision(1), decision(2)])
     spool.close()
     replies = iter([Reply("", status=503), Reply("not json"), Reply('{"accepted": 2, "refused": 0}')])
-    told: list[WriterStatus] = []
+    statuses: list[WriterStatus] = []
     with answering(lambda _: next(replies)) as url:
-        replica = _replica(tmp_path, url, told)
+        replica = _replica(tmp_path, url, statuses)
         for left in (1, 1, 0):
             replica.forward_decisions()
             assert len(list((tmp_path / "spool").iterdir())) == left
-    assert [one.waiting > 0 for one in told] == [True, True, False]
-    assert (told[-1].handed_back, told[-1].lost) == (2, 0)
-    assert told[-1].exchanges == {"decisions": {"failed": 2}}
+    assert [one.waiting > 0 for one in statuses] == [True, True, False]
+    assert (statuses[-1].handed_back, statuses[-1].lost) == (2, 0)
+    assert statuses[-1].exchanges == {"decisions": {"failed": 2}}
 
 
 def _publish(directory: Path, version: str, busy: str) -> None:
@@ -202,7 +204,7 @@ def _pod(name: str) -> dict[str, Any]:
 
 
 def _kill(served: SupervisorProcess) -> None:
-    """As the end of a container does: all at once, without a word."""
+    """Kill the supervisor and all its children at once, as when a container dies."""
     family = [served.process.pid, *served.descendants()]
     for pid in family:
         os.kill(pid, signal.SIGKILL)
@@ -211,71 +213,71 @@ def _kill(served: SupervisorProcess) -> None:
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
-def test_two_replicas_answer_rightly_through_a_swap_and_a_death_and_every_decision_arrives_once(
+def test_replicas_survive_swap_and_crash_and_deliver_each_decision_once(
     tmp_path: Path,
 ) -> None:
     """The snapshot v1 has Model_training on a, v2 on b: hello belongs on the other one."""
     right = {"v1": "b", "v2": "a"}
-    places = {name: tmp_path / name for name in ("writer", "one", "two")}
-    for place in places.values():
+    directories = {name: tmp_path / name for name in ("writer", "one", "two")}
+    for place in directories.values():
         place.mkdir()
     cluster = "[[clusters]]\nname = 'c1'\n"
-    written = load_settings(write_config(places["writer"], {"replica_token": "replica"}, rest=cluster))
+    written = load_settings(write_config(directories["writer"], {"replica_token": "replica"}, rest=cluster))
     store = Store(written.store.path)
-    _publish(places["writer"], "v1", busy="a")
+    _publish(directories["writer"], "v1", busy="a")
     numbers = itertools.count()
     decided: list[str] = []
 
     def decide(served: SupervisorProcess) -> None:
         uid = f"decision-{next(numbers):027d}"
-        answer = httpx.post(
+        response = httpx.post(
             served.url + "/mutate", content=encode_json(review(_pod(uid), uid=uid, namespace="default"))
         )
-        assert answer.json()["response"]["allowed"] is True
+        assert response.json()["response"]["allowed"] is True
         decided.append(uid)
 
-    def rightly(served: SupervisorProcess) -> str:
-        answer = httpx.post(served.url + "/v1/recommendations", json=_pod("asks")).json()
-        assert answer["nodes"][0]["name"] == right[answer["snapshot"]]
-        version: str = answer["snapshot"]
+    def checked_version(served: SupervisorProcess) -> str:
+        response = httpx.post(served.url + "/v1/recommendations", json=_pod("asks")).json()
+        assert response["nodes"][0]["name"] == right[response["snapshot"]]
+        version: str = response["snapshot"]
         return version
 
     with ExitStack() as stack, ExitStack() as first:
         url = first.enter_context(_writer(written))
         follow = f"{cluster}[replica]\nwriter = '{url}'\ntoken = 'replica'\nevery = '200ms'\n"
-        configs = [write_config(places[name], rest=follow) for name in ("one", "two")]
+        configs = [write_config(directories[name], rest=follow) for name in ("one", "two")]
         one, two = [stack.enter_context(run_supervisor(config)) for config in configs]
         for served in (one, two):
             served.wait()
-            assert rightly(served) == "v1"
+            assert checked_version(served) == "v1"
             decide(served)
 
-        # What the writer is asked for is known to both, and neither takes it itself.
+        # Both replicas see objects created on the writer, and reject writes themselves.
         project = {"metadata": {"name": "p1"}}
         assert httpx.post(url + "/v2/projects", json=project).status_code == 201
         for served in (one, two):
             wait_until(lambda served=served: len(httpx.get(served.url + "/v2/projects").json()) == 1, TIMEOUT_S)
             assert httpx.post(served.url + "/v2/projects", json=project).status_code == 421
 
-        # The swap: every answer on the way is right for the snapshot that it names.
-        _publish(places["writer"], "v2", busy="b")
-        wait_until(lambda: {rightly(one), rightly(two)} == {"v2"}, TIMEOUT_S)
+        # During the swap, every response must match the snapshot version that it reports.
+        _publish(directories["writer"], "v2", busy="b")
+        wait_until(lambda: {checked_version(one), checked_version(two)} == {"v2"}, TIMEOUT_S)
         wait_until(lambda: one.metric("colocation_replica_decisions_handed_back_total") == 1, TIMEOUT_S)
 
-        # The writer is gone: answers go on, decisions wait, and how long it is silent shows.
+        # Without the writer, replicas keep serving, spool decisions and report their staleness.
         first.close()
         for served in (one, two, one):
-            assert rightly(served) == "v2"
+            assert checked_version(served) == "v2"
             decide(served)
         silent = "colocation_replica_staleness_seconds"
         wait_until(lambda: (one.metric(silent) or 0.0) > 1.0 and (two.metric(silent) or 0.0) > 1.0, TIMEOUT_S)
         assert (one.metric("colocation_replica_exchanges_total", what="snapshot", outcome="failed") or 0) > 0
 
         # A replica is killed with decisions on its disk, and starts again where it was.
-        wait_until(lambda: len(_spooled(places["one"])) == 2, TIMEOUT_S)
+        wait_until(lambda: len(_spooled(directories["one"])) == 2, TIMEOUT_S)
         _kill(one)
         one = stack.enter_context(run_supervisor(configs[0])).wait()
-        assert rightly(one) == "v2"
+        assert checked_version(one) == "v2"
         decide(one)
 
         # The writer is back, and is restarted once more.
@@ -283,8 +285,8 @@ def test_two_replicas_answer_rightly_through_a_swap_and_a_death_and_every_decisi
             with _writer(written, httpx.URL(url).port or 0):
                 decide(one)
                 decide(two)
-                wait_until(lambda: _spooled(places["writer"]) | {*_stored(store)} == {*decided}, TIMEOUT_S)
-                wait_until(lambda: not _spooled(places["one"]) | _spooled(places["two"]), TIMEOUT_S)
+                wait_until(lambda: _spooled(directories["writer"]) | {*_stored(store)} == {*decided}, TIMEOUT_S)
+                wait_until(lambda: not _spooled(directories["one"]) | _spooled(directories["two"]), TIMEOUT_S)
                 wait_until(lambda: (two.metric(silent) or 9.0) < 1.0, TIMEOUT_S)
             spool.flush_spool(store, written.store.spool)
     assert sorted(_stored(store)) == sorted(decided)
@@ -303,12 +305,12 @@ def _writer(settings: Settings, port: int = 0) -> Iterator[str]:
 
 
 def _spooled(place: Path) -> set[str]:
-    """Which decisions wait in the spool of *place*; one may lie there twice."""
-    found = set()
+    """Return the IDs of the decisions in a directory's spool."""
+    result = set()
     for path in (place / "spool").glob("decisions-*"):
-        with suppress(FileNotFoundError):  # handed on just now
-            found |= {json.loads(line)["decision"] for line in path.read_bytes().splitlines() if line.endswith(b"}")}
-    return found
+        with suppress(FileNotFoundError):  # forwarded in the meantime
+            result |= {json.loads(line)["decision"] for line in path.read_bytes().splitlines() if line.endswith(b"}")}
+    return result
 
 
 def _stored(store: Store) -> list[str]:

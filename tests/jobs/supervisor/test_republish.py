@@ -1,4 +1,4 @@
-"""A service whose snapshot cannot be read makes one of its store, and leaves alone what it need not make."""
+"""At startup, the supervisor rebuilds the snapshot only if it is unreadable and a store exists."""
 
 import json
 import sys
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="re
 
 @pytest.fixture
 def config(tmp_path: Path) -> Path:
-    """An installation by files alone: two nodes are imported, and nothing is collected."""
+    """Return the settings file of an installation with two imported nodes and no collection."""
     file = write_config(tmp_path)
     nodes = {"kind": "NodeList", "apiVersion": "v1", "items": [node("n1"), node("n2")]}
     (tmp_path / "nodes.json").write_text(json.dumps(nodes))
@@ -31,15 +31,15 @@ def config(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("content", [b"COLOSNP1 of a former version", b""])
-def test_what_cannot_be_read_is_made_anew_from_the_store(config: Path, content: bytes) -> None:
+def test_unreadable_snapshot_is_rebuilt(config: Path, content: bytes) -> None:
     (config.parent / "snapshot").write_bytes(content)
     with run_supervisor(config) as served:
         served.wait()
         wait_until(lambda: httpx.get(served.url + "/v1/nodes").json()["total"] == 2, TIMEOUT_S)
-        assert served.log().count("snapshot made anew") == 1
+        assert served.log().count("rebuilt the unreadable snapshot") == 1
 
 
-def test_what_can_be_read_stays_and_where_nothing_is_stored_nothing_is_made(config: Path) -> None:
+def test_snapshot_is_kept_if_readable_or_without_a_store(config: Path) -> None:
     path = config.parent / "snapshot"
     snapshot_file.write_snapshot(snapshot(AT, {}, version="mine"), path)
     with run_supervisor(config) as served:
@@ -55,7 +55,7 @@ def test_what_can_be_read_stays_and_where_nothing_is_stored_nothing_is_made(conf
     assert path.read_bytes() == b"damaged"
 
 
-def test_what_somebody_published_meanwhile_stays(config: Path) -> None:
+def test_concurrently_published_snapshot_is_kept(config: Path) -> None:
     settings = load_settings(config)
     snapshot_file.write_snapshot(snapshot(AT, {}, version="learned"), settings.store.snapshot)
     assert not republish.republish_snapshot(settings, datetime.now(UTC))

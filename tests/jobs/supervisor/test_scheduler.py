@@ -1,4 +1,4 @@
-"""The built-in scheduler: limits, outcomes, overrun and missed runs, order at the start, and its end."""
+"""The scheduler's timeouts, outcomes, skipped runs, startup order and shutdown."""
 
 import sys
 import time
@@ -51,12 +51,12 @@ def _job(name: str, *arguments: str, every: float = 60, limit: float = 30, after
 
 
 def _status(path: Path) -> Status:
-    found = status.read_status(path)
-    assert found is not None
-    return found
+    current = status.read_status(path)
+    assert current is not None
+    return current
 
 
-def test_how_children_end_is_counted(run: Run, path: Path) -> None:
+def test_job_outcomes_are_counted(run: Run, path: Path) -> None:
     run(_job("good", "exit", "0"), _job("half", "exit", "3"), _job("bad", "exit", "1"))
     wait_until(lambda: all(job.runs for job in _status(path).jobs.values()))
     jobs = _status(path).jobs
@@ -68,32 +68,30 @@ def test_how_children_end_is_counted(run: Run, path: Path) -> None:
     assert not any(job.running for job in jobs.values())
 
 
-def test_a_child_that_hangs_is_ended_with_all_that_it_started(run: Run, path: Path, tmp_path: Path) -> None:
-    told = tmp_path / "pids"
-    run(_job("hung", "hang", str(told), limit=3))
-    wait_until(told.exists)
-    pids = [int(pid) for pid in told.read_text().split()]
+def test_hung_job_is_killed_with_its_children(run: Run, path: Path, tmp_path: Path) -> None:
+    pid_file = tmp_path / "pids"
+    run(_job("hung", "hang", str(pid_file), limit=3))
+    wait_until(pid_file.exists)
+    pids = [int(pid) for pid in pid_file.read_text().split()]
     assert all(is_alive(pid) for pid in pids)
     wait_until(lambda: _status(path).jobs["hung"].runs == {"timeout": 1})
     wait_until(lambda: not any(is_alive(pid) for pid in pids))
 
 
-def test_a_start_that_falls_into_a_run_is_an_overrun(run: Run, path: Path, tmp_path: Path) -> None:
+def test_overlapping_run_is_counted_as_overrun(run: Run, path: Path, tmp_path: Path) -> None:
     run(_job("slow", "hang", str(tmp_path / "pids"), every=1))
     wait_until(lambda: _status(path).jobs["slow"].overrun >= 1)
     assert _status(path).jobs["slow"].running
 
 
-def test_a_start_that_comes_too_late_is_missed(
-    run: Run, path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_late_run_is_counted_as_missed(run: Run, path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scheduler, "_MAX_CONCURRENT_JOBS", 1)
     monkeypatch.setattr(scheduler, "_MISFIRE_GRACE_TIME", timedelta(seconds=1))
     run(_job("first", "hang", str(tmp_path / "pids"), limit=2.5), _job("second", "exit", "0"))
     wait_until(lambda: sum(job.missed for job in _status(path).jobs.values()) == 1)
 
 
-def test_learning_waits_for_the_first_collections_but_not_for_its_turn(run: Run, path: Path) -> None:
+def test_training_runs_right_after_first_collections(run: Run, path: Path) -> None:
     learn = _job("learn", "exit", "0", every=3600, after_first=True)
     run(learn, _job("nodes", "exit", "0", every=3600), _job("usage", "exit", "1", every=3600))
     wait_until(lambda: _status(path).jobs["learn"].runs == {"ok": 1})
@@ -103,16 +101,16 @@ def test_learning_waits_for_the_first_collections_but_not_for_its_turn(run: Run,
     assert jobs["nodes"].runs == {"ok": 1}
 
 
-def test_stopping_ends_what_runs_and_starts_nothing_more(run: Run, path: Path, tmp_path: Path) -> None:
-    told = tmp_path / "pids"
-    work = run(_job("hung", "hang", str(told), every=1))
-    wait_until(told.exists)
-    pids = [int(pid) for pid in told.read_text().split()]
+def test_stop_terminates_jobs_and_starts_no_more(run: Run, path: Path, tmp_path: Path) -> None:
+    pid_file = tmp_path / "pids"
+    work = run(_job("hung", "hang", str(pid_file), every=1))
+    wait_until(pid_file.exists)
+    pids = [int(pid) for pid in pid_file.read_text().split()]
     work.stop()
     assert not any(is_alive(pid) for pid in pids)
-    told.unlink()
+    pid_file.unlink()
     time.sleep(1.5)
-    assert not told.exists()
+    assert not pid_file.exists()
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""``colocate serve`` as a process: what it starts, what it replaces, and that it leaves nothing behind."""
+"""Run ``colocate serve`` as a process: startup, worker restarts and cleanup."""
 
 import json
 import os
@@ -37,24 +37,26 @@ def served(directory: Path) -> Iterator[SupervisorProcess]:
         yield served.wait()
 
 
-def test_it_answers_reviews_stores_the_decisions_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_serves_reviews_stores_decisions_and_cleans_up(tmp_path: Path) -> None:
     config = write_config(tmp_path, {"workers": 2})
     with run_supervisor(config, "--no-schedule") as served:
         served.wait()
-        answer = httpx.post(served.url + "/mutate", content=encode_json(review(uid="decision-1")))
-        assert answer.json()["response"]["allowed"] is True
-        family = served.descendants()
-        assert len(family) == 2
+        response = httpx.post(served.url + "/mutate", content=encode_json(review(uid="decision-1")))
+        assert response.json()["response"]["allowed"] is True
+        child_pids = served.descendants()
+        assert len(child_pids) == 2
         served.process.send_signal(signal.SIGTERM)
         assert served.process.wait(30) == 0
-        assert not any(is_alive(pid) for pid in family)
+        assert not any(is_alive(pid) for pid in child_pids)
     store = Store(config.parent / "store.duckdb")
-    kept = store.read(lambda con: spool.list_decisions(con, limit=10)).to_pylist()
-    assert [(row["decision"], row["namespace"], row["mode"]) for row in kept] == [("decision-1", "team", "observe")]
+    rows_stored = store.read(lambda con: spool.list_decisions(con, limit=10)).to_pylist()
+    assert [(row["decision"], row["namespace"], row["mode"]) for row in rows_stored] == [
+        ("decision-1", "team", "observe")
+    ]
     assert not list((config.parent / "spool").glob("decisions-*"))
 
 
-def test_a_second_one_on_the_same_port_says_so_in_one_line(served: SupervisorProcess, tmp_path: Path) -> None:
+def test_port_in_use_gives_one_line_error(served: SupervisorProcess, tmp_path: Path) -> None:
     port = httpx.URL(served.url).port
     other = tmp_path / "other.toml"
     other.write_text(f"[serve]\nport = {port}\n")
@@ -67,7 +69,7 @@ def test_a_second_one_on_the_same_port_says_so_in_one_line(served: SupervisorPro
     assert served.ready()
 
 
-def test_a_new_snapshot_is_taken_up_while_serving(served: SupervisorProcess, directory: Path) -> None:
+def test_new_snapshot_is_loaded_while_serving(served: SupervisorProcess, directory: Path) -> None:
     assert httpx.get(served.url + "/v1/nodes").json()["total"] == 0
     node = {"cluster": "c1", "node": "n1", "ready": True, "schedulable": True, "labels": "{}", "taints": "[]",
             "allocatable": '{"cpu": 4}', "cpu_cores": 4.0, "gpu_count": 0}  # fmt: skip
@@ -76,17 +78,15 @@ def test_a_new_snapshot_is_taken_up_while_serving(served: SupervisorProcess, dir
     assert httpx.get(served.url + "/v1/nodes").json()["total"] == 1
 
 
-def test_a_serving_process_that_dies_is_replaced_and_its_counts_go_on(
-    served: SupervisorProcess, directory: Path
-) -> None:
+def test_crashed_worker_is_replaced_and_counters_persist(served: SupervisorProcess, directory: Path) -> None:
     httpx.post(served.url + "/mutate", content=encode_json(review()))
     [status] = Path(tempfile.gettempdir()).glob(f"colocate-serve-{served.process.pid}-*/serving-0.json")
     wait_until(lambda: sum(counters.read(status).decisions.values()) == 1)
     [pid] = served.descendants()
     os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not is_alive(pid))
-    answer = httpx.post(served.url + "/mutate", content=encode_json(review()), timeout=TIMEOUT_S)
-    assert answer.json()["response"]["allowed"] is True
+    response = httpx.post(served.url + "/mutate", content=encode_json(review()), timeout=TIMEOUT_S)
+    assert response.json()["response"]["allowed"] is True
     assert served.metric("colocation_serving_restarts_total") == 1
     assert served.metric("colocation_decisions_total", mode="observe") == 2
 
@@ -116,17 +116,17 @@ def test_decisions_that_went_with_a_killed_process_are_counted_by_the_next(tmp_p
     assert rows <= answered <= rows + dropped
 
 
-def test_when_the_supervisor_is_killed_its_children_die_too(tmp_path: Path) -> None:
+def test_children_exit_when_supervisor_is_killed(tmp_path: Path) -> None:
     with run_supervisor(write_config(tmp_path), "--no-schedule") as served:
         served.wait()
-        family = served.descendants()
-        assert family
+        child_pids = served.descendants()
+        assert child_pids
         served.process.kill()
         served.process.wait()
-        wait_until(lambda: not any(is_alive(pid) for pid in family))
+        wait_until(lambda: not any(is_alive(pid) for pid in child_pids))
 
 
-def test_it_collects_and_learns_by_itself_and_shows_what_fails(tmp_path: Path) -> None:
+def test_scheduled_jobs_run_and_failures_are_reported(tmp_path: Path) -> None:
     amounts = {"cpu": "4", "memory": "8Gi", "pods": "110"}
     node = {
         "metadata": {"name": "n1", "uid": "u1"},
@@ -163,7 +163,7 @@ def test_it_collects_and_learns_by_itself_and_shows_what_fails(tmp_path: Path) -
             wait_until(lambda: store.read(lambda con: con.execute(ended).fetchall()) == [("brief",)], TIMEOUT_S)
             wait_until(lambda: httpx.get(served.url + "/readyz").json()["live"], TIMEOUT_S)
             log = served.log()
-    # All of it is a log, what its jobs say of their sources included.
+    # Every line is a JSON log entry, including the output of the jobs.
     entries = [json.loads(line) for line in log[: log.rindex("\n")].splitlines()]
-    told = {(each["source"], each["level"], bool(each["reason"])) for each in entries if "scope" in each}
-    assert {("nodes", "info", False), ("usage", "warning", True)} <= told
+    events = {(entry["source"], entry["level"], bool(entry["reason"])) for entry in entries if "scope" in entry}
+    assert {("nodes", "info", False), ("usage", "warning", True)} <= events

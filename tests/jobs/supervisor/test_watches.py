@@ -1,4 +1,4 @@
-"""Watches write to the history what lists would miss or learn late, and outlive servers and stores that fail."""
+"""Watches record changes between scheduled lists, and recover from server and store failures."""
 
 import json
 import threading
@@ -23,7 +23,7 @@ from tests.support.service import wait_until
 
 NODES, PODS = "/api/v1/nodes", "/api/v1/pods"
 LABELS = {"openwhisk/namespace": "guest", "openwhisk/action": "hello"}
-BORN = datetime(2026, 1, 1, 0, 0, 2, tzinfo=UTC)
+STARTED = datetime(2026, 1, 1, 0, 0, 2, tzinfo=UTC)
 
 
 def pod(name: str, **labels: str) -> dict[str, Any]:
@@ -60,7 +60,7 @@ def watched(server: KubeServer, store: Store, tmp_path: Path) -> Callable[[], An
     return run
 
 
-def lives(store: Store) -> dict[str, dict[str, Any]]:
+def placements(store: Store) -> dict[str, dict[str, Any]]:
     ever = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
     return {row["pod"]: row for row in store.read(lambda con: queries.read_placements(con, "c1", *ever)).to_pylist()}
 
@@ -77,117 +77,115 @@ def now() -> datetime:
     return datetime.now(UTC)
 
 
-def test_a_pod_between_two_lists_is_in_the_history(server: KubeServer, store: Store, watched: Any) -> None:
+def test_short_lived_pod_is_recorded(server: KubeServer, store: Store, watched: Any) -> None:
     with watched():
-        wait_until(lambda: "old" in lives(store))
+        wait_until(lambda: "old" in placements(store))
         server.event(PODS, "ADDED", pod("brief"))
-        wait_until(lambda: "brief" in lives(store))
-        seen = lives(store)["brief"]
-        assert (seen["node"], seen["started"], seen["ended"], seen["function"]) == ("n1", BORN, None, None)
+        wait_until(lambda: "brief" in placements(store))
+        seen = placements(store)["brief"]
+        assert (seen["node"], seen["started"], seen["ended"], seen["function"]) == ("n1", STARTED, None, None)
         before = now()
         server.event(PODS, "MODIFIED", pod("brief", **LABELS))
-        wait_until(lambda: lives(store)["brief"]["function"] == "guest/hello")
+        wait_until(lambda: placements(store)["brief"]["function"] == "guest/hello")
         between = now()
-        assert before <= lives(store)["brief"]["function_from"] <= between
+        assert before <= placements(store)["brief"]["function_from"] <= between
         server.event(PODS, "DELETED", pod("brief", **LABELS))
-        wait_until(lambda: lives(store)["brief"]["ended"] is not None)
-        assert between <= lives(store)["brief"]["ended"] <= now()
-    assert lives(store)["old"]["ended"] is None
+        wait_until(lambda: placements(store)["brief"]["ended"] is not None)
+        assert between <= placements(store)["brief"]["ended"] <= now()
+    assert placements(store)["old"]["ended"] is None
 
 
-def test_a_node_is_written_when_it_changes_and_not_when_its_heart_beats(
-    server: KubeServer, store: Store, watched: Any
-) -> None:
+def test_node_changes_are_recorded_but_heartbeats_are_not(server: KubeServer, store: Store, watched: Any) -> None:
     with watched():
         wait_until(lambda: bool(specs(store)))
-        beating = kube_objects.node("n1")
-        beating["status"]["conditions"][3]["lastHeartbeatTime"] = "2026-01-01T01:00:00Z"
-        server.event(NODES, "MODIFIED", beating)
+        heartbeat = kube_objects.node("n1")
+        heartbeat["status"]["conditions"][3]["lastHeartbeatTime"] = "2026-01-01T01:00:00Z"
+        server.event(NODES, "MODIFIED", heartbeat)
         server.event(NODES, "MODIFIED", kube_objects.node("n1", disk="ssd"))
         server.event(NODES, "ADDED", kube_objects.node("n2"))
         wait_until(lambda: len(specs(store)) == 3)
         server.event(NODES, "DELETED", kube_objects.node("n2"))
         wait_until(lambda: not specs(store)[2][2])
-    found = [(node, json.loads(labels).get("disk"), current) for node, labels, current in specs(store)]
-    assert found == [("n1", None, False), ("n1", "ssd", True), ("n2", None, False)]
+    result = [(node, json.loads(labels).get("disk"), current) for node, labels, current in specs(store)]
+    assert result == [("n1", None, False), ("n1", "ssd", True), ("n2", None, False)]
 
 
-def test_a_forgotten_version_ends_what_vanished_meanwhile(server: KubeServer, store: Store, watched: Any) -> None:
+def test_relist_after_410_ends_deleted_pods(server: KubeServer, store: Store, watched: Any) -> None:
     with watched():
-        wait_until(lambda: "old" in lives(store))
+        wait_until(lambda: "old" in placements(store))
         server.put(PODS, [pod("new")])
         server.version += 10
         server.oldest = server.version
         before = now()
         server.end_watches()
-        wait_until(lambda: "new" in lives(store) and lives(store)["old"]["ended"] is not None)
-        assert before <= lives(store)["old"]["ended"] <= now()
-        assert lives(store)["new"]["ended"] is None
+        wait_until(lambda: "new" in placements(store) and placements(store)["old"]["ended"] is not None)
+        assert before <= placements(store)["old"]["ended"] <= now()
+        assert placements(store)["new"]["ended"] is None
 
 
-def test_a_second_supervisor_goes_on_where_the_first_was(server: KubeServer, store: Store, watched: Any) -> None:
+def test_restarted_supervisor_continues_history(server: KubeServer, store: Store, watched: Any) -> None:
     with watched():
-        wait_until(lambda: "old" in lives(store))
+        wait_until(lambda: "old" in placements(store))
         server.event(PODS, "ADDED", pod("stays", **LABELS))
-        wait_until(lambda: "stays" in lives(store))
-    first = lives(store)
+        wait_until(lambda: "stays" in placements(store))
+    first = placements(store)
     server.put(PODS, [pod("stays", **LABELS), pod("late")])
     with watched():
-        wait_until(lambda: "late" in lives(store) and lives(store)["old"]["ended"] is not None)
-    second = lives(store)
-    kept = ("uid", "node", "function", "function_from", "started", "ended")
-    assert [second["stays"][name] for name in kept] == [first["stays"][name] for name in kept]
+        wait_until(lambda: "late" in placements(store) and placements(store)["old"]["ended"] is not None)
+    second = placements(store)
+    columns = ("uid", "node", "function", "function_from", "started", "ended")
+    assert [second["stays"][name] for name in columns] == [first["stays"][name] for name in columns]
     assert len(specs(store)) == 1
 
 
-def test_what_ends_with_the_supervisor_is_written(server: KubeServer, store: Store, watched: Any) -> None:
+def test_pending_changes_are_written_at_shutdown(server: KubeServer, store: Store, watched: Any) -> None:
     with watched() as watches:
-        wait_until(lambda: "old" in lives(store))
-        held = threading.Event()
+        wait_until(lambda: "old" in placements(store))
+        locked = threading.Event()
         done = threading.Event()
-        holder = threading.Thread(target=lambda: store.write(lambda con: (held.set(), done.wait(30))))
+        holder = threading.Thread(target=lambda: store.write(lambda con: (locked.set(), done.wait(30))))
         holder.start()
-        assert held.wait(30)
+        assert locked.wait(30)
         server.event(PODS, "ADDED", pod("last"))
         wait_until(lambda: any(watch.batcher.waiting() or watch._unwritten for watch in watches._watches))
         done.set()
         holder.join()
-    assert "last" in lives(store)
+    assert "last" in placements(store)
 
 
-def test_while_others_hold_the_store_what_is_seen_waits(
+def test_changes_are_buffered_while_store_is_locked(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(watches, "_STORE_TIMEOUT", timedelta(milliseconds=50))
     with watched():
-        wait_until(lambda: "old" in lives(store))
+        wait_until(lambda: "old" in placements(store))
         done = threading.Event()
-        held = threading.Event()
-        holder = threading.Thread(target=lambda: store.write(lambda con: (held.set(), done.wait(30))))
+        locked = threading.Event()
+        holder = threading.Thread(target=lambda: store.write(lambda con: (locked.set(), done.wait(30))))
         holder.start()
-        assert held.wait(30)
+        assert locked.wait(30)
         server.event(PODS, "ADDED", pod("a"))
         server.event(PODS, "DELETED", pod("a"))
         server.event(PODS, "ADDED", pod("b"))
         wait_until(lambda: _watch(tmp_path, "pods").waiting == 2)
         done.set()
         holder.join()
-        wait_until(lambda: {"a", "b"} <= set(lives(store)))
+        wait_until(lambda: {"a", "b"} <= set(placements(store)))
         wait_until(lambda: _watch(tmp_path, "pods").waiting == 0)
-    assert lives(store)["a"]["ended"] is not None
-    assert lives(store)["b"]["ended"] is None
+    assert placements(store)["a"]["ended"] is not None
+    assert placements(store)["b"]["ended"] is None
 
 
 def _watch(directory: Path, resource: str) -> status.WatchStatus:
-    told = status.read_status(directory / "status.json")
-    assert told is not None
-    [found] = [watch for watch in told.watches if watch.resource == resource] or [
+    current_status = status.read_status(directory / "status.json")
+    assert current_status is not None
+    [result] = [watch for watch in current_status.watches if watch.resource == resource] or [
         status.WatchStatus("", "", None, 0, -1)
     ]
-    return found
+    return result
 
 
-def test_a_server_that_fails_is_a_failed_run_and_is_come_back_to(
+def test_server_errors_are_recorded_and_retried(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(watches, "RUN_RECORD_INTERVAL", timedelta(seconds=0.1))
@@ -213,7 +211,7 @@ def test_a_server_that_fails_is_a_failed_run_and_is_come_back_to(
     assert all(mark is not None and now() - mark < timedelta(minutes=5) for mark in marks)
 
 
-def test_a_cluster_that_cannot_be_logged_in_to_is_told_and_tried_again(
+def test_login_failure_is_recorded_and_retried(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(watches, "_FAILURE_THRESHOLD", 1)
@@ -229,24 +227,22 @@ def test_a_cluster_that_cannot_be_logged_in_to_is_told_and_tried_again(
             )
         )
         config.write_text(good)
-        wait_until(lambda: "old" in lives(store) and bool(specs(store)), 30)
+        wait_until(lambda: "old" in placements(store) and bool(specs(store)), 30)
 
 
-def test_an_odd_object_costs_only_itself(server: KubeServer, store: Store, watched: Any) -> None:
-    odd = pod("odd")
-    odd["spec"]["containers"][0]["resources"] = {"requests": {"memory": "16g"}}
-    server.put(PODS, [odd, pod("old")])
+def test_malformed_object_is_skipped(server: KubeServer, store: Store, watched: Any) -> None:
+    malformed = pod("odd")
+    malformed["spec"]["containers"][0]["resources"] = {"requests": {"memory": "16g"}}
+    server.put(PODS, [malformed, pod("old")])
     with watched():
-        wait_until(lambda: "old" in lives(store))
-        server.event(PODS, "ADDED", odd)
+        wait_until(lambda: "old" in placements(store))
+        server.event(PODS, "ADDED", malformed)
         server.event(PODS, "ADDED", pod("fine"))
-        wait_until(lambda: "fine" in lives(store))
-    assert set(lives(store)) == {"old", "fine"}
+        wait_until(lambda: "fine" in placements(store))
+    assert set(placements(store)) == {"old", "fine"}
 
 
-def test_a_server_that_never_answers_does_not_keep_it_from_ending(
-    server: KubeServer, store: Store, watched: Any
-) -> None:
+def test_unresponsive_server_does_not_block_shutdown(server: KubeServer, store: Store, watched: Any) -> None:
     server.script = ["hang", "hang"]
     with watched() as watches:
         wait_until(lambda: {path for path, _ in server.requests} == {NODES, PODS})

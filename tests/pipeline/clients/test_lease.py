@@ -1,4 +1,4 @@
-"""The lease: of two operators of one job one acts."""
+"""A lease has at most one holder at a time."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,11 +33,11 @@ def lease(api: KubeApi, directory: Path, identity: str, clock: Clock) -> Lease:
 
 
 def spec(api: KubeApi) -> dict[str, Any]:
-    found: dict[str, Any] = api.get(f"{PATH}/j")["spec"]
-    return found
+    resource: dict[str, Any] = api.get(f"{PATH}/j")["spec"]
+    return resource
 
 
-def test_one_holds_it_until_its_time_is_over(api: KubeApi, tmp_path: Path) -> None:
+def test_lease_is_exclusive_until_it_expires(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     first, second = lease(api, tmp_path, "first", clock), lease(api, tmp_path, "second", clock)
     assert first._try_acquire() and first.is_held()
@@ -56,7 +56,7 @@ def test_one_holds_it_until_its_time_is_over(api: KubeApi, tmp_path: Path) -> No
     assert not first.is_held()
 
 
-def test_renewing_keeps_it(api: KubeApi, tmp_path: Path) -> None:
+def test_renewal_keeps_the_lease(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     first, second = lease(api, tmp_path, "first", clock), lease(api, tmp_path, "second", clock)
     assert first._try_acquire()
@@ -68,7 +68,7 @@ def test_renewing_keeps_it(api: KubeApi, tmp_path: Path) -> None:
     assert spec(api)["leaseTransitions"] == 0
 
 
-def test_the_same_identity_takes_it_again_at_once(api: KubeApi, tmp_path: Path) -> None:
+def test_same_identity_reacquires_immediately(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     assert lease(api, tmp_path, "pod", clock)._try_acquire()
     assert lease(api, tmp_path, "pod", clock)._try_acquire()
@@ -83,7 +83,7 @@ def test_a_released_lease_is_free_at_once(api: KubeApi, tmp_path: Path) -> None:
     assert second._try_acquire()
 
 
-def test_a_server_that_is_down_gives_it_to_nobody(api: KubeApi, tmp_path: Path) -> None:
+def test_lease_expires_while_server_is_down(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     first = lease(api, tmp_path, "first", clock)
     assert first._try_acquire()
@@ -95,21 +95,21 @@ def test_a_server_that_is_down_gives_it_to_nobody(api: KubeApi, tmp_path: Path) 
     assert not first.is_held()
 
 
-def test_of_two_that_try_at_once_one_fails(api: KubeApi, tmp_path: Path) -> None:
+def test_concurrent_update_conflicts(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     first, second = lease(api, tmp_path, "first", clock), lease(api, tmp_path, "second", clock)
     assert first._try_acquire()
-    found = first._read()
-    assert found is not None
+    resource = first._read()
+    assert resource is not None
     clock.time += 100.0
     assert not second._try_acquire()  # it sees it for the first time
     clock.time += 100.0
     assert second._try_acquire()
     with pytest.raises(Exception, match="409"):
-        first._put(found, "first")
+        first._put(resource, "first")
 
 
-def test_a_part_of_a_second_is_never_given_away_before_its_holder_stops(api: KubeApi, tmp_path: Path) -> None:
+def test_fractional_duration_is_not_taken_over_early(api: KubeApi, tmp_path: Path) -> None:
     clock = Clock()
     client = KubernetesClient(kubeconfig=api.kubeconfig(tmp_path))
     first, second = (Lease(client, PATH, "j", name, seconds=1.45, clock=clock) for name in ("first", "second"))
@@ -121,7 +121,7 @@ def test_a_part_of_a_second_is_never_given_away_before_its_holder_stops(api: Kub
 
 
 @pytest.mark.parametrize("begins", [0.0, 1.0, 2.0, 3.0, 3.7, 3.8])
-def test_an_outage_of_six_seconds_does_not_cost_the_lease(
+def test_lease_survives_six_second_outage(
     api: KubeApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, begins: float
 ) -> None:
     clock = Clock()
@@ -129,14 +129,14 @@ def test_an_outage_of_six_seconds_does_not_cost_the_lease(
     assert first._try_acquire()
     began = clock.time + begins
     api.fault = lambda method, path: 503 if began <= clock.time < began + 6.0 else None
-    held = []
+    held_at_each_step = []
 
     def wait(seconds: float) -> bool:
         """Let the time pass, and end after twice the lease's duration."""
         clock.time += seconds
-        held.append(first.is_held())
+        held_at_each_step.append(first.is_held())
         return clock.time > 130.0
 
     monkeypatch.setattr(first._stop, "wait", wait)
     first._renew_loop()
-    assert all(held)
+    assert all(held_at_each_step)

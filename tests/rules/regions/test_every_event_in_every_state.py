@@ -1,4 +1,4 @@
-"""No event in any state is an error, and what may never happen does not; tried out one by one."""
+"""Apply every event in every state and check the state machine's invariants."""
 
 import functools
 from collections.abc import Iterator
@@ -24,13 +24,13 @@ from tests.support.regions import (
     with_status,
 )
 
-#: Ids of the regions that are tried: current 6, last completed 4, pending 5, attempt 1.
+#: Sequence IDs of the generated regions.
 CURRENT, LAST, PENDING = 6, 4, 5
 TIMER = 3
 
 
 def regions() -> Iterator[Region]:
-    """Every state, health, must-reset, two marks and both ends of the attempts."""
+    """Yield regions for all combinations of state, health, reset request, marks and remaining attempts."""
     marks = list(product(Mark, Mark))
     for base in (periodic_region(), operator_driven_region(Src=True, Mid=False)):
         for state, (one, two), healthy, must, attempt in product(State, marks, (True, False), (True, False), (1, 5)):
@@ -50,7 +50,7 @@ def regions() -> Iterator[Region]:
 
 
 def events() -> Iterator[Event]:
-    """Every event, with right and wrong ids, members and strangers, stale and running timers."""
+    """Yield every event type with valid and invalid IDs, member and non-member PEs, and current and stale timers."""
     yield from (BecameHealthy(clean, restarted) for clean, restarted in product((True, False), repeat=2))
     yield BecameUnhealthy(True)
     seqs, pes = (0, LAST, PENDING, CURRENT, CURRENT + 1), (0, 1, 2)
@@ -66,15 +66,15 @@ def events() -> Iterator[Event]:
 
 
 @functools.cache
-def tried() -> list[tuple[Region, Event, Outcome]]:
-    """What every event does to every region."""
+def all_outcomes() -> list[tuple[Region, Event, Outcome]]:
+    """Return the outcome of every event for every region."""
     return [
         (region, event, step(region, event, START_MS)) for region, event in product(list(regions()), list(events()))
     ]
 
 
 def test_sequence_ids_never_go_back_and_completed_is_below_current() -> None:
-    for region, event, outcome in tried():
+    for region, event, outcome in all_outcomes():
         before, after = region.status, outcome.region.status
         assert after.current_seq_id >= before.current_seq_id, (before, event)
         assert after.last_completed_seq_id >= before.last_completed_seq_id, (before, event)
@@ -83,25 +83,25 @@ def test_sequence_ids_never_go_back_and_completed_is_below_current() -> None:
         assert after.current_timer_seq_id >= before.current_timer_seq_id, (before, event)
 
 
-def test_what_is_ignored_changes_nothing_and_asks_for_nothing() -> None:
-    ignored = [each for each in tried() if each[2].ignored]
+def test_ignored_events_have_no_effect() -> None:
+    ignored = [case for case in all_outcomes() if case[2].ignored]
     assert ignored
     for region, _, outcome in ignored:
         assert outcome.region is region
         assert (outcome.notification, outcome.timer, outcome.clear_notifications) == (None, None, False)
 
 
-def test_a_wrong_id_a_stranger_and_a_stale_timer_are_ignored() -> None:
-    for _, event, outcome in tried():
-        stranger = isinstance(event, CheckpointDone | BlockingCheckpointDone | ResetDone) and event.pe == 2
+def test_wrong_ids_non_members_and_stale_timers_are_ignored() -> None:
+    for _, event, outcome in all_outcomes():
+        non_member = isinstance(event, CheckpointDone | BlockingCheckpointDone | ResetDone) and event.pe == 2
         wrong = isinstance(event, CheckpointDone | BlockingCheckpointDone) and event.seq not in (CURRENT, PENDING)
         wrong = wrong or (isinstance(event, ResetDone) and event.seq != LAST)
         stale = isinstance(event, DrainPeriod | DrainTimeout | ResetTimeout) and event.timer != TIMER
-        if stranger or wrong or stale:
+        if non_member or wrong or stale:
             assert outcome.ignored, event
 
 
-def test_the_states_that_expect_no_report_ignore_it() -> None:
+def test_events_are_ignored_in_unexpected_states() -> None:
     expected = {
         CheckpointDone: {State.DRAINING, State.CHECKPOINT_PENDING},
         BlockingCheckpointDone: {State.DRAINING},
@@ -112,14 +112,16 @@ def test_the_states_that_expect_no_report_ignore_it() -> None:
     }
     for kind, states in expected.items():
         acted = {
-            region.status.state for region, event, outcome in tried() if type(event) is kind and not outcome.ignored
+            region.status.state
+            for region, event, outcome in all_outcomes()
+            if type(event) is kind and not outcome.ignored
         }
         assert acted == states, kind
 
 
 def test_a_region_at_its_attempt_limit_sends_no_reset() -> None:
     seen = 0
-    for region, event, outcome in tried():
+    for region, event, outcome in all_outcomes():
         at_limit = region.status.current_reset_attempt >= region.status.current_max_reset_attempts
         forced = isinstance(event, OperatorReset) and event.force
         if at_limit and not forced:
@@ -129,24 +131,24 @@ def test_a_region_at_its_attempt_limit_sends_no_reset() -> None:
     assert seen
 
 
-def test_a_blocking_report_never_takes_a_checkpoint_back() -> None:
-    for region, event, outcome in tried():
+def test_blocking_report_never_reverts_a_checkpoint() -> None:
+    for region, event, outcome in all_outcomes():
         if isinstance(event, BlockingCheckpointDone):
             for pe, mark in region.status.pe_to_completion.items():
                 if mark is Mark.CHECKPOINT_DONE:
                     assert outcome.region.status.pe_to_completion[pe] is Mark.CHECKPOINT_DONE
 
 
-def test_a_report_that_comes_twice_counts_once() -> None:
-    for _, event, outcome in tried():
+def test_duplicate_report_is_ignored() -> None:
+    for _, event, outcome in all_outcomes():
         if isinstance(event, CheckpointDone | BlockingCheckpointDone | ResetDone) and not outcome.ignored:
             assert step(outcome.region, event, START_MS + 1).ignored, event
 
 
-def test_each_row_leads_only_where_it_says_and_tells_only_what_it_says() -> None:
+def test_transitions_match_their_declared_states_and_notifications() -> None:
     reached: dict[int, set[State]] = {number: set() for number in range(len(TRANSITIONS))}
-    told: dict[int, set[str]] = {number: set() for number in range(len(TRANSITIONS))}
-    for region, event, outcome in tried():
+    notified: dict[int, set[str]] = {number: set() for number in range(len(TRANSITIONS))}
+    for region, event, outcome in all_outcomes():
         row = find_transition(region, event)
         if row is not None:
             number = TRANSITIONS.index(row)
@@ -155,13 +157,13 @@ def test_each_row_leads_only_where_it_says_and_tells_only_what_it_says() -> None
             else:
                 assert outcome.region.status.state is region.status.state, row
             if outcome.notification is not None:
-                told[number].add(outcome.notification.type)
+                notified[number].add(outcome.notification.type)
     for number, row in enumerate(TRANSITIONS):
         assert reached[number] == set(row.next), row
-        assert told[number] == {kind for kind, _ in row.action.notifications}, row
+        assert notified[number] == {kind for kind, _ in row.action.notifications}, row
 
 
-def test_exhausted_with_force_and_unknown_health_waits_for_health_to_come() -> None:
+def test_forced_reset_with_unknown_health_waits_for_health() -> None:
     base = with_status(
         periodic_region(), state=State.MAXIMUM_RESET_ATTEMPTS_REACHED, region_healthy=True, current_reset_attempt=5
     )
@@ -182,7 +184,7 @@ def test_the_last_report_blocking_leaves_the_checkpoint_pending() -> None:
     assert outcome.notification == ("resumeSubmission", "seqId=2;retId=0;pendCkpt=1")
 
 
-def test_a_mean_looks_back_ten_drains_and_is_cut_to_milliseconds() -> None:
+def test_mean_covers_last_ten_drains() -> None:
     region = with_status(periodic_region(pes=(0,)), state=State.PROCESSING, region_healthy=True)
     durations = [1000 + 7 * number for number in range(13)]
     for number, milliseconds in enumerate(durations, start=1):
@@ -196,7 +198,7 @@ def test_a_mean_looks_back_ten_drains_and_is_cut_to_milliseconds() -> None:
     ]
 
 
-def test_a_clock_that_was_put_back_gives_no_negative_time() -> None:
+def test_backward_clock_gives_no_negative_duration() -> None:
     region = with_status(periodic_region(pes=(0,)), state=State.PROCESSING, region_healthy=True)
     region = step(region, DrainPeriod(0), START_MS).region
     region = step(region, CheckpointDone(0, 1), START_MS - 5000).region

@@ -1,4 +1,4 @@
-"""A region's PEs leave and come while it drains or resets."""
+"""Adding and removing PEs during a drain or reset."""
 
 from itertools import product
 
@@ -20,27 +20,27 @@ from tests.support.regions import (
 )
 
 
-def played(region: Region, *events: Event) -> Region:
-    """What becomes of a region; all happens in one moment, so that only the events count."""
+def apply_events(region: Region, *events: Event) -> Region:
+    """Apply events at one fixed time, so that durations do not affect the result."""
     for event in events:
         region = step(region, event, START_MS).region
     return region
 
 
 def draining(*pes: int) -> Region:
-    region = played(periodic_region(pes=pes), BecameHealthy(clean=True), DrainPeriod(0))
+    region = apply_events(periodic_region(pes=pes), BecameHealthy(clean=True), DrainPeriod(0))
     assert region.status.state is State.DRAINING
     return region
 
 
-def left(region: Region, pes: tuple[int, ...]) -> RegionStatus:
-    """The region's status after only *pes* are left and what follows from it has happened."""
-    found, again = update_spec(region, replace(region.spec, pes_in_region=pes))
-    return played(found, *([again] if again is not None else [])).status
+def shrink_to(region: Region, pes: tuple[int, ...]) -> RegionStatus:
+    """Return the status after reducing the region to `pes`."""
+    updated, replay = update_spec(region, replace(region.spec, pes_in_region=pes))
+    return apply_events(updated, *([replay] if replay is not None else [])).status
 
 
-#: What a PE may have reported in the drain of sequence id 1.
-SAID: tuple[tuple[type, ...], ...] = (
+#: Possible report histories of one PE in drain 1.
+REPORT_HISTORIES: tuple[tuple[type, ...], ...] = (
     (),
     (CheckpointDone,),
     (BlockingCheckpointDone,),
@@ -48,39 +48,39 @@ SAID: tuple[tuple[type, ...], ...] = (
 )
 
 
-@pytest.mark.parametrize("leaver", [0, 1, 2])
-def test_a_drain_goes_on_as_if_one_that_left_had_never_been_in_the_region(leaver: int) -> None:
-    stays = tuple(pe for pe in (0, 1, 2) if pe != leaver)
-    for said in product(SAID, repeat=3):
-        reports = {pe: [kind(pe, 1) for kind in kinds] for pe, kinds in enumerate(said)}
-        if all(each and isinstance(each[-1], CheckpointDone) for each in reports.values()):
+@pytest.mark.parametrize("removed", [0, 1, 2])
+def test_drain_continues_as_if_removed_pe_was_never_a_member(removed: int) -> None:
+    stays = tuple(pe for pe in (0, 1, 2) if pe != removed)
+    for histories in product(REPORT_HISTORIES, repeat=3):
+        reports = {pe: [kind(pe, 1) for kind in kinds] for pe, kinds in enumerate(histories)}
+        if all(item and isinstance(item[-1], CheckpointDone) for item in reports.values()):
             continue  # the drain is over before anybody leaves
-        whole = played(draining(0, 1, 2), *(each for pe in (0, 1, 2) for each in reports[pe]))
-        alone = played(draining(*stays), *(each for pe in stays for each in reports[pe]))
-        assert left(whole, stays) == alone.status, said
+        whole = apply_events(draining(0, 1, 2), *(item for pe in (0, 1, 2) for item in reports[pe]))
+        alone = apply_events(draining(*stays), *(item for pe in stays for item in reports[pe]))
+        assert shrink_to(whole, stays) == alone.status, histories
 
 
-def test_a_reset_does_not_wait_for_one_that_left() -> None:
-    region = played(
+def test_reset_does_not_wait_for_removed_pe() -> None:
+    region = apply_events(
         periodic_region(pes=(0, 1, 2)), BecameHealthy(clean=False), ResetDone(0, 0, 0), ResetDone(2, 0, 0)
     )
     assert region.status.state is State.RESETTING
-    found = left(region, (0, 2))
-    assert (found.state, found.last_completed_reset, found.current_seq_id) == (State.PROCESSING, 0, 2)
-    assert left(region, (0, 1)).state is State.RESETTING  # PE 1 is still to report
+    updated = shrink_to(region, (0, 2))
+    assert (updated.state, updated.last_completed_reset, updated.current_seq_id) == (State.PROCESSING, 0, 2)
+    assert shrink_to(region, (0, 1)).state is State.RESETTING  # PE 1 is still to report
 
 
-def test_one_that_comes_is_waited_for() -> None:
-    region = played(draining(0, 1), CheckpointDone(0, 1))
-    found, again = update_spec(region, replace(region.spec, pes_in_region=(0, 5)))
-    assert again is None
-    assert found.status.pe_to_completion == {0: Mark.CHECKPOINT_DONE, 5: Mark.NONE}
-    assert played(found, CheckpointDone(5, 1)).status.last_completed_seq_id == 1
+def test_drain_waits_for_added_pe() -> None:
+    region = apply_events(draining(0, 1), CheckpointDone(0, 1))
+    updated, replay = update_spec(region, replace(region.spec, pes_in_region=(0, 5)))
+    assert replay is None
+    assert updated.status.pe_to_completion == {0: Mark.CHECKPOINT_DONE, 5: Mark.NONE}
+    assert apply_events(updated, CheckpointDone(5, 1)).status.last_completed_seq_id == 1
 
 
 @pytest.mark.parametrize("state", [State.STARTED, State.PROCESSING, State.UNHEALTHY])
-def test_where_nothing_is_awaited_nothing_follows(state: State) -> None:
+def test_idle_states_replay_no_report(state: State) -> None:
     region = with_status(periodic_region(), state=state, pe_to_completion={0: Mark.NONE, 1: Mark.CHECKPOINT_DONE})
-    found, again = update_spec(region, replace(region.spec, pes_in_region=(1, 2)))
-    assert again is None
-    assert found.status.pe_to_completion == {1: Mark.CHECKPOINT_DONE, 2: Mark.NONE}
+    updated, replay = update_spec(region, replace(region.spec, pes_in_region=(1, 2)))
+    assert replay is None
+    assert updated.status.pe_to_completion == {1: Mark.CHECKPOINT_DONE, 2: Mark.NONE}

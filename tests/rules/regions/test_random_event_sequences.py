@@ -1,4 +1,4 @@
-"""Whatever happens to a region in whatever order: what has to hold does."""
+"""Check the state machine's invariants under random sequences of events."""
 
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -20,11 +20,11 @@ from tests.support.regions import (
     periodic_region,
 )
 
-PES = st.integers(0, 3)  # 3 is a stranger
+PES = st.integers(0, 3)  # PE 3 is not a member
 
 
-class Life(RuleBasedStateMachine):
-    """A region, its timer, and what its PEs were told."""
+class RegionMachine(RuleBasedStateMachine):
+    """A region, its timer, and the notifications that it has sent."""
 
     @initialize(operator_driven=st.booleans(), limit=st.integers(1, 3))
     def begin(self, operator_driven: bool, limit: int) -> None:
@@ -41,7 +41,7 @@ class Life(RuleBasedStateMachine):
         self.checkpointed: dict[int, set[int]] = {}
         self.highest = self.region.status.current_seq_id
 
-    def play(self, event: Event) -> Outcome:
+    def apply(self, event: Event) -> Outcome:
         self.now += 500
         before = self.region.status
         outcome = step(self.region, event, self.now)
@@ -53,14 +53,14 @@ class Life(RuleBasedStateMachine):
         assert after.last_completed_seq_id >= before.last_completed_seq_id
         assert after.last_completed_seq_id < after.current_seq_id
         if outcome.notification is not None:
-            self.told(outcome.notification, before)
+            self.check_notification(outcome.notification, before)
         if after.last_completed_seq_id != before.last_completed_seq_id:
             self.completed.append(after.last_completed_seq_id)
             members = set(self.region.spec.pes_in_region)
             assert self.checkpointed.get(after.last_completed_seq_id) == members
         return outcome
 
-    def told(self, notification: Notification, before: RegionStatus) -> None:
+    def check_notification(self, notification: Notification, before: RegionStatus) -> None:
         numbers = parse_notification(notification)
         if notification.type == "triggerDrain":
             self.triggered.append(numbers["seqId"])
@@ -70,61 +70,61 @@ class Life(RuleBasedStateMachine):
 
     @rule(clean=st.booleans())
     def healthy(self, clean: bool) -> None:
-        self.play(BecameHealthy(clean, self.restarted))
+        self.apply(BecameHealthy(clean, self.restarted))
 
     @rule()
     def unhealthy(self) -> None:
-        self.play(BecameUnhealthy())
+        self.apply(BecameUnhealthy())
 
     @rule(pe=PES, off=st.sampled_from((0, 0, 0, 0, -1, 1)), blocking=st.booleans())
-    def checkpoint(self, pe: int, off: int, blocking: bool) -> None:
+    def checkpoint(self, pe: int, offset: int, blocking: bool) -> None:
         state = self.region.status.state
         expected = (
             self.region.status.pending_seq_id
             if state is State.CHECKPOINT_PENDING
             else self.region.status.current_seq_id
         )
-        seq = expected + off
+        seq = expected + offset
         if blocking:
-            self.play(BlockingCheckpointDone(pe, seq))
+            self.apply(BlockingCheckpointDone(pe, seq))
         else:
             if pe in self.region.spec.pes_in_region and state in (State.DRAINING, State.CHECKPOINT_PENDING):
                 self.checkpointed.setdefault(seq, set()).add(pe)
-            self.play(CheckpointDone(pe, seq))
+            self.apply(CheckpointDone(pe, seq))
 
     @rule(pe=PES, off=st.sampled_from((0, 0, 0, 1)))
-    def reset_done(self, pe: int, off: int) -> None:
+    def reset_done(self, pe: int, offset: int) -> None:
         status = self.region.status
-        self.play(ResetDone(pe, status.last_completed_seq_id, status.current_reset_attempt - 1 + off))
+        self.apply(ResetDone(pe, status.last_completed_seq_id, status.current_reset_attempt - 1 + offset))
 
     @rule(off=st.sampled_from((0, 0, 5)))
-    def drain(self, off: int) -> None:
-        self.play(OperatorDrain("Src", self.region.status.current_seq_id + off))
+    def drain(self, offset: int) -> None:
+        self.apply(OperatorDrain("Src", self.region.status.current_seq_id + offset))
 
     @rule(force=st.booleans(), healthy=st.sampled_from((True, False, None)))
     def reset(self, force: bool, healthy: bool | None) -> None:
-        self.play(OperatorReset("person", force, healthy))
+        self.apply(OperatorReset("person", force, healthy))
 
     @precondition(lambda self: self.timer is not None)
     @rule()
-    def time_is_over(self) -> None:
+    def timer_expires(self) -> None:
         timer, self.timer = self.timer, None
         assert timer is not None
-        self.play(timeout_event(timer))
+        self.apply(timeout_event(timer))
 
     @rule()
     def controller_restarts(self) -> None:
         self.region, self.timer, self.restarted = restart_region(self.region), None, True
 
     @rule()
-    def a_drain_or_reset_left_alone_ends(self) -> None:
-        """What waits for reports has a timer that runs, and ends with it."""
+    def unanswered_drain_or_reset_times_out(self) -> None:
+        """Every state that waits for reports has a running timer that ends it."""
         busy = (State.DRAINING, State.CHECKPOINT_PENDING, State.RESETTING)
         for _ in range(self.region.status.current_max_reset_attempts + 2):
             if self.region.status.state not in busy:
                 break
             assert self.timer is not None and self.timer.seq == self.region.status.current_timer_seq_id
-            self.time_is_over()
+            self.timer_expires()
         assert self.region.status.state not in busy
 
     @invariant()
@@ -145,5 +145,5 @@ class Life(RuleBasedStateMachine):
                 assert marks == {Mark.NONE}
 
 
-TestLife = Life.TestCase
-TestLife.settings = settings(max_examples=120, stateful_step_count=40, deadline=None)
+TestRegionMachine = RegionMachine.TestCase
+TestRegionMachine.settings = settings(max_examples=120, stateful_step_count=40, deadline=None)

@@ -1,4 +1,4 @@
-"""The resource: names on the wire, and one line about what is wrong with one."""
+"""Serialization and validation of the ConsistentRegion resource."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ SPEC: dict[str, Any] = {
 }
 
 
-def test_the_dynamic_part_has_the_names_of_the_resource() -> None:
+def test_status_uses_the_resource_field_names() -> None:
     assert to_wire_format(create_region(parse_region_spec(SPEC, "x")).status) == {
         "state": "STARTED",
         "peToCompletion": {"2": "None", "7": "None"},
@@ -49,63 +49,77 @@ def test_the_dynamic_part_has_the_names_of_the_resource() -> None:
     }
 
 
-def test_a_region_survives_the_wire() -> None:
-    play = RegionDriver(periodic_region())
-    play(BecameHealthy(clean=True))
-    play.expire_timer()
-    play(CheckpointDone(0, 1))
-    play(CheckpointDone(1, 1))
+def test_region_round_trips_through_json() -> None:
+    driver = RegionDriver(periodic_region())
+    driver(BecameHealthy(clean=True))
+    driver.expire_timer()
+    driver(CheckpointDone(0, 1))
+    driver(CheckpointDone(1, 1))
     body = msgspec.json.decode(
-        msgspec.json.encode({"spec": to_wire_format(play.region.spec), "status": to_wire_format(play.region.status)})
+        msgspec.json.encode(
+            {"spec": to_wire_format(driver.region.spec), "status": to_wire_format(driver.region.status)}
+        )
     )
-    assert parse_region(body, "x") == (play.region, True)
+    assert parse_region(body, "x") == (driver.region, True)
 
 
 def test_a_resource_without_a_status_is_new() -> None:
-    region, run_before = parse_region({"spec": SPEC}, "x")
-    assert not run_before
+    region, has_status = parse_region({"spec": SPEC}, "x")
+    assert not has_status
     assert region.status.state is State.STARTED
     assert region.spec.pes_in_region == (2, 7)
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
         ({"pesInRegion": ["a"]}, "job.yaml: spec.pesInRegion[0]: "),
-        ({"pesInRegion": []}, "job.yaml: spec.pesInRegion: empty"),
-        ({"pesInRegion": [-1]}, "job.yaml: spec.pesInRegion: -1 is below 0"),
+        ({"pesInRegion": []}, "job.yaml: spec.pesInRegion: must list at least one PE"),
+        ({"pesInRegion": [-1]}, "job.yaml: spec.pesInRegion: -1 is outside the range 0 to"),
         ({"regionIndex": None}, "job.yaml: spec.regionIndex: "),
         ({"trigger": "now and then"}, "job.yaml: spec.trigger: "),
         ({"trigger": "periodic"}, "job.yaml: spec.period: missing"),
-        ({"trigger": "periodic", "period": 0}, "job.yaml: spec.period: 0 is no time above 0"),
-        ({"drainTimeout": float("inf")}, "job.yaml: spec.drainTimeout: inf is no time above 0"),
-        ({"maxConsecutiveResetAttempts": 0}, "job.yaml: spec.maxConsecutiveResetAttempts: 0 is below 1"),
+        ({"trigger": "periodic", "period": 0}, "job.yaml: spec.period: must be a positive number of seconds, got 0"),
+        (
+            {"drainTimeout": float("inf")},
+            "job.yaml: spec.drainTimeout: must be a positive number of seconds, got inf",
+        ),
+        (
+            {"maxConsecutiveResetAttempts": 0},
+            "job.yaml: spec.maxConsecutiveResetAttempts: 0 is outside the range 1 to",
+        ),
     ],
 )
-def test_what_is_wrong_is_one_line_that_names_the_field(change: dict[str, Any], said: str) -> None:
+def test_invalid_spec_error_names_the_field(change: dict[str, Any], expected: str) -> None:
     with pytest.raises(BadInput) as error:
         parse_region_spec({**SPEC, **change}, "job.yaml: spec")
-    assert str(error.value).startswith(said)
+    assert str(error.value).startswith(expected)
     assert "\n" not in str(error.value)
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected"),
     [
-        ({"currentSeqID": 2**63 - 1}, "x: status.currentSeqID: 9223372036854775807 is above 9007199254740992"),
-        ({"pendingSeqID": -1}, "x: status.pendingSeqID: -1 is below 0"),
-        ({"lastCompletedReset": -2}, "x: status.lastCompletedReset: -2 is below -1"),
-        ({"lastCompletedSeqID": 9, "currentSeqID": 9}, "x: status.lastCompletedSeqID: 9 is not below currentSeqID"),
+        (
+            {"currentSeqID": 2**63 - 1},
+            "x: status.currentSeqID: 9223372036854775807 is outside the range 0 to 9007199254740992",
+        ),
+        ({"pendingSeqID": -1}, "x: status.pendingSeqID: -1 is outside the range 0 to"),
+        ({"lastCompletedReset": -2}, "x: status.lastCompletedReset: -2 is outside the range -1 to"),
+        (
+            {"lastCompletedSeqID": 9, "currentSeqID": 9},
+            "x: status.lastCompletedSeqID: 9 must be less than currentSeqID",
+        ),
         ({"state": "ASLEEP"}, "x: status.state: "),
         ({"peToCompletion": {"x": "None"}}, "x: status.peToCompletion"),
     ],
 )
-def test_a_status_that_no_operator_wrote_is_one_line(change: dict[str, Any], said: str) -> None:
+def test_invalid_status_error_names_the_field(change: dict[str, Any], expected: str) -> None:
     status = to_wire_format(create_region(parse_region_spec(SPEC, "x")).status)
     assert parse_region({"spec": SPEC, "status": status}, "x")[1]
     with pytest.raises(BadInput) as error:
         parse_region({"spec": SPEC, "status": status | change}, "x")
-    assert str(error.value).startswith(said)
+    assert str(error.value).startswith(expected)
 
 
 def test_a_missing_field_is_named() -> None:
@@ -118,12 +132,12 @@ def test_a_restart_that_changes_nothing_gives_the_same_region() -> None:
     assert restart_region(region) is region
 
 
-def test_a_message_is_read_by_its_keys() -> None:
+def test_notification_message_is_parsed() -> None:
     assert parse_notification(Notification("resumeSubmission", "seqId=7;retId=3;pendCkpt=0")) == {
         "seqId": 7,
         "retId": 3,
         "pendCkpt": 0,
     }
-    for odd in ("", "seqId", "seqId=x", "seqId=1;"):
+    for malformed in ("", "seqId", "seqId=x", "seqId=1;"):
         with pytest.raises(ValueError, match="message"):
-            parse_notification(Notification("drained", odd))
+            parse_notification(Notification("drained", malformed))

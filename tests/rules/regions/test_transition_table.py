@@ -1,4 +1,4 @@
-"""The table of transitions: in the documents as it runs, and the same as the one that was asked for."""
+"""The transition table matches the documentation and the specification."""
 
 import os
 import re
@@ -21,22 +21,22 @@ EVENTS = {
     "operator drain": "OperatorDrain",
     "operator reset": "OperatorReset",
 }
-TOLD = re.compile(r'notify (\w+) "([^"]*)"')
+NOTIFICATION = re.compile(r'notify (\w+) "([^"]*)"')
 STARTED = re.compile(r"(?:start|periodic:)\s+(?:start\s+)?(DrainPeriod|DrainTimeout|ResetTimeout)")
 
 Change = tuple[set[State], set[tuple[str, str]], set[str]]
 
 
-def test_the_document_holds_the_table_that_runs() -> None:
+def test_documentation_contains_current_table() -> None:
     text = (ROOT / "docs" / "consistent-regions.md").read_text(encoding="utf-8")
     assert markdown() in text, "docs/consistent-regions.md: run python -m tools.docgen.region_api and paste"
 
 
-def _asked_for(page: str) -> dict[tuple[State, str], Change]:
-    """What the page's table says by state and event: other states, notifications, timers."""
+def _specified_transitions(page: str) -> dict[tuple[State, str], Change]:
+    """Parse the specification's table into next states, notifications and timers by state and event."""
     section = page.split("### A4.")[1].split("### A5.")[0]
     before = section.split("| State |")[0]
-    found: dict[tuple[State, str], Change] = defaultdict(lambda: (set(), set(), set()))
+    transitions: dict[tuple[State, str], Change] = defaultdict(lambda: (set(), set(), set()))
     lines = [line for line in section.splitlines() if line.startswith("|")][2:]
     assert len(lines) > 20
     for line in lines:
@@ -44,16 +44,16 @@ def _asked_for(page: str) -> dict[tuple[State, str], Change]:
         if states.startswith("any"):
             continue  # what is ignored everywhere; see the exhaustive tests
         reset = re.search(r"(^|[,;] )R($|,)", action) is not None
-        told = set(TOLD.findall(action)) | (set(TOLD.findall(before)) if reset else set())
+        notifications = set(NOTIFICATION.findall(action)) | (set(NOTIFICATION.findall(before)) if reset else set())
         timers = set(STARTED.findall(action)) | ({"ResetTimeout"} if reset else set())
         for state in (STATES[name.strip()] for name in states.split(",")):
             nexts = {STATES[name] for name in re.findall(r"\w+", following) if name in STATES} - {state}
             for event in _events(events):
-                change = found[state, event]
+                change = transitions[state, event]
                 change[0].update(nexts)
-                change[1].update(told)
+                change[1].update(notifications)
                 change[2].update(timers)
-    return found
+    return transitions
 
 
 def _events(cell: str) -> list[str]:
@@ -64,20 +64,22 @@ def _events(cell: str) -> list[str]:
     return [EVENTS.get(name, name) for name in cell.split(" or ")]
 
 
-def test_the_table_is_the_one_that_was_asked_for() -> None:
+def test_table_matches_specification() -> None:
     if not PAGE.is_file():
         pytest.skip(f"the page with the table is not at {PAGE} (set COLOCATION_SHARED)")
-    asked = {key: change for key, change in _asked_for(PAGE.read_text(encoding="utf-8")).items() if any(change)}
-    runs: dict[tuple[State, str], Change] = defaultdict(lambda: (set(), set(), set()))
+    specified = {
+        key: change for key, change in _specified_transitions(PAGE.read_text(encoding="utf-8")).items() if any(change)
+    }
+    implemented: dict[tuple[State, str], Change] = defaultdict(lambda: (set(), set(), set()))
     for row in TRANSITIONS:
         for state in row.states:
-            change = runs[state, row.event.__name__]
+            change = implemented[state, row.event.__name__]
             change[0].update(set(row.next) - {state})
             change[1].update(row.action.notifications)
             change[2].update(kind.value for kind in row.action.timers)
-    runs = {key: change for key, change in runs.items() if any(change)}
-    # MAX with force and health: the attempts were raised just before, so that its R cannot fail.
-    asked[State.MAXIMUM_RESET_ATTEMPTS_REACHED, "OperatorReset"][1].discard(("resetFailed", "seqId=<last>"))
-    assert runs.keys() == asked.keys()
-    for key in sorted(asked, key=str):
-        assert runs[key] == asked[key], key
+    implemented = {key: change for key, change in implemented.items() if any(change)}
+    # A forced reset raises the attempt limit first, so it cannot send resetFailed.
+    specified[State.MAXIMUM_RESET_ATTEMPTS_REACHED, "OperatorReset"][1].discard(("resetFailed", "seqId=<last>"))
+    assert implemented.keys() == specified.keys()
+    for key in sorted(specified, key=str):
+        assert implemented[key] == specified[key], key
