@@ -16,7 +16,7 @@ class ServeSettings(SettingsGroup):
         None,
         min_length=1,
         pattern=CLUSTER_NAME_PATTERN,
-        description="cluster that the webhook serves; default: the only configured cluster, else the only one in the snapshot",
+        description="cluster that the webhook serves; default: the only one in the settings or the snapshot",
     )
     host: str | None = Field(
         None,
@@ -36,7 +36,7 @@ class ServeSettings(SettingsGroup):
     replica_token_file: File | None = Field(None, description="file that contains the replica token")
     open_admission: bool = Field(
         False,
-        description="allow unauthenticated calls to /mutate, for API servers that send webhooks no client certificate",
+        description="allow unauthenticated calls to /mutate, for API servers without a client certificate",
     )
     workers: int = Field(1, ge=1, description="number of worker processes")
     metrics_pairs: int = Field(
@@ -75,7 +75,7 @@ class LogSettings(SettingsGroup):
     )
     level: Literal["debug", "info", "warning", "error"] = Field(
         "info",
-        description="minimum log level of servers; other commands use it with `--verbose`, and log warnings otherwise",
+        description="minimum log level of servers; other commands use it only with `--verbose`",
     )
 
 

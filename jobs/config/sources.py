@@ -57,7 +57,7 @@ class PrometheusSettings(SettingsGroup):
         description="PromQL that replaces built-in queries, keyed by scope and metric (`node.cpu_cores`); "
         "`$step`, `$match` and `$by` are substituted; an empty query disables the metric",
     )
-    match: str = Field("", description='label matchers that all series of this cluster have, such as cluster="c1"')
+    match: str = Field("", description='label matchers that select the series of this cluster, such as cluster="c1"')
 
     @model_validator(mode="after")
     def _check_credentials(self) -> "PrometheusSettings":

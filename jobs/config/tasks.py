@@ -86,7 +86,7 @@ class LearnSettings(SettingsGroup):
     activations: int = Field(
         DEFAULT_MAX_ACTIVATIONS,
         ge=1,
-        description="maximum activations fitted in memory at once (at least two hours); older ones enter as summaries",
+        description="maximum activations fitted in memory at once (at least two hours); older ones are summarized",
     )
     full_every: Duration = Field(
         timedelta(days=1), description="interval between full fits; updates in between are incremental"
@@ -107,7 +107,7 @@ class AdviceSettings(SettingsGroup):
 
     mode: Mode = Field(
         "observe",
-        description="observe: only record decisions; prefer: add preferred rules; require: add required rules if confident",
+        description="observe: record only; prefer: add preferred rules; require: add required rules if confident",
     )
     namespaces: dict[str, Mode] = Field(default_factory=dict, description="mode overrides by namespace")
     probability: float = Field(
@@ -183,7 +183,7 @@ class DiskSettings(SettingsGroup):
     )
     reserve: bool = Field(
         False,
-        description="create and resolve reservations; requires `disks.live`, and csi-baremetal's controller must be off",
+        description="create and resolve reservations in place of csi-baremetal's controller; requires `disks.live`",
     )
     interference: bool = Field(
         False,

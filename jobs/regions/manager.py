@@ -55,9 +55,7 @@ def parse_operator_spec(resource: Mapping[str, Any]) -> OperatorSpec:
         raise BadInput(f"{OPERATOR_KIND} {meta.get('name')}: spec.jobName or spec.numRegions: missing")
     resources.validate_job_name(job, f"{OPERATOR_KIND} {meta.get('name')}: spec.jobName")
     if meta.get("name") != resources.operator_name(job):  # two resources for one job would compete for its Deployment
-        raise BadInput(
-            f"{OPERATOR_KIND} {meta.get('name')}: the operator of job {job} must be named {resources.operator_name(job)}"
-        )
+        raise BadInput(f"{OPERATOR_KIND} {meta.get('name')}: must be named {resources.operator_name(job)}")
     return OperatorSpec(
         name=str(meta["name"]),
         namespace=str(meta.get("namespace") or "default"),

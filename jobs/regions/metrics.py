@@ -45,7 +45,8 @@ GAUGES: tuple[tuple[str, str, Callable[[RegionStatus], int]], ...] = (
     ),
     (
         "state",
-        "Region state: 0 started, 1 processing, 2 unhealthy, 3 draining, 4 resetting, 5 out of attempts, 6 checkpoint pending",
+        "Region state: 0 started, 1 processing, 2 unhealthy, 3 draining, 4 resetting, "
+        "5 out of attempts, 6 checkpoint pending",
         lambda status: status.state.ordinal,
     ),
     (

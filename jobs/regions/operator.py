@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from jobs.regions import resources as regions_resources
+from jobs.regions import resources
 from jobs.regions.api import Rest, metrics
 from jobs.regions.health_watch import HealthWatch
 from jobs.regions.metrics import OperatorMetrics
@@ -26,8 +26,6 @@ from pipeline.clients.lease import Lease
 from pipeline.clients.watch import Watcher
 from pipeline.errors import BadInput, TemporaryError
 from pipeline.objects.wire import object_name
-
-_log_told = structlog.get_logger(__name__)
 
 
 class OperatorArgs(NamedTuple):
@@ -50,14 +48,16 @@ class OperatorArgs(NamedTuple):
         """
         if self.job_id and operator_resource.job_id and self.job_id != operator_resource.job_id:
             raise BadInput(
-                f"STREAMS_JOB_ID (--job-id): {self.job_id[:60]!r}, but {name} belongs to job {operator_resource.job_id!r}"
+                f"STREAMS_JOB_ID (--job-id): {self.job_id[:60]!r}, "
+                f"but {name} belongs to job {operator_resource.job_id!r}"
             )
         if self.regions is not None and self.regions != operator_resource.regions:
             raise BadInput(
-                f"NUM_CONSISTENT_REGIONS (--regions): {self.regions}, but {name} has numRegions {operator_resource.regions}"
+                f"NUM_CONSISTENT_REGIONS (--regions): {self.regions}, "
+                f"but {name} has numRegions {operator_resource.regions}"
             )
         if self.generation is not None and operator_resource.generation not in ("", str(self.generation)):
-            _log_told.warning(
+            _log.warning(
                 "operator was started for a different job generation",
                 argument=self.generation,
                 resource=operator_resource.generation,
@@ -116,33 +116,35 @@ class Operator:
             SourceError: If the resource is missing or the API server rejects the request.
         """
         options = self.options
-        resources = JobResources(self.client, options.namespace, options.job)
-        name = regions_resources.operator_name(options.job)
+        job_resources = JobResources(self.client, options.namespace, options.job)
+        name = resources.operator_name(options.job)
         lease = Lease(
             self.client,
-            regions_resources.leases_path(options.namespace),
+            resources.leases_path(options.namespace),
             name,
             options.identity,
             seconds=options.lease_seconds,
         )
-        if self._read_operator_resource(resources) is None:  # report a missing resource before waiting for the lease
+        if (
+            self._read_operator_resource(job_resources) is None
+        ):  # report a missing resource before waiting for the lease
             return True
         if not lease.acquire(self._stopped.is_set):
             lease.release()
             return True
         try:
-            operator_resource = self._mark_started(resources)
-            return True if operator_resource is None else self._lead(resources, operator_resource, lease)
+            operator_resource = self._mark_started(job_resources)
+            return True if operator_resource is None else self._lead(job_resources, operator_resource, lease)
         finally:
             lease.release()
 
-    def _mark_started(self, resources: JobResources) -> OperatorResource | None:
+    def _mark_started(self, job_resources: JobResources) -> OperatorResource | None:
         """Set `hasStarted` on the operator's resource, and return the resource as it was before."""
-        while (operator_resource := self._read_operator_resource(resources)) is not None:
+        while (operator_resource := self._read_operator_resource(job_resources)) is not None:
             if operator_resource.has_started:
                 return operator_resource
             try:
-                resources.mark_started(operator_resource)
+                job_resources.mark_started(operator_resource)
                 return operator_resource
             except Conflict:
                 continue
@@ -150,13 +152,13 @@ class Operator:
                 self._back_off(error, 0)
         return None
 
-    def _read_operator_resource(self, resources: JobResources) -> OperatorResource | None:
+    def _read_operator_resource(self, job_resources: JobResources) -> OperatorResource | None:
         """Read the operator's resource, retrying temporary errors. Return None if stopped."""
         attempt = 0
         while not self._stopped.is_set():
             try:
-                resource = resources.read_operator()
-                self.options.args.check(resource, regions_resources.operator_name(self.options.job))
+                resource = job_resources.read_operator()
+                self.options.args.check(resource, resources.operator_name(self.options.job))
                 return resource
             except TemporaryError as error:
                 self._back_off(error, attempt)
@@ -168,7 +170,7 @@ class Operator:
         pause = min(_BACKOFF_RANGE_S[1], _BACKOFF_RANGE_S[0] * 2.0 ** min(attempt, 20))
         self._stopped.wait(max(pause, min(error.delay, _BACKOFF_RANGE_S[1])))
 
-    def _lead(self, resources: JobResources, operator_resource: OperatorResource, lease: Lease) -> bool:
+    def _lead(self, job_resources: JobResources, operator_resource: OperatorResource, lease: Lease) -> bool:
         options = self.options
         work_queue, notifications = WorkQueue(), NotificationStore()
         health_watch = HealthWatch(options.job, work_queue.put_recheck)
@@ -176,7 +178,7 @@ class Operator:
         notifier = Notifier(notifications, addresses)
         reconciler = Reconciler(
             work_queue,
-            resources,
+            job_resources,
             notifications,
             notifier,
             health_watch.health,
@@ -251,20 +253,20 @@ def _create_watchers(
 
     kinds: tuple[tuple[str, str, Callable[..., None], Callable[..., None]], ...] = (
         (
-            regions_resources.pes_path(options.namespace),
-            regions_resources.pe_selector(options.job),
+            resources.pes_path(options.namespace),
+            resources.pe_selector(options.job),
             health_watch.replace_elements,
             health_watch.on_element_event,
         ),
         (
-            regions_resources.pods_path(options.namespace),
-            regions_resources.pod_selector(options.job),
+            resources.pods_path(options.namespace),
+            resources.pod_selector(options.job),
             health_watch.replace_pods,
             health_watch.on_pod_event,
         ),
         (
-            regions_resources.regions_path(options.namespace),
-            f"{regions_resources.JOB_LABEL}={options.job}",
+            resources.regions_path(options.namespace),
+            f"{resources.JOB_LABEL}={options.job}",
             on_list,
             on_event,
         ),

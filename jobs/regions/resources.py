@@ -184,9 +184,7 @@ class JobResources:
         spec, status = body.get("spec") or {}, body.get("status") or {}
         regions = spec.get("numRegions")
         if not isinstance(regions, int) or regions < 0:
-            raise BadInput(
-                f"{OPERATOR_KIND} {operator_name(self._job)}: spec.numRegions: {regions!r} is not a non-negative integer"
-            )
+            raise BadInput(f"{OPERATOR_KIND} {operator_name(self._job)}: spec.numRegions: {regions!r} is invalid")
         meta = body["metadata"]
         return OperatorResource(
             regions,

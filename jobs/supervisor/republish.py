@@ -32,7 +32,7 @@ class Republisher:
         self._arguments = ("--config", str(config_path)) if config_path is not None else ()
         self._directory = directory
         self._runner = JobRunner()
-        self._thread = Thread(target=self._run, name="renewal", daemon=True)
+        self._thread = Thread(target=self._run, name="republisher", daemon=True)
 
     def start(self) -> None:
         """Start the check in a background thread."""

@@ -302,13 +302,15 @@ MARK_CHECKPOINT = Action("mark the PE", _mark_checkpoint)
 MARK_BLOCKING = Action("mark the PE", _mark_blocking)
 MARK_RESET = Action("mark the PE", _mark_reset)
 COMPLETE = Action(
-    "retire = last, last = cur, cur + 1, attempt = 0, limit = max, pending = cur, cancel timers, clear marks, update metrics",
+    "retire = last, last = cur, cur + 1, attempt = 0, limit = max, pending = cur, "
+    "cancel timers, clear marks, update metrics",
     _complete,
     (_RESUME,),
     _NEXT_DRAIN,
 )
 COMPLETE_PENDING = Action(
-    "retire = last, last = pending, attempt = 0, limit = max, pending = cur, cancel timers, clear marks, update metrics",
+    "retire = last, last = pending, attempt = 0, limit = max, pending = cur, "
+    "cancel timers, clear marks, update metrics",
     _complete_pending,
     (("drained", "seqId=<pending>"),),
     _NEXT_DRAIN,

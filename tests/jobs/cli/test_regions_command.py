@@ -180,12 +180,12 @@ def test_serve_rejects_arguments_of_another_job(
     monkeypatch: pytest.MonkeyPatch,
     variable: str,
     value: str,
-    said: str,
+    expected: str,
 ) -> None:
     job.apply()
     monkeypatch.setenv(variable, value)
     code, _, err = run(capsys, "serve", "--job", "j", "--port", "0", "--metrics-port", "0")
-    assert (code, err.count("\n"), said in err) == (2, 1, True), err
+    assert (code, err.count("\n"), expected in err) == (2, 1, True), err
     assert not job.has_started()
 
 

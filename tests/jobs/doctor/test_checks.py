@@ -154,11 +154,11 @@ def test_each_damaged_file_is_reported_with_a_fix(tmp_path: Path, monkeypatch: p
     ],
 )
 def test_snapshot_age_is_human_readable(
-    age: timedelta, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    age: timedelta, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     snapshot_file.write_snapshot(snapshot(NOW - age, {}), Settings().store.snapshot)
-    assert _verdicts(Settings())["", "store", "snapshot"][1].endswith(said)
+    assert _verdicts(Settings())["", "store", "snapshot"][1].endswith(expected)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_snapshot_age_is_human_readable(
     ],
 )
 def test_stale_history_suggests_collecting(
-    cluster: str, outcome: str, said: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: str, outcome: str, expected: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     settings = Settings(clusters=[ClusterSettings(name="edge")])
@@ -183,7 +183,7 @@ def test_stale_history_suggests_collecting(
 
     store.write(write)
     verdict, _, fix = _verdicts(settings)[cluster, "nodes", "history"]
-    assert (verdict, fix) == said
+    assert (verdict, fix) == expected
 
 
 def test_training_reports_activations_instead_of_total_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -203,15 +203,15 @@ def test_each_misbehaving_source_gives_one_finding_with_a_fix(
     ],
 )
 def test_certificate_problems_are_reported_with_a_fix(
-    days: int, host: str, known: bool, said: str, fix: str, tmp_path: Path
+    days: int, host: str, is_trusted: bool, expected: str, fix: str, tmp_path: Path
 ) -> None:
     file = _certificate(tmp_path / "server.pem", timedelta(days=days))
     with _serving(_page, file) as url:
-        findings = _run_doctor(tmp_path, url.replace("127.0.0.1", host), trusted=file if known else None)
+        findings = _run_doctor(tmp_path, url.replace("127.0.0.1", host), trusted=file if is_trusted else None)
     assert set(findings) == set(SOURCES)
     for source, source_findings in findings.items():
         [one] = source_findings
         assert (one.verdict, one.check) == ("failed", "reach"), one
-        assert said in one.said
+        assert expected in one.said
         assert fix in one.fix
-        assert ("kubeconfig" in one.fix) == (source == "kubernetes" and not known)
+        assert ("kubeconfig" in one.fix) == (source == "kubernetes" and not is_trusted)

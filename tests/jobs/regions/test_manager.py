@@ -33,9 +33,9 @@ def job(api: KubeApi, tmp_path: Path) -> JobFixture:
 
 
 def start_manager(tmp_path: Path, regions: RegionsSettings = REGIONS) -> OperatorManager:
-    made = OperatorManager("c1", KubernetesSettings(kubeconfig=tmp_path / "kubeconfig"), regions)
-    made.start()
-    return made
+    running = OperatorManager("c1", KubernetesSettings(kubeconfig=tmp_path / "kubeconfig"), regions)
+    running.start()
+    return running
 
 
 def object_names(api: KubeApi) -> tuple[set[str], set[str]]:
@@ -43,7 +43,7 @@ def object_names(api: KubeApi) -> tuple[set[str], set[str]]:
 
 
 def test_objects_are_created_and_deleted_with_the_resource(api: KubeApi, job: JobFixture, tmp_path: Path) -> None:
-    made = start_manager(tmp_path)
+    running = start_manager(tmp_path)
     try:
         job.apply()
         wait_for(lambda: object_names(api) == ({DEPLOYMENT}, {SERVICE}))
@@ -66,12 +66,12 @@ def test_objects_are_created_and_deleted_with_the_resource(api: KubeApi, job: Jo
         api.delete(f"{resources.operators_path('default')}/{DEPLOYMENT}")
         wait_for(lambda: object_names(api) == (set(), set()))
     finally:
-        made.close()
+        running.close()
 
 
 def test_changed_resource_updates_only_the_deployment(api: KubeApi, job: JobFixture, tmp_path: Path) -> None:
     job.apply()
-    made = start_manager(tmp_path)
+    running = start_manager(tmp_path)
     try:
         wait_for(lambda: object_names(api) == ({DEPLOYMENT}, {SERVICE}))
         version = api.get(f"{SERVICES}/{SERVICE}")["metadata"]["resourceVersion"]
@@ -87,7 +87,7 @@ def test_changed_resource_updates_only_the_deployment(api: KubeApi, job: JobFixt
         assert {"name": "STREAMS_LOG_LEVEL", "value": "debug"} in pod()["containers"][0]["env"]
         assert api.get(f"{SERVICES}/{SERVICE}")["metadata"]["resourceVersion"] == version
     finally:
-        made.close()
+        running.close()
 
 
 def test_orphans_are_deleted_and_unmanaged_objects_are_kept(api: KubeApi, job: JobFixture, tmp_path: Path) -> None:
@@ -98,12 +98,12 @@ def test_orphans_are_deleted_and_unmanaged_objects_are_kept(api: KubeApi, job: J
     api.put(DEPLOYMENTS, ours)
     api.put(SERVICES, {"metadata": {"name": SERVICE, "labels": {"mine": "yes"}}, "spec": {"kept": True}})
     job.apply()
-    made = start_manager(tmp_path)
+    running = start_manager(tmp_path)
     try:
         wait_for(lambda: set(api.all(DEPLOYMENTS)) == {DEPLOYMENT})
         assert api.get(f"{SERVICES}/{SERVICE}")["spec"] == {"kept": True}
     finally:
-        made.close()
+        running.close()
 
 
 def test_rejected_operator_does_not_block_others(api: KubeApi, job: JobFixture, tmp_path: Path) -> None:
@@ -113,12 +113,12 @@ def test_rejected_operator_does_not_block_others(api: KubeApi, job: JobFixture, 
     api.fault = lambda method, path: 403 if "streams-a-" in path or rejected in path else None
     job.apply()
     api.put(DEPLOYMENTS, {"metadata": {"name": "old", "labels": dict(manager.MANAGED_LABELS)}, "spec": {}})
-    made = start_manager(tmp_path)
+    running = start_manager(tmp_path)
     try:
         wait_for(lambda: {DEPLOYMENT} <= set(api.all(DEPLOYMENTS)) and "old" not in api.all(DEPLOYMENTS))
         assert SERVICE in api.all(SERVICES)
     finally:
-        made.close()
+        running.close()
 
 
 @pytest.mark.parametrize(("name", "job"), [("another", "j"), ("x", "a/b"), ("x", "a" * 35)])
