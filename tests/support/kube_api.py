@@ -1,4 +1,4 @@
-"""A writable in-memory fake of the Kubernetes API server, with versions, conflicts, status subresources and watches."""
+"""A writable fake Kubernetes API server, with versions, conflicts, status subresources and watches."""
 
 import json
 import socket
