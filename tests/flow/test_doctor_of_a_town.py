@@ -41,10 +41,10 @@ def test_a_healthy_cluster_has_no_failure_and_says_what_it_has(place: Town) -> N
     assert found["kubernetes", "list nodes"].said == "2 found"
     assert found["kubernetes", "list pods"].said == "6 found"
     assert found["kubernetes", "function labels"].said == "6 of 6 pods"
-    assert found["kubernetes", "disk_type"].said == "known of 2 of 2 nodes"
+    assert found["kubernetes", "disk_type"].said == "set on 2 of 2 nodes"
     assert found["kubernetes", "network_bytes_per_s"].verdict == "warning", "no node carries the label"
-    assert found["prometheus", "node.cpu_cores"].said == "of 2 nodes"
-    assert found["prometheus", "pod.memory_bytes"].said == "of 6 pods"
+    assert found["prometheus", "node.cpu_cores"].said == "found for 2 nodes"
+    assert found["prometheus", "pod.memory_bytes"].said == "found for 6 pods"
     assert found["openwhisk", "namespace guest"].said == "500 activations in the last hour"
     assert all(each.fix for each in found.values() if each.verdict == "warning" and each.source != "store")
 
@@ -68,9 +68,9 @@ def test_each_right_that_is_missing_is_named_with_its_remedy(place: Town) -> Non
     place.kube.denied = {("", "pods", "watch"), ("streams.ibm.com", "streamscrs", "list")}
     found = examined(place)
     pods, regions = (found["kubernetes", f"permissions: {each}"] for each in ("answering", "regions"))
-    assert (pods.verdict, pods.said) == ("failed", "may not watch pods")
+    assert (pods.verdict, pods.said) == ("failed", "not allowed to watch pods")
     assert "role" in pods.fix
-    assert (regions.verdict, regions.said) == ("failed", "may not list streamscrs.streams.ibm.com")
+    assert (regions.verdict, regions.said) == ("failed", "not allowed to list streamscrs.streams.ibm.com")
     assert "regions.follow" in regions.fix
 
 
@@ -85,7 +85,7 @@ def test_rights_are_asked_for_what_is_switched_on_alone(place: Town) -> None:
     asked = [{check for _, check in found if check.startswith("permissions: ")} for found in (on, off)]
     assert asked[0] == {f"permissions: {name}" for name in kubernetes.FEATURE_PERMISSIONS}
     assert asked[1] == {"permissions: answering"}
-    assert on["kubernetes", "permissions: lease of disk reservations"].said == "3 of 3 rights in namespace storage"
+    assert on["kubernetes", "permissions: lease of disk reservations"].said == "3 of 3 granted in namespace storage"
 
 
 def test_a_node_autoscaler_is_told(place: Town) -> None:
@@ -122,7 +122,7 @@ def test_another_namespaces_key_is_told_and_not_shown(tmp_path: Path) -> None:
         found = examined(place)
     assert found["openwhisk", "namespace guest"].verdict == "ok"
     finding = found["openwhisk", "namespace other"]
-    assert (finding.verdict, finding.fix) == ("failed", "give a key or token that may read this")
+    assert (finding.verdict, finding.fix) == ("failed", "configure a key or token with read permission")
     assert "wordOfGuest" not in finding.said
 
 
@@ -132,10 +132,10 @@ def test_a_base_metric_without_series_is_a_failure_and_an_optional_one_a_hint(pl
     assert ("prometheus", "node usage") not in found, "said once, of the metric itself"
     for metric in ("node.cpu_cores", "node.memory_bytes", "pod.cpu_cores", "pod.memory_bytes"):
         told = found["prometheus", metric]
-        assert (told.verdict, told.said) == ("failed", f"of 0 {metric.partition('.')[0]}s")
+        assert (told.verdict, told.said) == ("failed", f"found for 0 {metric.partition('.')[0]}s")
         assert "scraped" in told.fix and "optional" not in told.fix
     hint = found["prometheus", "node.io_pressure"]
-    assert (hint.verdict, hint.said) == ("warning", "of 0 nodes")
+    assert (hint.verdict, hint.said) == ("warning", "found for 0 nodes")
     assert hint.fix.startswith("optional")
     assert found["kubernetes", "list nodes"].verdict == "ok", "one dead source costs only itself"
 
@@ -150,7 +150,7 @@ def test_a_namespace_that_carries_a_mode_is_told_where_modes_of_namespaces_stand
     ])  # fmt: skip
     told = examined(place)["kubernetes", "modes of namespaces"]
     assert told.verdict == "warning"
-    assert told.said == "guest, shop carry colocation.internal/mode, which counts on pods alone"
+    assert told.said == "colocation.internal/mode only affects pods, but is set on guest, shop"
     assert "advice.namespaces" in told.fix
 
 

@@ -50,7 +50,7 @@ WITH_CLUSTER = [name for name, each in COMMANDS.items() if any("--cluster" in on
 
 @pytest.mark.parametrize(
     ("given", "said"),
-    [("a\tb", "--cluster 'a\\tb': a name holds no control characters"), ("", "--cluster: names no cluster")],
+    [("a\tb", "--cluster 'a\\tb': must not contain control characters"), ("", "--cluster: must not be empty")],
 )
 def test_a_cluster_is_named_alike_in_all_commands(tmp_path, monkeypatch, capsys, given, said) -> None:
     monkeypatch.chdir(tmp_path)

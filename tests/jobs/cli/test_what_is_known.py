@@ -296,4 +296,7 @@ def test_pairs_of_at_least_a_slowdown_and_a_probability(config, capsys):
 def test_a_cluster_of_which_nothing_is_known_is_refused(config, capsys, command):
     file, _ = config
     assert main(["--config", str(file), command, "--cluster", "nope"]) == 2
-    assert capsys.readouterr().err == "colocate: cluster 'nope': neither configured nor imported; there are c1\n"
+    assert (
+        capsys.readouterr().err
+        == "colocate: cluster 'nope': neither configured nor imported; available clusters: c1\n"
+    )

@@ -78,7 +78,7 @@ def test_the_replayed_records_are_the_recorded_ones(recording: demo_recording.Re
     assert {(each.source, each.outcome, each.message) for each in outcomes} == {
         (source, "ok", "")
         for source in ("nodes", "workflows", "placements", "disks", "regions", "usage", "activations")
-    } | {("usage", "ok", "not asked: the cluster has no drive that is known")}
+    } | {("usage", "ok", "skipped: no drives have been collected for this cluster")}
     assert {each.outcome for each in again} == {"ok"}
     assert sum(each.rows for each in again) == 0
     with duckdb.connect(str(tmp_path / "colocation.duckdb"), read_only=True) as con:

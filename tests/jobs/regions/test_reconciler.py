@@ -30,17 +30,17 @@ class FakeApi:
     def resource(self, index: int) -> RegionResource:
         return RegionResource(f"j-cr{index}", str(self.versions[index]), self.stored[index], self.written[index])
 
-    def region(self, name: str) -> RegionResource:
+    def read_region(self, name: str) -> RegionResource:
         index = int(name.removeprefix("j-cr"))
         if index not in self.stored:
             raise PermanentError("kubernetes", "status_404", "gone")
         return self.resource(index)
 
-    def write(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
+    def write_status(self, name: str, version: str, spec: RegionSpec, status: RegionStatus) -> str:
         fault = self.faults.pop(0) if self.faults else None
         if isinstance(fault, Exception):
             raise fault
-        current = self.region(name)
+        current = self.read_region(name)
         if version != current.version:
             raise Conflict("kubernetes", "status_409", "conflict")
         index = spec.region_index
@@ -79,7 +79,7 @@ class Harness:
             now=lambda: START_MS + int(self.time * 1000),
         )
 
-    def tell(self, pes: Iterable[int]) -> None:
+    def notify(self, pes: Iterable[int]) -> None:
         self.notified.append(tuple(pes))
 
     def list_regions(self) -> "Harness":
@@ -484,15 +484,15 @@ def test_invalid_status_blocks_region_until_it_is_fixed(
     harness = draining()
     good = harness.server.stored[0].status
     harness.server.change(0, msgspec.structs.replace(good, current_seq_id=9))  # another version, by somebody else
-    read = harness.server.region
+    read = harness.server.read_region
 
     def unreadable(name: str) -> RegionResource:
         raise BadInput(f"ConsistentRegion {name}: status.currentSeqID: 9 is odd")
 
     monkeypatch.setattr(
-        harness.server, "region", lambda name: unreadable(name) if harness.time < 60.0 else read(name)
+        harness.server, "read_region", lambda name: unreadable(name) if harness.time < 60.0 else read(name)
     )
-    monkeypatch.setattr(harness.server, "write", conflicting_while(harness.server.write, lambda: harness.time < 60.0))
+    monkeypatch.setattr(harness.server, "write_status", conflicting_while(harness.server.write_status, lambda: harness.time < 60.0))
     harness.send(CheckpointDone(0, 1), CheckpointDone(1, 1))
     writes = len(harness.server.writes)
     for _ in range(5):
