@@ -83,6 +83,12 @@ def from_codes(code: npt.NDArray[np.integer], names: pa.Array | Sequence[str]) -
     return pa.DictionaryArray.from_arrays(pa.array(np.asarray(code, np.int32), mask=code < 0), values)
 
 
+def from_floats(values: Floats) -> pa.Array:
+    """Convert floats to an Arrow array in which values that are not finite are null."""
+    is_finite = np.isfinite(values)
+    return pa.array(values) if is_finite.all() else pa.array(values, mask=~is_finite)
+
+
 def _decode(unique: pa.Array) -> pa.Array:
     return unique.dictionary_decode() if pa.types.is_dictionary(unique.type) else unique
 

@@ -22,8 +22,8 @@ from threadpoolctl import threadpool_limits
 from benchmarks.interference.metrics import Bools, Floats, Pairs
 from benchmarks.simulation import cluster
 from benchmarks.simulation.design_matrices import designs, fits, naive_ratio
-from featurestore.evaluation.explain import SYSTEMATIC_ERROR
 from featurestore.model.pairs.classify import PairTable, estimate_pairs
+from featurestore.model.pairs.intervals import SYSTEMATIC_ERROR
 from featurestore.model.pairs.posterior import fit_posterior
 from featurestore.model.pairs.prediction import predict_pairs
 from featurestore.model.types import EstimatorOptions, PairEvidence, PairPredictions, VictimFit

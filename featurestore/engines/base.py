@@ -12,12 +12,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.array_types import Mask
 from featurestore.arrow import to_mask
 from featurestore.engines import output_tables
 from featurestore.evaluation import diagnostics
 from featurestore.evaluation.holdout import holdout_mask
 from featurestore.features import resource_usage
-from featurestore.features.activations import Activations, Mask, build_activations, sort_by_start
+from featurestore.features.activations import Activations, build_activations, sort_by_start
 from featurestore.features.attribution import DEFAULT_STEP_US, attribute_activations, summarize_attribution
 from featurestore.features.design_matrix import add_pressure_covariates
 from featurestore.model.incremental.checkpoint import Checkpoint

@@ -8,14 +8,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from featurestore.array_types import Counts, Floats, Ids, Ints
-from featurestore.arrow import TEXT, TIME, factorize, factorize_rows, from_codes, to_codes, to_micros
+from featurestore.arrow import CHUNK_ROWS, TEXT, TIME, factorize, factorize_rows, from_codes, to_codes, to_micros
 from featurestore.co_runners import MIN_CONCURRENCY, Hashes, hash_functions
 from featurestore.features import profiles
 from featurestore.features.activations import Activations
 from featurestore.features.exposure import Exposure
 from featurestore.features.profiles import AMOUNTS, RESOURCES, Profiles
 from featurestore.model.pairs.classify import UNKNOWN, PairTable
-from featurestore.numeric.jit import jit
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.snapshot import TABLES
 
@@ -105,33 +104,30 @@ def build_co_runner_table(runs: Activations, exposure: Exposure) -> pa.Table:
     return keep_most_frequent(found)
 
 
-@jit
 def hash_co_runner_sets(indptr: Ints, indices: Ids | Counts, values: Floats, functions: Hashes, share: float) -> Ints:
-    """Return the company of each sparse row of exposures to the functions with these numbers: of which at least a
-    *share* of one activation ran at once."""
-    found = np.zeros(len(indptr) - 1, np.uint64)
-    for row in range(len(found)):
-        for k in range(indptr[row], indptr[row + 1]):
-            found[row] += functions[indices[k]] * np.uint64(values[k] >= share)
-    return found.view(np.int64)
+    """Hash the co-runner set of each exposure row: the functions to which its exposure is at least `share`."""
+    hashes = np.empty(len(indptr) - 1, np.uint64)
+    for first in range(0, len(hashes), CHUNK_ROWS):
+        bounds = indptr[first : first + CHUNK_ROWS + 1]
+        entries = slice(bounds[0], bounds[-1])
+        sums = np.zeros(bounds[-1] - bounds[0] + 1, np.uint64)
+        np.cumsum(functions[indices[entries]] * (values[entries] >= share), out=sums[1:])
+        hashes[first : first + CHUNK_ROWS] = np.diff(sums[bounds - bounds[0]])
+    return hashes.view(np.int64)
 
 
-@jit
-def _maybe_frequent(function: Ids, who: Ints) -> npt.NDArray[np.bool_]:
-    """Return which runs [n] may be of a company *who* that their function met `MET` times: all that are, few others.
+def _maybe_frequent(function: Ids, co_runners: Ints) -> npt.NDArray[np.bool_]:
+    """Mark the rows whose function and co-runner set may occur `MIN_CO_RUNNER_SET_ROWS` times, except function -1.
 
-    Most companies are rare. Counted is how many fall into one of some millions of places, without sorting. Runs
-    of the function -1 do not count.
+    Most sets are rare. Counting hash buckets removes nearly all of them without sorting.
     """
-    places = max(8, int(np.ceil(np.log2(len(who) + 1))) + 1)
-    place, count = np.empty(len(who), np.uint32), np.zeros(1 << places, np.uint8)
-    for row in range(len(who)):
-        key = np.uint64(who[row]) * _HASH_MULTIPLIER + np.uint64(function[row])
-        place[row] = (key ^ (key >> np.uint64(32))) * _HASH_MULTIPLIER >> np.uint64(64 - places)
-    for row in range(len(who)):
-        count[place[row]] = min(count[place[row]] + 1, MIN_CO_RUNNER_SET_ROWS)
-    found: npt.NDArray[np.bool_] = (count[place] >= MIN_CO_RUNNER_SET_ROWS) & (function >= 0)
-    return found
+    bits = max(8, len(function).bit_length() - 1)
+    key = co_runners.view(np.uint64) + function.astype(np.uint64)
+    key *= _HASH_MULTIPLIER
+    key >>= np.uint64(64 - bits)
+    bucket = key.view(np.int64)
+    frequent: npt.NDArray[np.bool_] = (np.bincount(bucket) >= MIN_CO_RUNNER_SET_ROWS)[bucket] & (function >= 0)
+    return frequent
 
 
 def keep_most_frequent(company: pa.Table) -> pa.Table:

@@ -1,11 +1,8 @@
-"""What the obvious comparison says of each pair, and what of it the joint fit puts down to something else.
+"""The naive estimate of a slowdown, and why it differs from the model's estimate.
 
-The obvious (naive) slowdown is the typical time of the victim's runs that met the aggressor over that of its runs
-that did not, less 1; typical is the geometric mean. Its logarithm falls into four differences between both kinds of
-runs, by what was learned: the aggressor itself, other co-runners, node types, and the rest (cold starts, load, time,
-node, chance). Source: the decomposition of Oaxaca, Int. Econ. Rev. 14 (1973) 693.
-
-The obvious statistic, which a predecessor placed by: the mean time beside a function over the mean without it.
+The naive estimate compares the geometric mean duration of a victim's activations with and without the aggressor. Its
+logarithm is decomposed into four parts: the aggressor itself, other co-runners, node types, and the rest (cold
+starts, load, time, node and noise). The method is that of Oaxaca, Int. Econ. Rev. 14 (1973) 693.
 """
 
 from collections.abc import Mapping
@@ -13,26 +10,30 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from featurestore.evaluation.replay import Floats as FloatsKernel
-from featurestore.evaluation.replay import Ints as IntsKernel
+from featurestore.array_types import Floats, Ints
 from featurestore.features.exposure import Exposure
-from featurestore.model.types import Bools, Floats, Ints, VictimDesign
-from featurestore.numeric.jit import fused, span
+from featurestore.model.types import VictimDesign
 
-#: Smallest admitted 1 + sum of slowdowns, as in the fit.
-_LEAST = 0.2
-#: What is summed over a victim's runs: their number, log seconds, log base of the node type, the log factor of one
-#: aggressor, that of all the others, cold starts.
-_RUNS, _TIME, _BASE, _OWN, _OTHERS, _COLD = range(6)
+#: Lower bound on a duration factor, as in the regression.
+_MIN_FACTOR = 0.2
 
 
 @dataclass(frozen=True, slots=True)
 class NaiveComparison:
-    """Of each *aggressor* [k] that a victim ran both with and without, in their order.
+    """The naive estimates of one victim, for each aggressor that it ran both with and without.
 
-    *naive* is the slowdown of the obvious comparison; log(1 + naive) is the sum of *own*, *others*, *node_types* and
-    *rest*. *cold_beside* and *cold_without* are the shares of cold starts among both kinds of runs. *alone* counts
-    the victim's runs that met nobody.
+    The four parts add up to log(1 + naive).
+
+    Attributes:
+        aggressor: Function codes, ascending.
+        naive: The naive slowdown, as a fraction.
+        own: The part that the aggressor causes.
+        others: The part that other co-runners cause.
+        node_types: The part that node types cause.
+        rest: The remaining part.
+        cold_beside: Share of cold starts among the activations with the aggressor.
+        cold_without: Share of cold starts among the activations without it.
+        alone: Number of the victim's activations that had no co-runner.
     """
 
     aggressor: Ints
@@ -47,105 +48,81 @@ class NaiveComparison:
 
 
 def decompose_naive_estimate(
-    design: VictimDesign, met: Ints, slowdown: Floats, base: Mapping[int, float]
+    design: VictimDesign, aggressors: Ints, slowdown: Floats, base: Mapping[int, float]
 ) -> NaiveComparison:
-    """Compare the runs of one victim with and without each aggressor. Time O(n + non-zeros + F).
+    """Compare a victim's activations with and without each aggressor.
 
-    Runs whose execution is not finite and positive take no part. *slowdown* [m] is what was learned of the aggressors
-    *met* [m] (NaN and less than none count as none), *base* the undisturbed seconds by node type, where known.
+    Args:
+        design: The victim's design matrix. Activations without a positive duration are ignored.
+        aggressors: Function codes.
+        slowdown: The model's estimate for each of them. NaN and negative values count as zero.
+        base: Baseline duration in seconds by node type, where it is known.
     """
-    learned = np.zeros(design.functions)
-    learned[met] = np.fmax(slowdown, 0.0)
-    level = np.full(int(design.node_type.max(initial=-1)) + 2, np.nan)  # -1, of no known type, is the last
-    for kind, seconds in base.items():
-        if kind < len(level) - 1 and 0 < seconds < np.inf:
-            level[kind] = np.log(seconds)
-    rows = np.flatnonzero(np.isfinite(design.execution) & (design.execution > 0))
-    columns = (np.log(design.execution[rows]), level[design.node_type[rows]], design.cold[rows])
-    sums, whole = np.zeros((design.functions, 6)), np.zeros(6)
-    alone = _sum(rows, columns, (design.indptr, design.indices, design.values), learned, sums, whole)
-    both = np.flatnonzero((sums[:, _RUNS] > 0) & (sums[:, _RUNS] < whole[_RUNS]))
-    with_it, without = sums[both], whole - sums[both]
-    without[:, _OTHERS] -= with_it[:, _OWN]  # the whole has the factor of all, the aggressor's included
-    without[:, _OWN] = 0.0
-    mean, mean_without = with_it / with_it[:, :1], without / without[:, :1]
-    difference = mean - mean_without
-    total, own, others, types = (difference[:, at] for at in (_TIME, _OWN, _OTHERS, _BASE))
+    slowdown_by_function = np.zeros(design.functions)
+    slowdown_by_function[aggressors] = np.fmax(slowdown, 0.0)
+    log_base = np.full(int(design.node_type.max(initial=-1)) + 2, np.nan)  # The last element is for type -1.
+    for node_type, seconds in base.items():
+        if node_type < len(log_base) - 1 and 0 < seconds < np.inf:
+            log_base[node_type] = np.log(seconds)
+
+    usable = np.isfinite(design.execution) & (design.execution > 0)
+    row = np.repeat(np.arange(len(usable)), np.diff(design.indptr))
+    function, exposure = design.indices, design.values
+    if not (valid := usable[row] & (exposure > 0)).all():
+        row, function, exposure = row[valid], function[valid], exposure[valid]
+    effect = slowdown_by_function[function]
+    effect *= exposure / (1.0 + effect * np.maximum(0.0, 1.0 - exposure))
+    factor = 1.0 + np.bincount(row, effect, len(usable))
+    log_factor = np.log(np.maximum(factor, _MIN_FACTOR))
+
+    n_rows, n_with = np.count_nonzero(usable), np.bincount(function, minlength=design.functions)
+    compared = np.flatnonzero((n_with > 0) & (n_with < n_rows))
+
+    def means(values: Floats) -> tuple[Floats, Floats]:
+        """Return the means over the activations with and without each aggressor."""
+        with_it = np.bincount(function, values[row], design.functions)[compared]
+        return with_it / n_with[compared], (values[usable].sum() - with_it) / (n_rows - n_with[compared])
+
+    total = np.subtract(*means(np.log(np.where(usable, design.execution, 1.0))))
+    node_types = np.subtract(*means(log_base[design.node_type]))
+    co_runners = np.subtract(*means(log_factor))
+    marginal_effect = log_factor[row] - np.log(np.maximum(factor[row] - effect, _MIN_FACTOR))
+    own = np.bincount(function, marginal_effect, design.functions)[compared] / n_with[compared]
+    cold_beside, cold_without = means(design.cold.astype(np.float64))
     return NaiveComparison(
-        aggressor=both,
+        aggressor=compared,
         naive=np.expm1(total),
         own=own,
-        others=others,
-        node_types=types,
-        rest=total - own - others - types,
-        cold_beside=mean[:, _COLD],
-        cold_without=mean_without[:, _COLD],
-        alone=alone,
+        others=co_runners - own,
+        node_types=node_types,
+        rest=total - co_runners - node_types,
+        cold_beside=cold_beside,
+        cold_without=cold_without,
+        alone=int(n_rows - np.count_nonzero(np.bincount(row))),
     )
 
 
-@fused
-def _sum(
-    rows: Ints,
-    columns: tuple[Floats, Floats, Bools],
-    exposure: tuple[Ints, Ints, Floats],
-    slowdown: Floats,
-    beside: Floats,
-    whole: Floats,
-) -> int:
-    """Add up what `_RUNS` .. `_COLD` say of one victim's *rows* and their *columns* into *beside* [F, 6] and
-    *whole* [6], which has the factor of all aggressors under `_OTHERS`; return how many runs met nobody."""
-    seconds, base, cold = columns
-    indptr, indices, values = exposure
-    alone = 0
-    for at, i in enumerate(rows):
-        total = 1.0
-        met = False
-        for k in span(indptr[i], indptr[i + 1]):
-            s = slowdown[indices[k]]
-            total += s * values[k] / (1.0 + s * max(0.0, 1.0 - values[k]))
-            met = met or values[k] > 0
-        whole[_RUNS] += 1
-        whole[_TIME] += seconds[at]
-        whole[_BASE] += base[at]
-        told = np.log(max(total, _LEAST))
-        whole[_OTHERS] += told
-        whole[_COLD] += cold[at]
-        alone += not met
-        for k in span(indptr[i], indptr[i + 1]):
-            if values[k] > 0:
-                s = slowdown[indices[k]]
-                part = s * values[k] / (1.0 + s * max(0.0, 1.0 - values[k]))
-                left = np.log(max(total - part, _LEAST)) if part != 0.0 else told
-                other = indices[k]
-                beside[other, _RUNS] += 1
-                beside[other, _TIME] += seconds[at]
-                beside[other, _BASE] += base[at]
-                beside[other, _OWN] += told - left
-                beside[other, _OTHERS] += left
-                beside[other, _COLD] += cold[at]
-    return alone
+def find_naive_pairs(exposure: Exposure, function: Ints, execution: Floats, functions: int, threshold: float) -> Ints:
+    """Find the pairs whose victim has a higher arithmetic mean duration with the aggressor than without it.
 
+    Self-pairs and pairs that always or never overlapped are omitted.
 
-def find_naive_pairs(
-    exposure: Exposure, function: IntsKernel, execution: FloatsKernel, functions: int, above: float
-) -> IntsKernel:
-    """Return the pairs (k, 2) of victim and aggressor whose mean time together is *above* (fraction) that apart.
+    Args:
+        exposure: The exposure of the activations.
+        function: Function code of each activation.
+        execution: Duration of each activation.
+        functions: Number of functions.
+        threshold: The fraction by which the mean must be higher.
 
-    *function* and *execution* are the runs' (n,). A pair that always or never met says nothing. No function is its
-    own aggressor. O(non-zeros).
+    Returns:
+        Victim and aggressor codes, shape (n_pairs, 2).
     """
-    victim = np.repeat(function[exposure.rows], np.diff(exposure.indptr))
-    taken = np.repeat(execution[exposure.rows], np.diff(exposure.indptr))
-    cell = victim * functions + exposure.indices
-    pair, row = np.unique(cell, return_inverse=True)
-    beside, times = np.bincount(row, taken, len(pair)), np.bincount(row, minlength=len(pair))
-    total = np.bincount(function, execution, functions)[pair // functions]
-    runs = np.bincount(function, minlength=functions)[pair // functions]
-    apart = runs > times
-    flagged = np.zeros(len(pair), np.bool_)
-    alone = (total[apart] - beside[apart]) / (runs[apart] - times[apart])
-    flagged[apart] = beside[apart] / times[apart] > (1.0 + above) * alone
-    flagged &= pair // functions != pair % functions
-    found: IntsKernel = np.stack((pair // functions, pair % functions), axis=1)[flagged].astype(np.int64)
-    return found
+    activation = np.repeat(exposure.rows, np.diff(exposure.indptr))
+    keys, pair = np.unique(function[activation] * functions + exposure.indices, return_inverse=True)
+    victim, aggressor = np.divmod(keys, functions)
+    time_with, n_with = np.bincount(pair, execution[activation], len(keys)), np.bincount(pair, minlength=len(keys))
+    time_without = np.bincount(function, execution, functions)[victim] - time_with
+    n_without = np.bincount(function, minlength=functions)[victim] - n_with
+    is_slower = time_with / n_with > (1.0 + threshold) * (time_without / np.maximum(n_without, 1))
+    pairs: Ints = np.stack((victim, aggressor), axis=1)[is_slower & (n_without > 0) & (victim != aggressor)]
+    return pairs

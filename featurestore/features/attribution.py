@@ -1,20 +1,21 @@
-"""Which pod, which node: placing activations, whose records name neither, from the history of placements.
+"""Attribution: find the pod and node of each activation from the history of pod placements.
 
-A pod can have served an activation when it was of the activation's function and alive over the whole run. Pods that
-were alive by their own clocks come first; only where there is none, the tolerated skew between clocks is granted.
+A pod is a candidate if it belongs to the activation's function and was alive for the whole activation. A pod gets its
+function label when it is initialised, so a cold start needs the label only from the end of its initialisation. Clock
+skew is tolerated only if there is no candidate without it. The candidates decide the attribution method:
 
-A pod is its function's from its label on, which it gets when it is initialised: a cold run, whose duration includes
-the initialisation, needs a pod that is alive over the whole run and its function's from the initialisation's end.
+* ``exact``: there is one candidate.
+* ``node``: all candidates are on one node, so only the node is certain.
+* ``inferred``: the candidates are on several nodes, and their CPU usage rules out all nodes but one.
+* ``ambiguous``: several nodes remain. The activation is not used for training.
+* ``none``: there is no candidate.
+* ``given``: an imported record names its node or pod.
 
-* one pod: ``exact``. Several on one node: ``node``, the node is certain, the pod is not.
-* pods on several nodes: ``inferred`` where the pods' CPU leaves one node only, else ``ambiguous``: kept, and evidence
-  for nothing. No pod at all: ``none``. An imported record that names its node or pod: ``given``.
-* records of composites and triggers have no pod: no method.
+Composites and triggers do not run in a pod and get no method.
 
-CPU leaves a pod out when it cannot have done the work. The busiest candidate's mean use over the samples of the run
-is a lower bound of what the function uses while it runs (a pod that serves one at a time is never busier than its
-function), so that the run cost at least that times its duration; a pod that used less than half of it over the same
-samples did not serve it. The samples must cover the run for every candidate.
+CPU usage rules out a pod as follows. The mean usage of the busiest candidate is a lower bound for what the function
+uses while it runs, so the activation cost at least that usage times its duration. A pod that used less than half of
+this cost did not serve it. The samples of every candidate must cover the whole activation.
 """
 
 from collections.abc import Mapping
@@ -38,12 +39,25 @@ from featurestore.arrow import (
     to_micros,
     unique_strings,
 )
-from featurestore.features.attribution_jit import PodLifetimes, match_pods
+from featurestore.features.attribution_jit import Matches, PodLifetimes, match_group
+from featurestore.features.grouping import group_by_code
 from featurestore.features.pod_series import PodSamples, build_pod_samples
 from featurestore.schemas import AMBIGUOUS, ATTRIBUTION_METHODS, GIVEN, NONE
 
-#: How much time a usage sample speaks of where a pod has no earlier one (microseconds).
+#: Default interval between usage samples.
 DEFAULT_STEP_US = 300_000_000
+
+
+class _PodIndex(NamedTuple):
+    """The pods of functions. `function` and `name` are codes into `functions` and `names`."""
+
+    functions: pa.Array
+    names: pa.Array
+    nodes: pa.Array
+    function: Ids
+    name: Ids
+    lifetimes: PodLifetimes
+    cpu: PodSamples
 
 
 def attribute_activations(
@@ -55,116 +69,136 @@ def attribute_activations(
     step_us: int = DEFAULT_STEP_US,
     threads: int = 1,
 ) -> pa.Table:
-    """Return one row an activation, in their order: *node*, *pod*, *method* (dictionaries), *skew_us* (int64).
+    """Find the node and pod of each activation.
 
-    *activations* has function, start, end, composite, node, pod, and init_ms where it is known; *placements* the
-    columns of the store's table; *cpu* namespace, name, at and value (cores, mean over the step before *at*) of pods.
-    *skew_us* of the answer is the least difference between clocks that explains the placement, null where nothing
-    was placed. A run whose end is not known is placed by its start. O((n + pods) log n + n * pods of a function alive
-    at once), by so many *threads*, which change nothing of the answer.
+    Args:
+        activations: Records with the columns function, start, end, composite, node, pod, and optionally init_ms. An
+            activation without an end is attributed by its start.
+        placements: Rows of the store's placements table.
+        cpu: CPU samples in cores, with the columns namespace, name, at and value.
+        skew_us: Tolerated clock skew.
+        step_us: Interval between CPU samples.
+        threads: Number of threads. It does not affect the result.
+
+    Returns:
+        One row per activation, with the columns node, pod, method and skew_us. The last is the smallest clock skew
+        that explains the match, and is null if no node was found.
     """
-    placed = placements.filter(pc.is_valid(placements["function"]))
-    nodes = unique_strings(placed["node"], cast_null_to_string(activations["node"]))
-    pods = unique_strings(placed["pod"], cast_null_to_string(activations["pod"]))
-    functions = unique_strings(placed["function"])
-    known = _PodIndex(
-        to_codes(placed["function"], functions),
-        to_codes(placed["pod"], pods),
-        to_codes(placed["node"], nodes),
-        _pod_lifetimes(placed),
-        build_pod_samples(placed, cpu, step_us),
-    )
-    n = activations.num_rows
-    node, pod, method = (np.empty(n, np.int32) for _ in range(3))
-    skew = np.empty(n, np.int64)
+    pods = _index_pods(activations, placements, cpu, step_us)
+    n_rows = activations.num_rows
+    node, pod, method = (np.empty(n_rows, np.int32) for _ in range(3))
+    skew = np.empty(n_rows, np.int64)
 
-    def part(first: int) -> None:  # what is worked out on the way stays small, whatever is attributed at once
-        some = slice(first, first + CHUNK_ROWS)
-        node[some], pod[some], method[some], skew[some] = _attribute_chunk(
-            activations.slice(first, CHUNK_ROWS), known, functions, pods, nodes, skew_us
+    def attribute_chunk(first: int) -> None:
+        rows = slice(first, first + CHUNK_ROWS)
+        node[rows], pod[rows], method[rows], skew[rows] = _attribute_chunk(
+            activations.slice(first, CHUNK_ROWS), pods, skew_us
         )
 
     with ThreadPoolExecutor(threads) as pool:
-        list((pool.map if n > CHUNK_ROWS and threads > 1 else map)(part, range(0, n, CHUNK_ROWS)))
+        list(
+            (pool.map if n_rows > CHUNK_ROWS and threads > 1 else map)(attribute_chunk, range(0, n_rows, CHUNK_ROWS))
+        )
     return pa.table(
         {
-            "node": from_codes(node, nodes),
-            "pod": from_codes(pod, pods),
+            "node": from_codes(node, pods.nodes),
+            "pod": from_codes(pod, pods.names),
             "method": from_codes(method, ATTRIBUTION_METHODS),
             "skew_us": pa.array(skew, pa.int64(), mask=skew < 0),
         }
     )
 
 
-class _PodIndex(NamedTuple):
-    """The pods (p,): codes of their *function*, *pod* and *node*, their *lives* (`_lives`), and their *cpu*."""
-
-    function: Ids
-    pod: Ids
-    node: Ids
-    lives: tuple[Ints, Ints, Ints]
-    cpu: PodSamples
-
-    def by(self, key: Ids) -> PodLifetimes:
-        return PodLifetimes(key, *self.lives, self.node)
-
-
-def _attribute_chunk(
-    activations: pa.Table, known: _PodIndex, functions: pa.Array, pods: pa.Array, nodes: pa.Array, skew_us: int
-) -> tuple[npt.NDArray[np.integer], ...]:
-    """Return node, pod and method (-1: none) and the skew (-1: nothing was placed) of each activation (n,)."""
-    composite = to_mask(activations["composite"])
-    own_node, own_pod = (
-        to_codes(cast_null_to_string(activations["node"]), nodes),
-        to_codes(cast_null_to_string(activations["pod"]), pods),
-    )
-    own_node[composite], own_pod[composite] = -1, -1
-    placing = ~composite & (own_node < 0)
-    if not placing.any():
-        method = np.where(composite, -1, GIVEN)
-        return own_node, own_pod, method, np.full(len(method), -1)
-    start = to_micros(activations["start"])
-    end = to_micros(activations["end"])
-    end = np.where(end == OPEN_END, start, np.maximum(start, end))
-    ready = _initialized_at(activations, start, end)
-    wanted = to_codes(activations["function"], functions)
-    wanted[~placing | (own_pod >= 0)] = -1
-    method, pod, node, skew = match_pods(wanted, start, ready, end, known.by(known.function), known.cpu, skew_us)
-    only_pod = np.where(placing, own_pod, -1).astype(np.int32)
-    by_name = match_pods(only_pod, start, ready, end, known.by(known.pod), known.cpu, skew_us)
-    named_only = only_pod >= 0
-    node = np.where(named_only & (by_name[0] < AMBIGUOUS), by_name[2], np.where(own_node >= 0, own_node, node))
-    pod = np.where(own_pod >= 0, own_pod, np.where(pod >= 0, known.pod[pod] if len(known.pod) else -1, -1))
-    skew = np.where(named_only, by_name[3], skew)
-    method = np.where((own_node >= 0) | (named_only & (node >= 0)), GIVEN, np.where(named_only, NONE, method))
-    method[composite] = -1
-    return node, pod, method, np.where((node >= 0) & placing, skew, -1)
-
-
 def summarize_attribution(attributed: pa.Table) -> Mapping[str, float]:
-    """Return the number of activations by method, and the observed skew: *skew_max_ms*, *skew_median_ms*.
-
-    The median is over the activations that needed any skew; both are 0 where none did.
-    """
+    """Count activations by method, and report the maximum and median skew of those that needed any."""
     method = to_codes(attributed["method"], pa.array(ATTRIBUTION_METHODS))
-    number = np.bincount(method + 1, minlength=len(ATTRIBUTION_METHODS) + 1)[1:]
-    skew = to_floats(attributed["skew_us"].drop_null())
-    skew = skew[skew > 0] / 1000
-    return {name: float(number[code]) for code, name in enumerate(ATTRIBUTION_METHODS)} | {
-        "skew_max_ms": float(skew.max(initial=0.0)),
-        "skew_median_ms": float(np.median(skew)) if len(skew) else 0.0,
+    counts = np.bincount(method + 1, minlength=len(ATTRIBUTION_METHODS) + 1)[1:]
+    skew_us = to_floats(attributed["skew_us"].drop_null())
+    skew_ms = skew_us[skew_us > 0] / 1000
+    return {name: float(count) for name, count in zip(ATTRIBUTION_METHODS, counts, strict=True)} | {
+        "skew_max_ms": float(skew_ms.max(initial=0.0)),
+        "skew_median_ms": float(np.median(skew_ms)) if len(skew_ms) else 0.0,
     }
 
 
+def _index_pods(activations: pa.Table, placements: pa.Table, cpu: pa.Table | None, step_us: int) -> _PodIndex:
+    pods = placements.filter(pc.is_valid(placements["function"]))
+    functions = unique_strings(pods["function"])
+    names = unique_strings(pods["pod"], cast_null_to_string(activations["pod"]))
+    nodes = unique_strings(pods["node"], cast_null_to_string(activations["node"]))
+    labelled = to_micros(pc.coalesce(pods["function_from"], pods["started"]).cast(TIME))
+    started = np.minimum(to_micros(pods["started"]), labelled)
+    return _PodIndex(
+        functions=functions,
+        names=names,
+        nodes=nodes,
+        function=to_codes(pods["function"], functions),
+        name=to_codes(pods["pod"], names),
+        lifetimes=PodLifetimes(started, labelled, to_micros(pods["ended"]), to_codes(pods["node"], nodes)),
+        cpu=build_pod_samples(pods, cpu, step_us),
+    )
+
+
+def _attribute_chunk(activations: pa.Table, pods: _PodIndex, skew_us: int) -> tuple[npt.NDArray[np.integer], ...]:
+    """Return the node, pod, method and skew of each activation, with -1 for null."""
+    composite = to_mask(activations["composite"])
+    recorded_node = to_codes(cast_null_to_string(activations["node"]), pods.nodes)
+    recorded_pod = to_codes(cast_null_to_string(activations["pod"]), pods.names)
+    recorded_node[composite], recorded_pod[composite] = -1, -1
+    needs_node = ~composite & (recorded_node < 0)
+    if not needs_node.any():
+        return recorded_node, recorded_pod, np.where(composite, -1, GIVEN), np.full(len(composite), -1)
+
+    start, end = to_micros(activations["start"]), to_micros(activations["end"])
+    end = np.where(end == OPEN_END, start, np.maximum(start, end))
+    times = (start, _initialized_at(activations, start, end), end)
+    # A record that names its pod is looked up by that name, and any other by its function.
+    has_name = needs_node & (recorded_pod >= 0)
+    function = np.where(needs_node & ~has_name, to_codes(activations["function"], pods.functions), -1)
+    by_function = _match_pods(function, pods.function, times, pods, skew_us)
+    by_name = _match_pods(np.where(has_name, recorded_pod, -1), pods.name, times, pods, skew_us)
+
+    node = np.select(
+        [recorded_node >= 0, by_name.method < AMBIGUOUS], [recorded_node, by_name.node], default=by_function.node
+    )
+    pod = np.where(recorded_pod >= 0, recorded_pod, np.append(pods.name, -1)[by_function.pod])
+    method = np.select(
+        [composite, (recorded_node >= 0) | (has_name & (node >= 0))], [-1, GIVEN], default=by_function.method
+    )
+    skew = np.where(has_name, by_name.skew, by_function.skew)
+    return node, pod, method, np.where((node >= 0) & needs_node, skew, -1)
+
+
+def _match_pods(group: Ids, pod_group: Ids, times: tuple[Ints, Ints, Ints], pods: _PodIndex, skew_us: int) -> Matches:
+    """Match each activation with the pods of its group. Activations of group -1 get the method ``none``."""
+    start, ready, end = times
+    n_rows, n_pods = len(group), len(pod_group)
+    matches = Matches(np.full(n_rows, NONE), np.full(n_rows, -1), np.full(n_rows, -1), np.zeros(n_rows, np.int64))
+    if not (group >= 0).any():
+        return matches
+    rows, row_offsets = _sort_by_group_and_time(group, ready)
+    pod_rows, pod_offsets = _sort_by_group_and_time(pod_group, pods.lifetimes.labelled)
+    work_space = (np.empty(n_pods, np.int64), np.empty(n_pods, np.int64), np.empty(n_pods))
+    for code in np.flatnonzero(np.diff(row_offsets[: len(pod_offsets)])):
+        activations = rows[row_offsets[code] : row_offsets[code + 1]]
+        group_pods = pod_rows[pod_offsets[code] : pod_offsets[code + 1]]
+        match_group(
+            activations, start, ready, end, group_pods, pods.lifetimes, pods.cpu, skew_us, *work_space, matches
+        )
+    return matches
+
+
+def _sort_by_group_and_time(group: Ids, time: Ints) -> tuple[Ints, Ints]:
+    """Return the sorted rows that have a group, and the boundaries of the groups."""
+    rows = np.flatnonzero(group >= 0)
+    rows = rows[np.argsort(time[rows], kind="stable")]
+    order, offsets = group_by_code(group[rows])
+    return rows[order], offsets
+
+
 def _initialized_at(activations: pa.Table, start: Ints, end: Ints) -> Ints:
-    """Return when each run's pod was initialised: its start where it was warm."""
+    """Return when each activation's initialisation ended. For a warm start this is its start."""
     if "init_ms" not in activations.column_names:
         return start
-    initialisation = np.nan_to_num(to_floats(activations["init_ms"])) * 1000
-    return np.clip(start + initialisation.astype(np.int64), start, end)
-
-
-def _pod_lifetimes(placed: pa.Table) -> tuple[Ints, Ints, Ints]:
-    """Return from when each pod lives, from when it is its function's, and until when it lives; microseconds."""
-    since = to_micros(pc.coalesce(placed["function_from"], placed["started"]).cast(TIME))
-    return np.minimum(to_micros(placed["started"]), since), since, to_micros(placed["ended"])
+    init_us = np.nan_to_num(to_floats(activations["init_ms"])) * 1000
+    return np.clip(start + init_us.astype(np.int64), start, end)

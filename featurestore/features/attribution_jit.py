@@ -1,181 +1,163 @@
-"""The compiled search for the pod that served an activation; the rules are those of `attribute`."""
+"""JIT kernels that find the pod of each activation. See `attribution` for the rules."""
 
 from typing import NamedTuple
 
-import numpy as np
-
 from featurestore.array_types import OPEN_END, Floats, Ids, Ints
-from featurestore.features.exposure import group_by_code
 from featurestore.features.pod_series import PodSamples
 from featurestore.numeric.jit import jit
+from featurestore.schemas import AMBIGUOUS, EXACT, INFERRED, NODE
 
-#: Mean CPU of the busiest candidate below which nothing is inferred from it, in cores.
-_BUSY = 0.01
-#: A pod that used less than this share of what the run cost did not serve it.
-_SHARE = 0.5
+#: Nothing is inferred if the busiest candidate used fewer cores than this on average.
+_MIN_BUSY_CORES = 0.01
+#: A pod that used less than this share of an activation's CPU cost cannot have served it.
+_MIN_COST_SHARE = 0.5
 
 
 class PodLifetimes(NamedTuple):
-    """Pods (p,): the *key* they are looked up by (function or name, -1 none), life in microseconds, *node* code.
+    """The lifetime and node of each pod. Times are in microseconds.
 
-    A pod lives from *born*, and is its function's from *since*, until *until*.
+    Attributes:
+        started: When the pod started.
+        labelled: When the pod was assigned to its function.
+        ended: When the pod ended, or `OPEN_END`.
+        node: Node code.
     """
 
-    key: Ids
-    born: Ints
-    since: Ints
-    until: Ints
+    started: Ints
+    labelled: Ints
+    ended: Ints
     node: Ids
 
 
-def match_pods(
-    key: Ids, start: Ints, ready: Ints, end: Ints, pods: PodLifetimes, samples: PodSamples, skew: int
-) -> tuple[Ints, Ints, Ints, Ints]:
-    """Return method, pod, node (-1 where not certain) and needed skew of every activation (n,).
+class Matches(NamedTuple):
+    """The attribution of each activation.
 
-    *key* -1 is not looked for; *ready*, between start and end, is from when the pod must be its function's. Method
-    codes are those of `featurestore.schemas.ATTRIBUTION_METHODS`.
+    Attributes:
+        method: Index into `ATTRIBUTION_METHODS`.
+        pod: Index into `PodLifetimes`, or -1 if the pod is uncertain.
+        node: Node code, or -1 if the node is uncertain.
+        skew: Smallest clock skew that explains the match, in microseconds.
     """
-    n = len(key)
-    method = np.full(n, 4, np.int64)
-    pod = np.full(n, -1, np.int64)
-    node = np.full(n, -1, np.int64)
-    needed = np.zeros(n, np.int64)
-    wanted = np.flatnonzero(key >= 0).astype(np.int32)
-    usable = np.flatnonzero(pods.key >= 0).astype(np.int32)
-    if len(wanted) == 0 or len(usable) == 0:
-        return method, pod, node, needed
-    wanted = wanted[np.argsort(ready[wanted], kind="stable")]
-    usable = usable[np.argsort(pods.since[usable], kind="stable")]
-    by_key, key_offsets = group_by_code(key[wanted])
-    by_pod, pod_offsets = group_by_code(pods.key[usable])
-    _place(
-        wanted[by_key], key_offsets, usable[by_pod], pod_offsets, start, ready, end,
-        pods.born, pods.since, pods.until, pods.node, samples.offsets, samples.begin, samples.end, samples.value,
-        skew, method, pod, node, needed,
-    )  # fmt: skip
-    return method, pod, node, needed
+
+    method: Ints
+    pod: Ints
+    node: Ints
+    skew: Ints
 
 
 @jit
-def _used(
-    offsets: Ints, begin: Ints, until: Ints, value: Floats, pod: int, start: int, end: int
-) -> tuple[float, int]:
-    """Return a pod's CPU time over the samples that touch the run and how much time they cover; -1: not known."""
-    low, high = offsets[pod], offsets[pod + 1]
-    last = high
-    while low < high:
-        middle = (low + high) // 2
-        if until[middle] > start:
-            high = middle
-        else:
-            low = middle + 1
-    if low == last or begin[low] > start:
-        return 0.0, -1
-    total = 0.0
-    covered = 0
-    reached = begin[low]
-    while low < last and begin[low] < end:
-        if begin[low] > reached:
-            return 0.0, -1
-        total += value[low] * (until[low] - begin[low])
-        covered += until[low] - begin[low]
-        reached = until[low]
-        low += 1
-    return total, covered if reached >= end else -1
+def _find_busiest(
+    samples: PodSamples, candidates: Ints, n_candidates: int, start: int, end: int, cost_share: Floats
+) -> int:
+    """Return the position of the candidate with the highest mean CPU usage, or -1 if the samples are inconclusive.
+
+    Also fill `cost_share` with each candidate's CPU time relative to the activation's minimum cost.
+    """
+    busiest, highest_rate = -1, -1.0
+    for position in range(n_candidates):
+        sample, stop = samples.offsets[candidates[position]], samples.offsets[candidates[position] + 1]
+        high = stop
+        while sample < high:  # Binary search for the first sample that ends after the start.
+            middle = (sample + high) // 2
+            if samples.end[middle] > start:
+                high = middle
+            else:
+                sample = middle + 1
+        cpu_time, sampled_time, covered_until = 0.0, 0, start
+        while sample < stop and samples.begin[sample] <= covered_until and samples.begin[sample] < end:
+            cpu_time += samples.value[sample] * (samples.end[sample] - samples.begin[sample])
+            sampled_time += samples.end[sample] - samples.begin[sample]
+            covered_until = samples.end[sample]
+            sample += 1
+        if sampled_time == 0 or covered_until < end:
+            return -1
+        cost_share[position] = cpu_time
+        if cpu_time / sampled_time > highest_rate:
+            busiest, highest_rate = position, cpu_time / sampled_time
+    if highest_rate < _MIN_BUSY_CORES:
+        return -1
+    for position in range(n_candidates):
+        cost_share[position] = cost_share[position] / (highest_rate * (end - start)) if end > start else 1.0
+    return busiest
 
 
 @jit
-def _place(
-    wanted: Ids,
-    key_offsets: Ints,
-    usable: Ids,
-    pod_offsets: Ints,
+def match_group(
+    activations: Ints,
     start: Ints,
     ready: Ints,
     end: Ints,
-    born: Ints,
-    since: Ints,
-    until: Ints,
-    on: Ids,
-    offsets: Ints,
-    sample_begin: Ints,
-    sample_end: Ints,
-    value: Floats,
-    skew: int,
-    method: Ints,
-    chosen: Ints,
-    node: Ints,
-    needed: Ints,
+    group_pods: Ints,
+    pods: PodLifetimes,
+    samples: PodSamples,
+    max_skew: int,
+    alive: Ints,
+    candidates: Ints,
+    cost_share: Floats,
+    matches: Matches,
 ) -> None:
-    """Walk each key's activations by *ready* with the pods that may be alive; *wanted*, *usable* are so sorted."""
-    alive = np.empty(len(usable), np.int32)
-    fitting = np.empty(len(usable), np.int32)
-    spent = np.empty(len(usable), np.float64)
-    for key in range(min(len(key_offsets), len(pod_offsets)) - 1):
-        coming, last = pod_offsets[key], pod_offsets[key + 1]
-        living = 0
-        for w in range(key_offsets[key], key_offsets[key + 1]):
-            i = wanted[w]
-            first, warm, stop = start[i], ready[i], end[i]
-            while coming < last and since[usable[coming]] - skew <= warm:
-                alive[living] = usable[coming]
-                living += 1
-                coming += 1
-            kept = 0
-            fits = 0
-            least = skew + 1
-            for a in range(living):
-                p = alive[a]
-                over = 0 if until[p] == OPEN_END else warm - until[p]
-                if over > skew:
-                    continue  # gone for every later activation as well
-                alive[kept] = p
-                kept += 1
-                gap = max(0, born[p] - first, since[p] - warm)
-                if until[p] != OPEN_END:
-                    gap = max(gap, stop - until[p])
-                if gap > skew or (least == 0 and gap > 0):
-                    continue
-                if gap == 0 and least > 0:
-                    fits = 0  # pods alive by their own clocks come first
-                least = min(least, gap)
-                fitting[fits] = p
-                fits += 1
-            living = kept
-            if fits == 0:
+    """Match the activations of one function, or of one pod name, with the pods of the same group.
+
+    Args:
+        activations: The group's activations, in order of `ready`.
+        start: Start times of all activations in microseconds.
+        ready: Times at which their initialisation ended.
+        end: Their end times.
+        group_pods: The group's pods, in order of `PodLifetimes.labelled`.
+        pods: Lifetimes of all pods.
+        samples: CPU usage of all pods.
+        max_skew: Tolerated clock skew in microseconds.
+        alive: Work space with one element per pod.
+        candidates: Work space with one element per pod.
+        cost_share: Work space with one element per pod.
+        matches: Output. Activations without a candidate are left unchanged.
+    """
+    n_seen = n_alive = 0
+    for row in range(len(activations)):
+        i = activations[row]
+        while n_seen < len(group_pods) and pods.labelled[group_pods[n_seen]] - max_skew <= ready[i]:
+            alive[n_alive] = group_pods[n_seen]
+            n_alive += 1
+            n_seen += 1
+
+        n_remaining = n_candidates = 0
+        min_skew = max_skew + 1
+        for position in range(n_alive):
+            pod = alive[position]
+            has_ended = pods.ended[pod] != OPEN_END
+            if has_ended and ready[i] - pods.ended[pod] > max_skew:
+                continue  # The pod cannot match any later activation either.
+            alive[n_remaining] = pod
+            n_remaining += 1
+            skew = max(0, pods.started[pod] - start[i], pods.labelled[pod] - ready[i])
+            if has_ended and end[i] - pods.ended[pod] > skew:
+                skew = end[i] - pods.ended[pod]
+            if skew > max_skew or (min_skew == 0 and skew > 0):
                 continue
-            needed[i] = least
-            same = True
-            for f in range(1, fits):
-                same = same and on[fitting[f]] == on[fitting[0]]
-            if fits == 1:
-                method[i], chosen[i], node[i] = 0, fitting[0], on[fitting[0]]
-            elif same:
-                method[i], node[i] = 1, on[fitting[0]]
-            else:
-                method[i] = 3
-                best = -1
-                rate = 0.0
-                for f in range(fits):
-                    total, covered = _used(offsets, sample_begin, sample_end, value, fitting[f], first, stop)
-                    if covered <= 0:
-                        best = -1
-                        break
-                    spent[f] = total
-                    if best < 0 or total / covered > rate:
-                        best = f
-                        rate = total / covered
-                if best < 0 or rate < _BUSY:
-                    continue
-                cost = rate * (stop - first) * _SHARE
-                one_node = True
-                one_pod = True
-                for f in range(fits):
-                    if f != best and spent[f] >= cost:
+            if skew < min_skew:
+                min_skew = skew
+                if skew == 0:
+                    n_candidates = 0  # A pod that needs no skew replaces all that need some.
+            candidates[n_candidates] = pod
+            n_candidates += 1
+        n_alive = n_remaining
+        if n_candidates == 0:
+            continue
+
+        matches.skew[i] = min_skew
+        best, one_pod, one_node = candidates[0], n_candidates == 1, True
+        for position in range(n_candidates):
+            one_node = one_node and pods.node[candidates[position]] == pods.node[best]
+        method = EXACT if one_pod else NODE
+        if not one_node:
+            busiest = _find_busiest(samples, candidates, n_candidates, start[i], end[i], cost_share)
+            if busiest >= 0:
+                best, one_pod, one_node = candidates[busiest], True, True
+                for position in range(n_candidates):
+                    if position != busiest and cost_share[position] >= _MIN_COST_SHARE:
                         one_pod = False
-                        one_node = one_node and on[fitting[f]] == on[fitting[best]]
-                if one_node:
-                    method[i], node[i] = 2, on[fitting[best]]
-                    if one_pod:
-                        chosen[i] = fitting[best]
+                        one_node = one_node and pods.node[candidates[position]] == pods.node[best]
+            method = INFERRED if one_node else AMBIGUOUS
+        matches.method[i] = method
+        matches.pod[i] = best if one_pod else -1
+        matches.node[i] = pods.node[best] if one_node else -1

@@ -28,7 +28,6 @@ from featurestore.features import profiles
 from featurestore.features.activations import Activations
 from featurestore.features.profiles import RESOURCES, Profiles
 from featurestore.model.types import Floats, SparseFit
-from featurestore.numeric.jit import jit
 from featurestore.numeric.quantiles import grouped_quantiles
 
 #: Fewer measured functions teach no class; so many parts they are cut into for the held-out score.
@@ -166,14 +165,11 @@ def _limits(runs: Activations, activations: pa.Table) -> Floats:
     return np.stack(found, axis=1)
 
 
-@jit
 def _mean(group: Ids, values: Floats, groups: int) -> Floats:
-    """Return the mean by group (-1: none) of what is known and not negative; NaN where nothing is."""
-    count, total = np.zeros(groups), np.zeros(groups)
-    for row in range(len(group)):
-        if group[row] >= 0 and 0 <= values[row] < np.inf:
-            count[group[row]] += 1
-            total[group[row]] += values[row]
+    """Return the mean of the finite, non-negative values in each group, or NaN if there are none."""
+    valid = (group >= 0) & (values >= 0) & np.isfinite(values)
+    group = group[valid]
+    count, total = np.bincount(group, minlength=groups), np.bincount(group, values[valid], groups)
     return np.where(count > 0, total / np.maximum(count, 1), np.nan)
 
 

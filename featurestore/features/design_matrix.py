@@ -1,258 +1,227 @@
-"""From runs and their exposures to the evidence of one victim after another, as the estimator takes it."""
+"""Build the design matrix of each victim from activations and their exposures."""
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import Counts, Floats, Ids, Ints
+from featurestore.array_types import Floats, Ids, Ints
 from featurestore.arrow import to_codes, to_floats, to_micros
 from featurestore.features.activations import Activations
 from featurestore.features.concurrency import ClusterEvents, ConcurrencyQuery, build_events, sweep_concurrency
-from featurestore.features.exposure import Exposure, group_by_code, sweep_exposure
-from featurestore.model.regression.victim import count_overlaps
-from featurestore.model.types import NO_END_COUNTS, ClusterConcurrency, VictimDesign
-from featurestore.numeric.jit import jit
-from featurestore.recycling import Recycled
+from featurestore.features.exposure import Exposure, sweep_exposure, take_csr_rows
+from featurestore.features.grouping import group_by_code, search_in_groups
+from featurestore.model.types import ClusterConcurrency, VictimDesign
+
+#: Victims are batched, because computing their concurrency takes one pass over all events. A batch holds up to this
+#: many values (4 bytes each), or this many values per activation if that is more.
+_BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION = 8_000_000, 6
+#: A worker that has only part of a cluster sizes its batches for at most this multiple of its own activations.
+_MAX_CLUSTER_FACTOR = 20
+
+_ROW_FIELDS = ("execution", "start", "end", "cold", "node", "node_type", "throttled", "pressure", "version")
 
 
-def compute_exposure(runs: Activations, threads: int = 1) -> Exposure:
-    """Sweep the nodes by so many *threads*: exposures of all runs on known nodes; *rows* are positions in *runs*."""
-    swept_of = partial(sweep_exposure, functions=len(runs.functions), threads=threads)
-    if runs.node.min(initial=0) >= 0:  # nothing to leave out, and so nothing to copy
-        return swept_of(runs.node, runs.start, runs.end, runs.function)
-    placed = np.flatnonzero(runs.node >= 0).astype(np.int32)
-    found = swept_of(runs.node[placed], runs.start[placed], runs.end[placed], runs.function[placed])
-    return replace(found, rows=placed[found.rows])
+class _PendingDesign(NamedTuple):
+    """A design that still lacks the cluster-wide concurrency of the functions in `columns`."""
+
+    design: VictimDesign
+    rows: Ints
+    columns: Ints
 
 
-def add_pressure_covariates(runs: Activations, usage: pa.Table, step: int) -> Activations:
-    """Return *runs* with CPU throttling and memory pressure as *usage* has them: the pods' samples, of *step*
-    microseconds each. Of a run they are those of the first sample after its start, where the pod is certain."""
-    throttled, pressure = (
-        sample_after_start(runs, usage, metric, step) for metric in ("cpu_throttled", "memory_pressure")
+def compute_exposure(activations: Activations, threads: int = 1) -> Exposure:
+    """Compute the exposure of all activations whose node is known. `Exposure.rows` indexes `activations`."""
+    sweep = partial(sweep_exposure, functions=len(activations.functions), threads=threads)
+    node, start, end, function = activations.node, activations.start, activations.end, activations.function
+    if node.min(initial=0) >= 0:
+        return sweep(node, start, end, function)
+    placed = np.flatnonzero(node >= 0).astype(np.int32)
+    exposure = sweep(node[placed], start[placed], end[placed], function[placed])
+    return replace(exposure, rows=placed[exposure.rows])
+
+
+def add_pressure_covariates(activations: Activations, usage: pa.Table, step: int) -> Activations:
+    """Add CPU throttling and memory pressure from the first sample that each pod has after an activation's start.
+
+    Args:
+        activations: The activations to extend.
+        usage: Pod samples with the columns name, metric, at and value.
+        step: Sampling interval in microseconds. Samples more than two steps after the start are ignored.
+    """
+    return replace(
+        activations,
+        throttled=_sample_after_start(activations, usage, "cpu_throttled", step),
+        pressure=_sample_after_start(activations, usage, "memory_pressure", step),
     )
-    return replace(runs, throttled=throttled, pressure=pressure)
-
-
-#: So many concurrencies are worked out in one sweep at most (4 bytes each), or so many for each run, so that passing
-#: over all runs takes no more than the values; unless one victim has more. What comes next is made ready meanwhile.
-_VALUES, _VALUES_OF_RUN = 8_000_000, 6
-#: Of a whole cluster's runs so many count there for each one at hand, at most: memory follows these.
-_AMONG = 20
-
-#: A victim's evidence, the runs that it is of, and the functions that they met.
-_Waiting = tuple[VictimDesign, Ints, Ints]
 
 
 def iter_designs(
-    runs: Activations,
+    activations: Activations,
     exposure: Exposure,
     min_overlaps: float,
     include_empty: bool = True,
     cluster: tuple[ClusterEvents, Ints] | None = None,
 ) -> Iterator[tuple[VictimDesign, Ints]]:
-    """Yield the evidence of each function in order of its code, and which of *runs* it is of; with *every* also of
-    those that have none.
+    """Yield the design matrix of each function, in order of function code.
 
-    Version 0 is that of a victim's last run. Some victims' rows are copied at a time, and their concurrencies with
-    the functions that they met for *least* in all: in a thread of their own, while those before are worked on.
-    *among*: the events of the whole cluster, and which activation of theirs each of *runs* is; None: there are no
-    other runs.
+    A background thread prepares the next batch of victims while the caller works on the current one.
+
+    Args:
+        activations: The activations. Only those marked as `evidence` become rows.
+        exposure: The result of `compute_exposure`.
+        min_overlaps: Effective overlaps from which a co-runner gets a cluster-wide concurrency column.
+        include_empty: Whether to yield functions that have no rows.
+        cluster: If `activations` is only part of a cluster: the events of the whole cluster, and the index that each
+            activation has in them.
+
+    Yields:
+        A design, and the positions of its rows in `activations`.
     """
-    passed = len(runs) if cluster is None else min(len(cluster[0].function), _AMONG * len(runs))
-    most = max(_VALUES, _VALUES_OF_RUN * passed)
-    parts, room = _parts(_alone(runs, exposure, include_empty), min_overlaps, most), Recycled(most)
-    places = None if cluster is None else cluster[1]
+    if cluster is None:
+        events = build_events(activations.function, activations.start, activations.end, len(activations.functions))
+        cluster_index = None
+    else:
+        events, cluster_index = cluster
+    n_activations = min(len(events.function), _MAX_CLUSTER_FACTOR * len(activations))
+    max_values = max(_BATCH_VALUES, _BATCH_VALUES_PER_ACTIVATION * n_activations)
+    batches = _batch(_iter_local_designs(activations, exposure, include_empty), min_overlaps, max_values)
 
-    def following(known: ClusterEvents) -> deque[tuple[VictimDesign, Ints]]:
-        return deque(_around(known, next(parts, []), places, room))
+    def prepare_batch() -> deque[tuple[VictimDesign, Ints]]:
+        return deque(_add_concurrency(events, next(batches, []), cluster_index))
 
-    with ThreadPoolExecutor(1) as ahead:
-        known = (
-            build_events(runs.function, runs.start, runs.end, len(runs.functions)) if cluster is None else cluster[0]
-        )
-        waiting = ahead.submit(following, known)
-        while found := waiting.result():
-            waiting = ahead.submit(following, known)
-            while found:
-                yield found.popleft()
-
-
-def _parts(given: Iterable[tuple[VictimDesign, Ints]], least: float, most: int) -> Iterator[list[_Waiting]]:
-    """Yield the victims that are swept together, of *most* values."""
-    waiting, values = list[_Waiting](), 0
-    for found, rows in given:
-        met, _ = count_overlaps(found)
-        columns = np.flatnonzero((met >= least) & (met > 0))
-        values += len(rows) * len(columns)
-        if waiting and values > most:
-            yield waiting
-            waiting, values = [], len(rows) * len(columns)
-        waiting.append((found, rows, columns))
-    if waiting:
-        yield waiting
+    with ThreadPoolExecutor(1) as background:
+        next_batch = background.submit(prepare_batch)
+        while batch := next_batch.result():
+            next_batch = background.submit(prepare_batch)
+            while batch:
+                yield batch.popleft()
 
 
-def _around(
-    known: ClusterEvents, some: Sequence[_Waiting], places: Ints | None, room: Recycled
-) -> Iterator[tuple[VictimDesign, Ints]]:
-    """Yield designs and their runs, given with the functions that they met, with the concurrencies of these;
-    *places*, if any, are which activations the runs are."""
-    if not some:
-        return
-    rows = np.concatenate([rows for _, rows, _ in some])
-    met = ConcurrencyQuery(
-        rows if places is None else places[rows],
-        np.repeat(np.arange(len(some)), [len(rows) for _, rows, _ in some]),
-        np.concatenate([[0], np.cumsum([len(columns) for *_, columns in some])]),
-        np.concatenate([columns for *_, columns in some]),
-    )
-    everywhere, beside = sweep_concurrency(known, met, room)
-    row = at = 0
-    for found, rows, columns in some:
-        n, c = len(rows), len(columns)
-        around = ClusterConcurrency(everywhere[row : row + n], columns, beside[at : at + n * c].reshape(n, c))
-        yield replace(found, around=around), rows
-        row, at = row + n, at + n * c
-
-
-def _alone(runs: Activations, exposure: Exposure, every: bool) -> Iterator[tuple[VictimDesign, Ints]]:
-    """Yield designs without concurrencies, and which runs they are of."""
-    line = _lines(exposure, len(runs))
-    by_victim, offsets = group_by_code(
-        np.where(runs.evidence & (line >= 0), runs.function + 1, 0).astype(np.int32, copy=False)
-    )
-    for code in range(len(runs.functions)) if every else np.flatnonzero(np.diff(offsets[1:])).tolist():
-        some = by_victim[offsets[code + 1] : offsets[code + 2]] if code + 2 < len(offsets) else by_victim[:0]
-        yield build_design(code, runs, exposure, line[some]), some.astype(np.int64)
-
-
-def _lines(exposure: Exposure, runs: int) -> Ids:
-    """Return which row of an exposure each of so many runs has, -1: none."""
-    found = np.full(runs, -1, np.int32)
-    found[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
-    return found
-
-
-def build_design(victim: int, runs: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:
-    """Return what the *rows* of an exposure (k,), in order of its runs, say of one *victim*."""
-    indptr, indices, values, ending = _take_csr_rows(
-        rows, exposure.indptr, exposure.indices, exposure.values, exposure.ending
-    )
-    own = exposure.rows[rows].astype(np.int64)
+def build_design(victim: int, activations: Activations, exposure: Exposure, rows: Ids) -> VictimDesign:
+    """Build one victim's design matrix from the given rows of `exposure`, without cluster-wide concurrency."""
+    indptr, entries = take_csr_rows(rows, exposure.indptr)
+    selected = exposure.rows[rows].astype(np.int64)
     return VictimDesign(
         victim=victim,
-        functions=len(runs.functions),
-        execution=runs.execution[own],
-        start=runs.start[own] / 1e6,
-        end=runs.end[own] / 1e6,
-        cold=runs.cold[own],
-        node=runs.node[own].astype(np.int64),
-        node_type=runs.node_type[own].astype(np.int64),
+        functions=len(activations.functions),
+        execution=activations.execution[selected],
+        start=activations.start[selected] / 1e6,
+        end=activations.end[selected] / 1e6,
+        cold=activations.cold[selected],
+        node=activations.node[selected].astype(np.int64),
+        node_type=activations.node_type[selected].astype(np.int64),
         indptr=indptr,
-        indices=indices.astype(np.int64),
-        values=values,
-        ending=ending,
-        throttled=None if runs.throttled is None else runs.throttled[own],
-        pressure=None if runs.pressure is None else runs.pressure[own],
-        version=_recode_versions(runs.version[own]),
+        indices=exposure.indices[entries].astype(np.int64),
+        values=exposure.values[entries],
+        ending=exposure.ending[entries],
+        throttled=None if activations.throttled is None else activations.throttled[selected],
+        pressure=None if activations.pressure is None else activations.pressure[selected],
+        version=_recode_versions(activations.version[selected]),
     )
 
 
 def select_rows(design: VictimDesign, rows: Ints) -> VictimDesign:
-    """Return the evidence of some *rows* (k,) of a design, ascending; what follows each other is not copied."""
+    """Return the design restricted to the given ascending rows. A contiguous range is not copied."""
     first, last = (int(rows[0]), int(rows[-1]) + 1) if len(rows) else (0, 0)
-    low, high = design.indptr[first], design.indptr[last]
-    indptr, indices, values = design.indptr[first : last + 1] - low, design.indices[low:high], design.values[low:high]
-    ending = NO_END_COUNTS if design.ending is None else design.ending[low:high]
-    chosen: slice | Ints = slice(first, last)
-    if last - first > len(rows):
-        own = (rows - first).astype(np.int32)
-        indptr, columns, values, ending = _take_csr_rows(own, indptr, indices.astype(np.int32), values, ending)
-        indices, chosen = columns.astype(np.int64), rows
-    names = ("execution", "start", "end", "cold", "node", "node_type", "throttled", "pressure", "version")
-    told: dict[str, Any] = {name: column[chosen] for name in names if (column := getattr(design, name)) is not None}
-    if (around := design.around) is not None:
-        told["around"] = ClusterConcurrency(around.total[chosen], around.columns, around.per_function[chosen])
+    selected: slice | Ints
+    entries: slice | Ints
+    if last - first == len(rows):
+        selected, entries = slice(first, last), slice(design.indptr[first], design.indptr[last])
+        indptr = design.indptr[first : last + 1] - design.indptr[first]
+    else:
+        selected = rows
+        indptr, entries = take_csr_rows(rows, design.indptr)
+    changes: dict[str, Any] = {
+        name: column[selected] for name in _ROW_FIELDS if (column := getattr(design, name)) is not None
+    }
+    if (cluster := design.around) is not None:
+        changes["around"] = replace(
+            cluster, total=cluster.total[selected], per_function=cluster.per_function[selected]
+        )
     if design.ending is not None:
-        told["ending"] = ending
-    return replace(design, indptr=indptr, indices=indices, values=values, **told)
+        changes["ending"] = design.ending[entries]
+    return replace(design, indptr=indptr, indices=design.indices[entries], values=design.values[entries], **changes)
 
 
-def sample_after_start(runs: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:
-    """Return the pod's first sample of *metric* after the start of each run (n,), NaN where none came within two
-    steps."""
-    own = usage.filter(pc.equal(usage["metric"], metric))
-    if own.num_rows == 0 or len(runs) == 0:
+def _iter_local_designs(
+    activations: Activations, exposure: Exposure, include_empty: bool
+) -> Iterator[tuple[VictimDesign, Ints]]:
+    """Yield designs without cluster-wide concurrency, and the positions of their rows in `activations`."""
+    exposure_row = np.full(len(activations), -1, np.int32)
+    exposure_row[exposure.rows] = np.arange(len(exposure.rows), dtype=np.int32)
+    # Activations that are not training rows go into an extra group after the last function.
+    n_functions = len(activations.functions)
+    order, offsets = group_by_code(
+        np.where(activations.evidence & (exposure_row >= 0), activations.function, n_functions)
+    )
+    for victim in range(n_functions):
+        rows = order[offsets[victim] : offsets[victim + 1]] if victim + 1 < len(offsets) else order[:0]
+        if include_empty or len(rows):
+            yield build_design(victim, activations, exposure, exposure_row[rows]), rows.astype(np.int64)
+
+
+def _batch(
+    designs: Iterable[tuple[VictimDesign, Ints]], min_overlaps: float, max_values: int
+) -> Iterator[list[_PendingDesign]]:
+    """Group designs into batches that need at most `max_values` concurrency values, or contain a single design."""
+    batch, n_values = list[_PendingDesign](), 0
+    for design, rows in designs:
+        overlaps = np.bincount(design.indices, design.values)
+        columns = np.flatnonzero((overlaps >= min_overlaps) & (overlaps > 0))
+        if batch and n_values + len(rows) * len(columns) > max_values:
+            yield batch
+            batch, n_values = [], 0
+        batch.append(_PendingDesign(design, rows, columns))
+        n_values += len(rows) * len(columns)
+    if batch:
+        yield batch
+
+
+def _add_concurrency(
+    events: ClusterEvents, batch: Sequence[_PendingDesign], cluster_index: Ints | None
+) -> Iterator[tuple[VictimDesign, Ints]]:
+    if not batch:
+        return
+    all_rows = np.concatenate([pending.rows for pending in batch])
+    query = ConcurrencyQuery(
+        activation=all_rows if cluster_index is None else cluster_index[all_rows],
+        victim=np.repeat(np.arange(len(batch)), [len(pending.rows) for pending in batch]),
+        offsets=np.cumsum([0, *(len(pending.columns) for pending in batch)]),
+        columns=np.concatenate([pending.columns for pending in batch]),
+    )
+    total, per_function = sweep_concurrency(events, query)
+    for design, rows, columns in batch:
+        own_total, total = np.split(total, [len(rows)])
+        own_values, per_function = np.split(per_function, [len(rows) * len(columns)])
+        concurrency = ClusterConcurrency(own_total, columns, own_values.reshape(len(rows), len(columns)))
+        yield replace(design, around=concurrency), rows
+
+
+def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:
+    """Return each activation's sample of a metric, NaN if it has none, or None if the metric has no samples."""
+    samples = usage.filter(pc.equal(usage["metric"], metric))
+    if samples.num_rows == 0 or len(activations) == 0:
         return None
-    pod = to_codes(own["name"], runs.pods)
-    order = np.lexsort((to_micros(own["at"]), pod))
-    pod, at, value = pod[order], to_micros(own["at"])[order], to_floats(own["value"])[order]
-    found = np.full(len(runs), np.nan)
-    first = np.searchsorted(pod, np.arange(len(runs.pods) + 1))
-    by_pod, offsets = group_by_code(runs.pod + 1)
-    for k in range(len(runs.pods)):
-        if first[k] < first[k + 1] and k + 2 < len(offsets):
-            mine = by_pod[offsets[k + 1] : offsets[k + 2]]
-            row = first[k] + np.searchsorted(at[first[k] : first[k + 1]], runs.start[mine], side="right")
-            row = np.minimum(row, first[k + 1] - 1)
-            inside = (at[row] > runs.start[mine]) & (at[row] <= runs.start[mine] + 2 * step)
-            found[mine[inside]] = value[row[inside]]
-    return found
+    pod, time = to_codes(samples["name"], activations.pods), to_micros(samples["at"])
+    order = np.lexsort((time, pod))
+    pod, time, value = pod[order], time[order], to_floats(samples["value"])[order]
+    start = activations.start
+    row = np.minimum(search_in_groups(pod, time, activations.pod, start, "right"), len(pod) - 1)
+    same_pod = (pod[row] == activations.pod) & (activations.pod >= 0)
+    return np.where(same_pod & (time[row] > start) & (time[row] <= start + 2 * step), value[row], np.nan)
 
 
 def _recode_versions(version: Ints) -> Ints | None:
-    """Return codes of the versions of one function, 0 that of the last run, or None where there is one."""
+    """Number one function's versions so that the last activation has version 0. Return None for a single version."""
     if not len(version) or (version == version[0]).all():
         return None
-    present, code = np.unique(version, return_inverse=True)
-    code = code.reshape(-1).astype(np.int64)
-    newest: Ints = (code - code[-1]) % len(present)
-    return newest
-
-
-@jit
-def _take_csr_rows(
-    rows: Ids, indptr: Ints, indices: Ids | Counts, values: Floats, ending: Counts
-) -> tuple[Ints, Ids, Floats, Counts]:
-    """Copy *rows* of a sparse matrix, each in order of columns: that of a sweep depends on what ran long before.
-    *ending* is [0] where it is not known."""
-    starts = np.zeros(len(rows) + 1, np.int64)
-    first = np.empty(len(rows), np.int64)
-    for r in range(len(rows)):
-        first[r] = indptr[rows[r]]
-        starts[r + 1] = starts[r] + indptr[rows[r] + 1] - first[r]
-    columns = np.empty(starts[-1], np.int32)
-    taken = np.empty(starts[-1], np.float64)
-    known = len(ending) > 0
-    last = np.empty(starts[-1] if known else 0, np.uint16)
-    source = np.zeros(starts[-1] + 1, np.int64)  # by how much further each entry lies than the one before
-    for r in range(len(rows)):
-        source[starts[r]] += first[r] - starts[r]
-        source[starts[r + 1]] -= first[r] - starts[r]
-    further = 0
-    for k in range(len(columns)):  # one loop whose course is foreseen: many are on their way from memory at once
-        further += source[k]
-        at = np.uint64(k + further)
-        columns[k], taken[k] = indices[at], values[at]
-        if known:
-            last[k] = ending[at]
-    for r in range(len(rows)):
-        for k in range(starts[r] + 1, starts[r + 1]):
-            to, column, value, number = k, columns[k], taken[k], last[k] if known else np.uint16(0)
-            while to > starts[r] and columns[to - 1] > column:
-                columns[to], taken[to] = columns[to - 1], taken[to - 1]
-                if known:
-                    last[to] = last[to - 1]
-                to -= 1
-            columns[to], taken[to] = column, value
-            if known:
-                last[to] = number
-    return starts, columns, taken, last
+    versions, code = np.unique(version, return_inverse=True)
+    recoded: Ints = (code - code[-1]) % len(versions)
+    return recoded

@@ -1,48 +1,45 @@
-"""Who ran beside whom, for how long: one sort and one sweep a node, no comparison of pairs.
+"""Exposure: how much each activation overlapped with other functions on its node.
 
-The exposure E[i, b] is the time-averaged number of *other* activations of function b on the same node while
-activation i ran. With I_b(t) the integral over time of the number of running activations of b, it is
-(I_b(end) - I_b(start)) / (end - start), less one for the activation's own function. The sweep keeps I_b of each
-function as a list of breakpoints, and the functions in the order in which they were last seen running: when an
-activation ends, exactly the functions that ran beside it are visited, and I_b(start) is found by galloping back from
-the newest breakpoint. In all O(n log n + non-zeros * log k), k the breakpoints of one function during one run.
+The exposure E[i, b] is the time-averaged number of other activations of function b on the same node while activation
+i ran. Let I_b(t) be the integral of the number of running activations of b. Then::
 
-Runs are half-open, [start, end): touching is no overlap. A run of zero length counts who is running at that instant
-and adds nothing to anybody; an end before the start (clocks) is taken as zero length. A run without an end is cut at
-the horizon: a co-runner until then, with a row that says what it met so far; whether that row is evidence is for the
-caller to say. Integrals are exact (int64 microseconds), so no value depends on the order of the input.
+    E[i, b] = (I_b(end_i) - I_b(start_i)) / (end_i - start_i)
+
+minus one if b is the activation's own function. One sweep over a node's events computes all of its rows without
+comparing pairs of activations. The integrals are integer microseconds, so results do not depend on the input order.
+
+Intervals are half-open, so activations that only touch do not overlap. An activation of zero length counts the
+activations that run at that instant and adds to no other row. An end before the start is treated as zero length.
 """
 
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import pairwise
 
 import numpy as np
+from scipy import sparse
 
 from featurestore.array_types import OPEN_END, Counts, Floats, Ids, Ints
-from featurestore.features.exposure_jit import advance, counted, grouped, prepare
-from featurestore.numeric.jit import jit
+from featurestore.features import exposure_jit
+from featurestore.features.grouping import expand_ranges, group_by_code
 
-#: Times may lie this far apart (microseconds; 36,000 years), so that no sum of theirs overflows.
-_REACH = 1 << 60
-#: Of fewer activations one thread is as fast.
-_FEW = 100_000
-#: The codes of so many functions take two bytes each.
-_SHORT = 1 << 16
-#: Room for so many non-zeros an activation is asked for at once. What is never written takes no memory, and to grow
-#: an array clears it, in small pages and with the interpreter's lock held.
-_ROOM = 6
+#: Longest supported time span in microseconds (36,000 years). Longer spans could overflow.
+_MAX_SPAN_US = 1 << 60
+#: First guess for the number of non-zero entries per row. Untouched pages of a buffer use no memory.
+_ENTRIES_PER_ROW = 32
 
 
 @dataclass(frozen=True, slots=True)
 class Exposure:
-    """Sparse rows, one an activation: E[rows[r], indices[k]] = values[k] for indptr[r] <= k < indptr[r + 1].
+    """Exposure matrix in CSR format, with one row per activation and one column per function.
 
-    *rows* int32 (n,) says which activation of the input a row speaks of: nodes in order of their code, and within
-    a node in order of the activations' ends. *indptr* int64 (n + 1,), *indices* function codes, uint16
-    where all are below 65,536 and else int32, *values* float64, all greater than zero; within a row the functions
-    stand in no particular order. *ending* uint16 is how many of the function, the activation itself apart, ran right
-    before it ended.
+    Attributes:
+        rows: The input activation that each row describes. Rows are ordered by node, then by end time.
+        indptr: Row boundaries, shape (n_rows + 1,).
+        indices: Function of each entry, ascending within a row. The type is uint16 if all functions fit into it.
+        values: Exposure of each entry, greater than zero.
+        ending: Number of other activations of the entry's function that ran just before the row's activation ended.
     """
 
     rows: Ids
@@ -62,127 +59,124 @@ def sweep_exposure(
     horizon: int | None = None,
     threads: int = 1,
 ) -> Exposure:
-    """Return the exposure of every activation to every function on its own node.
+    """Compute the exposure of every activation to every function on its node.
 
-    All arrays (n,), in any order: *node* and *function* are codes from 0, *function* less than *functions*; *start*
-    and *end* are microseconds, *end* `OPEN` where a run has none. *horizon* is where the window of the data ends;
-    default: the last time in it. Nodes are swept by so many *threads*, which change nothing of the answer. Memory
-    beside the input: 12 bytes a non-zero (14 of more than 65,536 functions), as much again of the part of a thread,
-    16 an activation, and about 100 an activation of a thread's largest node; addresses for `_ROOM` non-zeros an
-    activation at least. Raises `ValueError` for arrays that do not fit together.
+    Args:
+        node: Node code of each activation, shape (n_activations,). Activations may be in any order.
+        start: Start times in microseconds.
+        end: End times in microseconds, or `OPEN_END`.
+        function: Function codes.
+        functions: Number of functions.
+        horizon: Time at which open activations are cut off. Defaults to the latest time in the input.
+        threads: Number of nodes to process concurrently. It does not affect the result.
+
+    Raises:
+        ValueError: If the arrays differ in length or a value is out of range.
     """
-    _check(node, start, end, function, functions)
-    end = close_open_ends(start, end, horizon)
-    members, offsets = group_by_code(node)
+    _validate(node, start, end, function, functions)
+    end = _close_open_ends(start, end, horizon)
+    order, offsets = group_by_code(node)
 
-    def swept(nodes: Ints) -> _Growing:
-        n = int(nodes[-1] - nodes[0])
-        out = _Growing(n, _ROOM * (n if nodes[0] else len(start)), functions)  # the first takes all others' rows
-        local = np.full(functions, -1, np.int32)
-        for first, last in pairwise(nodes):
-            if first < last:
-                state = prepare(members[first:last], start, end, function, local)
-                while not advance(*state, out.indices, out.values, out.ending, out.indptr, out.rows, out.cursor):
-                    out.grow()
-        return out
+    def sweep(members: Ids) -> Exposure:
+        return _sweep_node(members, start[members], end[members], function[members], functions)
 
-    if threads == 1 or len(start) < _FEW:
-        return swept(offsets).finished()
-    cuts = np.searchsorted(offsets, np.arange(1, threads) * len(start) // threads)
-    cuts = np.unique([0, *cuts, len(offsets) - 1])
-    with ThreadPoolExecutor(threads, "sweeps") as pool:
-        first, *others = [pool.submit(swept, offsets[cut : until + 1]) for cut, until in pairwise(cuts.tolist())]
-        whole = first.result()
-        for each in others:
-            whole.append(each.result())
-    return whole.finished()
+    nodes = [order[first:last] for first, last in pairwise(offsets) if first < last]
+    with ThreadPoolExecutor(threads, "exposure") as pool:
+        parts = deque(pool.map(sweep, nodes) if threads > 1 else map(sweep, nodes))
+    return _concatenate(parts, functions)
 
 
-def group_by_code(code: Ids) -> tuple[Ids, Ints]:
-    """Return the stable order that groups equal codes, int32 (n,), and where each group starts, (max + 2,)."""
-    groups = int(code.max(initial=-1)) + 1
-    offsets = np.zeros(groups + 1, np.int64)
-    np.cumsum(counted(code, groups), out=offsets[1:])
-    return grouped(code, offsets.copy()), offsets
+def take_csr_rows(rows: Ids | Ints, indptr: Ints) -> tuple[Ints, Ints]:
+    """Return the row boundaries of a selection of CSR rows, and the positions of their entries in the source."""
+    first = indptr[rows]
+    lengths = indptr[rows + 1] - first
+    return np.concatenate([[0], np.cumsum(lengths)]), expand_ranges(first, lengths)
 
 
-def close_open_ends(start: Ints, end: Ints, horizon: int | None = None) -> Ints:
-    """Return *end* with `OPEN` replaced by the horizon (default: the last time given), never before the start."""
-    missing = end == OPEN_END
-    if not missing.any():
-        return end
-    if horizon is None:
-        horizon = int(np.maximum(start, np.where(missing, start, end)).max())
-    return np.where(missing, np.maximum(start, horizon), end)
-
-
-def effective_overlaps(exposure: Exposure, function: Ids, functions: int) -> Floats:
-    """Return N[a, b], the sum of E over the activations of a: (functions, functions).
-
-    An activation that must not count is left out by giving it the function -1.
-    """
-    total = np.zeros((functions, functions))
-    _add_up(exposure.rows, exposure.indptr, exposure.indices, exposure.values, function, total)
-    return total
-
-
-def _check(node: Ids, start: Ints, end: Ints, function: Ids, functions: int) -> None:
+def _validate(node: Ids, start: Ints, end: Ints, function: Ids, functions: int) -> None:
     if not len(node) == len(start) == len(end) == len(function):
         raise ValueError("node, start, end and function differ in length")
     if len(start) == 0:
         return
     if int(function.min()) < 0 or int(function.max()) >= functions or int(node.min()) < 0:
-        raise ValueError("a code of node or function is outside its range")
-    if int(start.max()) - int(start.min()) > _REACH:
-        raise ValueError("start times lie too far apart")
+        raise ValueError("a node code or function code is out of range")
+    if int(start.max()) - int(start.min()) > _MAX_SPAN_US:
+        raise ValueError("start times are too far apart")
 
 
-def _codes(n: int, functions: int) -> Ids | Counts:
-    return np.empty(n, np.uint16) if functions <= _SHORT else np.empty(n, np.int32)
+def _close_open_ends(start: Ints, end: Ints, horizon: int | None) -> Ints:
+    is_open = end == OPEN_END
+    if not is_open.any():
+        return end
+    if horizon is None:
+        horizon = int(np.maximum(start, np.where(is_open, start, end)).max())
+    return np.where(is_open, np.maximum(start, horizon), end)
 
 
-class _Growing:
-    """The output, grown in place, so that the large arrays are never held twice."""
-
-    def __init__(self, n: int, room: int, functions: int) -> None:
-        self.rows = np.empty(n, np.int32)
-        self.indptr = np.zeros(n + 1, np.int64)
-        self.indices = _codes(room, functions)
-        self.values = np.empty(room, np.float64)
-        self.ending = np.empty(room, np.uint16)
-        self.cursor = np.zeros(3, np.int64)  # rows written, non-zeros written, room that the next row needs
-
-    def grow(self) -> None:
-        """Make room for the next row: twice as much while it is little, a little more when it is much."""
-        room = len(self.indices)
-        self._resize(room + max(room // 128, int(self.cursor[2]), min(room, 1 << 20)))
-
-    def finished(self) -> Exposure:
-        """Return the rows, the unused room given back."""
-        self._resize(int(self.cursor[1]))
-        return Exposure(self.rows, self.indptr, self.indices, self.values, self.ending)
-
-    def append(self, other: "_Growing") -> None:
-        """Put the rows of *other* behind these."""
-        rows, own = (int(each.cursor[0]) for each in (self, other))
-        found, more = (int(each.cursor[1]) for each in (self, other))
-        self._resize(max(found + more, len(self.indices)))
-        for name in ("indices", "values", "ending"):
-            getattr(self, name)[found : found + more] = getattr(other, name)[:more]
-        self.rows = np.concatenate([self.rows[:rows], other.rows[:own]])
-        self.indptr = np.concatenate([self.indptr[: rows + 1], other.indptr[1 : own + 1] + found])
-        self.cursor[:2] = rows + own, found + more
-
-    def _resize(self, room: int) -> None:
-        self.indices.resize(room, refcheck=False)
-        self.values.resize(room, refcheck=False)
-        self.ending.resize(room, refcheck=False)
+def _index_type(functions: int) -> type[np.uint16 | np.int32]:
+    return np.uint16 if functions <= 1 << 16 else np.int32
 
 
-@jit
-def _add_up(rows: Ids, indptr: Ints, indices: Ids | Counts, values: Floats, function: Ids, total: Floats) -> None:
-    for r in range(len(rows)):
-        victim = function[rows[r]]
-        if victim >= 0:
-            for k in range(indptr[r], indptr[r + 1]):
-                total[victim, indices[k]] += values[k]
+def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, functions: int) -> Exposure:
+    """Compute the rows of one node. All arrays contain only that node's activations."""
+    start, end = start - start.min(), end - start.min()
+    lasting, instant = np.flatnonzero(end > start), np.flatnonzero(end <= start)
+
+    # The sort is stable, so at equal times ends come first, then starts, then activations of zero length.
+    time = np.concatenate([end[lasting], start[lasting], start[instant]])
+    order = np.argsort(time, kind="stable")
+    activation = np.concatenate([lasting, lasting, instant])[order]
+    step = np.repeat([-1, 1, 0], [len(lasting), len(lasting), len(instant)])[order]
+    events = (time[order], step, function[activation].astype(np.int32, copy=False), start[activation])
+
+    n_breakpoints = 1 + 2 * np.bincount(function[lasting], minlength=functions)
+    oldest = np.cumsum(n_breakpoints) - n_breakpoints
+    breakpoints = np.empty((n_breakpoints.sum(), 3), np.int64)
+    breakpoints[oldest] = -1, 0, 0
+    # At first the two sentinels point at each other, and every function points at itself.
+    links = np.append(np.arange(functions), [functions + 1, functions])
+
+    indptr = np.zeros(len(members) + 1, np.int64)
+    capacity = _ENTRIES_PER_ROW * len(members)
+    while True:
+        indices, values, ending = np.empty(capacity, np.int32), np.empty(capacity), np.empty(capacity, np.uint16)
+        if exposure_jit.sweep_node(
+            *events, breakpoints, oldest, oldest.copy(), links.copy(), links.copy(), indptr, indices, values, ending
+        ):
+            break
+        capacity *= 4
+
+    # The kernel's order within a row depends on earlier activations. Sorting makes later sums reproducible.
+    size = indptr[-1]
+    positions = sparse.csr_array((np.arange(size), indices[:size], indptr), shape=(len(members), functions))
+    positions.sort_indices()
+    return Exposure(
+        rows=members[activation[step <= 0]],
+        indptr=indptr,
+        indices=positions.indices.astype(_index_type(functions)),
+        values=values[positions.data],
+        ending=ending[positions.data],
+    )
+
+
+def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:
+    """Stack the parts, and release each after copying it so that the matrix is never in memory twice."""
+    n_rows, n_entries = sum(len(part.rows) for part in parts), sum(len(part.values) for part in parts)
+    stacked = Exposure(
+        rows=np.empty(n_rows, np.int32),
+        indptr=np.zeros(n_rows + 1, np.int64),
+        indices=np.empty(n_entries, _index_type(functions)),  # type: ignore[arg-type]
+        values=np.empty(n_entries),
+        ending=np.empty(n_entries, np.uint16),
+    )
+    row = entry = 0
+    while parts:
+        part = parts.popleft()
+        rows, entries = slice(row, row + len(part.rows)), slice(entry, entry + len(part.values))
+        stacked.rows[rows] = part.rows
+        stacked.indptr[1:][rows] = entry + part.indptr[1:]
+        stacked.indices[entries] = part.indices
+        stacked.values[entries] = part.values
+        stacked.ending[entries] = part.ending
+        row, entry = rows.stop, entries.stop
+    return stacked

@@ -1,7 +1,7 @@
-"""The usage series of pods: which pod's life a sample belongs to, and the step of time that it speaks of.
+"""Match usage samples to pod placements, and find the interval that each sample covers.
 
-A sample at t is the mean over the step that ends at t (of memory: the working set of that step). The step begins a
-step before t, or at the pod's previous sample where that is nearer.
+A sample at time t is the mean over the step that ends at t. The interval starts one step earlier, or at the pod's
+previous sample if that is later.
 """
 
 from typing import NamedTuple
@@ -11,10 +11,18 @@ import pyarrow as pa
 
 from featurestore.array_types import OPEN_END, Floats, Ints
 from featurestore.arrow import TIME, to_codes, to_floats, to_micros, unique_strings
+from featurestore.features.grouping import expand_ranges
 
 
 class PodSamples(NamedTuple):
-    """Samples of pods: those of pod i are offsets[i]:offsets[i + 1], by time; *value* is the mean of (begin, end]."""
+    """One time series per pod.
+
+    Attributes:
+        offsets: Pod ``p`` has the samples ``offsets[p]:offsets[p + 1]``, in order of time.
+        begin: Start of each sample's interval in microseconds.
+        end: End of each sample's interval.
+        value: Mean over the interval.
+    """
 
     offsets: Ints
     begin: Ints
@@ -23,47 +31,45 @@ class PodSamples(NamedTuple):
 
 
 def join_usage_to_pods(placements: pa.Table, usage: pa.Table) -> tuple[Ints, Ints]:
-    """Return the rows of *usage* and of *placements* that have the same namespace and pod name, each way of pairing.
-
-    O((usage + placements) log placements), without a copy of any text.
-    """
-    names = unique_strings(placements["pod"])
-    namespaces = unique_strings(placements["namespace"])
+    """Join samples and placements on namespace and pod name, and return the matching (usage, placement) rows."""
+    names, namespaces = unique_strings(placements["pod"]), unique_strings(placements["namespace"])
     if usage.num_rows == 0 or len(names) == 0:
         return np.empty(0, np.int64), np.empty(0, np.int64)
     name, namespace = to_codes(usage["name"], names), to_codes(usage["namespace"], namespaces)
     rows = np.flatnonzero((name >= 0) & (namespace >= 0))
-    wanted = namespace[rows].astype(np.int64) * len(names) + name[rows]
-    key = to_codes(placements["namespace"], namespaces).astype(np.int64) * len(names) + to_codes(
-        placements["pod"], names
-    )
-    order = np.argsort(key, kind="stable")
-    first = np.searchsorted(key[order], wanted)
-    number = np.searchsorted(key[order], wanted, side="right") - first
-    within = np.arange(number.sum()) - np.repeat(np.cumsum(number) - number, number)
-    return np.repeat(rows, number), order[np.repeat(first, number) + within]
+    sample_key = namespace[rows].astype(np.int64) * len(names) + name[rows]
+    pod_key = to_codes(placements["namespace"], namespaces).astype(np.int64) * len(names)
+    pod_key += to_codes(placements["pod"], names)
+    order = np.argsort(pod_key, kind="stable")
+    first = np.searchsorted(pod_key[order], sample_key)
+    matches = np.searchsorted(pod_key[order], sample_key, side="right") - first
+    return np.repeat(rows, matches), order[expand_ranges(first, matches)]
 
 
 def build_pod_samples(placements: pa.Table, usage: pa.Table | None, step: int) -> PodSamples:
-    """Return the samples (*usage*: namespace, name, at, value) of each of the *placements*, by placement and time.
+    """Build the time series of each placement.
 
-    Of a pod that ended the last step counts as well. Values of one pod at one time, of several metrics, are added.
+    Args:
+        placements: Pod placements. A pod's series includes the step in which it ended.
+        usage: Samples with the columns namespace, name, at and value. Values of one pod at the same time are added.
+        step: Sampling interval in microseconds.
     """
-    pods = placements.num_rows
-    if usage is None or usage.num_rows == 0 or pods == 0:
-        return PodSamples(np.zeros(pods + 1, np.int64), np.empty(0, np.int64), np.empty(0, np.int64), np.empty(0))
-    row, placement = join_usage_to_pods(placements, usage)
-    at = to_micros(usage["at"])[row]
-    until = to_micros(placements["ended"])
-    until = np.where(until == OPEN_END, OPEN_END, np.minimum(until, OPEN_END - step) + step)
-    alive = (at > to_micros(placements["started"].cast(TIME))[placement]) & (at <= until[placement])
-    row, placement, at = row[alive], placement[alive], at[alive]
-    order = np.lexsort((row, at, placement))
-    placement, at, value = placement[order], at[order], to_floats(usage["value"])[row[order]]
-    new = np.flatnonzero((np.diff(placement, prepend=-1) != 0) | (np.diff(at, prepend=0) != 0))
-    placement, at = placement[new], at[new]
-    value = np.add.reduceat(value, new) if len(new) else value
-    begin = at - step
-    same = np.flatnonzero(placement[1:] == placement[:-1]) + 1
-    begin[same] = np.maximum(begin[same], at[same - 1])
-    return PodSamples(np.searchsorted(placement, np.arange(pods + 1)), begin, at, value)
+    n_pods = placements.num_rows
+    if usage is None or usage.num_rows == 0 or n_pods == 0:
+        return PodSamples(np.zeros(n_pods + 1, np.int64), np.empty(0, np.int64), np.empty(0, np.int64), np.empty(0))
+    row, pod = join_usage_to_pods(placements, usage)
+    time = to_micros(usage["at"])[row]
+    last_sample = np.minimum(to_micros(placements["ended"]), OPEN_END - step) + step
+    alive = (time > to_micros(placements["started"].cast(TIME))[pod]) & (time <= last_sample[pod])
+    row, pod, time = row[alive], pod[alive], time[alive]
+
+    order = np.lexsort((row, time, pod))
+    pod, time, value = pod[order], time[order], to_floats(usage["value"])[row[order]]
+    first = np.flatnonzero((np.diff(pod, prepend=-1) != 0) | (np.diff(time, prepend=0) != 0))
+    pod, time = pod[first], time[first]
+    value = np.add.reduceat(value, first) if len(first) else value
+
+    begin = time - step
+    has_previous = np.flatnonzero(pod[1:] == pod[:-1]) + 1
+    begin[has_previous] = np.maximum(begin[has_previous], time[has_previous - 1])
+    return PodSamples(np.searchsorted(pod, np.arange(n_pods + 1)), begin, time, value)

@@ -1,41 +1,55 @@
-"""What each activation used and where it ran, from where it was placed and its pod's own series.
+"""Estimate the resources that each activation used, from the usage samples of its pod.
 
-A sample says what a pod used over the step that ends at it. All of that is the runs' that the pod served in the
-step: it is shared among them in proportion to how long each ran in the step, and a run's use is the sum of its
-shares. So the uses of a step's runs add up to what the pod used, and a pod's idling is its runs' as well.
+A sample is a pod's usage over one step. It is divided among the pod's activations in proportion to how long each ran
+in that step, so the shares add up to the pod's usage, including its idle usage.
 
-A run whose node is certain but not its pod may have been served by any pod of its function there. In a step that
-such a run touches, the function's pods on that node are taken together: what they used is shared among all runs of
-the function there. The pods' samples are on one grid of time, as one range query gives them.
+An activation whose node is certain but whose pod is not may have run in any pod of its pool, which means the pods of
+its function on that node. In the steps that it touches, the usage of the whole pool is divided among all activations
+of the pool. This assumes that all pods are sampled on the same time grid, as they are by one range query.
 
-Memory is no rate: it is the mean working set over the run, of the pod, or of one of the pods where it is not
-certain which. What the samples do not cover from the start of a run to its end is not known, metric by metric.
+Memory is a level, not a rate: an activation gets the mean working set of its pod, or of an average pod of its pool.
+A metric is unknown if its samples do not cover the whole activation.
 """
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import OPEN_END, Floats, Ints
-from featurestore.arrow import TIME, to_codes, to_floats, to_mask, to_micros, unique_strings
+from featurestore.array_types import OPEN_END, Floats, Ints, Mask
+from featurestore.arrow import TIME, from_floats, to_codes, to_floats, to_mask, to_micros, unique_strings
+from featurestore.features.grouping import expand_ranges, join_as_of, search_in_groups
 from featurestore.features.pod_series import PodSamples, build_pod_samples
 from featurestore.features.profiles import AMOUNT_METRICS
-from featurestore.numeric.jit import jit
 from featurestore.schemas import RESOURCE_USAGE
 
-Mask = npt.NDArray[np.bool_]
-
-#: The usage that makes up each amount.
-_AMOUNTS: Mapping[str, str] = {
+#: The key in `AMOUNT_METRICS` from which each output column is computed.
+_COLUMN_SOURCES: Mapping[str, str] = {
     "cpu_seconds": "cpu_cores",
     "memory_bytes": "memory_bytes",
     "network_bytes": "network_bytes_per_s",
     "disk_bytes": "disk_bytes_per_s",
 }
+
+
+class _Intervals(NamedTuple):
+    """The pod, pool (-1 if unknown) and time interval of each activation."""
+
+    pod: Ints
+    pool: Ints
+    start: Ints
+    end: Ints
+
+
+class _Overlaps(NamedTuple):
+    """The overlaps of activations with samples, and whether the samples cover each activation."""
+
+    activation: Ints
+    sample: Ints
+    micros: Ints
+    covered: Mask
 
 
 def measure_usage(
@@ -47,259 +61,201 @@ def measure_usage(
     step_us: int,
     since_us: int | None = None,
 ) -> pa.Table:
-    """Return `USE` of the activations that ended at *since_us* or later, in their order; of all where it is None.
+    """Compute the resource usage and limits of activations.
 
-    *activations* and *placements* are the columns of the store's tables, *attributed* what
-    `attribution.attribute` says of them, *usage* the samples of pods. Composites and triggers have no
-    row. *latency_ms* leaves the initialisation out; *vcores* is the pod's CPU limit (null: no limit, or no pod);
-    *memory_limit_bytes* the pod's limit, else the action's. O((n + samples) log n), and a visit for each step that a
-    run touches.
+    Args:
+        activations: Rows of the store's activations table.
+        attributed: The result of `attribution.attribute_activations` for the same rows.
+        placements: Rows of the store's placements table.
+        usage: Pod samples with the columns namespace, name, metric, at and value.
+        step_us: Interval between samples.
+        since_us: If set, only activations that ended at this time or later are returned.
+
+    Returns:
+        A `RESOURCE_USAGE` table in the order of the input, without composites and triggers. The latency excludes
+        initialisation. The memory limit is that of the pod, or that of the action if the pod has none.
     """
     start, end = to_micros(activations["start"]), to_micros(activations["end"])
-    last = np.maximum(start, end)
-    np.copyto(last, start, where=end == OPEN_END)
-    single = ~to_mask(activations["composite"])
-    near = wanted = single
+    last_seen = np.maximum(start, end)
+    np.copyto(last_seen, start, where=end == OPEN_END)
+    needed = returned = ~to_mask(activations["composite"])
     if since_us is not None:
-        wanted = single & (last >= since_us)
-        # Who shares a step with a wanted run counts too; the steps of earlier runs do not.
-        first = int(start[wanted].min(initial=OPEN_END)) - step_us
-        near = single & (last >= first)
-        usage = usage.filter(pc.greater(usage["at"], pa.scalar(first, pa.int64()).cast(TIME)))
-    if not near.all():
-        activations, attributed = activations.filter(pa.array(near)), attributed.filter(pa.array(near))
-        start, end, last, wanted = start[near], end[near], last[near], wanted[near]
+        returned = needed & (last_seen >= since_us)
+        # Earlier activations matter only if they share a step with one that is returned.
+        cutoff = int(start[returned].min(initial=OPEN_END)) - step_us
+        needed = needed & (last_seen >= cutoff)
+        usage = usage.filter(pc.greater(usage["at"], pa.scalar(cutoff, pa.int64()).cast(TIME)))
+    if not needed.all():
+        activations, attributed = activations.filter(pa.array(needed)), attributed.filter(pa.array(needed))
+        start, end, last_seen, returned = start[needed], end[needed], last_seen[needed], returned[needed]
 
-    placed = placements.filter(pc.is_valid(placements["function"]))
-    by_pods = _by_pods(activations, attributed, placed, usage, (start, end, last), step_us) if len(placed) else {}
-    amounts = {
-        **by_pods,
-        "latency_ms": _latency(activations, start, end),
-        "memory_limit_bytes": _memory(activations, by_pods.get("memory_limit_bytes")),
-    }
-    unknown = pa.nulls(len(activations), pa.float64())
-    told = {name: activations[name] for name in ("activation_id", "start", "end", "function")}
-    told |= {name: attributed[name] for name in ("node", "pod", "method")}
-    columns = [told[name] if name in told else _known(amounts.get(name), unknown) for name in RESOURCE_USAGE.names]
-    found = pa.table(columns, names=RESOURCE_USAGE.names)
-    return (found if wanted.all() else found.filter(pa.array(wanted))).cast(RESOURCE_USAGE)
+    pods = placements.filter(pc.is_valid(placements["function"]))
+    amounts: dict[str, Floats | None] = {}
+    if len(pods):
+        intervals, pool_of_pod = _locate(activations, attributed, pods, start, last_seen)
+        amounts = _measure_pods(intervals, end != OPEN_END, pool_of_pod, pods, usage, step_us)
+    amounts["latency_ms"] = _latency_ms(activations, start, end)
+    amounts["memory_limit_bytes"] = _memory_limit(activations, amounts.get("memory_limit_bytes"))
+
+    columns = dict.fromkeys(RESOURCE_USAGE.names, pa.nulls(len(activations), pa.float64()))
+    columns |= {name: activations[name] for name in ("activation_id", "start", "end", "function")}
+    columns |= {name: attributed[name] for name in ("node", "pod", "method")}
+    columns |= {name: from_floats(values) for name, values in amounts.items() if values is not None}
+    table = pa.table(columns)
+    return (table if returned.all() else table.filter(pa.array(returned))).cast(RESOURCE_USAGE)
 
 
-def _by_pods(
-    activations: pa.Table,
-    attributed: pa.Table,
-    placed: pa.Table,
-    usage: pa.Table,
-    times: tuple[Ints, Ints, Ints],
-    step_us: int,
-) -> dict[str, Floats | None]:
-    """Return the amounts and limits of the runs (n,) that their pods tell, by name; None where they tell nothing.
+def _locate(
+    activations: pa.Table, attributed: pa.Table, pods: pa.Table, start: Ints, end: Ints
+) -> tuple[_Intervals, Ints]:
+    """Find the placement and pool of each activation, and the pool of each placement."""
+    nodes, names, functions = (unique_strings(pods[column]) for column in ("node", "pod", "function"))
+    pod_node, node = (to_codes(table["node"], nodes).astype(np.int64) for table in (pods, attributed))
 
-    *times* are start, end, and the last moment that is known of each run.
-    """
-    start, end, last = times
-    nodes, names = unique_strings(placed["node"]), unique_strings(placed["pod"])
-    functions = unique_strings(placed["function"])
-    pod_node = to_codes(placed["node"], nodes).astype(np.int64)
-    node = to_codes(attributed["node"], nodes).astype(np.int64)
-    pods = pod_node * len(names) + to_codes(placed["pod"], names)
-    own = to_codes(attributed["pod"], names)
-    born = to_micros(placed["started"])
-    life = _life(np.where((node >= 0) & (own >= 0), node * len(names) + own, -1), last, pods, born)
-    # By clocks that differ a run may begin before its pod does.
-    begin = np.where(life >= 0, np.minimum(np.maximum(start, born[life]), last), start)
-    function = to_codes(activations["function"], functions)
-    pool_of_pod, pool = _pools(
-        pod_node * len(functions) + to_codes(placed["function"], functions),
-        np.where((node >= 0) & (function >= 0), node * len(functions) + function, -1),
+    # A pod name can be reused, so choose the placement that started most recently.
+    name, started = to_codes(attributed["pod"], names), to_micros(pods["started"])
+    name_key = np.where((node >= 0) & (name >= 0), node * len(names) + name, -1)
+    pod = join_as_of(pod_node * len(names) + to_codes(pods["pod"], names), started, name_key, end)
+
+    pools, pool_of_pod = np.unique(
+        pod_node * len(functions) + to_codes(pods["function"], functions), return_inverse=True
     )
-    pool = np.where(life >= 0, pool_of_pod[life], pool)
-    known_end = end != OPEN_END
-    runs = _Runs(np.where(known_end, life, -1), np.where(known_end, pool, -1), begin, last, pool_of_pod)
-    return {
-        "vcores": _limit(to_floats(placed["cpu_limit_cores"]), life, pool, pool_of_pod),
-        "memory_limit_bytes": _limit(to_floats(placed["memory_limit_bytes"]), life, pool, pool_of_pod),
-        **{
-            amount: _amount(
-                runs, build_pod_samples(placed, _of(usage, AMOUNT_METRICS[source]), step_us), amount != "memory_bytes"
-            )
-            for amount, source in _AMOUNTS.items()
-        },
+    function = to_codes(activations["function"], functions)
+    pool_key = np.where((node >= 0) & (function >= 0), node * len(functions) + function, -1)
+    pool = np.minimum(np.searchsorted(pools, pool_key), len(pools) - 1)
+    pool = np.where(pod >= 0, pool_of_pod[pod], np.where(pools[pool] == pool_key, pool, -1))
+
+    # With clock skew, an activation can seem to start before its pod.
+    start = np.where(pod >= 0, np.clip(started[pod], start, end), start)
+    return _Intervals(pod, pool, start, end), pool_of_pod
+
+
+def _measure_pods(
+    intervals: _Intervals, has_ended: Mask, pool_of_pod: Ints, pods: pa.Table, usage: pa.Table, step_us: int
+) -> dict[str, Floats | None]:
+    """Return the columns that come from pods. A column without any data is None."""
+    columns = {
+        "vcores": _pod_limit(to_floats(pods["cpu_limit_cores"]), intervals, pool_of_pod),
+        "memory_limit_bytes": _pod_limit(to_floats(pods["memory_limit_bytes"]), intervals, pool_of_pod),
     }
+    finished = intervals._replace(
+        pod=np.where(has_ended, intervals.pod, -1), pool=np.where(has_ended, intervals.pool, -1)
+    )
+    for column, source in _COLUMN_SOURCES.items():
+        rows = usage.filter(pc.is_in(usage["metric"], value_set=pa.array(AMOUNT_METRICS[source])))
+        samples = build_pod_samples(pods, rows, step_us)
+        measure = _mean_level if column == "memory_bytes" else _share_of_rate
+        columns[column] = measure(finished, samples, pool_of_pod) if len(samples.value) else None
+    return columns
 
 
-class _Runs(NamedTuple):
-    """Runs (n,): *life* the placement, *pool* the function's pods on the node (-1: not known); *pool_of_pod* (p,)."""
+def _mean_level(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints) -> Floats:
+    """Return the time-weighted mean of a level over each activation."""
 
-    life: Ints
-    pool: Ints
-    start: Ints
-    end: Ints
-    pool_of_pod: Ints
+    def mean(series: PodSamples, owner: Ints) -> Floats:
+        overlaps = _find_overlaps(series, owner, intervals)
+        length = (intervals.end - intervals.start)[overlaps.activation]
+        weight = np.where(length > 0, overlaps.micros / np.maximum(length, 1), 1.0)
+        return _sum_by_activation(overlaps, series.value[overlaps.sample] * weight)
 
-
-def _amount(runs: _Runs, single: PodSamples, rate: bool) -> Floats | None:
-    """Return what each run used (of a rate), or the mean over it; NaN where the samples do not cover it, None where
-    there are none."""
-    if len(single.value) == 0:
-        return None
-    together, step, members = _together(single, runs.pool_of_pod)
-    unsure = np.where(runs.life < 0, runs.pool, -1)
-    if not rate:
-        together = together._replace(value=together.value / np.maximum(members, 1))
-        by_pod = _over(*single, np.zeros(0, np.int64), runs.life, runs.start, runs.end)
-        by_pool = _over(*together, np.zeros(0, np.int64), unsure, runs.start, runs.end)
-        return np.where(runs.life >= 0, by_pod, by_pool)
-    mixed = _busy(together.offsets, together.begin, together.end, unsure, runs.start, runs.end) > 0
-    apart = single._replace(value=np.where(mixed[step], 0.0, single.value))
-    together = together._replace(value=np.where(mixed, together.value, 0.0))
-    shared = [
-        _over(*series, _busy(*series[:3], key, runs.start, runs.end), key, runs.start, runs.end)
-        for series, key in ((apart, runs.life), (together, runs.pool))
-    ]
-    return np.where(runs.life >= 0, shared[0] + shared[1], shared[1])
+    pool_samples, pool_sample = _sum_by_pool(samples, pool_of_pod)
+    average_pod = pool_samples._replace(value=pool_samples.value / np.bincount(pool_sample))
+    uncertain_pool = np.where(intervals.pod < 0, intervals.pool, -1)
+    return np.where(intervals.pod >= 0, mean(samples, intervals.pod), mean(average_pod, uncertain_pool))
 
 
-def _together(single: PodSamples, pool_of_pod: Ints) -> tuple[PodSamples, Ints, Ints]:
-    """Add the samples of pods by pool and time: the sums, where each sample went (m,), and how many each is of."""
-    pools = int(pool_of_pod.max(initial=-1)) + 1
-    pool = np.repeat(pool_of_pod, np.diff(single.offsets))
-    order = np.lexsort((single.end, pool))
-    new = (np.diff(pool[order], prepend=-1) != 0) | (np.diff(single.end[order], prepend=0) != 0)
-    first = np.flatnonzero(new)
-    step = np.empty(len(pool), np.int64)
-    step[order] = np.cumsum(new) - 1
-    end = single.end[order][first]
-    if len(first) == 0:
-        return PodSamples(np.zeros(pools + 1, np.int64), end, end, np.empty(0)), step, first
-    begin = np.minimum.reduceat(single.begin[order], first)
-    value = np.add.reduceat(single.value[order], first)
-    offsets = np.searchsorted(pool[order][first], np.arange(pools + 1))
-    return PodSamples(offsets, begin, end, value), step, np.diff(first, append=len(pool))
+def _share_of_rate(intervals: _Intervals, samples: PodSamples, pool_of_pod: Ints) -> Floats:
+    """Integrate a rate over each sample, and divide the amount among the activations that ran then."""
+
+    def share(series: PodSamples, owner: Ints, included: Mask) -> Floats:
+        overlaps = _find_overlaps(series, owner, intervals)
+        busy = np.bincount(overlaps.sample, overlaps.micros, len(series.value))
+        amount = np.where(included, series.value, 0.0) * ((series.end - series.begin) / 1e6)
+        return _sum_by_activation(
+            overlaps, amount[overlaps.sample] * (overlaps.micros / np.maximum(busy, 1)[overlaps.sample])
+        )
+
+    uncertain_pool = np.where(intervals.pod < 0, intervals.pool, -1)
+    if (uncertain_pool < 0).all():
+        return share(samples, intervals.pod, np.ones(len(samples.value), bool))
+    pool_samples, pool_sample = _sum_by_pool(samples, pool_of_pod)
+    uncertain = _find_overlaps(pool_samples, uncertain_pool, intervals)
+    is_pooled = np.bincount(uncertain.sample, uncertain.micros, len(pool_samples.value)) > 0
+    from_pod = share(samples, intervals.pod, ~is_pooled[pool_sample])
+    return share(pool_samples, intervals.pool, is_pooled) + np.where(intervals.pod >= 0, from_pod, 0.0)
 
 
-def _pools(of_pods: Ints, of_runs: Ints) -> tuple[Ints, Ints]:
-    """Number the pods' pools from 0; return those of the pods and of the runs, -1 where there is no such pool."""
-    present, of_pod = np.unique(of_pods, return_inverse=True)
-    if len(present) == 0:
-        return of_pod.reshape(-1).astype(np.int64), np.full(len(of_runs), -1, np.int64)
-    at = np.minimum(np.searchsorted(present, of_runs), len(present) - 1)
-    return of_pod.reshape(-1).astype(np.int64), np.where(present[at] == of_runs, at, -1)
+def _find_overlaps(samples: PodSamples, owner: Ints, intervals: _Intervals) -> _Overlaps:
+    """Pair each activation with the samples that it touches in the series `owner` (-1 for none)."""
+    rows = np.flatnonzero(owner >= 0)
+    series, start, end = owner[rows], intervals.start[rows], intervals.end[rows]
+    sample_series = np.repeat(np.arange(len(samples.offsets) - 1), np.diff(samples.offsets))
+    first = search_in_groups(sample_series, samples.end, series, start, "right")
+    last = np.maximum(first, search_in_groups(sample_series, samples.end, series, end, "left"))
+    stop = samples.offsets[series + 1]
+
+    covered = np.zeros(len(owner), bool)
+    inside = np.flatnonzero(last < stop)
+    gaps = np.concatenate([[0], np.cumsum(samples.begin[1:] > samples.end[:-1])])
+    covered[rows[inside]] = (samples.begin[first[inside]] <= start[inside]) & (
+        gaps[first[inside]] == gaps[last[inside]]
+    )
+
+    counts = np.minimum(last + 1, stop) - first
+    activation, sample = np.repeat(rows, counts), expand_ranges(first, counts)
+    micros = np.minimum(intervals.end[activation], samples.end[sample])
+    micros -= np.maximum(intervals.start[activation], samples.begin[sample])
+    return _Overlaps(activation, sample, np.maximum(micros, 0), covered)
 
 
-def _life(key: Ints, at: Ints, of_pods: Ints, born: Ints) -> Ints:
-    """Return which pod of its *key* each run (n,) is of: the last born by *at*, else the first; or -1."""
-    found = np.full(len(key), -1, np.int64)
-    if len(of_pods) == 0:
-        return found
-    order = np.lexsort((born, of_pods))
-    low, high = (np.searchsorted(of_pods[order], key, side=side) for side in ("left", "right"))
-    found[low < high] = order[low[low < high]]
-    several = np.flatnonzero(high - low > 1)
-    if len(several):
-        rank = np.lexsort((np.repeat([0, 1], [len(born), len(several)]), np.concatenate([born, at[several]])))
-        place = np.empty(len(rank), np.int64)
-        place[rank] = np.arange(len(rank))
-        by_time = of_pods[order] * len(rank) + place[order]  # ascending: by key, then by time
-        row = np.searchsorted(by_time, key[several] * len(rank) + place[len(born) :]) - 1
-        found[several] = order[np.maximum(row, low[several])]
-    return found
+def _sum_by_activation(overlaps: _Overlaps, values: Floats) -> Floats:
+    return np.where(overlaps.covered, np.bincount(overlaps.activation, values, len(overlaps.covered)), np.nan)
 
 
-def _limit(limit: Floats, life: Ints, pool: Ints, pool_of_pod: Ints) -> Floats | None:
-    """Return the pod's limit; where that is not certain what the pool's pods agree on; else NaN.
+def _sum_by_pool(samples: PodSamples, pool_of_pod: Ints) -> tuple[PodSamples, Ints]:
+    """Add the samples of each pool by time. Also return the sum to which each sample contributed."""
+    pool = np.repeat(pool_of_pod, np.diff(samples.offsets))
+    order = np.lexsort((samples.end, pool))
+    is_first = (np.diff(pool[order], prepend=-1) != 0) | (np.diff(samples.end[order], prepend=0) != 0)
+    first = np.flatnonzero(is_first)
+    pool_sample = np.empty(len(pool), np.int64)
+    pool_sample[order] = np.cumsum(is_first) - 1
+    sums = PodSamples(
+        offsets=np.searchsorted(pool[order][first], np.arange(pool_of_pod.max() + 2)),
+        begin=np.minimum.reduceat(samples.begin[order], first),
+        end=samples.end[order][first],
+        value=np.add.reduceat(samples.value[order], first),
+    )
+    return sums, pool_sample
 
-    None where no pod has one."""
+
+def _pod_limit(limit: Floats, intervals: _Intervals, pool_of_pod: Ints) -> Floats | None:
+    """Return the limit of each activation's pod. If the pod is uncertain, all pods of the pool must agree."""
     if not np.isfinite(limit).any():
         return None
-    low, high = np.full(pool_of_pod.max() + 1, np.inf), np.full(pool_of_pod.max() + 1, -np.inf)
-    with np.errstate(invalid="ignore"):  # a pod without a limit leaves its pool without one
-        np.minimum.at(low, pool_of_pod, limit)
-        np.maximum.at(high, pool_of_pod, limit)
-    of_pool = np.where(low == high, low, np.nan)
-    return np.where(life >= 0, limit[life], np.where(pool >= 0, of_pool[pool], np.nan))
+    lowest, highest = np.full(pool_of_pod.max() + 1, np.inf), np.full(pool_of_pod.max() + 1, -np.inf)
+    with np.errstate(invalid="ignore"):  # A pod without a limit (NaN) leaves its pool without one.
+        np.minimum.at(lowest, pool_of_pod, limit)
+        np.maximum.at(highest, pool_of_pod, limit)
+    pool_limit = np.append(np.where(lowest == highest, lowest, np.nan), np.nan)
+    return np.where(intervals.pod >= 0, limit[intervals.pod], pool_limit[intervals.pool])
 
 
-def _latency(activations: pa.Table, start: Ints, end: Ints) -> Floats:
-    """Return how long the runs (n,) took without their initialisation, milliseconds; NaN where it is not known."""
-    found = to_floats(activations["duration_ms"])
-    untold = np.flatnonzero(~np.isfinite(found))
-    first, last = start[untold], end[untold]
-    found[untold] = np.where(last != OPEN_END, (np.maximum(first, last) - first) / 1000, np.nan)
-    found[to_mask(activations["init_ms"].is_valid())] -= np.nan_to_num(to_floats(activations["init_ms"].drop_null()))
-    return found
+def _latency_ms(activations: pa.Table, start: Ints, end: Ints) -> Floats:
+    """Return the duration without initialisation, or NaN if it is unknown."""
+    latency = to_floats(activations["duration_ms"])
+    missing = np.flatnonzero(~np.isfinite(latency))
+    start, end = start[missing], end[missing]
+    latency[missing] = np.where(end != OPEN_END, (np.maximum(start, end) - start) / 1000, np.nan)
+    init_ms = activations["init_ms"]
+    latency[to_mask(init_ms.is_valid())] -= np.nan_to_num(to_floats(init_ms.drop_null()))
+    return latency
 
 
-def _memory(activations: pa.Table, limit: Floats | None) -> Floats:
-    """Return the *limit* of the pods of the runs (n,), bytes, where they have one, else that of their action."""
-    stated = to_floats(activations["memory_mb"])
-    stated *= 2.0**20
-    if limit is not None:
-        np.copyto(stated, limit, where=np.isfinite(limit))
-    return stated
-
-
-def _of(usage: pa.Table, metrics: tuple[str, ...]) -> pa.Table:
-    return usage.filter(pc.is_in(usage["metric"], value_set=pa.array(metrics)))
-
-
-def _known(values: Floats | None, unknown: pa.Array) -> pa.Array:
-    if values is None:
-        return unknown
-    known = np.isfinite(values)
-    return pa.array(values) if known.all() else pa.array(values, mask=~known)
-
-
-@jit
-def _first(end: Ints, low: int, high: int, at: int) -> int:
-    """Return the first of the steps low:high that ends after *at*."""
-    while low < high:
-        middle = (low + high) // 2
-        if end[middle] > at:
-            high = middle
-        else:
-            low = middle + 1
-    return low
-
-
-@jit
-def _busy(offsets: Ints, begin: Ints, end: Ints, key: Ints, start: Ints, stop: Ints) -> Ints:
-    """Return how long the runs of each step's key ran in it, together."""
-    found = np.zeros(len(end), np.int64)
-    for i in range(len(key)):
-        if key[i] < 0:
-            continue
-        last = offsets[key[i] + 1]
-        s = _first(end, offsets[key[i]], last, start[i])
-        while s < last and begin[s] < stop[i]:
-            found[s] += max(0, min(stop[i], end[s]) - max(start[i], begin[s]))
-            s += 1
-    return found
-
-
-@jit
-def _over(
-    offsets: Ints, begin: Ints, end: Ints, value: Floats, busy: Ints, key: Ints, start: Ints, stop: Ints
-) -> Floats:
-    """Return each run's shares of its steps by *busy* time, or, with an empty *busy*, the mean; NaN: not covered."""
-    found = np.full(len(key), np.nan)
-    for i in range(len(key)):
-        if key[i] < 0:
-            continue
-        last = offsets[key[i] + 1]
-        s = _first(end, offsets[key[i]], last, start[i])
-        if s == last or begin[s] > start[i]:
-            continue
-        total = 0.0 if len(busy) > 0 or stop[i] > start[i] else value[s]
-        reached = start[i]
-        while s < last and begin[s] < stop[i] and begin[s] <= reached:
-            own = min(stop[i], end[s]) - max(start[i], begin[s])
-            if len(busy) == 0:
-                total += value[s] * own / max(1, stop[i] - start[i])
-            elif busy[s] > 0:
-                total += value[s] * ((end[s] - begin[s]) / 1e6) * (own / busy[s])
-            reached = end[s]
-            s += 1
-        if reached >= stop[i]:
-            found[i] = total
-    return found
+def _memory_limit(activations: pa.Table, pod_limit: Floats | None) -> Floats:
+    """Return the pod's memory limit in bytes, or the action's limit if the pod has none."""
+    limit = to_floats(activations["memory_mb"])
+    limit *= 2.0**20
+    if pod_limit is not None:
+        np.copyto(limit, pod_limit, where=np.isfinite(pod_limit))
+    return limit

@@ -19,11 +19,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.evaluation.replay import Floats, Ints
+from featurestore.array_types import Floats, Ints, Mask
 from featurestore.snapshot import TABLES, Snapshot
 from jobs.simulation.baselines import LeastLoaded
 from jobs.simulation.replay import Cluster, Measurement
-from jobs.simulation.scenario import Mask, Scenario
+from jobs.simulation.scenario import Scenario
 from pipeline.records import Pod
 from rules.framework.request import build_request
 from rules.recommend import evaluate

@@ -21,9 +21,9 @@ the first measurement the plugin scores all nodes alike.
 
 import numpy as np
 
-from featurestore.evaluation.replay import Floats
+from featurestore.array_types import Floats, Mask
 from jobs.simulation.replay import Cluster, Measurement
-from jobs.simulation.scenario import Mask, to_csr_by_victim
+from jobs.simulation.scenario import to_csr_by_victim
 
 
 class LeastLoaded:

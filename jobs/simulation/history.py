@@ -17,12 +17,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from scipy import sparse
 
-from featurestore.array_types import OPEN_END
+from featurestore.array_types import OPEN_END, Floats, Ints
 from featurestore.arrow import to_codes, to_floats, to_micros, unique_strings
 from featurestore.engines.base import TrainingResult
 from featurestore.engines.output_tables import HOUR
 from featurestore.evaluation.naive import find_naive_pairs
-from featurestore.evaluation.replay import Floats, Ints, ReplayInput, assign_round_robin
+from featurestore.evaluation.replay import ReplayInput, assign_round_robin
 from featurestore.features.exposure import Exposure, sweep_exposure
 from featurestore.snapshot import TABLES, Snapshot
 from jobs.simulation.baselines import NAIVE_THRESHOLD

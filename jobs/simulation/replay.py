@@ -10,9 +10,10 @@ from typing import Protocol
 
 import numpy as np
 
+from featurestore.array_types import Floats, Ints, Mask
 from featurestore.evaluation import replay as evaluation_replay
-from featurestore.evaluation.replay import Floats, Ints, ReplayState
-from jobs.simulation.scenario import Mask, Scenario
+from featurestore.evaluation.replay import ReplayState
+from jobs.simulation.scenario import Scenario
 
 #: Seconds between two attempts to place what waits: the scheduler's longest pause after a failure.
 RETRY_INTERVAL_S = 10.0

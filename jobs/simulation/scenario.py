@@ -4,12 +4,10 @@ from dataclasses import dataclass
 from datetime import datetime
 
 import numpy as np
-from numpy.typing import NDArray
 
-from featurestore.evaluation.replay import Floats, Ints, ReplayInput
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.evaluation.replay import ReplayInput
 from featurestore.snapshot import Snapshot
-
-Mask = NDArray[np.bool_]
 
 #: Functions differ in how much longer they take on a type by a standard deviation of some .13 of the log, single
 #: runs of one function by some .45, and two types are compared: so many runs of each say as much of it as all other

@@ -20,12 +20,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Counts, Floats, Ids, Ints
-from featurestore.features.activations import Activations, Mask
+from featurestore.array_types import Counts, Floats, Ids, Ints, Mask
+from featurestore.features.activations import Activations
 from featurestore.features.concurrency import ClusterEvents
-from featurestore.features.design_matrix import _take_csr_rows
-from featurestore.features.exposure import Exposure, group_by_code
-from featurestore.features.exposure_jit import sorted_order
+from featurestore.features.exposure import Exposure, take_csr_rows
+from featurestore.features.grouping import group_by_code
 
 #: A parcel: the group that it goes to, what it is of, and its bytes.
 BATCH_COLUMNS: Mapping[str, str] = {"key": "int", "part": "string", "body": "binary"}
@@ -75,9 +74,8 @@ def pack_activations(
             own = rows[first : min(first + MAX_BATCH_ROWS, int(offsets[to + 2]))].astype(np.intp)
             met: tuple[Any, ...] = ()
             if exposure is not None:
-                starts, *entries = _take_csr_rows(
-                    line[own], exposure.indptr, exposure.indices, exposure.values, exposure.ending
-                )
+                starts, selected = take_csr_rows(line[own], exposure.indptr)
+                entries = (exposure.indices[selected], exposure.values[selected], exposure.ending[selected])
                 met = (np.diff(starts).astype(np.int32), *entries)
             sent = ActivationBatch(
                 {name: each[own] for name, each in columns.items()}, runs.versions, row[own], fitted[own], *met
@@ -94,8 +92,7 @@ def unpack_activations(
     sent.sort(key=lambda each: (each.columns["function"][0], each.row[0]))
     columns = {name: _concat([each.columns[name] for each in sent]) for name in (*_COLUMNS, "version")}
     row, fitted = _concat([each.row for each in sent]), _concat([each.fitted for each in sent])
-    order = sorted_order(row.astype(np.int64))
-    order = order[sorted_order(columns["start"][order])].astype(np.intp)
+    order = np.lexsort((row, columns["start"]))
     versions, columns["version"] = _unify_versions(sent, columns["version"])
     for name in _SERIES:
         if any(name in each.columns for each in sent):
@@ -105,7 +102,8 @@ def unpack_activations(
         indptr = np.concatenate([[0], np.cumsum(_concat([each.widths for each in sent]))]).astype(np.int64)
         placed = np.flatnonzero(columns["node"][order] >= 0).astype(np.int32)
         entries = (_concat([getattr(each, name) for each in sent]) for name in ("indices", "values", "ending"))
-        exposure = Exposure(placed, *_take_csr_rows(order[placed].astype(np.int32), indptr, *entries))
+        indptr, selected = take_csr_rows(order[placed], indptr)
+        exposure = Exposure(placed, indptr, *(column[selected] for column in entries))
     ordered = {name: each[order] for name, each in columns.items()}
     runs = Activations(
         functions=functions,

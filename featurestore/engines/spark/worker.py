@@ -46,7 +46,7 @@ from featurestore.features.activations import build_activations, sort_by_start
 from featurestore.features.attribution import attribute_activations
 from featurestore.features.concurrency import MIN_DURATION_US, ClusterEvents
 from featurestore.features.design_matrix import add_pressure_covariates, compute_exposure
-from featurestore.features.exposure import group_by_code
+from featurestore.features.grouping import group_by_code
 from featurestore.model.incremental.checkpoint import pack_stats
 from featurestore.model.incremental.statistics import LinearizationPoint
 from featurestore.model.types import SparseFit

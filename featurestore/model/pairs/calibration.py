@@ -1,14 +1,14 @@
-"""Are probabilities kept? Measured on pairs whose probability did not see the evidence that decides them.
+"""Measure and correct the calibration of interference probabilities.
 
-Nobody knows which pairs of a cluster interfere. What is known is how likely a pair's own evidence is if it does and
-if it does not; the ratio of both judges a probability that was stated without that evidence: one predicted out of
-fold, or one from half of the time blocks against the other half. Of many pairs with the same stated probability, the
-share that interferes is the one under which their evidence is most likely; and the stated odds are moved by the
-intercept and slope under which all evidence is most likely.
+True labels are never available. Instead, a probability is judged against the likelihood ratio of evidence that it was
+computed without: an out-of-fold prediction against the pair's own data, or one half of the time blocks against the
+other. Errors that affect both halves alike cannot be detected.
 
-Sources: Platt, Advances in Large Margin Classifiers (1999) 61 (intercept and slope of the log odds); DeGroot and
-Fienberg, The Statistician 32 (1983) 12 (reliability); Dempster, Laird and Rubin, J. R. Statist. Soc. B 39 (1977) 1
-(the share of a mixture by EM). What both halves get wrong alike, no split can show.
+References:
+    Platt, Advances in Large Margin Classifiers (1999) 61 (intercept and slope of the log odds).
+    DeGroot and Fienberg, The Statistician 32 (1983) 12 (reliability).
+    Dempster, Laird and Rubin, J. R. Statist. Soc. B 39 (1977) 1 (EM).
+    Schwarz, Ann. Statist. 6 (1978) 461 (Bayesian information criterion).
 """
 
 from collections.abc import Mapping
@@ -18,23 +18,27 @@ from typing import Any
 import numpy as np
 from scipy import special
 
-from featurestore.model.types import Floats
+from featurestore.array_types import Floats
 from featurestore.numeric.linalg import invert_positive_definite
 
 BINS = 10
-#: Fewer pairs move no probability.
+#: With fewer pairs, probabilities are not corrected.
 MIN_PAIRS = 200
-#: Standard deviations of the intercept and of the slope about (0, 1) beforehand.
-_SD = np.array([0.5, 0.2])
-_MOST_ODDS = 12.0
+#: Normal prior on the intercept and the slope.
+_PRIOR_MEAN, _PRIOR_SD = np.array([0.0, 1.0]), np.array([0.5, 0.2])
+_MAX_LOG_RATIO = 12.0
 
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """Reliability by bin of equal width and the map that is applied.
+    """A reliability curve with bins of equal width, and a linear correction of the log odds.
 
-    *pairs*, mean *stated* and *found* share [bins], NaN where empty; the map is ``log odds -> intercept + slope * log
-    odds`` (0 and 1: none).
+    Attributes:
+        pairs: Number of pairs in each bin.
+        predicted: Mean predicted probability in each bin, NaN if the bin is empty.
+        observed: Estimated share of interfering pairs in each bin.
+        intercept: Intercept of the correction.
+        slope: Slope of the correction.
     """
 
     pairs: Floats = field(default_factory=lambda: np.zeros(BINS))
@@ -45,94 +49,93 @@ class Calibration:
 
     @property
     def error(self) -> float:
-        """The expected calibration error of what was stated, before the map; NaN without pairs."""
+        """The expected calibration error before the correction, or NaN if there are no pairs."""
         if not self.pairs.sum():
             return float("nan")
         return float(np.nansum(self.pairs * np.abs(self.predicted - self.observed)) / self.pairs.sum())
 
     def apply(self, probability: Floats) -> Floats:
-        """Return calibrated probabilities; NaN stays."""
-        moved: Floats = special.expit(self.intercept + self.slope * _log_odds(probability))
-        return moved
+        """Return the calibrated probabilities."""
+        calibrated: Floats = special.expit(self.intercept + self.slope * clipped_logit(probability))
+        return calibrated
 
     def to_document(self) -> Mapping[str, Any]:
-        """Return the curve as JSON values; bins without pairs are left out."""
+        """Convert to JSON values for the model's record. Empty bins are omitted."""
         return {
             "intercept": self.intercept,
             "slope": self.slope,
             "error": self.error if self.pairs.sum() else None,
             "bins": [
-                {"pairs": int(pairs), "stated": float(stated), "found": float(found)}
-                for pairs, stated, found in zip(self.pairs, self.predicted, self.observed, strict=True)
+                {"pairs": int(pairs), "stated": float(predicted), "found": float(observed)}
+                for pairs, predicted, observed in zip(self.pairs, self.predicted, self.observed, strict=True)
                 if pairs
             ],
         }
 
 
 def parse_calibration(document: Mapping[str, Any] | None) -> Calibration:
-    """Return the map of a `Calibration.document`, without its bins; the identity where there is none."""
-    known = document or {}
-    return Calibration(intercept=float(known.get("intercept", 0.0)), slope=float(known.get("slope", 1.0)))
+    """Read the correction, but not the curve, from `Calibration.to_document`. None gives the identity."""
+    document = document or {}
+    return Calibration(intercept=float(document.get("intercept", 0.0)), slope=float(document.get("slope", 1.0)))
 
 
-def estimate_share(ratio: Floats) -> float:
-    """Return the share of interfering pairs under which the evidence of pairs [k] is most likely.
+def clipped_logit(probability: Floats) -> Floats:
+    """Return log odds that stay finite for probabilities of 0 and 1."""
+    log_odds: Floats = special.logit(np.clip(probability, 1e-5, 1 - 1e-5))
+    return log_odds
 
-    *ratio* are log likelihood ratios of interfering.
-    """
-    odds = np.exp(np.clip(ratio, -_MOST_ODDS, _MOST_ODDS))
+
+def estimate_share(log_ratio: Floats) -> float:
+    """Return the maximum likelihood share of interfering pairs, given each pair's log likelihood ratio."""
+    excess = np.expm1(np.clip(log_ratio, -_MAX_LOG_RATIO, _MAX_LOG_RATIO))
     low, high = 0.0, 1.0
-    for _ in range(50):  # the likelihood is concave: its slope has one zero
+    for _ in range(50):  # The log likelihood is concave, so bisect on the sign of its derivative.
         middle = (low + high) / 2
-        if np.sum((odds - 1.0) / (1.0 + middle * (odds - 1.0))) > 0:
+        if np.sum(excess / (1.0 + middle * excess)) > 0:
             low = middle
         else:
             high = middle
     return (low + high) / 2
 
 
-def calibrate(probability: Floats, ratio: Floats) -> Calibration:
-    """Measure probabilities [k] against log likelihood ratios [k] of evidence that they did not see; NaN is left out.
+def calibrate(probability: Floats, log_ratio: Floats) -> Calibration:
+    """Compare probabilities with the log likelihood ratios of independent evidence. NaN values are ignored.
 
-    The map is the identity where fewer than `LEAST_PAIRS` pairs are known, or where the evidence does not ask for
-    another one (by the Bayesian information criterion; Schwarz, Ann. Statist. 6 (1978) 461).
+    The correction is the identity if there are fewer than `MIN_PAIRS` pairs, or if the Bayesian information criterion
+    does not favour another one.
     """
-    known = np.isfinite(probability) & np.isfinite(ratio)
-    p, r = probability[known], ratio[known]
-    place = np.minimum((p * BINS).astype(np.int64), BINS - 1)
-    pairs = np.bincount(place, minlength=BINS).astype(np.float64)
-    stated, found = np.full(BINS, np.nan), np.full(BINS, np.nan)
-    for b in np.flatnonzero(pairs):
-        stated[b], found[b] = p[place == b].mean(), estimate_share(r[place == b])
-    intercept, slope = _map(p, r) if len(p) >= MIN_PAIRS else (0.0, 1.0)
-    return Calibration(pairs, stated, found, intercept, slope)
+    valid = np.isfinite(probability) & np.isfinite(log_ratio)
+    probability, log_ratio = probability[valid], log_ratio[valid]
+    bin_of_pair = np.minimum((probability * BINS).astype(np.int64), BINS - 1)
+    pairs = np.bincount(bin_of_pair, minlength=BINS).astype(np.float64)
+    predicted, observed = np.full(BINS, np.nan), np.full(BINS, np.nan)
+    for index in np.flatnonzero(pairs):
+        members = bin_of_pair == index
+        predicted[index], observed[index] = probability[members].mean(), estimate_share(log_ratio[members])
+    intercept, slope = _fit_correction(probability, log_ratio) if len(probability) >= MIN_PAIRS else (0.0, 1.0)
+    return Calibration(pairs, predicted, observed, intercept, slope)
 
 
-def _map(probability: Floats, ratio: Floats) -> tuple[float, float]:
-    """Return intercept and slope of the largest posterior, by EM with one Newton step a turn."""
-    columns = np.stack([np.ones(len(probability)), _log_odds(probability)], axis=1)
-    beforehand, penalty = np.array([0.0, 1.0]), 1.0 / _SD**2
-    theta = beforehand.copy()
-    own = np.clip(ratio, -_MOST_ODDS, _MOST_ODDS)
+def _fit_correction(probability: Floats, log_ratio: Floats) -> tuple[float, float]:
+    """Return the maximum a posteriori intercept and slope, by EM with one Newton step per iteration."""
+    features = np.stack([np.ones(len(probability)), clipped_logit(probability)], axis=1)
+    log_ratio = np.clip(log_ratio, -_MAX_LOG_RATIO, _MAX_LOG_RATIO)
+    theta, prior_precision = _PRIOR_MEAN, 1.0 / _PRIOR_SD**2
     for _ in range(50):
-        score = columns @ theta
-        chance, label = special.expit(score), special.expit(score + own)
-        curve = np.maximum(chance * (1 - chance), 1e-4)
-        slope = columns.T @ (label - chance) - penalty * (theta - beforehand)
-        step = invert_positive_definite((columns * curve[:, None]).T @ columns + np.diag(penalty)) @ slope
+        score = features @ theta
+        fitted, label = special.expit(score), special.expit(score + log_ratio)
+        weight = np.maximum(fitted * (1 - fitted), 1e-4)
+        gradient = features.T @ (label - fitted) - prior_precision * (theta - _PRIOR_MEAN)
+        hessian = (features * weight[:, None]).T @ features + np.diag(prior_precision)
+        step = invert_positive_definite(hessian) @ gradient
         theta = theta + step
         if np.abs(step).max() < 1e-6:
             break
-    if _fit(special.expit(columns @ theta), own) - _fit(probability, own) < np.log(len(own)):
+    gain = _log_likelihood(special.expit(features @ theta), log_ratio) - _log_likelihood(probability, log_ratio)
+    if gain < np.log(len(log_ratio)):
         return 0.0, 1.0
     return float(theta[0]), float(np.clip(theta[1], 0.3, 2.0))
 
 
-def _fit(probability: Floats, ratio: Floats) -> float:
-    """Return the log likelihood of the evidence under *probability*."""
-    return float(np.sum(np.log1p(probability * np.expm1(ratio))))
-
-
-def _log_odds(probability: Floats) -> Floats:
-    found: Floats = special.logit(np.clip(probability, 1e-5, 1 - 1e-5))
-    return found
+def _log_likelihood(probability: Floats, log_ratio: Floats) -> float:
+    return float(np.sum(np.log1p(probability * np.expm1(log_ratio))))

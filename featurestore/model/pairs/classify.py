@@ -1,9 +1,7 @@
-"""Which pairs interfere: the fits of all victims, weighed together, become the table of pairs.
+"""Turn the fits of all victims into the pair table.
 
-Each pair is tested against the least effect that counts (Benjamini-Hochberg), held against its placebo, and given a
-probability and a shrunken slowdown by the two groups of `featurestore.model.pairs.mixture`.
-
-From the fits of all victims to the table of pairs: decide, predict what was never seen, decide again.
+Each pair is tested against the minimum effect with false discovery control, checked against its placebo, and given a
+probability and a shrunken slowdown by the mixture prior. Pairs with too little data are predicted from other pairs.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,7 +11,8 @@ from typing import Any
 import numpy as np
 from scipy import special
 
-from featurestore.model.pairs.calibration import Calibration, calibrate
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.model.pairs.calibration import Calibration, calibrate, clipped_logit
 from featurestore.model.pairs.mixture import benjamini_hochberg, summarize_posterior
 from featurestore.model.pairs.posterior import (
     PairEstimates,
@@ -25,31 +24,35 @@ from featurestore.model.pairs.posterior import (
     prior_probabilities,
 )
 from featurestore.model.pairs.prediction import predict_pairs
-from featurestore.model.types import (
-    Bools,
-    EstimatorOptions,
-    Floats,
-    Ints,
-    PairPredictions,
-    SparseFit,
-    VictimFit,
-    is_implausible_speedup,
-)
-
-#: By how much the log odds of pairs seen little or never are understated: what weak effects look like to the evidence
-#: is harmless, so that fewer pairs seem to interfere than do. Measured on simulated clusters kept for tuning.
-_UNDERSTATED = 0.2
+from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFit, VictimFit, is_implausible_speedup
 
 OBSERVED, PREDICTED, UNKNOWN, SHARED_CAUSE = "observed", "predicted", "unknown", "shared_cause"
+
+#: Evidence and predictions improve each other, and have converged after this many rounds.
+PREDICTION_ROUNDS = 2
+
+#: Added to the log odds of pairs with too little data. Weak effects look harmless in the evidence, so the estimated
+#: share of interfering pairs is too low. The value was tuned on simulated clusters.
+_UNSEEN_LOG_ODDS_BIAS = 0.2
 
 
 @dataclass(frozen=True, slots=True)
 class PairTable:
-    """One row a pair of which something is known or predicted, all columns [k]; every other pair is unknown.
+    """One row per pair that was observed or predicted. All other pairs are unknown.
 
-    *status* is observed, predicted, unknown or shared_cause; *probability* that the slowdown exceeds the least
-    effect; *slowdown*, *low*, *high* the posterior median and interval (NaN where unknown); *discovered* whether
-    the test against the least effect survives the false-discovery control; *placebo*, *placebo_se* per pair.
+    Attributes:
+        victim: Function code of the victim.
+        aggressor: Function code of the aggressor.
+        status: `OBSERVED`, `PREDICTED`, `SHARED_CAUSE` or `UNKNOWN`. Unknown pairs have NaN estimates.
+        slowdown: Posterior median, as a fraction.
+        low: Lower end of the credible interval.
+        high: Upper end of the credible interval.
+        probability: Probability that the slowdown exceeds the minimum effect.
+        effective_overlaps: Sum of the victim's exposures to the aggressor.
+        activations: Number of the victim's activations that overlapped with the aggressor.
+        discovered: Whether the slowdown significantly exceeds the minimum effect, under false discovery control.
+        placebo: Effect of the aggressor's cluster-wide concurrency.
+        placebo_se: Its standard error.
     """
 
     victim: Ints
@@ -61,134 +64,52 @@ class PairTable:
     probability: Floats
     effective_overlaps: Floats
     activations: Ints
-    discovered: Bools
+    discovered: Mask
     placebo: Floats
     placebo_se: Floats
 
     def to_dense(self, functions: int) -> "PairTable":
-        """Return the table of all pairs of *functions* functions, in order of victim and aggressor."""
+        """Return a table with a row for every pair of functions, ordered by victim and then aggressor."""
         victim, aggressor = np.divmod(np.arange(functions * functions), max(functions, 1))
-        at = self.victim * functions + self.aggressor
-        missing = {"effective_overlaps": 0.0, "activations": 0, "discovered": False}
-        found: dict[str, Any] = {}
-        for name in (each.name for each in fields(self) if each.name not in ("victim", "aggressor", "status")):
+        rows = self.victim * functions + self.aggressor
+        defaults = {"effective_overlaps": 0.0, "activations": 0, "discovered": False}
+        columns: dict[str, Any] = {}
+        for name in (field.name for field in fields(self) if field.name not in ("victim", "aggressor", "status")):
             values = getattr(self, name)
-            found[name] = np.full(len(victim), missing.get(name, np.nan), values.dtype)
-            found[name][at] = values
+            columns[name] = np.full(len(victim), defaults.get(name, np.nan), values.dtype)
+            columns[name][rows] = values
         status = np.full(len(victim), UNKNOWN, object)
-        status[at] = self.status
-        return PairTable(victim, aggressor, status.tolist(), **found)
-
-
-def classify_pairs(
-    fits: Sequence[VictimFit | SparseFit],
-    options: EstimatorOptions | None = None,
-    prior: PairPredictions | None = None,
-    calibration: Calibration | None = None,
-    cached: Posterior | None = None,
-) -> PairTable:
-    """Decide on every pair that met, and on every other of which *prior* predicts something.
-
-    *prior* holds out-of-fold probabilities of interfering. Below ``options.min_overlaps`` a pair is ``predicted``
-    where there is a prior, else ``unknown`` (NaN estimates).
-    *calibration* (of `kept`) moves the probabilities of pairs observed; *weighed* as for `evidence`.
-    """
-    options = options or EstimatorOptions()
-    start = fit_posterior(fits, options, prior, cached)
-    pairs, groups, middle, spread = start.pairs, start.mixture, start.estimate, start.error
-    if prior is not None:
-        pairs, at = _with_predicted(start.pairs, prior)
-        middle, spread = np.full((2, len(pairs.victim)), np.nan)
-        middle[at], spread[at] = start.estimate, start.error
-    own = predicted_probabilities(pairs, prior)
-    base = groups.rescale_prior(prior_probabilities(pairs, prior))
-    enough = pairs.overlaps >= options.min_overlaps
-    if calibration is not None and (calibration.intercept, calibration.slope) != (0.0, 1.0):
-        stated = summarize_posterior(groups, middle, spread, base, options.interval)[0]
-        shift = special.logit(calibration.apply(stated)) - special.logit(np.clip(stated, 1e-5, 1 - 1e-5))
-        base = np.where(enough, special.expit(special.logit(np.clip(base, 1e-5, 1 - 1e-5)) + shift), base)
-    base = np.where(enough, base, special.expit(special.logit(base) + _UNDERSTATED))
-    probability, slowdown, low, high = summarize_posterior(groups, middle, spread, base, options.interval)
-    beyond = (middle - np.log1p(options.min_effect)) / np.where(spread > 0, spread * groups.error_scale, np.nan)
-    p = special.ndtr(-beyond)
-    discovered = benjamini_hochberg(np.where(enough, p, np.nan), options.false_discovery)
-    z = pairs.placebo / np.where(pairs.placebo_se > 0, pairs.placebo_se, np.nan)
-    shown = benjamini_hochberg(special.ndtr(-z), options.placebo_level)
-    known = enough & np.isfinite(pairs.estimate)
-    fitted = [fit.victim for fit in fits if not fit.reason]
-    status = np.where(known, OBSERVED, np.where(np.isfinite(own), PREDICTED, UNKNOWN)).astype(object)
-    status[known & shown & ~discovered & (probability < 0.5)] = SHARED_CAUSE
-    # Seen often, and yet not told from others that were always there with it: what functions that are alike do says
-    # nothing of how the two share what was seen.
-    status[enough & np.isin(pairs.victim, fitted) & ~np.isfinite(pairs.estimate)] = UNKNOWN
-    status[enough & is_implausible_speedup(pairs.estimate, pairs.error)] = UNKNOWN
-    blank = status == UNKNOWN
-    for values in (probability, slowdown, low, high):
-        values[blank] = np.nan
-    return PairTable(
-        pairs.victim,
-        pairs.aggressor,
-        status.tolist(),
-        slowdown,
-        low,
-        high,
-        probability,
-        pairs.overlaps,
-        pairs.met,
-        discovered,
-        pairs.placebo,
-        pairs.placebo_se,
-    )
-
-
-def _with_predicted(pairs: PairEstimates, prior: PairPredictions) -> tuple[PairEstimates, Ints]:
-    """Return the columns with rows for the pairs that are predicted and in no fit, and where the others now are."""
-    victim, aggressor = prior.pairs()
-    width = 1 + max(int(pairs.aggressor.max(initial=0)), int(aggressor.max(initial=0)))
-    own, other = pairs.victim * width + pairs.aggressor, victim * width + aggressor
-    new = ~np.isin(other, own)
-    order = np.argsort(np.concatenate([own, other[new]]), kind="stable")
-    fresh: dict[str, Any] = {"victim": victim[new], "aggressor": aggressor[new], "overlaps": 0.0, "met": 0}
-    found: dict[str, Any] = {}
-    for name in PairEstimates.__slots__:
-        values = getattr(pairs, name)
-        more = np.broadcast_to(fresh.get(name, np.nan), int(new.sum())).astype(values.dtype)
-        found[name] = np.concatenate([values, more])[order]
-    return PairEstimates(**found), np.argsort(order, kind="stable")[: len(own)]
-
-
-#: Evidence and predictions sharpen each other; after so many rounds nothing moves.
-PREDICTION_ROUNDS = 2
-
-__all__ = ["calibrate_split_half", "estimate_pairs", "fit_pair_prior", "fit_posterior", "measure_calibration"]
+        status[rows] = self.status
+        return PairTable(victim, aggressor, status.tolist(), **columns)
 
 
 def estimate_pairs(
     fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
 ) -> PairTable:
-    """Return the pair table of all *fits* (one per function, in order of the function's index).
+    """Run all steps of this module: predict, calibrate and classify.
 
-    *profiles* [F, R] are resource profiles (any non-negative units, NaN where not known), the basis of predictions
-    for pairs seen little or never; without them such pairs are predicted from the others' estimates alone.
-    Predictions are held against the own evidence of pairs that it did not see, and moved by what that shows.
+    Args:
+        fits: One fit per function, in order of function code.
+        profiles: Resource profiles in any non-negative units, shape (n_functions, n_resources), NaN if unknown.
+        options: Hyperparameters.
     """
     options = options or EstimatorOptions()
     prior = fit_pair_prior(fits, profiles, options)
-    known = fit_posterior(fits, options, prior)
-    return classify_pairs(fits, options, prior, calibrate_split_half(fits, options, prior, known), known)
+    posterior = fit_posterior(fits, options, prior)
+    return classify_pairs(fits, options, prior, calibrate_split_half(fits, options, prior, posterior), posterior)
 
 
 def fit_pair_prior(
     fits: Sequence[VictimFit | SparseFit], profiles: Floats | None = None, options: EstimatorOptions | None = None
 ) -> PairPredictions | None:
-    """Return the out-of-fold probabilities of pairs, the prior of `decision.decide`; most of the work."""
+    """Return calibrated out-of-fold probabilities of interfering, or None if too few pairs have evidence."""
     prior: PairPredictions | None = None
-    for turn in range(PREDICTION_ROUNDS):
-        found, share = compute_evidence(fits, options or EstimatorOptions(), prior)
-        prior = predict_pairs(found, profiles, share, trees=turn == PREDICTION_ROUNDS - 1)
+    for round_number in range(PREDICTION_ROUNDS):
+        evidence, share = compute_evidence(fits, options, prior)
+        prior = predict_pairs(evidence, profiles, share, trees=round_number == PREDICTION_ROUNDS - 1)
         if prior is not None:
-            kept_as = calibrate(prior.lookup(found.victim, found.aggressor), found.log_odds)
-            prior = replace(prior, probability=kept_as.apply(prior.probability))
+            calibration = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
+            prior = replace(prior, probability=calibration.apply(prior.probability))
     return prior
 
 
@@ -198,15 +119,95 @@ def measure_calibration(
     prior: PairPredictions | None,
     cached: Posterior | None = None,
 ) -> Mapping[str, Any]:
-    """Return for the model's record how well probabilities are kept, by kind of pair, where it can be measured.
-
-    Predictions as they stand, against the evidence of pairs that they did not see; of pairs observed what `kept`
-    says. *weighed* may hold what `weigh` made of the same prior.
-    """
-    known = fit_posterior(fits, options, prior, cached)
-    observed = calibrate_split_half(fits, options, prior, known)
-    found = {} if observed is None else {OBSERVED: observed.to_document()}
+    """Return the calibration of observed and of predicted pairs as JSON values, where it can be measured."""
+    posterior = fit_posterior(fits, options, prior, cached)
+    observed = calibrate_split_half(fits, options, prior, posterior)
+    by_status = {} if observed is None else {OBSERVED: observed.to_document()}
     if prior is not None:
-        own = compute_evidence(fits, options, prior, known)[0]
-        found[PREDICTED] = calibrate(prior.lookup(own.victim, own.aggressor), own.log_odds).to_document()
-    return found
+        evidence, _ = compute_evidence(fits, options, prior, posterior)
+        predicted = calibrate(prior.lookup(evidence.victim, evidence.aggressor), evidence.log_odds)
+        by_status[PREDICTED] = predicted.to_document()
+    return by_status
+
+
+def classify_pairs(
+    fits: Sequence[VictimFit | SparseFit],
+    options: EstimatorOptions | None = None,
+    prior: PairPredictions | None = None,
+    calibration: Calibration | None = None,
+    cached: Posterior | None = None,
+) -> PairTable:
+    """Classify every pair that ran together or has a prediction.
+
+    Args:
+        fits: One fit per victim.
+        options: Hyperparameters. A pair with fewer than `min_overlaps` overlaps is predicted or unknown.
+        prior: The result of `fit_pair_prior`.
+        calibration: Correction for the probabilities of observed pairs.
+        cached: An earlier result of `fit_posterior` for the same options and prior.
+    """
+    options = options or EstimatorOptions()
+    posterior = fit_posterior(fits, options, prior, cached)
+    pairs, mixture, estimate, error = posterior.pairs, posterior.mixture, posterior.estimate, posterior.error
+    if prior is not None:
+        pairs, rows = _add_predicted_pairs(pairs, prior)
+        estimate, error = np.full((2, len(pairs.victim)), np.nan)
+        estimate[rows], error[rows] = posterior.estimate, posterior.error
+    has_enough_data = pairs.overlaps >= options.min_overlaps
+
+    # The calibration is applied to the prior, so that the probability and the interval stay consistent.
+    pair_prior = mixture.rescale_prior(prior_probabilities(pairs, prior))
+    if calibration is not None and (calibration.intercept, calibration.slope) != (0.0, 1.0):
+        uncalibrated = summarize_posterior(mixture, estimate, error, pair_prior, options.interval)[0]
+        shift = special.logit(calibration.apply(uncalibrated)) - clipped_logit(uncalibrated)
+        pair_prior = np.where(has_enough_data, special.expit(clipped_logit(pair_prior) + shift), pair_prior)
+    unseen_prior = special.expit(special.logit(pair_prior) + _UNSEEN_LOG_ODDS_BIAS)
+    pair_prior = np.where(has_enough_data, pair_prior, unseen_prior)
+    probability, slowdown, low, high = summarize_posterior(mixture, estimate, error, pair_prior, options.interval)
+
+    z = (estimate - np.log1p(options.min_effect)) / np.where(error > 0, error * mixture.error_scale, np.nan)
+    discovered = benjamini_hochberg(np.where(has_enough_data, special.ndtr(-z), np.nan), options.false_discovery)
+    placebo_z = pairs.placebo / np.where(pairs.placebo_se > 0, pairs.placebo_se, np.nan)
+    has_placebo_effect = benjamini_hochberg(special.ndtr(-placebo_z), options.placebo_level)
+
+    is_observed = has_enough_data & np.isfinite(pairs.estimate)
+    is_predicted = np.isfinite(predicted_probabilities(pairs, prior))
+    status = np.select([is_observed, is_predicted], [OBSERVED, PREDICTED], default=UNKNOWN).astype(object)
+    status[is_observed & has_placebo_effect & ~discovered & (probability < 0.5)] = SHARED_CAUSE
+    # Aggressors that always ran together cannot be separated, and a prediction does not say which one is to blame.
+    fitted_victims = [fit.victim for fit in fits if not fit.reason]
+    status[has_enough_data & np.isin(pairs.victim, fitted_victims) & ~np.isfinite(pairs.estimate)] = UNKNOWN
+    status[has_enough_data & is_implausible_speedup(pairs.estimate, pairs.error)] = UNKNOWN
+    is_unknown = status == UNKNOWN
+    for values in (probability, slowdown, low, high):
+        values[is_unknown] = np.nan
+    return PairTable(
+        victim=pairs.victim,
+        aggressor=pairs.aggressor,
+        status=status.tolist(),
+        slowdown=slowdown,
+        low=low,
+        high=high,
+        probability=probability,
+        effective_overlaps=pairs.overlaps,
+        activations=pairs.activations,
+        discovered=discovered,
+        placebo=pairs.placebo,
+        placebo_se=pairs.placebo_se,
+    )
+
+
+def _add_predicted_pairs(pairs: PairEstimates, prior: PairPredictions) -> tuple[PairEstimates, Ints]:
+    """Insert empty rows for pairs that have only a prediction. Also return the new positions of the old rows."""
+    victim, aggressor = prior.pairs()
+    width = 1 + max(int(pairs.aggressor.max(initial=0)), int(aggressor.max(initial=0)))
+    estimated_keys, predicted_keys = pairs.victim * width + pairs.aggressor, victim * width + aggressor
+    is_new = ~np.isin(predicted_keys, estimated_keys)
+    order = np.argsort(np.concatenate([estimated_keys, predicted_keys[is_new]]), kind="stable")
+    new_rows = {"victim": victim[is_new], "aggressor": aggressor[is_new], "overlaps": 0.0, "activations": 0}
+    columns: dict[str, Any] = {}
+    for field in fields(pairs):
+        values = getattr(pairs, field.name)
+        added = np.broadcast_to(np.asarray(new_rows.get(field.name, np.nan), values.dtype), int(is_new.sum()))
+        columns[field.name] = np.concatenate([values, added])[order]
+    return PairEstimates(**columns), np.argsort(order, kind="stable")[: len(estimated_keys)]

@@ -1,186 +1,65 @@
-"""Two groups of pairs, the harmless and the interfering: their mixture, its fit, and what it makes of an estimate.
+"""The two-component mixture prior for slowdowns: harmless pairs and interfering pairs.
 
-Sources: Benjamini and Hochberg, J. R. Statist. Soc. B 57 (1995) 289; Efron, Large-Scale Inference (2010), ch. 2
-(two groups) and 6 (widened errors); Stephens, Biostatistics 18 (2017) 275 (groups mixed from many parts, by EM).
-Estimates and errors are of log(1 + slowdown), on whose scale the likelihood is nearest to a normal one.
+Distributions are probability masses on a fixed grid of slowdowns. Estimates and standard errors refer to
+log(1 + slowdown), because the likelihood is closest to normal on that scale.
 
-Sums over the grid of slowdowns, cell by cell: likelihoods, moments and quantiles of a pair's slowdown.
-
-Compiled, with an exponential that a processor takes of several cells at once: these sums are most of what deciding
-over all pairs takes. Cells that are less likely than the best by `NEXT_TO_NONE` count for nothing (1e-26).
+References:
+    Benjamini and Hochberg, J. R. Statist. Soc. B 57 (1995) 289.
+    Efron, Large-Scale Inference (2010), chapters 2 (two-groups model) and 6 (empirical null).
+    Stephens, Biostatistics 18 (2017) 275 (components mixed from fixed basis distributions, fitted by EM).
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Final
 
 import numpy as np
 from scipy import special
 
-from featurestore.evaluation.explain import SYSTEMATIC_ERROR
-from featurestore.model.types import Bools, Floats, Ints
-from featurestore.numeric.jit import jit, span, summed
+from featurestore.array_types import Floats, Mask
+from featurestore.model.pairs.intervals import SYSTEMATIC_ERROR
 
-#: The log of the likelihood of a cell, less that of the best, from which on it counts.
-NEXT_TO_NONE = -60.0
-
-
-@summed
-def exponential(level: float) -> float:
-    """Return e to the power of *level*, `NEXT_TO_NONE` to 0, within 2e-13 of itself.
-
-    The power of a thousandth, by eight terms of its series, squared ten times: no branch and no table.
-    """
-    y = level * (1.0 / 1024)
-    p = 1 + y * (1 / 6) * (1 + y * (1 / 7) * (1 + y * (1 / 8)))
-    p = 1 + y * (1 + y * (1 / 2) * (1 + y * (1 / 3) * (1 + y * (1 / 4) * (1 + y * (1 / 5) * p))))
-    for _ in range(10):
-        p *= p
-    return p
-
-
-@summed
-def likelihoods(estimate: Floats, variance: Floats, grid: Floats) -> Floats:
-    """Return the likelihood [k, G] of each cell of *grid*, ascending, under normal *estimate* [k], *variance* [k].
-
-    Scaled to a row maximum of 1.
-    """
-    found = np.empty((len(estimate), len(grid)))
-    for k in range(len(estimate)):
-        _likelihood(estimate[k], variance[k], grid, found[k])
-    return found
-
-
-@jit
-def posterior_quantiles(
-    estimate: Floats,
-    variance: Floats,
-    chance: Floats,
-    null: Floats,
-    interfering: Floats,
-    grid: Floats,
-    levels: Floats,
-) -> tuple[Floats, Ints]:
-    """Return of the slowdown of each pair [k] the probability of interfering [k], and the cell [k, levels] of *grid*
-    up to which its mass is at least each of *levels*.
-
-    *chance* [k] is the pair's prior, *null* and *interfering* [G] are the masses of both groups.
-    """
-    inside = np.zeros(len(estimate))
-    place = np.zeros((len(estimate), len(levels)), np.int64)
-    mass = np.empty(len(grid))
-    for k in range(len(estimate)):
-        _likelihood(estimate[k], variance[k], grid, mass)
-        total, above = _weighed(mass, chance[k], null, interfering)
-        inside[k] = above / max(total, 1e-300)
-        for column in range(len(levels)):
-            cell, held = 0, mass[0]
-            while held < levels[column] * total and cell < len(grid) - 1:
-                cell += 1
-                held += mass[cell]
-            place[k, column] = cell
-    return inside, place
-
-
-@summed
-def mixtures(chance: Floats, null: Floats, interfering: Floats) -> Floats:
-    """Return the masses [k, G] of pairs that have those of *interfering* [G] by *chance* [k], else of *null* [G]."""
-    found = np.empty((len(chance), len(null)))
-    for k in range(len(chance)):
-        for cell in range(len(null)):
-            found[k, cell] = chance[k] * interfering[cell] + (1 - chance[k]) * null[cell]
-    return found
-
-
-@summed
-def tilted_moments(middle: float, precision: float, prior: Floats, grid: Floats) -> tuple[float, float]:
-    """Return mean and mean square of *prior* [G] on *grid* [G], ascending, times a normal likelihood."""
-    nearest, first, last = _within(middle, 1.0 / precision, grid)
-    total, mean, square = 0.0, 0.0, 0.0
-    for cell in span(first, last):
-        left = middle - grid[cell]
-        mass = exponential(-0.5 * precision * (left * left - nearest)) * prior[cell]
-        total += mass
-        mean += mass * grid[cell]
-        square += mass * grid[cell] * grid[cell]
-    total = max(total, 1e-300)
-    return mean / total, square / total
-
-
-@summed
-def _likelihood(estimate: float, variance: float, grid: Floats, found: Floats) -> None:
-    nearest, first, last = _within(estimate, variance, grid)
-    each = -0.5 / variance
-    found[:] = 0.0
-    for cell in span(first, last):
-        left = estimate - grid[cell]
-        found[cell] = exponential(each * (left * left - nearest))
-
-
-@jit
-def _within(middle: float, variance: float, grid: Floats) -> tuple[float, int, int]:
-    """Return `_nearest`, and from which cell of *grid* up to which a normal likelihood counts."""
-    nearest = _nearest(middle, grid)
-    reach = np.sqrt(nearest - 2 * NEXT_TO_NONE * variance)
-    return nearest, int(np.searchsorted(grid, middle - reach)), int(np.searchsorted(grid, middle + reach))
-
-
-@summed
-def _weighed(mass: Floats, chance: float, null: Floats, interfering: Floats) -> tuple[float, float]:
-    """Weigh the likelihoods *mass* [G] by the prior; return their sum and that of the interfering."""
-    total, above = 0.0, 0.0
-    for cell in range(len(mass)):
-        mass[cell] *= chance * interfering[cell] + (1 - chance) * null[cell]
-        total += mass[cell]
-        above += mass[cell] if interfering[cell] > 0 else 0.0
-    return total, above
-
-
-@jit
-def _nearest(middle: float, grid: Floats) -> float:
-    """Return the squared distance of *middle* to the nearest cell of *grid*, ascending."""
-    at = np.searchsorted(grid, middle)
-    nearest = np.inf
-    if at < len(grid):
-        nearest = (middle - grid[at]) ** 2
-    if at > 0:
-        nearest = min(nearest, (middle - grid[at - 1]) ** 2)
-    return nearest
-
-
-#: The share of interfering pairs that prior probabilities are relative to.
+#: The share of interfering pairs that is assumed before any data is seen.
 TYPICAL_SHARE = 0.12
 
-#: Slowdowns that are weighed, up to sixty times as long, and the same on the scale of the likelihood.
+#: Grid of slowdowns, from 0 to +6,000 %.
 GRID = np.concatenate(
     [np.linspace(0.0, 0.1, 41), np.linspace(0.105, 0.5, 80), np.geomspace(0.51, 6.0, 50), np.geomspace(6.6, 60.0, 24)]
 )
 LOG_GRID = np.log1p(GRID)
-#: What each point of the grid stands for; the first one only for what lies above it.
+#: Width of each grid cell. The first cell has only its upper half.
 CELL_WIDTH = np.gradient(GRID) * np.where(GRID > 0, 1.0, 0.5)
 
-#: The parts that each group is mixed from: half normals of these standard deviations, lognormals about these
-#: slowdowns with this standard deviation of the log.
+#: The harmless component is mixed from half-normal distributions with these standard deviations.
 _NULL_SDS = np.geomspace(0.003, 0.04, 12)
-_MIDDLES, _NARROW = np.geomspace(0.11, 40.0, 20), 0.25
-#: What is believed of the parts beforehand (centre and width of their logs), and how many pairs that is worth.
-_NULL_SD, _NULL_SPREAD, _NULL_PAIRS = 0.012, 0.5, 20.0
-_MIDDLE, _WIDTH, _SLAB_PAIRS = 0.2, 0.8, 15.0
-#: Standard deviation of the common shift of the log odds of interfering.
+#: The interfering component is mixed from lognormal distributions with these medians and this log-scale deviation.
+_INTERFERING_MEDIANS, _INTERFERING_LOG_SD = np.geomspace(0.11, 40.0, 20), 0.25
+#: Prior standard deviation of the shift that is common to the log odds of all pairs.
 _SHIFT_SD = 1.0
-_ROWS = 1_000
-#: So many pairs, evenly taken, tell how wide the errors are.
-_MOST = 2000
-_TURNS, _ROUNDS = 60, 2
-#: By how much errors may be over- or understated, what was usual on simulated clusters (control groups that explain
-#: nothing widen them), and how firmly it is believed: so many times the squared log is taken from the log likelihood.
-_FACTORS = (0.75, 0.8, 0.85, 0.9, 0.95, 1.0, 1.05, 1.1, 1.2, 1.3, 1.45, 1.6, 1.8, 2.0)
-_USUAL, _FIRM = 0.88, 50.0
+_EM_ITERATIONS = 60
+
+#: Candidate factors by which the standard errors may be too small or too large.
+_ERROR_SCALES = (0.75, 0.8, 0.85, 0.9, 0.95, 1.0, 1.05, 1.1, 1.2, 1.3, 1.45, 1.6, 1.8, 2.0)
+#: The factor that is typical on simulated clusters, and the penalty on the squared log distance from it.
+_TYPICAL_ERROR_SCALE, _ERROR_SCALE_PENALTY = 0.88, 50.0
+#: The factor is estimated from an evenly spaced sample of at most this many pairs.
+_MAX_ERROR_SCALE_PAIRS = 2000
+
+#: Relative log likelihoods are clipped here, because `exp` is slow when it underflows.
+_MIN_LOG_LIKELIHOOD: Final = -60.0
+#: Pairs per batch. The likelihood table of a batch fits into the CPU cache.
+_BATCH_PAIRS = 500
 
 
 @dataclass(frozen=True, slots=True)
 class Mixture:
-    """Masses over `GRID` [G] of the *null* and the *interfering* group, the *share* of the latter.
+    """A fitted mixture prior.
 
-    *widening* is the factor by which the errors were found to be understated.
+    Attributes:
+        null: Masses of the harmless component on `GRID`.
+        interfering: Masses of the interfering component on `GRID`.
+        share: Share of interfering pairs.
+        error_scale: Factor by which the standard errors must be multiplied.
     """
 
     null: Floats
@@ -189,213 +68,220 @@ class Mixture:
     error_scale: float
 
     def rescale_prior(self, probability: Floats) -> Floats:
-        """Return prior probabilities [k] whose odds are moved from a mean of `TYPICAL` to this mixture's share."""
-        odds = special.logit(np.clip(probability, 1e-4, 1 - 1e-4)) + special.logit(self.share)
-        moved: Floats = special.expit(odds - special.logit(TYPICAL_SHARE))
-        return moved
+        """Shift the log odds of prior probabilities from a base rate of `TYPICAL_SHARE` to `share`."""
+        log_odds = special.logit(np.clip(probability, 1e-4, 1 - 1e-4)) + special.logit(self.share)
+        rescaled: Floats = special.expit(log_odds - special.logit(TYPICAL_SHARE))
+        return rescaled
 
     def prior_masses(self, prior: Floats) -> Floats:
-        """Return masses [k, G] of slowdowns that interfere with probability *prior* [k]."""
-        return mixtures(prior, self.null, self.interfering)
+        """Return one prior on `GRID` for each probability of interfering, shape (n_pairs, n_grid)."""
+        return prior[:, None] * self.interfering + (1 - prior[:, None]) * self.null
 
 
-def benjamini_hochberg(p: Floats, level: float) -> Bools:
-    """Return which of the p values [k] are discoveries at false-discovery rate *level*; NaN never is."""
-    found = np.zeros(len(p), bool)
-    known = np.flatnonzero(np.isfinite(p))
-    order = known[np.argsort(p[known], kind="stable")]
-    passed = np.flatnonzero(p[order] <= level * np.arange(1, len(order) + 1) / max(len(order), 1))
+def benjamini_hochberg(p_values: Floats, level: float) -> Mask:
+    """Return which p-values are discoveries at a false discovery rate of `level`. NaN values are ignored."""
+    discovered = np.zeros(len(p_values), bool)
+    tested = np.flatnonzero(np.isfinite(p_values))
+    order = tested[np.argsort(p_values[tested], kind="stable")]
+    passed = np.flatnonzero(p_values[order] <= level * np.arange(1, len(order) + 1) / max(len(order), 1))
     if len(passed):
-        found[order[: passed[-1] + 1]] = True
-    return found
+        discovered[order[: passed[-1] + 1]] = True
+    return discovered
 
 
-def component_masses(null_sd: float, middle: float, width: float, least: float) -> tuple[Floats, Floats]:
-    """Return the masses [G] of half a normal from 0 up to *least* and of a lognormal above it."""
-    null = np.where(least >= GRID, np.exp(-0.5 * (GRID / null_sd) ** 2), 0.0) * CELL_WIDTH
+def component_masses(null_sd: float, log_median: float, log_sd: float, min_effect: float) -> tuple[Floats, Floats]:
+    """Return the masses on `GRID` of a half-normal up to `min_effect` and of a lognormal above it."""
+    null = np.where(min_effect >= GRID, np.exp(-0.5 * (GRID / null_sd) ** 2), 0.0) * CELL_WIDTH
     positive = np.maximum(GRID, 1e-3)
-    z = (np.log(positive) - middle) / width
-    slab = np.where(least < GRID, np.exp(-0.5 * z**2) / positive, 0.0) * CELL_WIDTH
-    return null / null.sum(), slab / max(float(slab.sum()), 1e-300)
+    z = (np.log(positive) - log_median) / log_sd
+    interfering = np.where(min_effect < GRID, np.exp(-0.5 * z**2) / positive, 0.0) * CELL_WIDTH
+    return null / null.sum(), interfering / max(float(interfering.sum()), 1e-300)
 
 
-def basis_masses(least: float) -> tuple[Floats, Floats]:
-    """Return the masses [parts, G] that the harmless and the interfering group are mixed from."""
-    nulls = [component_masses(float(sd), 0.0, 1.0, least)[0] for sd in _NULL_SDS]
-    return np.stack(nulls), np.stack(
-        [component_masses(1.0, np.log(middle), _NARROW, least)[1] for middle in _MIDDLES]
+def basis_masses(min_effect: float) -> tuple[Floats, Floats]:
+    """Return the basis distributions of the harmless and the interfering component, each (n_basis, n_grid)."""
+    null = [component_masses(float(sd), 0.0, 1.0, min_effect)[0] for sd in _NULL_SDS]
+    interfering = [
+        component_masses(1.0, np.log(median), _INTERFERING_LOG_SD, min_effect)[1] for median in _INTERFERING_MEDIANS
+    ]
+    return np.stack(null), np.stack(interfering)
+
+
+def default_mixture(min_effect: float) -> Mixture:
+    """Return the mixture that is assumed before any data is seen."""
+    null, interfering = (
+        counts / counts.sum() @ basis
+        for counts, basis in zip(_pseudo_counts(), basis_masses(min_effect), strict=True)
     )
+    return Mixture(null, interfering, TYPICAL_SHARE, 1.0)
 
 
-def _over(values: Floats, centre: float, width: float, pairs: float) -> Floats:
-    """Return how many pairs each part is worth beforehand: a lognormal over *values*, *pairs* in all."""
-    worth = np.exp(-0.5 * ((np.log(values) - np.log(centre)) / width) ** 2) + 1e-3
-    found: Floats = pairs * worth / worth.sum()
-    return found
+def normal_likelihood(mean: Floats, variance: Floats) -> Floats:
+    """Evaluate normal likelihoods on `LOG_GRID`, shape (n_pairs, n_grid). Each row is scaled to a maximum of 1."""
+    table = np.subtract.outer(mean, LOG_GRID)
+    table *= table
+    table -= table.min(axis=1, keepdims=True)
+    table *= (-0.5 / variance)[:, None]
+    np.maximum(table, _MIN_LOG_LIKELIHOOD, out=table)
+    likelihood: Floats = np.exp(table, out=table)
+    return likelihood
 
 
 def grid_likelihood(estimate: Floats, error: Floats) -> Floats:
-    """Return the likelihood [k, G] of each grid slowdown, scaled to a row maximum of 1; NaN says nothing.
+    """Return the `normal_likelihood` of estimates, including `SYSTEMATIC_ERROR`. A NaN estimate gives a flat row."""
+    valid = np.isfinite(estimate) & np.isfinite(error) & (error > 0)
+    return normal_likelihood(np.where(valid, estimate, 0.0), np.where(valid, error, 1e3) ** 2 + SYSTEMATIC_ERROR**2)
 
-    Besides its standard *error* an estimate is off by `FLOOR`.
+
+def marginal_likelihoods(estimate: Floats, error: Floats, masses: Floats) -> Floats:
+    """Integrate `grid_likelihood` over distributions (n_distributions, n_grid), giving (n_pairs, n_distributions)."""
+    marginals = np.empty((len(estimate), len(masses)))
+    for rows in _batches(len(estimate)):
+        marginals[rows] = grid_likelihood(estimate[rows], error[rows]) @ masses.T
+    return marginals
+
+
+def log_likelihood_ratio(mixture: Mixture, estimate: Floats, error: Floats) -> Floats:
+    """Return each pair's log likelihood ratio of interfering against being harmless."""
+    components = np.stack([mixture.null, mixture.interfering])
+    null, interfering = np.log(marginal_likelihoods(estimate, error * mixture.error_scale, components).T + 1e-12)
+    ratio: Floats = interfering - null
+    return ratio
+
+
+def class_likelihoods(mixture: Mixture, estimate: Floats, error: Floats, n_classes: int) -> Floats:
+    """Return the likelihood of being harmless and of each class of slowdown, shape (n_pairs, 1 + n_classes).
+
+    The classes divide the interfering component into equally probable ranges, lowest first. Each row is scaled to a
+    maximum of 1.
     """
-    return likelihoods(*_normal(estimate, error), LOG_GRID)
-
-
-def _normal(estimate: Floats, error: Floats) -> tuple[Floats, Floats]:
-    """Return mean and variance [k] of the likelihood; where nothing is said it is flat."""
-    known = np.isfinite(estimate) & np.isfinite(error) & (error > 0)
-    return np.where(known, estimate, 0.0), np.square(np.where(known, error, 1e3)) + SYSTEMATIC_ERROR**2
-
-
-def default_mixture(least: float) -> Mixture:
-    """Return the two groups that are believed beforehand, before any estimate is seen; *least* effect that counts."""
-    nulls, slabs = basis_masses(least)
-    worth0, worth1 = _worth()
-    return Mixture(worth0 / worth0.sum() @ nulls, worth1 / worth1.sum() @ slabs, TYPICAL_SHARE, 1.0)
-
-
-def _worth() -> tuple[Floats, Floats]:
-    """Return how many pairs each part of either group is worth beforehand."""
-    return (
-        _over(_NULL_SDS, _NULL_SD, _NULL_SPREAD, _NULL_PAIRS),
-        _over(_MIDDLES, _MIDDLE, _WIDTH, _SLAB_PAIRS),
-    )
+    quantile = np.cumsum(mixture.interfering) - mixture.interfering / 2
+    class_of_cell = np.minimum((quantile * n_classes).astype(np.int64), n_classes - 1)
+    masses = np.where(class_of_cell == np.arange(n_classes)[:, None], mixture.interfering, 0.0)
+    masses[masses.sum(axis=1) == 0] = mixture.interfering
+    masses = np.vstack([mixture.null, masses / masses.sum(axis=1, keepdims=True)])
+    likelihoods = marginal_likelihoods(estimate, error * mixture.error_scale, masses) + 1e-12
+    scaled: Floats = likelihoods / likelihoods.max(axis=1, keepdims=True)
+    return scaled
 
 
 def fit_mixture(
     estimate: Floats, error: Floats, min_effect: float, prior: Floats, error_scale: float | None = None
 ) -> Mixture:
-    """Fit the two groups to estimates [k] with standard errors by marginal maximum likelihood (EM).
+    """Fit the mixture by maximising the penalised marginal likelihood with EM.
 
-    *prior* [k] are prior probabilities of interfering, pair by pair, relative to a mean of `TYPICAL`; their odds are
-    shifted by one common factor. Estimates that are NaN or hardly determined take no part. *widening* is found too,
-    unless it is given.
+    Args:
+        estimate: Estimates, shape (n_pairs,). Pairs with a NaN estimate or an error of 1 or more are ignored.
+        error: Their standard errors.
+        min_effect: Smallest slowdown that counts as interference.
+        prior: Each pair's prior probability of interfering, at a base rate of `TYPICAL_SHARE`.
+        error_scale: Factor on the standard errors. It is estimated if it is None.
     """
-    use = np.isfinite(estimate) & np.isfinite(error) & (error > 0) & (error < 1.0)
-    x, s = estimate[use], error[use]
-    odds = special.logit(np.clip(prior[use], 1e-4, 1 - 1e-4)) - special.logit(TYPICAL_SHARE)
-    nulls, slabs = basis_masses(min_effect)
-    worth0, worth1 = _worth()
-    weight0, weight1, share, wider = worth0 / worth0.sum(), worth1 / worth1.sum(), TYPICAL_SHARE, error_scale or 1.0
-    for turn in range((1 if error_scale else _ROUNDS) if len(x) else 0):
-        if turn:
-            wider = _widening(x, s, weight0 @ nulls, weight1 @ slabs, special.expit(odds + special.logit(share)))
-        below, above = np.empty((len(nulls), len(x))), np.empty((len(slabs), len(x)))
-        for first in range(0, len(x), _ROWS):
-            part = slice(first, first + _ROWS)
-            table = grid_likelihood(x[part], s[part] * wider)
-            below[:, part], above[:, part] = nulls @ table.T, slabs @ table.T
-        share = _mixed(below, above, odds, worth0, worth1, weight0, weight1, share)
-    return Mixture(weight0 @ nulls, weight1 @ slabs, share, wider)
+    usable = np.isfinite(estimate) & np.isfinite(error) & (error > 0) & (error < 1.0)
+    estimate, error, prior = estimate[usable], error[usable], prior[usable]
+    null_basis, interfering_basis = basis_masses(min_effect)
+    null_counts, interfering_counts = _pseudo_counts()
+    null_weights = null_counts / null_counts.sum()
+    interfering_weights = interfering_counts / interfering_counts.sum()
+    relative_odds = np.exp(special.logit(np.clip(prior, 1e-4, 1 - 1e-4)) - special.logit(TYPICAL_SHARE))
+    share, scale = TYPICAL_SHARE, error_scale or 1.0
 
+    def current() -> Mixture:
+        return Mixture(null_weights @ null_basis, interfering_weights @ interfering_basis, share, scale)
 
-@summed
-def _mixed(
-    below: Floats,
-    above: Floats,
-    odds: Floats,
-    worth0: Floats,
-    worth1: Floats,
-    weight0: Floats,
-    weight1: Floats,
-    share: float,
-) -> float:
-    """Take all turns of EM and return the share; the parts' weights [parts] are changed in place.
-
-    *below* and *above* [parts, k] are the likelihoods of the pairs in the parts of each group, *odds* [k] their log
-    odds less the typical ones, *worth0* and *worth1* what the parts are worth beforehand. Compiled, since a turn is
-    little work in many steps.
-    """
-    against = np.exp(-odds)
-    for _ in range(_TURNS):
-        level, curve, slope = np.log(share / (1 - share)), 1 / _SHIFT_SD**2, 0.0
-        by0, by1 = weight0 @ below, weight1 @ above
-        for k in range(len(odds)):
-            chance, f0, f1 = share / (share + against[k] * (1 - share)), by0[k], by1[k]
-            inside = chance * f1 / max(chance * f1 + (1 - chance) * f0, 1e-300)
-            by0[k], by1[k] = (1 - inside) / max(f0, 1e-300), inside / max(f1, 1e-300)
-            curve += chance * (1 - chance)
-            slope += inside - chance
-        weight0[:] = weight0 * (below @ by0) + worth0
-        weight1[:] = weight1 * (above @ by1) + worth1
-        weight0 /= weight0.sum()
-        weight1 /= weight1.sum()
-        shift = level - np.log(TYPICAL_SHARE / (1 - TYPICAL_SHARE))
-        shift += (slope - shift / _SHIFT_SD**2) / curve
-        share = min(max(1.0 / (1.0 + (1 - TYPICAL_SHARE) / TYPICAL_SHARE * np.exp(-shift)), 0.002), 0.6)
-    return share
-
-
-def _widening(estimate: Floats, error: Floats, null: Floats, slab: Floats, chance: Floats) -> float:
-    """Return by how much the errors are understated: the factor under which the estimates are most likely."""
-    best, found, each = -np.inf, 1.0, max(len(estimate) / _MOST, 1.0)
-    if len(estimate) > _MOST:
-        some = np.linspace(0, len(estimate) - 1, _MOST).astype(np.int64)
-        estimate, error, chance = estimate[some], error[some], chance[some]
-    for factor in _FACTORS:
-        variance = np.square(error * factor) + SYSTEMATIC_ERROR**2
-        fit = each * _marginal(estimate, variance, null, slab, chance, LOG_GRID)
-        fit -= _FIRM * float(np.log(factor / _USUAL)) ** 2
-        if fit > best:
-            best, found = fit, factor
-    return found
-
-
-@jit
-def _marginal(estimate: Floats, variance: Floats, null: Floats, slab: Floats, chance: Floats, grid: Floats) -> float:
-    """Return the log likelihood of estimates [k] with *variance* [k] under both groups, but for a constant.
-
-    Compiled; cells that are less likely than the best by `NEXT_TO_NONE` are not computed.
-    """
-    found = 0.0
-    for k in range(len(estimate)):
-        nearest = np.inf
-        for cell in range(len(grid)):
-            nearest = min(nearest, (estimate[k] - grid[cell]) ** 2)
-        above, below, each = 0.0, 0.0, -0.5 / variance[k]
-        for cell in range(len(grid)):
-            level = each * ((estimate[k] - grid[cell]) ** 2 - nearest)
-            if level > NEXT_TO_NONE:
-                mass = np.exp(level)
-                above += mass * slab[cell]
-                below += mass * null[cell]
-        total = (chance[k] * above + (1 - chance[k]) * below) / np.sqrt(variance[k])
-        found += np.log(total) + each * nearest
-    return found
-
-
-def class_likelihoods(likely: Floats, groups: Mixture, classes: int) -> Floats:
-    """Return the likelihoods [k, 1 + classes] of being harmless and of each class of interfering slowdowns.
-
-    *likely* [k, G] is that of `likelihood`; the classes are equally probable in the interfering group, lowest first.
-    """
-    middle = np.cumsum(groups.interfering) - groups.interfering / 2
-    place = np.minimum((middle * classes).astype(np.int64), classes - 1)
-    share = np.zeros((len(GRID), classes))
-    share[np.arange(len(GRID)), place] = groups.interfering
-    share[:, share.sum(axis=0) == 0] = groups.interfering[:, None]
-    found = np.concatenate([(likely @ groups.null)[:, None], likely @ (share / share.sum(axis=0))], axis=1) + 1e-12
-    scaled: Floats = found / found.max(axis=1, keepdims=True)
-    return scaled
+    if not len(estimate):
+        return current()
+    for refit in (False,) if error_scale else (False, True):
+        if refit:
+            scale = _estimate_error_scale(current(), estimate, error, prior)
+        marginals = marginal_likelihoods(estimate, error * scale, np.vstack([null_basis, interfering_basis]))
+        by_null_basis, by_interfering_basis = np.split(marginals.T.copy(), [len(null_basis)])
+        for _ in range(_EM_ITERATIONS):
+            # E step.
+            probability = share * relative_odds / (share * relative_odds + 1 - share)
+            null, interfering = null_weights @ by_null_basis, interfering_weights @ by_interfering_basis
+            marginal = np.maximum(probability * interfering + (1 - probability) * null, 1e-300)
+            # M step for the weights, and one Newton step for the log odds of the share.
+            null_weights = null_weights * (by_null_basis @ ((1 - probability) / marginal)) + null_counts
+            null_weights /= null_weights.sum()
+            interfering_weights = interfering_weights * (by_interfering_basis @ (probability / marginal))
+            interfering_weights += interfering_counts
+            interfering_weights /= interfering_weights.sum()
+            shift = special.logit(share) - special.logit(TYPICAL_SHARE)
+            gradient = np.sum(probability * (interfering / marginal - 1)) - shift / _SHIFT_SD**2
+            curvature = np.sum(probability * (1 - probability)) + 1 / _SHIFT_SD**2
+            share = float(np.clip(special.expit(special.logit(share) + gradient / curvature), 0.002, 0.6))
+    return current()
 
 
 def summarize_posterior(
-    groups: Mixture, estimate: Floats, error: Floats, prior: Floats, interval: float
+    mixture: Mixture, estimate: Floats, error: Floats, prior: Floats, interval: float
 ) -> tuple[Floats, Floats, Floats, Floats]:
-    """Return probability, median, low and high [k] of the slowdown given estimates [k] and prior [k].
+    """Summarise the posterior distribution of each pair's slowdown.
 
-    A NaN estimate leaves the prior as it is. *interval* is the mass between low and high.
+    Args:
+        mixture: The prior distribution of slowdowns.
+        estimate: Estimates, shape (n_pairs,). For a NaN estimate the posterior is the prior.
+        error: Their standard errors.
+        prior: Each pair's prior probability of interfering.
+        interval: Probability mass of the credible interval.
+
+    Returns:
+        The probability of interfering, the median slowdown, and the lower and upper end of the interval.
     """
     tail = (1 - interval) / 2
-    levels = np.minimum(np.array([0.5, tail, 1 - tail]), 1 - 1e-9)
-    probability, place = posterior_quantiles(
-        *_normal(estimate, error * groups.error_scale),
-        np.asarray(prior, np.float64),
-        groups.null,
-        groups.interfering,
-        LOG_GRID,
-        levels,
-    )
-    median, low, high = GRID[place.T]
+    levels = np.minimum([0.5, tail, 1 - tail], 1 - 1e-9)
+    probability, quantiles = np.empty(len(estimate)), np.empty((len(levels), len(estimate)))
+    for rows in _batches(len(estimate)):
+        masses = grid_likelihood(estimate[rows], error[rows] * mixture.error_scale) * mixture.prior_masses(
+            prior[rows]
+        )
+        cumulative = np.cumsum(masses, axis=1)
+        total = cumulative[:, -1]
+        probability[rows] = np.minimum(masses.sum(axis=1, where=mixture.interfering > 0) / total, 1.0)
+        for row, level in enumerate(levels):
+            quantiles[row, rows] = GRID[np.argmax(cumulative >= level * total[:, None], axis=1)]
+    median, low, high = quantiles
     return probability, median, low, high
+
+
+def log_marginal_likelihood(mixture: Mixture, estimate: Floats, error: Floats, prior: Floats) -> float:
+    """Return the log likelihood of all estimates under the mixture, up to a constant. Errors are used as given."""
+    null, interfering = marginal_likelihoods(estimate, error, np.stack([mixture.null, mixture.interfering])).T
+    # Undo the scaling of each row, which divided by the density at the nearest grid point.
+    variance = error**2 + SYSTEMATIC_ERROR**2
+    above = np.clip(np.searchsorted(LOG_GRID, estimate), 1, len(LOG_GRID) - 1)
+    distance = np.minimum(np.abs(estimate - LOG_GRID[above - 1]), np.abs(estimate - LOG_GRID[above]))
+    log_scale = -0.5 * (distance**2 / variance + np.log(variance))
+    return float(np.sum(np.log(prior * interfering + (1 - prior) * null) + log_scale))
+
+
+def _estimate_error_scale(mixture: Mixture, estimate: Floats, error: Floats, prior: Floats) -> float:
+    """Return the factor on the standard errors that has the highest penalised likelihood."""
+    sample = np.linspace(0, len(estimate) - 1, min(len(estimate), _MAX_ERROR_SCALE_PAIRS)).astype(np.int64)
+    probability = mixture.rescale_prior(prior[sample])
+
+    def objective(scale: float) -> float:
+        log_likelihood = log_marginal_likelihood(mixture, estimate[sample], error[sample] * scale, probability)
+        penalty = _ERROR_SCALE_PENALTY * float(np.log(scale / _TYPICAL_ERROR_SCALE)) ** 2
+        return len(estimate) / len(sample) * log_likelihood - penalty
+
+    return max(_ERROR_SCALES, key=objective)
+
+
+def _pseudo_counts() -> tuple[Floats, Floats]:
+    """Return the Dirichlet priors on the basis weights of the harmless and the interfering component."""
+
+    def spread(values: Floats, median: float, log_sd: float, total: float) -> Floats:
+        weights = np.exp(-0.5 * (np.log(values / median) / log_sd) ** 2) + 1e-3
+        counts: Floats = total * weights / weights.sum()
+        return counts
+
+    return (
+        spread(_NULL_SDS, median=0.012, log_sd=0.5, total=20.0),
+        spread(_INTERFERING_MEDIANS, median=0.2, log_sd=0.8, total=15.0),
+    )
+
+
+def _batches(n_pairs: int) -> Iterator[slice]:
+    return (slice(first, first + _BATCH_PAIRS) for first in range(0, n_pairs, _BATCH_PAIRS))

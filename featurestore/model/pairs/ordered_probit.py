@@ -1,13 +1,14 @@
-"""How harmful a pair is, regressed on what is known of both functions: an ordered probit with uncertain answers.
+"""Ordered probit regression with uncertain labels, fitted by expectation propagation.
 
-A pair's harm u is normal about ``columns @ theta`` with unit variance. Below zero the pair is harmless; above it the
-slowdown grows with u, so that the harmful pairs' slowdowns have their group's distribution. No pair's slowdown is
-known, only its likelihood in each class of u. Expectation propagation gives what all other pairs say of one (its
-cavity) as it goes along, and groups of coefficients have normal priors whose variances the data move.
+Each pair has a latent harm u that is normal with mean ``features @ theta`` and unit variance. The pair is harmless if
+u is below zero. Above zero, its slowdown grows with u. The class of u is not observed; only the likelihood of each
+class is. Groups of coefficients have normal priors whose variances are estimated from the data.
 
-Sources: McCullagh, J. R. Statist. Soc. B 42 (1980) 109 (ordered classes of a latent variable); Minka, Uncertainty in
-Artificial Intelligence (2001) 362 (expectation propagation); Opper and Winther, Neural Computation 12 (2000) 2655
-(the cavity as leave-one-out); MacKay, Neural Computation 4 (1992) 415 (variances of groups).
+References:
+    McCullagh, J. R. Statist. Soc. B 42 (1980) 109 (ordered classes of a latent variable).
+    Minka, Uncertainty in Artificial Intelligence (2001) 362 (expectation propagation).
+    Opper and Winther, Neural Computation 12 (2000) 2655 (the cavity as a leave-one-out estimate).
+    MacKay, Neural Computation 4 (1992) 415 (group variances).
 """
 
 from dataclasses import dataclass
@@ -15,132 +16,156 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import sparse, special
 
-from featurestore.model.types import Floats, Ids, Ints
-from featurestore.numeric.jit import fused, span
+from featurestore.array_types import Floats, Ints
 from featurestore.numeric.linalg import invert_positive_definite
 
-_TURNS = 12
+_ITERATIONS = 12
 _DAMPING = 0.8
-#: Each group's variance beforehand weighs as much as so many coefficients.
-_PSEUDO = 10.0
-#: The spread of u over all pairs that the start assumes, and the precision of the constant beforehand.
-_SPREAD, _LEVEL = 1.22, 4.0
+#: The prior variance of a group has the weight of this many coefficients.
+_PSEUDO_COEFFICIENTS = 10.0
+#: Initial standard deviation of the latent harm over all pairs.
+_INITIAL_SD = 1.22
+_INTERCEPT_PRECISION = 4.0
 
 
 @dataclass(frozen=True, slots=True)
 class ProbitFit:
-    """The fitted regression: *theta* [p] with *covariance* [p, p]; *alone* [n] each pair's harm and *doubt* [n] its
-    variance (of the mean, without the unit), both without the pair's own evidence."""
+    """A fitted ordered probit model.
+
+    Attributes:
+        theta: Coefficients, shape (n_features,).
+        covariance: Their posterior covariance.
+        loo_mean: Leave-one-out mean of ``features @ theta`` for each training pair.
+        loo_variance: Its variance.
+    """
 
     theta: Floats
     covariance: Floats
     loo_mean: Floats
     loo_variance: Floats
 
-    def predict(self, columns: sparse.csr_matrix) -> tuple[Floats, Floats]:
-        """Return mean and variance [k] of ``columns @ theta``."""
-        return columns @ self.theta, _reach(columns, self.covariance)
+    def predict(self, features: sparse.csr_matrix) -> tuple[Floats, Floats]:
+        """Return the mean and variance of ``features @ theta``."""
+        return features @ self.theta, _SplitMatrix(features).quadratic_form(self.covariance)
 
 
 def harm_probability(mean: Floats, variance: Floats) -> Floats:
-    """Return the probability of being harmful."""
-    found: Floats = special.ndtr(mean / np.sqrt(1.0 + variance))
-    return found
+    """Return the probability that the latent harm is positive, given the mean and variance of its expectation."""
+    probability: Floats = special.ndtr(mean / np.sqrt(1.0 + variance))
+    return probability
 
 
-def class_edges(middle: float, spread: float, classes: int) -> Floats:
-    """Return the limits [classes + 2] of u: harmless below zero, then *classes* that are equally likely above it.
-
-    *middle* and *spread* are those of u over all pairs.
-    """
-    above = special.ndtr(middle / spread)
-    inner = middle - spread * special.ndtri(above * (1.0 - np.arange(1, classes) / classes))
+def class_edges(mean: float, sd: float, n_classes: int) -> Floats:
+    """Return the edges of the harmless class and of equally probable classes above zero, for a normal latent harm."""
+    harmful_share = special.ndtr(mean / sd)
+    inner = mean - sd * special.ndtri(harmful_share * (1.0 - np.arange(1, n_classes) / n_classes))
     return np.concatenate([[-np.inf, 0.0], inner, [np.inf]])
 
 
-def latent_moments(mean: Floats, variance: Floats, limits: Floats, likely: Floats) -> tuple[Floats, Floats]:
-    """Return mean and variance [n] of a normal u that is known by the likelihood *likely* [n, c] of its class."""
-    sd = np.sqrt(variance)[:, None]
-    z = (limits - mean[:, None]) / sd
-    below, density = special.ndtr(z), np.exp(-0.5 * z**2) / np.sqrt(2 * np.pi)
-    lever = (np.where(np.isfinite(limits), limits, 0.0) + mean[:, None]) * density
-    mass = np.diff(below, axis=1)
-    upper = np.diff(special.ndtr(-z[:, ::-1]), axis=1)[:, ::-1]
-    mass = np.where(z[:, :-1] > 0, upper, mass)  # no difference of two numbers near one
-    first = mean[:, None] * mass - sd * np.diff(density, axis=1)
-    second = (mean[:, None] ** 2 + sd**2) * mass - sd * np.diff(lever, axis=1)
-    total = np.maximum(np.sum(mass * likely, axis=1), 1e-300)
-    centre = np.sum(first * likely, axis=1) / total
-    return centre, np.maximum(np.sum(second * likely, axis=1) / total - centre**2, 1e-4)
+def latent_moments(mean: Floats, variance: Floats, edges: Floats, likelihoods: Floats) -> tuple[Floats, Floats]:
+    """Return the posterior mean and variance of normal variables, given the likelihood of each class."""
+    mean, sd = mean[:, None], np.sqrt(variance)[:, None]
+    z = (edges - mean) / sd
+    density = np.exp(-0.5 * z**2) / np.sqrt(2 * np.pi)
+    # In the upper tail, use the survival function to avoid subtracting two numbers close to one.
+    mass = np.where(z[:, :-1] > 0, -np.diff(special.ndtr(-z), axis=1), np.diff(special.ndtr(z), axis=1))
+    first = mean * mass - sd * np.diff(density, axis=1)
+    finite_edges = np.where(np.isfinite(edges), edges, 0.0)
+    second = (mean**2 + sd**2) * mass - sd * np.diff((finite_edges + mean) * density, axis=1)
+    total = np.maximum(np.sum(mass * likelihoods, axis=1), 1e-300)
+    posterior_mean = np.sum(first * likelihoods, axis=1) / total
+    return posterior_mean, np.maximum(np.sum(second * likelihoods, axis=1) / total - posterior_mean**2, 1e-4)
 
 
 def fit_ordered_probit(
-    columns: sparse.csr_matrix, group: Ints, sd: Floats, likely: Floats, share: float
+    features: sparse.csr_matrix, group: Ints, prior_sd: Floats, likelihoods: Floats, share: float
 ) -> ProbitFit:
-    """Fit *columns* [n, p] (the first constant) to the likelihoods *likely* [n, 1 + classes], harmless first.
+    """Fit the model. The result is deterministic.
 
-    *group* [p - 1] are the groups of the other columns, *sd* [g] their standard deviations beforehand, *share* the
-    share of harmful pairs. Deterministic.
+    Args:
+        features: Shape (n_pairs, n_features). The first column is the intercept.
+        group: Group of every other column.
+        prior_sd: Prior standard deviation of the coefficients of each group.
+        likelihoods: Likelihood of each class, harmless first, shape (n_pairs, 1 + n_classes).
+        share: Share of harmful pairs.
     """
-    n, p = columns.shape
-    start = float(special.ndtri(share)) * _SPREAD
-    variance = sd**2
-    theta, covariance = np.zeros(p), np.zeros((p, p))
-    site, pull = np.full(n, 1e-6), np.zeros(n)
-    alone, doubt = np.full(n, start), np.full(n, _SPREAD**2 - 1.0)
-    middle, spread = start, _SPREAD
-    for turn in range(_TURNS):
-        if turn:
-            penalty = np.concatenate([[_LEVEL], 1.0 / variance[group]])
-            covariance = invert_positive_definite(_gram(columns, site) + np.diag(penalty))
-            lean = columns.T @ pull
-            lean[0] += _LEVEL * start
-            theta = covariance @ lean
-            reach = np.maximum(_reach(columns, covariance), 1e-9)
-            left = np.maximum(1.0 / reach - site, 1e-3 / reach)
-            alone, doubt = (columns @ theta / reach - pull) / left, 1.0 / left
-            variance = _regrouped(theta, covariance, group, variance, sd)
-            middle, spread = float(alone.mean()), float(np.sqrt(1.0 + alone.var() + doubt.mean()))
-        centre, width = latent_moments(alone, 1.0 + doubt, class_edges(middle, spread, likely.shape[1] - 1), likely)
-        gain = doubt / (1.0 + doubt)
-        tilted = alone + gain * (centre - alone)
-        tight = np.maximum(doubt - doubt * gain + gain**2 * width, 1e-6)
-        fresh = np.clip(1.0 / tight - 1.0 / doubt, 1e-6, 1.0)  # the unit variance lets no pair say more
-        site = (1 - _DAMPING) * site + _DAMPING * fresh
-        pull = (1 - _DAMPING) * pull + _DAMPING * (tilted * (fresh + 1.0 / doubt) - alone / doubt)
-    return ProbitFit(theta, covariance, alone, doubt)
+    n_pairs, n_features = features.shape
+    matrix = _SplitMatrix(features)
+    prior_intercept = float(special.ndtri(share)) * _INITIAL_SD
+    group_variance = prior_sd**2
+    theta, covariance = np.zeros(n_features), np.zeros((n_features, n_features))
+    # Each pair's likelihood is approximated by a normal "site". Its shift is its precision times its mean.
+    site_precision, site_shift = np.full(n_pairs, 1e-6), np.zeros(n_pairs)
+    loo_mean, loo_variance = np.full(n_pairs, prior_intercept), np.full(n_pairs, _INITIAL_SD**2 - 1.0)
+    harm_mean, harm_sd = prior_intercept, _INITIAL_SD
+    for iteration in range(_ITERATIONS):
+        if iteration:
+            prior_precision = np.concatenate([[_INTERCEPT_PRECISION], 1.0 / group_variance[group]])
+            covariance = invert_positive_definite(matrix.gram(site_precision) + np.diag(prior_precision))
+            shift = features.T @ site_shift
+            shift[0] += _INTERCEPT_PRECISION * prior_intercept
+            theta = covariance @ shift
+            variance = np.maximum(matrix.quadratic_form(covariance), 1e-9)
+            loo_variance = 1.0 / np.maximum(1.0 / variance - site_precision, 1e-3 / variance)
+            loo_mean = (features @ theta / variance - site_shift) * loo_variance
+            group_variance = _update_group_variances(theta, covariance, group, group_variance, prior_sd)
+            harm_mean, harm_sd = float(loo_mean.mean()), float(np.sqrt(1.0 + loo_mean.var() + loo_variance.mean()))
+        edges = class_edges(harm_mean, harm_sd, likelihoods.shape[1] - 1)
+        latent_mean, latent_variance = latent_moments(loo_mean, 1.0 + loo_variance, edges, likelihoods)
+        gain = loo_variance / (1.0 + loo_variance)
+        tilted_mean = loo_mean + gain * (latent_mean - loo_mean)
+        tilted_variance = np.maximum(loo_variance * (1 - gain) + gain**2 * latent_variance, 1e-6)
+        # The latent harm has unit variance, so one pair cannot contribute a precision above 1.
+        new_precision = np.clip(1.0 / tilted_variance - 1.0 / loo_variance, 1e-6, 1.0)
+        new_shift = tilted_mean * (new_precision + 1.0 / loo_variance) - loo_mean / loo_variance
+        site_precision += _DAMPING * (new_precision - site_precision)
+        site_shift += _DAMPING * (new_shift - site_shift)
+    return ProbitFit(theta, covariance, loo_mean, loo_variance)
 
 
-def _regrouped(theta: Floats, covariance: Floats, group: Ints, variance: Floats, sd: Floats) -> Floats:
-    """Return each group's variance moved by MacKay's fixed point."""
-    own = np.diag(covariance)[1:]
-    members = np.bincount(group, minlength=len(sd))
-    used = np.maximum(members - np.bincount(group, weights=own, minlength=len(sd)) / variance, 0.0)
-    size = np.bincount(group, weights=theta[1:] ** 2, minlength=len(sd))
-    found: Floats = np.clip((size + _PSEUDO * sd**2) / (used + _PSEUDO), 1e-4, 4.0)
-    return found
+def _update_group_variances(
+    theta: Floats, covariance: Floats, group: Ints, variance: Floats, prior_sd: Floats
+) -> Floats:
+    """Apply one step of MacKay's fixed-point iteration."""
+    n_groups = len(prior_sd)
+    posterior_variance = np.bincount(group, np.diag(covariance)[1:], n_groups)
+    determined = np.maximum(np.bincount(group, minlength=n_groups) - posterior_variance / variance, 0.0)
+    squares = np.bincount(group, theta[1:] ** 2, n_groups) + _PSEUDO_COEFFICIENTS * prior_sd**2
+    updated: Floats = np.clip(squares / (determined + _PSEUDO_COEFFICIENTS), 1e-4, 4.0)
+    return updated
 
 
-def _reach(columns: sparse.csr_matrix, covariance: Floats) -> Floats:
-    """Return the variance [n] of ``columns @ theta``."""
-    return _quadratic(columns.indptr, columns.indices, columns.data, np.ascontiguousarray(covariance))
+class _SplitMatrix:
+    """A matrix X with a few dense columns and many one-hot columns. Treating them separately is much faster."""
 
+    def __init__(self, matrix: sparse.csr_matrix) -> None:
+        n_rows, n_columns = matrix.shape
+        is_dense = np.bincount(matrix.indices, minlength=n_columns) > n_rows / 2
+        self._dense_columns = np.flatnonzero(is_dense)
+        self._dense = matrix[:, self._dense_columns].toarray()
+        self._sparse = sparse.csr_array(matrix.multiply(~is_dense))
+        self._sparse.eliminate_zeros()
+        # The sparse entries again, with every row padded with zeros to the same length.
+        lengths = np.diff(self._sparse.indptr)
+        filled = np.arange(lengths.max(initial=0)) < lengths[:, None]
+        self._indices, self._values = np.zeros(filled.shape, np.int64), np.zeros(filled.shape)
+        self._indices[filled], self._values[filled] = self._sparse.indices, self._sparse.data
 
-@fused
-def _quadratic(indptr: Ids, indices: Ids, values: Floats, covariance: Floats) -> Floats:
-    """Return `_reach` of sparse rows: of the *covariance* [p, p] only the places of a row's own columns are read."""
-    found = np.empty(len(indptr) - 1)
-    for row in range(len(found)):
-        total = 0.0
-        for k in span(indptr[row], indptr[row + 1]):
-            own, before = np.uint64(indices[k]), 0.0
-            for other in span(indptr[row], k):
-                before += covariance[own, np.uint64(indices[other])] * values[other]
-            total += values[k] * (2.0 * before + covariance[own, own] * values[k])
-        found[row] = max(total, 0.0)
-    return found
+    def gram(self, weight: Floats) -> Floats:
+        """Return X' diag(weight) X."""
+        dense, weighted = self._dense_columns, self._dense * weight[:, None]
+        gram: Floats = (self._sparse.T @ (sparse.diags_array(weight) @ self._sparse)).toarray()
+        gram[:, dense] = self._sparse.T @ weighted
+        gram[dense, :] = gram[:, dense].T
+        gram[np.ix_(dense, dense)] = self._dense.T @ weighted
+        return gram
 
-
-def _gram(columns: sparse.csr_matrix, weight: Floats) -> Floats:
-    product: Floats = (columns.T @ columns.multiply(weight[:, None]).tocsr()).toarray()
-    return product
+    def quadratic_form(self, covariance: Floats) -> Floats:
+        """Return the diagonal of X covariance X'."""
+        dense_part = covariance[:, self._dense_columns]
+        product = self._dense @ dense_part[self._dense_columns] + 2 * (self._sparse @ dense_part)
+        total = np.einsum("ij,ij->i", product, self._dense)
+        for index, value in zip(self._indices.T, self._values.T, strict=True):
+            total += value * np.einsum("ij,ij->i", covariance[index[:, None], self._indices], self._values)
+        variance: Floats = np.maximum(total, 0.0)
+        return variance

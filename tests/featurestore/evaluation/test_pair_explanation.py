@@ -33,7 +33,12 @@ SEEN = (place("n1", "t1"), place("n2", "t2"))
 
 
 def said(pair=PAIR, **facts):
-    given = {"seen": SEEN, "nodes": 2, "node_types": ("t1", "t2"), "base_ms": {"t1": 9.0, "t2": 9.5}} | facts
+    given = {
+        "overlaps_by_node": SEEN,
+        "nodes": 2,
+        "node_types": ("t1", "t2"),
+        "base_ms": {"t1": 9.0, "t2": 9.5},
+    } | facts
     return list(describe_missing_data(PairFacts(pair, {}, 30.0, 0.05, **given)))
 
 
@@ -66,7 +71,7 @@ def test_too_few_overlaps_say_how_many_more_decide():
         "about 1 more effective overlaps until their own evidence decides (some 60 minutes as things go)"
     ]
     never = UNKNOWN | {"effective_overlaps": 0.0}
-    assert said(never, seen=()) == ["about 30 more effective overlaps until their own evidence decides"]
+    assert said(never, overlaps_by_node=()) == ["about 30 more effective overlaps until their own evidence decides"]
 
 
 @pytest.mark.parametrize(
@@ -78,10 +83,10 @@ def test_too_few_overlaps_say_how_many_more_decide():
         ({"fit": {"reason": "", "runs": 90}}, "a never ran without b: only how long they ran together tells"),
         ({"nodes": 1}, "the cluster has one node"),
         ({"fit": {"reason": "", "runs": 50}, "base_ms": {"t1": 9.0}}, "no runs of a on node type t2"),
-        ({"seen": SEEN[:1]}, "never seen together on node type t2"),
-        ({"seen": SEEN[:1]}, "all seen on one node, n1"),
-        ({"seen": (place("n1", "t1", 0.5), place("n2", "t2", 0.9))}, "all seen within one day"),
-        ({"details": False}, "the store does not hold this model's details"),
+        ({"overlaps_by_node": SEEN[:1]}, "never seen together on node type t2"),
+        ({"overlaps_by_node": SEEN[:1]}, "all seen on one node, n1"),
+        ({"overlaps_by_node": (place("n1", "t1", 0.5), place("n2", "t2", 0.9))}, "all seen within one day"),
+        ({"has_details": False}, "the store does not hold this model's details"),
     ],
 )
 def test_each_gap_is_said(facts, sentence):

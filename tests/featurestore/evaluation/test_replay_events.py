@@ -98,7 +98,7 @@ def test_use_is_integrated():
     replay.update_integrals(state, 4.0)
     assert state.usage_integral[0].tolist() == pytest.approx([4.0, 40.0])
     assert state.usage_square_integral[0].tolist() == pytest.approx([1.0 + 4.0 + 1.0, 400.0])
-    assert state.busy.tolist() == pytest.approx([4.0])
+    assert state.busy_seconds.tolist() == pytest.approx([4.0])
 
 
 def stepped(given, places, step):
@@ -106,7 +106,7 @@ def stepped(given, places, step):
     left, end, now = given.work.copy(), np.full(len(given.work), np.nan), 0.0
     slow = np.zeros((len(given.speed), len(given.speed)))
     for victim in range(len(given.speed)):
-        rows = slice(given.first[victim], given.first[victim + 1])
+        rows = slice(given.indptr[victim], given.indptr[victim + 1])
         slow[victim, given.aggressor[rows]] = given.slowdown[rows]
     while np.isnan(end).any():
         on = [i for i in range(len(left)) if given.arrival[i] <= now and np.isnan(end[i])]

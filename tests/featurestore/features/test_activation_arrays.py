@@ -105,7 +105,7 @@ def test_versions_are_told_with_their_limits(limits, milli):
 
 
 def test_whole_blocks_of_nodes_are_set_aside_in_parts_too(monkeypatch):
-    monkeypatch.setattr("featurestore.evaluation.holdout.PART", 3)
+    monkeypatch.setattr("featurestore.evaluation.holdout.CHUNK_ROWS", 3)
     draw = np.random.default_rng(0)
     few = read()
     many = few.take(draw.integers(0, len(few), 2000))

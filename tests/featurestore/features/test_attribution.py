@@ -225,7 +225,7 @@ def test_in_parts_the_same(monkeypatch):
     )
     activations = pa.concat_tables([runs(*wanted), *named])
     whole = attribute_activations(activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND)
-    monkeypatch.setattr("featurestore.features.attribution.PART", 4)
+    monkeypatch.setattr("featurestore.features.attribution.CHUNK_ROWS", 4)
     for threads in (1, 3):
         parts = attribute_activations(
             activations, placements, usage, skew_us=SECOND, step_us=10 * SECOND, threads=threads

@@ -93,11 +93,11 @@ def test_events_are_in_order_of_time_and_starts_come_first():
     # the first takes 4 ms, the second .2 and counts for 1, the third is said to end before it starts, and is the last
     start, end = np.array([1_000, 5_000, 9_000, 500]), np.array([5_000, 5_200, 0, 7_000])
     known = build_events(np.array([0, 1, 0, 2], np.int32), start, end, 3)
-    assert known.moment.tolist() == [500, 1_000, 5_000, 5_000, 5_200, 6_000, 7_000, 9_000, 9_000, 10_000]
+    assert known.time.tolist() == [500, 1_000, 5_000, 5_000, 5_200, 6_000, 7_000, 9_000, 9_000, 10_000]
     assert known.activation.tolist() == [3, 0, 1, 0, 1, 1, 3, 2, 2, 2]
-    assert (known.what % 4).tolist() == [0, 0, 0, 1, 3, 2, 1, 0, 3, 2]
-    assert (known.what // 4).tolist() == [2, 0, 1, 0, 1, 1, 2, 0, 0, 0]
-    assert len(build_events(np.zeros(0, np.int32), start[:0], end[:0], 3).moment) == 0
+    assert known.kind.tolist() == [0, 0, 0, 1, 3, 2, 1, 0, 3, 2]
+    assert known.event_function.tolist() == [2, 0, 1, 0, 1, 1, 2, 0, 0, 0]
+    assert len(build_events(np.zeros(0, np.int32), start[:0], end[:0], 3).time) == 0
 
 
 def test_what_ran_for_years_takes_nothing_from_the_last_microsecond():

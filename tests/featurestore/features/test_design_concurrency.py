@@ -26,8 +26,8 @@ def runs():
 
 @pytest.mark.parametrize("values", [1, 10**9])  # each victim in a sweep of its own, and all in one
 def test_concurrencies_are_those_that_are_looked_up(runs, monkeypatch, values):
-    monkeypatch.setattr(design_matrix, "_VALUES", values)
-    monkeypatch.setattr(design_matrix, "_VALUES_OF_RUN", 0)
+    monkeypatch.setattr(design_matrix, "_BATCH_VALUES", values)
+    monkeypatch.setattr(design_matrix, "_BATCH_VALUES_PER_ACTIVATION", 0)
     known = build_integrals(runs.function.astype(np.int64), runs.start / 1e6, runs.end / 1e6, len(runs.functions))
     told = 0
     for each, _ in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), LEAST):

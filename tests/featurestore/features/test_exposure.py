@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from featurestore.array_types import OPEN_END
-from featurestore.features.exposure import Exposure, effective_overlaps, sweep_exposure
+from featurestore.features.exposure import Exposure, sweep_exposure
 
 SECOND = 1_000_000
 A, B = 0, 1
@@ -62,14 +62,6 @@ def test_another_node_is_no_company():  # E1
 def test_several_runs_of_one_function_add_up():  # E2
     exposure = swept([(0, 0, 10, A), (0, 2, 4, B), (0, 3, 8, B)])
     assert dense(exposure).tolist() == [[0, 0.7], [1, 0.5], [1, 0.2]]
-    overlaps = effective_overlaps(exposure, np.array([A, B, B], np.int32), 2)
-    assert overlaps == pytest.approx(np.array([[0, 0.7], [2, 0.7]]), abs=1e-15)
-
-
-def test_an_activation_left_out_gives_no_overlaps():
-    exposure = swept([(0, 0, 10, A), (0, 2, 4, B), (0, 3, 8, B)])
-    overlaps = effective_overlaps(exposure, np.array([A, -1, B], np.int32), 2)
-    assert overlaps == pytest.approx(np.array([[0, 0.7], [1, 0.2]]), abs=1e-15)
 
 
 def test_touching_is_no_overlap():  # E3
@@ -174,8 +166,7 @@ def test_output_that_outgrows_its_room_goes_on_where_it_stopped():
 
 
 @pytest.mark.parametrize("threads", [2, 3, 16])
-def test_nodes_in_several_threads_give_the_same_rows(threads, monkeypatch):
-    monkeypatch.setattr("featurestore.features.exposure._FEW", 1)
+def test_nodes_in_several_threads_give_the_same_rows(threads):
     draw = np.random.default_rng(threads)
     n = 3000
     node = draw.choice(9, n, p=[0.5, 0, 0.2, 0.1, 0.05, 0.05, 0.05, 0.05, 0]).astype(np.int32)

@@ -155,7 +155,7 @@ def test_who_has_gone_holds_nothing_and_disturbs_nobody():
         [(2, 0, np.inf, 3.0, 0), (0, 1, 40.0, 0.5, 1), (1, 50, np.inf, 2.0, 1)], [(1, 5, 1), (2, 60, 1)], SLOWS
     )
     for name in ("least-loaded", "advised", "predecessor"):
-        found, replayed = under(name, replace(given, naive=np.array([[0, 1]])))
+        found, replayed = under(name, replace(given, naive_pairs=np.array([[0, 1]])))
         assert replayed.node[1] == replayed.node[2]
         assert (found.mean, found.pending) == (pytest.approx(1.0), 0)
 
@@ -185,8 +185,8 @@ def test_no_node_ever_holds_more_than_it_has_and_no_run_is_faster_than_alone(see
     for name in ("least-loaded", "predecessor", "load-variation", "advised", "oracle"):
         replayed = under(name, given)[1]
         node = replayed.node
-        for at in np.unique(np.concatenate((given.pods.came, replayed.placed[node >= 0]))):
-            there = (replayed.placed <= at) & (given.pods.went > at)
+        for at in np.unique(np.concatenate((given.pods.created, replayed.placed[node >= 0]))):
+            there = (replayed.placed <= at) & (given.pods.deleted > at)
             assert (np.bincount(node[there], given.pods.requests[there, 0], 4) <= 5.0 + 1e-9).all()
         assert not (replayed.state.end < given.load.arrival + given.load.work - 1e-6).any()
 
@@ -279,9 +279,9 @@ def test_what_ran_before_the_replay_says_how_busy_the_first_pods_are():
             {"cluster": "c1", "function": name, "node": "n0", "running": 0.1, "pods": there}
             for name, there in zip(("guest/a", "guest/c"), pods, strict=True)
         ]
-        known = replace(given.known, tables={**given.known.tables, "busyness": table("busyness", rows)})
+        known = replace(given.snapshot, tables={**given.snapshot.tables, "busyness": table("busyness", rows)})
         held = np.tile([0.5, 0.0, 1.0], (2, 1))
-        cluster = Cluster(replace(given, known=known), np.arange(2), held, np.array([0, 1, -1]), [{}, {}, {}])
+        cluster = Cluster(replace(given, snapshot=known), np.arange(2), held, np.array([0, 1, -1]), [{}, {}, {}])
         policy = POLICIES["advised"](Policy(mode="prefer"))(cluster)
         for pod in (0, 1):
             policy.on_pod_added(pod, pod)

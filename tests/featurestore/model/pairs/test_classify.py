@@ -119,7 +119,7 @@ def test_pairs_never_seen_are_somewhat_likelier_than_the_share_of_those_seen_tel
     fits = seen + [fit_of(victim, [NAN] * 4, [NAN] * 4, [0] * 4) for victim in (1, 2, 3)]
     prior = PairPredictions.from_matrix(np.full((4, 4), 0.3))
     known = fit_posterior(fits, EstimatorOptions(), prior)
-    table = decide(fits, EstimatorOptions(), prior, weighed=known)
+    table = decide(fits, EstimatorOptions(), prior, cached=known)
     moved = known.mixture.rescale_prior(np.array([0.3]))[0]
     stated = table.probability[row(table, 2, 1)]
     assert stated / (1 - stated) == pytest.approx(np.exp(0.2) * moved / (1 - moved), rel=1e-6)
@@ -205,7 +205,7 @@ def test_what_was_weighed_serves_fits_that_say_the_same_and_no_others():
     drifted = [replace(fit, drift=1.5) for fit in fits]
     assert fit_posterior(drifted, EstimatorOptions(), None, weighed) is weighed
     others = [replace(fits[0], raw=fits[0].raw + 0.2), *fits[1:]]
-    found, alone = decide(others, weighed=weighed), decide(others)
+    found, alone = decide(others, cached=weighed), decide(others)
     assert found.probability.tolist() == pytest.approx(alone.probability.tolist(), rel=1e-12, nan_ok=True)
     assert found.slowdown.tolist() != pytest.approx(decide(fits).slowdown.tolist(), nan_ok=True)
 

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from scipy import integrate, stats
 
+from featurestore.model.pairs.intervals import SYSTEMATIC_ERROR
 from featurestore.model.pairs.mixture import (
-    FLOOR,
     GRID,
     Mixture,
     benjamini_hochberg,
@@ -51,7 +51,7 @@ def test_the_posterior_is_that_of_quadrature(estimate, error, prior):
     slab = stats.lognorm(0.45, scale=0.25)
 
     def likely(s):
-        return stats.norm.pdf(estimate, np.log1p(s), np.hypot(error, FLOOR))
+        return stats.norm.pdf(estimate, np.log1p(s), np.hypot(error, SYSTEMATIC_ERROR))
 
     below = integrate.quad(lambda s: likely(s) * null.pdf(s), 0, 0.05)[0] / null.cdf(0.05)
     above = integrate.quad(lambda s: likely(s) * slab.pdf(s), 0.05, 8, limit=400)[0] / slab.sf(0.05)
@@ -76,7 +76,7 @@ def drawn(count, share, seed):
     null = np.minimum(np.abs(draw.normal(0, 0.012, count)), 0.049)
     slowdown = np.where(interferes, np.maximum(np.exp(draw.normal(np.log(0.25), 0.45, count)), 0.0501), null)
     error = draw.uniform(0.02, 0.12, count)
-    return slowdown, interferes, np.log1p(slowdown) + draw.normal(0, np.hypot(error, FLOOR)), error
+    return slowdown, interferes, np.log1p(slowdown) + draw.normal(0, np.hypot(error, SYSTEMATIC_ERROR)), error
 
 
 def test_the_groups_that_made_the_estimates_are_found_again():
@@ -101,7 +101,7 @@ def test_probabilities_and_intervals_keep_their_promise():
 def test_understated_errors_are_widened():
     draw = np.random.default_rng(3)
     found = fit_mixture(draw.normal(0, 0.08, 2000), np.full(2000, 0.05), 0.05, np.full(2000, 0.12))
-    assert found.error_scale == pytest.approx(np.sqrt(0.08**2 - FLOOR**2) / 0.05, abs=0.15)
+    assert found.error_scale == pytest.approx(np.sqrt(0.08**2 - SYSTEMATIC_ERROR**2) / 0.05, abs=0.15)
 
 
 def test_an_estimate_far_below_zero_has_a_likelihood_too():

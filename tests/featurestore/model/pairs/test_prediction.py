@@ -111,9 +111,9 @@ def test_trees_say_of_known_pairs_what_is_out_of_bag_and_nothing_of_one_that_is_
     forest = ExtraTreesRegressor(
         100, min_samples_leaf=8, max_features=0.5, bootstrap=True, oob_score=True, random_state=0
     ).fit(np.column_stack([own, other, own * other, score.ravel()]), label.ravel(), weight.ravel())
-    found = prediction._trees(label, weight, known, resources, score)
+    found = prediction._predict_trees(label, weight, known, resources, score)
     np.testing.assert_allclose(found.ravel(), forest.oob_prediction_, rtol=1e-12)
 
     weight[2, 3] = 100.0
-    found = prediction._trees(label, weight, known, resources, score)
+    found = prediction._predict_trees(label, weight, known, resources, score)
     assert found[2, 3] == pytest.approx(1 / (1 + np.exp(-score[2, 3])))
