@@ -244,7 +244,7 @@ def test_advice_is_asked_of_the_rules_themselves(monkeypatch):
         asked.append(request.function_name)
         return recommend.evaluate(request, view, policy, **given)
 
-    monkeypatch.setattr(advisor_policy, "answer", answer)
+    monkeypatch.setattr(advisor_policy, "evaluate", answer)
     replay_scenario(THREE, partial(advisor_policy.AdvisorPolicy, policy=Policy(mode="prefer")))
     assert asked == ["guest/c", "guest/a", "guest/b"]
 
