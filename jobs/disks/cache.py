@@ -28,7 +28,7 @@ _Key = tuple[str, str]
 _REFRESH_INTERVAL_S = 0.5
 #: Limits the time spent on rebuilding the inventory, however often objects change.
 _MAX_REBUILD_TIME_FRACTION = 0.25
-#: How long a request waits for claims that are not in the cache yet.
+#: Maximum time that a request waits for claims that are not in the cache yet.
 _CLAIM_TIMEOUT_S = 1.0
 #: The webhook ignores the cache if a watch has been silent this long. Idle watches reconnect sooner.
 _MAX_STALENESS_S = 600.0

@@ -1,6 +1,6 @@
 """The reservation controller: decides REQUESTED reservations and maintains the taints of dedicated drives.
 
-It replaces csi-baremetal's own controller and must not run at the same time. A Lease elects one active process. Each
+It replaces csi-baremetal's own controller; the two must not run together. A Lease elects one active process. Each
 decision is written with optimistic concurrency, and the next one waits until the cache shows it, so that no capacity
 is reserved twice.
 """
@@ -14,8 +14,8 @@ import msgspec
 import structlog
 
 from jobs.disks.extender import RESERVATIONS_PATH
-from jobs.regions.resources import KubernetesApi
 from jobs.runtime.periodic import PeriodicTask
+from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from pipeline.disk_records import Reservation
 from pipeline.errors import BadInput, SourceError
@@ -33,9 +33,9 @@ _MERGE_PATCH: Final = "application/merge-patch+json"
 
 #: Retry schedule for postponed reservations, as (number of retries, seconds). 0 retries means unlimited.
 _RETRY_DELAYS: Final = ((30, 1.5), (0, 12.0))
-#: How long to wait for a write to appear in the cache.
+#: Maximum time to wait for a write to appear in the cache.
 _CACHE_SYNC_TIMEOUT_S: Final = 5.0
-#: How long an unused taint is kept, because a volume may appear in the cache after its reservation has ended.
+#: An unused taint is kept this long, because a volume may appear in the cache after its reservation has ended.
 _TAINT_GRACE_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.25
 
@@ -45,7 +45,7 @@ class ReservationController:
 
     def __init__(
         self,
-        api: KubernetesApi,
+        api: KubernetesClient,
         inventory: Callable[[], Inventory | None],
         *,
         sequential: bool = False,
@@ -100,9 +100,11 @@ class ReservationController:
 
     def _cache_has_writes(self, inventory: Inventory) -> bool:
         """Return whether every recent write has appeared in the cache or timed out."""
-        status = {entry.name: entry.status for entry in inventory.objects.reservations}
+        status = {reservation.name: reservation.status for reservation in inventory.objects.reservations}
         taints = (
-            {entry.name: taint_of(entry) for entry in inventory.objects.capacities} if self._pending_taints else {}
+            {capacity.name: taint_of(capacity) for capacity in inventory.objects.capacities}
+            if self._pending_taints
+            else {}
         )
         self._pending_statuses = self._still_pending(self._pending_statuses, status)
         self._pending_taints = self._still_pending(self._pending_taints, taints)

@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol
 import msgspec
 import structlog
 
-from jobs.regions.resources import KubernetesApi
+from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.disk_records import DiskPod, Reservation
 from pipeline.errors import BadInput, SourceError
 from pipeline.objects import disks as wire
@@ -19,6 +19,9 @@ from rules.disks.inventory import Inventory
 from rules.disks.plan import MAX_SCORE, Plan, check_satisfiable, plan_volumes, score_nodes
 from rules.disks.requests import volume_requests
 from rules.disks.reservations import next_step, requested_spec, reservation_name
+
+_log = structlog.get_logger(__name__)
+RESERVATIONS_PATH: Final = f"/apis/{wire.GROUP}/v1/availablecapacityreservations"
 
 
 class NodeList(msgspec.Struct):
@@ -113,16 +116,11 @@ def _node_name(node: dict[str, Any]) -> str:
     return str(metadata.get("name", "")) if isinstance(metadata, dict) else ""
 
 
-_log = structlog.get_logger(__name__)
-
-RESERVATIONS_PATH: Final = f"/apis/{wire.GROUP}/v1/availablecapacityreservations"
-
-
 class ReservingPlanner:
     """A plan function that requests a reservation for each pod and passes only the reserved nodes."""
 
     def __init__(
-        self, api: KubernetesApi, inventory_for: Callable[[DiskPod], Inventory | None], *, symmetric: bool = False
+        self, api: KubernetesClient, inventory_for: Callable[[DiskPod], Inventory | None], *, symmetric: bool = False
     ) -> None:
         self._api = api
         self._inventory_for = inventory_for

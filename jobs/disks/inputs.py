@@ -31,6 +31,31 @@ from rules.disks.inventory import DiskObjects, Inventory, Key, build_inventory
 #: Kinds that may accompany a pod in its file. They represent objects that the cluster does not have yet.
 _COMPANION_KINDS = ("PersistentVolumeClaim", "StorageClass", "Volume", "Service")
 _SUFFIXES = (".json", ".yaml", ".yml")
+#: The `DiskObjects` field that holds each record type.
+_FIELD_BY_TYPE: Mapping[type, str] = {
+    Capacity: "capacities",
+    Reservation: "reservations",
+    Drive: "drives",
+    Volume: "volumes",
+    VolumeGroup: "groups",
+    Claim: "claims",
+    StorageClass: "classes",
+    DiskPod: "pods",
+    CsiNode: "nodes",
+}
+#: The record type of each Kubernetes kind.
+_TYPE_BY_KIND: Mapping[str, type[wire.DiskRecord]] = {
+    "AvailableCapacity": Capacity,
+    "AvailableCapacityReservation": Reservation,
+    "Drive": Drive,
+    "Volume": Volume,
+    "LogicalVolumeGroup": VolumeGroup,
+    "PersistentVolumeClaim": Claim,
+    "StorageClass": StorageClass,
+    "Pod": DiskPod,
+    "Node": CsiNode,
+    "CSINode": CsiNode,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,34 +168,6 @@ def _first_replica(
         volumes.append({"name": template["metadata"].get("name"), "persistentVolumeClaim": {"claimName": claim}})
     spec = {**pod["spec"], "volumes": volumes}
     return {**pod, "metadata": {**metadata, "name": name}, "spec": spec}, claims
-
-
-#: The `DiskObjects` field that holds each record type.
-_FIELD_BY_TYPE: Mapping[type, str] = {
-    Capacity: "capacities",
-    Reservation: "reservations",
-    Drive: "drives",
-    Volume: "volumes",
-    VolumeGroup: "groups",
-    Claim: "claims",
-    StorageClass: "classes",
-    DiskPod: "pods",
-    CsiNode: "nodes",
-}
-
-#: The record type of each Kubernetes kind.
-_TYPE_BY_KIND: Mapping[str, type[wire.DiskRecord]] = {
-    "AvailableCapacity": Capacity,
-    "AvailableCapacityReservation": Reservation,
-    "Drive": Drive,
-    "Volume": Volume,
-    "LogicalVolumeGroup": VolumeGroup,
-    "PersistentVolumeClaim": Claim,
-    "StorageClass": StorageClass,
-    "Pod": DiskPod,
-    "Node": CsiNode,
-    "CSINode": CsiNode,
-}
 
 
 def inventory_from_objects(

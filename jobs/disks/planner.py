@@ -22,14 +22,14 @@ class DiskPlanner:
     def __init__(
         self,
         settings: DiskSettings,
-        served: Callable[[Snapshot], str],
+        served_cluster: Callable[[Snapshot], str],
         snapshot: Callable[[], Snapshot],
-        live: DiskCache | None,
+        cache: DiskCache | None,
     ) -> None:
         self._settings = settings
-        self._served_cluster = served
+        self._served_cluster = served_cluster
         self._snapshot = snapshot
-        self._cache = live
+        self._cache = cache
         self._snapshot_inventory: tuple[Snapshot, str, Inventory] | None = None
         self._lock = Lock()
 

@@ -19,6 +19,10 @@ from rules.hosts import labels
 from rules.hosts.plan import NodeAction, Plan
 
 _MERGE_PATCH: Final = "application/merge-patch+json"
+API_VERSION: Final = "streams.ibm.com/v1alpha1"
+#: Label that marks the HostPools that this program may update and delete.
+MANAGED_BY_LABEL: Final = "app.kubernetes.io/managed-by"
+MANAGER_NAME: Final = "colocation-advisor"
 encode_json: Final = msgspec.json.encode
 decode_json: Final = msgspec.json.decode
 _log = structlog.get_logger(__name__)
@@ -70,8 +74,8 @@ def node_changes(client: KubernetesClient, actions: Iterable[NodeAction], state:
 
     Applying a change raises `TemporaryError` with reason `changed` if the node was modified after `state` was read.
     """
-    records = {entry.node.name: entry.node for entry in state.nodes}
-    return [_node_change(client, entry, records[entry.name], state.raw[entry.name]) for entry in actions]
+    records = {host.node.name: host.node for host in state.nodes}
+    return [_node_change(client, action, records[action.name], state.raw[action.name]) for action in actions]
 
 
 def _node_change(client: KubernetesClient, action: NodeAction, original: Node, raw: Mapping[str, Any]) -> Change:
@@ -105,7 +109,7 @@ def _send_patch(client: KubernetesClient, path: str, patch: Json, dry_run: bool)
         client.send("PATCH", path, encode_json(patch), _MERGE_PATCH, **_dry_run_params(dry_run))
     except SourceError as error:
         if error.reason == "status_409":
-            raise TemporaryError("kubernetes", "changed", f"{path}: was modified concurrently; try again") from None
+            raise TemporaryError("kubernetes", "changed", f"{path} was modified concurrently; try again") from None
         raise
 
 
@@ -144,12 +148,6 @@ def _upsert_change(client: KubernetesClient, path: str, desired: Json, existing:
         ),
         lambda: client.send("PATCH", f"{path}/{name}", encode_json(before), _MERGE_PATCH),
     )
-
-
-API_VERSION: Final = "streams.ibm.com/v1alpha1"
-#: Label that marks the HostPools that this program may update and delete.
-MANAGED_BY_LABEL: Final = "app.kubernetes.io/managed-by"
-MANAGER_NAME: Final = "colocation-advisor"
 
 
 def host_pools_path(namespace: str) -> str:

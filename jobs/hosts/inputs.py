@@ -49,14 +49,14 @@ def parse_cluster_state(manifests: Iterable[Mapping[str, Any]], source: str) -> 
     nodes: list[HostNode] = []
     pods: list[StreamPod] = []
     try:
-        for entry in manifests:
-            if _is_pod(entry):
-                pods += _parse_stream_pod(entry)
+        for manifest in manifests:
+            if _is_pod(manifest):
+                pods += _parse_stream_pod(manifest)
             else:
-                nodes.append(_parse_node(entry))
+                nodes.append(_parse_node(manifest))
     except BadInput as error:
         raise BadInput(f"{source}: {error}") from None
-    counts = Counter(entry.node.name for entry in nodes)
+    counts = Counter(host.node.name for host in nodes)
     if duplicate := next((name for name, count in counts.items() if count > 1), None):
         raise BadInput(f"{source}: node {duplicate} is listed twice")
     return ClusterState(tuple(nodes), tuple(pods))

@@ -14,6 +14,8 @@ from pipeline.errors import ColocationError, TemporaryError
 from rules.hosts import parse
 from rules.hosts.plan import NodeAction, release_actions
 
+_MAX_ATTEMPTS = 5
+
 
 @dataclass(frozen=True, slots=True)
 class ReconcileResult:
@@ -61,9 +63,6 @@ def _reconcile_job(
     )
     Transaction().apply([*nodes, *pools, save])  # Saving last rolls everything back if the job was released.
     return ReconcileResult(stored_job.job, "changed" if nodes or pools else "ok", len(nodes))
-
-
-_MAX_ATTEMPTS = 5
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,8 @@ from rules.hosts.plan import Plan
 from rules.hosts.pod_rules import HostRules, PodRules
 
 KIND: Final = "host-job"
+#: Current `PodTerm` field for each name that earlier versions stored.
+_RENAMED_TERM_FIELDS: Final = {"apart": "anti", "across": "all_namespaces"}
 _log = structlog.get_logger(__name__)
 
 
@@ -42,7 +44,7 @@ def save_job(
         TemporaryError: If `expected` is set and differs from the stored job.
     """
     job = plan.job
-    # `freedom` varies with the nodes
+    # `freedom` depends on the node count. Storing it would rewrite the job whenever a node is added.
     rules = {str(pe): replace(rules, freedom=()) for pe, rules in plan.rules.items()}
     record = StoredJob(cluster, job.name, job.namespace, document, plan.pools, rules)
     body = msgspec.json.decode(msgspec.json.encode(record))  # normalised for comparison with the stored body
@@ -115,12 +117,12 @@ def list_jobs(store: ControlStore, cluster: str) -> list[StoredJob]:
     if not store.path.exists():
         return []
     jobs = []
-    for entry in store.read(lambda con: control.list_documents(con, KIND)):
+    for row in store.read(lambda con: control.list_documents(con, KIND)):
         try:
-            jobs.append(_decode_job(entry.body))
+            jobs.append(_decode_job(row.body))
         except BadInput as error:
             _log.error("skipped an unreadable stored job", error=str(error))
-    return [entry for entry in jobs if entry.cluster == cluster]
+    return [job for job in jobs if job.cluster == cluster]
 
 
 def load_host_rules(store: ControlStore, cluster: str) -> HostRules:
@@ -141,10 +143,26 @@ def _store_key(cluster: str, job: str) -> str:
 
 def _decode_job(body: object) -> StoredJob:
     try:
-        return msgspec.convert(body, StoredJob)
+        return msgspec.convert(_upgrade_terms(body), StoredJob)
     except msgspec.ValidationError as error:
         name = body.get("job") if isinstance(body, dict) else None
         raise BadInput(f"stored job {name}: unreadable, possibly written by another version: {error}") from None
+
+
+def _upgrade_terms(body: Any) -> Any:
+    """Rename the pod term fields of a job that an earlier version stored. Malformed bodies are returned unchanged."""
+    try:
+        rules = {
+            pe: {**pod_rules, "terms": [_upgrade_term(term) for term in pod_rules.get("terms", ())]}
+            for pe, pod_rules in body["rules"].items()
+        }
+    except (AttributeError, KeyError, TypeError):
+        return body
+    return {**body, "rules": rules}
+
+
+def _upgrade_term(term: Mapping[str, Any]) -> dict[str, Any]:
+    return {_RENAMED_TERM_FIELDS.get(field, field): value for field, value in term.items()}
 
 
 def _check_same_namespace(existing: StoredJob | None, job: Job) -> None:

@@ -28,6 +28,9 @@ from rules.hosts.plan import NodeAction, Plan, node_actions, plan_job
 from rules.hosts.pods import build_manifest
 from rules.hosts.pools import PoolMembers
 
+_MAX_ATTEMPTS: Final = 5
+_MAX_EVENT_MESSAGE_LENGTH: Final = 1024
+
 
 @dataclass(frozen=True, slots=True)
 class JobEvaluation:
@@ -49,8 +52,8 @@ class JobEvaluation:
 
     def pending_actions(self, state: ClusterState) -> list[NodeAction]:
         """Return the actions for nodes that are not yet in the desired state."""
-        nodes = {entry.node.name: entry.node for entry in state.nodes}
-        return [entry for entry in self.actions if entry.would_change(nodes[entry.name])]
+        nodes = {host.node.name: host.node for host in state.nodes}
+        return [action for action in self.actions if action.would_change(nodes[action.name])]
 
 
 def evaluate_job(
@@ -62,10 +65,6 @@ def evaluate_job(
         return JobEvaluation(job, None, conflicts=result.conflicts)
     pods = tuple(build_manifest(job, pe, result.rules[pe.id]) for pe in job.pes)
     return JobEvaluation(job, result, pods, tuple(node_actions(result, (host.node for host in state.nodes))))
-
-
-_MAX_ATTEMPTS: Final = 5
-_MAX_EVENT_MESSAGE_LENGTH: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,12 +133,12 @@ def _create_job(
     store: ControlStore,
     submission: Submission,
     evaluation: JobEvaluation,
-    state: inputs.ClusterState,
+    state: ClusterState,
 ) -> SubmissionResult:
     assert evaluation.plan is not None
     actions = evaluation.pending_actions(state)
     if actions and not submission.change_nodes:
-        names = ", ".join(entry.name for entry in actions[:5]) + (", ..." if len(actions) > 5 else "")
+        names = ", ".join(action.name for action in actions[:5]) + (", ..." if len(actions) > 5 else "")
         raise BadInput(
             f"job {submission.job.name}: its pools need labels or taints on {names}; allow this with --change-nodes"
         )
@@ -148,9 +147,7 @@ def _create_job(
     nodes = apply.node_changes(client, actions, state)
     previous = get_job(store, submission.cluster, submission.job.name)
     save = save_job_change(store, submission.cluster, evaluation.plan, submission.document, submission.now, previous)
-    Transaction().apply(
-        [*nodes, *(pools or ()), save, *(apply.create_pod_change(client, entry) for entry in new_pods)]
-    )
+    Transaction().apply([*nodes, *(pools or ()), save, *(apply.create_pod_change(client, pod) for pod in new_pods)])
     warning = f"the HostPool CRD is not installed, so the pools are recorded only in {store.path}"
     return SubmissionResult(
         evaluation, len(new_pods), len(actions), warning if pools is None and submission.job.pools else ""

@@ -32,7 +32,7 @@ class IntentFiles:
     ignored: Mapping[str, int]
 
 
-def read_intents(files: Sequence[Path]) -> IntentFiles:
+def read_intents(paths: Sequence[Path]) -> IntentFiles:
     """Read intent documents, in any order, from files.
 
     Each document has `path` (or `resourceContext.anchor`), `metadata` and `spec`. The parents of an intent may be
@@ -44,7 +44,7 @@ def read_intents(files: Sequence[Path]) -> IntentFiles:
     items: dict[str, Any] = {}
     from_file: dict[str, str] = {}
     ignored: dict[str, int] = {}
-    for source, document in _iter_documents(files):
+    for source, document in _iter_documents(paths):
         path = _document_path(source, document)
         located = validation.match_collection(path)
         if located is None:
@@ -65,8 +65,8 @@ def read_intents(files: Sequence[Path]) -> IntentFiles:
     return IntentFiles(model.build_intents(sorted(items.items())), ignored)
 
 
-def _iter_documents(files: Iterable[Path]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    for file in files:
+def _iter_documents(paths: Iterable[Path]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    for file in paths:
         entries = [
             entry
             for value in yaml_io.read_documents(file)
@@ -100,20 +100,21 @@ def _check_parent(item: str, body: Mapping[str, Any], items: Mapping[str, Any], 
 
 def read_nodes(file: Path) -> tuple[list[Node], list[Pod]]:
     """Read Node and Pod objects from a file. Raises `BadInput` naming the file and the object."""
-    nodes_and_pods: tuple[list[Node], list[Pod]] = ([], [])
+    nodes: list[Node] = []
+    pods: list[Pod] = []
     for document in yaml_io.read_documents(file):
         for manifest in iter_objects(document):
             kind = manifest.get("kind")
             try:
                 if kind == "Pod" or (kind is None and "containers" in (manifest.get("spec") or {})):
-                    nodes_and_pods[1].append(objects.pod_from_mapping(manifest))
+                    pods.append(objects.pod_from_mapping(manifest))
                 elif kind in ("Node", None):
-                    nodes_and_pods[0].append(objects.node_from_mapping(manifest))
+                    nodes.append(objects.node_from_mapping(manifest))
                 else:
                     raise BadInput(f"kind {kind!r}: neither a Node nor a Pod")
             except BadInput as error:
                 raise BadInput(f"{file}: {error}") from None
-    return nodes_and_pods
+    return nodes, pods
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -15,6 +15,8 @@ from rules.hpa.plugin import ConsumerIndex, build_index
 from rules.hpa.validation import LEVELS, Body, check_consumer, collection_template, item_template
 
 PathParams = Mapping[str, str]
+#: Interval for detecting changes by other processes. Local changes wake the watcher immediately.
+_POLL_INTERVAL_S = 1.0
 
 
 class IntentStore:
@@ -27,11 +29,11 @@ class IntentStore:
 
     def __init__(
         self,
-        control: ControlStore,
+        store: ControlStore,
         on_change: Callable[[], None] = lambda: None,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        self._control = control
+        self._control = store
         self._on_change = on_change
         self._now = now
 
@@ -101,9 +103,8 @@ class IntentStore:
         path = item_template("group").format_map(params)
 
         def transaction(con: sqlite3.Connection) -> tuple[list[TreeItem], list[TreeItem]]:
-            return [control.get_item(con, path), *control.list_descendants(con, path)], control.list_items(
-                con, collection_template("cluster")
-            )
+            items = [control.get_item(con, path), *control.list_descendants(con, path)]
+            return items, control.list_items(con, collection_template("cluster"))
 
         items, clusters = self._control.read(transaction)
         return model.build_intents((item.path, item.body) for item in items), [item.name for item in clusters]
@@ -135,10 +136,6 @@ def _check_app_unused(con: sqlite3.Connection, path: str, app: str) -> None:
             raise control.ItemConflictError(
                 f"{path}: {item.path.removeprefix(composite_app)[1:]} refers to it; delete that intent first"
             )
-
-
-#: How often to check for changes by other processes. Local changes wake the watcher immediately.
-_POLL_INTERVAL_S = 1.0
 
 
 class IntentWatcher:

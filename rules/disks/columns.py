@@ -44,7 +44,7 @@ class CandidateList:
     node: Int64s
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class CapacityColumns:
     """One row per capacity, sorted by drive load, then size, then name.
 

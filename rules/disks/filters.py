@@ -19,6 +19,8 @@ from rules.disks.offers import Explain, Offer, PlanRequest, Removal
 from rules.disks.sizes import allocated_size, format_size, is_volume_group
 
 Filter = Callable[[Offer, PlanRequest], Offer]
+#: The reason for each excluded capacity, by capacity name.
+Exclusions = Mapping[str, str]
 
 
 def filter_suspended(offer: Offer, plan_request: PlanRequest) -> Offer:
@@ -63,7 +65,7 @@ def filter_dedicated(offer: Offer, plan_request: PlanRequest) -> Offer:
     filtered = _remove_capacities(
         offer,
         ~(dedicated | available),
-        lambda index: "dedicated-required: the drive is not dedicated to this application and cannot be",
+        lambda index: "dedicated-required: the drive is neither dedicated to this application nor available for that",
         affinities.dedicated,
         f"dedicated-{affinities.dedicated}: no dedicated or unused drive",
     )
@@ -104,9 +106,7 @@ def filter_pod_bound(offer: Offer, plan_request: PlanRequest) -> Offer:
     if len(pinned) > 1:
         return _reject_all(offer, f"{name}: its bound volumes are on {len(pinned)} different drives")
     storage_class = requests[0].storage_class
-    if not is_volume_group(storage_class) or any(
-        other_request.storage_class != storage_class for other_request in requests
-    ):
+    if not is_volume_group(storage_class) or any(request.storage_class != storage_class for request in requests):
         return _reject_all(offer, f"{name}: volumes that take whole drives cannot share one")
     candidates = offer.candidates[0]
     needed = sum(allocated_size(request.size, storage_class) for request in requests)
@@ -116,12 +116,7 @@ def filter_pod_bound(offer: Offer, plan_request: PlanRequest) -> Offer:
     if pinned:
         [drive] = pinned
         on_drive = np.zeros(len(offer.allowed), dtype=np.bool_)
-        on_drive[
-            [
-                offer.columns.index[other_request.name]
-                for other_request in plan_request.inventory.capacities_by_drive.get(drive, ())
-            ]
-        ] = True
+        on_drive[_capacities_on_drive(offer, plan_request.inventory, drive)] = True
         possible &= on_drive[candidates.capacity]
     nodes, chosen = offer.first_by_node(candidates, possible & (offer.shared_bytes[candidates.capacity] >= needed))
     common = np.full(len(offer.node_names), -1, dtype=np.int64)
@@ -143,12 +138,16 @@ def filter_pod_bound(offer: Offer, plan_request: PlanRequest) -> Offer:
     return replace(offer.reject_nodes(reasons), common_capacity=common)
 
 
+def _capacities_on_drive(offer: Offer, inventory: Inventory, drive: str) -> list[int]:
+    return [offer.columns.index[capacity.name] for capacity in inventory.capacities_by_drive.get(drive, ())]
+
+
 def _pinned_drive_reason(offer: Offer, plan_request: PlanRequest, name: str, needed: int, largest: int) -> str:
     [drive] = {plan_request.inventory.drive_of_volume(volume) for volume in plan_request.volumes.bound}
-    removals = {index: entry for entry in offer.removed if entry.required for index in entry.capacities.tolist()}
-    on_drive = [
-        offer.columns.index[entry.name] for entry in plan_request.inventory.capacities_by_drive.get(drive, ())
-    ]
+    removals = {
+        index: removal for removal in offer.removed if removal.required for index in removal.capacities.tolist()
+    }
+    on_drive = _capacities_on_drive(offer, plan_request.inventory, drive)
     details = "".join(f"; {removals[index].explain(index)}" for index in on_drive if index in removals)
     return f"{name}: its bound volumes are on drive {drive}" + (
         details or f"; need {format_size(needed)} there, usable {format_size(largest)}"
@@ -197,10 +196,6 @@ def _remove_capacities(
 
 def _first_remaining(offer: Offer, candidates: CandidateList, node: int) -> int:
     return int(candidates.capacity[np.flatnonzero(offer.remaining(candidates) & (candidates.node == node))[0]])
-
-
-#: The reason for each excluded capacity, by capacity name.
-Exclusions = Mapping[str, str]
 
 
 def exclusions_by_labels(pod: DiskPod, affinities: Affinities, inventory: Inventory) -> Exclusions:

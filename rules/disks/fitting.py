@@ -41,8 +41,7 @@ class SearchBudget:
         """Search one node, using at most `max_attempts` of the remaining attempts.
 
         Returns:
-            A capacity position for each request, an empty tuple if there is no solution, or None if the attempts ran
-            out.
+            A capacity position for each request, () if there is no solution, or None if the attempts ran out.
         """
         solution = self.solutions.get(problem)
         if solution is None:
@@ -127,10 +126,8 @@ def _search_failed_nodes(
     possible = np.zeros(len(offer.node_names), dtype=np.bool_)
     possible[list(reasons)] = True
     for i, need in allocation_order(requests):  # Skip nodes on which some volume does not fit even alone.
-        candidates, free = (
-            offer.candidates[i],
-            offer.shared_bytes if is_volume_group(requests[i].storage_class) else offer.whole_bytes,
-        )
+        candidates = offer.candidates[i]
+        free = offer.shared_bytes if is_volume_group(requests[i].storage_class) else offer.whole_bytes
         fits = offer.allowed[candidates.capacity] & (free[candidates.capacity] >= need)
         possible &= np.bincount(candidates.node[fits], minlength=len(offer.node_names)) > 0
     lists = {
@@ -185,8 +182,7 @@ def _depth_first_search(
     """Search depth first, most constrained and largest request first, memoising failed states.
 
     Returns:
-        The chosen positions (empty if none were found) and the number of attempts. At `limit` the search is
-        incomplete.
+        The chosen positions (empty if none were found) and the attempts used. The search stops at `limit`.
     """
     order = sorted(range(len(requests)), key=lambda i: (len(lists[i]), -requests[i].size, i))
     shared = [is_volume_group(request.storage_class) for request in requests]

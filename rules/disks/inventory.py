@@ -29,7 +29,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DiskObjects:
     """The Kubernetes objects that an inventory is built from, and measured disk usage.
 
@@ -68,7 +68,7 @@ class Booking:
     size: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Inventory:
     """Lookup tables over a cluster's disk objects. Keys without entries are omitted.
 
@@ -122,10 +122,6 @@ class Inventory:
         """Return the drive that holds a volume."""
         return self.drive_by_group.get(volume.location, volume.location)
 
-    def drive_of(self, capacity: Capacity) -> str:
-        """Return the drive that a capacity belongs to."""
-        return self.drive_by_group.get(capacity.location, capacity.location)
-
 
 def build_inventory(objects: DiskObjects) -> Inventory:
     """Index disk objects for planning, in O(n log n) time."""
@@ -162,8 +158,8 @@ def build_inventory(objects: DiskObjects) -> Inventory:
         return _load_rank(drive, utilization, users, objects.heavy_pods), capacity.size, capacity.name
 
     used: dict[Key, list[str]] = {}
-    for drive, entry in users.items():
-        for user in entry:
+    for drive, drive_users in users.items():
+        for user in drive_users:
             used.setdefault(user.key, []).append(drive)
     by_label: dict[tuple[str, str], dict[str, list[DiskPod]]] = {}
     for namespace, name in used:
@@ -195,10 +191,13 @@ def build_inventory(objects: DiskObjects) -> Inventory:
         holders=holders,
         bookings=bookings,
         capacities_by_reservation=_to_tuples(by_reservation),
-        consumed={node: (sum(consumed.get(node, ())), sum(c.size for c in entry)) for node, entry in by_node.items()},
+        consumed={
+            node: (sum(consumed.get(node, ())), sum(capacity.size for capacity in capacities))
+            for node, capacities in by_node.items()
+        },
         claims={(claim.namespace, claim.name): claim for claim in objects.claims},
         volumes={volume.name: volume for volume in objects.volumes},
-        classes={entry.name: entry for entry in objects.classes},
+        classes={storage_class.name: storage_class for storage_class in objects.classes},
         pods=pods,
         anti_affinity_pods=tuple(_anti_affinity_pods(objects.pods)),
         drives_by_pod=_to_tuples(used),
@@ -207,7 +206,7 @@ def build_inventory(objects: DiskObjects) -> Inventory:
         capacities_by_drive=_to_tuples(by_drive),
         columns=build_columns(
             sorted(objects.capacities, key=order),
-            lambda entry: names.get(entry.csi_node, entry.csi_node),
+            lambda capacity: names.get(capacity.csi_node, capacity.csi_node),
             free_space,
             holders,
         ),

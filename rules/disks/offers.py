@@ -19,7 +19,7 @@ from rules.disks.requests import VolumeRequests
 Explain = Callable[[int], str]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PlanRequest:
     """Everything that the filters need to know about one pod.
 
@@ -61,7 +61,7 @@ class Removal:
     required: bool
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Offer:
     """The capacities and nodes that are still candidates for a pod.
 
@@ -145,8 +145,8 @@ def initial_offer(names: tuple[str, ...], plan_request: PlanRequest) -> Offer:
     node_of = offer_index[columns.node]
     allowed = np.zeros(len(columns.node), dtype=np.bool_)
     by_class: dict[tuple[str, str], CandidateList] = {}
-    for entry in plan_request.volumes.requests:
-        key = (entry.storage_class, entry.storage_group)
+    for request in plan_request.volumes.requests:
+        key = (request.storage_class, request.storage_group)
         if key not in by_class:
             candidates = columns.candidates_for(*key)
             nodes = node_of[candidates.capacity]
@@ -162,7 +162,7 @@ def initial_offer(names: tuple[str, ...], plan_request: PlanRequest) -> Offer:
         columns=columns,
         node_of=node_of,
         candidates=tuple(
-            by_class[entry.storage_class, entry.storage_group] for entry in plan_request.volumes.requests
+            by_class[request.storage_class, request.storage_group] for request in plan_request.volumes.requests
         ),
         allowed=allowed,
         feasible=np.ones(len(names), dtype=np.bool_),
@@ -173,7 +173,7 @@ def initial_offer(names: tuple[str, ...], plan_request: PlanRequest) -> Offer:
     for request, candidates in zip(plan_request.volumes.requests, offer.candidates, strict=True):
         for node in np.flatnonzero(offer.count_by_node(candidates) == 0).tolist():
             reasons.setdefault(node, f"capacity: no drive of class {request.storage_class}")
-    for csi_node, volume in {entry.csi_node: entry.name for entry in reversed(plan_request.volumes.bound)}.items():
+    for csi_node, volume in {bound.csi_node: bound.name for bound in reversed(plan_request.volumes.bound)}.items():
         bound_node = inventory.node_names.get(csi_node, csi_node)
         for node, name in enumerate(names):
             if name != bound_node:

@@ -130,10 +130,12 @@ def check_satisfiable(affinities: Affinities, volumes: VolumeRequests) -> None:
 
 
 def _blocking_reservations(plan_request: PlanRequest) -> Iterator[str]:
-    classes = {entry.storage_class for entry in plan_request.volumes.requests if is_volume_group(entry.storage_class)}
+    classes = {
+        request.storage_class for request in plan_request.volumes.requests if is_volume_group(request.storage_class)
+    }
     for other in plan_request.inventory.objects.reservations:
         if other.status == "RESERVED" and other.name != plan_request.reservation:
-            common = {entry.request.storage_class for entry in other.requests} & classes
+            common = {reserved.request.storage_class for reserved in other.requests} & classes
             if common:
                 yield f"reservation {other.name} of {', '.join(sorted(common))}"
 

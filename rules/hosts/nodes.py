@@ -95,19 +95,14 @@ class Cluster:
         for pod in self.other_pods:
             for term in pod.anti_affinity:
                 if term.topology_key == labels.HOSTNAME_LABEL:
-                    self._anti_affinity_nodes[term] = self._anti_affinity_nodes.get(term, 0) | self._to_set(
-                        [pod.node]
-                    )
+                    node = self._to_set([pod.node])
+                    self._anti_affinity_nodes[term] = self._anti_affinity_nodes.get(term, 0) | node
         self._foreign = self._busy | self._to_set(in_other_pool)
 
     def find_node(self, text: str) -> int | None:
         """Return the index of the node with this name or IP address, or None."""
         address = parse_address(text)
         return self.index.get(text) if address is None else self._addresses.get(address)
-
-    def names_of(self, nodes: NodeSet) -> tuple[str, ...]:
-        """Return the names of the nodes in a set."""
-        return tuple(self.names[index] for index in iter_nodes(nodes))
 
     def tagged(self, tags: Sequence[str]) -> NodeSet:
         """Return the nodes that have all the tags."""

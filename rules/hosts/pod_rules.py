@@ -42,13 +42,13 @@ class PodRules:
             pod,
             labels={**pod.labels, **self.labels},
             tolerations=(*pod.tolerations, *self.tolerations),
-            affinity=(*pod.affinity, *self._selections(pod, apart=False)),
-            anti_affinity=(*pod.anti_affinity, *self._selections(pod, apart=True)),
+            affinity=(*pod.affinity, *self._selections(pod, anti=False)),
+            anti_affinity=(*pod.anti_affinity, *self._selections(pod, anti=True)),
         )
 
-    def _selections(self, pod: Pod, *, apart: bool) -> Iterator[PodSelection]:
+    def _selections(self, pod: Pod, *, anti: bool) -> Iterator[PodSelection]:
         for term in self.terms:
-            if term.anti == apart and term.weight is None:
+            if term.anti == anti and term.weight is None:
                 requirements = tuple(
                     Requirement(expression.key, expression.operator, expression.values)
                     for expression in term.expressions

@@ -30,6 +30,9 @@ from rules.hosts.pod_rules import PodRules
 from rules.hosts.units import ResolvedHost, Unit
 from rules.plugins.schedulable import untolerated_taints
 
+_NAME_FIELD: Final = "metadata.name"
+_PREFERRED_WEIGHT: Final = 100
+
 
 def build_pod_labels(job: Job, units: Sequence[Unit]) -> dict[PeId, dict[str, str]]:
     """Return the labels of each PE's pod. The affinity terms of other pods select these labels."""
@@ -49,10 +52,6 @@ def build_pod_labels(job: Job, units: Sequence[Unit]) -> dict[PeId, dict[str, st
 def _uses_group_label(job: Job, unit: Unit) -> bool:
     """Return whether the unit's members select each other by one group label instead of by tokens."""
     return not job.prefer_colocation and unit.needs_group_label
-
-
-_NAME_FIELD: Final = "metadata.name"
-_PREFERRED_WEIGHT: Final = 100
 
 
 def build_manifest(job: Job, pe: Pe, rules: PodRules) -> Json:
@@ -83,7 +82,7 @@ def _rules_for_pe(
     job: Job, cluster: Cluster, unit: Unit, position: int, labels: Mapping[str, str], avoided: Sequence[str]
 ) -> PodRules:
     pe, hosts = unit.pes[position], unit.hosts_by_pe[position]
-    node = next((cluster.names[_single_node(host)] for host in hosts if host.pinned), "")
+    node = next((cluster.names[_single_node(target)] for target in hosts if target.pinned), "")
     exclusive = any(job.pools[name].exclusive for name in unit.pools)
     return PodRules(
         labels=labels,
@@ -115,10 +114,9 @@ def _node_terms(
     job: Job, cluster: Cluster, pe: Pe, hosts: Sequence[ResolvedHost], avoided: Sequence[str], exclusive: bool
 ) -> Iterator[RequiredNodeTerm]:
     bound = False
-    for host in hosts:
-        if (
-            term := _node_term(job, cluster, host, pinned=any(host.host == clause for clause in pe.hosts))
-        ) is not None:
+    for target in hosts:
+        term = _node_term(job, cluster, target, declared_by_pe=target.host in pe.hosts)
+        if term is not None:
             bound = bound or (len(term.alternatives) == 1 and term.alternatives[0][0].field)
             yield term
     if avoided and not bound:
@@ -133,31 +131,33 @@ def _node_terms(
             )
 
 
-def _node_term(job: Job, cluster: Cluster, host: ResolvedHost, pinned: bool) -> RequiredNodeTerm | None:
+def _node_term(job: Job, cluster: Cluster, target: ResolvedHost, declared_by_pe: bool) -> RequiredNodeTerm | None:
     """Return the node affinity for a `host()` clause, or None if `nodeName` covers it or none is needed."""
-    if host.pinned and pinned:
+    if target.pinned and declared_by_pe:
         return None
-    if host.pool:
-        return RequiredNodeTerm(((Expression(member_key(job.name, host.pool, host.index), "In", (job.name,)),),))
-    pool = job.pools.get(host.host.pool)
+    if target.pool:
+        return RequiredNodeTerm(((Expression(member_key(job.name, target.pool, target.index), "In", (job.name,)),),))
+    pool = job.pools.get(target.host.pool)
     if pool is not None and not pool.literal:
         return RequiredNodeTerm((tag_expressions(pool.tags),)) if pool.tags else None
-    if pool is None and not host.pinned:
+    if pool is None and not target.pinned:
         return None  # the default pool
     indices = (
-        [_single_node(host)] if pool is None or host.host.index is not None else map(cluster.find_node, pool.hosts)
+        [_single_node(target)]
+        if pool is None or target.host.index is not None
+        else map(cluster.find_node, pool.hosts)
     )
     names = [cluster.names[index] for index in indices if index is not None]
     return RequiredNodeTerm(tuple((Expression(_NAME_FIELD, "In", (name,), field=True),) for name in names))
 
 
-def _single_node(host: ResolvedHost) -> int:
-    return next(iter_nodes(host.nodes))
+def _single_node(target: ResolvedHost) -> int:
+    return next(iter_nodes(target.nodes))
 
 
 def _pinned_nodes(cluster: Cluster, units: Sequence[Unit]) -> list[tuple[str, Unit]]:
     """Return (node name, unit) for every `host()` clause that names a node."""
-    return [(cluster.names[_single_node(host)], unit) for unit in units for host in unit.hosts if host.pinned]
+    return [(cluster.names[_single_node(target)], unit) for unit in units for target in unit.hosts if target.pinned]
 
 
 def _nodes_to_avoid(unit: Unit, pins: Sequence[tuple[str, Unit]]) -> list[str]:

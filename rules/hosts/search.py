@@ -62,9 +62,8 @@ def match_distinct_nodes(domains: Sequence[NodeSet]) -> tuple[dict[int, int], fr
     """Assign a distinct node to each domain, using augmenting paths (Kuhn 1955).
 
     Returns:
-        The node by domain index, and a set of domains that together contain too few nodes (Hall's theorem). The set
-        is
-        empty if every domain got a node.
+        The node by domain index, and a set of domains that together contain too few nodes (Hall's theorem).
+        The set is empty if every domain got a node.
     """
     owner: dict[int, int] = {}
     assignment: dict[int, int] = {}

@@ -91,11 +91,11 @@ def fuse_operators(operators: Sequence[Operator], template: Mapping[str, object]
 
 
 def _find_main(cursor: Cursor, composites: Mapping[str, _Composite]) -> _Composite:
-    invoked = {entry.kind for composite in composites.values() for entry in composite.graph}
-    roots = [entry for entry in composites.values() if entry.name not in invoked]
-    named = [entry for entry in roots if entry.name == "Main"]
+    invoked = {invocation.kind for composite in composites.values() for invocation in composite.graph}
+    roots = [composite for composite in composites.values() if composite.name not in invoked]
+    named = [composite for composite in roots if composite.name == "Main"]
     if len(roots) != 1 and len(named) != 1:
-        candidates = ", ".join(entry.name for entry in roots)
+        candidates = ", ".join(composite.name for composite in roots)
         last = [*composites.values()][-1]
         cursor.fail(f"cannot identify the main composite; candidates: {candidates or 'none'}", last.token)
     return named[0] if len(roots) != 1 else roots[0]

@@ -27,7 +27,7 @@ class ResolvedHost:
         return not self.host.pool
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, kw_only=True)
 class Unit:
     """PEs that must share a node: a transitive colocation group, or a single PE.
 
@@ -107,8 +107,8 @@ def _build_unit(
     pes = tuple(job.pes[member] for member in group)
     hosts = tuple(dict.fromkeys(host for member in group for host in hosts_by_pe[member]))
     host_nodes = nodes = cluster.all_nodes
-    for member in hosts:
-        host_nodes &= member.nodes
+    for host in hosts:
+        host_nodes &= host.nodes
     for pe in pes:
         nodes &= cluster.usable(pe.template)
     return Unit(
@@ -120,10 +120,8 @@ def _build_unit(
         tokens=tuple(sorted({token for pe in pes for token in pe.colocations})),
         exlocations=tuple(dict.fromkeys(token for pe in pes for token in pe.exlocations)),
         isolated=tuple(dict.fromkeys(name for pe in pes for name in pe.isolated)),
-        pools=tuple(dict.fromkeys(member.pool for member in hosts if member.pool)),
-        slots=tuple(
-            dict.fromkeys((member.pool, member.index) for member in hosts if member.pool and member.index is not None)
-        ),
+        pools=tuple(dict.fromkeys(host.pool for host in hosts if host.pool)),
+        slots=tuple(dict.fromkeys((host.pool, host.index) for host in hosts if host.pool and host.index is not None)),
         hosts_by_pe={position: hosts_by_pe[member] for position, member in enumerate(group)},
     )
 

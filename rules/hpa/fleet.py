@@ -18,7 +18,6 @@ from featurestore.snapshot import Snapshot
 from pipeline.records import Node, Pod, Taint
 from rules.framework.candidates import Mask
 from rules.view.builder import read_other_requests
-from rules.view.nodes import Nodes
 from rules.view.running_pods import to_scheduler_units
 
 Int64s = npt.NDArray[np.int64]
@@ -124,28 +123,6 @@ def _free_amount(node: Node, requested: Mapping[str, float], resource: str) -> i
 def _floor_amount(resource: str, amount: float) -> int:
     """Round an allocatable amount down to whole units, allowing for floating-point error."""
     return int(min((amount * 1000.0 if resource == "cpu" else amount) + 1e-6, _MAX_AMOUNT))
-
-
-def fleet_from_view(cluster: str, nodes: Nodes) -> Fleet:
-    """Build a single-cluster fleet from the nodes of a view."""
-    untainted = np.array([not any(taint.effect in _BLOCKING_EFFECTS for taint in taints) for taints in nodes.taints])
-    usable = nodes.ready & nodes.schedulable
-    if len(untainted):
-        usable &= untainted[nodes.taint_of]
-    rows = np.flatnonzero(usable)
-    free = {
-        name: np.clip(
-            np.floor((amount[rows] * 1000.0 if name == "cpu" else amount[rows]) + 1e-6), 0.0, _MAX_AMOUNT
-        ).astype(np.int64)
-        for name, amount in nodes.free.items()
-    }
-    free.setdefault("pods", np.full(len(rows), _UNLIMITED_PODS, dtype=np.int64))
-
-    def has_label(key: str, value: str) -> Mask:
-        column = nodes.labels.get(key)
-        return np.zeros(len(rows), dtype=np.bool_) if column is None else column.isin((value,))[rows]
-
-    return Fleet((cluster,), np.zeros(len(rows), dtype=np.intp), free, has_label)
 
 
 def fleet_from_snapshot(snapshot: Snapshot, clusters: Iterable[str] = ()) -> Fleet:

@@ -10,6 +10,9 @@ from rules.hpa.validation import item_template
 #: Defaults for a consumer that omits the namespace or kind of its object.
 DEFAULT_NAMESPACE: Final = "default"
 DEFAULT_KIND: Final = "Deployment"
+_LEVEL_BY_DEPTH: Final = {
+    item_template(name).count("/"): name for name in ("group", "intent", "consumer", "requirement")
+}  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,11 +166,6 @@ def build_intents(items: Iterable[tuple[str, Mapping[str, Any]]]) -> Intents:
             for intent_path in (path.rsplit("/", 2)[0],)
         ),
     )
-
-
-_LEVEL_BY_DEPTH: Final = {
-    item_template(name).count("/"): name for name in ("group", "intent", "consumer", "requirement")
-}  # fmt: skip
 
 
 def _build_group(path: str, body: Mapping[str, Any]) -> Group:

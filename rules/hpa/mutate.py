@@ -16,6 +16,7 @@ from rules.hpa.requirements import ConsumerRequirement, PodRequirements, Workloa
 
 _REQUESTS: Final = "requests"
 _LIMITS: Final = "limits"
+GrantedRequirements = Callable[[Workload], Iterable[ConsumerRequirement]]
 
 
 def check_pod_spec(spec: Mapping[str, Any], requirements: PodRequirements, owner: str) -> None:
@@ -198,9 +199,6 @@ def container_resources(container: Mapping[str, Any], section: str) -> dict[str,
         for name, amount in quantities.items()
         if amount is not None
     }
-
-
-GrantedRequirements = Callable[[Workload], Iterable[ConsumerRequirement]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -1,7 +1,7 @@
 """Place applications on clusters according to their HPA intents."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from rules.framework.advice import Advice
@@ -96,16 +96,25 @@ def place_applications(
     applications = evaluate_applications(intents, fleet)
     partitions: list[Partition] = []
     unsatisfied: list[Unsatisfied] = []
-    for entry in applications:
+    for application in applications:
         combined = combine(
-            [entry.advice, *_group_advice(entry.group, fleet), *(other_results or {}).get(entry.key, ())], len(fleet)
+            [
+                application.advice,
+                *_group_advice(application.group, fleet),
+                *(other_results or {}).get(application.key, ()),
+            ],
+            len(fleet),
         )
-        count = len(entry.group.clusters) if entry.group.all_of and entry.group.clusters else 1
-        partitions.append(Partition(entry.key, combined, count))
+        count = len(application.group.clusters) if application.group.all_of and application.group.clusters else 1
+        partitions.append(Partition(application.key, combined, count))
         if len(combined.order) < count:
-            unsatisfied += explain_rejection(entry.key, entry.workloads, fleet, entry.scored, entry.group, combined)
-    rejected = {entry.app for entry in unsatisfied}
-    separated = sharing.separate_apps([entry for entry in partitions if entry.app not in rejected], sharing_rules)
+            unsatisfied += explain_rejection(
+                application.key, application.workloads, fleet, application.scored, application.group, combined
+            )
+    rejected = {reason.app for reason in unsatisfied}
+    separated = sharing.separate_apps(
+        [partition for partition in partitions if partition.app not in rejected], sharing_rules
+    )
     for conflict in separated.unplaced:
         prefix = "undecided: " if conflict.undecided else ""
         unsatisfied += [
@@ -114,9 +123,9 @@ def place_applications(
             )
             for app in conflict.apps
         ]
-    rejected = {entry.app for entry in unsatisfied}
+    rejected = {reason.app for reason in unsatisfied}
     shared = _resolve_capacity(
-        fleet, applications, [entry for entry in separated.partitions if entry.app not in rejected]
+        fleet, applications, [partition for partition in separated.partitions if partition.app not in rejected]
     )
     for app in shared.unplaced:
         prefix = "undecided: " if shared.undecided else ""
@@ -125,8 +134,8 @@ def place_applications(
             Unsatisfied(app, "", "", fleet.clusters, f"{prefix}competes with {rivals} for too little capacity")
         )
     remaining = tuple(
-        _narrow_partition(entry, shared.allowed.get(entry.app, entry.combined.allowed))
-        for entry in separated.partitions
+        sharing.narrow_partition(partition, shared.allowed.get(partition.app, partition.combined.allowed))
+        for partition in separated.partitions
     )
     return PlacementResult(fleet, applications, remaining, tuple(unsatisfied))
 
@@ -142,26 +151,21 @@ def _group_advice(group: Group, fleet: Fleet) -> list[Advice]:
 def _resolve_capacity(
     fleet: Fleet, applications: Iterable[Application], partitions: Sequence[Partition]
 ) -> sharing.SharingResult:
-    by_key = {entry.key: entry for entry in applications}
+    by_key = {application.key: application for application in applications}
     return sharing.share_clusters(
         fleet,
         [
             sharing.Demand(
-                entry.app,
+                partition.app,
                 tuple(
-                    build_pack_item(fleet, workload) for workload in by_key[entry.app].workloads if workload.mandatory
+                    build_pack_item(fleet, workload)
+                    for workload in by_key[partition.app].workloads
+                    if workload.mandatory
                 ),
-                entry.combined.allowed,
-                entry.combined.order.tolist(),
-                entry.count,
+                partition.combined.allowed,
+                partition.combined.order.tolist(),
+                partition.count,
             )
-            for entry in partitions
+            for partition in partitions
         ],
     )
-
-
-def _narrow_partition(partition: Partition, mask: Mask) -> Partition:
-    combined = partition.combined
-    if mask is combined.allowed:
-        return partition
-    return replace(partition, combined=replace(combined, allowed=mask, order=combined.order[mask[combined.order]]))

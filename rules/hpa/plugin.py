@@ -106,9 +106,9 @@ def resolve_intents(
     them.
     """
     first = consumers[0]
-    apps = ", ".join(sorted({entry.app for entry in consumers}))
+    apps = ", ".join(sorted({consumer.app for consumer in consumers}))
     workload = build_workload(apps, first.kind, first.namespace, first.object, consumers)
-    names = tuple(sorted({f"{entry.intent_path}/{entry.name}" for entry in consumers}))
+    names = tuple(sorted({f"{consumer.intent_path}/{consumer.name}" for consumer in consumers}))
     owner = f"{first.kind} {first.object}"
     pod = copy.deepcopy(dict(request.pod))
     try:
@@ -125,7 +125,7 @@ def resolve_intents(
             wanted=tuple(str(requirement) for _, requirement in (*workload.mandatory, *granted)),
             amounts=requirements.total_requests(),
             labels=requirements.labels,
-            withheld=tuple(str(entry[1]) for entry in workload.optional if entry not in granted),
+            withheld=tuple(str(pair[1]) for pair in workload.optional if pair not in granted),
             warnings=tuple(mutate.pod_warnings(spec, requirements, owner)),
             operations=tuple(_patch_operations(request.pod.get("spec") or {}, spec)),
         ),

@@ -15,7 +15,7 @@ ConsumerRequirement = tuple[Consumer, Requirement]
 
 @dataclass(frozen=True, slots=True)
 class PodRequirements:
-    """What one pod requires: (request, limit) by container and resource, and node labels."""
+    """The merged requirements of one pod: (request, limit) by container and resource, and node labels."""
 
     containers: Mapping[str, Mapping[str, tuple[int, int | None]]] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)

@@ -20,7 +20,7 @@ from rules.hpa.fleet import Fleet, select_clusters
 from rules.hpa.packing import YES, BestFitPacker, PackItem, pack
 from rules.hpa.partitions import Partition, SharingRule
 
-#: A search that tries more sets of clusters than this is given up.
+#: Maximum number of cluster sets that one backtracking search tries.
 _MAX_ATTEMPTS: Final = 20_000
 #: Contended clusters are split into at most this many groups, each with a different application order.
 _MAX_ROTATIONS: Final = 8
@@ -55,8 +55,8 @@ class _SearchExhausted(Exception):
 
 def share_clusters(fleet: Fleet, demands: Sequence[Demand]) -> SharingResult:
     """Remove candidate clusters until all applications that list a cluster fit on it together."""
-    demands = sorted(demands, key=lambda entry: entry.name)
-    allowed = {entry.name: entry.allowed for entry in demands}
+    demands = sorted(demands, key=lambda demand: demand.name)
+    allowed = {demand.name: demand.allowed for demand in demands}
     items = [(demand, item) for demand in demands for item in demand.items]
     if not items:
         return SharingResult(allowed, ())
@@ -162,25 +162,20 @@ def _distribute_contended(
         first = group * len(order) // groups
         local, rows = select_clusters(fleet, clusters)
         local_items = [
-            tuple(PackItem(entry.replicas, entry.demand, entry.eligible[rows]) for entry in demand.items)
+            tuple(PackItem(item.replicas, item.demand, item.eligible[rows]) for item in demand.items)
             for demand in with_pods
         ]
         packer = BestFitPacker(local, [item for items in local_items for item in items])
         accepting = np.ones(len(clusters), dtype=np.bool_)
         for index, items in enumerate(local_items):
             assigned = allowed[with_pods[index].name][clusters]
-            accepting &= ~assigned | packer.put_all(
-                items, assigned
-            )  # A cluster that best fit cannot pack accepts nothing more.
+            # A cluster that best fit cannot pack accepts nothing more.
+            accepting &= ~assigned | packer.put_all(items, assigned)
         for index in (*order[first:], *order[:first]):
             name = with_pods[index].name
             selected = accepting & with_pods[index].allowed[clusters] & ~allowed[name][clusters]
             allowed[name][clusters] |= packer.put_all(local_items[index], selected)
     return allowed
-
-
-#: A search that tries more sets of clusters than this is given up.
-_MAX_SEPARATION_ATTEMPTS: Final = 20_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,10 +199,6 @@ class SeparationResult:
     unplaced: tuple[Unplaced, ...]
 
 
-class _SeparationExhausted(Exception):
-    pass
-
-
 def separate_apps(partitions: Iterable[Partition], sharing_rules: Iterable[SharingRule]) -> SeparationResult:
     """Remove candidate clusters until no two conflicting applications have one in common.
 
@@ -222,7 +213,7 @@ def separate_apps(partitions: Iterable[Partition], sharing_rules: Iterable[Shari
     for apps in _connected_components(conflicts):
         try:
             needed = _assign_required([enough[app] for app in apps], conflicts)
-        except _SeparationExhausted:
+        except _SearchExhausted:
             unplaced.append(Unplaced(apps, undecided=True))
             continue
         if needed is None:
@@ -294,8 +285,8 @@ def _assign_required(
         free = [cluster for cluster in candidates[app] if cluster not in occupied]
         for clusters in combinations(free, needs[app]):
             attempts += 1
-            if attempts > _MAX_SEPARATION_ATTEMPTS:
-                raise _SeparationExhausted
+            if attempts > _MAX_ATTEMPTS:
+                raise _SearchExhausted
             chosen[app] = clusters
             if place(position + 1):
                 return True
@@ -319,13 +310,13 @@ def _distribute_remaining(
     for app, clusters in needed.items():
         assigned[app][list(clusters)] = True
         unassigned[list(clusters)] = False
-    wanted = np.zeros((max(colours.values()) + 1, size), dtype=np.bool_)
+    eligible = np.zeros((max(colours.values()) + 1, size), dtype=np.bool_)
     for app, colour in colours.items():
-        wanted[colour] |= allowed[app] & unassigned
-    turn = np.arange(size) % np.maximum(wanted.sum(axis=0), 1)
-    dealt = wanted & (np.cumsum(wanted, axis=0) - 1 == turn)
+        eligible[colour] |= allowed[app] & unassigned
+    rotation = np.arange(size) % np.maximum(eligible.sum(axis=0), 1)
+    distributed = eligible & (np.cumsum(eligible, axis=0) - 1 == rotation)
     for app, colour in colours.items():
-        assigned[app] |= dealt[colour] & allowed[app]
+        assigned[app] |= distributed[colour] & allowed[app]
     for app in allowed:
         rivals = np.logical_or.reduce([assigned[other] for other in conflicts[app]])
         assigned[app] |= allowed[app] & ~rivals
@@ -344,5 +335,7 @@ def _greedy_colouring(conflicts: Mapping[str, frozenset[str]], apps: Iterable[st
 def narrow_partition(partition: Partition, mask: Mask) -> Partition:
     """Restrict a partition to the clusters in `mask`."""
     combined = partition.combined
+    if mask is combined.allowed:
+        return partition
     best = combined.order[mask[combined.order]]
     return replace(partition, combined=replace(combined, allowed=mask, order=best))

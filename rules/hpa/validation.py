@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from pipeline.errors import BadInput
-from rules.hpa import amounts, schema
+from rules.hpa import amounts
 from rules.hpa.amounts import WrongType
 from rules.hpa.schema import (
     MAX_REPLICAS,
@@ -33,6 +33,7 @@ from rules.hpa.schema import (
 from rules.view.labels import is_valid_label_key, is_valid_label_value
 
 Body = dict[str, Any]
+Validator = Callable[[object], Body]
 T = TypeVar("T", bound=Struct)
 
 _NAME: Final = re.compile(NAME_PATTERN[1:-1])
@@ -41,6 +42,11 @@ _WEIGHTS: Final = range(1, 11)
 
 #: Document fields outside the body, such as its path. They are ignored.
 _ENVELOPE_FIELDS: Final = frozenset({"path", "resourceContext", "version", "apiVersion", "kind", "file"})
+_CONSUMER_ALIASES: Final = {
+    "container": "container-name",
+    "containerName": "container-name",
+    "api-version": "apiVersion",
+}
 
 
 def validate_parent(document: object) -> Body:
@@ -88,13 +94,6 @@ def validate_intent(document: object) -> Body:
     parsed = _convert({**body, "spec": spec}, Intent, "")
     _check_name(parsed.spec.app_name, "spec.appName")
     return _build_body(body, spec)
-
-
-_CONSUMER_ALIASES: Final = {
-    "container": "container-name",
-    "containerName": "container-name",
-    "api-version": "apiVersion",
-}
 
 
 def validate_consumer(document: object) -> Body:
@@ -216,7 +215,8 @@ def _check_name(name: str, field: str) -> None:
         raise BadInput(f"{field}: longer than {_MAX_LENGTHS['name']} characters")
     if _NAME.fullmatch(name) is None:
         raise BadInput(
-            f"{field}: {name!r} must start and end with a letter or digit and contain only those and - _ ."
+            f"{field}: {name!r} must consist of letters, digits, '-', '_' and '.', "
+            "and start and end with a letter or digit"
         )
 
 
@@ -273,9 +273,6 @@ def _build_body(body: Body, spec: Any) -> Body:
     return result
 
 
-Validator = Callable[[object], Body]
-
-
 @dataclass(frozen=True, slots=True)
 class Level:
     """One item type in the API's hierarchy.
@@ -308,29 +305,55 @@ class Level:
 
 #: All item types, by level name.
 LEVELS: Final[Mapping[str, Level]] = {
-    "project": Level("projects", "", ("project",), validate_parent, schema.Parent, "project"),
+    "project": Level("projects", "", ("project",), validate_parent, Parent, "project"),
     "composite_app": Level(
-        "composite-apps", "project", ("composite_app", "version"), validate_composite_app, schema.CompositeApp,
+        "composite-apps",
+        "project",
+        ("composite_app", "version"),
+        validate_composite_app,
+        CompositeApp,
         "composite application",
     ),
-    "app": Level("apps", "composite_app", ("app",), validate_parent, schema.Parent, "application"),
+    "app": Level("apps", "composite_app", ("app",), validate_parent, Parent, "application"),
     "group": Level(
-        "deployment-intent-groups", "composite_app", ("group",), validate_group, schema.Group,
+        "deployment-intent-groups",
+        "composite_app",
+        ("group",),
+        validate_group,
+        Group,
         "deployment intent group",
     ),
     "intent": Level(
-        "hpa-intents", "group", ("intent",), validate_intent, schema.Intent, "HPA intent", True, ("intent",)
+        "hpa-intents",
+        "group",
+        ("intent",),
+        validate_intent,
+        Intent,
+        "HPA intent",
+        immutable_with_children=True,
+        filter_params=("intent",),
     ),
     "consumer": Level(
-        "hpa-resource-consumers", "intent", ("consumer",), validate_consumer, schema.Consumer, "resource consumer",
-        True, ("consumer",),
+        "hpa-resource-consumers",
+        "intent",
+        ("consumer",),
+        validate_consumer,
+        Consumer,
+        "resource consumer",
+        immutable_with_children=True,
+        filter_params=("consumer",),
     ),
     "requirement": Level(
-        "resource-requirements", "consumer", ("requirement",), validate_requirement, schema.Requirement,
-        "resource requirement", False, ("requirement", "resource"),
+        "resource-requirements",
+        "consumer",
+        ("requirement",),
+        validate_requirement,
+        Requirement,
+        "resource requirement",
+        filter_params=("requirement", "resource"),
     ),
-    "cluster": Level("clusters", "", ("cluster",), validate_parent, schema.Parent, "cluster"),
-}  # fmt: skip
+    "cluster": Level("clusters", "", ("cluster",), validate_parent, Parent, "cluster"),
+}
 
 
 def level_chain(name: str) -> Iterator[Level]:

@@ -64,7 +64,7 @@ class Disks:
         _, answer = self.cluster.call(
             "GET", f"/api/v1/namespaces/default/events?fieldSelector=involvedObject.name={pod}"
         )
-        return [each["message"] for each in answer["items"]]
+        return [item["message"] for item in answer["items"]]
 
     def wait_event(self, pod: str, part: str) -> None:
         """Wait until one of the pod's events contains this text."""

@@ -27,7 +27,7 @@ def test_webhook_adds_host_constraints_that_the_scheduler_enforces(
         "hostPools": {"Tagged": f'createPool({{tags=["{job}"]}}, Sys.Shared)'},
         "template": {"spec": advised.node_selector()},
         "pes": [
-            {"id": at, "operators": [{"name": f"Op{at}", "placement": each}]} for at, each in enumerate(placements)
+            {"id": at, "operators": [{"name": f"Op{at}", "placement": item}]} for at, item in enumerate(placements)
         ],
     }
     with advised.client() as client:

@@ -59,7 +59,7 @@ class Streams:
     def document(self, *placements: str, **fields: Any) -> Path:
         """Write a job with one PE per placement clause, restricted to this test's nodes."""
         pes = [
-            {"id": at, "operators": [{"name": f"Op{at}", "placement": each}]} for at, each in enumerate(placements)
+            {"id": at, "operators": [{"name": f"Op{at}", "placement": item}]} for at, item in enumerate(placements)
         ]
         resources = {"requests": {"cpu": "100m", "memory": "64Mi"}}
         spec = {
@@ -77,7 +77,7 @@ class Streams:
         file = self.document(*placements, **fields)
         code, out, err = self.run("apply", "-f", str(file), "--create", "--change-nodes", "-o", "json")
         assert code == 0, (out, err)
-        return [each["manifest"]["metadata"]["name"] for each in json.loads(out)["pods"]]
+        return [pod["manifest"]["metadata"]["name"] for pod in json.loads(out)["pods"]]
 
     def get(self, path: str, **selector: str) -> Any:
         status, answer = self.cluster.call("GET", path)
@@ -120,7 +120,7 @@ def test_sink_is_alone_on_its_node_in_every_start_order(streams: Streams) -> Non
     file = streams.document(pes=None, spl=MAIN)
     code, out, _ = streams.run("apply", "-f", str(file), "-o", "json")
     assert code == 0
-    pods = [each["manifest"] for each in json.loads(out)["pods"]]
+    pods = [pod["manifest"] for pod in json.loads(out)["pods"]]
     for order in itertools.permutations(range(3)):
         for number in order:
             status, answer = streams.cluster.call("POST", PODS, pods[number])
@@ -178,7 +178,7 @@ def test_an_exclusive_pool_keeps_a_foreign_pod_out_until_the_job_is_released(str
 
 def _unschedulable(streams: Streams, pod: str) -> bool:
     conditions = streams.get(f"{PODS}/{pod}")["status"].get("conditions", [])
-    return any(each.get("reason") == "Unschedulable" for each in conditions)
+    return any(condition.get("reason") == "Unschedulable" for condition in conditions)
 
 
 def test_host_address_resolves_to_its_node(streams: Streams) -> None:
@@ -204,13 +204,13 @@ def test_infeasible_job_creates_nothing_and_reports_all_conflicts(streams: Strea
     )
     code, out, _ = streams.run("apply", "-f", str(file), "--create", "--change-nodes", "-o", "json")
     assert code == 1
-    kinds = {each["conflict"] for each in json.loads(out)["refused"]}
+    kinds = {conflict["conflict"] for conflict in json.loads(out)["refused"]}
     assert kinds == {"colocated-and-exlocated", "no-such-node", "pool-too-small"}
     assert streams.pods() == []
     assert [streams.get(f"{NODES}/{name}")["metadata"]["labels"] for name in names] == before
     assert streams.get(f"{POOLS}?labelSelector=streams.ibm.com/job={streams.job}")["items"] == []
     assert not streams.store.exists()
-    [event] = [each for each in streams.get(EVENTS)["items"] if each["involvedObject"]["name"] == streams.job]
+    [event] = [event for event in streams.get(EVENTS)["items"] if event["involvedObject"]["name"] == streams.job]
     assert event["reason"] == "SubmissionFailed"
     assert event["involvedObject"]["kind"] == "Job"
     assert all(kind in event["message"] for kind in kinds)
@@ -243,10 +243,10 @@ def test_service_changes_nodes_only_if_allowed(streams: Streams) -> None:
         jobs = HostJobs(ControlStore(streams.store), "c1", HostsSettings(change_nodes=change_nodes), lambda: client)
         result = jobs.submit(document)
         assert isinstance(result, HostConstraints)
-        assert [each["name"] for each in result.nodes] == nodes[:1]
+        assert [node["name"] for node in result.nodes] == nodes[:1]
         assert result.nodes_changed == (1 if change_nodes else 0)
         taints = streams.get(f"{NODES}/{nodes[0]}")["spec"].get("taints", [])
-        assert [each["key"] for each in taints] == (["streams.ibm.com/exclusive"] if change_nodes else [])
+        assert [taint["key"] for taint in taints] == (["streams.ibm.com/exclusive"] if change_nodes else [])
         assert list(jobs.rules) == [("default", streams.job)]
         assert jobs.release(streams.job) is not None
         assert "taints" not in streams.get(f"{NODES}/{nodes[0]}")["spec"]
@@ -298,9 +298,9 @@ def test_job_released_during_reconcile_stays_released(streams: Streams) -> None:
     steps = reconcile_jobs(client, store, "c1", datetime.now(UTC), timedelta(seconds=5))
     assert next(steps).job == "a-first"
     assert streams.run("release", streams.job)[0] == 0
-    assert [(each.outcome, "concurrently" in each.why) for each in steps] == [("failed", True)]
+    assert [(outcome.outcome, "concurrently" in outcome.why) for outcome in steps] == [("failed", True)]
     assert "taints" not in streams.get(f"{NODES}/{node}")["spec"]
-    assert [each.name for each in streams.stored()] == ["c1/a-first"]
+    assert [document.name for document in streams.stored()] == ["c1/a-first"]
     assert streams.get(f"{POOLS}?labelSelector=streams.ibm.com/job={streams.job}")["items"] == []
 
 
@@ -310,11 +310,11 @@ def _state(streams: Streams) -> dict[str, Any]:
     pools = streams.get(f"{POOLS}?labelSelector=streams.ibm.com/job={streams.job}")["items"]
     return {
         "nodes": {
-            each["metadata"]["name"]: (each["metadata"]["labels"], each["spec"].get("taints"))
-            for each in nodes
-            if any("hostpool-member" in key for key in each["metadata"]["labels"])
+            node["metadata"]["name"]: (node["metadata"]["labels"], node["spec"].get("taints"))
+            for node in nodes
+            if any("hostpool-member" in key for key in node["metadata"]["labels"])
         },
-        "pods": {each["metadata"]["name"]: each["metadata"]["resourceVersion"] for each in streams.pods()},
-        "pools": {each["metadata"]["name"]: each["metadata"]["resourceVersion"] for each in pools},
-        "stored": [(each.name, each.revision) for each in streams.stored()],
+        "pods": {pod["metadata"]["name"]: pod["metadata"]["resourceVersion"] for pod in streams.pods()},
+        "pools": {pool["metadata"]["name"]: pool["metadata"]["resourceVersion"] for pool in pools},
+        "stored": [(document.name, document.revision) for document in streams.stored()],
     }

@@ -65,8 +65,8 @@ class HpaCluster:
             status, answer = self.cluster.call("GET", path)
             assert status == 200
             objects += [
-                {**each, "kind": kind} for each in answer["items"]
-                if kind == "Pod" or each["metadata"]["labels"].get("test") == self.cluster.prefix
+                {**item, "kind": kind} for item in answer["items"]
+                if kind == "Pod" or item["metadata"]["labels"].get("test") == self.cluster.prefix
             ]  # fmt: skip
         file = self.directory / "nodes.json"
         file.write_text(json.dumps({"kind": "List", "items": objects}))
@@ -74,7 +74,7 @@ class HpaCluster:
 
     def write(self, name: str, *documents: Any) -> str:
         file = self.directory / name
-        file.write_text("\n---\n".join(json.dumps(each) for each in documents))
+        file.write_text("\n---\n".join(json.dumps(document) for document in documents))
         return str(file)
 
     def fits(self, capsys: pytest.CaptureFixture[str], consumers: Mapping[str, Specs]) -> bool:
@@ -105,7 +105,7 @@ class HpaCluster:
         assert main(["hpa", "apply", *arguments]) == 0
         output = json.loads(capsys.readouterr().out)
         listed = output if isinstance(output, list) else [output]
-        return {each["metadata"]["name"]: each["spec"]["template"]["spec"] for each in listed}
+        return {manifest["metadata"]["name"]: manifest["spec"]["template"]["spec"] for manifest in listed}
 
     def run(self, name: str, spec: Mapping[str, Any]) -> str:
         """Create a pod that is restricted to the test's nodes, and return its name."""

@@ -87,7 +87,7 @@ def chart(tmp_path: Path) -> Path:
 
 
 def _crd_names(cluster: Cluster) -> set[str]:
-    return {each["metadata"]["name"] for each in cluster.call("GET", PATHS["CustomResourceDefinition"])[1]["items"]}
+    return {crd["metadata"]["name"] for crd in cluster.call("GET", PATHS["CustomResourceDefinition"])[1]["items"]}
 
 
 @pytest.fixture

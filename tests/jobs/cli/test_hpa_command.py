@@ -114,11 +114,11 @@ def test_the_usage_example_is_placed_on_three_clusters_and_applied_to_four_manif
     )
     assert code == 0
     assert "analytics does not fit on b: intel.com/qat 1: no node has this much free" in err
-    by_name = {each["metadata"]["name"]: each for each in yaml.safe_load_all(out)}
-    for each in by_name.values():
-        kubernetes_validate.validate(each, "1.31", strict=True)
+    by_name = {manifest["metadata"]["name"]: manifest for manifest in yaml.safe_load_all(out)}
+    for manifest in by_name.values():
+        kubernetes_validate.validate(manifest, "1.31", strict=True)
     resources = {
-        name: each["spec"]["template"]["spec"]["containers"][0]["resources"] for name, each in by_name.items()
+        name: manifest["spec"]["template"]["spec"]["containers"][0]["resources"] for name, manifest in by_name.items()
     }
     core = {"cpu": "4", "memory": "1G", "nvidia.com/gpu": "1"}
     assert resources == {
@@ -193,7 +193,7 @@ def test_yaml_aliases_do_not_leak_changes_to_other_containers(capsys: pytest.Cap
     code, out, _ = run_hpa(capsys, "apply", "-f", "intents.yaml", "-m", "web.yaml", "--cluster", "A")
     assert code == 0
     containers = yaml.safe_load(out)["spec"]["template"]["spec"]["containers"]
-    assert [each["resources"]["requests"]["cpu"] for each in containers] == ["4", "100m"]
+    assert [container["resources"]["requests"]["cpu"] for container in containers] == ["4", "100m"]
 
 
 def test_one_option_accepts_several_files(capsys: pytest.CaptureFixture[str]) -> None:
@@ -206,7 +206,7 @@ def test_one_option_accepts_several_files(capsys: pytest.CaptureFixture[str]) ->
         capsys, "apply", "-f", "others.yaml", "i.yaml", "-m", service, "web.yaml", "--cluster", "A"
     )
     assert code == 0
-    assert [each["kind"] for each in yaml.safe_load_all(out)] == ["Service", "Deployment"]
+    assert [manifest["kind"] for manifest in yaml.safe_load_all(out)] == ["Service", "Deployment"]
     code, out, _ = run_hpa(
         capsys, "apply", "-f", "others.yaml", "-f", "i.yaml", "-m", "web.yaml", "--cluster", "A", "-o", "json"
     )

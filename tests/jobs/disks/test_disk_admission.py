@@ -48,8 +48,8 @@ class FixedState:
 @pytest.fixture(scope="module")
 def api(tmp_path_factory) -> Iterator[tuple[KubeApi, DiskCache]]:
     with serving() as api:
-        for each in storage_classes():
-            api.put(PATHS["StorageClass"], each)
+        for storage_class in storage_classes():
+            api.put(PATHS["StorageClass"], storage_class)
         for name, gib in (("A", 5), ("B", 50), ("C", 500)):
             api.put(PATHS["AvailableCapacity"], capacity(f"ac-{name}", "HDD", gib, node=name))
         for name, gib in (("small", 10), ("large", 100), ("everywhere", 1)):
@@ -78,9 +78,7 @@ def make_advisor(live: DiskCache | None) -> Advisor:
 
 def mounting(*claims: str, **options):
     """Build a pod of `guest/hello` that mounts the claims."""
-    return pod(
-        "guest/hello", spec={"volumes": [volume(each) for each in claims], **options.pop("spec", {})}, **options
-    )
+    return pod("guest/hello", spec={"volumes": [volume(pvc) for pvc in claims], **options.pop("spec", {})}, **options)
 
 
 def volume(name: str):
@@ -98,7 +96,7 @@ def preferred(advisor: Advisor, manifest, number: int) -> list[list[str]]:
 def heaviest_terms(manifest):
     node_affinity = manifest["spec"].get("affinity", {}).get("nodeAffinity", {})
     terms = node_affinity.get("preferredDuringSchedulingIgnoredDuringExecution", [])
-    return [each for each in terms if each["weight"] == 100]
+    return [term for term in terms if term["weight"] == 100]
 
 
 def admitted(advisor: Advisor, manifest, number: int):
@@ -115,8 +113,8 @@ def admitted(advisor: Advisor, manifest, number: int):
 def test_staleness_is_reported_for_installed_kinds_only(tmp_path):
     with serving() as api:
         api.put(PATHS["AvailableCapacity"], capacity("ac-A", "HDD", 5, node="A"))
-        for each in storage_classes():
-            api.put(PATHS["StorageClass"], each)
+        for storage_class in storage_classes():
+            api.put(PATHS["StorageClass"], storage_class)
         live = DiskCache(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "c1")
         assert live.staleness() == {path.rpartition("/")[2]: None for path in PATHS.values()}
         live.start()
@@ -186,7 +184,7 @@ def test_recommendation_includes_the_plan(api):
     result = make_advisor(live).recommend(RecommendationRequest(mounting("large")))
     assert result.disks is not None
     assert (result.disks["status"], result.disks["plan"]) == ("RESERVED", {"C": {"large": "ac-C"}})
-    assert [each.name for each in result.nodes] == ["C"]
+    assert [node_entry.name for node_entry in result.nodes] == ["C"]
     assert "ac-A" not in str(result.disks["plan"]) and set(result.disks["failed"]) == {"A", "B"}
     assert make_advisor(live).recommend(RecommendationRequest(mounting())).disks is None
 
@@ -200,7 +198,7 @@ def test_extender_priorities_include_interference_if_enabled():
 
     def scores(manifest, names, interference=advisor.interference_scores):
         question = ExtenderArgs({**manifest, "kind": "Pod"}, nodenames=names)
-        return {each.host: each.score for each in prioritize_nodes(question, plans, interference)}
+        return {priority.host: priority.score for priority in prioritize_nodes(question, plans, interference)}
 
     result = scores(mounting(), ["A", "B", "new"])
     assert result == {"A": round((10 + 10 / 1.8) / 2), "B": 10, "new": 10}

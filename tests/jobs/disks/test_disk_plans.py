@@ -84,7 +84,7 @@ def state(tmp_path):
 
 
 def run(capsys, *arguments):
-    code = main([str(each) for each in arguments])
+    code = main([str(argument) for argument in arguments])
     out, err = capsys.readouterr()
     return code, out, err
 
@@ -163,7 +163,7 @@ def test_unknown_claim_gives_requeue(state, tmp_path, capsys):
          "pod.yaml: PersistentVolumeClaim 1: metadata.name is missing"),
     ],
 )  # fmt: skip
-def test_a_bad_file_is_one_line_and_exit_2(state, tmp_path, capsys, text, expected):
+def test_invalid_file_exits_2_with_one_line(state, tmp_path, capsys, text, expected):
     file = tmp_path / "pod.yaml"
     file.write_text(text)
     code, out, err = run(capsys, "disks", "plan", "-f", file, "--state", state)
@@ -172,7 +172,7 @@ def test_a_bad_file_is_one_line_and_exit_2(state, tmp_path, capsys, text, expect
 
 
 @pytest.mark.parametrize(("make", "expected"), [(False, "no such directory"), (True, "contains no .json")])
-def test_a_bad_directory_is_one_line(tmp_path, capsys, make, expected):
+def test_invalid_state_directory_exits_2_with_one_line(tmp_path, capsys, make, expected):
     file = tmp_path / "pod.yaml"
     file.write_text(json.dumps(pod()))
     if make:
@@ -187,9 +187,9 @@ KINDS = {path: kind for kind, path in PATHS.items()}
 def served(objects):
     """Return a fake API server with these objects. As in real lists, items have no `kind`."""
     collections = {path: [] for path in PATHS.values()}
-    for each in objects:
-        if path := PATHS.get(each["kind"]):
-            collections[path].append({key: value for key, value in each.items() if key != "kind"})
+    for manifest in objects:
+        if path := PATHS.get(manifest["kind"]):
+            collections[path].append({key: value for key, value in manifest.items() if key != "kind"})
     return KubeServer(collections)
 
 
@@ -274,7 +274,7 @@ def test_malformed_object_is_reported_and_not_treated_as_deleted(cluster, tmp_pa
     malformed = {"metadata": {"name": "ac-d1"}, "spec": {"Size": "big"}}
     cluster.put(PATHS["AvailableCapacity"], [malformed, capacity("ac-d2", "HDD", 100)])
     _, batch, _ = collected(cluster, tmp_path, settings)
-    assert [each.what for each in batch.rejected] == ["AvailableCapacity/ac-d1"]
+    assert [rejection.what for rejection in batch.rejected] == ["AvailableCapacity/ac-d1"]
     rows = select(store, "SELECT name FROM disks WHERE kind = 'AvailableCapacity' ORDER BY name")
     assert rows == [("ac-d1",), ("ac-d2",)]
 
@@ -284,7 +284,9 @@ def snapshot_with(*objects):
     snapshot = Scenario([node("worker-1"), node("worker-2")]).snapshot()
     capacities = [capacity("ac-a", "HDD", 5, node="n1"), capacity("ac-b", "HDD", 50, node="n2"), *storage_classes()]
     nodes = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2)]
-    records = [(each["kind"], wire.parse_disk_object(each)) for each in (*capacities, *nodes, *objects)]
+    records = [
+        (node_entry["kind"], wire.parse_disk_object(node_entry)) for node_entry in (*capacities, *nodes, *objects)
+    ]
     rows = [
         {"cluster": "c1", "kind": kind, "namespace": getattr(record, "namespace", ""),
          "name": wire.record_name(record), "document": msgspec.json.encode(record).decode()}
@@ -303,7 +305,7 @@ def recommended(pod_input, snapshot, **more):
 def test_a_recommendation_counts_the_disks_that_were_collected(tmp_path):
     [manifest] = read_manifests(tmp_path / "p.json", json.dumps(pod(claims=["data"], namespace="ow")))
     result = recommended(manifest, snapshot_with(claim("data", "hdd", 10, namespace="ow")))
-    assert [each.name for each in result.nodes] == ["worker-2"]
+    assert [node_entry.name for node_entry in result.nodes] == ["worker-2"]
     assert result.disks is not None and result.disks["plan"] == {"worker-2": {"data": "ac-b"}}
 
 
@@ -321,7 +323,7 @@ def test_a_recommendation_counts_the_claims_of_the_pods_own_file(tmp_path):
 def test_existing_claim_overrides_the_one_in_the_file(state, tmp_path, capsys):
     """The first replica's claim www-1 is already bound on d3, so pod-bound puts www-2 there too."""
     existing = pod_with_volume(pod("web-0", labels={"app": "nginx"}), "d3", name="www-1-web-0", gib=1)
-    (state / "held.json").write_text(json.dumps({"kind": "List", "items": existing}))
+    (state / "existing.json").write_text(json.dumps({"kind": "List", "items": existing}))
     file = tmp_path / "web.yaml"
     file.write_text(example({f"{AFFINITY}types": "pod-bound-required"}, "hddlvg", "www-1", "www-2"))
     code, out, _ = run(capsys, "disks", "plan", "-f", file, "--state", state, "-o", "json")

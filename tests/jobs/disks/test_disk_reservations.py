@@ -28,12 +28,12 @@ _NAMESPACED = ("Volume", "PersistentVolumeClaim", "Pod")
 
 
 def put(api: KubeApi, *objects):
-    for each in objects:
-        path = PATHS[each["kind"]]
-        if each["kind"] in _NAMESPACED:
+    for manifest in objects:
+        path = PATHS[manifest["kind"]]
+        if manifest["kind"] in _NAMESPACED:
             group, _, plural = path.rpartition("/")
-            path = f"{group}/namespaces/{each['metadata'].get('namespace', 'default')}/{plural}"
-        api.put(path, each)
+            path = f"{group}/namespaces/{manifest['metadata'].get('namespace', 'default')}/{plural}"
+        api.put(path, manifest)
 
 
 def until(condition: Callable[[], bool], seconds: float = 20.0) -> None:
@@ -67,7 +67,7 @@ class Environment:
         until(lambda: self.live.inventory is not None and condition(self.live.inventory))
 
     def wait_for_decision(self, name: str, status: str = "RESERVED") -> None:
-        self.wait_for_cache(lambda disks: any(each.name == name for each in disks.objects.reservations))
+        self.wait_for_cache(lambda disks: any(reservation.name == name for reservation in disks.objects.reservations))
 
         def done() -> bool:
             self.controller.reconcile()
@@ -142,7 +142,7 @@ def test_node_that_violates_a_preference_scores_lower(tmp_path):
         env.wait_for_decision("default-web-0")
         args = ExtenderArgs(manifest, nodenames=["worker-1", "worker-2"])
         until(lambda: env.filter(manifest).nodenames == ["worker-1", "worker-2"])
-        scores = {each.host: each.score for each in prioritize_nodes(args, env.reserving)}
+        scores = {priority.host: priority.score for priority in prioritize_nodes(args, env.reserving)}
         assert scores["worker-1"] < scores["worker-2"] == 10
 
 
@@ -151,8 +151,8 @@ def test_failing_reservation_does_not_block_others(tmp_path):
     first, second, third = pod("a-0", ["a"]), pod("b-0", ["b"], DED="true"), pod("c-0", ["c"])
     claims = [claim("a", "hddlvg", 1), claim("b", "hddlvg", 1), claim("c", "hddlvg", 1)]
     with environment(tmp_path, *BASE, first, second, third, *claims) as env:
-        for each in (first, second, third):
-            env.filter(each)
+        for manifest in (first, second, third):
+            env.filter(manifest)
         env.wait_for_cache(lambda disks: len(disks.objects.reservations) == 3)
         api = env.live.client
 
@@ -299,7 +299,7 @@ def test_new_controller_resumes_after_a_crash_between_taint_and_reservation(tmp_
 
         until(tainted)
         env.api.fault = lambda method, path: None
-        env.wait_for_cache(lambda disks: any(taint_of(each) for each in disks.objects.capacities))
+        env.wait_for_cache(lambda disks: any(taint_of(record) for record in disks.objects.capacities))
         env.controller = ReservationController(env.live.client, lambda: env.live.inventory, grace=0.2)
         env.wait_for_decision("default-web-0")
         patched = [path for method, path in env.api.log if method == "PATCH"]
@@ -319,7 +319,7 @@ class Lagging:
         inventory = self.live.inventory
         if inventory is None or self.shows_taints:
             return inventory
-        bare = [structs.replace(each, labels={}, annotations={}) for each in inventory.objects.capacities]
+        bare = [structs.replace(record, labels={}, annotations={}) for record in inventory.objects.capacities]
         return build_inventory(dataclasses.replace(inventory.objects, capacities=tuple(bare)))
 
 
@@ -379,11 +379,11 @@ def test_concurrent_requests_create_one_reservation(tmp_path):
     manifest = pod(claims=["www-1"])
     with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 10)) as env, ThreadPoolExecutor(8) as pool:
         result = list(pool.map(lambda _: env.filter(manifest), range(16)))
-        assert all((each.nodenames, each.error) == ([], "") for each in result)
+        assert all((outcome.nodenames, outcome.error) == ([], "") for outcome in result)
         assert len(env.api.all(RESERVATIONS_PATH)) == 1
         env.wait_for_decision("default-web-0")
         result = list(pool.map(lambda _: env.filter(manifest), range(16)))
-        assert all(each.nodenames == ["worker-1", "worker-2"] for each in result)
+        assert all(outcome.nodenames == ["worker-1", "worker-2"] for outcome in result)
 
 
 def test_stale_cache_does_not_reset_a_decided_reservation(tmp_path):

@@ -20,6 +20,7 @@ from jobs.hosts.store import (
 )
 from jobs.supervisor.scheduler import plan_jobs
 from pipeline.errors import BadInput, PermanentError, TemporaryError
+from rules.framework.advice import Expression, PodTerm, RequiredNodeTerm
 from rules.hosts.pod_rules import rules_for_pod
 from tests.support.stream_jobs import expect_plan, hosts, job
 
@@ -72,7 +73,9 @@ def store(tmp_path):
 
 
 def _revisions(store):
-    return [(each.name, each.revision) for each in store.read(lambda con: control.list_documents(con, KIND))]
+    return [
+        (document.name, document.revision) for document in store.read(lambda con: control.list_documents(con, KIND))
+    ]
 
 
 def test_job_round_trips_and_is_written_once(store):
@@ -107,7 +110,22 @@ def test_job_name_is_unique_across_namespaces(store):
 def test_unreadable_stored_job_is_skipped(store):
     save_job(store, "c1", expect_plan(job(""), hosts("n1")), {}, AT)
     store.write(lambda con: control.put_document(con, KIND, "c1/old", {"job": "old", "was": "otherwise"}, AT))
-    assert [each.job for each in list_jobs(store, "c1")] == ["ex"]
+    assert [job_entry.job for job_entry in list_jobs(store, "c1")] == ["ex"]
+
+
+def test_job_stored_with_the_previous_term_field_names_is_readable(store):
+    expression = {"key": "k", "operator": "In", "values": ["x"], "field": False}
+    term = {"apart": True, "expressions": [expression], "topology_key": "zone", "weight": None, "across": False}
+    rules = {"labels": {}, "node": "", "tolerations": [], "needs": [{"alternatives": [[expression]]}], "freedom": []}
+    body = {"cluster": "c1", "job": "ex", "namespace": "default", "document": {}, "pools": {"P": ["n1"]}}
+    body["rules"] = {"0": {**rules, "terms": [{**term, "namespace": ""}]}}
+    store.write(lambda con: control.put_document(con, KIND, "c1/ex", body, AT))
+
+    pod_rules = load_host_rules(store, "c1")["default", "ex"]["0"]
+
+    expressions = (Expression("k", "In", ("x",)),)
+    assert pod_rules.terms == (PodTerm(anti=True, expressions=expressions, topology_key="zone", weight=None),)
+    assert pod_rules.needs == (RequiredNodeTerm((expressions,)),)
 
 
 def test_concurrently_changed_job_is_not_overwritten(store):
@@ -156,5 +174,5 @@ def test_reconcile_is_scheduled_only_if_nodes_may_be_changed(change_nodes):
     settings = Settings.model_validate(
         {"clusters": [{"name": "c1", "kubernetes": {}}], "hosts": {"change_nodes": change_nodes}}
     )
-    result = {each.name: each.arguments for each in plan_jobs(settings, None)}
+    result = {job_entry.name: job_entry.arguments for job_entry in plan_jobs(settings, None)}
     assert result.get("hosts") == (("hosts", "reconcile", "--change-nodes") if change_nodes else None)

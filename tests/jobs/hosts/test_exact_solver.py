@@ -16,9 +16,9 @@ TIME_LIMIT = timedelta(seconds=30)
 def meets(problem, values):
     return (
         all(problem.domains[at] >> value & 1 for at, value in enumerate(values))
-        and all(len({values[each] for each in group}) == len(group) for group in problem.different)
+        and all(len({values[variable] for variable in group}) == len(group) for group in problem.different)
         and all(values[one] == values[other] for one, other in problem.equal)
-        and all(values[one] in [values[each] for each in others] for one, others in problem.one_of)
+        and all(values[one] in [values[variable] for variable in others] for one, others in problem.one_of)
     )
 
 
@@ -37,13 +37,13 @@ groups = st.lists(numbers, min_size=2, max_size=4, unique=True).map(tuple)
 )
 def test_finds_an_optimal_solution_whenever_one_exists(domains, different, equal, one_of, wanted):
     problem = Problem(tuple(domains), tuple(different), tuple(equal), tuple(one_of), tuple(dict(wanted).items()))
-    solutions = [each for each in product(*(list(iter_nodes(nodes)) for nodes in domains)) if meets(problem, each)]
+    solutions = [node for node in product(*(list(iter_nodes(nodes)) for nodes in domains)) if meets(problem, node)]
     answer = make_solver(TIME_LIMIT)(problem)
     if not solutions:
         assert answer == "impossible"
         return
     assert answer in solutions
-    score = {each: sum(each[at] == node for at, node in problem.preferred) for each in solutions}
+    score = {solution: sum(solution[at] == node for at, node in problem.preferred) for solution in solutions}
     assert score[answer] == max(score.values())
 
 

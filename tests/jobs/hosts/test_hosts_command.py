@@ -41,7 +41,7 @@ def files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "job.yaml").write_text(JOB)
     (tmp_path / "nodes.json").write_text(
-        json.dumps({"kind": "NodeList", "items": [_node(each) for each in range(1, 6)]})
+        json.dumps({"kind": "NodeList", "items": [_node(number) for number in range(1, 6)]})
     )
     return tmp_path
 
@@ -57,18 +57,18 @@ def test_pods_and_node_changes_in_the_documented_form(files, capsys):
     assert code == 0
     output = json.loads(out)
     assert list(output) == ["pods", "nodes"]
-    assert [each["pe"] for each in output["pods"]] == [0, 1, "sink"]
+    assert [pod["pe"] for pod in output["pods"]] == [0, 1, "sink"]
     first = output["pods"][0]["manifest"]
     assert (first["apiVersion"], first["kind"]) == ("v1", "Pod")
     assert (first["metadata"]["name"], first["metadata"]["namespace"]) == ("ex-0", "team")
     assert first["spec"]["containers"] == [{"name": "pe", "image": "example"}]
-    assert [each["name"] for each in output["nodes"]] == ["n3", "n4"]
-    for each in output["nodes"]:
-        assert each["taints"] == [{"key": "streams.ibm.com/exclusive", "value": "ex", "effect": "NoSchedule"}]
-    assert [len(each["labels"]) for each in output["nodes"]] == [1, 2], "the second is the host of index 1"
+    assert [node["name"] for node in output["nodes"]] == ["n3", "n4"]
+    for node in output["nodes"]:
+        assert node["taints"] == [{"key": "streams.ibm.com/exclusive", "value": "ex", "effect": "NoSchedule"}]
+    assert [len(node["labels"]) for node in output["nodes"]] == [1, 2], "the second is the host of index 1"
     code, again, _ = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "yaml")
     assert (code, yaml.safe_load(again)) == (0, output)
-    assert sorted(each.name for each in files.iterdir()) == ["job.yaml", "nodes.json"], "nothing is stored"
+    assert sorted(path.name for path in files.iterdir()) == ["job.yaml", "nodes.json"], "nothing is stored"
 
 
 def test_job_can_be_json_with_only_spl(files, capsys):
@@ -76,7 +76,7 @@ def test_job_can_be_json_with_only_spl(files, capsys):
     (files / "job.json").write_text(json.dumps({"job": "spl", "spl": spl}))
     code, out, _ = run(capsys, "apply", "-f", "job.json", "--nodes", "nodes.json", "-o", "json")
     assert code == 0
-    pods = [each["manifest"] for each in json.loads(out)["pods"]]
+    pods = [pod["manifest"] for pod in json.loads(out)["pods"]]
     assert [pod["spec"].get("nodeName") for pod in pods] == ["n5", None], (
         "every address of a node is compared by value"
     )
@@ -87,11 +87,11 @@ def test_rejection_exits_1_and_lists_all_conflicts(files, capsys):
     code, out, err = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "json")
     assert (code, err) == (1, "")
     refused = json.loads(out)["refused"]
-    assert [(each["conflict"], each["pes"], each["operators"]) for each in refused] == [
+    assert [(conflict["conflict"], conflict["pes"], conflict["operators"]) for conflict in refused] == [
         ("pool-too-small", [0], ["Source"]),
         ("index-out-of-range", [0], ["Source"]),
     ]
-    assert all(set(each) == {"conflict", "pes", "operators", "tokens", "message"} for each in refused)
+    assert all(set(conflict) == {"conflict", "pes", "operators", "tokens", "message"} for conflict in refused)
     code, out, _ = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json")
     assert code == 1
     assert "pool-too-small" in out
@@ -176,7 +176,7 @@ def test_yaml_aliases_are_expanded(files, capsys):
     )
     code, out, _ = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "json")
     assert code == 0
-    containers = [each["manifest"]["spec"]["containers"] for each in json.loads(out)["pods"]]
+    containers = [pod["manifest"]["spec"]["containers"] for pod in json.loads(out)["pods"]]
     assert containers[0] == containers[1] == [{"name": "pe", "image": "example"}]
 
 
@@ -199,7 +199,7 @@ pes:
     (files / "job.yaml").write_text(merging)
     code, out, err = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "json")
     assert code == 0, err
-    first, second = (each["manifest"]["metadata"] for each in json.loads(out)["pods"])
+    first, second = (pod["manifest"]["metadata"] for pod in json.loads(out)["pods"])
     assert {"y": "1", "w": "2", "z": "3"}.items() <= first["annotations"].items()
     assert (second["labels"]["x"], second["labels"]["y"]) == ("2", "1")
 
@@ -219,20 +219,20 @@ def test_pods_of_other_jobs_in_the_file_count(files, capsys):
     nodes["items"].append(other)
     (files / "nodes.json").write_text(json.dumps(nodes))
     _, out, _ = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "json")
-    assert [each["name"] for each in json.loads(out)["nodes"]] == ["n4", "n5"]
+    assert [node["name"] for node in json.loads(out)["nodes"]] == ["n4", "n5"]
 
 
 def test_release_lists_the_removals_for_a_nodes_file(files, capsys):
     _, out, _ = run(capsys, "apply", "-f", "job.yaml", "--nodes", "nodes.json", "-o", "json")
     nodes = json.loads((files / "nodes.json").read_text())
     for action in json.loads(out)["nodes"]:
-        [node] = [each for each in nodes["items"] if each["metadata"]["name"] == action["name"]]
+        [node] = [node for node in nodes["items"] if node["metadata"]["name"] == action["name"]]
         node["metadata"]["labels"] |= action["labels"]
         node["spec"] = {"taints": action["taints"]}
     (files / "nodes.json").write_text(json.dumps(nodes))
     code, out, _ = run(capsys, "release", "ex", "--nodes", "nodes.json", "-o", "json")
     assert code == 0
-    assert [(each["name"], each["remove"]["taints"]) for each in json.loads(out)["nodes"]] == [
+    assert [(node["name"], node["remove"]["taints"]) for node in json.loads(out)["nodes"]] == [
         ("n3", ["streams.ibm.com/exclusive"]),
         ("n4", ["streams.ibm.com/exclusive"]),
     ]

@@ -56,5 +56,5 @@ def test_group_is_placed_using_the_snapshot(tmp_path: Path) -> None:
         assert client.put(GROUP, json=meta("dig1", placement={"allOf": ["c1", "c4"]})).status_code == 200
         refused = client.get(f"{GROUP}/hpa-placement").json()
         assert refused["candidates"] == {}
-        assert [(each["requirement"], each["clusters"]) for each in refused["unsatisfied"]] == [("r1", ["c4"])]
+        assert [(reason["requirement"], reason["clusters"]) for reason in refused["unsatisfied"]] == [("r1", ["c4"])]
         assert client.get(f"{GROUP.replace('dig1', 'dig9')}/hpa-placement").status_code == 404

@@ -59,7 +59,7 @@ class Served:
         self.watched = IntentWatcher(path, lambda: "c1")
         self.intents = IntentStore(ControlStore(path), self.watched.refresh)
         self.tally = ServerCounters()
-        self.kept: list[AdmissionResult] = []
+        self.recorded: list[AdmissionResult] = []
         policy = replace(Policy(excluded_namespaces=("kube-system",)), mode=mode)  # type: ignore[arg-type]
         state: Any = Fixed(Scenario(list(nodes)))
         self.desk = Advisor(state, policy, AssumedPods(), intents=lambda: self.watched.current)
@@ -73,7 +73,7 @@ class Served:
             self.intents.create(name, PARENTS, body)
 
     def _keep(self, decided: AdmissionResult) -> bool:
-        self.kept.append(decided)
+        self.recorded.append(decided)
         return True
 
     def consume(self, *specs: Mapping[str, Any], **target: Any) -> None:
@@ -92,7 +92,7 @@ class Served:
         return changed
 
     def document(self) -> Any:
-        return json.loads(msgspec.json.encode(self.kept[-1].to_record().document))
+        return json.loads(msgspec.json.encode(self.recorded[-1].to_record().document))
 
 
 def make_pod(owner: str = "web-6d4cf56db6", kind: str = "ReplicaSet", **spec: Any) -> dict[str, Any]:
@@ -126,7 +126,7 @@ def test_pod_gets_the_requirements_of_its_deployment(served: Served) -> None:
     assert served.tally.decisions["prefer", "patched", "unsatisfiable"] == 1  # no node has a GPU
     document = served.document()
     assert document["hpa"]["wanted"] == ["cpu 2", f"{GPU} 1", "fast=yes"]
-    assert any("0 of 2 nodes match" in each["sentence"] for each in document["reasons"])
+    assert any("0 of 2 nodes match" in reason["sentence"] for reason in document["reasons"])
 
 
 def test_a_second_run_changes_no_resources(served: Served) -> None:
@@ -166,8 +166,8 @@ def test_a_conflict_leaves_the_pod_unchanged_allowed_counted_and_recorded(served
     pod = make_pod(nodeSelector={"fast": "no"})
     assert served.admit(pod) == pod
     assert served.tally.decisions == {("prefer", "unchanged", "hpa_conflict"): 1}
-    kept, document = served.kept[0].decision, served.document()
-    assert (kept.outcome, document["cause"]) == ("unchanged", "hpa_conflict")
+    decision, document = served.recorded[0].decision, served.document()
+    assert (decision.outcome, document["cause"]) == ("unchanged", "hpa_conflict")
     assert "nodeSelector fast is 'no' but an intent requires 'yes'" in document["hpa"]["conflict"]
     assert "nodeSelector fast" in document["reasons"][0]["sentence"]
 

@@ -31,7 +31,7 @@ def state(sizes=None, *more):
 
 
 def mounting(*claims, spec=None, **annotations):
-    volumes = [{"name": each, "persistentVolumeClaim": {"claimName": each}} for each in claims]
+    volumes = [{"name": pvc, "persistentVolumeClaim": {"claimName": pvc}} for pvc in claims]
     notes = {ANNOTATIONS[key]: value for key, value in annotations.items()}
     return pod(labels={"app": "web"}, annotations=notes, spec={"volumes": volumes, **(spec or {})})
 
@@ -62,7 +62,7 @@ def test_nodes_that_fit_are_preferred():
     assert node_terms(answer, PREFERRED)[0] == {"weight": 100, "preference": by_name("B", "D")}
     assert node_terms(answer, REQUIRED) == []
     assert sorted(ranked_names(answer)) == ["B", "D"]
-    assert "the volumes fit on 2 of 4 nodes" in [each.sentence for each in answer.reasons]
+    assert "the volumes fit on 2 of 4 nodes" in [reason.sentence for reason in answer.reasons]
 
 
 def test_require_mode_adds_the_nodes_to_the_pods_own_term():
@@ -88,7 +88,7 @@ def test_no_term_if_all_nodes_fit_or_too_many_would_be_listed(mode):
     many = advise(mounting("data"), state(None, TEN), mode, named=1)
     for answer in (everywhere, many):
         assert node_terms(answer, REQUIRED) == [] and answer.satisfiable
-        assert all(each["weight"] != 100 for each in node_terms(answer, PREFERRED))
+        assert all(term["weight"] != 100 for term in node_terms(answer, PREFERRED))
     assert sorted(ranked_names(many)) == ["B", "D"], "nodes are filtered even if no term is added"
 
 
@@ -97,14 +97,14 @@ def test_volumes_that_fit_nowhere_are_explained_without_terms(mode):
     answer = advise(mounting("data"), state(None, claim("data", "hdd", 500, namespace="ow")), mode)
     assert node_terms(answer, REQUIRED) == node_terms(answer, PREFERRED) == []
     assert not answer.satisfiable and answer.disks["status"] == "REJECTED"
-    [sentence] = [each.sentence for each in answer.reasons if each.rule == "disks"]
+    [sentence] = [reason.sentence for reason in answer.reasons if reason.rule == "disks"]
     assert sentence.startswith("the volumes fit on 0 of 4 nodes; No available capacity found on the node A: capacity")
 
 
 def test_term_is_only_preferred_if_the_pod_cannot_run_on_those_nodes():
     manifest = mounting("data", spec={"nodeSelector": {"kubernetes.io/hostname": "A"}})
     answer = advise(manifest, state(None, TEN), "require")
-    assert node_terms(answer, REQUIRED) == [] and "too_few" in {each.rule for each in answer.reasons}
+    assert node_terms(answer, REQUIRED) == [] and "too_few" in {reason.rule for reason in answer.reasons}
     assert node_terms(answer, PREFERRED)[0] == {"weight": 100, "preference": by_name("B", "D")}
 
 
@@ -122,7 +122,7 @@ def test_nodes_with_fewer_violations_get_an_extra_preference():
 
 def test_invalid_annotations_affect_only_this_plugin():
     answer = advise(mounting("data", TYPES="pod-bond"), state(None, TEN))
-    assert answer.disks == {"error": next(each.sentence for each in answer.reasons if each.rule == "disks")}
+    assert answer.disks == {"error": next(reason.sentence for reason in answer.reasons if reason.rule == "disks")}
     assert "pod-bond" in answer.disks["error"]
     assert replace(answer, reasons=(), disks=None) == replace(
         WORLD.advise(mounting("data", TYPES="pod-bond")), reasons=()
@@ -131,7 +131,7 @@ def test_invalid_annotations_affect_only_this_plugin():
 
 def test_unknown_claims_are_named():
     answer = advise(mounting("later"), state())
-    assert [each.sentence for each in answer.reasons if each.rule == "disks"] == [
+    assert [reason.sentence for reason in answer.reasons if reason.rule == "disks"] == [
         "cannot plan disks yet; waiting for claim ow/later"
     ]
     assert node_terms(answer, PREFERRED) == [] and answer.satisfiable
@@ -154,7 +154,9 @@ def test_volumes_of_other_drivers_change_nothing():
 )
 def test_a_pod_that_could_be_scheduled_with_its_volumes_still_can(sizes, ready, mode, spec, named):
     """A 10 GiB claim fits on 50 GiB drives but not on 5 GiB ones, which gives an independent expectation."""
-    world = Scenario([replace_ready(each, is_ready) for each, is_ready in zip(WORLD.nodes, ready, strict=True)])
+    world = Scenario(
+        [replace_ready(node_entry, is_ready) for node_entry, is_ready in zip(WORLD.nodes, ready, strict=True)]
+    )
     manifest = mounting("data", spec=spec)
     answer = advise(manifest, state(dict(zip(SIZES, sizes, strict=True)), TEN), mode, world, named=named)
     patched = jsonpatch.apply_patch(manifest, list(answer.patch))
@@ -162,9 +164,9 @@ def test_a_pod_that_could_be_scheduled_with_its_volumes_still_can(sizes, ready, 
 
     def open_to(candidate, nodes):
         return {
-            each.name
-            for each in nodes
-            if each.ready and scheduler_oracle.may_run(candidate, each, world.nodes, world.pods)
+            node_entry.name
+            for node_entry in nodes
+            if node_entry.ready and scheduler_oracle.may_run(candidate, node_entry, world.nodes, world.pods)
         }
 
     before, after = open_to(manifest, world.nodes), open_to(patched, world.nodes)
@@ -172,7 +174,7 @@ def test_a_pod_that_could_be_scheduled_with_its_volumes_still_can(sizes, ready, 
     assert bool(after) == bool(before)
     if mode == "prefer":
         assert after == before
-    assert {each.name for each in answer.nodes} <= after
+    assert {node_entry.name for node_entry in answer.nodes} <= after
 
 
 def replace_ready(record, ready):
@@ -187,7 +189,7 @@ def test_stale_snapshot_drops_preferred_terms_and_keeps_required_ones(mode):
     answer = advise(
         mounting("data", spec={"affinity": own}), state(None, TEN), mode, stale_after=timedelta(seconds=-1)
     )
-    assert answer.reasons and any(each.rule == "stale" for each in answer.reasons)
+    assert answer.reasons and any(reason.rule == "stale" for reason in answer.reasons)
     assert node_terms(answer, PREFERRED) == []
     [term] = node_terms(answer, REQUIRED)
     exists = {"key": "zone", "operator": "Exists"}

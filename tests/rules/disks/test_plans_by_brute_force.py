@@ -69,7 +69,7 @@ def scenario(drives, volume_specs, pod_annotations, where=None):
         {ANTI_LABELS: "app=other, app=fast"} if ANTI_TYPES in pod_annotations else {}
     )
     claims = tuple(Claim(f"c{i}", "default", kind, size) for i, (kind, size) in enumerate(volume_specs))
-    pod = DiskPod("web-0", "default", {"app": "web"}, pod_annotations, claims=tuple(each.name for each in claims))
+    pod = DiskPod("web-0", "default", {"app": "web"}, pod_annotations, claims=tuple(claim.name for claim in claims))
     capacity_records, volumes, bound, reservations = [], [], [], []
     for i, (kind, size, taint, user) in enumerate(drives):
         labels = {NO_SCHEDULE: "NoSchedule"} if taint == "suspended" else {TAINT: taint} if taint == "pool" else {}
@@ -83,7 +83,7 @@ def scenario(drives, volume_specs, pod_annotations, where=None):
             booked = ReservedRequest(CapacityRequest("x", kind, 4 * MIB), (f"ac-{i}",))
             reservations.append(Reservation(f"default-fast-{i}", "default", "RESERVED", requests=(booked,)))
     others = [
-        replace_claims(user, [each.name for each in bound if each.name.startswith(user.claims[0])])
+        replace_claims(user, [claim.name for claim in bound if claim.name.startswith(user.claims[0])])
         for user in (OTHER, SIBLING)
     ]
     flying = [DiskPod(f"fast-{i}", "default", IN_FLIGHT.labels) for i in range(len(drives))]
@@ -92,7 +92,7 @@ def scenario(drives, volume_specs, pod_annotations, where=None):
         reservations=tuple(reservations),
         volumes=tuple(volumes),
         claims=(*claims, *bound),
-        classes=tuple(StorageClass(each, "csi-baremetal", each) for each in CLASSES),
+        classes=tuple(StorageClass(class_name, "csi-baremetal", class_name) for class_name in CLASSES),
         pods=(pod, *others, *flying),
     )
     return pod, objects
@@ -119,7 +119,7 @@ def overcommitted(chosen, volume_specs, drives):
         on_drive = [volume_specs[v] for v, place in enumerate(chosen) if place == i]
         if not on_drive:
             continue
-        grouped = all(each.endswith("LVG") for each, _ in on_drive)
+        grouped = all(item.endswith("LVG") for item, _ in on_drive)
         flying = user == "in flight"
         if not grouped or (flying and not kind.endswith("LVG")):
             if len(on_drive) > 1 or flying or round_up(max(on_drive[0][1], 1), MIB) > size // MIB * MIB:
@@ -128,7 +128,7 @@ def overcommitted(chosen, volume_specs, drives):
         room = size // (4 * MIB) * 4 * MIB
         if not kind.endswith("LVG") and size - room < MIB:
             room -= 4 * MIB
-        if sum(round_up(each, 4 * MIB) for _, each in on_drive) + (4 * MIB if flying else 0) > room:
+        if sum(round_up(item, 4 * MIB) for _, item in on_drive) + (4 * MIB if flying else 0) > room:
             return True
     return False
 
@@ -245,10 +245,10 @@ def test_filters_of_single_capacities_commute(drives, volume_specs, pod_annotati
     disks = build_inventory(objects)
     affinities = parse_affinities(pod.annotations, pod.namespace)
     plan_request = PlanRequest(
-        pod,
-        volume_requests(pod, disks),
-        affinities,
-        disks,
+        pod=pod,
+        volumes=volume_requests(pod, disks),
+        affinities=affinities,
+        inventory=disks,
         app_taint="app=web:default",
         reservation="default-web-0",
         avoided=filters.exclusions_by_labels(pod, affinities, disks),
@@ -282,7 +282,7 @@ def first_fit(drives, volume_specs):
         places = [i for i, drive in enumerate(drives) if drive[0] in rank]
         for i in sorted(places, key=lambda i: (rank[drives[i][0]], drives[i][1], f"ac-{i}")):
             tried = [(place, volume_specs[u]) for u, place in chosen.items()] + [(i, volume_specs[v])]
-            if not overcommitted([place for place, _ in tried], [each for _, each in tried], drives):
+            if not overcommitted([place for place, _ in tried], [item for _, item in tried], drives):
                 chosen[v] = i
                 break
         else:

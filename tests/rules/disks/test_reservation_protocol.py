@@ -74,7 +74,7 @@ def test_bound_claim_reserves_nothing():
     spec = {"NodeRequests": {"Requested": ["u1"]}, "ReservationRequests": [*requests, {}]}
     reserved = decided_spec(spec, Plan("RESERVED", plan={"w1": {"a": "ac-1"}}), NODE_IDS)
     assert reserved["Status"] == "RESERVED"
-    assert [each.get("Reservations") for each in reserved["ReservationRequests"]] == [["ac-1"], None, None]
+    assert [request.get("Reservations") for request in reserved["ReservationRequests"]] == [["ac-1"], None, None]
 
 
 def test_decided_spec_for_each_plan_status():

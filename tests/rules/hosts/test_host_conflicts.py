@@ -12,7 +12,7 @@ BLUE = {"streams.ibm.com/hostpool": "blue"}
 
 
 def kinds(*args, **more):
-    return [(each.conflict, each.pes) for each in expect_conflicts(*args, **more)]
+    return [(conflict.conflict, conflict.pes) for conflict in expect_conflicts(*args, **more)]
 
 
 def test_all_conflicts_are_reported_together():
@@ -34,7 +34,7 @@ def test_all_conflicts_are_reported_together():
         ),
         hosts("n1", "n2"),
     )
-    assert sorted((each.conflict, each.pes) for each in conflicts) == [
+    assert sorted((conflict.conflict, conflict.pes) for conflict in conflicts) == [
         ("duplicate-host", ()),
         ("illegal-token", (0,)),
         ("index-out-of-range", (4,)),
@@ -300,7 +300,7 @@ def test_anti_affinity_of_other_jobs_excludes_nodes():
 
 def test_cluster_without_nodes_rejects_the_job():
     result = try_plan(job("", ""), [])
-    assert [each.conflict for each in result.conflicts] == ["node-unusable", "node-unusable"]
+    assert [conflict.conflict for conflict in result.conflicts] == ["node-unusable", "node-unusable"]
 
 
 def test_a_job_without_pes_is_placed():

@@ -147,13 +147,16 @@ def test_template_fields_are_preserved():
 
 def test_user_terms_are_combined_with_every_node_of_a_literal_pool():
     expressions = [{"key": "zone", "operator": "In", "values": [zone]} for zone in ("a", "b")]
-    terms = [{"matchExpressions": [each]} for each in expressions]
+    terms = [{"matchExpressions": [expression]} for expression in expressions]
     template = {"spec": {"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": terms}}}}}
     stream_job = job("host(P)", template=template, hostPools={"P": ["n1", "n2"]})
     [pod] = manifests(expect_plan(stream_job, [host("n1", {"zone": "a"}), host("n2", {"zone": "b"})]))
     assert pod["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"] == [
-        {"matchExpressions": [each], "matchFields": [{"key": "metadata.name", "operator": "In", "values": [name]}]}
-        for each in expressions
+        {
+            "matchExpressions": [expression],
+            "matchFields": [{"key": "metadata.name", "operator": "In", "values": [name]}],
+        }
+        for expression in expressions
         for name in ("n1", "n2")
     ]
 

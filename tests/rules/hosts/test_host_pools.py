@@ -20,12 +20,12 @@ START = datetime(2026, 1, 1, tzinfo=UTC)
 
 def after(plan, nodes):
     """Return the nodes after the plan's actions have been applied."""
-    actions = {each.name: each for each in node_actions(plan, [each.node for each in nodes])}
+    actions = {action.name: action for action in node_actions(plan, [host_node.node for host_node in nodes])}
     return [
-        apply_action(each, actions[each.node.name].labels, actions[each.node.name].taints)
-        if each.node.name in actions
-        else each
-        for each in nodes
+        apply_action(host_node, actions[host_node.node.name].labels, actions[host_node.node.name].taints)
+        if host_node.node.name in actions
+        else host_node
+        for host_node in nodes
     ]
 
 
@@ -39,11 +39,11 @@ def test_the_choice_does_not_depend_on_the_order_of_the_nodes():
 def test_nodes_that_are_added_later_change_no_choice():
     """Members are kept through node labels, through the stored job, or else through node age."""
     stream_job = job("host(P[1])", "host(P)", hostPools=EXCLUSIVE_POOL)
-    nodes = [replace(each, created=START) for each in hosts("m1", "m2", "m3")]
+    nodes = [replace(host_node, created=START) for host_node in hosts("m1", "m2", "m3")]
     before = expect_plan(stream_job, nodes)
-    new = [replace(each, created=START + timedelta(days=1)) for each in hosts("a1", "a2")]
+    new = [replace(host_node, created=START + timedelta(days=1)) for host_node in hosts("a1", "a2")]
     assert expect_plan(stream_job, [*new, *nodes]).pools == before.pools
-    unaged = [replace(each, created=None) for each in new]
+    unaged = [replace(host_node, created=None) for host_node in new]
     assert expect_plan(stream_job, [*unaged, *after(before, nodes)]).pools == before.pools
     assert expect_plan(stream_job, [*unaged, *nodes], previous=before.pools).pools == before.pools
     assert expect_plan(stream_job, [*unaged, *nodes]).pools != before.pools, (
@@ -67,13 +67,13 @@ def test_a_node_that_is_cordoned_is_replaced():
     nodes[0] = replace(nodes[0], node=structs.replace(nodes[0].node, schedulable=False))
     plan = expect_plan(stream_job, nodes)
     assert plan.pools == {"P": ("n2", "n3")}
-    stale = {each.name: each for each in node_actions(plan, [each.node for each in nodes])}["n1"]
+    stale = {action.name: action for action in node_actions(plan, [host_node.node for host_node in nodes])}["n1"]
     assert (stale.stale_labels, stale.labels) == ((MEMBER,), {})
 
 
 def test_shared_pool_labels_its_nodes():
     plan = expect_plan(job("host(P[1])", "host(P)", hostPools=SHARED), hosts("n1", "n2", "n3"))
-    first, second = node_actions(plan, [each.node for each in hosts("n1", "n2", "n3")])
+    first, second = node_actions(plan, [host_node.node for host_node in hosts("n1", "n2", "n3")])
     assert (first.name, first.labels, first.taints) == ("n1", {MEMBER: "ex"}, ())
     assert (second.name, second.labels) == ("n2", {MEMBER: "ex", labels.member_key("ex", "P", 1): "ex"})
     indexed, pooled = manifests(plan)
@@ -96,7 +96,7 @@ def test_keys_are_digests_of_job_pool_and_index():
 def test_an_exclusive_pool_taints_its_nodes_and_only_its_users_tolerate_it():
     plan = expect_plan(job("host(P)", "", hostPools=EXCLUSIVE_POOL), hosts("n1", "n2", "n3"))
     taint = {"key": "streams.ibm.com/exclusive", "value": "ex", "effect": "NoSchedule"}
-    assert [each.taints for each in node_actions(plan, [each.node for each in hosts("n1", "n2")])] == [
+    assert [action.taints for action in node_actions(plan, [host_node.node for host_node in hosts("n1", "n2")])] == [
         (taint,),
         (taint,),
     ]
@@ -167,18 +167,18 @@ def test_release_removes_only_the_jobs_labels_and_taints():
     nodes = hosts("n1", "n2", "n3")
     labelled = after(expect_plan(job("host(P[0])", hostPools=EXCLUSIVE_POOL), nodes), nodes)
     labelled[2] = host("n3", {labels.member_key("other", "Q"): "other", labels.TAG_LABEL: "blue"}, taints=[theirs])
-    actions = release_actions("ex", [each.node for each in labelled])
-    assert [(each.name, set(each.stale_labels), each.remove_taint) for each in actions] == [
+    actions = release_actions("ex", [host_node.node for host_node in labelled])
+    assert [(action.name, set(action.stale_labels), action.remove_taint) for action in actions] == [
         ("n1", {MEMBER, labels.member_key("ex", "P", 0)}, True),
         ("n2", {MEMBER}, True),
     ]
-    assert release_actions("ex", [each.node for each in nodes]) == []
+    assert release_actions("ex", [host_node.node for host_node in nodes]) == []
 
 
 def test_node_action_can_be_inverted():
     nodes = hosts("n1", "n2")
     plan = expect_plan(job("host(P[0])", hostPools=EXCLUSIVE_POOL), nodes)
-    [action, _] = node_actions(plan, [each.node for each in nodes])
+    [action, _] = node_actions(plan, [host_node.node for host_node in nodes])
     assert action.would_change(nodes[0].node)
     done = apply_action(nodes[0], action.labels, action.taints).node
     assert not action.would_change(done)

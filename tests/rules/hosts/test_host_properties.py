@@ -34,11 +34,11 @@ nodes = st.lists(
 @st.composite
 def jobs(draw):
     pools = {name: draw(st.sampled_from(forms)) for name, forms in POOLS.items() if draw(st.integers(0, 2)) == 0}
-    named = [each for each in HOSTS if each[5] == '"' or each[5] in pools]
+    named = [clause for clause in HOSTS if clause[5] == '"' or clause[5] in pools]
     # few distinct hosts make collisions likely
     named = draw(st.lists(st.sampled_from(named), min_size=1, max_size=2))
     tokens = st.lists(st.sampled_from(TOKENS), max_size=2, unique=True)
-    hosts = st.sampled_from([[], [], []] + [[each] for each in named] + [named])
+    hosts = st.sampled_from([[], [], []] + [[clause] for clause in named] + [named])
     placement = st.tuples(tokens, hosts).map(lambda parts: ", ".join([*parts[0], *parts[1]]))
     return job(*draw(st.lists(placement, min_size=2, max_size=4)), hostPools=pools)
 
@@ -62,18 +62,20 @@ def test_planning_is_exact_and_pods_allow_exactly_the_valid_placements(stream_jo
     result = try_plan(stream_job, cluster_nodes)
     possible = next(valid_placements(stream_job, cluster_nodes), None)
     if not isinstance(result, Plan):
-        event("refused: " + ", ".join(sorted({each.conflict for each in result.conflicts})))
+        event("refused: " + ", ".join(sorted({conflict.conflict for conflict in result.conflicts})))
         assert possible is None, result
-        assert "undecided" not in {each.conflict for each in result.conflicts}
+        assert "undecided" not in {conflict.conflict for conflict in result.conflicts}
         return
     event("accepted")
     assert possible is not None
-    actions = {each.name: each for each in node_actions(result, [each.node for each in cluster_nodes])}
+    actions = {
+        action.name: action for action in node_actions(result, [host_node.node for host_node in cluster_nodes])
+    }
     prepared = [
-        apply_action(each, actions[each.node.name].labels, actions[each.node.name].taints)
-        if each.node.name in actions
-        else each
-        for each in cluster_nodes
+        apply_action(host_node, actions[host_node.node.name].labels, actions[host_node.node.name].taints)
+        if host_node.node.name in actions
+        else host_node
+        for host_node in cluster_nodes
     ]
     assert schedulable_placements(manifests(result), prepared) == set(
         valid_placements(stream_job, cluster_nodes, result.pools)

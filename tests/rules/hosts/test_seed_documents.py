@@ -82,7 +82,7 @@ def _labels(job, pe, **more):
     return {**yaml.safe_load(FIELDS.format(job=job, pe=pe)), **more}
 
 
-def test_a_tagged_pool():
+def test_tagged_pool_example():
     [pod] = _pods(POOLED, nodes=[host("n0", {"streams.ibm.com/hostpool": "source"})])
     assert pod["metadata"]["labels"] == _labels("parallel", "parallel-0")
     assert pod["spec"]["affinity"] == yaml.safe_load(POOL)
@@ -95,13 +95,13 @@ def test_a_tagged_pool():
         ("hostExlocation", "apart", "podAntiAffinity", EXLOCATED),
     ],
 )
-def test_a_token(clause, value, kind, key):
+def test_colocation_and_exlocation_examples(clause, value, kind, key):
     [pod] = _pods(TOKEN % (clause, value))
     assert pod["metadata"]["labels"] == _labels("parallel", "parallel-0") | {key: value}
     assert pod["spec"]["affinity"] == yaml.safe_load(TERM.format(kind=kind, key=key, value=value))
 
 
-def test_source_work_and_sink_alone():
+def test_isolation_example():
     source, work, sink = _pods(MAIN, job="ex")
     for number, pod in enumerate((source, work)):
         assert pod["metadata"]["labels"] == _labels("ex", f"ex-{number}") | {ISOLATED: "Sink"}

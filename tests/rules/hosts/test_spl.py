@@ -133,13 +133,13 @@ public composite Main(output Out) {
 
 def test_a_whole_program():
     operators, pools = spl_program.parse_program(SIX, "here")
-    assert [each.name for each in operators] == ["Source", "Split", "Sink"]
-    source, split, sink = (each.placement for each in operators)
+    assert [operator.name for operator in operators] == ["Source", "Split", "Sink"]
+    source, split, sink = (operator.placement for operator in operators)
     assert source == Placement(hosts=(Host(pool="P2", index=3),), colocations=("a",))
     assert split == Placement()
     assert sink == Placement(isolated=True)
     assert list(pools) == ["P1", "P2", "P4", "P5", "P3", "P6"]
-    assert [(each.size, each.tags, each.exclusive) for each in pools.values()] == [
+    assert [(pool.size, pool.tags, pool.exclusive) for pool in pools.values()] == [
         (10, TAGS, False), (10, TAGS, True), (10, (), False), (10, (), True), (None, TAGS, False), (None, (), False),
     ]  # fmt: skip
 
@@ -162,7 +162,7 @@ composite Main {
 
 def test_composites_are_expanded_and_members_inherit_their_placement():
     operators, _ = spl_program.parse_program(NESTED, "here")
-    by_name = {each.name: each.placement for each in operators}
+    by_name = {operator.name: operator.placement for operator in operators}
     assert list(by_name) == ["Source", "Comp.Out", "Comp.Log", "Comp2.Out", "Comp2.Log"]
     assert by_name["Comp.Out"] == Placement(
         hosts=(Host(name="n1"),), colocations=("inner",), exlocations=("x",), partition_colocations=("p",)

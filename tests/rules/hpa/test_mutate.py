@@ -165,7 +165,7 @@ def test_shared_objects_are_not_changed() -> None:
     other = {**web, "metadata": {"name": "other"}}
     owner = consumer(allocatable("cpu", 4, 4), label("fast", "yes"))
     [one, another] = mutate_manifests([web, other], [owner], "A", grant_none).manifests
-    resources = [each["resources"] for each in pod_of(one)["containers"]]
+    resources = [container["resources"] for container in pod_of(one)["containers"]]
     assert resources == [{"requests": {"memory": "1Gi", "cpu": "4"}, "limits": {"cpu": "4"}}, shared]
     assert pod_of(one)["nodeSelector"] == {"fast": "yes"}
     assert another == other
@@ -177,7 +177,7 @@ def test_case_18_lists_and_several_documents_are_searched() -> None:
     owner = (consumer(allocatable("cpu", 1)), consumer(allocatable("cpu", 2), kind="Job", object="batch", name="c2"))
     service, listed = mutate_manifests(documents, owner, "A", grant_none).manifests
     assert service == documents[0]
-    assert [main_resources(pod_of(each))["requests"]["cpu"] for each in listed["items"]] == [1000, 2000]
+    assert [main_resources(pod_of(item))["requests"]["cpu"] for item in listed["items"]] == [1000, 2000]
 
 
 INITIAL = {"initContainers": [{"name": "setup", "image": "x"}]}
@@ -247,7 +247,7 @@ GUARANTEED = (allocatable("cpu", 4, 4), allocatable("memory", 1000, 1000))
 def test_case_21_exclusive_cores(needs: Any, sidecar: dict[str, Any] | None, warned: list[str]) -> None:
     containers = [{"name": "main", "image": "x"}, *([sidecar] if sidecar else [])]
     result = mutate_manifests([manifest("Deployment", "web", *containers)], [consumer(*needs)], "A", grant_none)
-    assert [expected for expected in warned if not any(expected in each for each in result.warnings)] == []
+    assert [expected for expected in warned if not any(expected in warning for warning in result.warnings)] == []
     assert len(result.warnings) == len(warned)
     assert mutate.gets_exclusive_cores(pod_of(result.manifests[0]), "main") is (
         needs is GUARANTEED and sidecar is None

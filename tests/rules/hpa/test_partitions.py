@@ -62,14 +62,14 @@ def test_both_forms_denote_the_same_set(names, ranked):
     assert {CLUSTERS[number] for number in np.flatnonzero(read.mask()).tolist()} == names
 
 
-def test_answers_of_several_controllers_intersect_and_an_empty_result_names_them():
+def test_controller_results_intersect_and_an_empty_result_names_them():
     """Published: allow {A,B} and deny {B} out of the group [C,A,B] leave A; allow {A} and deny {A} leave nothing."""
     answers = {
         "hpa": {"a": {"replication-count": 1, "allow": ["A", "B"]}},
         "other": {"a": {"deny": ["B"]}},
         "group": {"a": {"allow": ["C", "A", "B"]}},
     }
-    read = [FakeRuleResult(name, parse_candidates(each, CLUSTERS)["a"][1]) for name, each in answers.items()]
+    read = [FakeRuleResult(name, parse_candidates(item, CLUSTERS)["a"][1]) for name, item in answers.items()]
     assert render_partition(Partition("a", combine(read, 4)), CLUSTERS)["allow"] == ["A"]
     conflict = [
         FakeRuleResult(name, Candidates.from_ids(allow, [0], 4)) for name, allow in (("hpa", True), ("other", False))
@@ -104,7 +104,7 @@ def test_sharing_rules_reject_a_count():
         parse_sharing_rules({"a": {"allow": ["b"], "replication-count": 1}})
 
 
-def test_an_allow_list_of_apps_admits_these_alone_and_a_deny_list_all_others():
+def test_sharing_rule_allow_and_deny_lists():
     allowing, denying = parse_sharing_rules({"a": {"allow": ["b"]}, "c": {"deny": ["b"]}})
     assert [allowing.admits(name) for name in "bcd"] == [True, False, False]
     assert [denying.admits(name) for name in "abd"] == [True, False, True]
@@ -124,14 +124,14 @@ def test_compatible_apps_keep_all_their_clusters():
     separated = separate_apps(
         [partition("a", *"ABC"), partition("b", *"ABD")], parse_sharing_rules({"a": {"allow": ["b"]}})
     )
-    assert [clusters(each) for each in separated.partitions] == [set("ABC"), set("ABD")]
+    assert [clusters(part) for part in separated.partitions] == [set("ABC"), set("ABD")]
 
 
 def test_the_app_with_less_to_choose_from_is_served_first():
     """a ranks A first, but b can go nowhere else."""
     preferring = partition("a", "A", "B", scores=(9.0, 0.0, 0.0, 0.0))
     separated = separate_apps([preferring, partition("b", "A")], parse_sharing_rules({"b": {"deny": ["a"]}}))
-    assert [clusters(each) for each in separated.partitions] == [{"B"}, {"A"}]
+    assert [clusters(part) for part in separated.partitions] == [{"B"}, {"A"}]
 
 
 def test_too_few_clusters_reports_the_conflicting_apps():
@@ -161,7 +161,7 @@ def _contentions(draw):
     parts = []
     for app in apps:
         names = draw(st.sets(st.sampled_from(CLUSTERS), min_size=1))
-        scores = tuple(float(each) for each in draw(st.lists(st.integers(0, 2), min_size=4, max_size=4)))
+        scores = tuple(float(score) for score in draw(st.lists(st.integers(0, 2), min_size=4, max_size=4)))
         parts.append(partition(app, *sorted(names), count=draw(st.integers(1, len(names))), scores=scores))
     rules = {
         app: {draw(st.sampled_from(["allow", "deny"])): sorted(draw(st.sets(st.sampled_from(apps))))}
@@ -171,7 +171,7 @@ def _contentions(draw):
 
 
 def _contend(one: str, other: str, rules: tuple[SharingRule, ...]) -> bool:
-    by_app = {each.app: each for each in rules}
+    by_app = {rule.app: rule for rule in rules}
     return any(a in by_app and not by_app[a].admits(b) for a, b in ((one, other), (other, one)))
 
 
@@ -180,11 +180,11 @@ def _possible(parts: list[Partition], rules: tuple[SharingRule, ...], chosen: tu
     if len(chosen) == len(parts):
         return True
     here = parts[len(chosen)]
-    taken = set().union(
+    occupied = set().union(
         *(used for other, used in zip(parts, chosen, strict=False) if _contend(here.app, other.app, rules))
     )
-    choices = combinations(sorted(clusters(here) - taken), here.count)
-    return any(_possible(parts, rules, (*chosen, set(each))) for each in choices)
+    choices = combinations(sorted(clusters(here) - occupied), here.count)
+    return any(_possible(parts, rules, (*chosen, set(choice))) for choice in choices)
 
 
 @settings(max_examples=100, deadline=None)
@@ -195,12 +195,12 @@ def test_separation_agrees_with_brute_force(drawn, shuffler):
     assert (separated.unplaced == ()) == _possible(parts, rules)
     shuffled = list(parts)
     shuffler.shuffle(shuffled)
-    assert [clusters(each) for each in separate_apps(shuffled, rules).partitions] == [
+    assert [clusters(part) for part in separate_apps(shuffled, rules).partitions] == [
         *map(clusters, separated.partitions)
     ]
     if separated.unplaced:
         return
-    remaining = {each.app: clusters(each) for each in separated.partitions}
+    remaining = {part.app: clusters(part) for part in separated.partitions}
     for before in parts:
         after = remaining[before.app]
         assert after <= clusters(before)
@@ -222,11 +222,11 @@ def test_100000_clusters_are_distributed_among_twenty_apps():
             "r", Candidates.from_mask(rng.random(size) < 0.9), rng.integers(0, 100, size).astype(float)
         )
         parts.append(Partition(f"a{number:02}", combine([opinion], size), 3))
-    odd = [each.app for each in parts[1::2]]
-    separated = separate_apps(parts, parse_sharing_rules({each.app: {"deny": odd} for each in parts[::2]}))
+    odd = [part.app for part in parts[1::2]]
+    separated = separate_apps(parts, parse_sharing_rules({part.app: {"deny": odd} for part in parts[::2]}))
     assert separated.unplaced == ()
     used = [np.zeros(size, dtype=bool) for _ in range(2)]
-    for number, each in enumerate(separated.partitions):
-        assert 40_000 < len(each.combined.order) < 60_000
-        used[number % 2] |= each.combined.allowed
+    for number, part in enumerate(separated.partitions):
+        assert 40_000 < len(part.combined.order) < 60_000
+        used[number % 2] |= part.combined.allowed
     assert not (used[0] & used[1]).any()

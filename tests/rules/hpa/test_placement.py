@@ -33,8 +33,8 @@ def placed(clusters: Fleet, *specs: dict[str, Any], **more: Any) -> list[str]:
 def refused(result: PlacementResult) -> dict[str, set[str]]:
     """Return the rejected clusters by application."""
     rejected: dict[str, set[str]] = {}
-    for each in result.unsatisfied:
-        rejected.setdefault(each.app, set()).update(each.clusters)
+    for reason in result.unsatisfied:
+        rejected.setdefault(reason.app, set()).update(reason.clusters)
     return rejected
 
 
@@ -106,7 +106,7 @@ def test_case_16_controllers_are_combined() -> None:
     wanted = intents(consumer(allocatable("cpu", 2)), any_of=["C", "A", "B"])
     assert allowed(place_applications(wanted, clusters, {"app": [_denying("latency", clusters, "B")]})) == ["A"]
     nowhere = place_applications(wanted, clusters, {"app": [_denying("latency", clusters, "A", "B")]})
-    assert any("hpa, latency" in each.message for each in nowhere.unsatisfied)
+    assert any("hpa, latency" in reason.message for reason in nowhere.unsatisfied)
 
 
 def test_case_16_all_of_is_all_or_nothing() -> None:
@@ -226,7 +226,7 @@ def test_rejection_names_the_requirement_the_consumer_or_the_packing() -> None:
     clusters = fleet(A=[node("n1", cpu=8)], B=[node("n1", {"fast": "yes"}, cpu=1)])
     needs = (allocatable("cpu", 2), label("fast", "yes"))
     result = place_applications(intents(consumer(*needs)), clusters).unsatisfied
-    assert {(each.consumer, each.requirement, each.clusters) for each in result} == {
+    assert {(outcome.consumer, outcome.requirement, outcome.clusters) for outcome in result} == {
         ("c1", "r0", ("B",)), ("c1", "r1", ("A",)),
     }  # fmt: skip
     apart = fleet(A=[node("n1", cpu=8), node("n2", {"fast": "yes"}, cpu=1)])

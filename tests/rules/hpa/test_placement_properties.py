@@ -39,8 +39,8 @@ _APPS = st.lists(st.tuples(st.integers(0, 1), _CONSUMER), min_size=1, max_size=3
 
 def _nodes(drawn: Sequence[Mapping[str, Any]]) -> list[Node]:
     return [
-        node(f"n{number}", {"kind": each["kind"]}, cpu=each["cpu"], gpu=each["gpu"])
-        for number, each in enumerate(drawn)
+        node(f"n{number}", {"kind": item["kind"]}, cpu=item["cpu"], gpu=item["gpu"])
+        for number, item in enumerate(drawn)
     ]
 
 
@@ -58,8 +58,10 @@ def _consumers(drawn: Sequence[tuple[int, tuple[list[dict[str, Any]], int]]]) ->
 def _allowed(result: PlacementResult) -> dict[str, set[str]]:
     """Return the clusters that each application's intents allow in isolation."""
     return {
-        each.key: {name for name, on in zip(result.fleet.clusters, each.scored.verdicts == YES, strict=True) if on}
-        for each in result.applications
+        application.key: {
+            name for name, on in zip(result.fleet.clusters, application.scored.verdicts == YES, strict=True) if on
+        }
+        for application in result.applications
     }
 
 
@@ -92,14 +94,14 @@ def test_allow_and_deny_lists_denote_the_same_set(drawn: Any, apps: Any) -> None
     result = place_applications(intents(*_consumers(apps)), fleet(**_clusters(drawn)))
     names = result.fleet.clusters
     read = partitions.parse_candidates(result.candidates(), names)
-    for each in result.partitions:
-        count, candidates = read[each.app]
-        assert count == each.count
-        assert (candidates.mask() == each.combined.allowed).all()
+    for partition in result.partitions:
+        count, candidates = read[partition.app]
+        assert count == partition.count
+        assert (candidates.mask() == partition.combined.allowed).all()
         for form, on in (("allow", True), ("deny", False)):
-            listed = [name for name, left in zip(names, each.combined.allowed, strict=True) if left == on]
-            again = partitions.parse_candidates({each.app: {form: listed}}, names)[each.app][1]
-            assert (again.mask() == each.combined.allowed).all()
+            listed = [name for name, left in zip(names, partition.combined.allowed, strict=True) if left == on]
+            again = partitions.parse_candidates({partition.app: {form: listed}}, names)[partition.app][1]
+            assert (again.mask() == partition.combined.allowed).all()
 
 
 @settings(max_examples=50, deadline=None)
@@ -124,8 +126,8 @@ def _brute(nodes: Sequence[Node], consumers: Sequence[Consumer], with_optional: 
     free = [{"cpu": int(n.allocatable["cpu"] * 1000), "nvidia.com/gpu": int(n.allocatable.get("nvidia.com/gpu", 0))}
             for n in nodes]  # fmt: skip
     items = []
-    for each in consumers:
-        chosen = [(each, need) for need in each.requirements if need.mandatory or with_optional]
+    for member in consumers:
+        chosen = [(member, need) for need in member.requirements if need.mandatory or with_optional]
         try:
             wanted = merge_requirements(chosen)
         except Contradiction:
@@ -134,19 +136,19 @@ def _brute(nodes: Sequence[Node], consumers: Sequence[Consumer], with_optional: 
             number for number, n in enumerate(nodes)
             if all(n.labels.get(key) == value for key, value in wanted.labels.items())
         )  # fmt: skip
-        items += [(wanted.total_requests(), able)] * (each.replicas if chosen else 0)
+        items += [(wanted.total_requests(), able)] * (member.replicas if chosen else 0)
     return fits_by_brute_force(free, items)
 
 
 @settings(max_examples=80, deadline=None)
 @given(st.lists(_NODES, min_size=1, max_size=4), st.lists(_CONSUMER, min_size=1, max_size=3))
 def test_packing_agrees_with_brute_force(drawn: Any, wanted: Any) -> None:
-    consumers = _consumers([(0, each) for each in wanted])
+    consumers = _consumers([(0, spec) for spec in wanted])
     result = place_applications(intents(*consumers), fleet(A=_nodes(drawn)))
     [application] = result.applications
     assert (application.scored.verdicts[0] == YES) == _brute(_nodes(drawn), consumers)
     if application.scored.verdicts[0] == YES:
-        everything = sum(need.weight for each in consumers for need in each.requirements if not need.mandatory)
+        everything = sum(need.weight for member in consumers for need in member.requirements if not need.mandatory)
         assert (application.scored.scores[0] == everything) == _brute(_nodes(drawn), consumers, with_optional=True)
 
 
@@ -158,8 +160,8 @@ def test_applications_on_a_shared_cluster_fit_there_together(drawn: Any, apps: A
     if result.unsatisfied:
         return
     for number, name in enumerate(result.fleet.clusters):
-        there = {each.app for each in result.partitions if each.combined.allowed[number]}
-        assert _brute(clusters[name], [each for each in consumers if each.app in there])
+        there = {partition.app for partition in result.partitions if partition.combined.allowed[number]}
+        assert _brute(clusters[name], [member for member in consumers if member.app in there])
 
 
 @settings(max_examples=40, deadline=None)
@@ -172,7 +174,7 @@ def test_larger_packings_are_never_wrong_and_undecided_only_beyond_the_exact_siz
         cuts = np.sort(rng.integers(1, 8000, int(rng.integers(1, 6))))
         parts = np.diff(np.concatenate(([0], cuts, [8000])))
         nodes.append(node(f"n{number}", cpu=8))
-        amounts += [int(each) for each in parts if each]
+        amounts += [int(size) for size in parts if size]
     clusters = fleet_from_records({"A": (nodes, ())})
     everywhere = np.ones(len(nodes), dtype=np.bool_)
     wanted = [PackItem(1, {"cpu": amount}, everywhere) for amount in amounts]
