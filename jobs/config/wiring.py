@@ -86,7 +86,7 @@ def configured_sources(settings: Settings, cluster: ClusterSettings, store: Stor
                     "skipped: no drives have been collected for this cluster",
                 )
                 continue
-            opened = partial(_usage_source, cluster.prometheus, settings, usage, store, cluster.name)
+            opened = partial(_usage_source, cluster.prometheus, settings.schedule.step, usage, store, cluster.name)
             yield Source("usage", scope, _USAGE_SLICE, opened)
     if cluster.openwhisk is not None:
         for namespace in cluster.openwhisk.namespaces:
@@ -266,12 +266,11 @@ _USAGE_COLLECTORS: Mapping[str, _UsageCollector] = {
 
 @contextmanager
 def _usage_source(
-    settings: PrometheusSettings, everything: Settings, collect: _UsageCollector, store: Store, cluster: str
+    settings: PrometheusSettings, step: timedelta, collect: _UsageCollector, store: Store, cluster: str
 ) -> Iterator[Collector]:
     client = connect_prometheus(settings)
     try:
         addresses = store.read(lambda con: queries.read_node_addresses(con, cluster))
-        step = everything.schedule.step
 
         def collector(window: Window, spool: Path) -> Batch:
             batch = collect(client, settings, window, step, addresses)

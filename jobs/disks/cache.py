@@ -1,28 +1,24 @@
 """An informer cache of the objects that disk plans need, and the inventory built from them."""
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
-from math import isfinite
 from threading import Lock
 from typing import Any
 
 import msgspec
-import structlog
 
 from featurestore.snapshot import Snapshot
 from jobs.disks.inputs import inventory_from_records, load_disk_usage, with_claims
 from jobs.runtime.periodic import PeriodicTask
-from jobs.server.state.cluster_cache import ObjectCache, full_name
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.clients.watch import Watcher
+from pipeline.clients.watch import WatchCache, WatchCacheGroup, namespaced_name
 from pipeline.collectors.disks import PATHS, parse_list_item
 from pipeline.disk_records import Claim, DiskPod
 from pipeline.errors import BadInput
 from pipeline.objects import disks as wire
 from rules.disks.inventory import Inventory
 
-_log = structlog.get_logger(__name__)
 _Key = tuple[str, str]
 
 _REFRESH_INTERVAL_S = 0.5
@@ -34,7 +30,7 @@ _CLAIM_TIMEOUT_S = 1.0
 _MAX_STALENESS_S = 600.0
 
 
-class DiskCache:
+class DiskCache(WatchCacheGroup):
     """Watches disk objects and keeps `inventory` up to date. Readers never block.
 
     `inventory` is None until every kind has been listed. A kind whose CRD is not installed counts as empty.
@@ -46,16 +42,13 @@ class DiskCache:
         self._cluster = cluster
         self._snapshot: Snapshot | None = None
         self._built_from: tuple[int, object] = (-1, None)
-        self._changes = 0
         self._next_rebuild = 0.0
-        self._absent: set[str] = set()
-        #: Number of completed list requests by resource.
-        self.list_counts = {_resource_name(path): 0 for path in PATHS.values()}
         self._lock = Lock()
-        self._caches: Mapping[str, ObjectCache[_Key, wire.DiskRecord]] = {
-            kind: ObjectCache(kind, partial(_decode_record, kind), full_name, self._on_change) for kind in PATHS
+        self._caches: Mapping[str, WatchCache[_Key, wire.DiskRecord]] = {
+            kind: WatchCache(client, path, partial(_decode_record, kind), namespaced_name, optional=True)
+            for kind, path in PATHS.items()
         }
-        self._watchers = {kind: self._watcher(client, kind, path) for kind, path in PATHS.items()}
+        super().__init__(*self._caches.values())
         self._thread = PeriodicTask("disks", _REFRESH_INTERVAL_S, self.refresh)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
@@ -65,14 +58,14 @@ class DiskCache:
     @property
     def synced(self) -> bool:
         """Whether every kind has been listed or is not installed."""
-        return all(kind in self._absent or watcher.synced.is_set() for kind, watcher in self._watchers.items())
+        return all(cache.absent or cache.synced.is_set() for cache in self._caches.values())
 
     def refresh(self) -> None:
         """Rebuild the inventory if anything changed, unless the last rebuild was too recent."""
         if not self.synced:
             return
         with self._lock:
-            version = (self._changes, self._snapshot)
+            version = (self.changes, self._snapshot)
             start = time.monotonic()
             if version != self._built_from and start >= self._next_rebuild:
                 records = [record for cache in self._caches.values() for record in list(cache.items.values())]
@@ -86,18 +79,7 @@ class DiskCache:
     @property
     def fresh(self) -> bool:
         """Whether every watch has heard from the API server recently."""
-        return all(
-            kind in self._absent or watcher.staleness() < _MAX_STALENESS_S for kind, watcher in self._watchers.items()
-        )
-
-    def staleness(self) -> dict[str, float | None]:
-        """Return the seconds since each watch was last known to be current, or None before its first list.
-
-        Kinds that are not installed are omitted.
-        """
-        installed = {PATHS[kind]: watcher for kind, watcher in self._watchers.items() if kind not in self._absent}
-        ages = {_resource_name(path): watcher.staleness() for path, watcher in installed.items()}
-        return {name: age if isfinite(age) else None for name, age in ages.items()}
+        return all(cache.absent or cache.staleness() < _MAX_STALENESS_S for cache in self._caches.values())
 
     def inventory_for(self, pod: DiskPod, timeout: float = _CLAIM_TIMEOUT_S) -> Inventory | None:
         """Return the latest inventory, including claims of the pod that arrived after it was built.
@@ -124,40 +106,13 @@ class DiskCache:
 
     def start(self) -> None:
         """Start the watches and the rebuild thread."""
-        for watcher in self._watchers.values():
-            watcher.start()
+        super().start()
         self._thread.start()
 
     def close(self) -> None:
         """Stop the watches and the rebuild thread."""
         self._thread.close()
-        for watcher in self._watchers.values():
-            watcher.stop()
-
-    def _watcher(self, source: KubernetesClient, kind: str, path: str) -> Watcher:
-        cache = self._caches[kind]
-
-        def failed(error: Exception) -> None:
-            if getattr(error, "reason", "") == "status_404":
-                self._absent.add(kind)
-                if cache.items:
-                    cache.replace(())
-            else:
-                _log.warning("watch failed", resource=kind, error=str(error).splitlines()[0])
-
-        def replace(raws: Sequence[msgspec.Raw]) -> None:
-            self._absent.discard(kind)
-            self.list_counts[_resource_name(path)] += 1
-            cache.replace(raws)
-
-        return Watcher(source, path, on_replace=replace, on_event=cache.event, on_error=failed)
-
-    def _on_change(self) -> None:
-        self._changes += 1
-
-
-def _resource_name(path: str) -> str:
-    return path.rpartition("/")[2]
+        super().close()
 
 
 def _decode_record(kind: str, raw: msgspec.Raw) -> tuple[_Key, wire.DiskRecord]:

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from pathlib import Path
 from typing import TypedDict
 
 import pyarrow as pa
@@ -14,7 +13,7 @@ import structlog
 
 from featurestore.store import queries
 from featurestore.store.database import Store
-from jobs.config import ClusterSettings, Settings, wiring
+from jobs.config import ClusterSettings, Settings, StoreSettings, wiring
 from jobs.doctor import kubernetes, sources, storage
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
 from jobs.doctor.sources import T, call_with_timeout
@@ -58,9 +57,9 @@ def run_checks(settings: Settings, now: datetime, clock: sources.Clock = _utc_no
     for cluster in settings.clusters:
         for source, check in _SOURCE_CHECKS.items():
             yield from _run_guarded(cluster.name, source, partial(check, settings, cluster, now, clock))
-    yield from sources.check_peers(settings)
+    yield from sources.check_peers(settings.replica, settings.trace)
     if not settings.clusters and settings.replica.writer is None:
-        cluster_findings = _run_guarded("", "settings", partial(storage.check_without_clusters, settings))
+        cluster_findings = _run_guarded("", "settings", partial(storage.check_without_clusters, settings.store))
         failed = {(finding.source, finding.check) for finding in file_findings if finding.verdict == "failed"}
         yield from (finding for finding in cluster_findings if (finding.source, finding.check) not in failed)
 
@@ -116,7 +115,7 @@ def _check_kubernetes(
         *([("regions", lambda: regions.collect(client.list, now))] if settings.regions.follow else []),
     ):
         yield from _check_listing(cluster.name, name, check, signs)
-    yield from kubernetes.check_namespace_modes(client.list, cluster.name, settings)
+    yield from kubernetes.check_namespace_modes(client.list, cluster.name, settings.advice.label_prefix)
     yield from kubernetes.check_permissions(client, cluster.name, settings)
     yield from sources.check_clock(cluster.name, "kubernetes", reading, settings.learn.skew)
     if autoscalers := detect_autoscalers(*signs.decode()):
@@ -237,7 +236,7 @@ def _check_prometheus(
         step = settings.schedule.step
         yield from sources.check_scrape_interval(cluster.name, client, step, now)
         window = Window(now - 3 * step, now)
-        addresses = _node_addresses(settings, cluster.name)
+        addresses = _node_addresses(settings.store, cluster.name)
         common: _UsageOptions = {"step": step, "queries": source_settings.queries, "match": source_settings.match}
         collect_nodes = partial(
             node_usage.collect_node_usage,
@@ -307,8 +306,8 @@ _SOURCE_CHECKS: dict[str, _Check] = {
 }
 
 
-def _node_addresses(settings: Settings, cluster: str) -> dict[str, str]:
-    path: Path = settings.store.path
+def _node_addresses(store: StoreSettings, cluster: str) -> dict[str, str]:
+    path = store.path
     if not path.exists():
         return {}
-    return Store(path, settings.store.deadline).read(lambda con: queries.read_node_addresses(con, cluster))
+    return Store(path, store.deadline).read(lambda con: queries.read_node_addresses(con, cluster))

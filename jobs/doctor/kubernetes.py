@@ -178,12 +178,12 @@ class _Namespace(msgspec.Struct):
 _NAMESPACE_DECODER = msgspec.json.Decoder(_Namespace)
 
 
-def check_namespace_modes(list_objects: ListObjects, cluster: str, settings: Settings) -> Iterator[Finding]:
+def check_namespace_modes(list_objects: ListObjects, cluster: str, label_prefix: str) -> Iterator[Finding]:
     """Warn about namespaces with a mode label or annotation, which only has an effect on pods.
 
     Yields nothing if namespaces cannot be listed, because only the server needs that permission.
     """
-    key = f"{settings.advice.label_prefix}/mode"
+    key = f"{label_prefix}/mode"
     try:
         items = list_objects(NAMESPACES_PATH).items
     except SourceError:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import httpx
 
-from jobs.config import Settings
+from jobs.config import ReplicaSettings, TraceSettings
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
 from jobs.runtime import tracing
 from jobs.server.api.replication import REPLICATION_PREFIX
@@ -170,22 +170,21 @@ def _format_seconds(span: timedelta) -> str:
 _WRITER_PROBE_PATH: Final = f"{REPLICATION_PREFIX}control"
 
 
-def check_peers(settings: Settings) -> Iterator[Finding]:
+def check_peers(replica: ReplicaSettings, trace: TraceSettings) -> Iterator[Finding]:
     """Check the writer and the trace receiver, if they are configured."""
-    writer = settings.replica.writer
+    writer = replica.writer
     if writer is not None:
         url = writer.rstrip("/") + _WRITER_PROBE_PATH
         yield _probe_peer(
             "writer",
             url,
-            settings.replica.timeout,
-            lambda: connect_to_writer(settings.replica),
+            replica.timeout,
+            lambda: connect_to_writer(replica),
             lambda client: client.stream("GET", url),
             _has_digest,
         )
-    if settings.trace.endpoint is not None:
-        url = tracing.traces_url(settings.trace.endpoint)
-        trace = settings.trace
+    if trace.endpoint is not None:
+        url = tracing.traces_url(trace.endpoint)
         yield _probe_peer(
             "traces",
             url,

@@ -10,7 +10,7 @@ from featurestore.registry import snapshot_file
 from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
 from featurestore.store import queries, windows
 from featurestore.store.database import Store
-from jobs.config import Settings
+from jobs.config import Settings, StoreSettings
 from jobs.doctor.finding import Finding, Verdict
 from pipeline.errors import ColocationError, CorruptFileError, TemporaryError
 from pipeline.timestamps import format_minute
@@ -123,28 +123,26 @@ def _history_fix(row: Mapping[str, str], verdict: Verdict) -> str:
     return "run colocate collect" if row["outcome"] == "ok" else "see the failures below, then run colocate collect"
 
 
-def check_without_clusters(settings: Settings) -> Iterator[Finding]:
+def check_without_clusters(store: StoreSettings) -> Iterator[Finding]:
     """Check an installation without configured clusters, which is valid only with imported data."""
-    path = settings.store.path
+    path = store.path
     try:
-        imported = Store(path, settings.store.deadline).read(windows.list_clusters) if path.exists() else []
+        imported = Store(path, store.deadline).read(windows.list_clusters) if path.exists() else []
     except ColocationError as error:  # the damage may be limited to the tables that are read here
         yield _unreadable_store(error)
         return
     if imported:
         message = f"none is configured; imported from files: {', '.join(imported)}"
         yield Finding("", "settings", "clusters", "ok", message)
-    elif _has_snapshot(settings):
+    elif _has_snapshot(store.snapshot):
         yield Finding("", "settings", "clusters", "ok", "none is configured; the existing snapshot is served")
     else:
         yield Finding("", "settings", "clusters", "failed", "none is configured", "add a [[clusters]] section")
 
 
-def _has_snapshot(settings: Settings) -> bool:
+def _has_snapshot(path: Path) -> bool:
     """Return whether the snapshot contains a cluster. An unreadable snapshot is reported by another check."""
     try:
-        return settings.store.snapshot.exists() and bool(
-            snapshot_file.load_snapshot(settings.store.snapshot).clusters
-        )
+        return path.exists() and bool(snapshot_file.load_snapshot(path).clusters)
     except ColocationError:
         return True

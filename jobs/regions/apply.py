@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobs.regions import resources
-from jobs.regions.resources import KubernetesApi
+from pipeline.clients.kubernetes import KubernetesApi
 from pipeline.errors import BadInput, PermanentError, SourceError
 from pipeline.objects import yaml_io
 from pipeline.records import Listing

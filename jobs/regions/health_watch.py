@@ -1,4 +1,4 @@
-"""The processing elements and pods of a job, as the watches see them, and which regions each change concerns."""
+"""Track a job's processing elements (PEs) and pods, and report the regions whose health may have changed."""
 
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -53,11 +53,11 @@ class _Pod(msgspec.Struct):
 
 _ELEMENT_DECODER, _POD_DECODER = msgspec.json.Decoder(_Element), msgspec.json.Decoder(_Pod)
 _DECODE_ERRORS: tuple[type[Exception], ...] = (*JSON_ERRORS, ValueError)
-_CONNECTIVITIES = {each.value: each for each in Connectivity}
+_CONNECTIVITIES = {member.value: member for member in Connectivity}
 
 
 class HealthWatch:
-    """Both kinds by PE; *changed* gets the index of each region whose health may have changed."""
+    """Indexes a job's PEs and pods by PE ID. Calls `changed` with the index of each affected region."""
 
     def __init__(self, job: str, changed: Callable[[int], None]) -> None:
         self._job, self._on_change = job, changed
@@ -67,26 +67,26 @@ class HealthWatch:
         self._lock = threading.Lock()
 
     def health(self, pes: Iterable[int]) -> Health | None:
-        """The health of the region of *pes*; None where something of it is not there."""
+        """Return the health of a region's PEs, or None if a PE or its pod is missing."""
         with self._lock:
             return region_health(pes, self._elements, {pe: self._pods.get(pe, {}).values() for pe in pes})
 
     def replace_elements(self, raws: Sequence[msgspec.Raw]) -> None:
-        """Take over a whole list."""
-        found = [element for raw in raws if (element := _parse_element(raw)) is not None]
+        """Replace all PEs with the result of a list request."""
+        parsed = [element for raw in raws if (element := _parse_element(raw)) is not None]
         with self._lock:
             before = self._elements
-            self._elements = {element.pe: element for _, element in found}
-            self._names = {name: element.pe for name, element in found}
+            self._elements = {element.pe: element for _, element in parsed}
+            self._names = {name: element.pe for name, element in parsed}
             both = {pe: (before.get(pe), self._elements.get(pe)) for pe in before.keys() | self._elements.keys()}
-        self._notify_regions(each for pair in both.values() if pair[0] != pair[1] for each in pair)
+        self._notify_regions(version for pair in both.values() if pair[0] != pair[1] for version in pair)
 
     def on_element_event(self, kind: str, raw: msgspec.Raw) -> None:
-        """Take over an event."""
-        found = _parse_element(raw)
-        if found is None:
+        """Apply a watch event for a PE."""
+        parsed = _parse_element(raw)
+        if parsed is None:
             return
-        name, element = found
+        name, element = parsed
         with self._lock:
             before = self._elements.get(self._names.get(name, element.pe))
             if kind == "DELETED":
@@ -99,69 +99,73 @@ class HealthWatch:
             self._notify_regions((before, element))
 
     def replace_pods(self, raws: Sequence[msgspec.Raw]) -> None:
-        """Take over a whole list."""
-        found: dict[int, dict[str, PePod]] = {}
+        """Replace all pods with the result of a list request."""
+        pods: dict[int, dict[str, PePod]] = {}
         for raw in raws:
             if (pod := _parse_pod(raw, self._job)) is not None:
-                found.setdefault(pod[1].pe, {})[pod[0]] = pod[1]
+                pods.setdefault(pod[1].pe, {})[pod[0]] = pod[1]
         with self._lock:
-            before, self._pods = self._pods, found
-            pes = [pe for pe in before.keys() | found.keys() if before.get(pe) != found.get(pe)]
+            before, self._pods = self._pods, pods
+            pes = [pe for pe in before.keys() | pods.keys() if before.get(pe) != pods.get(pe)]
             elements = [self._elements.get(pe) for pe in pes]
         self._notify_regions(elements)
 
     def on_pod_event(self, kind: str, raw: msgspec.Raw) -> None:
-        """Take over an event; a change of a pod of another launch than its element's concerns nobody."""
-        found = _parse_pod(raw, self._job)
-        if found is None:
+        """Apply a watch event for a pod. Pods from other launches of the PE affect no region."""
+        parsed = _parse_pod(raw, self._job)
+        if parsed is None:
             return
-        name, runner = found
+        name, pod = parsed
         with self._lock:
-            of_pe = self._pods.setdefault(runner.pe, {})
-            before = of_pe.get(name)
+            pe_pods = self._pods.setdefault(pod.pe, {})
+            before = pe_pods.get(name)
             if kind == "DELETED":
-                of_pe.pop(name, None)
-                if not of_pe:
-                    del self._pods[runner.pe]
+                pe_pods.pop(name, None)
+                if not pe_pods:
+                    del self._pods[pod.pe]
             else:
-                of_pe[name] = runner
-            element = self._elements.get(runner.pe)
-        same = kind != "DELETED" and before == runner
-        if element is not None and not same and runner.launch == element.launch:
+                pe_pods[name] = pod
+            element = self._elements.get(pod.pe)
+        same = kind != "DELETED" and before == pod
+        if element is not None and not same and pod.launch == element.launch:
             self._notify_regions((element,))
 
     def _notify_regions(self, elements: Iterable[ProcessingElement | None]) -> None:
-        for index in sorted({index for each in elements if each is not None for index in each.regions}):
+        for index in sorted({index for version in elements if version is not None for index in version.regions}):
             self._on_change(index)
 
 
 def _parse_element(raw: msgspec.Raw) -> tuple[str, ProcessingElement] | None:
     try:
-        found = _ELEMENT_DECODER.decode(raw)
+        decoded = _ELEMENT_DECODER.decode(raw)
     except JSON_ERRORS as error:
-        _log.warning("a ProcessingElement cannot be read", error=str(error))
+        _log.warning("skipping malformed ProcessingElement", error=str(error))
         return None
-    spec = found.spec
-    connectivity = _CONNECTIVITIES.get((found.status and found.status.connectivity) or "", Connectivity.NONE)
-    meta = found.metadata
+    spec = decoded.spec
+    connectivity = _CONNECTIVITIES.get((decoded.status and decoded.status.connectivity) or "", Connectivity.NONE)
+    meta = decoded.metadata
     return meta.name, ProcessingElement(
         spec.pe_id, meta.uid, spec.launch_count, connectivity, spec.consistent_region_indices
     )
 
 
 def _parse_pod(raw: msgspec.Raw, job: str) -> tuple[str, PePod] | None:
-    """The pod's name and what it runs; None for a pod whose labels do not say."""
+    """Return a pod's name and state, or None if its labels do not identify a PE of the job."""
     try:
-        found = _POD_DECODER.decode(raw)
-        labels = found.metadata.labels or {}
+        decoded = _POD_DECODER.decode(raw)
+        labels = decoded.metadata.labels or {}
         prefix, _, pe = labels.get(resources.PE_LABEL, "").rpartition("-")
         if prefix != job or labels.get(resources.JOB_LABEL) != job:
             return None
         number, launch = int(pe), int(labels.get(resources.LAUNCH_COUNT_LABEL, ""))
     except _DECODE_ERRORS as error:
-        _log.warning("a pod of a processing element cannot be read", error=str(error))
+        _log.warning("skipping malformed PE pod", error=str(error))
         return None
-    by_kind = {each.kind: each.uid for each in reversed(found.metadata.owner_references or ()) if each.uid}
-    owner = by_kind.get(PE_KIND) or next(reversed(by_kind.values()), "")  # others may own the pod as well
-    phase = (found.status and found.status.phase) or ""
-    return found.metadata.name, PePod(number, owner, launch, phase)
+    by_kind = {
+        reference.kind: reference.uid
+        for reference in reversed(decoded.metadata.owner_references or ())
+        if reference.uid
+    }
+    owner = by_kind.get(PE_KIND) or next(reversed(by_kind.values()), "")  # a pod can have several owners
+    phase = (decoded.status and decoded.status.phase) or ""
+    return decoded.metadata.name, PePod(number, owner, launch, phase)

@@ -3,8 +3,9 @@
 import hashlib
 import threading
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import structlog
@@ -13,9 +14,8 @@ from jobs.config import KubernetesSettings, RegionsSettings, Settings, wiring
 from jobs.regions import resources
 from jobs.regions.apply import ClusterApi
 from jobs.regions.poller import RegionPoller
-from jobs.supervisor.watches import LazySource
 from pipeline.clients.kubernetes import KubernetesClient
-from pipeline.clients.watch import Watcher
+from pipeline.clients.watch import LazySource, Watcher
 from pipeline.errors import BadInput, PermanentError, SourceError
 from rules.regions.resource import API_VERSION, OPERATOR_KIND
 
@@ -30,7 +30,8 @@ HASH_ANNOTATION = "colocation.internal/manifest"
 REST_PORT, METRICS_PORT = 10000, 9696
 
 
-class OperatorSpec(NamedTuple):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OperatorSpec:
     """Fields of a ConsistentRegionOperator resource that determine its Deployment and Service."""
 
     name: str
@@ -324,7 +325,7 @@ class RegionServices:
             if cluster.kubernetes is not None and settings.regions.manage
         ]
         if follow:
-            self._parts.append(RegionPoller(settings, directory))
+            self._parts.append(RegionPoller(settings.clusters, settings.store, directory))
 
     def start(self) -> None:
         """Start the background threads."""

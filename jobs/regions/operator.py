@@ -74,7 +74,7 @@ _log = structlog.get_logger(__name__)
 _BACKOFF_RANGE_S = (0.2, 10.0)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class OperatorOptions:
     """Options of an operator. `address` is the host name template of a PE (see `AddressResolver`)."""
 

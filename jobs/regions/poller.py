@@ -4,7 +4,7 @@ There are few regions, so they are listed instead of watched. Each resource incl
 missed between polls.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -14,7 +14,7 @@ import structlog
 from featurestore.snapshot import TABLES
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs.config import KubernetesSettings, Settings, wiring
+from jobs.config import ClusterSettings, KubernetesSettings, StoreSettings, wiring
 from jobs.runtime.periodic import PeriodicTask
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import regions
@@ -36,11 +36,15 @@ _STORE_TIMEOUT = timedelta(seconds=3)
 class RegionPoller:
     """Periodically lists the regions of every cluster that has Kubernetes settings."""
 
-    def __init__(self, settings: Settings, directory: Path, interval: float = POLL_INTERVAL_S) -> None:
-        self._clusters = {
-            cluster.name: cluster.kubernetes for cluster in settings.clusters if cluster.kubernetes is not None
-        }
-        self._store = Store(settings.store.path, min(_STORE_TIMEOUT, settings.store.deadline))
+    def __init__(
+        self,
+        clusters: Sequence[ClusterSettings],
+        store: StoreSettings,
+        directory: Path,
+        interval: float = POLL_INTERVAL_S,
+    ) -> None:
+        self._clusters = {cluster.name: cluster.kubernetes for cluster in clusters if cluster.kubernetes is not None}
+        self._store = Store(store.path, min(_STORE_TIMEOUT, store.deadline))
         self._path = directory / REGIONS_FILE
         self._clients: dict[str, KubernetesClient] = {}
         self._latest: dict[str, tuple[pa.Table, datetime]] = {}

@@ -296,14 +296,14 @@ class Reconciler:
             region = restart_region(resource.region) if needs_restart else resource.region
             written = status if resource.has_status else None
             entry = RegionEntry(
-                resource.name,
-                resource.version,
-                region,
-                written,
-                spec,
-                needs_restart or self._restarted,
-                status,
-                resource.version,
+                name=resource.name,
+                version=resource.version,
+                region=region,
+                written=written,
+                desired_spec=spec,
+                restarted=needs_restart or self._restarted,
+                observed=status,
+                observed_version=resource.version,
             )
             self._entries[entry.index] = entry
             self._write(entry, Outcome(region))

@@ -2,10 +2,11 @@
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from pipeline.clients.kubernetes import KubernetesApi
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError
 from rules.regions.model import Region, RegionSpec, RegionStatus
 from rules.regions.resource import (
@@ -96,14 +97,6 @@ def pod_selector(job: str) -> str:
 
 
 _DECODE_ERRORS: tuple[type[Exception], ...] = (*JSON_ERRORS, KeyError, TypeError)
-
-
-class KubernetesApi(Protocol):
-    """What is needed of `pipeline.clients.kubernetes.KubernetesClient`."""
-
-    def get(self, path: str, **parameters: str) -> bytes: ...
-
-    def send(self, method: str, path: str, body: bytes | None = None, content_type: str = ...) -> bytes: ...
 
 
 class RegionResource(NamedTuple):

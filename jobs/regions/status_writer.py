@@ -16,7 +16,7 @@ from rules.regions.model import Region, RegionSpec, RegionStatus, restart_region
 MAX_DEFERRED_EVENTS = 10_000
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, kw_only=True)
 class RegionEntry:
     """The operator's in-memory state of one region.
 

@@ -93,7 +93,11 @@ class _Supervisor:
         self._spool = settings.store.spool
         self._status_writer = StatusWriter(directory / status.STATUS_FILE, job_names(jobs))
         self._scheduler = Scheduler(jobs, self._status_writer, self._report_source_health) if jobs else None
-        self._watches = HistoryWatches(settings, self._status_writer, self._report_source_health) if jobs else None
+        self._watches = (
+            HistoryWatches(settings.clusters, settings.store, self._status_writer, self._report_source_health)
+            if jobs
+            else None
+        )
         self._regions: RegionServices | None = None
         self._republisher: Republisher | None = None
         if settings.replica.writer is None:
@@ -102,10 +106,8 @@ class _Supervisor:
             self._flusher = PeriodicTask("decisions", _FLUSH_INTERVAL_S, self._flush_decisions, run_on_close=True)
             self._refresher = PeriodicTask("outcomes", _OUTCOME_INTERVAL_S, self._report_outcomes)
         else:
-            replica, every = (
-                Replica(settings, self._status_writer.set_writer_status),
-                settings.replica.every.total_seconds(),
-            )
+            replica = Replica(settings.replica, settings.store, self._status_writer.set_writer_status)
+            every = settings.replica.every.total_seconds()
             self._flusher = PeriodicTask("decisions", every, replica.forward_decisions, run_on_close=True)
             self._refresher = PeriodicTask("snapshot", every, replica.fetch)
 

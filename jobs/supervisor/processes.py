@@ -3,9 +3,7 @@
 Each child runs in its own process group and exits when the supervisor does.
 """
 
-import ctypes
 import os
-import runpy
 import signal
 import subprocess
 import sys
@@ -17,11 +15,22 @@ from threading import Event, Lock
 
 import structlog
 
+_log = structlog.get_logger(__name__)
+
 #: Time between SIGTERM and SIGKILL.
 GRACE_PERIOD_S = 5.0
 
 #: Background jobs run at a lower CPU priority, so that they do not delay webhook requests.
 _JOB_NICENESS = 10
+
+#: The restart delay doubles within this range while a worker keeps crashing.
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.25, 30.0
+
+#: A worker that ran this long resets the restart delay.
+_STABLE_UPTIME_S = 60.0
+
+#: Exit code for invalid configuration. Restarting the worker would not help.
+EXIT_BAD_INPUT = 2
 
 Process = subprocess.Popen[bytes]
 
@@ -50,7 +59,7 @@ def start_child(
     """
     niceness = _JOB_NICENESS if quiet else 0
     logged = {"COLOCATE_LOGGED": "1"} if quiet else {}
-    command = [sys.executable, "-m", "jobs.supervisor.processes", str(os.getpid()), str(niceness), module, *arguments]
+    command = [sys.executable, "-m", "jobs.supervisor.launcher", str(os.getpid()), str(niceness), module, *arguments]
     return subprocess.Popen(
         command,
         stdin=subprocess.DEVNULL,
@@ -120,40 +129,6 @@ class JobRunner:
         terminate_children(running)
 
 
-_PR_SET_PDEATHSIG = 1
-
-
-def exit_with_parent(parent: int) -> None:
-    """Die with the process *parent*; ends at once where it is gone already."""
-    if not sys.platform.startswith("linux"):
-        return
-    libc = ctypes.CDLL(None, use_errno=True)
-    libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:
-        os._exit(1)
-
-
-def main() -> None:
-    """Tie this process to its parent and become the module."""
-    parent, niceness, module, *arguments = sys.argv[1:]
-    exit_with_parent(int(parent))
-    os.nice(int(niceness))
-    sys.argv = [module, *arguments]
-    runpy.run_module(module, run_name="__main__", alter_sys=True)
-
-
-_log = structlog.get_logger(__name__)
-
-#: The restart delay doubles within this range while a worker keeps crashing.
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.25, 30.0
-
-#: A worker that ran this long resets the restart delay.
-_STABLE_UPTIME_S = 60.0
-
-#: Exit code for invalid configuration. Restarting the worker would not help.
-EXIT_BAD_INPUT = 2
-
-
 class WorkerSlot:
     """Keeps one worker process running, restarting it with exponential backoff."""
 
@@ -205,7 +180,3 @@ class WorkerPool:
     def processes(self) -> Sequence[Process]:
         """Return the running worker processes."""
         return [worker.process for worker in self._slots if worker.process is not None]
-
-
-if __name__ == "__main__":
-    main()

@@ -21,7 +21,7 @@ from featurestore.registry import snapshot_file
 from featurestore.store import control, spool
 from featurestore.store.control import ControlStore
 from featurestore.store.spool import ReceiveResult
-from jobs.config import ReplicaSettings, Settings
+from jobs.config import ReplicaSettings, StoreSettings
 from jobs.runtime.status import WriterStatus
 from jobs.server.api import replication
 from jobs.server.api.replication import REPLICATION_PREFIX
@@ -39,14 +39,18 @@ class Replica:
     """Mirrors the writer's files, and calls `report` with its status after each exchange."""
 
     def __init__(
-        self, settings: Settings, report: Callable[[WriterStatus], None], now: Callable[[], float] = time.time
+        self,
+        settings: ReplicaSettings,
+        store: StoreSettings,
+        report: Callable[[WriterStatus], None],
+        now: Callable[[], float] = time.time,
     ) -> None:
-        assert settings.replica.writer is not None
-        self._settings = settings.replica
-        self._url = settings.replica.writer.rstrip("/") + REPLICATION_PREFIX
-        self._snapshot = settings.store.snapshot
-        self._control = ControlStore(settings.store.control)
-        self._spool = settings.store.spool
+        assert settings.writer is not None
+        self._settings = settings
+        self._url = settings.writer.rstrip("/") + REPLICATION_PREFIX
+        self._snapshot = store.snapshot
+        self._control = ControlStore(store.control)
+        self._spool = store.spool
         self._report = report
         self._now = now
         self._status = WriterStatus()

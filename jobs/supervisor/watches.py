@@ -17,17 +17,15 @@ from duckdb import DuckDBPyConnection
 from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from jobs.config import KubernetesSettings, Settings, wiring
+from jobs.config import ClusterSettings, KubernetesSettings, StoreSettings, wiring
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status import WatchStatus
 from jobs.supervisor.batches import Batcher, NodeBatcher, PodBatcher, TimedBatch
 from jobs.supervisor.status_writer import StatusWriter
 from pipeline import objects
-from pipeline.clients.kubernetes import WatchStream
-from pipeline.clients.watch import Watcher, WatchSource
-from pipeline.errors import BadInput, ColocationError, PermanentError, SourceError
+from pipeline.clients.watch import LazySource, Watcher, WatchSource
+from pipeline.errors import ColocationError, SourceError
 from pipeline.function_names import FunctionIndex
-from pipeline.records import Listing
 
 _log = structlog.get_logger(__name__)
 
@@ -42,38 +40,6 @@ RUN_RECORD_INTERVAL, _FUNCTION_REFRESH_INTERVAL = timedelta(minutes=1), timedelt
 
 #: Number of consecutive watch errors after which a run is recorded as failed.
 _FAILURE_THRESHOLD = 3
-
-
-class LazySource:
-    """A cluster's API server, logged in to when it is first asked, and again until that works."""
-
-    def __init__(self, login: Callable[[], WatchSource]) -> None:
-        self._login = login
-        self._client: WatchSource | None = None
-
-    def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
-        return self._connect().list(path, label_selector=label_selector, field_selector=field_selector)
-
-    def watch(
-        self,
-        path: str,
-        resource_version: str,
-        *,
-        label_selector: str = "",
-        field_selector: str = "",
-        seconds: float = 120.0,
-    ) -> WatchStream:
-        return self._connect().watch(
-            path, resource_version, label_selector=label_selector, field_selector=field_selector, seconds=seconds
-        )
-
-    def _connect(self) -> WatchSource:
-        if self._client is None:
-            try:
-                self._client = self._login()
-            except BadInput as error:
-                raise PermanentError("kubernetes", "credentials", str(error)) from None
-        return self._client
 
 
 class HistoryWatch:
@@ -212,20 +178,21 @@ class HistoryWatches:
 
     def __init__(
         self,
-        settings: Settings,
+        clusters: Sequence[ClusterSettings],
+        store: StoreSettings,
         status_writer: StatusWriter,
         after_record: Callable[[], None] = lambda: None,
         interval: float = WRITE_INTERVAL_S,
     ) -> None:
         """Create the watches. `after_record` is called after runs have been recorded."""
-        self._store = Store(settings.store.path, min(_STORE_TIMEOUT, settings.store.deadline))
+        self._store = Store(store.path, min(_STORE_TIMEOUT, store.deadline))
         self._status_writer, self._after_record = status_writer, after_record
         self._writer = PeriodicTask("watches", interval, self._write_changes, run_on_close=True)
         self._pods: dict[str, PodBatcher] = {}
         self._watches: list[HistoryWatch] = []
         self._functions_read_at: datetime | None = None
         self._started = self._closing = False
-        for cluster in settings.clusters:
+        for cluster in clusters:
             if cluster.kubernetes is not None:
                 self._add(cluster.name, cluster.kubernetes)
 

@@ -37,6 +37,16 @@ class WatchEvent(msgspec.Struct, frozen=True):
     object: msgspec.Raw
 
 
+class KubernetesApi(Protocol):
+    """The part of `KubernetesClient` that reads and writes single objects."""
+
+    def get(self, path: str, **parameters: str) -> bytes:
+        """Send a GET request and return the response body."""
+
+    def send(self, method: str, path: str, body: bytes | None = None, content_type: str = ...) -> bytes:
+        """Send a request with an optional body and return the response body."""
+
+
 class WatchStream(Protocol):
     """An open watch. One thread iterates over it, and any thread may close it."""
 

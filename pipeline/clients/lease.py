@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import structlog
 
-from jobs.regions.resources import KubernetesApi
+from pipeline.clients.kubernetes import KubernetesApi
 from pipeline.errors import JSON_ERRORS, SourceError
 
 _log = structlog.get_logger(__name__)

@@ -1,4 +1,4 @@
-"""The list-then-watch loop that keeps a local copy of Kubernetes objects up to date.
+"""The list-then-watch loop for Kubernetes objects, and an in-memory cache that it keeps up to date.
 
 The watcher lists the objects and then watches from the list's resource version. When a watch ends normally, it
 resumes from the last version. When that version has expired (HTTP 410), it lists again. Failures are retried with
@@ -8,14 +8,22 @@ exponential backoff and jitter.
 import random
 import threading
 import time
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from math import isfinite
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
+import structlog
 
 from pipeline.clients.kubernetes import WatchEvent, WatchStream
-from pipeline.errors import ColocationError, SourceError, TemporaryError
+from pipeline.errors import BadInput, ColocationError, PermanentError, SourceError, TemporaryError
 from pipeline.records import Listing
+
+_log = structlog.get_logger(__name__)
+
+K = TypeVar("K")
+T = TypeVar("T")
 
 
 class WatchSource(Protocol):
@@ -36,6 +44,40 @@ class WatchSource(Protocol):
     ) -> WatchStream:
         """Watch for changes after a resource version."""
         ...
+
+
+class LazySource:
+    """A watch source that connects on first use, so that login failures are retried like other errors."""
+
+    def __init__(self, login: Callable[[], WatchSource]) -> None:
+        self._login = login
+        self._client: WatchSource | None = None
+
+    def list(self, path: str, *, label_selector: str = "", field_selector: str = "") -> Listing:
+        """Connect if necessary, and list the objects at an API path."""
+        return self._connect().list(path, label_selector=label_selector, field_selector=field_selector)
+
+    def watch(
+        self,
+        path: str,
+        resource_version: str,
+        *,
+        label_selector: str = "",
+        field_selector: str = "",
+        seconds: float = 120.0,
+    ) -> WatchStream:
+        """Connect if necessary, and open a watch stream."""
+        return self._connect().watch(
+            path, resource_version, label_selector=label_selector, field_selector=field_selector, seconds=seconds
+        )
+
+    def _connect(self) -> WatchSource:
+        if self._client is None:
+            try:
+                self._client = self._login()
+            except BadInput as error:
+                raise PermanentError("kubernetes", "credentials", str(error)) from None
+        return self._client
 
 
 class _Versioned(msgspec.Struct, rename="camel"):
@@ -200,3 +242,181 @@ class Watcher:
         delay = min(limit, initial * 2.0 ** min(self._failures - 1, 30))
         retry_after = error.delay if isinstance(error, TemporaryError) and error.reason != "gone" else 0.0
         self._stop.wait(max(delay * (0.5 + 0.5 * self._jitter()), min(retry_after, limit)))
+
+
+class ObjectIdentity(msgspec.Struct):
+    """The metadata that identifies an object, even if the rest of it is malformed."""
+
+    name: str = ""
+    namespace: str = ""
+    uid: str = ""
+
+
+class _Identified(msgspec.Struct):
+    metadata: ObjectIdentity
+
+
+_IDENTITY_DECODER = msgspec.json.Decoder(_Identified)
+
+
+def namespaced_name(identity: ObjectIdentity) -> tuple[str, str]:
+    """Return an object's namespace and name. The namespace is "" for cluster-scoped objects."""
+    return identity.namespace, identity.name
+
+
+class WatchCache(Watcher, Generic[K, T]):
+    """The decoded objects of one resource, kept up to date by a watch. Any thread may read it.
+
+    Malformed objects are logged and skipped. An object that becomes malformed is removed.
+
+    Args:
+        source: Client for the API server.
+        path: API path of the resource.
+        decode: Returns an object's key and the value to cache.
+        key: Returns the key of an object that `decode` rejected.
+        field_selector: Restricts the watched objects.
+        optional: Treat HTTP 404 as a CRD that is not installed instead of as a failure.
+        on_object: Called with each decoded value, and whether the object still exists.
+        track_keys: Record changed keys for `take_changed_keys`, which must then be called regularly.
+
+    Attributes:
+        resource: Plural name of the resource.
+        items: Cached values by key. Copy the dictionary before iterating over it.
+        changes: Counter that increases with every list and every change to `items`.
+        list_count: Number of completed list requests.
+        absent: Whether the resource is optional and not installed.
+    """
+
+    def __init__(
+        self,
+        source: WatchSource,
+        path: str,
+        decode: Callable[[msgspec.Raw], tuple[K, T]],
+        key: Callable[[ObjectIdentity], K],
+        *,
+        field_selector: str = "",
+        optional: bool = False,
+        on_object: Callable[[T, bool], None] = lambda value, exists: None,
+        track_keys: bool = False,
+    ) -> None:
+        super().__init__(
+            source,
+            path,
+            on_replace=self.replace,
+            on_event=self.event,
+            on_error=self._handle_error,
+            field_selector=field_selector,
+        )
+        self.resource = path.rpartition("/")[2]
+        self.items: dict[K, T] = {}
+        self.changes = 0
+        self.list_count = 0
+        self.absent = False
+        self._decode, self._key, self._on_object = decode, key, on_object
+        self._optional, self._track_keys = optional, track_keys
+        # None stands for all keys. A deque, because one thread appends while another one takes.
+        self._changed_keys: deque[K | None] = deque()
+
+    def replace(self, raws: Sequence[msgspec.Raw]) -> None:
+        """Replace the content with the result of a list request."""
+        self.absent = False
+        self.list_count += 1
+        entries = [entry for raw in raws if (entry := self._try_decode(raw)) is not None]
+        self.items = dict(entries)
+        for _, value in entries:
+            self._on_object(value, True)
+        self._record_change(None)
+
+    def event(self, kind: str, raw: msgspec.Raw) -> None:
+        """Apply a watch event. An update that leaves the cached value equal does not count as a change."""
+        entry = self._try_decode(raw)
+        if entry is None:
+            self._remove_malformed(kind, raw)
+            return
+        key, value = entry
+        self._on_object(value, kind != "DELETED")
+        if kind == "DELETED":
+            if self.items.pop(key, None) is not None:
+                self._record_change(key)
+        elif self.items.get(key) != value:
+            self.items[key] = value
+            self._record_change(key)
+
+    def take_changed_keys(self) -> set[K] | None:
+        """Return the keys that changed since the last call, or None if any key may have changed."""
+        keys: set[K] = set()
+        relisted = False
+        while self._changed_keys:
+            key = self._changed_keys.popleft()
+            if key is None:
+                relisted = True
+            else:
+                keys.add(key)
+        return None if relisted else keys
+
+    def _try_decode(self, raw: msgspec.Raw) -> tuple[K, T] | None:
+        try:
+            return self._decode(raw)
+        except (ColocationError, msgspec.MsgspecError) as error:
+            _log.warning("skipping malformed object", resource=self.resource, error=str(error).splitlines()[0])
+            return None
+
+    def _remove_malformed(self, kind: str, raw: msgspec.Raw) -> None:
+        try:
+            key = self._key(_IDENTITY_DECODER.decode(raw).metadata)
+        except msgspec.MsgspecError:
+            return
+        previous = self.items.pop(key, None)
+        if previous is not None:
+            if kind == "DELETED":
+                self._on_object(previous, False)
+            self._record_change(key)
+
+    def _record_change(self, key: K | None) -> None:
+        if self._track_keys:
+            self._changed_keys.append(key)
+        self.changes += 1
+
+    def _handle_error(self, error: Exception) -> None:
+        if self._optional and isinstance(error, SourceError) and error.reason == "status_404":
+            self.absent = True
+            if self.items:  # deleting a CRD also deletes its objects
+                self.items = {}
+                self._record_change(None)
+        else:
+            _log.warning("watch failed", resource=self.resource, error=self.last_error)
+
+
+class WatchCacheGroup:
+    """Base class for views that combine the caches of several resources."""
+
+    def __init__(self, *caches: WatchCache[Any, Any]) -> None:
+        self._watchers: Mapping[str, WatchCache[Any, Any]] = {cache.resource: cache for cache in caches}
+
+    @property
+    def changes(self) -> int:
+        """Counter that increases whenever any of the caches changes."""
+        return sum(cache.changes for cache in self._watchers.values())
+
+    @property
+    def list_counts(self) -> dict[str, int]:
+        """Number of completed list requests by resource."""
+        return {resource: cache.list_count for resource, cache in self._watchers.items()}
+
+    def staleness(self) -> dict[str, float | None]:
+        """Return the seconds since each resource was last known to be current, or None before its first list.
+
+        Optional resources that are not installed are omitted.
+        """
+        ages = {resource: cache.staleness() for resource, cache in self._watchers.items() if not cache.absent}
+        return {resource: age if isfinite(age) else None for resource, age in ages.items()}
+
+    def start(self) -> None:
+        """Start the watches in background threads."""
+        for cache in self._watchers.values():
+            cache.start()
+
+    def close(self) -> None:
+        """Stop the watches."""
+        for cache in self._watchers.values():
+            cache.stop()

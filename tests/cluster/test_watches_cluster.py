@@ -34,7 +34,9 @@ def test_supervisor_records_short_lived_pod_and_node_change(
         query = "SELECT ready, valid_to IS NULL FROM node_specs WHERE node = ? ORDER BY valid_from"
         return store.read(lambda con: con.execute(query, [node]).fetchall())
 
-    watches = HistoryWatches(settings, StatusWriter(tmp_path / "status.json", ()), interval=0.1)
+    watches = HistoryWatches(
+        settings.clusters, settings.store, StatusWriter(tmp_path / "status.json", ()), interval=0.1
+    )
     watches.start()
     try:
         node = cluster.node("watched")

@@ -16,9 +16,13 @@ from tests.support.otlp import run_otlp_receiver
 from tests.support.web import Asked, Reply, answering
 
 
+def check_peers(settings: Settings) -> list[Finding]:
+    return list(sources.check_peers(settings.replica, settings.trace))
+
+
 def only_finding(**options: ReplicaSettings | TraceSettings) -> tuple[str, str, str]:
     """Return the source, verdict and check of the only finding."""
-    [finding] = sources.check_peers(Settings.model_validate(options))
+    [finding] = check_peers(Settings.model_validate(options))
     return finding.source, finding.verdict, finding.check
 
 
@@ -30,7 +34,7 @@ def writer(request: Asked) -> Reply:
 
 
 def test_unconfigured_peers_give_no_findings() -> None:
-    assert list(sources.check_peers(Settings())) == []
+    assert check_peers(Settings()) == []
 
 
 def test_trace_probe_sends_headers_and_no_spans() -> None:
@@ -39,11 +43,11 @@ def test_trace_probe_sends_headers_and_no_spans() -> None:
         assert only_finding(trace=options) == ("traces", "ok", "reach")
         assert (receiver.spans, receiver.headers[0]["x-tenant"]) == ([], "t1")
         receiver.unavailable = True
-        [finding] = sources.check_peers(Settings(trace=options))
+        [finding] = check_peers(Settings(trace=options))
         assert (finding.verdict, "503" in finding.said) == ("failed", True)
-        [finding] = sources.check_peers(Settings(trace=TraceSettings(endpoint=f"{receiver.url}/elsewhere")))
+        [finding] = check_peers(Settings(trace=TraceSettings(endpoint=f"{receiver.url}/elsewhere")))
         assert finding.verdict == "failed"
-    [finding] = sources.check_peers(Settings(trace=options))
+    [finding] = check_peers(Settings(trace=options))
     assert finding.said == f"{receiver.url}/v1/traces: connection failed"
     assert finding.fix
 
@@ -51,7 +55,7 @@ def test_trace_probe_sends_headers_and_no_spans() -> None:
 def test_writer_probe_uses_replica_token() -> None:
     with answering(writer) as url:
         assert only_finding(replica=ReplicaSettings.model_validate({"writer": url, "token": "s3cret"}))[1] == "ok"
-        [finding] = sources.check_peers(Settings(replica=ReplicaSettings(writer=url)))
+        [finding] = check_peers(Settings(replica=ReplicaSettings(writer=url)))
     assert (finding.verdict, finding.said) == ("failed", f"{url}/v1/replication/control: status 401")
     assert "token" in finding.fix
 
@@ -61,16 +65,16 @@ def test_html_server_is_not_accepted_as_a_peer(tmp_path: Path) -> None:
     headers = {"Content-Type": "text/html; charset=utf-8"}
     with answering(lambda request: Reply("<html></html>", headers=headers)) as url:
         options["replica"]["writer"] = options["trace"]["endpoint"] = url
-        finding = list(sources.check_peers(Settings.model_validate(options)))
-    assert [(item.source, item.verdict) for item in finding] == [("writer", "failed"), ("traces", "failed")]
-    assert finding[0].said == f"{url}/v1/replication/control: unexpected response from a different kind of server"
+        findings = check_peers(Settings.model_validate(options))
+    assert [(item.source, item.verdict) for item in findings] == [("writer", "failed"), ("traces", "failed")]
+    assert findings[0].said == f"{url}/v1/replication/control: unexpected response from a different kind of server"
 
 
 def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
     certificate, key = make_certificate(tmp_path)
     with answering(writer, (certificate, key)) as url:
         options = {"writer": url, "token": "s3cret"}
-        [finding] = sources.check_peers(Settings(replica=ReplicaSettings.model_validate(options)))
+        [finding] = check_peers(Settings(replica=ReplicaSettings.model_validate(options)))
         assert (finding.said, finding.fix) == (
             f"{url}/v1/replication/control: the certificate could not be verified: self-signed certificate",
             "set ca_file to the server's certificate authority",
@@ -81,7 +85,7 @@ def test_untrusted_certificate_is_reported(tmp_path: Path) -> None:
 def test_silent_writer_times_out() -> None:
     with answering(lambda request: Reply(pause=0.6)) as url:
         options = ReplicaSettings.model_validate({"writer": url, "timeout": "100ms"})
-        [finding] = sources.check_peers(Settings(replica=options))
+        [finding] = check_peers(Settings(replica=options))
     assert finding.said.endswith("timed out")
 
 
@@ -90,7 +94,7 @@ def test_invalid_token_file_is_named_without_its_content(tmp_path: Path, what: s
     file = tmp_path / "token"
     if what != "missing":
         file.write_text("hidden\nhidden" if what == "two lines" else f"hidden{what}")
-    [finding] = sources.check_peers(Settings(replica=ReplicaSettings(writer="http://127.0.0.1:9", token_file=file)))
+    [finding] = check_peers(Settings(replica=ReplicaSettings(writer="http://127.0.0.1:9", token_file=file)))
     assert (finding.verdict, finding.check) == ("failed", "settings")
     assert str(file) in finding.said
     assert "hidden" not in finding.said
@@ -101,7 +105,7 @@ def test_invalid_ca_file_is_named(tmp_path: Path, of: str) -> None:
     file = tmp_path / "ca"
     file.write_text("none")
     where = {"replica": "writer", "trace": "endpoint"}[of]
-    [finding] = sources.check_peers(Settings.model_validate({of: {where: "https://127.0.0.1:9", "ca_file": file}}))
+    [finding] = check_peers(Settings.model_validate({of: {where: "https://127.0.0.1:9", "ca_file": file}}))
     assert (finding.check, finding.said) == ("settings", f"{of}.ca_file: {file}: no certificates")
 
 

@@ -128,7 +128,18 @@ def test_invalid_operator_resource_is_rejected(name: str, job: str) -> None:
 
 
 def test_the_objects_are_valid_without_unknown_fields() -> None:
-    operator_spec = manager.OperatorSpec("x", "default", "u", "j", "job-uid", "3", 2, "info", "Always", "secret")
+    operator_spec = manager.OperatorSpec(
+        name="x",
+        namespace="default",
+        uid="u",
+        job="j",
+        job_id="job-uid",
+        generation="3",
+        regions=2,
+        log_level="info",
+        pull_policy="Always",
+        pull_secret="secret",
+    )
     for body in (manager.build_deployment(operator_spec, "image", "account"), manager.build_service(operator_spec)):
         kubernetes_validate.validate(body, "1.31", strict=True)
 

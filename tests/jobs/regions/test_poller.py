@@ -43,7 +43,7 @@ def test_polled_regions_are_written_to_store_and_file(api: KubeApi, tmp_path: Pa
     )
     api.put(resources.regions_path("streams"), resource(0, STATUS))
     empty = table("regions", ())
-    work = RegionPoller(settings, tmp_path, interval=0.05)
+    work = RegionPoller(settings.clusters, settings.store, tmp_path, interval=0.05)
     work.start()
     try:
         wait_for(lambda: poller.read_latest_regions(tmp_path, empty).num_rows == 1)

@@ -47,7 +47,7 @@ def _replica(directory: Path, url: str, statuses: list[WriterStatus]) -> Replica
             "replica": {"writer": url, "token": "s3cret"},
         }
     )
-    return Replica(settings, statuses.append, now=lambda: 100.0)
+    return Replica(settings.replica, settings.store, statuses.append, now=lambda: 100.0)
 
 
 @pytest.fixture

@@ -50,7 +50,9 @@ def watched(server: KubeServer, store: Store, tmp_path: Path) -> Callable[[], An
 
     @contextmanager
     def run() -> Iterator[HistoryWatches]:
-        watches = HistoryWatches(settings, StatusWriter(tmp_path / "status.json", ()), interval=0.05)
+        watches = HistoryWatches(
+            settings.clusters, settings.store, StatusWriter(tmp_path / "status.json", ()), interval=0.05
+        )
         watches.start()
         try:
             yield watches
@@ -147,7 +149,7 @@ def test_pending_changes_are_written_at_shutdown(server: KubeServer, store: Stor
         holder.start()
         assert locked.wait(30)
         server.event(PODS, "ADDED", pod("last"))
-        wait_until(lambda: any(watch.batcher.waiting() or watch._unwritten for watch in watches._watches))
+        wait_until(lambda: any(watch.batcher.pending_count() or watch._unwritten for watch in watches._watches))
         done.set()
         holder.join()
     assert "last" in placements(store)

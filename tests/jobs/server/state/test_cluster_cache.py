@@ -1,4 +1,4 @@
-"""The live view against a stand-in API server: list, watch, odd objects, staleness."""
+"""The cluster cache against a fake API server: lists, events, malformed objects and staleness."""
 
 import tracemalloc
 from collections.abc import Iterator
@@ -9,8 +9,9 @@ import msgspec
 import pytest
 
 from jobs.server.state import cluster_cache
-from jobs.server.state.cluster_cache import ClusterCache, ObjectCache
+from jobs.server.state.cluster_cache import ClusterCache
 from pipeline.clients.kubernetes import KubernetesClient
+from pipeline.clients.watch import WatchCache
 from tests.support.kube_server import KubeServer, serving
 from tests.support.service import wait_until
 
@@ -62,7 +63,7 @@ def live(server: KubeServer, tmp_path: Path, seen: list[str]) -> Iterator[Cluste
     live = ClusterCache(
         client,
         annotations=("colocation.internal/decision",),
-        on_pod=lambda pod, there: seen.append(f"{pod.annotations.get('colocation.internal/decision', '')} {there}"),
+        on_pod=lambda pod, exists: seen.append(f"{pod.annotations.get('colocation.internal/decision', '')} {exists}"),
     )
     live.start()
     try:
@@ -72,8 +73,8 @@ def live(server: KubeServer, tmp_path: Path, seen: list[str]) -> Iterator[Cluste
         live.close()
 
 
-def _shunning(name: str) -> dict[str, Any]:
-    """A pod that is spread, wants a friend, and has nobody like itself beside it."""
+def _pod_with_affinity(name: str) -> dict[str, Any]:
+    """Return a pod with affinity, anti-affinity and a spread constraint."""
     selector = {"labelSelector": {"matchLabels": {"openwhisk/action": "hello"}}, "topologyKey": "zone"}
     required = {"requiredDuringSchedulingIgnoredDuringExecution": [selector]}
     labels = {"openwhisk/action": "hello", "noise": "x"}
@@ -85,12 +86,12 @@ def _shunning(name: str) -> dict[str, Any]:
     return pod
 
 
-def test_the_lists_are_held_with_what_answers_need_and_no_more(
+def test_only_needed_fields_are_cached_and_equal_values_are_shared(
     live: ClusterCache, seen: list[str], server: KubeServer
 ) -> None:
     assert sorted(node.name for node in live.nodes()) == ["n1", "n2"]
-    server.event(PODS, "ADDED", _shunning("a"))
-    server.event(PODS, "ADDED", _shunning("c"))
+    server.event(PODS, "ADDED", _pod_with_affinity("a"))
+    server.event(PODS, "ADDED", _pod_with_affinity("c"))
     wait_until(lambda: len(live.pods()) == 3 and all(pod.anti_affinity for pod in live.pods() if pod.name != "b"))
     pods = {pod.name: pod for pod in live.pods()}
     assert dict(pods["a"].labels) == {"openwhisk/action": "hello", "noise": "x"}
@@ -102,11 +103,11 @@ def test_the_lists_are_held_with_what_answers_need_and_no_more(
     assert pods["a"].requests is pods["b"].requests
     assert live.services() == {("team", "db"): {"app": "db"}}
     assert "d1 True" in seen
-    server.event(PODS, "DELETED", _shunning("a"))
+    server.event(PODS, "DELETED", _pod_with_affinity("a"))
     wait_until(lambda: "d1 False" in seen)
 
 
-def test_pods_are_asked_for_without_those_that_ended(live: ClusterCache, server: KubeServer) -> None:
+def test_terminated_pods_are_not_requested(live: ClusterCache, server: KubeServer) -> None:
     selectors = {query.get("fieldSelector") for path, query in server.requests if path == PODS}
     assert selectors == {"status.phase!=Succeeded,status.phase!=Failed"}
 
@@ -121,7 +122,7 @@ def test_events_change_the_view_and_the_number_of_changes(live: ClusterCache, se
     wait_until(lambda: {pod.name for pod in live.pods()} == {"b", "c"} and len(live.nodes()) == 1)
 
 
-def test_an_update_of_nothing_that_matters_is_no_change(live: ClusterCache, server: KubeServer) -> None:
+def test_irrelevant_update_is_not_a_change(live: ClusterCache, server: KubeServer) -> None:
     before = live.changes
     server.event(PODS, "MODIFIED", _pod("b", annotations={"noise": "other"}))
     server.event(PODS, "ADDED", _pod("z"))
@@ -136,7 +137,7 @@ def test_labels_of_namespaces_are_followed(live: ClusterCache, server: KubeServe
     wait_until(lambda: live.namespaces() == {"bare": {"tier": "iron"}})
 
 
-def test_without_the_right_to_read_namespaces_the_view_is_there(server: KubeServer, tmp_path: Path) -> None:
+def test_cache_syncs_without_access_to_namespaces(server: KubeServer, tmp_path: Path) -> None:
     del server.collections[NAMESPACES]
     live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
     live.start()
@@ -155,9 +156,7 @@ def _workflow(name: str, **needs: Any) -> dict[str, Any]:
     }
 
 
-def test_workflows_are_followed_and_neither_a_status_nor_other_code_is_a_change(
-    server: KubeServer, tmp_path: Path
-) -> None:
+def test_workflows_are_watched_and_irrelevant_updates_are_ignored(server: KubeServer, tmp_path: Path) -> None:
     server.put(WORKFLOWS, [_workflow("w", gpu=True)])
     live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
     assert live.workflows() is None
@@ -166,7 +165,7 @@ def test_workflows_are_followed_and_neither_a_status_nor_other_code_is_a_change(
         wait_until(lambda: live.workflows() is not None)
 
         def needs() -> dict[tuple[str, str], Any]:
-            return {key: each.actions[0].extra_resources for key, each in (live.workflows() or {}).items()}
+            return {key: workflow.actions[0].extra_resources for key, workflow in (live.workflows() or {}).items()}
 
         assert needs() == {("team", "w"): {"gpu": True}}
         before = live.workflow_changes
@@ -184,7 +183,7 @@ def test_workflows_are_followed_and_neither_a_status_nor_other_code_is_a_change(
         live.close()
 
 
-def test_a_workflow_that_became_odd_or_lost_its_definition_states_nothing(server: KubeServer, tmp_path: Path) -> None:
+def test_workflow_is_removed_when_malformed_or_its_crd_is_deleted(server: KubeServer, tmp_path: Path) -> None:
     server.put(WORKFLOWS, [_workflow("w", gpu=True), _workflow("v", gpu=True)])
     live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
     live.start()
@@ -201,68 +200,67 @@ def test_a_workflow_that_became_odd_or_lost_its_definition_states_nothing(server
         live.close()
 
 
-def test_a_cluster_without_workflows_tells_nothing_of_them(live: ClusterCache) -> None:
+def test_missing_workflow_crd_is_not_reported_as_stale(live: ClusterCache) -> None:
     wait_until(lambda: "workflows" not in live.staleness())
     assert live.workflows() is None
     assert live.synced
 
 
-def test_an_odd_object_costs_only_itself(live: ClusterCache, server: KubeServer) -> None:
-    odd = _pod("odd")
-    odd["spec"]["containers"][0]["resources"]["requests"]["memory"] = "16g"
-    server.event(PODS, "ADDED", odd)
+def test_malformed_object_is_skipped(live: ClusterCache, server: KubeServer) -> None:
+    malformed = _pod("odd")
+    malformed["spec"]["containers"][0]["resources"]["requests"]["memory"] = "16g"
+    server.event(PODS, "ADDED", malformed)
     server.event(PODS, "ADDED", _pod("fine"))
     wait_until(lambda: {pod.name for pod in live.pods()} == {"a", "b", "fine"})
 
 
-def test_what_became_odd_is_gone_with_its_deletion(live: ClusterCache, server: KubeServer, seen: list[str]) -> None:
-    odd = _pod("a", annotations={"colocation.internal/decision": "d1"})
-    odd["spec"]["containers"][0]["resources"]["requests"]["memory"] = "16g"
+def test_deleting_a_malformed_pod_removes_it(live: ClusterCache, server: KubeServer, seen: list[str]) -> None:
+    malformed = _pod("a", annotations={"colocation.internal/decision": "d1"})
+    malformed["spec"]["containers"][0]["resources"]["requests"]["memory"] = "16g"
     live.take_changed_pods()
-    server.event(PODS, "DELETED", odd)
+    server.event(PODS, "DELETED", malformed)
     wait_until(lambda: {pod.name for pod in live.pods()} == {"b"})
     assert live.take_changed_pods() == {"uid-a"}
     assert "d1 False" in seen
 
 
-def test_nothing_is_kept_of_pods_that_are_gone(server: KubeServer, tmp_path: Path) -> None:
-    """OpenWhisk labels each pod with its own name; what is kept of one takes some 900 bytes."""
+def test_deleted_pods_do_not_leak_memory(server: KubeServer, tmp_path: Path) -> None:
+    """OpenWhisk labels each pod with its own name, which would leak about 900 bytes per pod."""
     live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
-    pods = live._pods  # nobody else writes there: it is not started
+    pods = live._pods  # the watch is not started, so only this test writes
     pods.event("ADDED", _raw(_pod("stays", labels={"name": "shared"})))
     tracemalloc.start()
     try:
-        taken, count = [], cluster_cache._INTERN_SLACK + 100
+        memory, count = [], cluster_cache._INTERN_SLACK + 100
         for round_ in range(3):
             for number in range(count):
                 name = f"p-{round_}-{number}"
                 pods.event("ADDED", _raw(_pod(name, labels={"name": name})))
                 pods.event("DELETED", _raw(_pod(name, labels={"name": name})))
             live.take_changed_pods()
-            taken.append(tracemalloc.get_traced_memory()[0])
+            memory.append(tracemalloc.get_traced_memory()[0])
     finally:
         tracemalloc.stop()
-    assert (taken[-1] - taken[0]) / (2 * count) < 100
+    assert (memory[-1] - memory[0]) / (2 * count) < 100
     pods.event("ADDED", _raw(_pod("comes", labels={"name": "shared"})))
     stays, comes = live.pods()
     assert stays.labels is comes.labels
 
 
-def _raw(thing: dict[str, Any]) -> msgspec.Raw:
-    return msgspec.Raw(msgspec.json.encode(thing))
+def _raw(body: dict[str, Any]) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.json.encode(body))
 
 
-def test_only_of_pods_it_is_kept_which_changed() -> None:
-    held: ObjectCache[str, str] = ObjectCache(
-        "thing", lambda raw: (bytes(raw).decode(), ""), lambda meta: meta.name, lambda: None
-    )
+def test_changed_keys_are_not_tracked_by_default(server: KubeServer, tmp_path: Path) -> None:
+    client = KubernetesClient(kubeconfig=server.kubeconfig(tmp_path))
+    cache = WatchCache(client, NODES, lambda raw: (bytes(raw).decode(), ""), lambda identity: identity.name)
     for number in range(3):
-        held.event("ADDED", msgspec.Raw(str(number).encode()))
-    assert len(held.items) == held.changes == 3
-    assert not held.touched
+        cache.event("ADDED", msgspec.Raw(str(number).encode()))
+    assert len(cache.items) == cache.changes == 3
+    assert cache.take_changed_keys() == set()
 
 
-def test_an_expired_watch_lists_anew_and_what_is_missing_is_gone(live: ClusterCache, server: KubeServer) -> None:
+def test_expired_watch_relists_and_drops_missing_objects(live: ClusterCache, server: KubeServer) -> None:
     server.put(PODS, [_pod("b")])
     server.version += 10
     server.oldest = server.version
