@@ -1,7 +1,7 @@
-"""Who disturbs whom, against the truth of simulated clusters: ``python -m benchmarks.interference.accuracy``.
+"""Measure detection accuracy on simulated clusters: ``python -m benchmarks.interference.accuracy``.
 
-Every figure is a mean over seeds that nothing was tuned on, with the worst seed, beside what other methods say of the
-same runs and what can be reached at all (`benchmarks.interference.methods`).
+Each figure is a mean over seeds that were not used for tuning. The table also shows the worst seed and the results
+of the reference methods in `benchmarks.interference.methods`.
 """
 
 import os
@@ -38,8 +38,8 @@ from benchmarks.simulation.design_matrices import pair_table
 from benchmarks.training import exposure, incremental
 from featurestore.model.types import VictimFit
 
-#: Seeds of the reported worlds, fixed before any was looked at. Tuning used seeds below 1,000 and 70,001 to 70,030;
-#: 90,001 to 90,010, 640,001 to 640,010, 750,001 to 750,010 and 760,001 to 760,010 were reported once.
+#: Seeds of the reported scenarios, chosen in advance. Tuning used seeds below 1,000 and 70,001 to 70,030. Earlier
+#: reports used 90,001 to 90,010, 640,001 to 640,010, 750,001 to 750,010 and 760,001 to 760,010.
 SEEDS = tuple(range(770_001, 770_011))
 
 SETTINGS: Mapping[str, cluster.ScenarioConfig] = {
@@ -49,14 +49,14 @@ SETTINGS: Mapping[str, cluster.ScenarioConfig] = {
     "60 k shared backend": cluster.ScenarioConfig(activations=60_000, shared=12),
 }
 
-#: A large cluster, of which two seeds are run where all ten of the others are.
+#: The large cluster runs only at full scale, with two seeds.
 LARGE = "300 functions, 100 nodes, 2 worlds"
 _LARGE = cluster.ScenarioConfig(functions=300, nodes=100, activations=100_000)
 
 
 @dataclass(frozen=True, slots=True)
 class Measure:
-    """A row of the table: what is measured on which pairs of which setting, the floor and the aim."""
+    """One row of the table: a metric, the scenario and pairs that it covers, the required value and the aim."""
 
     name: str
     setting: str
@@ -95,45 +95,46 @@ MEASURES = (
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Return the figures over ``10 * scale`` seeds (at least two)."""
+    """Return the figures for ``10 * scale`` seeds, but at least two."""
     seeds = SEEDS[: max(2, min(len(SEEDS), round(10 * scale)))]
-    said: dict[str, list[dict[str, Pairs]]] = {}
-    worlds: list[cluster.Scenario] = []
-    fitted: list[list[VictimFit]] = []
+    results: dict[str, list[dict[str, Pairs]]] = {}
+    small_scenarios: list[cluster.Scenario] = []
+    small_fits: list[list[VictimFit]] = []
     for name, setting in SETTINGS.items():
-        said[name] = []
+        results[name] = []
         for seed in seeds:
-            world = cluster.draw_scenario(seed, setting)
-            seen = observed(world)
-            said[name].append(methods(world, seen))
-            print(f"{time.strftime('%H:%M:%S')} {name}: world {seed}", file=sys.stderr, flush=True)
+            scenario = cluster.draw_scenario(seed, setting)
+            observations = observed(scenario)
+            results[name].append(methods(scenario, observations))
+            print(f"{time.strftime('%H:%M:%S')} {name}: seed {seed}", file=sys.stderr, flush=True)
             if name == "20 k":
-                worlds.append(world)
-                fitted.append(seen.fits)
+                small_scenarios.append(scenario)
+                small_fits.append(observations.fits)
     if scale >= 1:
-        said[LARGE] = [methods(cluster.draw_scenario(seed, _LARGE)) for seed in seeds[:2]]
-    figures = [summarize_measure(measure, said[measure.setting]) for measure in MEASURES if measure.setting in said]
+        results[LARGE] = [methods(cluster.draw_scenario(seed, _LARGE)) for seed in seeds[:2]]
+    figures = [
+        summarize_measure(measure, results[measure.setting]) for measure in MEASURES if measure.setting in results
+    ]
     return [
         *figures,
         *feedback.advice(seeds),
         feedback.following(seeds[:3]),
-        *dominant_resource.told(worlds, fitted),
-        _speed(),
+        *dominant_resource.told(small_scenarios, small_fits),
+        _measure_fit_time(),
     ]
 
 
-def summarize_measure(measure: Measure, worlds: Sequence[Mapping[str, Pairs]]) -> Figure:
-    """Return the means of *measure* over *worlds*; met where ours reaches the floor and the naive row does not do
-    better (Brier skill and others without a floor: naive alone)."""
+def summarize_measure(measure: Measure, results: Sequence[Mapping[str, Pairs]]) -> Figure:
+    """Average a measure over scenarios. The goal is to reach the threshold and match the naive estimate."""
     rows = {
-        name: [measure.metric(world[name], measure.select_pairs(world[name])) for world in worlds]
-        for name in worlds[0]
+        name: [measure.metric(result[name], measure.select_pairs(result[name])) for result in results]
+        for name in results[0]
     }
     means = {name: float(np.nanmean(values)) if np.isfinite(values).any() else 0.0 for name, values in rows.items()}
-    less = measure.less_is_better
-    worst = float(np.nanmax(rows["ours"]) if less else np.nanmin(rows["ours"]))
+    lower_is_better = measure.less_is_better
+    worst = float(np.nanmax(rows["ours"]) if lower_is_better else np.nanmin(rows["ours"]))
     value, naive = means["ours"], means["naive"]
-    met = value <= min(measure.threshold, naive) if less else value >= max(measure.threshold, naive)
+    met = value <= min(measure.threshold, naive) if lower_is_better else value >= max(measure.threshold, naive)
     low, high = np.nanpercentile(rows["ours"], [25, 75])
     return Figure(
         f"{measure.name}, {measure.setting}",
@@ -142,7 +143,7 @@ def summarize_measure(measure: Measure, worlds: Sequence[Mapping[str, Pairs]]) -
         naive,
         value / naive if naive else None,
         float((high - low) / value) if value else None,
-        f"{'<=' if less else '>='} {measure.threshold:.2f}, aim {measure.aim:.2f}",
+        f"{'<=' if lower_is_better else '>='} {measure.threshold:.2f}, aim {measure.aim:.2f}",
         met,
         beside={
             "aim": measure.aim,
@@ -152,40 +153,40 @@ def summarize_measure(measure: Measure, worlds: Sequence[Mapping[str, Pairs]]) -
     )
 
 
-def _speed() -> Figure:
-    """Return the seconds of a full fit of 60,000 activations of 40 functions, from records to the pair table."""
-    world = cluster.draw_scenario(SEEDS[0], SETTINGS["60 k"])
-    records = cluster.run(world)
-    taken = []
+def _measure_fit_time() -> Figure:
+    """Time a full fit of 60,000 activations of 40 functions, from records to the pair table."""
+    scenario = cluster.draw_scenario(SEEDS[0], SETTINGS["60 k"])
+    records = cluster.run(scenario)
+    durations = []
     for _ in range(3):
-        began = time.perf_counter()
-        pair_table(records, world.node_type, world.setting.functions, world.profile)
-        taken.append(time.perf_counter() - began)
-    seconds = float(np.median(taken))
+        started = time.perf_counter()
+        pair_table(records, scenario.node_type, scenario.setting.functions, scenario.profile)
+        durations.append(time.perf_counter() - started)
+    seconds = float(np.median(durations))
     note = f"{len(records.start)} activations"
     return Figure("full fit, two threads", seconds, "s", goal="<= 8, aim 5", met=seconds <= 8, note=note)
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Print the whole table, part by part as it comes; exit 1 where a figure missed its floor.
+    """Print each section as it finishes, and return 1 if any figure missed its goal.
 
-    Beside the simulated clusters: exposures and learning as a user runs it (time, memory, the fold), and what was
-    learned of the demo's recorded contention against what the recorder measured.
+    Besides accuracy, the sections cover the time and memory of learning, the exposure computation, and the slowdowns
+    learned from the demo's recording.
     """
     scale = float(arguments[0]) if arguments else 1.0
     machine = f"{platform.machine()}, {os.cpu_count()} CPUs, Python {platform.python_version()}"
     print(f"{machine}; seeds {SEEDS[0]} to {SEEDS[-1]}, scale {scale:g}")
     figures: list[Figure] = []
     for name, part in PARTS.items():
-        found = part(scale)
-        print("\n".join(["", f"## {name}", table(found), *short_of_aim(found)]), flush=True)
-        figures += found
-    missed = [each.name for each in figures if each.met is False]
-    print(f"\n{len(figures)} figures, {len(missed)} missed their floor{': ' if missed else ''}{'; '.join(missed)}")
+        section = part(scale)
+        print("\n".join(["", f"## {name}", table(section), *short_of_aim(section)]), flush=True)
+        figures += section
+    missed = [figure.name for figure in figures if figure.met is False]
+    print(f"\n{len(figures)} figures, {len(missed)} missed their goal{': ' if missed else ''}{'; '.join(missed)}")
     return 1 if missed else 0
 
 
-#: What the command prints, in order.
+#: The sections of the output, in order.
 PARTS: Mapping[str, Callable[[float], list[Figure]]] = {
     "simulated clusters": run,
     "learning through the store": incremental.run,

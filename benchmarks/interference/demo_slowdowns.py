@@ -1,8 +1,8 @@
-"""Learned against measured slowdowns of the demo's recording: real contention on a real machine.
+"""Compare the slowdowns learned from the demo's recording with those that the recorder measured directly.
 
-The recorder measured each ordered pair directly, alone against together within seconds. *naive* is the typical time
-beside over that without, *constant* the same slowdown for every pair, the best there is (their median). What is
-learned rests on the records of the same sessions and of others, three functions at a time and idle ones included.
+The recorder ran each ordered pair alone and together on a real machine, within seconds of each other. The model
+learns from the records of those and other sessions. The two baselines are the naive estimate and a constant
+slowdown, the median of all measurements.
 """
 
 import tempfile
@@ -22,50 +22,54 @@ from jobs.demo.run import run as learned
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Return how often the learned intervals hold what was measured, and how far the slowdowns are apart."""
+    """Return the coverage of the learned intervals and the mean error of the learned slowdowns."""
     recording = demo_recording.load(None)
     with tempfile.TemporaryDirectory() as home, replay(recording, Path(home)) as path:
         settings = config.load_settings(path)
-        found = [each for each in learned(recording, settings).findings if each.measured is not None]
-        obvious = _obvious(Store(settings.store.path))
-    inside, compared = covered(found)
-    least = int(stats.binom.ppf(0.01, compared, 0.9))
-    truth = np.log1p([_measured(each, "slowdown") for each in found])
-    ours = np.log1p([each.evidence.slowdown for each in found])
-    naive = np.log1p([obvious[each.evidence.victim, each.evidence.aggressor] for each in found])
-    apart = {name: float(np.mean(np.abs(truth - told))) for name, told in (("ours", ours), ("naive", naive))}
+        findings = [finding for finding in run_demo(recording, settings).findings if finding.measured is not None]
+        naive_slowdowns = _naive_slowdowns(Store(settings.store.path))
+    inside, compared = covered(findings)
+    required = int(stats.binom.ppf(0.01, compared, 0.9))
+    truth = np.log1p([_measured(finding, "slowdown") for finding in findings])
+    ours = np.log1p([finding.evidence.slowdown for finding in findings])
+    naive = np.log1p([naive_slowdowns[finding.evidence.victim, finding.evidence.aggressor] for finding in findings])
+    errors = {
+        name: float(np.mean(np.abs(truth - estimates))) for name, estimates in (("ours", ours), ("naive", naive))
+    }
     constant = float(np.mean(np.abs(truth - np.median(truth))))
-    strict = sum(each.evidence.low <= _measured(each, "slowdown") <= each.evidence.high for each in found)
+    strict = sum(
+        finding.evidence.low <= _measured(finding, "slowdown") <= finding.evidence.high for finding in findings
+    )
     return [
         Figure(
-            "demo: slowdowns within their 90 % intervals of the measured",
+            "demo: measured slowdowns covered by the 90 % intervals",
             inside / compared,
             "",
-            goal=f">= {least} of {compared} (1 % quantile at .90)",
-            met=inside >= least,
-            note=f"{inside} of {compared}; {strict} with the measurement taken as exact",
+            goal=f">= {required} of {compared} (1 % quantile at .90)",
+            met=inside >= required,
+            note=f"{inside} of {compared}; {strict} if the measurements are treated as exact",
         ),
         Figure(
-            "demo: mean distance of log(1 + slowdown) to the measured",
-            apart["ours"],
+            "demo: mean absolute error of log(1 + slowdown)",
+            errors["ours"],
             "",
             constant,
-            apart["ours"] / constant,
+            errors["ours"] / constant,
             goal="< constant and naive",
-            met=apart["ours"] < min(constant, apart["naive"]),
-            note=f"naive {apart['naive']:.3f}, constant {constant:.3f}",
+            met=errors["ours"] < min(constant, errors["naive"]),
+            note=f"naive {errors['naive']:.3f}, constant {constant:.3f}",
         ),
     ]
 
 
-def _measured(each: Finding, name: str) -> float:
-    """Return what was measured; a function that runs faster beside another is not slowed down."""
-    assert each.measured is not None
-    return max(0.0, float(each.measured[name]))
+def _measured(finding: Finding, name: str) -> float:
+    """Return a measured value, counting a speed-up as no slowdown."""
+    assert finding.measured is not None
+    return max(0.0, float(finding.measured[name]))
 
 
-def _obvious(store: Store) -> dict[tuple[str, str], float]:
-    """Return the slowdown of the obvious comparison of each pair."""
+def _naive_slowdowns(store: Store) -> dict[tuple[str, str], float]:
+    """Return the naive estimate of each pair."""
     model = store.read(lambda con: models.get_active_model(con, CLUSTER))
     assert model is not None
     rows = store.read(lambda con: models.read_table(con, model, "comparisons")).to_pylist()

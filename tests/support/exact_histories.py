@@ -1,4 +1,4 @@
-"""Histories of a few functions on some nodes, worked out run by run: what slows what, and by how much, is known."""
+"""Histories of a few functions whose slowdowns are computed exactly, one activation at a time."""
 
 import numpy as np
 
@@ -8,19 +8,19 @@ from benchmarks.simulation.design_matrices import designs
 NODES, SPAN_S = 4, 2 * 86400.0
 
 
-def sequential_activations(draw, took, pause):
-    """Return starts and ends of runs on one node, each after the one before and a *pause*; *took* gives each time."""
-    many = int(2 * SPAN_S / sum(pause))
-    took, pauses = took(many), draw.uniform(*pause, many)
-    start = np.cumsum(pauses + np.append(0.0, took[:-1]))
-    return start[start < SPAN_S], (start + took)[start < SPAN_S]
+def sequential_activations(rng, draw_durations, pause):
+    """Return the starts and ends of activations that follow each other with random pauses."""
+    count = int(2 * SPAN_S / sum(pause))
+    durations, pauses = draw_durations(count), rng.uniform(*pause, count)
+    start = np.cumsum(pauses + np.append(0.0, durations[:-1]))
+    return start[start < SPAN_S], (start + durations)[start < SPAN_S]
 
 
-def build_designs(runs):
-    """Return the designs of functions that ran so: *runs* are function, node, starts and ends."""
-    function = np.concatenate([np.full(len(start), f) for f, _, start, _ in runs])
-    node = np.concatenate([np.full(len(start), n) for _, n, start, _ in runs])
-    start, end = (np.concatenate([each[k] for each in runs]) for k in (2, 3))
+def build_designs(series):
+    """Return each function's design, given tuples of function, node, start times and end times."""
+    function = np.concatenate([np.full(len(start), f) for f, _, start, _ in series])
+    node = np.concatenate([np.full(len(start), n) for _, n, start, _ in series])
+    start, end = (np.concatenate([entry[k] for entry in series]) for k in (2, 3))
     order = np.argsort(start, kind="stable")
     zero = np.zeros(len(start))
     records = Records(
@@ -29,17 +29,23 @@ def build_designs(runs):
     return designs(records, np.zeros(NODES, np.int64), function.max() + 1)
 
 
-def slowed_durations(start, work, begun, ended, by):
-    """Return how long *work* takes that begins at *start* and makes progress at 1 / *by* while others run."""
-    found = np.empty(len(start))
-    for k, (now, left) in enumerate(zip(start, work, strict=True)):
-        other = np.searchsorted(ended, now, side="right")
-        while left > 1e-12:
-            inside = other < len(begun) and begun[other] <= now
-            until = ended[other] if inside else begun[other] if other < len(begun) else np.inf
-            step = min(until - now, left * (by if inside else 1.0))
-            left -= step / (by if inside else 1.0)
+def slowed_durations(start, work, aggressor_start, aggressor_end, factor):
+    """Return the durations of activations that advance at 1 / factor while an aggressor runs."""
+    durations = np.empty(len(start))
+    for k, (now, remaining) in enumerate(zip(start, work, strict=True)):
+        other = np.searchsorted(aggressor_end, now, side="right")
+        while remaining > 1e-12:
+            overlapping = other < len(aggressor_start) and aggressor_start[other] <= now
+            until = (
+                aggressor_end[other]
+                if overlapping
+                else aggressor_start[other]
+                if other < len(aggressor_start)
+                else np.inf
+            )
+            step = min(until - now, remaining * (factor if overlapping else 1.0))
+            remaining -= step / (factor if overlapping else 1.0)
             now += step
-            other += inside and now >= until
-        found[k] = now - start[k]
-    return found
+            other += overlapping and now >= until
+        durations[k] = now - start[k]
+    return durations

@@ -1,12 +1,12 @@
-"""Evidence of one victim made by hand: dense exposures and times in, a design out."""
+"""Build a victim's training data from dense arrays."""
 
 import numpy as np
 
 from featurestore.model.types import VictimDesign
 
 
-def make_design(execution, exposure, *, victim=0, start=None, cold=None, node=None, node_type=None, **more):
-    """Return the design of runs with *execution* [n] seconds and dense *exposure* [n, F]; one run a second."""
+def make_design(execution, exposure, *, victim=0, start=None, cold=None, node=None, node_type=None, **fields):
+    """Build a design from durations (n,) and exposures (n, F). By default, one activation starts per second."""
     execution, exposure = np.asarray(execution, float), np.asarray(exposure, float)
     n, functions = exposure.shape
     start = np.arange(n, dtype=float) if start is None else np.asarray(start, float)
@@ -24,17 +24,17 @@ def make_design(execution, exposure, *, victim=0, start=None, cold=None, node=No
         indptr=np.searchsorted(rows, np.arange(n + 1)),
         indices=columns.astype(np.int64),
         values=exposure[rows, columns],
-        **more,
+        **fields,
     )
 
 
 def slowdown_factor(exposure, slowdown):
-    """Return time over undisturbed time [n]: each neighbour slows the progress while it is there."""
+    """Return each activation's duration relative to its duration without interference."""
     exposure, slowdown = np.asarray(exposure, float), np.asarray(slowdown, float)
     return 1 + (exposure * slowdown / (1 + slowdown * np.maximum(0, 1 - exposure))).sum(axis=1)
 
 
-def random_exposures(draw, n, functions, share=0.3):
-    """Return random exposures [n, functions]: mostly none, else a part of the run or all of it."""
-    part = np.minimum(draw.uniform(0.1, 1.4, (n, functions)), 1.0)
-    return np.where(draw.random((n, functions)) < share, part, 0.0)
+def random_exposures(rng, n, functions, density=0.3):
+    """Return random exposures that are mostly zero, and otherwise cover part or all of an activation."""
+    exposure = np.minimum(rng.uniform(0.1, 1.4, (n, functions)), 1.0)
+    return np.where(rng.random((n, functions)) < density, exposure, 0.0)

@@ -1,4 +1,4 @@
-"""Compiled loops work where their machine code can be kept nowhere."""
+"""JIT kernels work without a writable cache directory."""
 
 import os
 import subprocess
@@ -7,17 +7,17 @@ import sys
 PROGRAM = """
 import sys
 import numba.core.caching as caching
-caching.CacheImpl._locator_classes = []  # as in a container whose file system and home cannot be written
+caching.CacheImpl._locator_classes = []  # Like a container with a read-only file system.
 import numpy as np
 from featurestore.features.exposure import sweep
-one = np.zeros(2, np.int32)
-found = sweep(one, np.array([0, 5]), np.array([10, 15]), np.arange(2, dtype=np.int32), functions=2)
-sys.stdout.write(repr(found.values.tolist()))
+node = np.zeros(2, np.int32)
+exposure = sweep(node, np.array([0, 5]), np.array([10, 15]), np.arange(2, dtype=np.int32), functions=2)
+sys.stdout.write(repr(exposure.values.tolist()))
 """
 
 
-def test_a_cache_that_cannot_be_written_is_no_error(repository):
-    done = subprocess.run(
+def test_kernels_run_without_a_writable_cache(repository):
+    process = subprocess.run(
         [sys.executable, "-c", PROGRAM],
         cwd=repository,
         env=os.environ | {"PYTHONDONTWRITEBYTECODE": "1"},
@@ -25,4 +25,4 @@ def test_a_cache_that_cannot_be_written_is_no_error(repository):
         text=True,
         check=False,
     )
-    assert (done.returncode, done.stdout) == (0, "[0.5, 0.5]"), done.stderr
+    assert (process.returncode, process.stdout) == (0, "[0.5, 0.5]"), process.stderr

@@ -1,4 +1,4 @@
-"""Blocks packed as bytes: a mapping like the one that was packed, whatever part a victim lies in."""
+"""Serialised statistics behave like the mapping from which they were packed."""
 
 import numpy as np
 import pytest
@@ -6,12 +6,12 @@ import pytest
 from featurestore.model.incremental.checkpoint import VICTIMS_PER_PART, PackedStats, PartitionStats, apply_partitions
 from featurestore.model.incremental.statistics import SufficientStats
 
-#: More than fill one part.
+#: More victims than fit in one part.
 VICTIMS = range(3, 3 + VICTIMS_PER_PART + 10)
 
 
-def block(number):
-    """Sums of one node type and one aggressor, whose numbers tell the victim."""
+def make_stats(number):
+    """Return statistics for one node type and one aggressor, with values that identify the victim."""
     size = np.arange(9.0).reshape(3, 3)
     return SufficientStats(
         types=np.array([0]),
@@ -26,44 +26,44 @@ def block(number):
 
 
 @pytest.fixture(scope="module")
-def given():
-    return {victim: block(victim) for victim in VICTIMS}
+def original():
+    return {victim: make_stats(victim) for victim in VICTIMS}
 
 
 @pytest.fixture(scope="module")
-def packed(given):
-    return PackedStats.pack(given)
+def packed(original):
+    return PackedStats.pack(original)
 
 
-def same(one, other):
+def are_equal(first, second):
     arrays = ("types", "columns", "gram", "pull", "met", "overlaps", "activations")
-    return one.rows == other.rows and all(np.array_equal(getattr(one, a), getattr(other, a)) for a in arrays)
+    return first.rows == second.rows and all(np.array_equal(getattr(first, a), getattr(second, a)) for a in arrays)
 
 
-def test_all_victims_are_there_in_their_order(packed):
+def test_victims_are_listed_in_order(packed):
     assert len(packed.parts) == 2
     assert list(packed) == list(VICTIMS)
     assert len(packed) == len(VICTIMS)
     assert not PackedStats([])
 
 
-def test_each_victim_has_its_own_block(packed, given):
-    assert all(same(found, given[victim]) for victim, found in packed.items())
+def test_every_victim_round_trips(packed, original):
+    assert all(are_equal(stats, original[victim]) for victim, stats in packed.items())
     for victim in (VICTIMS[0], VICTIMS[VICTIMS_PER_PART], VICTIMS[-1]):
-        assert same(packed[victim], given[victim])
+        assert are_equal(packed[victim], original[victim])
 
 
-def test_who_is_not_there_is_not_found(packed):
+def test_missing_victim_raises_key_error(packed):
     assert 2 not in packed
     with pytest.raises(KeyError):
         packed[2]
 
 
-def test_what_is_packed_is_folded_like_what_is_not(packed, given):
-    """A day of one victim, onto the state of all: the other victims stay as they are."""
-    day = PartitionStats(0, 1, 5.0, {VICTIMS[1]: block(VICTIMS[1])})
-    one, other = apply_partitions(packed, [day], 40_000.0), apply_partitions(given, [day], 40_000.0)
-    assert one.keys() == other.keys()
-    assert all(same(one[victim], other[victim]) for victim in one)
-    assert same(one[VICTIMS[0]], given[VICTIMS[0]])
-    assert one[VICTIMS[1]].rows == 2 * VICTIMS[1]
+def test_packed_and_unpacked_statistics_update_identically(packed, original):
+    """A partition with one victim leaves the other victims unchanged."""
+    day = PartitionStats(0, 1, 5.0, {VICTIMS[1]: make_stats(VICTIMS[1])})
+    first, second = apply_partitions(packed, [day], 40_000.0), apply_partitions(original, [day], 40_000.0)
+    assert first.keys() == second.keys()
+    assert all(are_equal(first[victim], second[victim]) for victim in first)
+    assert are_equal(first[VICTIMS[0]], original[VICTIMS[0]])
+    assert first[VICTIMS[1]].rows == 2 * VICTIMS[1]

@@ -1,4 +1,4 @@
-"""The joint estimator: cases with a known answer, a brute-force fit, and what must not change an estimate."""
+"""Fitting one victim: cases with a known answer, invariances, and degenerate data."""
 
 from dataclasses import replace
 
@@ -22,61 +22,59 @@ def ones(n):
     return columns_of(np.ones((n, 1)))[0]
 
 
-def test_times_without_noise_give_the_slowdowns_that_made_them():
-    draw = np.random.default_rng(1)
-    exposure = random_exposures(draw, 600, 4)
+def test_noise_free_durations_recover_slowdowns_and_baselines():
+    rng = np.random.default_rng(1)
+    exposure = random_exposures(rng, 600, 4)
     truth = np.array([0.0, 0.25, 0.8, 0.1])
     node_type = np.arange(600) % 2
     base = np.where(node_type == 1, 3.0, 2.0)
     cold = np.arange(600) % 10 == 0
     times = base * slowdown_factor(exposure, truth) * np.where(cold, 1.08, 1.0)
-    found = fit_victim(make_design(times, exposure, node_type=node_type, node=np.arange(600) % 4, cold=cold))
-    assert found.reason == ""
-    np.testing.assert_allclose(found.slowdown, truth, atol=2e-3)
-    assert found.base[0] == pytest.approx(2.0, rel=5e-3)
-    assert found.base[1] == pytest.approx(3.0, rel=5e-3)
+    fit = fit_victim(make_design(times, exposure, node_type=node_type, node=np.arange(600) % 4, cold=cold))
+    assert fit.reason == ""
+    np.testing.assert_allclose(fit.slowdown, truth, atol=2e-3)
+    assert fit.base[0] == pytest.approx(2.0, rel=5e-3)
+    assert fit.base[1] == pytest.approx(3.0, rel=5e-3)
 
 
-def test_a_neighbour_that_halves_the_speed_for_half_the_run_adds_a_third():
-    # work w = D/2 at full speed + D/2 at half speed = 3/4 D, so D = 4/3 w, and always beside it D = 2 w
+def test_exposure_correction_matches_a_worked_case():
+    # Half of the duration D runs at half speed, so the work is 3/4 D. With full exposure it is D / 2.
     exposure = np.array([[0.0], [0.5], [1.0]] * 400)
     times = np.array([3.0, 4.0, 6.0] * 400)
-    found = fit_victim(make_design(times, exposure))
-    assert found.slowdown[0] == pytest.approx(1.0, abs=5e-3)
+    fit = fit_victim(make_design(times, exposure))
+    assert fit.slowdown[0] == pytest.approx(1.0, abs=5e-3)
 
 
-def test_without_the_stretch_correction_time_grows_by_the_exposure():
+def test_duration_is_linear_in_exposure_without_the_correction():
     exposure = np.array([[0.0], [0.5], [1.0]] * 40)
-    found = fit_victim(
-        make_design(2.0 * (1 + 0.6 * exposure[:, 0]), exposure), options=EstimatorOptions(stretch=False)
-    )
-    assert found.slowdown[0] == pytest.approx(0.6, abs=5e-3)
+    fit = fit_victim(make_design(2.0 * (1 + 0.6 * exposure[:, 0]), exposure), options=EstimatorOptions(stretch=False))
+    assert fit.slowdown[0] == pytest.approx(0.6, abs=5e-3)
 
 
 def test_effective_overlaps_are_sums_of_exposures():
-    effective, met = count_overlaps(make_design([1.0, 1.0, 1.0], [[0.5, 0.0], [0.2, 1.0], [0.0, 0.0]]))
+    effective, activations = count_overlaps(make_design([1.0, 1.0, 1.0], [[0.5, 0.0], [0.2, 1.0], [0.0, 0.0]]))
     np.testing.assert_allclose(effective, [0.7, 1.0])
-    np.testing.assert_array_equal(met, [2, 1])
+    np.testing.assert_array_equal(activations, [2, 1])
 
 
-def test_a_bystander_of_the_culprit_is_not_blamed():
-    """A function that is mostly there when the culprit is: its mean time beside is high, its own effect is none."""
-    draw = np.random.default_rng(2)
-    culprit = np.where(draw.random(1500) < 0.35, 1.0, 0.0)
-    bystander = np.where(draw.random(1500) < 0.15 + 0.6 * culprit, 1.0, 0.0)
-    exposure = np.stack([culprit, bystander], axis=1)
-    times = slowdown_factor(exposure, [0.8, 0.0]) * np.exp(draw.normal(0, 0.2, 1500))
-    beside_it = times[bystander > 0].mean() / times[bystander == 0].mean()
-    assert beside_it > 1.25, "the obvious statistic is fooled"
-    found = fit_victim(make_design(times, exposure))
-    assert abs(found.slowdown[1]) < 3 * found.se[1] < 0.15
-    assert found.slowdown[0] == pytest.approx(0.8, abs=3 * found.se[0])
+def test_bystander_is_not_blamed():
+    """The bystander usually runs with the aggressor but has no effect of its own."""
+    rng = np.random.default_rng(2)
+    aggressor = np.where(rng.random(1500) < 0.35, 1.0, 0.0)
+    bystander = np.where(rng.random(1500) < 0.15 + 0.6 * aggressor, 1.0, 0.0)
+    exposure = np.stack([aggressor, bystander], axis=1)
+    times = slowdown_factor(exposure, [0.8, 0.0]) * np.exp(rng.normal(0, 0.2, 1500))
+    naive_ratio = times[bystander > 0].mean() / times[bystander == 0].mean()
+    assert naive_ratio > 1.25, "the naive estimate should blame the bystander"
+    fit = fit_victim(make_design(times, exposure))
+    assert abs(fit.slowdown[1]) < 3 * fit.se[1] < 0.15
+    assert fit.slowdown[0] == pytest.approx(0.8, abs=3 * fit.se[0])
 
 
 def test_the_same_as_minimising_the_robust_loss_by_brute_force():
-    draw = np.random.default_rng(3)
-    exposure = random_exposures(draw, 200, 2)
-    y = np.log(slowdown_factor(exposure, [0.5, 0.1])) + draw.normal(0, 0.2, 200)
+    rng = np.random.default_rng(3)
+    exposure = random_exposures(rng, 200, 2)
+    y = np.log(slowdown_factor(exposure, [0.5, 0.1])) + rng.normal(0, 0.2, 200)
     y[::20] += 1.5  # outliers
     options = EstimatorOptions(prior_sd=1e3, tolerance=1e-8, iterations=200)
     problem = Problem(y, ones(200), np.zeros(1, int), np.ones(1), exposure, np.arange(200) // 10, np.zeros(200, int))
@@ -95,9 +93,9 @@ def test_the_same_as_minimising_the_robust_loss_by_brute_force():
 
 def test_errors_are_those_of_the_textbook_where_the_model_is_linear():
     """Small slowdowns, normal noise: the variance is sigma^2 (X'X)^-1 up to the robustness' few per cent."""
-    draw = np.random.default_rng(4)
-    exposure = (draw.random((4000, 2)) < 0.3).astype(float)
-    y = np.log(slowdown_factor(exposure, [0.02, 0.0])) + draw.normal(0, 0.3, 4000)
+    rng = np.random.default_rng(4)
+    exposure = (rng.random((4000, 2)) < 0.3).astype(float)
+    y = np.log(slowdown_factor(exposure, [0.02, 0.0])) + rng.normal(0, 0.3, 4000)
     problem = Problem(
         y, ones(4000), np.zeros(1, int), np.ones(1), exposure, np.arange(4000) // 20, np.zeros(4000, int)
     )
@@ -109,10 +107,10 @@ def test_errors_are_those_of_the_textbook_where_the_model_is_linear():
 
 
 def test_errors_that_come_in_clusters_are_wider():
-    draw = np.random.default_rng(5)
+    rng = np.random.default_rng(5)
     cluster = np.arange(2000) // 20
-    together = (draw.random(100) < 0.4).astype(float)[cluster]  # the neighbour stays for a whole cluster
-    y = draw.normal(0, 0.1, 2000) + draw.normal(0, 0.2, 100)[cluster]
+    together = (rng.random(100) < 0.4).astype(float)[cluster]  # the neighbour stays for a whole cluster
+    y = rng.normal(0, 0.1, 2000) + rng.normal(0, 0.2, 100)[cluster]
     problem = Problem(y, ones(2000), np.zeros(1, int), np.ones(1), together[:, None], cluster, np.zeros(2000, int))
     found = fit(problem, EstimatorOptions(huber=10.0))
     # design effect of equicorrelated errors: 1 + (20 - 1) * .04 / .05
@@ -121,12 +119,12 @@ def test_errors_that_come_in_clusters_are_wider():
 
 def test_many_rows_are_fitted_as_few_are():
     """From where some of the rows lead to the steps go on until nothing moves: the estimate is that of all."""
-    draw = np.random.default_rng(6)
+    rng = np.random.default_rng(6)
     n = 9_000
-    exposure = random_exposures(draw, n, 5)
+    exposure = random_exposures(rng, n, 5)
     truth = np.array([0.3, 0.0, 0.6, 0.1, 0.0])
-    cold, node = draw.random(n) < 0.1, draw.integers(0, 3, n)
-    noise = draw.normal(0, 0.2, n) * np.where(cold, 1.5, 1.0)
+    cold, node = rng.random(n) < 0.1, rng.integers(0, 3, n)
+    noise = rng.normal(0, 0.2, n) * np.where(cold, 1.5, 1.0)
     y = np.log(slowdown_factor(exposure, truth)) + 0.1 * (node == 2) + noise
     y[::30] += 1.0
     columns = columns_of(np.column_stack([np.ones(n), node == 1, node == 2]))[0]
@@ -142,65 +140,67 @@ def test_many_rows_are_fitted_as_few_are():
 
 @settings(max_examples=15, deadline=None)
 @given(st.integers(0, 10_000))
-def test_the_order_of_rows_changes_nothing(seed):
-    draw = np.random.default_rng(seed)
-    exposure = random_exposures(draw, 300, 3)
-    times = slowdown_factor(exposure, [0.3, 0.0, 0.6]) * np.exp(draw.normal(0, 0.2, 300))
-    start, node = np.sort(draw.uniform(0, 1e5, 300)), draw.integers(0, 3, 300)
-    shuffled = draw.permutation(300)
-    one = fit_victim(make_design(times, exposure, start=start, node=node))
-    two = fit_victim(make_design(times[shuffled], exposure[shuffled], start=start[shuffled], node=node[shuffled]))
-    np.testing.assert_allclose(one.slowdown, two.slowdown, atol=1e-6)
-    np.testing.assert_allclose(one.se, two.se, atol=1e-6)
+def test_row_order_does_not_matter(seed):
+    rng = np.random.default_rng(seed)
+    exposure = random_exposures(rng, 300, 3)
+    times = slowdown_factor(exposure, [0.3, 0.0, 0.6]) * np.exp(rng.normal(0, 0.2, 300))
+    start, node = np.sort(rng.uniform(0, 1e5, 300)), rng.integers(0, 3, 300)
+    shuffled = rng.permutation(300)
+    ordered_fit = fit_victim(make_design(times, exposure, start=start, node=node))
+    shuffled_fit = fit_victim(
+        make_design(times[shuffled], exposure[shuffled], start=start[shuffled], node=node[shuffled])
+    )
+    np.testing.assert_allclose(ordered_fit.slowdown, shuffled_fit.slowdown, atol=1e-6)
+    np.testing.assert_allclose(ordered_fit.se, shuffled_fit.se, atol=1e-6)
 
 
 @pytest.mark.parametrize("seed", range(15))
-def test_a_function_that_does_nothing_moves_no_other_estimate(seed):
-    draw = np.random.default_rng(seed)
-    exposure = random_exposures(draw, 600, 3)
-    times = slowdown_factor(exposure, [0.3, 0.0, 0.6]) * np.exp(draw.normal(0, 0.2, 600))
-    more = np.column_stack([exposure, random_exposures(draw, 600, 1)])
-    one, two = fit_victim(make_design(times, exposure)), fit_victim(make_design(times, more))
-    assert np.all(np.abs(one.slowdown - two.slowdown[:3]) < one.se)
-    elsewhere = fit_victim(make_design(times, np.column_stack([exposure, np.zeros(600)])))
-    np.testing.assert_allclose(elsewhere.slowdown[:3], one.slowdown, atol=1e-9)
+def test_harmless_function_does_not_change_other_estimates(seed):
+    rng = np.random.default_rng(seed)
+    exposure = random_exposures(rng, 600, 3)
+    times = slowdown_factor(exposure, [0.3, 0.0, 0.6]) * np.exp(rng.normal(0, 0.2, 600))
+    extended = np.column_stack([exposure, random_exposures(rng, 600, 1)])
+    original, with_co_runner = fit_victim(make_design(times, exposure)), fit_victim(make_design(times, extended))
+    assert np.all(np.abs(original.slowdown - with_co_runner.slowdown[:3]) < original.se)
+    with_absent_function = fit_victim(make_design(times, np.column_stack([exposure, np.zeros(600)])))
+    np.testing.assert_allclose(with_absent_function.slowdown[:3], original.slowdown, atol=1e-9)
 
 
-def test_a_neighbour_that_slows_from_other_nodes_too_shows_in_its_placebo():
-    """A shared backend: the victim is slow whenever the neighbour runs anywhere, no more so on the same node."""
-    draw = np.random.default_rng(6)
+def test_shared_backend_shows_in_the_placebo():
+    """With a shared backend, the victim is slow whenever the other function runs on any node."""
+    rng = np.random.default_rng(6)
     n = 3000
-    start = np.sort(draw.uniform(0, 30_000, n))
-    node = draw.integers(0, 4, n)
-    busy = draw.random(1000) < 0.4  # the neighbour runs for 30 s at a time, on one of the nodes
-    place = draw.integers(0, 4, 1000)
-    spell = (start / 30).astype(int)
-    anywhere = busy[spell] & (start % 30 < 29)
-    exposure = (anywhere & (place[spell] == node)).astype(float)[:, None]
-    execution = 0.5 * np.where(anywhere, 1.4, 1.0) * np.exp(draw.normal(0, 0.15, n))
-    everywhere = concurrency.build_integrals(
+    start = np.sort(rng.uniform(0, 30_000, n))
+    node = rng.integers(0, 4, n)
+    busy = rng.random(1000) < 0.4  # The other function runs for 30 s at a time on one of the nodes.
+    busy_node = rng.integers(0, 4, 1000)
+    period = (start / 30).astype(int)
+    anywhere = busy[period] & (start % 30 < 29)
+    exposure = (anywhere & (busy_node[period] == node)).astype(float)[:, None]
+    execution = 0.5 * np.where(anywhere, 1.4, 1.0) * np.exp(rng.normal(0, 0.15, n))
+    cluster = concurrency.build_integrals(
         np.concatenate([np.zeros(busy.sum(), int), np.ones(n, int)]),
         np.concatenate([np.flatnonzero(busy) * 30.0, start]),
         np.concatenate([np.flatnonzero(busy) * 30.0 + 30, start + execution]),
         2,
     )
-    given_design = make_design(execution, np.column_stack([exposure, np.zeros(n)]), victim=1, start=start, node=node)
-    blind = fit_victim(given_design)
-    found = fit_victim(add_cluster_concurrency(given_design, everywhere))
-    assert blind.slowdown[0] > 0.15, "without the placebo the neighbour is blamed"
-    assert np.isnan(blind.placebo[0])
-    assert found.placebo[0] > 5 * found.placebo_se[0]
-    assert abs(found.slowdown[0]) < 0.05
+    design = make_design(execution, np.column_stack([exposure, np.zeros(n)]), victim=1, start=start, node=node)
+    without_placebo = fit_victim(design)
+    fit = fit_victim(add_cluster_concurrency(design, cluster))
+    assert without_placebo.slowdown[0] > 0.15, "without the placebo, the co-runner should be blamed"
+    assert np.isnan(without_placebo.placebo[0])
+    assert fit.placebo[0] > 5 * fit.placebo_se[0]
+    assert abs(fit.slowdown[0]) < 0.05
 
 
-def test_throttling_by_the_own_quota_is_not_the_neighbours():
-    draw = np.random.default_rng(7)
-    throttled = draw.uniform(0, 1, 2000)
-    exposure = (draw.random((2000, 1)) < 0.2 + 0.6 * throttled[:, None]).astype(float)
-    times = (1 + throttled) * np.exp(draw.normal(0, 0.1, 2000))
-    told = fit_victim(make_design(times, exposure, throttled=throttled))
+def test_throttling_is_not_blamed_on_co_runners():
+    rng = np.random.default_rng(7)
+    throttled = rng.uniform(0, 1, 2000)
+    exposure = (rng.random((2000, 1)) < 0.2 + 0.6 * throttled[:, None]).astype(float)
+    times = (1 + throttled) * np.exp(rng.normal(0, 0.1, 2000))
+    with_throttling = fit_victim(make_design(times, exposure, throttled=throttled))
     assert fit_victim(make_design(times, exposure)).slowdown[0] > 0.1
-    assert told.slowdown[0] < 0.05
+    assert with_throttling.slowdown[0] < 0.05
 
 
 NOISE = np.exp(np.random.default_rng(8).normal(0, 0.2, 200))
@@ -209,69 +209,69 @@ HALF = (np.arange(200) % 2 == 0).astype(float)[:, None]
 
 
 @pytest.mark.parametrize(
-    ("what", "given_design", "reason"),
+    ("case", "design", "reason"),
     [
         ("an empty window", make_design([], np.zeros((0, 2))), "too few activations"),
         ("one run", make_design([1.0], [[1.0]]), "too few activations"),
-        ("one function, never beside itself", make_design(NOISE, np.zeros((200, 1))), "never ran beside another"),
+        ("no overlaps", make_design(NOISE, np.zeros((200, 1))), "never ran beside another"),
         ("a constant duration", make_design(np.full(200, 0.25), HALF), "constant duration"),
         ("durations of 0 ms", make_design(np.zeros(200), HALF), "constant duration"),
-        ("no execution that is known", make_design(np.full(200, np.nan), HALF), "too few activations"),
+        ("unknown durations", make_design(np.full(200, np.nan), HALF), "too few activations"),
         ("negative executions", make_design(np.full(200, -1.0), HALF), "too few activations"),
     ],
 )
-def test_hopeless_evidence_says_why_and_estimates_nothing(what, given_design, reason):
+def test_insufficient_data_gives_a_reason_and_no_estimates(case, design, reason):
     with warnings_as_errors():
-        found = fit_victim(given_design)
-    assert found.reason == reason, what
-    assert np.isnan(found.slowdown).all()
-    assert np.isnan(found.se).all()
+        fit = fit_victim(design)
+    assert fit.reason == reason, case
+    assert np.isnan(fit.slowdown).all()
+    assert np.isnan(fit.se).all()
 
 
 @pytest.mark.parametrize(
-    ("what", "given_design"),
+    ("case", "design"),
     [
-        ("no solo run: base and slowdown cannot be told apart", make_design(NOISE, ALWAYS)),
-        ("two neighbours that are always there together", make_design(NOISE, np.hstack([HALF, HALF]))),
-        ("more neighbours than runs", make_design(NOISE[:30], np.tile(np.eye(30), 2)[:, :60] + 0.1)),
+        ("the victim never runs alone", make_design(NOISE, ALWAYS)),
+        ("two co-runners always run together", make_design(NOISE, np.hstack([HALF, HALF]))),
+        ("more co-runners than activations", make_design(NOISE[:30], np.tile(np.eye(30), 2)[:, :60] + 0.1)),
     ],
 )
-def test_what_cannot_be_told_apart_has_no_sure_estimate(what, given_design):
+def test_unidentifiable_slowdowns_have_no_precise_estimate(case, design):
     with warnings_as_errors():
-        found = fit_victim(given_design)
-    unsure = np.isnan(found.slowdown) | (found.se > 0.2)
-    assert unsure.all(), (what, found.slowdown, found.se)
+        fit = fit_victim(design)
+    unsure = np.isnan(fit.slowdown) | (fit.se > 0.2)
+    assert unsure.all(), (case, fit.slowdown, fit.se)
 
 
 @pytest.mark.parametrize(
-    ("what", "changes"),
+    ("case", "changes"),
     [
         ("one node", {"node": np.zeros(200, int)}),
         ("all runs cold", {"cold": np.ones(200, bool)}),
         ("throttling never known", {"throttled": np.full(200, np.nan)}),
         ("throttling that never varies", {"throttled": np.zeros(200)}),
-        ("all at the same moment", {"start": np.zeros(200)}),
+        ("identical start times", {"start": np.zeros(200)}),
         ("several durations of 0 ms", {}),
     ],
 )
-def test_odd_evidence_is_fitted_without_a_warning(what, changes):
+def test_degenerate_data_is_fitted_without_warnings(case, changes):
     times = NOISE * np.where(HALF[:, 0] > 0, 1.5, 1.0)
-    if "0 ms" in what:
+    if "0 ms" in case:
         times = np.where(np.arange(200) % 40 == 7, 0.0, times)
     with warnings_as_errors():
-        found = fit_victim(make_design(times, HALF, **({"node": np.arange(200) // 2 % 2} | changes)))
-    assert found.reason == "", what
-    assert found.slowdown[0] == pytest.approx(0.5, abs=3.5 * found.se[0]), what
-    assert 0 < found.se[0] < 0.2, what
+        fit = fit_victim(make_design(times, HALF, **({"node": np.arange(200) // 2 % 2} | changes)))
+    assert fit.reason == "", case
+    assert fit.slowdown[0] == pytest.approx(0.5, abs=3.5 * fit.se[0]), case
+    assert 0 < fit.se[0] < 0.2, case
 
 
-def test_too_many_rows_are_thinned_evenly():
-    draw = np.random.default_rng(9)
-    exposure = random_exposures(draw, 5000, 2)
-    times = slowdown_factor(exposure, [0.4, 0.0]) * np.exp(draw.normal(0, 0.2, 5000))
-    whole = make_design(times, exposure)
-    found = fit_victim(whole, options=replace(EstimatorOptions(), max_rows=1000))
-    assert found.rows == 5000  # so many are told of, beside how many of them met whom
-    assert found.se[0] > 1.5 * fit_victim(whole).se[0]  # sqrt(5) times, where rows are all that there is
-    assert found.effective_overlaps[0] == pytest.approx(exposure[:, 0].sum())
-    assert found.slowdown[0] == pytest.approx(0.4, abs=4 * found.se[0])
+def test_rows_beyond_the_limit_are_subsampled():
+    rng = np.random.default_rng(9)
+    exposure = random_exposures(rng, 5000, 2)
+    times = slowdown_factor(exposure, [0.4, 0.0]) * np.exp(rng.normal(0, 0.2, 5000))
+    design = make_design(times, exposure)
+    fit = fit_victim(design, options=replace(EstimatorOptions(), max_rows=1000))
+    assert fit.rows == 5000  # The row count refers to the data before subsampling.
+    assert fit.se[0] > 1.5 * fit_victim(design).se[0]  # The expected ratio is sqrt(5).
+    assert fit.effective_overlaps[0] == pytest.approx(exposure[:, 0].sum())
+    assert fit.slowdown[0] == pytest.approx(0.4, abs=4 * fit.se[0])
