@@ -123,10 +123,10 @@ def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> Li
         point,
         victim=int(functions[point.victim]),
         types=types[point.types][kinds],
-        base=point.base[kinds],
+        log_baselines=point.log_baselines[kinds],
         columns=functions[point.columns[at]],
         slowdown=point.slowdown[at],
-        widening=point.widening[at],
+        se_factors=point.se_factors[at],
     )
 
 
@@ -245,7 +245,9 @@ class _ShardAccumulator:
         for day, head in enumerate(self.partitions):
             step = replace(head, stats=unpack_stats(share.get(day, ())))
             kernels = {
-                victim: SufficientStats(kernels=own.kernels) for victim, own in step.stats.items() if own.kernels
+                victim: SufficientStats(os_kernels=own.os_kernels)
+                for victim, own in step.stats.items()
+                if own.os_kernels
             }
             named.append(replace(step, stats=kernels))
             if day < self.n_committed:
@@ -303,8 +305,8 @@ def _find_victims_on_retired_kernels(days: Sequence[PartitionStats]) -> set[int]
     found: set[int] = set()
     for day in days:
         for victim, own in day.stats.items():
-            if own.kernels:
-                under.setdefault(victim, set()).update(own.kernels)
+            if own.os_kernels:
+                under.setdefault(victim, set()).update(own.os_kernels)
         if day.running_kernels:
             found |= {victim for victim, kernels in under.items() if not kernels.issubset(day.running_kernels)}
     return found

@@ -24,7 +24,7 @@ from featurestore.model.incremental.statistics import LinearizationPoint, Suffic
 from featurestore.model.incremental.summarize import MIN_PARTITION_OVERLAP, count_unknown_node_types
 from featurestore.model.incremental.summarize import summarize_partition as reduce
 from featurestore.model.incremental.update import update_stats
-from featurestore.model.regression.victim import count_overlaps
+from featurestore.model.regression.slowdown_model import count_overlaps
 from featurestore.model.types import Bools, VictimDesign
 
 HOUR = 3_600_000_000

@@ -1,4 +1,8 @@
-"""The values that the interference estimator takes and gives (described at `featurestore.model.regression.victim`)."""
+"""The inputs, options and results of the interference model.
+
+Functions, nodes and node types are identified by integer codes. Times are in seconds, and slowdowns are fractions:
+0.25 means 25 % longer. In shapes, n is the number of activations and F the number of functions in the cluster.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
@@ -7,79 +11,118 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-Ids = NDArray[np.int32]
-Counts = NDArray[np.uint16]
-Floats = NDArray[np.float64]
-Singles = NDArray[np.float32]
-Ints = NDArray[np.int64]
-Bools = NDArray[np.bool_]
+from featurestore.array_types import Counts, Floats, Ints, Mask
 
-#: Where it is not known who was there when runs ended.
+#: Placeholder for unknown end counts, for kernels that cannot take None.
 NO_END_COUNTS: Counts = np.zeros(0, np.uint16)
 
-#: An estimate whose error is a larger share of what was believed beforehand tells little but that belief: where two
-#: functions always ran together, the error is .8 of it, and nothing is known.
-_SURE = 0.5
-#: But one that is so many errors away from no effect was not made by a belief, whatever its error.
-_SHOWN = 8.0
-#: A neighbour hardly makes a run shorter: one that is told to, by more than this share and so many errors, shows that
-#: the model does not hold for it, as of children that the victim starts and waits for.
-_HELPFUL, _SURELY = 0.1, 5.0
+#: An estimate mostly reflects the prior if its standard error exceeds this fraction of the prior's. For two
+#: aggressors that always run together, the fraction is about 0.8.
+_MAX_SE_FRACTION = 0.5
+#: An estimate this many standard errors above zero is informative regardless of its standard error.
+_CLEAR_EFFECT_SE = 8.0
+#: A speed-up is implausible if it exceeds both this fraction and this many standard errors.
+_MAX_SPEEDUP, _MAX_SPEEDUP_SE = 0.1, 5.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EstimatorOptions:
-    """What the estimator and the decision take as given; the defaults hold for any cluster."""
+    """Hyperparameters of the regression and of the pair classification. The defaults suit any cluster.
 
-    min_rows: int = 20  #: a victim with fewer successful activations is not fitted
-    max_rows: int = 200_000  #: more rows are thinned evenly: time and memory stay bounded, errors are tiny there
-    min_overlaps: float = 30.0  #: effective overlaps below which a pair's own evidence decides nothing
-    min_effect: float = 0.05  #: slowdown that counts as interference
-    false_discovery: float = 0.10  #: Benjamini-Hochberg level
-    placebo_level: float = 0.01  #: false-discovery rate at which an effect from other nodes counts as shown
-    interval: float = 0.90  #: mass of the stated interval
-    column_overlaps: float = 2.0  #: rarer co-runners share one column
-    max_columns: int = 400  #: the most overlapping co-runners have a column of their own
-    huber: float = 2.0  #: residuals beyond so many standard deviations are pulled in
-    prior_sd: float = 1.0  #: light ridge: standard deviation of a slowdown beforehand
-    stretch: bool = True  #: exposures corrected for the time that the slowdown itself adds
-    pseudo: float = 4.0  #: coefficients that a control group's variance beforehand is worth
-    common_sd: float = 0.015  #: standard deviation of an error that all slowdowns of one victim share
-    blocks: int = 24  #: time blocks of the clustered errors over the window
-    iterations: int = 25  #: Gauss-Newton steps at most
-    tolerance: float = 0.02  #: a step below this share of each standard error ends them
+    The field names are stored in checkpoints, so renaming one forces a full fit.
+
+    Attributes:
+        min_rows: A victim with fewer successful activations is not fitted.
+        max_rows: A victim with more activations is subsampled evenly, which bounds time and memory.
+        min_overlaps: Effective overlaps that a pair needs before its own data can decide its status.
+        min_effect: Smallest slowdown that counts as interference.
+        false_discovery: Benjamini-Hochberg level for interference.
+        placebo_level: False discovery rate of the placebo test.
+        interval: Probability mass of the reported interval.
+        column_overlaps: Co-runners with fewer effective overlaps share one pooled column.
+        max_columns: Maximum number of co-runners with their own column.
+        huber: Residuals beyond this many standard deviations are down-weighted.
+        prior_sd: Standard deviation of the weak normal prior on a slowdown.
+        stretch: Whether to apply the exposure correction; see `regression.slowdown_model`.
+        pseudo: Weight, in coefficients, of the prior guess of a random effect's variance.
+        common_sd: Standard deviation of an error that all slowdowns of one victim share.
+        blocks: Number of time blocks for cluster-robust errors.
+        iterations: Maximum number of IRLS iterations.
+        tolerance: The iterations stop when every step is below this fraction of its standard error.
+    """
+
+    min_rows: int = 20
+    max_rows: int = 200_000
+    min_overlaps: float = 30.0
+    min_effect: float = 0.05
+    false_discovery: float = 0.10
+    placebo_level: float = 0.01
+    interval: float = 0.90
+    column_overlaps: float = 2.0
+    max_columns: int = 400
+    huber: float = 2.0
+    prior_sd: float = 1.0
+    stretch: bool = True
+    pseudo: float = 4.0
+    common_sd: float = 0.015
+    blocks: int = 24
+    iterations: int = 25
+    tolerance: float = 0.02
 
 
-def is_informative(slowdown: Floats, se: Floats, options: EstimatorOptions) -> Bools:
-    """Return which estimates [n] say more than what was believed beforehand, by their standard errors *se* [n]."""
-    return np.asarray(se < np.maximum(_SURE * options.prior_sd, slowdown / _SHOWN), np.bool_)
+def is_informative(slowdown: Floats, se: Floats, options: EstimatorOptions) -> Mask:
+    """Return which estimates are determined by the data and not mostly by the prior."""
+    return np.asarray(se < np.maximum(_MAX_SE_FRACTION * options.prior_sd, slowdown / _CLEAR_EFFECT_SE), np.bool_)
 
 
-def is_implausible_speedup(estimate: Floats, error: Floats) -> Bools:
-    """Return which estimates [n] of log(1 + slowdown) with their *error* [n] no neighbour can have brought about."""
-    return np.asarray(estimate < -np.maximum(_HELPFUL, _SURELY * error), np.bool_)
+def is_implausible_speedup(estimate: Floats, error: Floats) -> Mask:
+    """Return which estimates of log(1 + slowdown) are too negative to be caused by a co-runner.
+
+    Such an estimate shows that the model does not apply, for example to a child that the victim starts and waits for.
+    """
+    return np.asarray(estimate < -np.maximum(_MAX_SPEEDUP, _MAX_SPEEDUP_SE * error), np.bool_)
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterConcurrency:
-    """How many activations ran in the whole cluster while each of n ran, on average (`concurrency.swept`): in all
-    *everywhere* [n], of the functions *columns* [c] (ascending) *beside* [n, c], single as a fit's columns are."""
+    """The mean number of activations that ran anywhere in the cluster during each of a victim's activations.
+
+    Attributes:
+        total: Mean over all functions together, shape (n,).
+        columns: Codes of the functions in `per_function`, ascending, shape (c,).
+        per_function: Mean for each of these functions, shape (n, c).
+    """
 
     total: Floats
     columns: Ints
-    per_function: Singles
+    per_function: NDArray[np.floating[Any]]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class VictimDesign:
-    """The evidence of one victim: n activations, F functions.
+    """The training data of one victim: its successful activations on known nodes.
 
-    *execution* [n] is duration minus initialisation, seconds; *start*, *end* [n] seconds UTC of the whole run;
-    *node*, *node_type* [n] codes; *indptr* [n + 1], *indices*, *values* the sparse exposure rows (CSR, columns
-    0..F-1; self-pairs count the others). *throttled*, *pressure* [n] in 0..1, NaN where not known. *version* [n]
-    codes of the action's version, image and limits, where several are given together. *around*, where it is known
-    already: what of the whole cluster's concurrency belongs to the rows. *ending*, as *values* are: how many of each
-    function ran right before the end; None: exposures are taken as if how long a run takes did not change them.
+    Exposures count all co-runners on the node, including failed ones. The exposure to the victim's own function
+    counts its other activations.
+
+    Attributes:
+        victim: Function code of the victim.
+        functions: Number of functions, F.
+        execution: Duration without initialisation, shape (n,).
+        start: Start time since the epoch, shape (n,).
+        end: End time since the epoch, shape (n,).
+        cold: Whether each activation was a cold start, shape (n,).
+        node: Node code, shape (n,).
+        node_type: Node type code, shape (n,).
+        indptr: Row offsets of the exposure matrix, which has shape (n, F) and CSR format.
+        indices: Function code of each stored exposure.
+        values: The stored exposures.
+        throttled: CPU throttling between 0 and 1, NaN where unknown, shape (n,).
+        pressure: Memory pressure between 0 and 1, NaN where unknown, shape (n,).
+        version: Code of the version, image and limits, shape (n,). None if there is only one.
+        around: Cluster-wide concurrency. Without it there is no placebo test.
+        ending: For each stored exposure, the number of the function's activations that were running just before the
+            activation ended. Without it there is no end-of-run correction.
     """
 
     victim: int
@@ -87,7 +130,7 @@ class VictimDesign:
     execution: Floats
     start: Floats
     end: Floats
-    cold: Bools
+    cold: Mask
     node: Ints
     node_type: Ints
     indptr: Ints
@@ -100,24 +143,35 @@ class VictimDesign:
     ending: Counts | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class _Fit:
-    """What one victim's activations say about aggressors [a]: which ones, the two forms of a fit say. NaN where
-    nothing can be said.
+    """The regression result of one victim. Unknown values are NaN.
 
-    *rows* are the victim's runs of a known time, also where they were thinned (`Options.max_rows`). *slowdown* and
-    *se* are the estimate and its standard error before any prior; *placebo* and *placebo_se* the
-    effect on the log execution of one more activation of the same function anywhere in the cluster;
-    *effective_overlaps* the sums of exposures; *activations* how many of the victim's runs met the aggressor.
-    *reason* says why nothing was fitted (empty: fitted). *columns* [m], *raw* [m], *precision* [m, m]: the log(1 +
-    slowdown) of those aggressors (codes of functions), also the hardly determined ones, and their inverse
-    covariance, all controls integrated out (on this scale the likelihood is nearest to a normal one). *inflation*
-    [a] is by how much the clusters of the errors widened the variances. *base* maps a node type to the undisturbed
-    execution in seconds; *noise* is the standard deviation of the log; *drift* the mean residual of the newest time
-    block over its standard error. *controls* maps what was held constant to by how much it moved the log (standard
-    deviation). *crowd* [3] is what the load of the cluster did (`controls.crowd`). *halves* are *raw* and *precision*
-    of the even and of the odd time blocks alone, for measuring how well probabilities are kept; empty where they were
-    not told apart. *ends* tells whether who was there when runs ended has a part in it (`interference.ends`).
+    Arrays of shape (a,) have one entry per aggressor: all functions in a `VictimFit`, and only the co-runners in a
+    `SparseFit`. Arrays of shape (m,) cover the aggressors that had their own column in the regression.
+
+    Attributes:
+        victim: Function code of the victim.
+        rows: Number of activations with a known duration, before subsampling.
+        reason: Why the victim was not fitted. Empty if it was.
+        slowdown: Estimated slowdown before empirical Bayes shrinkage, shape (a,).
+        se: Its standard error, shape (a,).
+        placebo: Effect on the log duration of one more activation of the aggressor on any node, shape (a,).
+        placebo_se: Its standard error, shape (a,).
+        effective_overlaps: Sum of the exposures, shape (a,).
+        activations: Number of exposed activations, shape (a,).
+        inflation: Factor by which clustered errors increased the variance, shape (a,).
+        columns: Function codes of the regression's columns, shape (m,).
+        raw: Their log(1 + slowdown), including uninformative estimates, shape (m,). The likelihood is closest to
+            normal on this scale.
+        precision: Inverse covariance of these values with the covariates marginalised, shape (m, m).
+        base: Duration without interference, by node type code.
+        noise: Standard deviation of the log duration.
+        drift: Mean residual of the newest time block, divided by its standard error.
+        covariate_effects: Standard deviation of each covariate group's contribution to the log duration.
+        cluster_load_effect: Effect of the cluster load; see `regression.covariates.cluster_load_effect`.
+        halves: Log slowdowns and precision from the even and from the odd time blocks, for calibration. May be empty.
+        end_corrected: Whether the end-of-run correction was applied.
     """
 
     victim: int
@@ -129,10 +183,10 @@ class _Fit:
     placebo_se: Floats
     effective_overlaps: Floats
     activations: Ints
+    inflation: Floats
     columns: Ints
     raw: Floats
     precision: Floats
-    inflation: Floats
     base: Mapping[int, float] = field(default_factory=dict)
     noise: float = float("nan")
     drift: float = float("nan")
@@ -142,65 +196,68 @@ class _Fit:
     end_corrected: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class VictimFit(_Fit):
-    """A fit about all functions [F] of the cluster, by their codes."""
+    """A fit whose per-aggressor arrays are indexed by function code, shape (F,)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SparseFit(_Fit):
-    """A fit without the aggressors of which it says nothing: of many fits, memory follows the pairs that met.
+    """A fit whose per-aggressor arrays cover only the victim's co-runners, which saves memory in large clusters.
 
-    *functions* is F, *met* [a] are the codes of the aggressors that are kept, ascending.
+    Attributes:
+        functions: Number of functions, F.
+        met: Function codes of the co-runners, ascending, shape (a,).
     """
 
     functions: int
     met: Ints
 
     def to_dense(self) -> VictimFit:
-        """Return the fit with all its aggressors."""
-
-        def spread(name: str, missing: float) -> Floats:
-            values = getattr(self, name)
-            found = np.full(self.functions, missing, values.dtype)
-            found[self.met] = values
-            return found
-
-        told: dict[str, Any] = {name: spread(name, missing) for name, missing in PER_AGGRESSOR_DEFAULTS.items()}
-        return VictimFit(**told, **{name: getattr(self, name) for name in _PER_VICTIM_FIELDS})
+        """Expand the per-aggressor arrays to all functions."""
+        values: dict[str, Any] = {name: getattr(self, name) for name in _PER_VICTIM_FIELDS}
+        for name, default in PER_AGGRESSOR_DEFAULTS.items():
+            sparse = getattr(self, name)
+            values[name] = np.full(self.functions, default, sparse.dtype)
+            values[name][self.met] = sparse
+        return VictimFit(**values)
 
 
-#: The arrays of a fit that have a value for each aggressor, and what they say of those that it never met.
+#: The per-aggressor fields of a fit, with their values for a function that never overlapped with the victim.
 PER_AGGRESSOR_DEFAULTS: Mapping[str, float] = {
     **dict.fromkeys(("slowdown", "se", "placebo", "placebo_se"), float("nan")),
     "effective_overlaps": 0.0,
     "activations": 0,
     "inflation": 1.0,
 }
-_PER_VICTIM_FIELDS = tuple(each.name for each in fields(VictimFit) if each.name not in PER_AGGRESSOR_DEFAULTS)
+_PER_VICTIM_FIELDS = tuple(spec.name for spec in fields(VictimFit) if spec.name not in PER_AGGRESSOR_DEFAULTS)
 
 
 def to_sparse_fit(fit: VictimFit | SparseFit) -> SparseFit:
-    """Return *fit* without the aggressors of which it says nothing."""
+    """Drop the aggressors about which a fit has no data."""
     if isinstance(fit, SparseFit):
         return fit
-    something = (fit.effective_overlaps > 0) | (fit.activations > 0)
-    for values in (fit.slowdown, fit.se, fit.placebo, fit.placebo_se):
-        something |= np.isfinite(values)
-    something[fit.columns] = True
-    met = np.flatnonzero(something)
-    own: dict[str, Any] = {name: getattr(fit, name)[met] for name in PER_AGGRESSOR_DEFAULTS}
-    kept = {name: getattr(fit, name) for name in _PER_VICTIM_FIELDS}
-    return SparseFit(functions=len(fit.slowdown), met=met, **own, **kept)
+    has_data = (fit.effective_overlaps > 0) | (fit.activations > 0)
+    for estimates in (fit.slowdown, fit.se, fit.placebo, fit.placebo_se):
+        has_data |= np.isfinite(estimates)
+    has_data[fit.columns] = True
+    co_runners = np.flatnonzero(has_data)
+    values: dict[str, Any] = {name: getattr(fit, name) for name in _PER_VICTIM_FIELDS}
+    values |= {name: getattr(fit, name)[co_runners] for name in PER_AGGRESSOR_DEFAULTS}
+    return SparseFit(functions=len(fit.slowdown), met=co_runners, **values)
 
 
 @dataclass(frozen=True, slots=True)
 class PairEvidence:
-    """What the evidence says of the k pairs of *functions* functions that have any, ordered by *victim* [k], then
-    *aggressor* [k].
+    """The evidence about the k observed pairs, sorted by victim and then by aggressor.
 
-    *odds* [k] are log likelihood ratios of interfering, *weight* [k] is how much is known, 0..1. *likely*
-    [k, 1 + classes], where given, are the likelihoods of being harmless and of each class of slowdowns.
+    Attributes:
+        functions: Number of functions, F.
+        victim: Victim codes, shape (k,).
+        aggressor: Aggressor codes, shape (k,).
+        log_odds: Log likelihood ratio of interfering against harmless, shape (k,).
+        weight: Strength of the evidence between 0 and 1, shape (k,).
+        class_likelihoods: Likelihood of being harmless and of each slowdown class, shape (k, 1 + n_classes).
     """
 
     functions: int
@@ -211,17 +268,19 @@ class PairEvidence:
     class_likelihoods: Floats | None = None
 
     @classmethod
-    def from_matrices(cls, odds: Floats, weight: Floats) -> "PairEvidence":
-        """Return what squares [F, F], victim by aggressor, say; NaN odds: nothing is known."""
-        victim, aggressor = np.nonzero(np.isfinite(odds))
-        return cls(len(odds), victim, aggressor, odds[victim, aggressor], weight[victim, aggressor])
+    def from_matrices(cls, log_odds: Floats, weight: Floats) -> "PairEvidence":
+        """Build the evidence from victim-by-aggressor matrices of shape (F, F). NaN marks an unobserved pair."""
+        victim, aggressor = np.nonzero(np.isfinite(log_odds))
+        return cls(len(log_odds), victim, aggressor, log_odds[victim, aggressor], weight[victim, aggressor])
 
 
 @dataclass(frozen=True, slots=True)
 class PairPredictions:
-    """Probabilities of interfering [c, c], victim by aggressor, of the pairs among *functions* [c] (ascending codes).
+    """Predicted probabilities of interference for the pairs among some functions.
 
-    Of others nothing is predicted, nor where it is NaN.
+    Attributes:
+        functions: Function codes, ascending, shape (c,).
+        probability: Victim-by-aggressor probabilities, NaN where there is no prediction, shape (c, c).
     """
 
     functions: Ints
@@ -229,29 +288,29 @@ class PairPredictions:
 
     @classmethod
     def from_matrix(cls, probability: Floats) -> "PairPredictions":
-        """Return what a square [F, F] over all functions predicts."""
+        """Build predictions from a matrix over all functions, shape (F, F)."""
         return cls(np.arange(len(probability)), probability)
 
     def lookup(self, victim: Ints, aggressor: Ints) -> Floats:
-        """Return the probabilities of pairs [k]; NaN where nothing is predicted."""
-        found = np.full(len(victim), np.nan)
+        """Return the probability of each pair, or NaN if there is no prediction."""
+        probability = np.full(len(victim), np.nan)
         if len(self.functions):
-            row, known = self._locate(victim)
-            column, other = self._locate(aggressor)
-            there = known & other
-            found[there] = self.probability[row[there], column[there]]
-        return found
+            row, has_victim = self._locate(victim)
+            column, has_aggressor = self._locate(aggressor)
+            predicted = has_victim & has_aggressor
+            probability[predicted] = self.probability[row[predicted], column[predicted]]
+        return probability
 
-    def restrict_to(self, known: Bools) -> "PairPredictions":
-        """Return what is predicted of pairs of those functions alone that are *known* [F]."""
-        kept = np.flatnonzero(known[self.functions])
-        return PairPredictions(self.functions[kept], self.probability[np.ix_(kept, kept)])
+    def restrict_to(self, selected: Mask) -> "PairPredictions":
+        """Keep only the pairs among the functions that a mask of shape (F,) selects."""
+        index = np.flatnonzero(selected[self.functions])
+        return PairPredictions(self.functions[index], self.probability[np.ix_(index, index)])
 
     def pairs(self) -> tuple[Ints, Ints]:
-        """Return victims and aggressors of all pairs that are predicted, in order."""
+        """Return the victim and aggressor codes of all predicted pairs, sorted."""
         row, column = np.nonzero(np.isfinite(self.probability))
         return self.functions[row], self.functions[column]
 
-    def _locate(self, codes: Ints) -> tuple[Ints, Bools]:
-        place = np.minimum(np.searchsorted(self.functions, codes), len(self.functions) - 1)
-        return place, self.functions[place] == codes
+    def _locate(self, codes: Ints) -> tuple[Ints, Mask]:
+        index = np.minimum(np.searchsorted(self.functions, codes), len(self.functions) - 1)
+        return index, self.functions[index] == codes

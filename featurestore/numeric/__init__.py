@@ -1,1 +1,1 @@
-"""The numeric package."""
+"""Numerical helpers: JIT compilation, Cholesky factorisation and grouped quantiles."""

@@ -62,9 +62,9 @@ def _max_relative_difference(one: StatsByVictim, other: StatsByVictim) -> float:
         known = other[victim]
         if not (np.array_equal(own.types, known.types) and np.array_equal(own.columns, known.columns)):
             return float("inf")
-        if own.kernels != known.kernels:
+        if own.os_kernels != known.os_kernels:
             return float("inf")
-        for name in ("gram", "pull", "overlaps", "under"):
+        for name in ("gram", "rhs", "overlaps", "kernel_information"):
             mine, stored = getattr(own, name), getattr(known, name)
             size = max(float(np.abs(stored).max(initial=0.0)), 1e-300)
             found = max(found, float(np.abs(mine - stored).max(initial=0.0)) / size)

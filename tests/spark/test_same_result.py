@@ -111,8 +111,8 @@ def test_a_worker_that_is_killed_costs_a_task_and_both_engines_say_the_same(tmp_
     ]
     assert found.current.keys() == wanted.current.keys()
     for victim, block in wanted.current.items():
-        assert found.current[victim].kernels == block.kernels
-        np.testing.assert_allclose(found.current[victim].under, block.under, rtol=1e-7)
+        assert found.current[victim].os_kernels == block.os_kernels
+        np.testing.assert_allclose(found.current[victim].kernel_information, block.kernel_information, rtol=1e-7)
         np.testing.assert_allclose(found.current[victim].gram, block.gram, rtol=1e-7, atol=1e-6)
     trainer.run_training(there, "c1", now=lambda: NOW, store=spark)  # goes on from that state, and finds nothing new
     assert spark.read(lambda con: models.list_models(con, "c1")) == [own]

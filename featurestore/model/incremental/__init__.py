@@ -1,1 +1,1 @@
-"""The incremental package."""
+"""Incremental training: summarise each partition, accumulate the statistics, and solve them."""

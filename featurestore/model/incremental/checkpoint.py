@@ -1,8 +1,8 @@
-"""What learning remembers of a cluster between runs: the victims' folded states, and how they are packed as bytes.
+"""The checkpoint from which incremental training resumes, and its serialisation as Arrow streams.
 
-A state begins with a full fit. It holds the point around which each victim is linear (which moves where the victim
-does), what is known from before the window of that fit (*aged*), the blocks folded since the window's begin, and the
-sum of it all (*current*): folding `blocks` onto `aged` in order gives `current` again.
+A full fit creates a checkpoint. It holds each victim's linearisation point, the statistics carried over from before
+the fit's window, the statistics of each partition since then, and their accumulated total. Applying the partitions to
+the carried-over statistics in order reproduces the total.
 """
 
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, Sequence
@@ -13,37 +13,74 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Blob
+from featurestore.array_types import Blob, Floats
 from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
 from featurestore.model.incremental.update import discount_retired_kernels, update_stats
-from featurestore.model.types import Floats, Ints, PairPredictions
-from featurestore.numeric.jit import jit
+from featurestore.model.types import PairPredictions
 from featurestore.numeric.linalg import single_threaded_blas
 
-#: The number of the layout of what is packed; states of another are not read.
+#: Version of the serialised format. Checkpoints with another version are ignored.
 FORMAT_VERSION = 2
-
-#: Victims in one packed part at most.
+#: Maximum number of victims in one Arrow stream.
 VICTIMS_PER_PART = 125
+#: A fast zstd level. Floating-point sums barely compress at any level.
+_COMPRESSION_LEVEL = -5
 
-#: How hard what is packed is compressed: sums of floats hardly can be. The usual level takes three times as long and
-#: saves 4 % more.
-_LEVEL = -5
+_CODES, _FLOATS = pa.large_list(pa.int64()), pa.large_list(pa.float64())
+#: The stored column name and type of each field. Changing them requires a new format version.
+_STATS_COLUMNS = {
+    "types": ("types", _CODES),
+    "columns": ("columns", _CODES),
+    "gram": ("gram", _FLOATS),
+    "rhs": ("pull", _FLOATS),
+    "co_runners": ("met", _CODES),
+    "overlaps": ("overlaps", _FLOATS),
+    "activations": ("activations", _FLOATS),
+    "kernel_information": ("under", _FLOATS),
+    "rows": ("rows", pa.float64()),
+    "version": ("version", pa.string()),
+    "residual_sum": ("gap", pa.float64()),
+    "residual_weight": ("weight", pa.float64()),
+    "os_kernels": ("kernels", pa.list_(pa.string())),
+}
+_POINT_COLUMNS = {
+    "types": ("types", _CODES),
+    "log_baselines": ("base", _FLOATS),
+    "columns": ("columns", _CODES),
+    "slowdown": ("slowdown", _FLOATS),
+    "se_factors": ("widening", _FLOATS),
+    "cluster_load_effect": ("crowd", _FLOATS),
+    "noise": ("noise", pa.float64()),
+    "default_se_factor": ("usual", pa.float64()),
+    "end_corrected": ("ends", pa.bool_()),
+}
 
 StatsByVictim = Mapping[int, SufficientStats]
 PointsByVictim = Mapping[int, LinearizationPoint]
+_Columns = Mapping[str, tuple[str, pa.DataType]]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointHeader:
-    """What a state speaks of; times in microseconds, codes are places in *names* and *node_types*.
+    """The metadata of a checkpoint. Times are microseconds since the epoch. The field names are stored as JSON keys.
 
-    *model* made the full fit, *made* when; runs that ended from *since* to *closed* are folded for good, *rows* of
-    them are evidence, at the full fit *fitted* were, those not yet folded included. *drift* is that of the victims,
-    by name, at the full fit. *basis* says in words what the estimation was set to, *outside* which declarations it
-    knew. *serial* counts the changes of the state. What ended before *aged* is known from before the
-    steps (0: nothing); of that, *past* rows of evidence are of before *since*. What was collected by *read* is known
-    (0: by the newest model).
+    Attributes:
+        model: ID of the model whose full fit created the checkpoint.
+        made: Time of that full fit.
+        since: Start of its training window.
+        closed: Activations that ended from `since` up to this time are committed to the checkpoint.
+        code_version: Version of the software that created the checkpoint.
+        basis: The estimator's hyperparameters, as strings.
+        outside: Digest of the declared profiles and workflows.
+        names: Function names. A function code is an index into them.
+        node_types: Node type names. A node type code is an index into them.
+        rows: Number of committed training rows.
+        fitted: Number of training rows in the full fit, including uncommitted ones.
+        drift: Drift of each victim at the full fit, by name.
+        serial: Number of times that the checkpoint has changed.
+        aged: Activations that ended before this time are in the carried-over statistics. 0 if there are none.
+        past: Number of carried-over training rows from before `since`.
+        read: Data collected up to this time has been read. 0 means the time of the newest model.
     """
 
     model: str
@@ -66,10 +103,16 @@ class CheckpointHeader:
 
 @dataclass(frozen=True, slots=True)
 class PartitionStats:
-    """One step of the fold: the *blocks* of all victims whose runs ended from *since* to *until*, *rows* of evidence.
+    """The statistics of all victims for the activations that ended in one partition.
 
-    A step of no duration is the correction to the full fit (`solution.corrected`). *running* are the kernels that
-    nodes of the cluster ran from *since* to *until*; none: not known of all.
+    A partition of zero length holds the correction to the full fit; see `solve.compute_correction`.
+
+    Attributes:
+        since: Start of the partition in microseconds.
+        until: End of the partition in microseconds, exclusive.
+        rows: Number of training rows.
+        stats: Statistics by victim code.
+        running_kernels: Operating system kernels that the nodes ran. Empty unless known for all nodes.
     """
 
     since: int
@@ -81,10 +124,19 @@ class PartitionStats:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A cluster's state: see the module; *steps* are those not yet stored, or, where asked for, all.
+    """The incremental training state of one cluster.
 
-    *predictions* are the priors of pairs that the full fit worked out, or None. *former* are points that moved, by
-    the time (microseconds) up to which they held: those not yet stored, or, where asked for, all.
+    `partitions` and `previous_points` hold only the entries that are not stored yet, unless the checkpoint was loaded
+    with its full history.
+
+    Attributes:
+        header: Metadata.
+        points: Current linearisation point of each victim.
+        current: Accumulated statistics of each victim.
+        predictions: Prior probabilities of the pairs, from the full fit.
+        partitions: Statistics of the partitions, in order.
+        carried_over: Statistics from before the first partition.
+        previous_points: Points that have since moved, by the time in microseconds until which they applied.
     """
 
     header: CheckpointHeader
@@ -96,72 +148,74 @@ class Checkpoint:
     previous_points: Mapping[int, PointsByVictim] = field(default_factory=dict)
 
     def header_only(self) -> "Checkpoint":
-        """Return what a state speaks of, without what it says: of a thousand functions that is half a gigabyte."""
+        """Return a checkpoint with only the header, so that the statistics can be freed."""
         return Checkpoint(self.header, {}, {})
 
     def points_at(self, since: int) -> PointsByVictim:
-        """Return the points at which the step from *since* on was reduced."""
-        found = dict(self.points)
+        """Return the points that were used to summarise the partition that starts at the given time."""
+        points = dict(self.points)
         for until in sorted(self.previous_points, reverse=True):
             if since < until:
-                found |= self.previous_points[until]
-        return found
+                points |= self.previous_points[until]
+        return points
 
 
 def apply_partitions(
-    state: StatsByVictim, steps: Iterable[PartitionStats], memory: float
+    state: StatsByVictim, partitions: Iterable[PartitionStats], memory: float
 ) -> dict[int, SufficientStats]:
-    """Return the victims' states after *steps*, in order.
+    """Add partitions to the victims' accumulated statistics, in order.
 
-    What came under kernels that no node ran any more in a step is old with its end (`fold.faded`), also of victims
-    that the step has nothing of; else those are as they were.
+    After each partition, information from retired kernels is discounted for all victims, including those that have no
+    activations in the partition.
     """
-    found = dict(state.items())
+    totals = dict(state.items())
     with single_threaded_blas():
-        for step in steps:
-            for victim, block in step.stats.items():
-                found[victim] = update_stats(found.get(victim, SufficientStats()), block, memory)
-            if step.running_kernels:
-                found = {
-                    victim: discount_retired_kernels(block, step.running_kernels) for victim, block in found.items()
-                }
-    return found
+        for partition in partitions:
+            for victim, stats in partition.stats.items():
+                totals[victim] = update_stats(totals.get(victim, SufficientStats()), stats, memory)
+            if running := partition.running_kernels:
+                totals = {victim: discount_retired_kernels(stats, running) for victim, stats in totals.items()}
+    return totals
 
 
 class PackedStats(Mapping[int, SufficientStats]):
-    """Blocks as the bytes of `pack_blocks`, unpacked a part at a time whenever they are looked at.
+    """A read-only mapping over the output of `pack_stats`, which needs about a third of the memory.
 
-    Many days' blocks exist at once in this form alone: a third of the memory, and what is stored in the end.
+    Every access unpacks the data again, one part at a time. Use `items` to read many victims.
     """
 
     def __init__(self, parts: Sequence[Blob]) -> None:
+        """Wrap serialised parts without unpacking them."""
         self.parts = list(parts)
 
     @classmethod
-    def pack(cls, blocks: StatsByVictim) -> "PackedStats":
-        """Return *blocks* packed."""
-        return cls(pack_stats(blocks))
+    def pack(cls, stats: StatsByVictim) -> "PackedStats":
+        """Serialise statistics and wrap the result."""
+        return cls(pack_stats(stats))
 
     def __getitem__(self, victim: int) -> SufficientStats:
-        for own, block in self.items():
-            if own == victim:
-                return block
+        """Unpack parts until the victim is found."""
+        for code, stats in self.items():
+            if code == victim:
+                return stats
         raise KeyError(victim)
 
     def __iter__(self) -> Iterator[int]:
-        names = pa.ipc.IpcReadOptions(included_fields=[0])
+        """Yield the victim codes without unpacking the statistics."""
+        first_column = pa.ipc.IpcReadOptions(included_fields=[0])
         for part in self.parts:
-            yield from pa.ipc.open_stream(part, options=names).read_all()["victim"].to_pylist()
+            yield from pa.ipc.open_stream(part, options=first_column).read_all()["victim"].to_pylist()
 
     def __len__(self) -> int:
+        """Count the victims."""
         return sum(1 for _ in self)
 
     def items(self) -> ItemsView[int, SufficientStats]:
-        """Return the victims and their blocks, a part at a time."""
-        return _Items(self)
+        """Return a view of the victims and their statistics that unpacks each part once."""
+        return _PackedItems(self)
 
 
-class _Items(ItemsView[int, SufficientStats]):
+class _PackedItems(ItemsView[int, SufficientStats]):
     def __init__(self, packed: PackedStats) -> None:
         super().__init__(packed)
         self._parts = packed.parts
@@ -171,141 +225,98 @@ class _Items(ItemsView[int, SufficientStats]):
             yield from unpack_stats([part]).items()
 
 
-def pack_stats(blocks: StatsByVictim) -> list[Blob]:
-    """Return *blocks* as Arrow streams of at most `PART` victims each; grams as their lower triangles."""
-    if isinstance(blocks, PackedStats):
-        return blocks.parts
-    rows = sorted(blocks.items())
-    return [_stream(_block_table(rows[at : at + VICTIMS_PER_PART])) for at in range(0, len(rows), VICTIMS_PER_PART)]
+def pack_stats(stats: StatsByVictim) -> list[Blob]:
+    """Serialise statistics as Arrow streams. Only the lower triangle of each Gram matrix is stored."""
+    if isinstance(stats, PackedStats):
+        return stats.parts
+    return list(_pack_records(stats, _STATS_COLUMNS))
 
 
 def unpack_stats(parts: Iterable[Blob]) -> dict[int, SufficientStats]:
-    """Return what `pack_blocks` packed."""
-    found: dict[int, SufficientStats] = {}
-    for part in parts:
-        table = pa.ipc.open_stream(part).read_all()
-        lists = {name: _parts(table[name], copy=name != "gram") for name in _BLOCK_LISTS}
-        plain = {name: table[name].to_pylist() for name in ("victim", *_BLOCK_VALUES)}
-        kernels = table["kernels"].to_pylist()
-        for row, victim in enumerate(plain["victim"]):
-            own: dict[str, Any] = {name: lists[name][row] for name in _BLOCK_LISTS}
-            own["gram"] = _square(own["gram"], len(own["pull"]))
-            own["kernels"] = tuple(kernels[row])
-            found[victim] = SufficientStats(**own, **{name: plain[name][row] for name in _BLOCK_VALUES})
-    return found
+    """Deserialise the output of `pack_stats`."""
+    stats = {}
+    for victim, fields in _unpack_records(parts, _STATS_COLUMNS):
+        fields["gram"] = _from_lower_triangle(fields["gram"], len(fields["rhs"]))
+        fields["os_kernels"] = tuple(fields["os_kernels"])
+        stats[victim] = SufficientStats(**fields)
+    return stats
 
 
 def pack_points(points: PointsByVictim) -> list[bytes]:
-    """Return *points* as Arrow streams."""
-    rows = sorted(points.items())
-    tables = [rows[at : at + VICTIMS_PER_PART] for at in range(0, len(rows), VICTIMS_PER_PART)]
-    return [_stream(_point_table(part)) for part in tables]
+    """Serialise linearisation points as Arrow streams."""
+    return list(_pack_records(points, _POINT_COLUMNS))
 
 
 def unpack_points(parts: Iterable[Blob]) -> dict[int, LinearizationPoint]:
-    """Return what `pack_points` packed; points that once were packed without what the load did, or
-    without whether ends take part, know nothing of it."""
-    found: dict[int, LinearizationPoint] = {}
-    for part in parts:
-        table = pa.ipc.open_stream(part).read_all()
-        lists = {name: _parts(table[name]) for name in _POINT_LISTS if name in table.column_names}
-        noise, usual = table["noise"].to_pylist(), table["usual"].to_pylist()
-        ends = table["ends"].to_pylist() if "ends" in table.column_names else [False] * table.num_rows
-        for row, victim in enumerate(table["victim"].to_pylist()):
-            own: dict[str, Any] = {name: lists[name][row] for name in lists}
-            found[victim] = LinearizationPoint(
-                victim=victim, noise=noise[row], usual=usual[row], ends=ends[row], **own
-            )
-    return found
+    """Deserialise the output of `pack_points`. Fields that older versions did not store get their defaults."""
+    records = _unpack_records(parts, _POINT_COLUMNS)
+    return {victim: LinearizationPoint(victim=victim, **fields) for victim, fields in records}
 
 
-def pack_predictions(found: PairPredictions | None) -> list[bytes]:
-    """Return predictions, or none, as Arrow streams: the functions, and the square of their pairs."""
-    if found is None:
+def pack_predictions(predictions: PairPredictions | None) -> list[bytes]:
+    """Serialise predictions as two Arrow streams: the function codes and the flattened matrix."""
+    if predictions is None:
         return []
-    return [_stream(pa.table({"value": values})) for values in (found.functions, found.probability.ravel())]
+    arrays = (predictions.functions, predictions.probability.ravel())
+    return [_to_stream(pa.table({"value": values})) for values in arrays]
 
 
 def unpack_predictions(parts: Sequence[Blob]) -> PairPredictions | None:
-    """Return what `pack_predictions` packed; a square without functions is of all of them, as states once had it."""
+    """Deserialise the output of `pack_predictions`. Older versions stored only a matrix over all functions."""
     if not parts:
         return None
     *functions, flat = (pa.ipc.open_stream(part).read_all()["value"].to_numpy() for part in parts)
     size = round(len(flat) ** 0.5)
-    square = flat.reshape(size, size).copy()
+    matrix = flat.reshape(size, size).copy()
     return (
-        PairPredictions(functions[0].astype(np.int64), square) if functions else PairPredictions.from_matrix(square)
+        PairPredictions(functions[0].astype(np.int64), matrix) if functions else PairPredictions.from_matrix(matrix)
     )
 
 
-_BLOCK_LISTS = ("types", "columns", "gram", "pull", "met", "overlaps", "activations", "under")
-_BLOCK_VALUES = ("rows", "version", "gap", "weight")
-_POINT_LISTS = ("types", "base", "columns", "slowdown", "widening", "crowd")
+def _pack_records(records: StatsByVictim | PointsByVictim, columns: _Columns) -> Iterator[bytes]:
+    """Yield Arrow streams with one row per victim, in order of victim code."""
+    victims = sorted(records)
+    for first in range(0, len(victims), VICTIMS_PER_PART):
+        part = victims[first : first + VICTIMS_PER_PART]
+        table = {"victim": pa.array(part, pa.int64())}
+        for attribute, (name, data_type) in columns.items():
+            values = [getattr(records[victim], attribute) for victim in part]
+            if attribute == "gram":
+                values = [gram[np.tri(len(gram), dtype=bool)] for gram in values]
+            table[name] = pa.array(values, data_type)
+        yield _to_stream(pa.table(table))
 
 
-def _block_table(rows: Sequence[tuple[int, SufficientStats]]) -> pa.Table:
-    columns: dict[str, pa.Array] = {"victim": pa.array([victim for victim, _ in rows], pa.int64())}
-    for name in _BLOCK_LISTS:
-        columns[name] = (_triangles if name == "gram" else _lists)([getattr(block, name) for _, block in rows])
-    for name in _BLOCK_VALUES:
-        columns[name] = pa.array([getattr(block, name) for _, block in rows])
-    columns["kernels"] = pa.array([block.kernels for _, block in rows], pa.list_(pa.string()))
-    return pa.table(columns)
+def _unpack_records(parts: Iterable[Blob], columns: _Columns) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Yield each victim with the values of the fields that are stored."""
+    for part in parts:
+        table = pa.ipc.open_stream(part).read_all()
+        fields = {
+            attribute: _to_arrays(table[name]) if pa.types.is_large_list(data_type) else table[name].to_pylist()
+            for attribute, (name, data_type) in columns.items()
+            if name in table.column_names
+        }
+        for row, victim in enumerate(table["victim"].to_pylist()):
+            yield victim, {attribute: values[row] for attribute, values in fields.items()}
 
 
-def _point_table(rows: Sequence[tuple[int, LinearizationPoint]]) -> pa.Table:
-    columns: dict[str, pa.Array] = {"victim": pa.array([victim for victim, _ in rows], pa.int64())}
-    for name in _POINT_LISTS:
-        columns[name] = _lists([getattr(point, name) for _, point in rows])
-    for name in ("noise", "usual"):
-        columns[name] = pa.array([getattr(point, name) for _, point in rows], pa.float64())
-    columns["ends"] = pa.array([point.ends for _, point in rows], pa.bool_())
-    return pa.table(columns)
+def _from_lower_triangle(triangle: Floats, size: int) -> Floats:
+    matrix, lower = np.empty((size, size)), np.tri(size, dtype=bool)
+    matrix[lower] = matrix.T[lower] = triangle
+    return matrix
 
 
-def _triangles(grams: Sequence[Floats]) -> pa.Array:
-    offsets = np.cumsum([0, *(len(gram) * (len(gram) + 1) // 2 for gram in grams)])
-    values = np.empty(offsets[-1])
-    for gram, at in zip(grams, offsets.tolist(), strict=False):
-        _triangle(np.ascontiguousarray(gram), values, at)
-    return pa.LargeListArray.from_arrays(pa.array(offsets, pa.int64()), pa.array(values))
+def _to_arrays(column: pa.ChunkedArray) -> list[Any]:
+    """Copy each row of a list column into its own array, so that no row keeps the whole stream in memory."""
+    lists = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+    values = lists.values.to_numpy()
+    return [values[start:stop].copy() for start, stop in pairwise(lists.offsets.to_pylist())]
 
 
-@jit
-def _triangle(gram: Floats, found: Floats, at: int) -> None:
-    """Put the lower triangle of a matrix, row by row, into *found* from *at* on."""
-    for row in range(len(gram)):
-        for other in range(row + 1):
-            found[np.uint64(at + other)] = gram[row, other]
-        at += row + 1
-
-
-@jit
-def _square(triangle: Floats, size: int) -> Floats:
-    """Return the symmetric matrix [size, size] of a `_triangle`."""
-    found, at = np.empty((size, size)), 0
-    for row in range(size):
-        for other in range(row + 1):
-            found[row, other] = found[other, row] = triangle[np.uint64(at + other)]
-        at += row + 1
-    return found
-
-
-def _lists(arrays: Sequence[Floats | Ints]) -> pa.Array:
-    offsets = np.concatenate([[0], np.cumsum([len(each) for each in arrays])])
-    return pa.LargeListArray.from_arrays(pa.array(offsets, pa.int64()), pa.array(np.concatenate(arrays)))
-
-
-def _parts(column: pa.ChunkedArray, *, copy: bool = True) -> list[Any]:
-    whole = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
-    values, offsets = whole.values.to_numpy(), whole.offsets.to_numpy()
-    return [np.array(values[first:last], copy=copy) for first, last in pairwise(offsets)]
-
-
-def _stream(table: pa.Table) -> bytes:
+def _to_stream(table: pa.Table) -> bytes:
     sink = pa.BufferOutputStream()
-    options = pa.ipc.IpcWriteOptions(compression=pa.Codec("zstd", compression_level=_LEVEL))
+    options = pa.ipc.IpcWriteOptions(compression=pa.Codec("zstd", compression_level=_COMPRESSION_LEVEL))
     with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
         writer.write_table(table)
-    found: bytes = sink.getvalue().to_pybytes()
-    return found
+    stream: bytes = sink.getvalue().to_pybytes()
+    return stream

@@ -1,76 +1,154 @@
-"""What a folded state says, in the form of a fit; the point that a full fit records, and the fold corrected to it."""
+"""Convert between fits and sufficient statistics: solve the statistics, and align them with a full fit."""
 
 from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 
+from featurestore.array_types import Floats, Mask
 from featurestore.model.incremental.statistics import (
-    NO_CODES,
     LinearizationPoint,
     SufficientStats,
-    beforehand,
     lookup_by_code,
+    parameter_indices,
 )
-from featurestore.model.types import (
-    Bools,
-    EstimatorOptions,
-    Floats,
-    Ints,
-    SparseFit,
-    VictimFit,
-    is_informative,
-    to_sparse_fit,
-)
-from featurestore.numeric.jit import jit
-from featurestore.numeric.linalg import inverted, solved, squared
-
-
-def linearize(fit: VictimFit | SparseFit) -> LinearizationPoint:
-    """Return the point recorded from a full fit; slowdowns that it could not tell stand at zero there."""
-    own = to_sparse_fit(fit)
-    types = np.array(sorted(own.base), np.int64)
-    known = np.flatnonzero(np.isfinite(own.slowdown) & np.isfinite(own.se))
-    return LinearizationPoint(
-        victim=own.victim,
-        types=types,
-        base=np.log(np.array([own.base[int(kind)] for kind in types])),
-        columns=own.met[known],
-        slowdown=np.maximum(own.slowdown[known], 0.0),
-        widening=np.sqrt(own.inflation[known]),
-        noise=own.noise,
-        crowd=own.cluster_load_effect,
-        ends=own.end_corrected,
-    )
-
-
-def move_point(fit: VictimFit | SparseFit, point: LinearizationPoint) -> LinearizationPoint:
-    """Return *point* with the slowdowns that a folded state says now (*fit*).
-
-    Those that it cannot tell stay as they are, and so do the bases: blocks are absolute, their levels their own.
-    """
-    now = linearize(fit)
-    columns = np.union1d(point.columns, now.columns)
-
-    def values(before: Floats, after: Floats) -> Floats:
-        found = lookup_by_code(now.columns, after, columns, np.nan)
-        return np.where(np.isnan(found), lookup_by_code(point.columns, before, columns, np.nan), found)
-
-    return replace(
-        point,
-        columns=columns,
-        slowdown=values(point.slowdown, now.slowdown),
-        widening=values(point.widening, now.widening),
-    )
+from featurestore.model.regression.slowdown_model import MIN_SLOWDOWN
+from featurestore.model.types import EstimatorOptions, SparseFit, VictimFit, is_informative, to_sparse_fit
+from featurestore.numeric.linalg import Cholesky
 
 
 class Correction(NamedTuple):
-    """The *block* that moves a state to a full fit, the *point* with the factors by which the fit's errors are wider,
-    and the *gaps* that there were between both (as of `gaps`)."""
+    """The adjustment that makes accumulated statistics reproduce a full fit.
+
+    Attributes:
+        stats: Statistics to add. They have a right-hand side but no information.
+        point: The linearisation point, with standard error factors that reproduce the full fit's errors.
+        gaps: The `standardized_gaps` before the adjustment.
+    """
 
     stats: SufficientStats
     point: LinearizationPoint
     gaps: Floats
+
+
+class _Posterior(NamedTuple):
+    """The solution of a victim's statistics. `mean` and `variance` cover all parameters, the rest the aggressors."""
+
+    mean: Floats
+    variance: Floats
+    slowdown: Floats
+    se: Floats
+    se_factors: Floats
+    enough_overlaps: Mask
+    reported: Mask
+
+
+def solve_stats(
+    state: SufficientStats, point: LinearizationPoint, functions: int, options: EstimatorOptions | None = None
+) -> SparseFit:
+    """Solve a victim's accumulated statistics.
+
+    Args:
+        state: The accumulated statistics.
+        point: The victim's linearisation point.
+        functions: Number of functions in the cluster. The run time does not depend on it.
+        options: Estimator options.
+    """
+    posterior = _solve_posterior(state, point, options or EstimatorOptions())
+    has_placebo = state.gram.diagonal()[state.placebos] > 0
+    fitted = np.flatnonzero(posterior.enough_overlaps)
+    to_log_scale = (1.0 + posterior.slowdown[fitted]) / posterior.se_factors[fitted]
+    activations = np.round(state.activations)
+    overlapped = (state.overlaps > 0) | (activations > 0)
+    co_runners = np.union1d(state.co_runners[overlapped], state.columns[posterior.enough_overlaps | has_placebo])
+
+    def by_co_runner(values: Floats, valid: Mask) -> Floats:
+        return lookup_by_code(state.columns, np.where(valid, values, np.nan), co_runners, np.nan)
+
+    return SparseFit(
+        victim=point.victim,
+        functions=functions,
+        met=co_runners,
+        rows=int(state.rows),
+        reason="" if state.rows else "too few activations",
+        slowdown=by_co_runner(posterior.slowdown, posterior.reported),
+        se=by_co_runner(posterior.se, posterior.reported),
+        placebo=by_co_runner(posterior.mean[state.placebos], has_placebo),
+        placebo_se=by_co_runner(np.sqrt(posterior.variance[state.placebos]), has_placebo),
+        effective_overlaps=lookup_by_code(state.co_runners, state.overlaps, co_runners, 0.0),
+        activations=lookup_by_code(state.co_runners, activations, co_runners, 0.0).astype(np.int64),
+        columns=state.columns[fitted],
+        raw=np.log1p(posterior.slowdown[fitted]),
+        precision=_slowdown_precision(state, posterior.enough_overlaps) * np.outer(to_log_scale, to_log_scale),
+        inflation=lookup_by_code(state.columns, posterior.se_factors**2, co_runners, point.default_se_factor**2),
+        base={int(code): float(np.exp(value)) for code, value in zip(state.types, posterior.mean, strict=False)},
+        noise=point.noise,
+        drift=state.drift,
+        cluster_load_effect=point.cluster_load_effect,
+        end_corrected=point.end_corrected,
+    )
+
+
+def empty_fit(victim: int, functions: int) -> SparseFit:
+    """Return a fit without estimates, for a victim that no full fit has covered."""
+    return solve_stats(SufficientStats(), LinearizationPoint(victim=victim, noise=float("nan")), functions)
+
+
+def linearize(fit: VictimFit | SparseFit) -> LinearizationPoint:
+    """Return the linearisation point of a fit. Unknown and negative slowdowns become zero."""
+    fit = to_sparse_fit(fit)
+    types = sorted(fit.base)
+    estimated = np.isfinite(fit.slowdown) & np.isfinite(fit.se)
+    return LinearizationPoint(
+        victim=fit.victim,
+        types=np.array(types, np.int64),
+        log_baselines=np.log([fit.base[code] for code in types]),
+        columns=fit.met[estimated],
+        slowdown=np.maximum(fit.slowdown[estimated], 0.0),
+        se_factors=np.sqrt(fit.inflation[estimated]),
+        noise=fit.noise,
+        cluster_load_effect=fit.cluster_load_effect,
+        end_corrected=fit.end_corrected,
+    )
+
+
+def move_point(fit: VictimFit | SparseFit, point: LinearizationPoint) -> LinearizationPoint:
+    """Move a point to the slowdowns that a fit estimates. All other slowdowns and the baselines stay unchanged."""
+    target = linearize(fit)
+    columns = np.union1d(point.columns, target.columns)
+
+    def merge(old: Floats, new: Floats) -> Floats:
+        values = lookup_by_code(target.columns, new, columns, np.nan)
+        return np.where(np.isnan(values), lookup_by_code(point.columns, old, columns, np.nan), values)
+
+    return replace(
+        point,
+        columns=columns,
+        slowdown=merge(point.slowdown, target.slowdown),
+        se_factors=merge(point.se_factors, target.se_factors),
+    )
+
+
+def distance_from_point(
+    fit: VictimFit | SparseFit, point: LinearizationPoint, options: EstimatorOptions | None = None
+) -> float:
+    """Return the largest change of log(1 + slowdown) from the point, minus three standard errors and at least 0.
+
+    Only pairs with enough overlaps for a decision count. The linearisation becomes inaccurate at about 0.1.
+    """
+    options, fit = options or EstimatorOptions(), to_sparse_fit(fit)
+    decidable = (fit.effective_overlaps >= options.min_overlaps) & np.isfinite(fit.slowdown)
+    at_point = np.log1p(lookup_by_code(point.columns, point.slowdown, fit.met[decidable], 0.0))
+    estimated = np.log1p(np.maximum(fit.slowdown[decidable], 0.0))
+    excess = np.abs(estimated - at_point) - 3 * fit.se[decidable] * np.exp(-at_point)
+    return float(np.max(excess, initial=0.0))
+
+
+def standardized_gaps(incremental: VictimFit | SparseFit, full: VictimFit | SparseFit) -> Floats:
+    """Return the absolute differences between the slowdowns that both fits estimate, in the full fit's errors."""
+    incremental, full = to_sparse_fit(incremental), to_sparse_fit(full)
+    gaps = np.abs(lookup_by_code(incremental.met, incremental.slowdown, full.met, np.nan) - full.slowdown) / full.se
+    return gaps[np.isfinite(gaps)]
 
 
 def compute_correction(
@@ -79,177 +157,68 @@ def compute_correction(
     point: LinearizationPoint,
     options: EstimatorOptions | None = None,
 ) -> Correction:
-    """Return what makes the state say what the full *fit* over the same days says.
+    """Compute the adjustment that makes accumulated statistics reproduce the full fit of the same data.
 
-    The day blocks lose a little against the one-shot fit, each having nuisance coefficients of its own. The block
-    holds no information, only the pull that moves the solution; it fades with the evidence that it belongs to.
+    The two differ slightly because each partition has its own nuisance parameters. The adjustment changes only the
+    right-hand side, so it is forgotten at the same rate as the data that it corrects.
     """
-    own = to_sparse_fit(fit)
-    kinds, m = len(state.types), len(state.columns)
-    theta, variance = _posterior(state)
-    wanted = theta.copy()
-    base = np.array([own.base.get(int(kind), np.nan) for kind in state.types])
+    fit = to_sparse_fit(fit)
+    posterior = _solve_posterior(state, point, options or EstimatorOptions())
+    baselines = np.array([fit.base.get(int(code), np.nan) for code in state.types])
     slowdown, placebo, se = (
-        lookup_by_code(own.met, values, state.columns, np.nan) for values in (own.slowdown, own.placebo, own.se)
+        lookup_by_code(fit.met, values, state.columns, np.nan) for values in (fit.slowdown, fit.placebo, fit.se)
     )
-    said = np.concatenate([np.log(base), slowdown, placebo])
-    there = np.isfinite(said) & (np.diag(state.gram) > 0)
-    wanted[there] = said[there]
-    block = SufficientStats(
+    target = np.concatenate([np.log(baselines), slowdown, placebo])
+    shift = np.where(np.isfinite(target) & (state.gram.diagonal() > 0), target - posterior.mean, 0.0)
+    adjustment = SufficientStats(
         types=state.types,
         columns=state.columns,
         gram=np.zeros_like(state.gram),
-        pull=state.gram @ (wanted - theta) + beforehand(kinds, m) * (wanted - theta),
+        rhs=state.gram @ shift + state.prior_precision * shift,
     )
-    deviation = np.sqrt(np.maximum(variance[kinds : kinds + m], 1e-300))
-    ratio = lookup_by_code(state.columns, se / deviation, point.columns, np.nan)
-    known = np.isfinite(ratio)
-    usual = float(np.clip(np.median(ratio[known]), 0.5, 3.0)) if known.any() else 1.0
-    widening = np.clip(np.where(known, ratio, usual), 0.25, 5.0)
-    folded = _slowdowns(state, point, theta, variance, options or EstimatorOptions())
-    gap = np.abs(folded.slowdown - slowdown)[folded.said] / se[folded.said]
-    return Correction(block, replace(point, widening=widening, usual=usual), gap[np.isfinite(gap)])
+
+    incremental_se = np.sqrt(np.maximum(posterior.variance[state.slowdowns], 1e-300))
+    se_ratio = lookup_by_code(state.columns, se / incremental_se, point.columns, np.nan)
+    has_ratio = np.isfinite(se_ratio)
+    default_factor = float(np.clip(np.median(se_ratio[has_ratio]), 0.5, 3.0)) if has_ratio.any() else 1.0
+    se_factors = np.clip(np.where(has_ratio, se_ratio, default_factor), 0.25, 5.0)
+    gaps = np.abs(posterior.slowdown - slowdown)[posterior.reported] / se[posterior.reported]
+    point = replace(point, se_factors=se_factors, default_se_factor=default_factor)
+    return Correction(adjustment, point, gaps[np.isfinite(gaps)])
 
 
 def restrict_correction(correction: SufficientStats, state: SufficientStats) -> SufficientStats:
-    """Return of a *correction* what concerns coefficients that *state* has evidence of.
+    """Keep only the part of a correction that concerns parameters about which the state has information.
 
-    A correction holds no information: where there is none that it could move, its pull alone would say anything.
+    For any other parameter, the correction's right-hand side would produce an arbitrary estimate.
     """
-    diagonal = np.diag(state.gram)
-    kinds, m = len(state.types), len(state.columns)
-    types = correction.types[np.isin(correction.types, state.types[diagonal[:kinds] > 0])]
-    columns = correction.columns[np.isin(correction.columns, state.columns[diagonal[kinds : kinds + m] > 0])]
-    placebo = lookup_by_code(state.columns, diagonal[kinds + m :], columns, 0.0) > 0
-    t, own = np.searchsorted(correction.types, types), np.searchsorted(correction.columns, columns)
-    at = np.concatenate([t, len(correction.types) + own, len(correction.types) + len(correction.columns) + own])
-    pull = correction.pull[at]
-    pull[len(types) + len(columns) :] *= placebo
-    return replace(correction, types=types, columns=columns, gram=np.zeros((len(pull),) * 2), pull=pull)
+    informed = state.gram.diagonal() > 0
+    type_indices = np.flatnonzero(np.isin(correction.types, state.types[informed[: len(state.types)]]))
+    column_indices = np.flatnonzero(np.isin(correction.columns, state.columns[informed[state.slowdowns]]))
+    types, columns = correction.types[type_indices], correction.columns[column_indices]
+    rhs = correction.rhs[
+        parameter_indices(type_indices, column_indices, len(correction.types), len(correction.columns))
+    ]
+    rhs[len(types) + len(columns) :] *= np.isin(columns, state.columns[informed[state.placebos]])
+    return replace(correction, types=types, columns=columns, gram=np.zeros((len(rhs), len(rhs))), rhs=rhs)
 
 
-def solve_stats(
-    state: SufficientStats, point: LinearizationPoint, functions: int, options: EstimatorOptions | None = None
-) -> SparseFit:
-    """Return what the state says of *functions* functions, in the form of a fit (for `pairs.learn`).
-
-    Its work follows what the victim met, however many functions there are.
-    """
-    options = options or EstimatorOptions()
-    kinds, m = len(state.types), len(state.columns)
-    theta, variance = _posterior(state)
-    slowdown, se, widening, enough, said = _slowdowns(state, point, theta, variance, options)
-    shown = np.diag(state.gram)[kinds + m :] > 0
-    own = np.flatnonzero(enough)
-    growth = (1.0 + slowdown[own]) / widening[own]
-    precision = _marginal(state.gram, beforehand(kinds, m), kinds + own)
-    runs = np.round(state.activations)
-    counted = (state.overlaps > 0) | (runs > 0)
-    met = np.union1d(state.met[counted], state.columns[enough | said | shown])
-
-    def of_columns(values: Floats, there: Bools) -> Floats:
-        return lookup_by_code(state.columns, np.where(there, values, np.nan), met, np.nan)
-
-    return SparseFit(
-        victim=point.victim,
-        functions=functions,
-        met=met,
-        rows=int(state.rows),
-        reason="" if state.rows else "too few activations",
-        slowdown=of_columns(slowdown, said),
-        se=of_columns(se, said),
-        placebo=of_columns(theta[kinds + m :], shown),
-        placebo_se=of_columns(np.sqrt(variance[kinds + m :]), shown),
-        effective_overlaps=lookup_by_code(state.met, state.overlaps, met, 0.0),
-        activations=lookup_by_code(state.met, runs, met, 0.0).astype(np.int64),
-        columns=state.columns[own],
-        raw=np.log1p(slowdown[own]),
-        precision=precision * np.outer(growth, growth),
-        inflation=lookup_by_code(state.columns, widening**2, met, point.usual**2),
-        base={int(kind): float(np.exp(value)) for kind, value in zip(state.types, theta, strict=False)},
-        noise=point.noise,
-        drift=state.drift,
-        cluster_load_effect=point.crowd,
-        end_corrected=point.ends,
-    )
+def _solve_posterior(state: SufficientStats, point: LinearizationPoint, options: EstimatorOptions) -> _Posterior:
+    cholesky = Cholesky(state.gram, state.prior_precision)
+    mean, variance = cholesky.solve(state.rhs), cholesky.inverse_diagonal()
+    se_factors = lookup_by_code(point.columns, point.se_factors, state.columns, point.default_se_factor)
+    slowdown, se = np.maximum(mean[state.slowdowns], MIN_SLOWDOWN), np.sqrt(variance[state.slowdowns]) * se_factors
+    enough_overlaps = lookup_by_code(state.co_runners, state.overlaps, state.columns, 0.0) >= options.column_overlaps
+    reported = enough_overlaps & is_informative(slowdown, se, options)
+    return _Posterior(mean, variance, slowdown, se, se_factors, enough_overlaps, reported)
 
 
-def empty_fit(victim: int, functions: int) -> SparseFit:
-    """Return what is said of a victim that no full fit knew."""
-    nothing = np.zeros(0)
-    point = LinearizationPoint(victim, NO_CODES, nothing, NO_CODES, nothing, nothing, float("nan"))
-    return solve_stats(SufficientStats(), point, functions)
-
-
-def standardized_gaps(folded: VictimFit | SparseFit, whole: VictimFit | SparseFit) -> Floats:
-    """Return how far a folded state's slowdowns lie from a one-shot fit's, in the latter's standard errors; only of
-    pairs that both know."""
-    some, other = to_sparse_fit(folded), to_sparse_fit(whole)
-    gap = np.abs(lookup_by_code(some.met, some.slowdown, other.met, np.nan) - other.slowdown) / other.se
-    return gap[np.isfinite(gap)]
-
-
-def distance_from_point(
-    found: VictimFit | SparseFit, point: LinearizationPoint, options: EstimatorOptions | None = None
-) -> float:
-    """Return by how much the log of any stretched time has moved from the point, beyond three standard errors.
-
-    Only pairs with evidence enough to decide count. Around zero the linear model holds; at .1 and more it strays.
-    """
-    options, own = options or EstimatorOptions(), to_sparse_fit(found)
-    enough = np.flatnonzero((own.effective_overlaps >= options.min_overlaps) & np.isfinite(own.slowdown))
-    before = np.log1p(lookup_by_code(point.columns, point.slowdown, own.met[enough], 0.0))
-    now = np.log1p(np.maximum(own.slowdown[enough], 0.0))
-    beyond = np.abs(now - before) - 3 * own.se[enough] * np.exp(-before)
-    return float(np.max(beyond, initial=0.0))
-
-
-class _Slowdowns(NamedTuple):
-    """Of each column [m] of a state the *slowdown* and its error *se*, of which the *widening* is a factor; whether
-    it was met *enough*, and whether anything is *said* of it."""
-
-    slowdown: Floats
-    se: Floats
-    widening: Floats
-    enough: Bools
-    said: Bools
-
-
-def _slowdowns(
-    state: SufficientStats, point: LinearizationPoint, theta: Floats, variance: Floats, options: EstimatorOptions
-) -> _Slowdowns:
-    own = slice(len(state.types), len(state.types) + len(state.columns))
-    widening = lookup_by_code(point.columns, point.widening, state.columns, point.usual)
-    slowdown, se = np.maximum(theta[own], -0.5), np.sqrt(variance[own]) * widening
-    enough = lookup_by_code(state.met, state.overlaps, state.columns, 0.0) >= options.column_overlaps
-    return _Slowdowns(slowdown, se, widening, enough, enough & is_informative(slowdown, se, options))
-
-
-def _posterior(state: SufficientStats) -> tuple[Floats, Floats]:
-    """Return the means [p] of the coefficients and their variances [p]."""
-    factor, _ = inverted(np.ascontiguousarray(state.gram), beforehand(len(state.types), len(state.columns)))
-    return solved(factor, state.pull), squared(factor)
-
-
-@jit
-def _marginal(gram: Floats, belief: Floats, own: Ints) -> Floats:
-    """Return the precision of *own* [k] of the coefficients, the others integrated out; *belief* [p] is added to the
-    diagonal of *gram* [p, p]."""
-    p, k = len(belief), len(own)
-    chosen = np.zeros(p, np.bool_)
-    chosen[own] = True
-    others = np.flatnonzero(~chosen)
-    found, cross, rest = np.empty((k, k)), np.empty((k, p - k)), np.empty((p - k, p - k))
-    for row in range(k):
-        for other in range(k):
-            found[row, other] = gram[own[row], own[other]]
-        found[row, row] += belief[own[row]]
-        for other in range(p - k):
-            cross[row, other] = gram[own[row], others[other]]
-    for row in range(p - k):
-        for other in range(p - k):
-            rest[row, other] = gram[others[row], others[other]]
-    factor, _ = inverted(rest, belief[others])
-    half = cross @ factor
-    found -= half @ half.T
-    return found
+def _slowdown_precision(state: SufficientStats, selected: Mask) -> Floats:
+    """Return the posterior precision of the selected slowdowns, with all other parameters marginalised."""
+    is_selected = np.zeros(len(state.rhs), np.bool_)
+    is_selected[state.slowdowns] = selected
+    precision = state.gram + np.diag(state.prior_precision)
+    others = precision[~is_selected]
+    explained = Cholesky(others[:, ~is_selected]).inverse_quadratic_form(others[:, is_selected])
+    marginal: Floats = precision[np.ix_(is_selected, is_selected)] - explained
+    return marginal

@@ -1,126 +1,146 @@
-"""Blocks of evidence about one victim: what days are reduced to and states are made of, and the point of both.
+"""The records of incremental training: sufficient statistics, and the point at which the model is linearised.
 
-Blocks are compact: they hold the functions that the victim met, by their codes in the cluster's list of names.
-The parameters are absolute (not steps from the point), so that a block keeps its meaning as a Gaussian
-approximation when a later full fit records another point.
+Statistics cover only the functions that overlapped with the victim. Their parameters are absolute values, not offsets
+from the linearisation point, so they remain a valid Gaussian approximation after the point moves.
 """
 
 from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from featurestore.model.regression.covariates import PLACEBO_SD
-from featurestore.model.types import EstimatorOptions, Floats, Ints
-from featurestore.numeric.jit import jit
+from featurestore.array_types import Floats, Ints
+from featurestore.model.regression.covariates import PLACEBO, PRIOR_SD
+from featurestore.model.types import EstimatorOptions
 
-#: Standard deviation of the level of a usual day, against which drift is told.
-_USUAL_SD = 0.1
-
-#: Beliefs about what lasts, so weak that only coefficients without any evidence feel them; those about neighbours on
-#: other nodes as the fits have them.
-_BASE_SD, _SLOWDOWN_SD = 10.0, EstimatorOptions().prior_sd
+#: Standard deviation of the mean log duration between ordinary days. Drift is measured against it.
+_DAILY_LEVEL_SD = 0.1
+#: Prior standard deviations of a log baseline and a slowdown. They matter only for parameters without data.
+_BASELINE_SD, _SLOWDOWN_SD = 10.0, EstimatorOptions().prior_sd
 
 NO_CODES: Ints = np.zeros(0, np.int64)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LinearizationPoint:
-    """The recorded point: log *base* [T] of the node *types* [T], *slowdown* [k] of the functions *columns* [k]
-    (others: 0), and the *noise* of the log.
+    """The parameters of one victim around which the model is linearised. A full fit provides them.
 
-    *widening* [k] are the factors by which the full fit's errors exceed those of the folded blocks (clustered
-    errors); *usual* is that of the others. *crowd* [3] is what the load of the cluster did (`controls.crowd`).
-    *ends* tells whether blocks are reduced with who was there when runs ended.
+    Attributes:
+        victim: Function code of the victim.
+        types: Node type codes, ascending.
+        log_baselines: Log of the baseline duration in seconds on each node type.
+        columns: Aggressor codes, ascending. The slowdown by any other function is 0.
+        slowdown: Slowdown by each aggressor.
+        se_factors: Ratio of the full fit's standard error to the incremental one, for each aggressor.
+        noise: Standard deviation of the log duration.
+        default_se_factor: The standard error ratio for all other functions.
+        cluster_load_effect: Effect of the cluster load; see `covariates.cluster_load_effect`.
+        end_corrected: Whether partitions are summarised with the end-of-run correction.
     """
 
     victim: int
-    types: Ints
-    base: Floats
-    columns: Ints
-    slowdown: Floats
-    widening: Floats
+    types: Ints = field(default_factory=NO_CODES.copy)
+    log_baselines: Floats = field(default_factory=lambda: np.zeros(0))
+    columns: Ints = field(default_factory=NO_CODES.copy)
+    slowdown: Floats = field(default_factory=lambda: np.zeros(0))
+    se_factors: Floats = field(default_factory=lambda: np.zeros(0))
     noise: float
-    usual: float = 1.0
-    crowd: Floats = field(default_factory=lambda: np.zeros(3))
-    ends: bool = False
+    default_se_factor: float = 1.0
+    cluster_load_effect: Floats = field(default_factory=lambda: np.zeros(3))
+    end_corrected: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SufficientStats:
-    """Normal equations over [types T, slowdowns m, placebos m]: *gram* [p, p] and *pull* [p], p = T + 2 m.
+    """The normal equations of one victim, for one partition or accumulated over many.
 
-    *columns* [m] are the functions, ascending. *met* [k] are all functions that ran beside the victim, *overlaps* [k]
-    and *activations* [k] the sums of exposures and counts of runs that met each. *version* names the victim's version
-    and limits at the block's end. *gap* over *weight* is the mean residual of its warm runs at the point. *under* [q]
-    is how much of `information` came under each of the nodes' *kernels* [q] (ascending); the rest came under kernels
-    that nobody named, or that no node runs any more.
+    The p = T + 2 m parameters are T log baselines, m slowdowns and m placebo effects, in that order.
+
+    Attributes:
+        types: Node type codes, ascending, shape (T,).
+        columns: Aggressor codes, ascending, shape (m,).
+        gram: Gram matrix, scaled to be a precision, shape (p, p).
+        rhs: Right-hand side, shape (p,).
+        rows: Number of activations.
+        co_runners: Codes of all functions that overlapped with the victim, ascending, shape (k,).
+        overlaps: Sum of the exposures to each co-runner, shape (k,).
+        activations: Number of activations exposed to each co-runner, shape (k,).
+        version: The victim's most recent version and resource limits.
+        residual_sum: Weighted sum of the residuals of warm starts in the newest partition.
+        residual_weight: Sum of the weights in `residual_sum`.
+        os_kernels: Operating system releases on which the activations ran, sorted.
+        kernel_information: The part of `information` from each of them. The rest is from unknown or retired kernels.
     """
 
     types: Ints = field(default_factory=NO_CODES.copy)
     columns: Ints = field(default_factory=NO_CODES.copy)
     gram: Floats = field(default_factory=lambda: np.zeros((0, 0)))
-    pull: Floats = field(default_factory=lambda: np.zeros(0))
+    rhs: Floats = field(default_factory=lambda: np.zeros(0))
     rows: float = 0.0
-    met: Ints = field(default_factory=NO_CODES.copy)
+    co_runners: Ints = field(default_factory=NO_CODES.copy)
     overlaps: Floats = field(default_factory=lambda: np.zeros(0))
     activations: Floats = field(default_factory=lambda: np.zeros(0))
     version: str = ""
-    gap: float = 0.0
-    weight: float = 0.0
-    kernels: tuple[str, ...] = ()
-    under: Floats = field(default_factory=lambda: np.zeros(0))
+    residual_sum: float = 0.0
+    residual_weight: float = 0.0
+    os_kernels: tuple[str, ...] = ()
+    kernel_information: Floats = field(default_factory=lambda: np.zeros(0))
+
+    @property
+    def slowdowns(self) -> slice:
+        """Position of the slowdowns among the parameters."""
+        return slice(len(self.types), len(self.types) + len(self.columns))
+
+    @property
+    def placebos(self) -> slice:
+        """Position of the placebo effects among the parameters."""
+        return slice(len(self.types) + len(self.columns), None)
 
     @property
     def information(self) -> float:
-        """Return the information about the slowdowns (inverse variances, summed)."""
-        return information(self.gram, len(self.types), len(self.columns))
+        """Total information about the slowdowns: the trace of their block of the Gram matrix."""
+        return float(self.gram.diagonal()[self.slowdowns].sum())
+
+    @property
+    def prior_precision(self) -> Floats:
+        """Prior precision of each parameter, shape (p,)."""
+        prior_sd = np.array([_BASELINE_SD, _SLOWDOWN_SD, PRIOR_SD[PLACEBO]])
+        return np.repeat(prior_sd**-2.0, [len(self.types), len(self.columns), len(self.columns)])
 
     @property
     def drift(self) -> float:
-        """Return the mean residual over what chance and a usual day's own level explain of it; NaN without runs."""
-        if self.weight <= 0:
+        """Mean residual of the newest partition, in standard deviations of an ordinary day. NaN without data."""
+        if self.residual_weight <= 0:
             return float("nan")
-        return float(self.gap / self.weight / np.sqrt(1 / self.weight + _USUAL_SD**2))
+        return float(
+            self.residual_sum / self.residual_weight / np.sqrt(1 / self.residual_weight + _DAILY_LEVEL_SD**2)
+        )
 
 
-@jit
-def beforehand(kinds: int, columns: int) -> Floats:
-    """Return the precisions of what is believed beforehand [p] of the bases of so many *kinds* of nodes, of the
-    slowdowns by so many *columns*, and of the placebos."""
-    found = np.empty(kinds + 2 * columns)
-    found[:kinds] = _BASE_SD**-2.0
-    found[kinds : kinds + columns] = _SLOWDOWN_SD**-2.0
-    found[kinds + columns :] = PLACEBO_SD**-2.0
-    return found
+def parameter_indices(type_indices: Ints, column_indices: Ints, n_types: int, n_columns: int) -> Ints:
+    """Return the parameter positions of some node types and aggressors, in statistics of the given size."""
+    return np.concatenate([type_indices, n_types + column_indices, n_types + n_columns + column_indices])
 
 
-def remap_codes(block: SufficientStats, functions: Ints, types: Ints) -> SufficientStats:
-    """Return the block under other codes: what was function f is *functions* [f], type t is *types* [t]."""
-    t, m = np.argsort(types[block.types]), np.argsort(functions[block.columns])
-    met, kinds, width = np.argsort(functions[block.met]), len(block.types), len(block.columns)
-    at = np.concatenate([t, kinds + m, kinds + width + m])
+def remap_codes(stats: SufficientStats, functions: Ints, types: Ints) -> SufficientStats:
+    """Translate statistics to new codes: function f becomes ``functions[f]`` and node type t becomes ``types[t]``."""
+    type_order, column_order = np.argsort(types[stats.types]), np.argsort(functions[stats.columns])
+    co_runner_order = np.argsort(functions[stats.co_runners])
+    order = parameter_indices(type_order, column_order, len(stats.types), len(stats.columns))
     return replace(
-        block,
-        types=types[block.types][t],
-        columns=functions[block.columns][m],
-        gram=block.gram[np.ix_(at, at)],
-        pull=block.pull[at],
-        met=functions[block.met][met],
-        overlaps=block.overlaps[met],
-        activations=block.activations[met],
+        stats,
+        types=types[stats.types][type_order],
+        columns=functions[stats.columns][column_order],
+        gram=stats.gram[np.ix_(order, order)],
+        rhs=stats.rhs[order],
+        co_runners=functions[stats.co_runners][co_runner_order],
+        overlaps=stats.overlaps[co_runner_order],
+        activations=stats.activations[co_runner_order],
     )
 
 
-def information(gram: Floats, kinds: int, columns: int) -> float:
-    """Return the information about the slowdowns in *gram*, that of a block of so many *kinds* and *columns*."""
-    return float(np.diag(gram)[kinds : kinds + columns].sum())
-
-
 def lookup_by_code(codes: Ints, values: Floats, wanted: Ints, missing: float) -> Floats:
-    """Return the values [w] of the *wanted* codes, given those of *codes* [k] (ascending)."""
-    found = np.full(len(wanted), missing)
-    if len(codes):
-        at = np.minimum(np.searchsorted(codes, wanted), len(codes) - 1)
-        there = codes[at] == wanted
-        found[there] = values[at[there]]
-    return found
+    """Look up the wanted codes in a table of ascending codes and their values, with a default for missing codes."""
+    if not len(codes):
+        return np.full(len(wanted), missing)
+    index = np.minimum(np.searchsorted(codes, wanted), len(codes) - 1)
+    return np.where(codes[index] == wanted, values[index], missing)

@@ -1,221 +1,46 @@
-"""One victim's evidence of some days, reduced once to a block: normal equations at a recorded point.
+"""Summarise one victim's activations in one partition as sufficient statistics.
 
-A full fit (`victim.fit_victim`) gives the point around which the model is linear. What lasts stays (the base of each
-node type, the slowdowns, the placebos); what belongs to the days alone is integrated out within them (their level,
-drift, load, cold starts, nodes, older versions): the Schur complement of mixed model equations (Henderson 1975). What
-the load of the cluster did by the full fit is taken off first, so that a day says by how much it differs: a day alone
-would pull it towards nothing, and what is left of it would go to whoever ran beside the victim.
+The model is linearised at the point from the last full fit. Baselines, slowdowns and placebo effects persist across
+partitions. All other coefficients, and the partition's overall level, are nuisance parameters. They are marginalised
+with a Schur complement of the mixed model equations (Henderson, Biometrics 31 (1975) 423).
 
-The normal equations of one block of evidence at a point, what belongs to the block alone integrated out.
+The full fit's cluster load effect is subtracted first. One partition has too little data to estimate that effect, and
+the unexplained part would be attributed to the co-runners.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple
 
 import numpy as np
 
-from featurestore.model.incremental.statistics import NO_CODES, LinearizationPoint, SufficientStats
-from featurestore.model.regression import covariates
-from featurestore.model.regression.bias_correction import LEAST, Ends, drifts, leaned
-from featurestore.model.regression.covariates import HALF_MILLISECOND
-from featurestore.model.regression.covariates_jit import (
-    BESIDE,
-    CLUSTER,
-    SERIES,
-    TYPE,
-    Runs,
-    centred,
-    copied,
-    drifting,
-    laid_out,
-    ranked,
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats, lookup_by_code
+from featurestore.model.regression.covariates import (
+    PLACEBO,
+    PRIOR_SD,
+    Covariates,
+    apply_cluster_load_effect,
+    build_covariates,
+    log_durations,
 )
-from featurestore.model.regression.normal_equations import (
-    Columns,
-    Rows,
-    along,
-    crossed,
-    joined,
-    pulled,
-    square,
-    stretched,
-    width,
+from featurestore.model.regression.end_correction import build_end_correction
+from featurestore.model.regression.irls import huber_weights
+from featurestore.model.regression.normal_equations import compute_gram, compute_score
+from featurestore.model.regression.slowdown_model import (
+    count_overlaps,
+    evaluate_slowdowns,
+    select_aggressors,
+    select_exposures,
 )
-from featurestore.model.types import (
-    NO_END_COUNTS,
-    Bools,
-    Counts,
-    EstimatorOptions,
-    Floats,
-    Ints,
-    Singles,
-    VictimDesign,
-)
-from featurestore.numeric.jit import jit, span
-from featurestore.numeric.linalg import add_square, inverted, mirror, put
-from featurestore.numeric.quantiles import quantile
+from featurestore.model.types import EstimatorOptions, VictimDesign
+from featurestore.numeric.linalg import Cholesky
 
-#: Standard deviation of a block's own level: wide, since load and inputs change over a day. A tight one would read
-#: what differs between days as slowdowns.
-LEVEL_SD = 0.3
-
-
-@jit
-def equations(
-    exposure: Rows,
-    ends: Ends,
-    believed: Floats,
-    stretch: bool,
-    base: Floats,
-    y: Floats,
-    cold: Bools,
-    controls: Columns,
-    kinds_kept: tuple[int, int],
-    penalty: Floats,
-    huber_noise: tuple[float, float],
-) -> tuple[Floats, Floats, Floats, Floats, Floats]:
-    """Return gram [k, k] and pull [k] over [types, slowdowns, placebos], all else integrated out, and of each row the
-    residual, the weight, and the sum of its squared slopes.
-
-    *exposure* are sparse rows over the m functions *believed* [m], *ends* who was there when the runs ended. Of
-    the *controls* [n, q] those of the types come first, then those of the day, from the second of *kinds_kept* on the
-    placebos.
-    """
-    indptr, indices, exposed = exposure.indptr, exposure.indices, exposure.values
-    n, m, q = len(y), len(believed), width(controls)
-    kinds, kept = kinds_kept
-    totals, slope = stretched(indptr, indices, exposed, believed, stretch, LEAST)
-    residual, target, squares, aside = np.empty(n), np.empty(n), np.empty(n), np.empty(n)
-    for row in range(n):
-        linear = steep = 0.0
-        for entry in span(indptr[row], indptr[row + 1]):
-            linear += slope[entry] * believed[np.uint64(indices[entry])]
-            steep += slope[entry] ** 2
-        aside[row] = y[row] - np.log(totals[row])
-        residual[row], target[row], squares[row] = aside[row] - base[row], aside[row] + linear, steep
-    weight, lean = _weights(residual, cold, huber_noise[0])
-    weight /= huber_noise[1] ** 2
-    lean *= ends.known
-    drawn = weight * target
-    moved_by = drifts(ends, exposure, slope, believed)
-    cross, inner = crossed(controls, indptr, indices, slope, weight, m, moved_by, lean)
-    more = leaned(ends, exposure, slope, believed, totals, stretch, lean, q)
-    known = joined(square(controls, np.arange(n), weight), cross, inner, controls)
-    pull = np.concatenate(
-        (along(controls, drawn), pulled(indptr, indices, slope, weight * aside, m) + inner @ believed)
-    )
-    gram, left = _lasting(known, pull + more, kinds, kept, q, penalty)
-    return gram, left, residual, weight, squares
-
-
-@jit
-def _lasting(known: Floats, pull: Floats, kinds: int, kept: int, q: int, penalty: Floats) -> tuple[Floats, Floats]:
-    """Return gram and pull over [types, slowdowns, placebos], given those over q controls and the slowdowns.
-
-    The block's level and its own controls, those from *kinds* to *kept*, are integrated out under their *penalty*.
-    Each row is of one type, so that the level's column is the sum of theirs.
-    """
-    p, passing = len(pull), 1 + kept - kinds
-    lasts = np.concatenate((np.arange(kinds), np.arange(q, p), np.arange(kept, q))).astype(np.uint64)
-    whole = np.zeros((p + 2, passing))  # with what passes: of all columns, of the level, and the pull
-    for row in range(p + 2):
-        given = known[row] if row < p else (whole[:p, 0].copy() if row == p else pull)
-        for kind in range(kinds):
-            whole[row, 0] += given[kind]
-        for at in range(kept - kinds):
-            whole[row, 1 + at] = given[np.uint64(kinds + at)]
-    own, cross = np.empty((passing, passing)), np.empty((len(lasts), passing))
-    put(own, 0, 0, whole[p : p + 1])
-    put(own, 1, 0, whole[kinds:kept])
-    for row in range(len(lasts)):
-        for at in range(passing):
-            cross[row, at] = whole[lasts[row], at]
-    factor, _ = inverted(own, penalty)
-    half = factor.T @ cross.T
-    gram = np.zeros((len(lasts), len(lasts)))
-    add_square(half, gram)
-    for row in range(len(lasts)):
-        for at in range(row + 1):
-            gram[row, at] = known[lasts[row], lasts[at]] - gram[row, at]
-    mirror(gram)
-    return gram, pull[lasts] - (whole[p + 1] @ factor) @ half
-
-
-@jit
-def _weights(residual: Floats, cold: Bools, limit: float) -> tuple[Floats, float]:
-    """Return Huber's weights [n] of residuals about the medians of cold and of warm runs: a block has its own level,
-    and so have cold starts. And the mean of psi(e) e over that of psi(e)^2, of which the fit's noise is: in these
-    residuals there is more than noise."""
-    middle = np.zeros(2)
-    for kind in range(2):
-        own = residual[cold == (kind == 1)]
-        if len(own):
-            middle[kind] = quantile(own, 0.5)
-    found, total, square = np.empty(len(residual)), 0.0, 0.0
-    for row in range(len(residual)):
-        centred = residual[row] - middle[1 if cold[row] else 0]
-        found[row] = min(1.0, limit / max(abs(centred), 1e-300))
-        total += found[row] * centred**2
-        square += (found[row] * centred) ** 2
-    return found, total / square if square > 0 else 1.0
-
-
-#: Functions that a block met for less than this have no column in it: they are counted, and teach nothing.
+#: A co-runner with a smaller sum of exposures in a partition is counted but gets no parameters.
 MIN_PARTITION_OVERLAP = 0.5
-
-
-class _Day(NamedTuple):
-    """The runs [n] of a design with their exposures as sparse rows; *version* [n], or [0] where there is one,
-    and *ending* [values], or [0] where it is not known."""
-
-    execution: Floats
-    start: Floats
-    end: Floats
-    node: Ints
-    node_type: Ints
-    cold: Bools
-    version: Ints
-    indptr: Ints
-    indices: Ints
-    values: Floats
-    ending: Counts
-
-
-class _Around(NamedTuple):
-    """An `evidence.Around`, its arrays empty where nothing is known of the cluster."""
-
-    everywhere: Floats
-    columns: Ints
-    beside: Singles
-
-
-class _Point(NamedTuple):
-    """The arrays of a `blocks.Linearisation`."""
-
-    types: Ints
-    base: Floats
-    columns: Ints
-    slowdown: Floats
-    crowd: Floats
-
-
-class _Reduced(NamedTuple):
-    """What a `Block` says, by the names that it has there; *there* [q] tells which kernels any of the *rows* ran
-    under, and *under* [q] the share of their information of each."""
-
-    met: Ints
-    overlaps: Floats
-    activations: Floats
-    types: Ints
-    columns: Ints
-    gram: Floats
-    pull: Floats
-    rows: int
-    gap: float
-    weight: float
-    there: Bools
-    under: Floats
+#: Prior standard deviation of a partition's level. With a narrow prior, daily variation would look like slowdowns.
+_LEVEL_SD = 0.3
+#: Prior standard deviation of a fixed effect.
+_FIXED_EFFECT_SD = 10.0
 
 
 def summarize_partition(
@@ -225,208 +50,125 @@ def summarize_partition(
     version: str = "",
     os_kernels: tuple[Sequence[str], Ints] | None = None,
 ) -> SufficientStats:
-    """Reduce the evidence of some days (one block) to its normal equations at *point*.
+    """Compute the normal equations of one victim and partition.
 
-    Rows on node types that the point does not know take no part: they ask for a full fit. *version* names the
-    victim's version and limits, which are the same for all rows. *ran*, where kernels of nodes are known: their
-    names, and the code [n] of the one that each row ran under, -1 where not known.
+    Args:
+        design: The victim's activations in the partition. Rows on node types that the point does not cover are
+            ignored; they need a full fit.
+        point: Where to linearise the model.
+        options: Estimator options.
+        version: The victim's version and resource limits, which must be the same for all rows.
+        os_kernels: Names of operating system releases, and each row's index into them (-1 if unknown).
     """
     options = options or EstimatorOptions()
-    rows = _taking_part(design.execution, design.node_type, point.types)
-    series = covariates.series(design, rows)
-    names, ran_under = os_kernels or ((), NO_CODES)
-    found = _reduced(
-        _Day(
-            design.execution,
-            design.start,
-            design.end,
-            design.node,
-            design.node_type,
-            design.cold,
-            NO_CODES if design.version is None else design.version,
-            design.indptr,
-            design.indices,
-            design.values,
-            design.ending if point.ends and design.ending is not None else NO_END_COUNTS,
-        ),
-        rows,
-        _Around(np.zeros(0), NO_CODES, np.zeros((0, 0), np.float32))
-        if design.around is None
-        else _Around(design.around.total, design.around.columns, design.around.per_function),
-        np.stack(list(series.values()), axis=1) if series else np.zeros((len(rows), 0)),
-        _Point(point.types, point.base, point.columns, point.slowdown, point.crowd),
-        (ran_under, len(names)),
-        (options.huber * point.noise, point.noise),
-        (options.stretch, options.max_columns, options.blocks),
-        covariates.precisions(),
-    )
-    kernels = sorted((names[code], code) for code in np.flatnonzero(found.there).tolist())
-    block = SufficientStats(
-        types=found.types,
-        columns=found.columns,
-        gram=found.gram,
-        pull=found.pull,
-        rows=float(found.rows),
-        met=found.met,
-        overlaps=found.overlaps,
-        activations=found.activations,
+    overlaps, activations = count_overlaps(design)
+    co_runners = np.flatnonzero(activations)
+    stats = SufficientStats(
+        co_runners=co_runners,
+        overlaps=overlaps[co_runners],
+        activations=activations[co_runners].astype(np.float64),
         version=version,
-        gap=found.gap,
-        weight=found.weight,
-        kernels=tuple(name for name, _ in kernels),
     )
-    return replace(block, under=found.under[[code for _, code in kernels]] * block.information) if kernels else block
-
-
-@jit
-def count_unknown_node_types(node_type: Ints, types: Ints) -> int:
-    """Return how many rows [n] are of a *node_type* [n] that is none of *types* (ascending)."""
-    found = 0
-    for kind in node_type:
-        at = np.searchsorted(types, kind)
-        found += at == len(types) or types[at] != kind
-    return found
-
-
-@jit
-def _taking_part(execution: Floats, node_type: Ints, types: Ints) -> Ints:
-    """Return the rows [r] of known times on node *types* (ascending) that the point knows."""
-    found = np.empty(len(execution), np.int64)
-    r = 0
-    for row in range(len(execution)):
-        if np.isfinite(execution[row]) and execution[row] >= 0:
-            at = np.searchsorted(types, node_type[row])
-            if at < len(types) and types[at] == node_type[row]:
-                found[r] = row
-                r += 1
-    return found[:r].copy()
-
-
-@jit
-def _reduced(
-    day: _Day,
-    rows: Ints,
-    around: _Around,
-    series: Floats,
-    point: _Point,
-    ran: tuple[Ints, int],
-    huber_noise: tuple[float, float],
-    chosen: tuple[bool, int, int],
-    precisions: Floats,
-) -> _Reduced:
-    """Reduce the *rows* [r]; *series* [r, s] are controls that stand as they are, *chosen* the options stretch,
-    max_columns and blocks, *precisions* those of `controls.precisions`."""
-    stretch, most, blocks = chosen
-    beside, place = ranked(day.indices)
-    effective, runs = np.zeros(len(beside)), np.zeros(len(beside))
-    for k in range(len(place)):
-        effective[place[k]] += day.values[k]
-        runs[place[k]] += day.values[k] > 0
-    met = np.flatnonzero(runs > 0)
-    counted = beside[met], effective[met], runs[met]
-    there, under = np.zeros(ran[1], np.bool_), np.zeros(ran[1])
+    log_baseline = lookup_by_code(point.types, point.log_baselines, design.node_type, np.nan)
+    rows = np.flatnonzero(np.isfinite(design.execution) & (design.execution >= 0) & ~np.isnan(log_baseline))
     if len(rows) == 0:
-        codes = np.zeros(0, np.int64)
-        nothing = np.zeros(0)
-        return _Reduced(*counted, codes, codes.copy(), np.zeros((0, 0)), nothing, 0, 0.0, 0.0, there[:0], under)
-    own = np.flatnonzero(effective >= MIN_PARTITION_OVERLAP)
-    if len(own) > most:
-        own = np.sort(own[np.argsort(-effective[own], kind="mergesort")[:most]])
-    columns, m = beside[own], len(own)
-    at = np.full(len(beside), -1)
-    at[own] = np.arange(m)
-    load, last, indptr, indices, values, number = _exposures(rows, day.indptr, at[place], day.values, day.ending)
-    everywhere = around.everywhere[rows] if len(around.everywhere) else np.zeros(0)
-    cold = day.cold[rows]
-    version = day.version[rows] if len(day.version) else day.version
-    end = day.end[rows]
-    taken = np.log(np.maximum(day.execution[rows], HALF_MILLISECOND))
-    laid = laid_out(
-        Runs(
-            day.start[rows], day.node[rows], day.node_type[rows], cold, version, series, load, everywhere, end, taken
-        ),
-        blocks,
-        m,
+        return stats
+
+    aggressors = select_aggressors(overlaps, MIN_PARTITION_OVERLAP, options.max_columns)
+    exposures = select_exposures(design, rows, aggressors, pool_others=False)
+    covariates = build_covariates(design, rows, aggressors, options.blocks)
+    slowdowns = lookup_by_code(point.columns, point.slowdown, aggressors, 0.0)
+    terms = evaluate_slowdowns(exposures, slowdowns, correct_exposure=options.stretch)
+    response = log_durations(design, rows) - np.log(terms.factor)
+    if covariates.cluster_load is not None:
+        response -= apply_cluster_load_effect(point.cluster_load_effect, covariates.cluster_load)
+    residual, cold = response - log_baseline[rows], design.cold[rows]
+    weight, correction_weight = _robust_weights(residual, cold, options.huber * point.noise)
+    weight /= point.noise**2
+
+    q = covariates.matrix.n_columns
+    gram = compute_gram(covariates.matrix, terms.jacobian, weight)
+    rhs = compute_score(covariates.matrix, terms.jacobian, weight * response)
+    if point.end_corrected and (end_correction := build_end_correction(design, rows, exposures, covariates)):
+        gram[q:, q:] += correction_weight * end_correction.gram(terms, np.ones(len(rows)))
+        rhs += correction_weight * end_correction.score(terms)
+    rhs += gram[:, q:] @ slowdowns  # Solve for the slowdowns themselves, not for a step from the point.
+    gram, rhs = _marginalize_nuisance(gram, rhs, covariates)
+
+    drift_weight = weight if cold.all() else weight * ~cold
+    stats = replace(
+        stats,
+        types=covariates.node_types,
+        columns=aggressors,
+        gram=gram,
+        rhs=rhs,
+        rows=float(len(rows)),
+        residual_sum=float(drift_weight @ residual),
+        residual_weight=float(drift_weight.sum()),
     )
-    dense, sizes = laid.columns.dense, laid.sizes
-    if sizes[BESIDE]:
-        copied(dense, dense.shape[1] - m, around.beside, rows, np.searchsorted(around.columns, columns))
-    centred(dense, sizes[SERIES])
-    kinds, kept = sizes[TYPE], sizes.sum() - sizes[BESIDE]
-    y, base = np.empty(len(rows)), np.empty(len(rows))
-    for r in range(len(rows)):
-        y[r] = taken[r]
-        if len(everywhere):
-            y[r] -= point.crowd[0] * everywhere[r] + point.crowd[1] * np.sqrt(everywhere[r]) - point.crowd[2]
-        base[r] = point.base[np.searchsorted(point.types, day.node_type[rows[r]])]
-    believed = np.zeros(m)
-    for column in range(m):
-        k = np.searchsorted(point.columns, columns[column])
-        if k < len(point.columns) and point.columns[k] == columns[column]:
-            believed[column] = point.slowdown[k]
-    penalty = np.empty(1 + kept - kinds)
-    penalty[0] = LEVEL_SD**-2.0
-    p = 1
-    for group in range(TYPE + 1, BESIDE):
-        penalty[p : p + sizes[group]] = precisions[group]
-        p += sizes[group]
-    ends = Ends(len(day.ending) > 0, number, np.zeros((len(rows), 0)), 0, kept, m if sizes[BESIDE] else 0)
-    if sizes[CLUSTER]:
-        ends = Ends(
-            ends.known, number, drifting(everywhere, last - load), kept - sizes[CLUSTER], kept, ends.neighbours
-        )
-    gram, pull, residual, weight, squares = equations(
-        Rows(indptr, indices, values),
-        ends,
-        believed,
-        stretch,
-        base,
-        y,
-        cold,
-        laid.columns,
-        (kinds, kept),
-        penalty,
-        huber_noise,
-    )
-    whole, size = gram, kinds + 2 * m
-    if len(pull) < size:  # the placebos are those of all columns, or none
-        whole, pull = np.zeros((size, size)), np.concatenate((pull, np.zeros(m)))
-        put(whole, 0, 0, gram)
-    warm = len(rows) - cold.sum()
-    gap = heavy = total = 0.0
-    for r in range(len(rows)):
-        if not cold[r] or warm == 0:
-            gap += weight[r] * residual[r]
-            heavy += weight[r]
-        told = weight[r] * squares[r]
-        total += told
-        code = ran[0][rows[r]] if len(ran[0]) else -1
-        if code >= 0:
-            there[code] = True
-            under[code] += told
-    return _Reduced(
-        *counted, laid.types, columns, whole, pull, len(rows), gap, heavy, there, under / max(total, 1e-300)
+    if os_kernels is None:
+        return stats
+    names, kernel_index = os_kernels
+    return _attribute_to_kernels(
+        stats, names, kernel_index[rows], weight * exposures.sum_rows(terms.jacobian.data**2)
     )
 
 
-@jit
-def _exposures(
-    rows: Ints, indptr: Ints, column: Ints, values: Floats, ending: Counts
-) -> tuple[Floats, Floats, Ints, Ints, Floats, Floats]:
-    """Return the sums [r] of *rows* of a sparse matrix, over the runs and, by *ending* (empty: not known), at their
-    ends, and of these as sparse rows (indptr, indices, values, at the ends) what has a *column* [values], not -1."""
-    load, last, starts = np.zeros(len(rows)), np.zeros(len(rows)), np.zeros(len(rows) + 1, np.int64)
-    indices, kept, number = np.empty(len(values), np.int64), np.empty(len(values)), np.zeros(len(values))
-    at = 0
-    for row in range(len(rows)):
-        for k in span(indptr[rows[row]], indptr[rows[row] + 1]):
-            load[row] += values[k]
-            if len(ending):
-                last[row] += ending[k]
-            if column[k] >= 0:
-                indices[at], kept[at] = column[k], values[k]
-                if len(ending):
-                    number[at] = ending[k]
-                at += 1
-        starts[row + 1] = at
-    return load, last, starts, indices[:at], kept[:at], number[:at]
+def count_unknown_node_types(node_type: Ints, types: Ints) -> int:
+    """Count the rows whose node type is not among the given types."""
+    return int(np.count_nonzero(~np.isin(node_type, types)))
+
+
+def _robust_weights(residual: Floats, cold: Mask, threshold: float) -> tuple[Floats, float]:
+    """Return Huber weights and the weight of the end-of-run correction.
+
+    Residuals are centred separately for cold and warm starts, because their levels in this partition are not fitted
+    yet. They still contain more than noise, so the correction weight is the ratio E[psi(e) e] / E[psi(e)^2].
+    """
+    centered = residual.copy()
+    for subset in (cold, ~cold):
+        if subset.any():
+            centered[subset] -= np.median(residual[subset])
+    weight = huber_weights(centered, threshold)
+    psi = weight * centered
+    return weight, float(psi @ centered / (psi @ psi)) if psi @ psi > 0 else 1.0
+
+
+def _marginalize_nuisance(gram: Floats, rhs: Floats, covariates: Covariates) -> tuple[Floats, Floats]:
+    """Reduce normal equations over [covariates, slowdowns] to equations over [baselines, slowdowns, placebos]."""
+    n_types, q, p = len(covariates.node_types), covariates.matrix.n_columns, len(rhs)
+    first_placebo = covariates.groups[PLACEBO].start if PLACEBO in covariates.groups else q
+    persistent = np.concatenate([np.arange(n_types), np.arange(q, p), np.arange(first_placebo, q)])
+
+    # Each column of `basis` expresses a nuisance regressor in terms of the covariates. The node type indicators add
+    # up to a constant, which gives the partition's level (column 0) and centres the other regressors.
+    basis = np.eye(first_placebo)[:, n_types - 1 :]
+    basis[:n_types] = np.concatenate([[1.0], -covariates.means[n_types:first_placebo]])
+    prior_sd = np.empty(q)
+    for name, columns in covariates.groups.items():
+        prior_sd[columns] = PRIOR_SD.get(name, _FIXED_EFFECT_SD)
+    penalty = np.concatenate([[_LEVEL_SD], prior_sd[n_types:first_placebo]]) ** -2.0
+
+    nuisance_rows = basis.T @ gram[:first_placebo]
+    nuisance = Cholesky(nuisance_rows[:, :first_placebo] @ basis, penalty)
+    cross = nuisance_rows[:, persistent]
+    schur = gram[persistent][:, persistent] - nuisance.inverse_quadratic_form(cross)
+
+    size, n_persistent = n_types + 2 * (p - q), len(persistent)  # Without placebo columns, their entries stay zero.
+    reduced_gram, reduced_rhs = np.zeros((size, size)), np.zeros(size)
+    reduced_gram[:n_persistent, :n_persistent] = (schur + schur.T) / 2
+    reduced_rhs[:n_persistent] = rhs[persistent] - nuisance.solve(rhs[:first_placebo] @ basis) @ cross
+    return reduced_gram, reduced_rhs
+
+
+def _attribute_to_kernels(
+    stats: SufficientStats, names: Sequence[str], kernel_index: Ints, row_information: Floats
+) -> SufficientStats:
+    """Divide the information among the operating system kernels in proportion to their rows' information."""
+    present = sorted(np.unique(kernel_index[kernel_index >= 0]).tolist(), key=names.__getitem__)
+    by_kernel = np.array([row_information[kernel_index == index].sum() for index in present])
+    return replace(
+        stats,
+        os_kernels=tuple(names[index] for index in present),
+        kernel_information=by_kernel / max(float(row_information.sum()), 1e-300) * stats.information,
+    )

@@ -1,1 +1,1 @@
-"""The regression package."""
+"""The robust regression of one victim on its co-runners. Start with `victim.fit_victim`."""

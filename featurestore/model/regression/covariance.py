@@ -1,158 +1,153 @@
-"""Huber-weighted Gauss-Newton for log times with additive slowdowns, random groups of controls, clustered errors.
+"""Solve a regression problem and estimate its uncertainty: variances, cluster-robust inflation and split halves.
 
-Sources: Huber, Robust Statistics (1981), ch. 7; MacKay, Neural Computation 4 (1992) 415, for the variances of the
-groups; Liang and Zeger, Biometrika 73 (1986) 13, for the clustered errors, which widen the model's own where they
-exceed them by more than chance does; Bickel, J. Am. Statist. Assoc. 70 (1975) 428, for the one step to each half.
+References:
+    Liang and Zeger, Biometrika 73 (1986) 13, for cluster-robust errors. Bickel, J. Am. Statist. Assoc. 70 (1975) 428,
+    for the one-step estimate of each half. Hausman, Econometrica 46 (1978) 1251, for the specification test.
 """
 
 from dataclasses import dataclass, replace
 
 import numpy as np
-from scipy import sparse
+from scipy.sparse import csr_array
 
-from featurestore.model.regression.bias_correction import Ends, contradicted, drifts, lean_sums, products, unknown
-from featurestore.model.regression.irls import Given, Limits, Settled, huber, noise, penalties, settled, upward
-from featurestore.model.regression.normal_equations import Columns, Equations
-from featurestore.model.types import EstimatorOptions, Floats, Ints
-from featurestore.numeric.linalg import conditional, invert, inverted, squared
+from featurestore.array_types import Floats, Ints
+from featurestore.model.regression.irls import (
+    RegressionProblem,
+    SolverResult,
+    constrained_step,
+    run_irls,
+    shrunk_scale,
+)
+from featurestore.model.regression.normal_equations import compute_gram, compute_group_scores
+from featurestore.model.types import EstimatorOptions
+from featurestore.numeric.linalg import Cholesky
 
-#: A fit that leaves so many times the plain noise went astray.
-_ASTRAY = 1.5
+#: A fit has diverged if its residual scale exceeds that of the null model by this factor.
+_DIVERGENCE_FACTOR = 1.5
+#: The end-of-run correction is rejected if a slowdown is larger by this many standard errors without it.
+_REJECTION_SE = 3.0
 
 
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """y [n] = controls [n, q] beta + log(1 + sum g(exposure [n, m], slowdown [m])) + noise of the row's *kind* [n].
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RegressionEstimate:
+    """The result of a regression with q covariates and m slowdowns.
 
-    *group* [q]: 0 not penalised, else a random group whose standard deviation beforehand is *sd* [g]. *cluster* [n]
-    are codes from 0 of the clusters of the errors, *half* [n] says which half of the evidence a row is in,
-    where halves are wanted, *ends* who was there when runs ended, where known. Few neighbours run beside any one run:
-    what is zero of *exposure* costs nothing.
+    Attributes:
+        beta: Covariate coefficients, shape (q,).
+        slowdown: Slowdowns, shape (m,).
+        variance: Model-based variances of both, shape (q + m,).
+        precision: Inverse covariance of the slowdowns with the covariates marginalised, shape (m, m).
+        inflation: Factor of at least 1 by which clustered errors increase each slowdown's variance, shape (m,).
+        noise: Standard deviation of the log duration.
+        residual: Residuals divided by their relative noise, shape (n,).
+        halves: Slowdowns and their precision, estimated from each half of the data alone.
+        end_corrected: Whether the end-of-run correction was applied.
     """
-
-    y: Floats
-    controls: Columns
-    group: Ints
-    sd: Floats
-    exposure: Floats | sparse.csr_matrix
-    cluster: Ints
-    kind: Ints
-    half: Ints | None = None
-    ends: Ends | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Estimate:
-    """*beta* [q], *slowdown* [m], the *variance* [q + m] of both by the model, the slowdowns' *precision* [m, m] and
-    the *inflation* [m] of their variances by the clustering; *noise* is the standard deviation of the usual kind.
-    *halves* are the slowdowns and their precision by each half of the evidence alone, one step from the whole. *ends*
-    tells whether who was there when runs ended has a part in it. *products* [q, q] are those of the controls,
-    all rows weighing alike (`normal.squares`)."""
 
     beta: Floats
     slowdown: Floats
     variance: Floats
     precision: Floats
+    inflation: Floats
     noise: float
     residual: Floats
-    inflation: Floats
     halves: tuple[tuple[Floats, Floats], ...]
-    ends: bool
-    products: Floats
+    end_corrected: bool
 
 
-def fit(problem: Problem, options: EstimatorOptions) -> Estimate:
-    """Return the M-estimate of *problem*; deterministic, no warnings for singular problems (wide errors instead).
+def fit_regression(
+    problem: RegressionProblem, error_cluster: Ints, half: Ints, options: EstimatorOptions
+) -> RegressionEstimate:
+    """Compute the M-estimate and its uncertainty.
 
-    Where the ends contradict the times (`ends.contradicted`) it is that of the times alone.
+    A singular problem gives large variances, not a warning. If the fit with the end-of-run correction diverges or is
+    rejected by the specification test, it is repeated without the correction.
+
+    Args:
+        problem: The regression to solve.
+        error_cluster: Code from 0 of each row's cluster, shape (n,). Errors may be correlated within a cluster.
+        half: The half of the data (0 or 1) to which each row belongs, shape (n,).
+        options: Estimator options.
     """
-    m = problem.exposure.shape[1]
-    equations = Equations(problem.controls, sparse.csr_matrix(problem.exposure))
-    exposure = equations.exposure
-    ends = unknown(exposure.values, len(problem.y)) if problem.ends is None else problem.ends
-    limits = Limits(
-        options.iterations, options.tolerance, options.huber, options.prior_sd, options.pseudo, options.stretch
+    result = run_irls(problem, options)
+    diverged = not (
+        np.all(np.isfinite(result.coefficients)) and result.scale <= _DIVERGENCE_FACTOR * result.null_scale
     )
-    part = 2 * problem.kind + (0 if problem.half is None else problem.half)
-    given = Given(problem.y, problem.controls, problem.group, problem.sd, *exposure, problem.kind, part, ends)
-    state = settled(given, m, limits)
-    found = _errors(problem, equations, state, options, ends) if _sound(state) or not ends.known else None
-    if found is not None:
-        return found
-    return fit(replace(problem, ends=None), options)
+    if problem.end_correction is None or not diverged:
+        estimate = _estimate_uncertainty(problem, result, error_cluster, half, options)
+        if estimate is not None:
+            return estimate
+    return fit_regression(replace(problem, end_correction=None), error_cluster, half, options)
 
 
-def _errors(
-    problem: Problem, equations: Equations, state: Settled, options: EstimatorOptions, ends: Ends
-) -> Estimate | None:
-    q, m = len(problem.group), problem.exposure.shape[1]
-    inside = np.abs(state.residual) <= options.huber * state.scale
-    psi = state.residual * huber(state.residual, state.scale, options.huber)
-    penalty = penalties(problem.group, state.variance, state.scale, m, options.prior_sd)
-    level = 1.0 / state.ratio**2
-    parts = [np.ones(len(level), bool)] if problem.half is None else [problem.half == half for half in (0, 1)]
-    drift = drifts(ends, equations.exposure, state.slope, state.theta[q:])
-    grams = [
-        equations.weighed(state.slope, level * part, inside, whole, drift, state.lean)
-        for part, whole in zip(parts, state.squares, strict=False)
-    ]
-    both = sum(grams[1:], grams[0])
-    factor, _ = inverted(both, penalty)
-    variance = noise(float(np.sum(psi**2)), state.plain, state.degrees) ** 2 / max(float(np.mean(inside)), 0.1)
-    model = squared(factor) * variance
-    # Sums of the clusters of each half, so that both halves' pulls are theirs.
-    clusters, half = int(problem.cluster.max()) + 1, 0 if problem.half is None else problem.half
-    of = 2 * problem.cluster + half
-    scores = equations.summed(state.slope, psi / state.ratio, of, 2 * clusters)
-    if state.lean > 0.0:
-        alone = both.copy()
-        alone[q:, q:] -= state.lean * products(equations.exposure, drift, inside, m)
-        if _contradicted(alone, penalty, scores.sum(axis=0) - penalty * state.theta, variance, q):
+def _estimate_uncertainty(
+    problem: RegressionProblem, result: SolverResult, error_cluster: Ints, half: Ints, options: EstimatorOptions
+) -> RegressionEstimate | None:
+    """Build the estimate from the solver's result, or return None if the end-of-run correction is rejected."""
+    n, q = len(half), problem.covariates.n_columns
+    threshold = options.huber * result.scale
+    inlier = np.abs(result.residual) <= threshold
+    psi = np.clip(result.residual, -threshold, threshold)
+    noise = shrunk_scale(float(psi @ psi), result.null_scale, result.degrees_of_freedom)
+    dispersion = noise**2 / max(float(inlier.mean()), 0.1)
+    penalty = result.scale**2 * result.prior_precision
+    prior_score = -penalty * result.coefficients
+
+    # The derivative of psi is zero for outliers, so only inliers enter the Gram matrices.
+    jacobian = result.terms.jacobian
+    half_masks = [(inlier & (half == index)).astype(np.float64) for index in (0, 1)]
+    grams = [compute_gram(problem.covariates, jacobian, mask / result.relative_noise**2) for mask in half_masks]
+    group, n_groups = 2 * error_cluster + half, 2 * (int(error_cluster.max()) + 1)
+    membership = csr_array((np.ones(n), group, np.arange(n + 1)), shape=(n, n_groups))
+    scores = compute_group_scores(problem.covariates, jacobian, psi / result.relative_noise, membership)
+
+    if problem.end_correction is not None and result.correction_weight > 0.0:
+        uncorrected = Cholesky(grams[0] + grams[1], penalty)
+        if _rejects_end_correction(uncorrected, scores.sum(axis=0) + prior_score, dispersion, q):
             return None
-    at = ends, equations.exposure, state.slope, state.theta[q:], state.total
-    lean_sums(scores, of, *at, options.stretch, state.lean, q)
-    # Only what concerns the slowdowns is multiplied out of the inverse, factor @ factor.T (an upper triangle).
-    moved_by = (scores[::2] + scores[1::2]) @ (factor[:, q:] @ factor[q:, q:].T)
-    square = moved_by**2
-    sandwich = square.sum(axis=0) * clusters / max(clusters - 1, 1)
-    ratio = sandwich / np.maximum(model[q:], 1e-300)
-    degrees = square.sum(axis=0) ** 2 / np.maximum(np.sum(square**2, axis=0), 1e-300)
-    ratio = np.maximum(ratio / (1.0 + np.sqrt(2.0 / np.maximum(degrees, 1.0))), 1.0)  # beyond chance alone
+        scores += result.correction_weight * problem.end_correction.group_scores(result.terms, group, n_groups)
+        for gram, mask in zip(grams, half_masks, strict=True):
+            gram[q:, q:] += result.correction_weight * problem.end_correction.gram(result.terms, mask)
+
     halves = []
-    for number, gram in enumerate(grams if problem.half is not None else ()):
-        pull = scores[number::2].sum(axis=0) - penalty * state.theta
-        step, precision = conditional(gram, penalty, pull, q)
-        halves.append(((state.theta + step)[q:], precision / variance))
-    return Estimate(
-        beta=state.theta[:q],
-        slowdown=state.theta[q:],
-        variance=model,
-        precision=_precision(factor[q:, q:], variance),
-        noise=noise(float(np.sum(psi**2)), state.plain, state.degrees),
-        residual=state.residual,
-        inflation=ratio,
+    for index, gram in enumerate(grams):
+        half_cholesky = Cholesky(gram, penalty)
+        step = half_cholesky.solve(scores[index::2].sum(axis=0) + prior_score)
+        halves.append(((result.coefficients + step)[q:], half_cholesky.marginal_precision(q) / dispersion))
+
+    cholesky = Cholesky(grams[0] + grams[1], penalty)
+    variance = cholesky.inverse_diagonal() * dispersion
+    cluster_influence = (scores[::2] + scores[1::2]) @ cholesky.solve(np.eye(len(penalty))[:, q:])
+    return RegressionEstimate(
+        beta=result.coefficients[:q],
+        slowdown=result.coefficients[q:],
+        variance=variance,
+        precision=cholesky.marginal_precision(q) / dispersion,
+        inflation=_variance_inflation(cluster_influence, variance[q:]),
+        noise=noise,
+        residual=result.residual,
         halves=tuple(halves),
-        ends=ends.known,
-        products=state.products,
+        end_corrected=problem.end_correction is not None,
     )
 
 
-def _contradicted(alone: Floats, penalty: Floats, pull: Floats, variance: float, q: int) -> bool:
-    """Return whether the times alone, whose gram and *pull* [p] these are, contradict the ends
-    (`ends.contradicted`)."""
-    factor, _ = inverted(alone, penalty)
-    step = upward(factor, factor @ (factor.T @ pull), q)
-    return contradicted(step[q:], np.sqrt(squared(factor)[q:] * variance))
+def _rejects_end_correction(uncorrected: Cholesky, score: Floats, dispersion: float, q: int) -> bool:
+    """Test whether some slowdown would be significantly larger without the end-of-run correction.
+
+    Uncorrected estimates are biased towards zero, so smaller values are expected. Slowdowns may not decrease in the
+    test step, because otherwise a correlated aggressor could rise merely to compensate for one that falls.
+    """
+    step = constrained_step(uncorrected, score, non_negative=np.arange(len(score)) >= q)[q:]
+    standard_error = np.sqrt(uncorrected.inverse_diagonal()[q:] * dispersion)
+    return bool(np.any(step > _REJECTION_SE * standard_error) or not np.all(np.isfinite(step)))
 
 
-def _sound(state: Settled) -> bool:
-    """Return whether a fit has found no more noise than there is if nothing matters; one that went astray has."""
-    return bool(np.all(np.isfinite(state.theta)) and state.scale <= _ASTRAY * state.plain)
-
-
-def _precision(factor: Floats, variance: float) -> Floats:
-    """Return the inverse [m, m] of the covariance factor @ factor.T * *variance*, of an upper triangle *factor*."""
-    own = np.ascontiguousarray(factor)
-    invert(own)
-    found: Floats = own.T @ own / variance
-    return found
+def _variance_inflation(cluster_influence: Floats, model_variance: Floats) -> Floats:
+    """Return the ratio of sandwich variance to model variance, reduced by what chance explains and at least 1."""
+    n_clusters = len(cluster_influence)
+    squares = cluster_influence**2
+    sandwich = squares.sum(axis=0) * n_clusters / max(n_clusters - 1, 1)
+    effective_clusters = squares.sum(axis=0) ** 2 / np.maximum(np.sum(squares**2, axis=0), 1e-300)
+    chance = 1.0 + np.sqrt(2.0 / np.maximum(effective_clusters, 1.0))
+    inflation: Floats = np.maximum(sandwich / np.maximum(model_variance, 1e-300) / chance, 1.0)
+    return inflation

@@ -1,191 +1,293 @@
-"""What else may have slowed a run: the control columns of one victim's regression.
+"""The covariates of a victim's regression: everything other than co-runners that can change its duration.
 
-Groups are random effects (their variance is estimated, zero where the data show none) except ``fixed``.
+Covariates come in groups. A fixed group is not penalised. A random group has a normal prior whose variance is
+estimated from the data, so it shrinks to zero if it explains nothing.
 """
 
 from dataclasses import dataclass
 
 import numpy as np
+from scipy.sparse import csr_array
 
-from featurestore.model.regression import covariates_jit
-from featurestore.model.regression.bias_correction import Ends
-from featurestore.model.regression.normal_equations import Columns
-from featurestore.model.types import EstimatorOptions, Floats, Ints, VictimDesign
+from featurestore.array_types import Floats, Ints
+from featurestore.model.regression.covariates_jit import scan_earlier_activations
+from featurestore.model.regression.normal_equations import CovariateMatrix
+from featurestore.model.regression.slowdown_model import sum_design_rows
+from featurestore.model.types import VictimDesign
 
-#: The half of the records' resolution: what a duration of 0 ms stands for, seconds.
-HALF_MILLISECOND = 5e-4
-#: Columns that are no nuisance: the base of each node type, and the neighbours' runs on other nodes.
-NODE_TYPE, PLACEBO = "node type", "same neighbours on other nodes"
-_CLUSTER = "load of the cluster"
-#: Standard deviations beforehand of the groups' coefficients, in log time (the data move them).
-LOAD_SD, TIME_SD, NODE_SD, PLACEBO_SD, PACE_SD = 0.05, 0.05, 0.05, 0.007, 0.1
+# Group names are stored in the table `controls` and are keys in the JSON output of `explain`.
+NODE_TYPE = "node type"
+COLD_START = "cold start"
+VERSION = "version"
+TREND = "slow change"
+NODE = "node"
+NODE_PERIOD = "spell of a node"
+CPU_THROTTLING = "CPU throttling"
+MEMORY_PRESSURE = "memory pressure"
+NODE_SLOWNESS = "pace of the node"
+NODE_LOAD = "load of the node"
+TIME_OF_DAY = "time of day"
+CLUSTER_LOAD = "load of the cluster"
+PLACEBO = "same neighbours on other nodes"
 
-#: What each group holds constant, in words, and the standard deviation of each random one.
-_NAMES = {
-    covariates_jit.TYPE: NODE_TYPE,
-    covariates_jit.COLD: "cold start",
-    covariates_jit.VERSION: "version",
-    covariates_jit.PACE: "pace of the node",
-    covariates_jit.LOAD: "load of the node",
-    covariates_jit.HOUR: "time of day",
-    covariates_jit.SLOW: "slow change",
-    covariates_jit.NODE: "node",
-    covariates_jit.SPELL: "spell of a node",
-    covariates_jit.CLUSTER: _CLUSTER,
-    covariates_jit.BESIDE: PLACEBO,
+#: Prior standard deviation of the coefficients of each random group, in log duration. Other groups are fixed.
+PRIOR_SD = {
+    TREND: 0.05,
+    NODE: 0.05,
+    NODE_PERIOD: 0.05,
+    NODE_SLOWNESS: 0.1,
+    NODE_LOAD: 0.05,
+    TIME_OF_DAY: 0.05,
+    CLUSTER_LOAD: 0.05,
+    PLACEBO: 0.007,
 }
-_SD = {
-    covariates_jit.PACE: PACE_SD,
-    covariates_jit.LOAD: LOAD_SD,
-    covariates_jit.HOUR: TIME_SD,
-    covariates_jit.SLOW: TIME_SD,
-    covariates_jit.NODE: NODE_SD,
-    covariates_jit.SPELL: NODE_SD,
-    covariates_jit.CLUSTER: TIME_SD,
-    covariates_jit.BESIDE: PLACEBO_SD,
-}
-#: Precision of what is not penalised, where something must be said.
-_FREE = 1e-2
+
+#: Durations are recorded in milliseconds, so a duration of zero is treated as half a millisecond.
+_MIN_DURATION_S = 5e-4
+_DAY_S = 86_400.0
+#: The trend has one knot per this many activations, but at least the minimum number.
+_ROWS_PER_KNOT, _MIN_KNOTS = 25, 6
+#: Each node has one period per this many of its activations, up to the maximum number.
+_ROWS_PER_PERIOD, _MAX_PERIODS = 30, 12
+#: Quantiles of the node load above which a hinge column starts.
+_LOAD_KNOTS = (0.6, 0.85, 0.95)
+#: Time in which an activation's weight in the node slowness falls by a factor of e.
+_SLOWNESS_DECAY_S = 300.0
+#: The node slowness is shrunk towards zero as if this many normal activations had also been observed.
+_SLOWNESS_PRIOR_ROWS = 6.0
+#: Excess log durations are clipped at this many standard deviations.
+_SLOWNESS_CLIP_SD = 3.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Covariates:
+    """The covariates of n activations.
+
+    Attributes:
+        matrix: The columns, shape (n, q). Node types come first and placebos last.
+        groups: Column range of each group that is present, in column order.
+        means: Mean of each sparse random column and 0 for all others, shape (q,). Subtracting the means would make
+            these columns dense, so callers that need centred columns adjust their results instead.
+        node_types: Node type code of each of the first columns.
+        time_block: Time block of each activation, shape (n,).
+        cluster_load: Mean number of activations in the whole cluster during each activation, if known.
+    """
+
+    matrix: CovariateMatrix
+    groups: dict[str, slice]
+    means: Floats
+    node_types: Ints
+    time_block: Ints
+    cluster_load: Floats | None
 
 
 @dataclass(frozen=True, slots=True)
-class Controls:
-    """Control *columns* [n, q], the *group* of each [q], the groups' standard deviations beforehand *sd* [g],
-    and the clusters of the errors [n].
+class _SparseColumns:
+    """A group of ``width`` sparse columns. Each row has the same number of entries, shape (n,) or (n, k)."""
 
-    Group 0 (``fixed``) holds those that are not penalised; first come those of the node types (*types*).
-    *placebo* [P] are the functions whose cluster-wide concurrency are the last P columns. *name* [q] says in words
-    what each column holds constant. *everywhere* [n] is how many activations ran in the whole cluster, where known.
+    width: int
+    indices: Ints
+    values: Floats
+
+
+def log_durations(design: VictimDesign, rows: Ints) -> Floats:
+    """Return the regression's response: the log of the execution time in seconds."""
+    return np.log(np.maximum(design.execution[rows], _MIN_DURATION_S))
+
+
+def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_blocks: int) -> Covariates:
+    """Build the covariates for some of a victim's activations.
+
+    Args:
+        design: The victim's training data.
+        rows: Rows of the design to use. There must be at least one.
+        aggressors: Functions whose cluster-wide concurrency becomes a placebo column. There are no placebos if the
+            concurrency is unknown or if all rows are from one node.
+        n_blocks: Number of time blocks into which the window is divided.
     """
+    start, cold = design.start[rows], design.cold[rows]
+    node_types, type_index = rank_codes(design.node_type[rows])
+    nodes, node_index = rank_codes(design.node[rows])
+    position = (start - start.min()) / max(float(np.ptp(start)), 1.0)
+    time_block = np.minimum((position * n_blocks).astype(np.int64), n_blocks - 1)
 
-    columns: Columns
-    group: Ints
-    sd: Floats
-    types: Ints
-    placebo: Ints
-    cluster: Ints
-    block: Ints
-    name: tuple[str, ...] = ()
-    everywhere: Floats | None = None
+    sparse = {NODE_TYPE: _indicators(type_index)}
+    if cold.any() and not cold.all():
+        sparse[COLD_START] = _contrasts(cold.astype(np.int64))
+    if design.version is not None and np.ptp(design.version[rows]) > 0:
+        sparse[VERSION] = _contrasts(rank_codes(design.version[rows])[1])
+    sparse[TREND] = _linear_spline(position, min(max(len(rows) // _ROWS_PER_KNOT, _MIN_KNOTS), n_blocks))
+    if len(nodes) > 1:
+        sparse[NODE] = _indicators(node_index)
+    n_periods = min(len(rows) // (_ROWS_PER_PERIOD * len(nodes)), _MAX_PERIODS)
+    if n_periods > 1:
+        sparse[NODE_PERIOD] = _indicators(rank_codes(node_index * n_periods + time_block * n_periods // n_blocks)[1])
 
+    dense = _pressure_columns(design, rows) | _node_columns(design, rows, node_index, 2 * type_index + cold)
+    if np.ptp(start) > 1.5 * _DAY_S:
+        angle = 2 * np.pi * (start % _DAY_S) / _DAY_S
+        dense[TIME_OF_DAY] = np.column_stack([np.sin(angle), np.cos(angle), np.sin(2 * angle), np.cos(2 * angle)])
+    concurrency = design.around
+    cluster_load = None if concurrency is None else concurrency.total[rows]
+    if concurrency is not None and cluster_load is not None and len(nodes) > 1:
+        dense[CLUSTER_LOAD] = np.column_stack([cluster_load, np.sqrt(cluster_load)]) * cluster_load_scales(
+            cluster_load
+        )
+        placebo_columns = np.searchsorted(concurrency.columns, aggressors)
+        dense[PLACEBO] = concurrency.per_function.take(rows, axis=0).take(placebo_columns, axis=1)
 
-def _known(values: Floats | None, rows: Ints) -> Floats | None:
-    """Return a 0..1 series with the unknown at its mean, or nothing when it never varies."""
-    if values is None:
-        return None
-    part = values[rows]
-    seen = np.isfinite(part)
-    if not seen.any():
-        return None
-    filled = np.where(seen, part, part[seen].mean())
-    return filled - filled.mean() if np.ptp(filled) > 1e-9 else None
-
-
-def series(design: VictimDesign, rows: Ints) -> dict[str, Floats]:
-    """Return by its name each control [r] of *rows* that stands as it is: what of the pod's pressure is known."""
-    given = (("CPU throttling", design.throttled), ("memory pressure", design.pressure))
-    return {name: found for name, values in given if (found := _known(values, rows)) is not None}
-
-
-def precisions() -> Floats:
-    """Return the precision beforehand of a coefficient of each of the groups; hardly any where it is free."""
-    return np.array([1.0 / _SD[kind] ** 2 if kind in _SD else _FREE for kind in range(covariates_jit.GROUPS)])
-
-
-def build(design: VictimDesign, rows: Ints, load: Floats, columns: Ints, options: EstimatorOptions) -> Controls:
-    """Return the controls of *rows* of *design*; *load* [n] is the mean number of other runs on the node.
-
-    The whole cluster's concurrency is the design's, which has all of *columns*, if it has any.
-
-    The load columns are what exceeds the upper levels of how loaded the node was around a run, and not beside it: a
-    run's own load is the sum of its exposures, and would take the slowdown that all aggressors have in common.
-    """
-    start, node = design.start[rows], design.node[rows]
-    n = len(rows)
-    known = series(design, rows)
-    around, everywhere = design.around, np.zeros(0)
-    if around is not None:
-        everywhere = around.total[rows]
-    made = covariates_jit.laid_out(
-        covariates_jit.Runs(
-            start,
-            node,
-            design.node_type[rows],
-            design.cold[rows],
-            np.zeros(0, np.int64) if design.version is None else design.version[rows],
-            np.stack(list(known.values()), axis=1) if known else np.zeros((n, 0)),
-            load,
-            np.ascontiguousarray(everywhere),
-            design.end[rows],
-            np.log(np.maximum(design.execution[rows], HALF_MILLISECOND)),
-        ),
-        options.blocks,
-        len(columns),
-    )
-    sizes, dense = made.sizes.tolist(), made.columns.dense
-    if around is not None and sizes[covariates_jit.BESIDE]:
-        first = dense.shape[1] - len(columns)
-        covariates_jit.copied(dense, first, around.per_function, rows, np.searchsorted(around.columns, columns))
-    covariates_jit.centred(dense, sizes[covariates_jit.SERIES])
-    names, group, sd = list[str](), list[int](), [np.inf]
-    for kind, size in enumerate(sizes):
-        names += known if kind == covariates_jit.SERIES else [_NAMES[kind]] * size
-        penalised = size and kind not in covariates_jit.FIXED
-        sd += [_SD[kind]] if penalised else []
-        group += [len(sd) - 1 if penalised else 0] * size
-    return Controls(
-        made.columns,
-        np.array(group, np.int64),
-        np.array(sd),
-        made.types,
-        columns if sizes[covariates_jit.CLUSTER] else np.zeros(0, np.int64),
-        made.cluster,
-        made.block,
-        tuple(names),
-        everywhere if len(everywhere) else None,
+    matrix = CovariateMatrix(_stack_sparse(list(sparse.values())), _stack_centered(list(dense.values()), len(rows)))
+    widths = [group.width for group in sparse.values()] + [columns.shape[1] for columns in dense.values()]
+    offsets = np.cumsum([0, *widths]).tolist()
+    groups = {name: slice(offsets[index], offsets[index + 1]) for index, name in enumerate([*sparse, *dense])}
+    means = np.bincount(matrix.sparse.indices, matrix.sparse.data, matrix.n_columns) / len(rows)
+    means[: groups[TREND].start] = 0.0
+    return Covariates(
+        matrix=matrix,
+        groups=groups,
+        means=means,
+        node_types=node_types,
+        time_block=time_block,
+        cluster_load=cluster_load,
     )
 
 
-def ends(known: Controls, number: Floats, more: Floats) -> Ends:
-    """Return who was there when the runs [n] ended: the *number* of each neighbour, as the exposures stand, and how
-    many *more* [n] there were than on average over the run, of all functions together.
-
-    What runs on other nodes is taken to be at a run's end what it was over the run."""
-    at = [place for place, name in enumerate(known.name) if name == _CLUSTER]
-    if known.everywhere is None or not at:
-        return Ends(True, number, np.zeros((len(more), 0)), 0, 0, 0)
-    drift = covariates_jit.drifting(known.everywhere, more)
-    return Ends(True, number, drift, at[0], len(known.group) - len(known.placebo), len(known.placebo))
+def baseline_durations(covariates: Covariates, coefficients: Floats) -> dict[int, float]:
+    """Return the duration in seconds without interference for each node type, with random effects at their means."""
+    log_baselines = coefficients[covariates.groups[NODE_TYPE]] + covariates.means @ coefficients
+    return dict(zip(covariates.node_types.tolist(), np.exp(log_baselines).tolist(), strict=True))
 
 
-def crowd(known: Controls, beta: Floats) -> Floats:
-    """Return what the load of the cluster did to the log times by coefficients *beta* [q].
+def covariate_effects(covariates: Covariates, coefficients: Floats) -> dict[str, float]:
+    """Return the standard deviation of each group's contribution to the log duration.
 
-    In numbers [3] that hold for runs of other days too: by one more activation, by one of its root, and what both
-    come to at the usual load.
+    Node types and placebos are omitted because a fit reports them separately.
     """
-    at = [place for place, name in enumerate(known.name) if name == _CLUSTER]
-    if known.everywhere is None or not at:
+    groups = {name: columns for name, columns in covariates.groups.items() if name not in (NODE_TYPE, PLACEBO)}
+    by_group = np.zeros((len(coefficients), len(groups)))
+    for index, columns in enumerate(groups.values()):
+        by_group[columns, index] = coefficients[columns]
+    return dict(zip(groups, covariates.matrix.dot(by_group).std(axis=0).tolist(), strict=True))
+
+
+def cluster_load_scales(cluster_load: Floats) -> Floats:
+    """Return scales for the cluster load and its square root that give both columns the same slope at the mean."""
+    return np.array([1.0, 2 * np.sqrt(cluster_load.mean())]) / max(float(cluster_load.std()), 1e-6)
+
+
+def cluster_load_effect(covariates: Covariates, coefficients: Floats) -> Floats:
+    """Express the fitted effect of the cluster load in units that also apply to other periods.
+
+    Returns:
+        ``[a, b, c]`` such that the effect on the log duration is ``a * load + b * sqrt(load) - c``.
+    """
+    load = covariates.cluster_load
+    if load is None or CLUSTER_LOAD not in covariates.groups:
         return np.zeros(3)
-    one, root = beta[at] * covariates_jit.scales(known.everywhere)
-    return np.array([one, root, one * known.everywhere.mean() + root * np.sqrt(known.everywhere).mean()])
+    linear, root = coefficients[covariates.groups[CLUSTER_LOAD]] * cluster_load_scales(load)
+    return np.array([linear, root, linear * load.mean() + root * np.sqrt(load).mean()])
 
 
-def crowded(known: Controls, did: Floats) -> Floats:
-    """Return by how much the load of the cluster moved the log time of each run [n]; *did*: `crowd`."""
-    if known.everywhere is None:
-        return np.zeros(len(known.block))
-    found: Floats = did[0] * known.everywhere + did[1] * np.sqrt(known.everywhere) - did[2]
-    return found
+def apply_cluster_load_effect(effect: Floats, cluster_load: Floats) -> Floats:
+    """Return the change in log duration that a `cluster_load_effect` predicts for each load."""
+    change: Floats = effect[0] * cluster_load + effect[1] * np.sqrt(cluster_load) - effect[2]
+    return change
 
 
-def moved(known: Controls, whole: Floats, beta: Floats) -> dict[str, float]:
-    """Return by how much each control moved the log times: the standard deviation of what *beta* [q] makes of it.
+def rank_codes(codes: Ints) -> tuple[Ints, Ints]:
+    """Return the distinct codes and each code's index among them, like `numpy.unique` but in linear time."""
+    lowest = codes.min()
+    present = np.bincount(codes - lowest) > 0
+    return np.flatnonzero(present) + lowest, (np.cumsum(present) - 1)[codes - lowest]
 
-    *whole* [q, q] are the products of their columns (`normal.squares`). The node type is not among them (its levels
-    are the base), nor are the neighbours on other nodes (the placebos).
+
+def _indicators(index: Ints) -> _SparseColumns:
+    """Return one indicator column per category."""
+    return _SparseColumns(int(index.max()) + 1, index, np.ones(len(index)))
+
+
+def _contrasts(index: Ints) -> _SparseColumns:
+    """Return one indicator column per category except category 0, which is the reference."""
+    return _SparseColumns(int(index.max()), np.maximum(index - 1, 0), (index > 0).astype(np.float64))
+
+
+def _linear_spline(position: Floats, n_knots: int) -> _SparseColumns:
+    """Return a piecewise linear basis with equally spaced knots, for positions between 0 and 1."""
+    fraction, whole = np.modf(position * (n_knots - 1))
+    left = whole.astype(np.int64)
+    knots = np.column_stack([left, np.minimum(left + 1, n_knots - 1)])
+    return _SparseColumns(n_knots, knots, np.column_stack([1.0 - fraction, fraction]))
+
+
+def _stack_sparse(groups: list[_SparseColumns]) -> csr_array:
+    offsets = np.cumsum([0, *(group.width for group in groups)])
+    indices = np.column_stack([group.indices + offset for group, offset in zip(groups, offsets, strict=False)])
+    values = np.column_stack([group.values for group in groups])
+    n, entries_per_row = indices.shape
+    return csr_array((values.ravel(), indices.ravel(), np.arange(n + 1) * entries_per_row), shape=(n, offsets[-1]))
+
+
+def _stack_centered(groups: list[Floats], n: int) -> Floats:
+    columns = np.ascontiguousarray(np.hstack([np.zeros((n, 0)), *groups]))
+    columns -= columns.mean(axis=0)
+    return columns
+
+
+def _pressure_columns(design: VictimDesign, rows: Ints) -> dict[str, Floats]:
+    """Return the pod's CPU throttling and memory pressure, if they vary. Missing values become the mean."""
+    columns = {}
+    for name, series in ((CPU_THROTTLING, design.throttled), (MEMORY_PRESSURE, design.pressure)):
+        if series is None:
+            continue
+        values = series[rows]
+        measured = values[np.isfinite(values)]
+        if len(measured) and np.ptp(measured) > 1e-9:
+            columns[name] = np.where(np.isfinite(values), values, measured.mean())[:, None]
+    return columns
+
+
+def _node_columns(design: VictimDesign, rows: Ints, node_index: Ints, category: Ints) -> dict[str, Floats]:
+    """Describe the state of the node from the victim's activations before and after each activation.
+
+    The node slowness is a time-weighted mean of their excess log durations, relative to the mean of their category
+    (node type and cold start). The node load is the mean total exposure of the previous and the next activation.
+
+    Neither uses the activation itself or any that overlaps it. Its own load is the sum of its exposures and would
+    absorb the slowdown that all aggressors share. Overlapping activations depend on its duration, the response.
     """
-    names = [name for name in dict.fromkeys(known.name) if name not in (NODE_TYPE, PLACEBO)]
-    own = np.array([names.index(name) if name in names else -1 for name in known.name], np.int64)
-    found = covariates_jit.spreads(whole, known.columns.types, beta, own, len(names))
-    return dict(zip(names, found.tolist(), strict=True))
+    start, end = design.start[rows], design.end[rows]
+    log_duration = log_durations(design, rows)
+    excess = log_duration - np.bincount(category, log_duration)[category] / np.bincount(category)[category]
+    limit = _SLOWNESS_CLIP_SD * np.sqrt(np.mean(excess**2))
+    excess = np.clip(excess, -limit, limit)
+
+    by_start, by_end = np.argsort(start, kind="stable"), np.argsort(end, kind="stable")
+    previous, earlier = _scan_earlier(start, end, node_index, by_start, by_end, excess)
+    # Reversing time turns the later activations into earlier ones.
+    following, later = _scan_earlier(-end, -start, node_index, by_end[::-1].copy(), by_start[::-1].copy(), excess)
+    slowness = (earlier[:, 0] + later[:, 0]) / (earlier[:, 1] + later[:, 1] + _SLOWNESS_PRIOR_ROWS)
+
+    load = sum_design_rows(design, design.values)[rows]
+    adjacent = np.stack([previous, following])
+    n_adjacent = (adjacent >= 0).sum(axis=0)
+    total_load = np.where(adjacent >= 0, load[adjacent], 0.0).sum(axis=0)
+    nearby_load = np.where(n_adjacent > 0, total_load / np.maximum(n_adjacent, 1), load.mean())
+
+    columns = {}
+    if np.ptp(slowness) > 1e-9:
+        columns[NODE_SLOWNESS] = slowness[:, None]
+    if np.ptp(nearby_load) > 1e-9:
+        columns[NODE_LOAD] = np.maximum(nearby_load[:, None] - np.quantile(nearby_load, _LOAD_KNOTS), 0.0)
+    return columns
+
+
+def _scan_earlier(
+    start: Floats, end: Floats, node: Ints, by_start: Ints, by_end: Ints, value: Floats
+) -> tuple[Ints, Floats]:
+    """Allocate the outputs of `scan_earlier_activations` and run it."""
+    previous, sums = np.empty(len(start), np.int64), np.zeros((len(start), 4))
+    latest_on_node = np.full(node.max() + 1, -1)
+    scan_earlier_activations(
+        start, end, node, by_start, by_end, value, _SLOWNESS_DECAY_S, latest_on_node, previous, sums
+    )
+    return previous, sums

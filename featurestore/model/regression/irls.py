@@ -1,488 +1,283 @@
-"""The turns of `featurestore.model.regression.covariance`, compiled: many small steps without the interpreter.
+"""Robust nonlinear regression by iteratively reweighted least squares (IRLS).
 
-Victims are fitted side by side: nothing here holds the interpreter's lock.
+Each iteration computes Huber weights, takes one Gauss-Newton step, and re-estimates the noise and the variances of
+the random effects.
 
-Steps of `featurestore.model.regression.irls`: along the bound of slowdowns, and from two turns at once.
-
-A slowdown at its bound that is still pulled outward takes no step, and the others go as if it were fixed: solved for
-all and cut off afterwards, the others would go where they belong had it moved. Source of the second: Anderson, J. ACM
-12 (1965) 547, of one turn before. Turns go back and forth, or ever on in one direction: noise, groups, or the base of
-a victim beside all of its slowdowns. The turns that would follow are left out.
-
-How noisy a fit's residuals are, and what each weighs for it. Source: Huber, Robust Statistics (1981), ch. 7.
+References:
+    Huber, Robust Statistics (1981), ch. 7. MacKay, Neural Computation 4 (1992) 415, for the variances.
 """
 
-from typing import NamedTuple
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
-from featurestore.model.regression.bias_correction import LEAST, Ends, drifts, leaned
-from featurestore.model.regression.normal_equations import (
-    Columns,
-    Rows,
-    along,
-    crossed,
-    joined,
-    product,
-    pulled,
-    square,
-    squares,
-    stretched,
-    width,
-)
-from featurestore.model.types import Bools, Floats, Ints
-from featurestore.numeric.jit import fused, jit
-from featurestore.numeric.linalg import chosen, dot, inverted, mean, solved, squared
-from featurestore.numeric.quantiles import quantile
+from featurestore.array_types import Floats, Mask
+from featurestore.model.regression.end_correction import EndCorrection
+from featurestore.model.regression.normal_equations import CovariateMatrix, compute_gram, compute_score
+from featurestore.model.regression.slowdown_model import MIN_SLOWDOWN, Exposures, SlowdownTerms, evaluate_slowdowns
+from featurestore.model.types import EstimatorOptions
+from featurestore.numeric.linalg import Cholesky
+
+_MIN_SCALE = 1e-6
+#: Median absolute value of a standard normal variable.
+_NORMAL_MAD = 0.6745
+#: Weight, in rows, of the null model's noise in the noise estimate.
+_NULL_SCALE_ROWS = 10.0
+#: Cold and warm starts get separate noise levels if both have at least this many rows.
+_MIN_CLASS_ROWS = 20
+#: The separate noise levels are estimated once, after this many iterations. Convergence is tested only afterwards.
+_WARM_UP_ITERATIONS = 2
+#: Prior precision of a fixed effect.
+_FIXED_PRECISION = 1e-9
+#: Fractions of a step that the line search tries, in order.
+_STEP_LENGTHS = (1.0, 1 / 2, 1 / 4, 1 / 8, 1 / 16, 1 / 32)
+#: Lower bound of the degrees of freedom in the correction weight, as a fraction of the rows.
+_MIN_DEGREES_FRACTION = 0.2
+#: Upper bound of the correction weight, as a multiple of the null model's variance.
+_MAX_CORRECTION_WEIGHT = 1.2
 
 
-@jit
-def bounded(factor: Floats, pull: Floats, bound: Bools) -> tuple[Floats, Bools]:
-    """Return the step [p] by the *factor* [p, p] of an inverse (`cholesky.inverted`) and the *pull* [p], and which
-    coefficients are held: those at their *bound* [p] from below that would go beyond it."""
-    whole = solved(factor, pull)
-    held = bound & (pull < 0)
-    step = _beside(factor, whole, np.flatnonzero(held))
-    for _ in range(len(pull)):
-        more = bound & ~held & (step < 0)
-        if not more.any():
-            break
-        held |= more
-        step = _beside(factor, whole, np.flatnonzero(held))
-    return step, held
+@dataclass(frozen=True, slots=True)
+class RandomEffect:
+    """Covariate columns whose coefficients share a normal prior, and the prior guess of its standard deviation."""
 
-
-@jit
-def upward(factor: Floats, whole: Floats, first: int) -> Floats:
-    """Return the step [p] of which no coefficient from *first* on goes down, given that of all, *whole* [p]: those
-    that would are held, and the others go as if they were fixed."""
-    held = np.zeros(len(whole), np.bool_)
-    step = whole
-    while True:
-        more = ~held & (step < 0)
-        more[:first] = False
-        if not more.any():
-            return step
-        held |= more
-        step = _beside(factor, whole, np.flatnonzero(held))
-
-
-@jit
-def _beside(factor: Floats, whole: Floats, held: Ints) -> Floats:
-    """Return the step [p] of which those *held* are zero, given that of all."""
-    p, count = len(whole), len(held)
-    step = whole.copy()
-    if not count:
-        return step
-    moves = np.zeros((count, p))  # the inverse's rows of those that are held
-    for a in range(count):
-        for row in range(p):
-            moves[a, row] = dot(max(row, held[a]), factor[row], factor[held[a]])
-    given = mean(moves[:, held].copy(), np.zeros(count), whole[held])
-    for a in range(count):
-        for row in range(p):
-            step[row] -= given[a] * moves[a, row]
-    step[held] = 0.0
-    return step
-
-
-@jit
-def mixed(step: Floats, last: Floats, moved: Floats, own: Floats) -> Floats:
-    """Return the *step* [p] to take where the turn before *moved* [p] by what its own step was, *last* [p]: what
-    both together leave least of. *own* [p] are the coefficients' variances."""
-    with_it = against = 0.0
-    for row in range(len(step)):
-        change = step[row] - last[row]
-        with_it += change * step[row] / own[row]
-        against += change * change / own[row]
-    share = with_it / against if against > 0 else 0.0
-    found: Floats = step - share * (moved + step - last)
-    return found
-
-
-NOISE_FLOOR = 1e-6
-#: A kind of run (cold, warm) with fewer rows has no noise of its own.
-KIND_ROWS = 20
-#: What the noise is believed to be beforehand counts as so many rows.
-PLAIN_ROWS = 10.0
-
-
-@jit
-def huber(residual: Floats, scale: float, limit: float) -> Floats:
-    """Return Huber's weights [n]."""
-    return np.minimum(1.0, limit * scale / np.maximum(np.abs(residual), 1e-300))
-
-
-@jit
-def spread(residual: Floats) -> float:
-    """Return the standard deviation by the median absolute residual, or by the mean square where that is zero."""
-    found: float = quantile(np.abs(residual), 0.5) / 0.6745
-    if not found > 0:
-        found = np.sqrt(np.mean(residual**2))
-    return max(found, NOISE_FLOOR)
-
-
-@jit
-def noise(squares: float, plain: float, degrees: float) -> float:
-    """Return the standard deviation behind a sum of squares; few degrees of freedom lean on the *plain* noise."""
-    found: float = np.sqrt((squares + PLAIN_ROWS * plain**2) / (degrees + PLAIN_ROWS))
-    return max(found, NOISE_FLOOR)
-
-
-@jit
-def weigh_kinds(kind: Ints, residual: Floats, ratio: Floats) -> bool:
-    """Give each kind of run the noise that its residuals show, relative to the kind with most rows."""
-    counts = np.bincount(kind)
-    usual = np.argmax(counts)
-    reference = spread(residual[kind == usual])
-    changed = False
-    for other in range(len(counts)):
-        if other != usual and counts[other] >= KIND_ROWS and reference > NOISE_FLOOR:
-            own = min(max(spread(residual[kind == other]) / reference, 0.5), 3.0)
-            for row in range(len(kind)):
-                if kind[row] == other:
-                    ratio[row] = own
-                    changed = True
-    return changed
-
-
-LEAST_SLOWDOWN = -0.5
-#: Kinds of runs (warm, cold) times halves of the evidence.
-PARTS = 4
-#: Of twice as many rows or more, so many evenly taken are fitted first.
-SOME_ROWS = 3_000
-#: Their steps end below this share of a standard error: all rows together lie a whole one from them anyway.
-ROUGH = 0.5
-#: Degrees of freedom left are no smaller a share of the rows, where the ends are weighed.
-_LEAST_DEGREES = 0.2
-#: What the ends are weighed by is at most so many times the square of the plain noise.
-_MOST_LEAN = 1.2
-#: A step is halved as long as the loss does not fall, but not below this share of it.
-LEAST_SHARE = 1.0 / 32.0
-#: A gram holds for so many turns; from where no neighbour matters the first turns have one each.
-SAME_GRAM, OWN_GRAM = 4, 3
-#: It does not hold after a turn that took a coefficient further than so many of its standard errors.
-FAR = 1.0
-
-
-class Given(NamedTuple):
-    """The problem's columns (see `regression.Problem`), the exposure as sparse rows; *part* [n] of `PARTS` is which
-    half of the evidence a row is in and of which kind it is, *ends* who was there when it ended."""
-
-    y: Floats
-    controls: Columns
-    group: Ints
-    sd: Floats
-    indptr: Ints
-    indices: Ints
-    exposure: Floats
-    kind: Ints
-    part: Ints
-    ends: Ends
-
-
-class Limits(NamedTuple):
-    """What of the options the turns need."""
-
-    iterations: int
-    tolerance: float
-    huber: float
+    columns: slice
     prior_sd: float
-    pseudo: float
-    stretch: bool
 
 
-class Settled(NamedTuple):
-    """Where the turns ended: the coefficients *theta* [p], the groups' *variance* [g], a row's noise over that of the
-    usual kind *ratio* [n], the noise *plain* if nothing mattered, the *degrees* of freedom left, the *scale*, the
-    *residual* over ratio [n], the *slope* of the model by the slowdowns, where there is exposure, the *squares*
-    [2, q, q] of the controls of each half over ratio (`normal.squares`), the stretched times *total* [n], by how much
-    the ends *lean*, and the *products* [q, q] of the controls with all rows weighing alike."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RegressionProblem:
+    """The regression ``log_duration = covariates @ beta + log(factor(exposures, slowdowns)) + noise``.
 
-    theta: Floats
-    variance: Floats
-    ratio: Floats
-    plain: float
-    degrees: float
-    scale: float
-    residual: Floats
-    slope: Floats
-    squares: Floats
-    total: Floats
-    lean: float
-    products: Floats
-
-
-def settled(given: Given, columns: int, limits: Limits) -> Settled:
-    """Take Gauss-Newton steps until all are small, from where no neighbour matters; *columns* is the number of
-    aggressors. Of many rows some are fitted first: from there all of them take few steps.
-
-    Not compiled itself: what is compiled would be so again within it, a quarter of the first use's time."""
-    n = len(given.y)
-    variance = given.sd**2
-    every = max(n // SOME_ROWS, 1)
-    rows, ones = np.arange(0, n, every), np.ones(n)
-    parts = own = squares(given.controls, rows, ones, given.part, PARTS)
-    if every > 1:
-        parts = own + squares(given.controls, np.delete(np.arange(n), rows), ones, given.part, PARTS)
-    whole = parts.sum(axis=0)
-    theta = _begun(given, whole, columns)
-    level = product(given.controls, theta[: width(given.controls)])
-    plain = spread(placed(given, theta, level, ones, limits)[0])
-    if every == 1:
-        return _turned(given, columns, parts, whole, theta, variance, plain, limits, False)
-    some = _some(given, rows)
-    first = _turned(some, columns, own, whole, theta, variance, plain, limits._replace(tolerance=ROUGH), False)
-    return _turned(given, columns, parts, whole, first.theta, first.variance, plain, limits, True)
-
-
-@jit
-def _turned(
-    given: Given,
-    columns: int,
-    parts: Floats,
-    whole: Floats,
-    theta: Floats,
-    variance: Floats,
-    plain: float,
-    limits: Limits,
-    near: bool,
-) -> Settled:
-    """Take the steps from *theta* [p]; *parts* are the squares of the controls by `Given.part`: a kind has one ratio,
-    so that no row is squared twice. A gram holds for some turns, *near* the end from the first on: what is found is
-    where the pull is zero, and that is made anew in each."""
-    n, q, p = len(given.y), width(given.controls), len(theta)
-    ratio = np.ones(n)
-    level = product(given.controls, theta[:q])
-    residual, slope, total = placed(given, theta, level, ratio, limits)
-    if near and weigh_kinds(given.kind, residual, ratio):
-        residual, slope, total = placed(given, theta, level, ratio, limits)
-    halves = leveled(parts, given.part, ratio)
-    scale, degrees, lean = spread(residual), float(n), 0.0
-    rows = Rows(given.indptr, given.indices, given.exposure)
-    known, made = np.empty((0, 0)), -SAME_GRAM
-    last, moved, alike, far = np.zeros(p), np.zeros(p), False, False
-    for turn in range(limits.iterations):
-        weight = huber(residual, scale, limits.huber)
-        lean = leaning_of(given, weight, residual, degrees, plain)
-        if far or (turn < OWN_GRAM and not near) or turn - made >= SAME_GRAM:
-            made = turn
-            moved_by = drifts(given.ends, rows, slope, theta[q:])
-            known = gram(given, columns, halves[0] + halves[1], slope, weight, ratio, moved_by, lean)
-        penalty = penalties(given.group, variance, scale, columns, limits.prior_sd)
-        factor, added = inverted(known, penalty)
-        pull = np.empty(p)
-        value = weight * residual / ratio
-        pull[:q] = along(given.controls, value)
-        pull[q:] = pulled(given.indptr, given.indices, slope, value, columns)
-        leaning = leaned(given.ends, rows, slope, theta[q:], total, limits.stretch, lean, q)
-        pull += leaning
-        bound = np.zeros(p, np.bool_)
-        bound[q:] = theta[q:] <= LEAST_SLOWDOWN
-        step, held = bounded(factor, pull - penalty * theta, bound)
-        own = squared(factor)
-        taken = mixed(step, last, moved, own) if alike else step
-        taken[held] = 0.0
-        before = theta
-        theta, level, residual, slope, total = _advanced(
-            given, theta, taken, level, residual, ratio, scale, penalty, limits, leaning
-        )
-        last, moved, alike = step, theta - before, True
-        _regroup(given, variance, theta, own * scale**2, limits.pseudo)
-        degrees = max(n - (p - np.sum(own * (penalty + added))), 0.0)  # the trace of covariance times gram
-        scale = noise(n * spread(residual) ** 2, plain, degrees)
-        small, far = True, False
-        for at in range(p):
-            error = scale * np.sqrt(max(own[at], 0.0))
-            small &= abs(step[at]) < limits.tolerance * error
-            far |= abs(step[at]) > FAR * error
-        if small and (near or turn >= 2):
-            break
-        if turn == 1 and not near:
-            if weigh_kinds(given.kind, residual, ratio):
-                halves = leveled(parts, given.part, ratio)
-            residual, slope, total = placed(given, theta, level, ratio, limits)
-            scale, alike = spread(residual), False
-    return Settled(theta, variance, ratio, plain, degrees, scale, residual, slope, halves, total, lean, whole)
-
-
-@jit
-def _some(given: Given, rows: Ints) -> Given:
-    """Return some *rows* of the problem."""
-    columns, ends = given.controls, given.ends
-    starts = np.zeros(len(rows) + 1, np.int64)
-    for k in range(len(rows)):
-        starts[k + 1] = starts[k] + given.indptr[rows[k] + 1] - given.indptr[rows[k]]
-    indices, exposure, number = np.empty(starts[-1], np.int64), np.empty(starts[-1]), np.empty(starts[-1])
-    for k in range(len(rows)):
-        first = given.indptr[rows[k]]
-        for at in range(starts[k + 1] - starts[k]):
-            number[starts[k] + at] = given.ends.number[first + at]
-            indices[starts[k] + at], exposure[starts[k] + at] = given.indices[first + at], given.exposure[first + at]
-    return Given(
-        given.y[rows],
-        Columns(
-            chosen(columns.level, rows),
-            chosen(columns.share, rows),
-            columns.mean,
-            columns.types,
-            chosen(columns.dense, rows),
-        ),
-        given.group,
-        given.sd,
-        starts,
-        indices,
-        exposure,
-        given.kind[rows],
-        given.part[rows],
-        Ends(ends.known, number, ends.more[rows], ends.cluster, ends.beside, ends.neighbours),
-    )
-
-
-@jit
-def _begun(given: Given, whole: Floats, columns: int) -> Floats:
-    """Return coefficients [p] of which those that are not penalised fit the times best, the others being zero;
-    *whole* [q, q] is the gram of the controls."""
-    free = np.flatnonzero(given.group == 0)
-    controls = given.controls
-    if np.all(free < len(controls.mean)):  # to read the dense columns takes longer than all else here
-        controls = Columns(
-            controls.level, controls.share, controls.mean, controls.types, controls.dense[:, :0].copy()
-        )
-    pull = along(controls, given.y)
-    gram = np.empty((len(free), len(free)))
-    for row in range(len(free)):
-        for other in range(len(free)):
-            gram[row, other] = whole[free[row], free[other]]
-    found = np.zeros(len(whole) + columns)
-    found[free] = mean(gram, np.zeros(len(free)), pull[free])
-    return found
-
-
-@fused
-def leveled(parts: Floats, part: Ints, ratio: Floats) -> Floats:
-    """Return the squares [2, q, q] of both halves over *ratio* [n], given those of each *part* [n] at ratio one."""
-    level = np.zeros(PARTS)
-    for row in range(len(part)):
-        level[part[row]] = 1.0 / ratio[row] ** 2
-    found = np.zeros((2, parts.shape[1], parts.shape[2]))
-    for own in range(PARTS):
-        for row in range(parts.shape[1]):
-            for column in range(parts.shape[2]):
-                found[own % 2, row, column] += level[own] * parts[own, row, column]
-    return found
-
-
-@jit
-def gram(
-    given: Given,
-    columns: int,
-    whole: Floats,
-    slope: Floats,
-    weight: Floats,
-    ratio: Floats,
-    moved_by: Floats,
-    lean: float,
-) -> Floats:
-    """Return the gram [p, p] of the rows over *ratio*, of *weight* [n] of at most one each.
-
-    *whole* [q, q] is that of the controls at weight one: of robust weights nearly all are one, so that only the rows
-    whose weight is less are taken away from it.
+    Attributes:
+        log_duration: The response, shape (n,).
+        covariates: Covariate matrix, shape (n, q).
+        exposures: Exposures to m aggressors.
+        cold: Whether each activation was a cold start, shape (n,). Cold starts have their own noise level.
+        random_effects: The penalised covariates. All others are fixed effects.
+        end_correction: The end-of-run correction, or None to fit without it.
     """
-    level = 1.0 / ratio**2
-    less = np.flatnonzero(weight < 1.0)
-    if 3 * len(less) > len(weight):
-        own = square(given.controls, np.arange(len(weight)), weight * level)
-    else:
-        own = whole - square(given.controls, less, (1.0 - weight) * level)
-    cross, inner = crossed(
-        given.controls, given.indptr, given.indices, slope, weight * level, columns, moved_by, lean
+
+    log_duration: Floats
+    covariates: CovariateMatrix
+    exposures: Exposures
+    cold: Mask
+    random_effects: Sequence[RandomEffect] = ()
+    end_correction: EndCorrection | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SolverResult:
+    """The state of the solver after its last iteration.
+
+    Attributes:
+        coefficients: Covariate coefficients followed by slowdowns, shape (q + m,).
+        prior_precision: Prior precision of each coefficient, shape (q + m,).
+        terms: The slowdown model at these coefficients.
+        residual: Residuals divided by `relative_noise`, shape (n,).
+        relative_noise: Noise of each row relative to the more frequent of cold and warm starts, shape (n,).
+        scale: Robust standard deviation of `residual`.
+        null_scale: The same for a model with only the fixed effects.
+        degrees_of_freedom: Residual degrees of freedom.
+        correction_weight: Weight of the end-of-run correction, or 0 without it.
+    """
+
+    coefficients: Floats
+    prior_precision: Floats
+    terms: SlowdownTerms
+    residual: Floats
+    relative_noise: Floats
+    scale: float
+    null_scale: float
+    degrees_of_freedom: float
+    correction_weight: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Iterate:
+    """Coefficients, with the slowdown model and the unscaled residuals that follow from them."""
+
+    coefficients: Floats
+    terms: SlowdownTerms
+    residual: Floats
+
+
+def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverResult:
+    """Iterate from zero slowdowns until every step is small relative to its standard error."""
+    n, q = len(problem.log_duration), problem.covariates.n_columns
+    is_slowdown = np.arange(q + problem.exposures.matrix.shape[1]) >= q
+    prior_precision = np.where(is_slowdown, options.prior_sd**-2.0, _FIXED_PRECISION)
+    is_fixed = ~is_slowdown
+    for effect in problem.random_effects:
+        prior_precision[effect.columns] = effect.prior_sd**-2.0
+        is_fixed[effect.columns] = False
+
+    current = _evaluate(problem, _fit_fixed_effects(problem, is_fixed), options)
+    residual, relative_noise = current.residual, np.ones(n)
+    scale = null_scale = _robust_scale(residual)
+    degrees_of_freedom, correction_weight = float(n), 0.0
+
+    for iteration in range(1, options.iterations + 1):
+        weight = huber_weights(residual, options.huber * scale)
+        penalty = scale**2 * prior_precision
+        gram = compute_gram(problem.covariates, current.terms.jacobian, weight / relative_noise**2)
+        score = compute_score(problem.covariates, current.terms.jacobian, weight * residual / relative_noise)
+        end_score = np.zeros(len(score))
+        if problem.end_correction is not None:
+            correction_weight = _correction_weight(weight, residual, degrees_of_freedom, null_scale)
+            gram[q:, q:] += correction_weight * problem.end_correction.gram(current.terms, np.ones(n))
+            end_score = correction_weight * problem.end_correction.score(current.terms)
+        score += end_score - penalty * current.coefficients
+
+        cholesky = Cholesky(gram, penalty)
+        at_bound = is_slowdown & (current.coefficients <= MIN_SLOWDOWN)
+        step = constrained_step(cholesky, score, non_negative=at_bound, frozen=at_bound & (score < 0))
+        objective = _Objective(relative_noise, options.huber * scale, penalty, end_score)
+        current = _line_search(problem, current, step, objective, options)
+        residual = current.residual / relative_noise
+
+        unit_variance = cholesky.inverse_diagonal()
+        prior_precision = _update_prior_precision(
+            problem.random_effects, prior_precision, current.coefficients, unit_variance * scale**2, options.pseudo
+        )
+        effective_parameters = len(step) - unit_variance @ (penalty + cholesky.ridge)
+        degrees_of_freedom = max(n - effective_parameters, 0.0)
+        scale = shrunk_scale(n * _robust_scale(residual) ** 2, null_scale, degrees_of_freedom)
+
+        if iteration == _WARM_UP_ITERATIONS:
+            relative_noise = _relative_noise(residual, problem.cold)
+            residual = current.residual / relative_noise
+            scale = _robust_scale(residual)
+        elif iteration > _WARM_UP_ITERATIONS and np.all(
+            np.abs(step) < options.tolerance * scale * np.sqrt(unit_variance)
+        ):
+            break
+
+    return SolverResult(
+        coefficients=current.coefficients,
+        prior_precision=prior_precision,
+        terms=current.terms,
+        residual=residual,
+        relative_noise=relative_noise,
+        scale=scale,
+        null_scale=null_scale,
+        degrees_of_freedom=degrees_of_freedom,
+        correction_weight=correction_weight,
     )
-    return joined(own, cross, inner, given.controls)
 
 
-@jit
-def placed(
-    given: Given, theta: Floats, level: Floats, ratio: Floats, limits: Limits
-) -> tuple[Floats, Floats, Floats]:
-    """Return the residual over *ratio* [n], the derivative of the model by the slowdowns, where there is any, and how
-    much longer each run takes [n];
-    *level* [n] is what the controls make of each row."""
-    q = width(given.controls)
-    total, slope = stretched(given.indptr, given.indices, given.exposure, theta[q:], limits.stretch, LEAST)
-    return (given.y - level - np.log(total)) / ratio, slope, total
+def huber_weights(residual: Floats, threshold: float) -> Floats:
+    """Return Huber's weights: 1 up to the threshold, and inversely proportional to the residual beyond it."""
+    return np.minimum(1.0, threshold / np.maximum(np.abs(residual), 1e-300))
 
 
-@jit
-def leaning_of(given: Given, weight: Floats, residual: Floats, degrees: float, plain: float) -> float:
-    """Return the mean of psi(e) e (`ends.leaned`) by so many *degrees* of freedom, hardly more than of the *plain*
-    noise: a fit that goes astray would lean the more on the ends that lead it there."""
-    n = len(residual)
-    found = np.sum(weight * residual**2) / max(degrees, _LEAST_DEGREES * n)
-    return min(found, _MOST_LEAN * plain**2) if given.ends.known else 0.0
+def shrunk_scale(sum_of_squares: float, null_scale: float, degrees_of_freedom: float) -> float:
+    """Estimate the noise from a sum of squares, shrunk towards the noise of the null model."""
+    variance = (sum_of_squares + _NULL_SCALE_ROWS * null_scale**2) / (degrees_of_freedom + _NULL_SCALE_ROWS)
+    return max(float(np.sqrt(variance)), _MIN_SCALE)
 
 
-@jit
-def penalties(group: Ints, variance: Floats, scale: float, columns: int, prior_sd: float) -> Floats:
-    """Return the penalty [p] of each coefficient: controls by their *group*, then the slowdowns."""
-    q = len(group)
-    found = np.empty(q + columns)
-    for at in range(q):
-        found[at] = scale**2 * (1e-9 if group[at] == 0 else 1.0 / variance[group[at]])
-    found[q:] = scale**2 * (1.0 / prior_sd**2)
-    return found
+def constrained_step(cholesky: Cholesky, score: Floats, non_negative: Mask, frozen: Mask | None = None) -> Floats:
+    """Compute a Newton step in which some coefficients must not decrease.
 
+    A coefficient that would decrease is frozen, and the step of the others is solved again under that condition.
 
-@fused
-def _loss(residual: Floats, theta: Floats, scale: float, penalty: Floats, limit: float) -> float:
-    cut, found = limit * scale, 0.0
-    for row in range(len(residual)):
-        size = abs(residual[row])
-        found += 0.5 * size**2 if size <= cut else cut * size - 0.5 * cut**2
-    return found + 0.5 * np.sum(penalty * theta**2)
-
-
-@jit
-def _advanced(
-    given: Given,
-    theta: Floats,
-    step: Floats,
-    level: Floats,
-    residual: Floats,
-    ratio: Floats,
-    scale: float,
-    penalty: Floats,
-    limits: Limits,
-    leaning: Floats,
-) -> tuple[Floats, Floats, Floats, Floats, Floats]:
-    """Return coefficients, what the controls make of each row, residual, slope and stretched times after the step,
-    halved until the loss falls, which the ends change by their pull, *leaning* [p]."""
-    q = width(given.controls)
-    before = _loss(residual, theta, scale, penalty, limits.huber)
-    more = product(given.controls, step[:q])
-    share = 1.0
+    Args:
+        cholesky: Factorisation of the penalised Gram matrix.
+        score: Right-hand side, shape (p,).
+        non_negative: Coefficients whose step must not be negative, shape (p,).
+        frozen: Coefficients whose step is zero from the start, shape (p,).
+    """
+    free_step = cholesky.solve(score)
+    frozen = np.zeros(len(score), np.bool_) if frozen is None else frozen
     while True:
-        tried = theta + share * step
-        tried[q:] = np.maximum(tried[q:], LEAST_SLOWDOWN)
-        there = level + share * more
-        found, slopes, total = placed(given, tried, there, ratio, limits)
-        loss = _loss(found, tried, scale, penalty, limits.huber) - np.sum(leaning * (tried - theta))
-        if share <= LEAST_SHARE or loss <= before:
-            return tried, there, found, slopes, total
-        share *= 0.5
+        step = free_step
+        if frozen.any():
+            covariance = cholesky.solve(np.eye(len(score))[:, frozen])
+            step = free_step - covariance @ Cholesky(covariance[frozen]).solve(free_step[frozen])
+            step[frozen] = 0.0
+        violated = non_negative & (step < 0)
+        if not violated.any():
+            return step
+        frozen = frozen | violated
 
 
-@jit
-def _regroup(given: Given, variance: Floats, theta: Floats, known: Floats, pseudo: float) -> None:
-    """Move each group's variance by MacKay's fixed point, *known* [p] being the coefficients' variances; what was
-    believed beforehand counts as some members."""
-    groups = len(variance)
-    members, known_of, size = np.zeros(groups), np.zeros(groups), np.zeros(groups)
-    for at in range(len(given.group)):
-        g = given.group[at]
-        members[g] += 1.0
-        known_of[g] += known[at]
-        size[g] += theta[at] ** 2
-    for g in range(1, groups):
-        used = max(members[g] - known_of[g] / variance[g], 0.0)
-        variance[g] = (size[g] + pseudo * given.sd[g] ** 2) / (used + pseudo)
+@dataclass(frozen=True, slots=True)
+class _Objective:
+    """The function that one iteration minimises: Huber loss plus ridge penalty, minus the linear end correction."""
+
+    relative_noise: Floats
+    threshold: float
+    penalty: Floats
+    end_score: Floats
+
+    def __call__(self, iterate: _Iterate) -> float:
+        size = np.abs(iterate.residual / self.relative_noise)
+        clipped = np.minimum(size, self.threshold)
+        loss = clipped @ (size - 0.5 * clipped)
+        return float(loss + (0.5 * self.penalty * iterate.coefficients - self.end_score) @ iterate.coefficients)
+
+
+def _evaluate(problem: RegressionProblem, coefficients: Floats, options: EstimatorOptions) -> _Iterate:
+    q = problem.covariates.n_columns
+    terms = evaluate_slowdowns(problem.exposures, coefficients[q:], correct_exposure=options.stretch)
+    residual = problem.log_duration - problem.covariates.dot(coefficients[:q]) - np.log(terms.factor)
+    return _Iterate(coefficients, terms, residual)
+
+
+def _fit_fixed_effects(problem: RegressionProblem, is_fixed: Mask) -> Floats:
+    """Return starting coefficients: least squares for the fixed effects, and zero for all others."""
+    fixed = np.flatnonzero(is_fixed)
+    gram = problem.covariates.gram(np.ones(len(problem.log_duration)))[np.ix_(fixed, fixed)]
+    coefficients = np.zeros(len(is_fixed))
+    coefficients[fixed] = Cholesky(gram).solve(problem.covariates.transpose_dot(problem.log_duration)[fixed])
+    return coefficients
+
+
+def _line_search(
+    problem: RegressionProblem, current: _Iterate, step: Floats, objective: _Objective, options: EstimatorOptions
+) -> _Iterate:
+    """Halve the step until the objective does not increase, or until the shortest length is reached."""
+    q, initial_value = problem.covariates.n_columns, objective(current)
+    for length in _STEP_LENGTHS:
+        coefficients = current.coefficients + length * step
+        coefficients[q:] = np.maximum(coefficients[q:], MIN_SLOWDOWN)
+        candidate = _evaluate(problem, coefficients, options)
+        if objective(candidate) <= initial_value:
+            break
+    return candidate
+
+
+def _robust_scale(residual: Floats) -> float:
+    """Estimate the standard deviation from the median absolute residual, or from the mean square if that is zero."""
+    scale = float(np.median(np.abs(residual))) / _NORMAL_MAD
+    return max(scale if scale > 0 else float(np.sqrt(np.mean(residual**2))), _MIN_SCALE)
+
+
+def _relative_noise(residual: Floats, cold: Mask) -> Floats:
+    """Return each row's noise relative to the more frequent of cold and warm starts."""
+    minority = ~cold if 2 * np.count_nonzero(cold) > len(cold) else cold
+    reference = _robust_scale(residual[~minority])
+    if np.count_nonzero(minority) < _MIN_CLASS_ROWS or reference <= _MIN_SCALE:
+        return np.ones(len(residual))
+    return np.where(minority, np.clip(_robust_scale(residual[minority]) / reference, 0.5, 3.0), 1.0)
+
+
+def _correction_weight(weight: Floats, residual: Floats, degrees_of_freedom: float, null_scale: float) -> float:
+    """Estimate E[psi(e) e]. It is capped because a diverging fit would otherwise reinforce its own correction."""
+    mean = float(weight @ residual**2) / max(degrees_of_freedom, _MIN_DEGREES_FRACTION * len(residual))
+    return min(mean, _MAX_CORRECTION_WEIGHT * null_scale**2)
+
+
+def _update_prior_precision(
+    effects: Sequence[RandomEffect], precision: Floats, coefficients: Floats, variance: Floats, prior_count: float
+) -> Floats:
+    """Apply MacKay's fixed-point update to each random effect. The prior guess has weight `prior_count`."""
+    updated = precision.copy()
+    for effect in effects:
+        columns = effect.columns
+        well_determined = max(float(np.sum(1.0 - variance[columns] * precision[columns])), 0.0)
+        sum_of_squares = coefficients[columns] @ coefficients[columns] + prior_count * effect.prior_sd**2
+        updated[columns] = (well_determined + prior_count) / sum_of_squares
+    return updated

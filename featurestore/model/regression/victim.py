@@ -1,226 +1,146 @@
-"""Who disturbs whom: the joint regression of one victim on all its co-runners (plain arrays, no clock, no database).
+"""Fit one victim: a joint regression of its log durations on all its co-runners.
 
-How an engine uses it, for the functions 0..F-1 of one cluster::
+This is the entry point of the package. For activation i on a node of type k, the model is::
 
-    designs = featurestore.features.design_matrix.iter_designs(
-        runs, exposure, options.column_overlaps
-    )  # with the cluster's concurrency
-    fits = [fit_victim(design, options) for design, _ in designs]  # one per victim, any order, anywhere
-    table = featurestore.model.pairs.classify.estimate_pairs(fits, profiles, options)  # a decision.PairTable
+    log(execution_i) = log_baseline[k] + covariates_i @ beta + log(1 + sum_b g(E_ib, S_b)) + noise
 
-A `VictimDesign` holds only evidence: successful activations on a known node, no sequences or conductors. Their
-exposure counts every co-runner on the node, also failed ones. All times are seconds, all slowdowns fractions
-(.25 = 25 % longer beside one always-running aggressor).
+E_ib is the exposure to aggressor b, and S_b is the slowdown. A slowdown of 0.25 means that the victim takes 25 %
+longer while one activation of the aggressor runs on the same node. Victims are independent, so they can be fitted in
+any order and in any process.
 
-Model, for activation i of victim a on a node of type k::
-
-    log(execution_i) = base[a, k] + controls_i + log(1 + sum_b g(E_ib, S_ab)) + noise
-    g(E, S) = S E / (1 + S max(0, 1 - E))
-
-E_ib is the time-averaged number of other activations of b on the node while i ran. A neighbour that slows the
-victim's progress to 1 / (1 + S) stretches the very time that is averaged over; g is S E corrected for this
-stretch (equal to it at E = 1 and to first order in S). What a longer run meets more of is made up for by who ran at
-its end (`featurestore.model.regression.bias_correction`). Controls: cold start, node load and pace around a run, time of day and
-slow drift, node and time block, cluster-wide concurrency (linear and square root), each neighbour's concurrency in
-the whole cluster (the placebo), throttling and memory pressure where given.
-
-Sources: Huber, Robust Statistics (1981), ch. 7, for the weights; MacKay, Neural Computation 4 (1992) 415, for
-the variances of the groups of random controls; Liang and Zeger, Biometrika 73 (1986) 13, for the clustered errors.
+`slowdown_model` defines g, and `covariates` builds the other regressors. `irls` solves the regression with the terms
+from `end_correction`, and `covariance` estimates the uncertainty.
 """
 
+from dataclasses import replace
+
 import numpy as np
-from scipy import sparse
 
-from featurestore.model.regression import covariates
-from featurestore.model.regression.covariance import Problem, fit
-from featurestore.model.types import (
-    NO_END_COUNTS,
-    Counts,
-    EstimatorOptions,
-    Floats,
-    Ints,
-    VictimDesign,
-    VictimFit,
-    is_informative,
+from featurestore.array_types import Floats, Ints
+from featurestore.model.regression.covariance import RegressionEstimate, fit_regression
+from featurestore.model.regression.covariates import (
+    PLACEBO,
+    PRIOR_SD,
+    Covariates,
+    baseline_durations,
+    build_covariates,
+    cluster_load_effect,
+    covariate_effects,
+    log_durations,
+    rank_codes,
 )
-from featurestore.numeric.jit import jit, span
+from featurestore.model.regression.end_correction import build_end_correction
+from featurestore.model.regression.irls import RandomEffect, RegressionProblem
+from featurestore.model.regression.slowdown_model import count_overlaps, select_aggressors, select_exposures
+from featurestore.model.types import EstimatorOptions, VictimDesign, VictimFit, is_informative
 
-__all__ = ["EstimatorOptions", "VictimDesign", "VictimFit", "count_overlaps", "fit_victim"]
-
-#: Standard errors beyond this say nothing that a person could use.
-_WIDEST = 10.0
-
-
-def count_overlaps(design: VictimDesign) -> tuple[Floats, Ints]:
-    """Return effective overlaps [F] (sums of exposures) and the number of runs [F] that met each function."""
-    return _overlaps(design.indices, design.values, design.functions)
-
-
-@jit
-def _overlaps(indices: Ints, values: Floats, functions: int) -> tuple[Floats, Ints]:
-    effective, met = np.zeros(functions), np.zeros(functions, np.int64)
-    for k in range(len(values)):
-        effective[indices[k]] += values[k]
-        met[indices[k]] += values[k] > 0
-    return effective, met
+#: Estimates with a larger standard error are not reported.
+_MAX_SE = 10.0
 
 
 def fit_victim(design: VictimDesign, options: EstimatorOptions | None = None) -> VictimFit:
-    """Fit one victim. Poor evidence never raises or warns: `VictimFit.reason` says why nothing is known.
+    """Estimate how much each co-runner slows down one victim.
 
-    Without the whole cluster's concurrency (`VictimDesign.around`), or on a single node, there is no placebo (NaN).
-    Deterministic. Time O(n (q + r) (q + m)) for m aggressors, q controls and r aggressors beside
-    one run, memory O(n (q + r)).
+    The result is deterministic. Insufficient data causes no exception or warning: the estimates are NaN, and
+    `VictimFit.reason` says why. Placebo estimates need the cluster-wide concurrency and at least two nodes.
     """
     options = options or EstimatorOptions()
-    effective, met = count_overlaps(design)
     rows = np.flatnonzero(np.isfinite(design.execution) & (design.execution >= 0))
-    runs = len(rows)
-    if runs > options.max_rows:
+    fit = _fit_without_estimates(design, len(rows))
+    if len(rows) > options.max_rows:
         rows = rows[np.linspace(0, len(rows) - 1, options.max_rows).astype(np.int64)]
-    columns = np.flatnonzero(effective >= options.column_overlaps)
-    if len(columns) > options.max_columns:
-        columns = np.sort(columns[np.argsort(-effective[columns], kind="stable")[: options.max_columns]])
-    y = np.log(np.maximum(design.execution[rows], covariates.HALF_MILLISECOND))
-    reason = _hopeless(y, columns, options)
-    if reason:
-        return _nothing(design, reason, runs, effective, met)
-    place = np.full(design.functions, -1, np.int64)
-    place[columns] = np.arange(len(columns))
-    ending = design.ending
-    load, last, indptr, indices, values, number, width = _exposures(
-        rows,
-        design.indptr,
-        place.take(design.indices),
-        design.values,
-        NO_END_COUNTS if ending is None else ending,
-        len(columns),
+    aggressors = select_aggressors(fit.effective_overlaps, options.column_overlaps, options.max_columns)
+    log_duration = log_durations(design, rows)
+    if len(rows) < options.min_rows:
+        return replace(fit, reason="too few activations")
+    if np.ptp(log_duration) < 1e-9:
+        return replace(fit, reason="constant duration")
+    if len(aggressors) == 0:
+        return replace(fit, reason="no co-runners")
+
+    exposures = select_exposures(design, rows, aggressors, pool_others=True)
+    covariates = build_covariates(design, rows, aggressors, options.blocks)
+    problem = RegressionProblem(
+        log_duration=log_duration,
+        covariates=covariates.matrix,
+        exposures=exposures,
+        cold=design.cold[rows],
+        random_effects=[
+            RandomEffect(columns, PRIOR_SD[name]) for name, columns in covariates.groups.items() if name in PRIOR_SD
+        ],
+        end_correction=build_end_correction(design, rows, exposures, covariates),
     )
-    exposure = sparse.csr_matrix((values, indices, indptr), shape=(len(rows), width))
-    known = covariates.build(design, rows, load, columns, options)
-    kind = design.cold[rows].astype(np.int64)
-    ends = None if ending is None else covariates.ends(known, number, last - load)
-    found = fit(
-        Problem(y, known.columns, known.group, known.sd, exposure, known.cluster, kind, known.block % 2, ends),
-        options,
-    )
-    m, q = len(columns), len(known.group)
-    if not np.all(np.isfinite(found.slowdown)):
-        return _nothing(design, "the fit did not converge", runs, effective, met)
-    wider = found.inflation[:m]
-    se = np.sqrt(found.variance[q : q + m] * wider)
-    growth = (1.0 + found.slowdown[:m]) / np.sqrt(wider)
-    information = np.diag(found.precision)[:m]
-    known_well = is_informative(found.slowdown[:m], se, options) & (se < _WIDEST) & (information > 0)
-    fitted = _nothing(design, "", runs, effective, met)
-    fitted.slowdown[columns] = np.where(known_well, found.slowdown[:m], np.nan)
-    fitted.se[columns] = np.where(known_well, se, np.nan)
-    fitted.inflation[columns] = wider
-    first = q - len(known.placebo)
-    fitted.placebo[known.placebo] = found.beta[first:]
-    fitted.placebo_se[known.placebo] = np.sqrt(found.variance[first:q])
-    base = {int(kind): float(np.exp(value)) for kind, value in zip(known.types, found.beta, strict=False)}
+    _, error_cluster = rank_codes(design.node[rows] * options.blocks + covariates.time_block)
+    estimate = fit_regression(problem, error_cluster, covariates.time_block % 2, options)
+    if not np.all(np.isfinite(estimate.slowdown)):
+        return replace(fit, reason="the fit did not converge")
+    return _with_estimates(fit, estimate, aggressors, covariates, options)
+
+
+def _fit_without_estimates(design: VictimDesign, n_rows: int) -> VictimFit:
+    effective_overlaps, activations = count_overlaps(design)
     return VictimFit(
-        design.victim,
-        runs,
-        "",
-        fitted.slowdown,
-        fitted.se,
-        fitted.placebo,
-        fitted.placebo_se,
-        effective,
-        met,
-        columns,
-        np.log1p(found.slowdown[:m]),
-        found.precision[:m, :m] * np.outer(growth, growth),
-        fitted.inflation,
-        base,
-        found.noise,
-        _drift(found.residual, known.block),
-        covariates.moved(known, found.products, found.beta),
-        covariates.crowd(known, found.beta),
-        tuple(_half(own[:m], found.slowdown[:m], known[:m, :m], growth) for own, known in found.halves),
-        found.ends,
+        victim=design.victim,
+        rows=n_rows,
+        reason="",
+        slowdown=np.full(design.functions, np.nan),
+        se=np.full(design.functions, np.nan),
+        placebo=np.full(design.functions, np.nan),
+        placebo_se=np.full(design.functions, np.nan),
+        effective_overlaps=effective_overlaps,
+        activations=activations,
+        columns=np.zeros(0, np.int64),
+        raw=np.zeros(0),
+        precision=np.zeros((0, 0)),
+        inflation=np.ones(design.functions),
     )
 
 
-@jit
-def _exposures(
-    rows: Ints, indptr: Ints, column: Ints, values: Floats, ending: Counts, columns: int
-) -> tuple[Floats, Floats, Ints, Ints, Floats, Floats, int]:
-    """Return the load [r] of *rows* of a sparse matrix, over the runs and, by *ending* (empty: not known), at their
-    ends, and of it as sparse rows (indptr, indices, values, at the ends) the *columns* that have one of their own
-    (*column* [values], -1: none) and, where it varies, one more with the rest; and how many these are."""
-    n = len(rows)
-    load, rest, last, others = np.zeros(n), np.zeros(n), np.zeros(n), np.zeros(n)
-    found, known = 0, len(ending) > 0
-    for row in range(n):
-        own = 0.0
-        for k in span(indptr[rows[row]], indptr[rows[row] + 1]):
-            load[row] += values[k]
-            last[row] += ending[k] if known else 0
-            if column[k] >= 0:
-                own += values[k]
-                found += 1
-            elif known:
-                others[row] += ending[k]
-        rest[row] = load[row] - own
-    more = rest.max() - rest.min() > 1e-9
-    starts = np.zeros(n + 1, np.int64)
-    indices, kept, number = np.empty(found + n, np.int64), np.empty(found + n), np.empty(found + n)
-    at = 0
-    for row in range(n):
-        for k in span(indptr[rows[row]], indptr[rows[row] + 1]):
-            if column[k] >= 0:
-                indices[at], kept[at], number[at] = column[k], values[k], ending[k] if known else 0
-                at += 1
-        if more and rest[row] != 0.0:
-            indices[at], kept[at], number[at] = columns, rest[row], others[row]
-            at += 1
-        starts[row + 1] = at
-    width = columns + 1 if more else columns
-    return load, last, starts, indices[:at], kept[:at], number[:at], width
+def _with_estimates(
+    fit: VictimFit, estimate: RegressionEstimate, aggressors: Ints, covariates: Covariates, options: EstimatorOptions
+) -> VictimFit:
+    """Add the regression's results to a fit. The pooled column of rare co-runners, if any, is dropped."""
+    m, q = len(aggressors), len(estimate.beta)
+    slowdown, inflation = estimate.slowdown[:m], estimate.inflation[:m]
+    se = np.sqrt(estimate.variance[q : q + m] * inflation)
+    reported = is_informative(slowdown, se, options) & (se < _MAX_SE) & (estimate.precision.diagonal()[:m] > 0)
 
+    def by_function(values: Floats, default: float = np.nan) -> Floats:
+        expanded = np.full(len(fit.slowdown), default)
+        expanded[aggressors] = values
+        return expanded
 
-def _hopeless(y: Floats, columns: Ints, options: EstimatorOptions) -> str:
-    """Return why no estimate can be made, or nothing."""
-    if len(y) < options.min_rows:
-        return "too few activations"
-    if float(np.ptp(y)) < 1e-9:
-        return "constant duration"
-    if len(columns) == 0:
-        return "never ran beside another"
-    return ""
+    if (placebos := covariates.groups.get(PLACEBO)) is not None:
+        placebo_se = np.sqrt(estimate.variance[placebos])
+        fit = replace(fit, placebo=by_function(estimate.beta[placebos]), placebo_se=by_function(placebo_se))
 
-
-def _nothing(design: VictimDesign, reason: str, rows: int, effective: Floats, met: Ints) -> VictimFit:
-    def unknown() -> Floats:
-        return np.full(design.functions, np.nan)
-
-    return VictimFit(
-        design.victim,
-        rows,
-        reason,
-        unknown(),
-        unknown(),
-        unknown(),
-        unknown(),
-        effective,
-        met,
-        np.zeros(0, np.int64),
-        np.zeros(0),
-        np.zeros((0, 0)),
-        np.ones(design.functions),
+    # The delta method converts precisions to the scale of log(1 + slowdown).
+    derivative = (1.0 + slowdown) / np.sqrt(inflation)
+    to_log_scale = np.outer(derivative, derivative)
+    log_slowdown = np.log1p(slowdown)
+    return replace(
+        fit,
+        slowdown=by_function(np.where(reported, slowdown, np.nan)),
+        se=by_function(np.where(reported, se, np.nan)),
+        inflation=by_function(inflation, default=1.0),
+        columns=aggressors,
+        raw=log_slowdown,
+        precision=estimate.precision[:m, :m] * to_log_scale,
+        base=baseline_durations(covariates, estimate.beta),
+        noise=estimate.noise,
+        drift=_drift(estimate.residual, covariates.time_block),
+        covariate_effects=covariate_effects(covariates, estimate.beta),
+        cluster_load_effect=cluster_load_effect(covariates, estimate.beta),
+        halves=tuple(
+            (log_slowdown + (half[:m] - slowdown) / (1.0 + slowdown), precision[:m, :m] * to_log_scale)
+            for half, precision in estimate.halves
+        ),
+        end_corrected=estimate.end_corrected,
     )
 
 
-def _half(own: Floats, whole: Floats, precision: Floats, growth: Floats) -> tuple[Floats, Floats]:
-    """Return what half of the evidence says on the scale of log(1 + slowdown), taken linear about the *whole*."""
-    return np.log1p(whole) + (own - whole) / (1.0 + whole), precision * np.outer(growth, growth)
-
-
-def _drift(residual: Floats, block: Ints) -> float:
-    """Return the mean residual of the newest time block over its standard error."""
-    newest = residual[block == block.max()]
+def _drift(residual: Floats, time_block: Ints) -> float:
+    """Return the mean residual of the newest time block, divided by its standard error."""
+    newest = residual[time_block == time_block.max()]
     spread = float(np.std(residual))
     return float(np.mean(newest) / spread * np.sqrt(len(newest))) if spread > 0 else 0.0

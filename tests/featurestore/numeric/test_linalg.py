@@ -1,58 +1,76 @@
-"""Compiled factors of inverses: the same as LAPACK's, whatever is singular."""
+"""Cholesky solutions and inverses, checked against NumPy and on singular matrices."""
 
 import numpy as np
 import pytest
 
-from featurestore.numeric.linalg import conditional, inverted, mean, solved, squared
+from featurestore.numeric.linalg import Cholesky, invert_positive_definite
+
+INDEFINITE = np.array([[1.0, -3.0], [-3.0, 4.0]])
 
 
-@pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 9, 62, 63])
-def test_factor_solution_and_diagonal_are_those_of_the_inverse(size):
-    draw = np.random.default_rng(size)
-    rows = draw.normal(size=(size + 5, size)) * draw.uniform(0.1, 30, size)
-    matrix, more, pull = rows.T @ rows, draw.uniform(0.5, 2, size), draw.normal(size=size)
-    exact = np.linalg.inv(matrix + np.diag(more))
-    factor, added = inverted(matrix, more)
-    np.testing.assert_allclose(factor @ factor.T, exact, rtol=1e-7, atol=1e-10)
-    np.testing.assert_allclose(solved(factor, pull), exact @ pull, rtol=1e-7, atol=1e-10)
-    np.testing.assert_allclose(squared(factor), np.diag(exact), rtol=1e-7)
-    np.testing.assert_allclose(added, 1e-11 * np.diag(matrix + np.diag(more)))
+def random_system(size):
+    """Return a badly scaled positive definite matrix, an addition to its diagonal, and a right-hand side."""
+    rng = np.random.default_rng(size)
+    rows = rng.normal(size=(size + 5, size)) * rng.uniform(0.1, 30, size)
+    return rows.T @ rows, rng.uniform(0.5, 2, size), rng.normal(size=size)
 
 
-def test_of_a_direction_of_which_nothing_is_known_the_variance_is_very_large():
-    factor, _ = inverted(np.ones((2, 2)), np.zeros(2))  # only the sum is known
-    assert (squared(factor) > 1e6).all()
-    assert np.sum(factor.sum(axis=0) ** 2) < 2.0
+@pytest.mark.parametrize("size", [1, 2, 5, 63])
+def test_results_match_the_explicit_inverse(size):
+    matrix, diagonal, rhs = random_system(size)
+    inverse = np.linalg.inv(matrix + np.diag(diagonal))
+    columns = np.column_stack([rhs, np.ones(size)])
 
+    cholesky = Cholesky(matrix, diagonal)
 
-def test_what_is_no_covariance_at_all_gets_the_variances_of_its_diagonal():
-    factor, added = inverted(np.array([[1.0, -3.0], [-3.0, 4.0]]), np.zeros(2))
-    np.testing.assert_allclose(factor @ factor.T, np.diag([1.0, 0.25]))
-    assert (added == 0).all()
-
-
-@pytest.mark.parametrize("size", [1, 4, 30])
-def test_a_mean_is_the_inverse_times_the_pull(size):
-    draw = np.random.default_rng(size)
-    rows = draw.normal(size=(size + 5, size)) * draw.uniform(0.1, 30, size)
-    matrix, more, pull = rows.T @ rows, draw.uniform(0.5, 2, size), draw.normal(size=size)
-    np.testing.assert_allclose(
-        mean(matrix, more, pull), np.linalg.solve(matrix + np.diag(more), pull), rtol=1e-7, atol=1e-10
-    )
+    np.testing.assert_allclose(cholesky.inverse(), inverse, rtol=1e-7, atol=1e-10)
+    np.testing.assert_allclose(cholesky.solve(rhs), inverse @ rhs, rtol=1e-7, atol=1e-10)
+    np.testing.assert_allclose(cholesky.inverse_diagonal(), np.diag(inverse), rtol=1e-7)
+    np.testing.assert_allclose(cholesky.inverse_quadratic_form(columns), columns.T @ inverse @ columns, rtol=1e-7)
+    np.testing.assert_allclose(cholesky.ridge, 1e-11 * (np.diag(matrix) + diagonal))
 
 
 @pytest.mark.parametrize(("size", "first"), [(1, 0), (4, 1), (30, 12), (30, 30)])
-def test_the_precision_of_the_last_is_that_of_their_part_of_the_covariance(size, first):
-    draw = np.random.default_rng(size)
-    rows = draw.normal(size=(size + 5, size)) * draw.uniform(0.1, 30, size)
-    matrix, more, pull = rows.T @ rows, draw.uniform(0.5, 2, size), draw.normal(size=size)
-    found, precision = conditional(matrix, more, pull, first)
-    covariance = np.linalg.inv(matrix + np.diag(more))
-    np.testing.assert_allclose(found, covariance @ pull, rtol=1e-7, atol=1e-10)
+def test_marginal_precision_is_the_inverse_of_the_covariance_block(size, first):
+    matrix, diagonal, _ = random_system(size)
+    covariance = np.linalg.inv(matrix + np.diag(diagonal))
+    precision = Cholesky(matrix, diagonal).marginal_precision(first)
     np.testing.assert_allclose(precision, np.linalg.inv(covariance[first:, first:]), rtol=1e-6, atol=1e-6)
 
 
-def test_the_mean_of_what_is_no_covariance_follows_the_diagonal():
-    np.testing.assert_allclose(
-        mean(np.array([[1.0, -3.0], [-3.0, 4.0]]), np.zeros(2), np.array([2.0, 2.0])), [2, 0.5]
-    )
+@pytest.mark.parametrize("size", [1, 2, 40, 130])
+def test_inverse_is_symmetric_and_leaves_the_input_unchanged(size):
+    root = np.random.default_rng(size).normal(size=(size, 3 * size)) * np.geomspace(1e-3, 1e3, size)[:, None]
+    matrix = root @ root.T
+    original = matrix.copy()
+
+    inverse = invert_positive_definite(matrix)
+
+    assert np.array_equal(matrix, original)
+    assert np.array_equal(inverse, inverse.T)
+    scale = np.sqrt(np.diag(matrix))
+    assert np.allclose((matrix @ inverse) * (scale[None, :] / scale[:, None]), np.eye(size), atol=1e-7)
+
+
+def test_two_by_two_inverse_matches_the_closed_form():
+    inverse = invert_positive_definite(np.array([[4.0, 1.0], [1.0, 2.0]]))
+    assert np.allclose(inverse, np.array([[2.0, -1.0], [-1.0, 4.0]]) / 7, rtol=1e-9)
+
+
+def test_direction_without_information_has_a_very_large_variance():
+    covariance = invert_positive_definite(np.ones((2, 2)))  # Only the sum of the two coefficients is determined.
+    assert (np.diag(covariance) > 1e6).all()
+    assert covariance.sum() < 2.0
+
+
+@pytest.mark.parametrize("matrix", [INDEFINITE, np.array([[1.0, np.nan], [np.nan, 4.0]])])
+def test_invalid_matrix_falls_back_to_its_diagonal(matrix):
+    cholesky = Cholesky(matrix)
+    np.testing.assert_allclose(cholesky.inverse(), np.diag([1.0, 0.25]))
+    np.testing.assert_allclose(cholesky.solve(np.array([2.0, 2.0])), [2.0, 0.5])
+    assert (cholesky.ridge == 0).all()
+
+
+def test_empty_matrix_is_inverted_silently(capfd):
+    assert invert_positive_definite(np.zeros((0, 0))).shape == (0, 0)
+    assert capfd.readouterr() == ("", "")

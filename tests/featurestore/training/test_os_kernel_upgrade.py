@@ -68,18 +68,18 @@ def test_what_came_under_the_old_kernel_fades_with_the_first_day_that_did_not_se
     unfaded = apply_partitions(
         {}, [PartitionStats(step.since, step.until, step.rows, step.blocks) for step in after.steps], DEFAULT_MEMORY
     )
-    assert all(block.kernels == ("6.1.0", "6.8.0") for block in before.current.values())
-    assert any(0.3 < block.under[0] / block.information < 0.7 for block in before.current.values())
+    assert all(block.os_kernels == ("6.1.0", "6.8.0") for block in before.current.values())
+    assert any(0.3 < block.kernel_information[0] / block.information < 0.7 for block in before.current.values())
     for victim, block in after.current.items():
         was = unfaded[victim]
-        old = was.under[0] / was.information
+        old = was.kernel_information[0] / was.information
         kinds = len(block.types)
         # Independently: the marginal of all but the bases, by inverting the whole, over that without fading.
         now, then = (
             np.linalg.inv(np.linalg.inv(each.gram + 1e-9 * np.eye(len(each.gram)))[kinds:, kinds:])
             for each in (block, was)
         )
-        assert block.kernels == ("6.8.0",)
+        assert block.os_kernels == ("6.8.0",)
         assert np.trace(now) / np.trace(then) == pytest.approx(1 - old + old * STALE_WEIGHT, rel=1e-6)
 
 
@@ -95,5 +95,5 @@ def test_a_full_fit_over_the_change_leaves_it_to_the_fold(upgraded):
     state = whole(store)
     assert state.head.model != after.head.model
     assert [step.running for step in state.steps] == [("6.1.0", "6.8.0"), ("6.8.0",)]
-    assert all(block.kernels == ("6.8.0",) for block in state.current.values())
+    assert all(block.os_kernels == ("6.8.0",) for block in state.current.values())
     assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9

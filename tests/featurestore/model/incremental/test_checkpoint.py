@@ -17,9 +17,9 @@ def make_stats(number):
         types=np.array([0]),
         columns=np.array([number]),
         gram=size @ size.T + np.eye(3),
-        pull=np.full(3, float(number)),
+        rhs=np.full(3, float(number)),
         rows=float(number),
-        met=np.array([number]),
+        co_runners=np.array([number]),
         overlaps=np.array([2.0 * number]),
         activations=np.array([1.0]),
     )
@@ -36,7 +36,7 @@ def packed(original):
 
 
 def are_equal(first, second):
-    arrays = ("types", "columns", "gram", "pull", "met", "overlaps", "activations")
+    arrays = ("types", "columns", "gram", "rhs", "co_runners", "overlaps", "activations")
     return first.rows == second.rows and all(np.array_equal(getattr(first, a), getattr(second, a)) for a in arrays)
 
 

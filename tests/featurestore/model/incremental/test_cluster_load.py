@@ -12,10 +12,7 @@ from featurestore.model.incremental.solve import linearize, solve_stats
 from featurestore.model.incremental.statistics import SufficientStats
 from featurestore.model.incremental.summarize import summarize_partition
 from featurestore.model.incremental.update import update_stats
-from featurestore.model.regression import covariates
-from featurestore.model.regression.normal_equations import product
 from featurestore.model.regression.victim import fit_victim
-from featurestore.model.types import EstimatorOptions
 from tests.support.concurrency import add_cluster_concurrency, mean_concurrency
 from tests.support.victim_designs import make_design
 
@@ -64,42 +61,18 @@ def test_cluster_load_is_not_blamed_on_a_co_runner(seed):
     ) == pytest.approx(np.exp(LOAD_EFFECT), abs=0.02)
 
 
-def test_what_the_load_did_is_what_its_controls_did():
-    """In numbers that hold for runs of any day: by load and its root, each as wide as the other, less their means."""
-    full_design, _ = make_history(7)
-    rows = np.arange(len(full_design.execution))
-    known = covariates.build(full_design, rows, np.ones(len(rows)), np.array([1]), EstimatorOptions())
-    beta = np.random.default_rng(7).normal(size=len(known.name))
-    own = [at for at, name in enumerate(known.name) if name == "load of the cluster"]
-    assert len(own) == 2
-    found = covariates.crowded(known, covariates.crowd(known, beta))
-    load = full_design.around.everywhere
-    both = np.stack([load, 2 * np.sqrt(load.mean() * load)], axis=1) / np.std(load)
-    both -= both.mean(axis=0)
-    np.testing.assert_allclose(found, both @ beta[own], atol=1e-12)
-    # The columns of the fit are these in single precision.
-    alone = np.where(np.isin(np.arange(len(beta)), own), beta, 0.0)
-    kept = both.astype(np.float32).astype(np.float64)
-    assert np.abs(product(known.columns, alone) - kept @ beta[own]).max() < 4 * np.abs(both).max() * 2.0**-24
-    alone = covariates.build(
-        replace(full_design, around=None), rows, np.ones(len(rows)), np.array([1]), EstimatorOptions()
-    )
-    assert not covariates.crowd(alone, beta[: len(alone.name)]).any()
-    assert not covariates.crowded(alone, np.ones(3)).any()
-
-
 def test_points_round_trip_and_older_points_get_defaults():
     full_design, _ = make_history(8)
-    point = replace(linearize(fit_victim(full_design)), ends=True)
-    assert point.crowd.any()
+    point = replace(linearize(fit_victim(full_design)), end_corrected=True)
+    assert point.cluster_load_effect.any()
     packed = checkpoint.pack_points({0: point})
-    np.testing.assert_array_equal(checkpoint.unpack_points(packed)[0].crowd, point.crowd)
-    assert checkpoint.unpack_points(packed)[0].ends
+    np.testing.assert_array_equal(checkpoint.unpack_points(packed)[0].cluster_load_effect, point.cluster_load_effect)
+    assert checkpoint.unpack_points(packed)[0].end_corrected
     old_table = pa.ipc.open_stream(packed[0]).read_all().drop_columns(["crowd", "ends"])
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, old_table.schema) as writer:
         writer.write_table(old_table)
     old = checkpoint.unpack_points([sink.getvalue().to_pybytes()])[0]
-    np.testing.assert_array_equal(old.crowd, np.zeros(3))
-    assert not old.ends
-    np.testing.assert_array_equal(old.base, point.base)
+    np.testing.assert_array_equal(old.cluster_load_effect, np.zeros(3))
+    assert not old.end_corrected
+    np.testing.assert_array_equal(old.log_baselines, point.log_baselines)

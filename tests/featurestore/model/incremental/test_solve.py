@@ -18,11 +18,19 @@ def test_solution_matches_the_dense_posterior():
     columns = np.array([3, 5, 8, 9])
     overlaps = np.array([50.0, 0.9, 40.0, 7.0])  # The second aggressor is too rare to report.
     state = SufficientStats(
-        types=np.arange(N_TYPES), columns=columns, gram=root.T @ root, pull=rhs, rows=40.0,
-        met=columns, overlaps=overlaps, activations=np.ceil(overlaps),
+        types=np.arange(N_TYPES), columns=columns, gram=root.T @ root, rhs=rhs, rows=40.0,
+        co_runners=columns, overlaps=overlaps, activations=np.ceil(overlaps),
     )  # fmt: skip
     se_factors = np.array([1.5, 1.0, 2.0, 1.0])
-    point = LinearizationPoint(1, np.arange(N_TYPES), np.zeros(N_TYPES), columns, np.zeros(M), se_factors, 0.3)
+    point = LinearizationPoint(
+        victim=1,
+        types=np.arange(N_TYPES),
+        log_baselines=np.zeros(N_TYPES),
+        columns=columns,
+        slowdown=np.zeros(M),
+        se_factors=se_factors,
+        noise=0.3,
+    )
 
     prior_precision = np.diag([1e-2] * N_TYPES + [EstimatorOptions().prior_sd ** -2] * M + [0.007**-2] * M)
     covariance = np.linalg.inv(root.T @ root + prior_precision)
@@ -43,7 +51,7 @@ def test_solution_matches_the_dense_posterior():
     )
 
     correction = compute_correction(state, fit, point).stats  # Non-zero only at the lower bound.
-    moved = np.linalg.solve(root.T @ root + prior_precision, rhs + correction.pull) - theta
+    moved = np.linalg.solve(root.T @ root + prior_precision, rhs + correction.rhs) - theta
     expected = np.zeros(size)
     expected[N_TYPES : N_TYPES + M] = np.where(enough, slowdown - theta[N_TYPES : N_TYPES + M], 0)
     np.testing.assert_allclose(moved, expected, atol=1e-9)
@@ -57,21 +65,28 @@ def test_point_moves_only_for_estimated_slowdowns():
     for at, (information, slowdown) in enumerate([(1e4, 0.8), (1.0, 0.9), (1e4, -0.2)], start=N_TYPES):
         gram[at, at], rhs[at] = information, information * slowdown
     state = SufficientStats(
-        types=np.arange(N_TYPES), columns=columns, gram=gram, pull=rhs, rows=9.0,
-        met=columns, overlaps=np.full(3, 50.0), activations=np.full(3, 60.0),
+        types=np.arange(N_TYPES), columns=columns, gram=gram, rhs=rhs, rows=9.0,
+        co_runners=columns, overlaps=np.full(3, 50.0), activations=np.full(3, 60.0),
     )  # fmt: skip
     base, point_columns = np.array([0.4, 1.7]), np.array([5, 7, 8])
     se_factors = np.array([1.5, 1.25, 2.0])
     point = LinearizationPoint(
-        1, np.arange(N_TYPES), base, point_columns, np.array([0.3, 0.2, 0.6]), se_factors, 0.3, usual=1.1
+        victim=1,
+        types=np.arange(N_TYPES),
+        log_baselines=base,
+        columns=point_columns,
+        slowdown=np.array([0.3, 0.2, 0.6]),
+        se_factors=se_factors,
+        noise=0.3,
+        default_se_factor=1.1,
     )
     fit = move_point(solve_stats(state, point, 20), point)
     assert fit.columns.tolist() == [3, 5, 7, 8]
     # 3 is well estimated, 5 has a standard error of 0.7, 7 has no data, and 8 is negative and becomes zero.
     np.testing.assert_allclose(fit.slowdown, [0.8, 0.3, 0.2, 0.0], atol=1e-4)
-    np.testing.assert_allclose(fit.widening, [1.1, 1.5, 1.25, 2.0])
-    assert fit.base is base, "the baselines must not move"
-    assert (fit.noise, fit.usual) == (point.noise, point.usual)
+    np.testing.assert_allclose(fit.se_factors, [1.1, 1.5, 1.25, 2.0])
+    assert fit.log_baselines is base, "the baselines must not move"
+    assert (fit.noise, fit.default_se_factor) == (point.noise, point.default_se_factor)
 
 
 @pytest.mark.parametrize(("slowdown", "error", "reported"), [(0.1, 0.4, True), (4.0, 0.6, False), (6.0, 0.6, True)])
@@ -83,10 +98,18 @@ def test_estimate_is_reported_only_if_informative(slowdown, error, reported):
     rhs[n_types] = slowdown * error**-2
     columns = np.array([4])
     state = SufficientStats(
-        types=np.arange(n_types), columns=columns, gram=gram, pull=rhs, rows=90.0,
-        met=columns, overlaps=np.full(m, 50.0), activations=np.full(m, 60.0),
+        types=np.arange(n_types), columns=columns, gram=gram, rhs=rhs, rows=90.0,
+        co_runners=columns, overlaps=np.full(m, 50.0), activations=np.full(m, 60.0),
     )  # fmt: skip
-    point = LinearizationPoint(1, np.arange(n_types), np.zeros(n_types), columns, np.zeros(m), np.ones(m), 0.3)
+    point = LinearizationPoint(
+        victim=1,
+        types=np.arange(n_types),
+        log_baselines=np.zeros(n_types),
+        columns=columns,
+        slowdown=np.zeros(m),
+        se_factors=np.ones(m),
+        noise=0.3,
+    )
 
     fit = solve_stats(state, point, 9)
 

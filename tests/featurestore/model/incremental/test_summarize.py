@@ -1,81 +1,100 @@
-"""A block's normal equations: those of dense columns, with what belongs to the day alone integrated out."""
+"""A partition's statistics, checked against a dense regression with numerical derivatives."""
 
 import numpy as np
 import pytest
-from scipy.sparse import csr_matrix
 
-from featurestore.model.incremental.summarize import equations
-from featurestore.model.regression.bias_correction import Ends, unknown
-from featurestore.model.regression.normal_equations import Columns, Rows
-from tests.support.columns import singles
+from featurestore.model.incremental.statistics import LinearizationPoint
+from featurestore.model.incremental.summarize import count_unknown_node_types, summarize_partition
+from featurestore.model.regression.covariates import CLUSTER_LOAD, PLACEBO, PRIOR_SD, TREND, build_covariates
+from featurestore.model.types import ClusterConcurrency
+from tests.support.victim_designs import make_design, slowdown_factor
 
-N, M, KINDS, PASSING = 90, 4, 2, 5
+N, M, N_TYPES, NOISE = 150, 4, 2, 0.6
 
 
-@pytest.mark.parametrize("known", [False, True])
-def test_the_equations_are_those_of_a_dense_regression_with_the_days_own_columns_integrated_out(known):
-    """With the ends known each column's pull has by how much it falls with the log of the work, worked out here by
-    runs that last a little longer; and the slopes' products have those of what they are more at the ends."""
-    draw = np.random.default_rng(4)
-    exposure = np.where(draw.random((N, M)) < 0.5, draw.uniform(0, 1.5, (N, M)), 0.0)
-    number = np.where(exposure > 0, draw.integers(0, 3, (N, M)), 0).astype(float)
-    more = draw.normal(size=(N, 2))  # of the last two columns of the day
-    believed, place, cold = draw.uniform(0, 0.5, M), draw.integers(0, KINDS, N), draw.random(N) < 0.2
-    base, y = draw.normal(size=N), draw.normal(size=N)
-    day, placebo = singles(draw.normal(size=(N, PASSING - 1))), singles(draw.normal(size=(N, M)))
-    types, penalty = np.eye(KINDS)[place], draw.uniform(1, 5, PASSING)
-    level, whole = place[:, None].astype(np.int32), np.ones((N, 1))
-    values = Columns(level, whole, np.zeros(KINDS), KINDS, np.concatenate([day, placebo], axis=1))
+def numerical_jacobian(exposure, slowdown, step=1e-6):
+    """Differentiate the log duration factor with respect to the slowdowns."""
+    ratios = [
+        slowdown_factor(exposure, slowdown + shift) / slowdown_factor(exposure, slowdown - shift)
+        for shift in step * np.eye(M)
+    ]
+    return np.log(np.column_stack(ratios)) / (2 * step)
 
-    sparse = csr_matrix(exposure)
-    rows = Rows(sparse.indptr.astype(np.int64), sparse.indices.astype(np.int64), sparse.data)
-    first = KINDS + PASSING - 1
-    ends = Ends(True, number[exposure > 0], more, first - 2, first, M) if known else unknown(rows.values, N)
-    gram, pull, residual, weight, squares = equations(
-        rows, ends, believed, True, base, y, cold, values, (KINDS, first), penalty, (1.2, 0.8)
+
+@pytest.mark.parametrize("end_corrected", [False, True])
+def test_statistics_equal_a_dense_regression_with_marginalized_nuisance_parameters(end_corrected):
+    rng = np.random.default_rng(4)
+    exposure = np.where(rng.random((N, M)) < 0.5, rng.uniform(0, 1.5, (N, M)), 0.0)
+    end_counts = np.where(exposure > 0, rng.integers(0, 3, (N, M)), 0)
+    slowdown, log_baselines = rng.uniform(0, 0.5, M), rng.normal(size=N_TYPES)
+    node_type, cold, y = rng.integers(0, N_TYPES, N), rng.random(N) < 0.2, rng.normal(size=N)
+    load = rng.uniform(2, 9, N)
+    design = make_design(
+        np.exp(y),
+        exposure,
+        cold=cold,
+        node_type=node_type,
+        around=ClusterConcurrency(load, np.arange(M), rng.random((N, M))),
+        ending=end_counts[exposure > 0].astype(np.uint16),
+    )
+    point = LinearizationPoint(
+        victim=0,
+        types=np.arange(N_TYPES),
+        log_baselines=log_baselines,
+        columns=np.arange(M),
+        slowdown=slowdown,
+        noise=NOISE,
+        end_corrected=end_corrected,
     )
 
-    def stretched(slowdown, exposure=exposure):
-        added = exposure * slowdown / (1 + slowdown * np.maximum(0, 1 - exposure))
-        return np.log1p(added.sum(axis=1))
+    stats = summarize_partition(design, point)
 
-    step = 1e-6
+    # The columns are [node types, slowdowns, placebos | level, other covariates], with centred random effects.
+    covariates = build_covariates(design, np.arange(N), np.arange(M), 24)
+    groups, x = covariates.groups, np.hstack([covariates.matrix.sparse.toarray(), covariates.matrix.dense])
+    x[:, groups[TREND].start :] -= x[:, groups[TREND].start :].mean(axis=0)
+    prior_sd = np.concatenate([np.full(at.stop - at.start, PRIOR_SD.get(name, 10.0)) for name, at in groups.items()])
+    nuisance = slice(N_TYPES, groups[PLACEBO].start)
+    assert groups[CLUSTER_LOAD].stop == nuisance.stop
+    jacobian, factor = numerical_jacobian(exposure, slowdown), slowdown_factor(exposure, slowdown)
+    columns = np.hstack([x[:, :N_TYPES], jacobian, x[:, groups[PLACEBO]], np.ones((N, 1)), x[:, nuisance]])
+    k, slowdowns = N_TYPES + 2 * M, slice(N_TYPES, N_TYPES + M)
 
-    def slopes(exposure):
-        sides = [stretched(believed + by * step * one, exposure) for one in np.eye(M) for by in (1, -1)]
-        return np.stack([(up - down) / (2 * step) for up, down in zip(sides[::2], sides[1::2], strict=True)], axis=1)
+    residual = y - log_baselines[node_type] - np.log(factor)
+    centered = residual - np.where(cold, np.median(residual[cold]), np.median(residual[~cold]))
+    huber = np.minimum(1, 2 * NOISE / np.maximum(np.abs(centered), 1e-9))
+    weight = huber / NOISE**2
+    gram = columns.T @ (columns * weight[:, None])
+    rhs = columns.T @ (weight * (y - np.log(factor) + jacobian @ slowdown))
 
-    slope = slopes(exposure)
-    left = y - base - stretched(believed)
-    centred = left - np.where(cold, np.median(left[cold]), np.median(left[~cold]))
-    robust = np.minimum(1, 1.2 / np.maximum(np.abs(centred), 1e-9))
-    lean = np.sum(robust * centred**2) / np.sum((robust * centred) ** 2) if known else 0.0
-    robust /= 0.8**2
-    lasting = np.concatenate([types, slope, placebo], axis=1)
-    alone = np.concatenate([np.ones((N, 1)), day], axis=1)
-    columns = np.concatenate([lasting, alone], axis=1)
-    k = lasting.shape[1]
-    inner = slice(KINDS, KINDS + M)
-    rate = 1 + number @ believed
-    drift = np.where(exposure > 0, number / rate[:, None] - slope, 0.0)
-    product = columns.T @ (columns * robust[:, None])
-    mixed = product[inner, inner] + lean * drift.T @ drift
-    point = slope @ believed
-    pulled = columns.T @ (robust * (left + base + point))
-    pulled[inner] += (mixed - product[inner, inner]) @ believed
-    product[inner, inner] = mixed
-    later = 1e-4  # of the log of the time
-    rise = (
-        (slopes(exposure + later * (number - exposure)) - slopes(exposure - later * (number - exposure))) / later / 2
-    )
-    faster = (rate / np.exp(stretched(believed)))[:, None]
-    pulled[inner] -= lean * (faster * rise).sum(axis=0)
-    pulled[KINDS + M : k] -= lean * (faster * (number - exposure)).sum(axis=0)
-    pulled[-2:] -= lean * (faster * more).sum(axis=0)
-    inverse = np.linalg.inv(product[k:, k:] + np.diag(penalty))
-    np.testing.assert_allclose(residual, left, rtol=1e-12)
-    np.testing.assert_allclose(weight, robust, rtol=1e-12)
-    np.testing.assert_allclose(squares, (slope**2).sum(axis=1), rtol=1e-6)
-    expected = product[:k, :k] - product[:k, k:] @ inverse @ product[k:, :k]
-    np.testing.assert_allclose(gram, expected, rtol=1e-5, atol=1e-6)
-    np.testing.assert_allclose(pull, pulled[:k] - product[:k, k:] @ inverse @ pulled[k:], rtol=1e-5, atol=1e-4)
+    if end_corrected:
+        correction_weight = np.sum(huber * centered**2) / np.sum((huber * centered) ** 2)
+        end_factor, change = 1 + end_counts @ slowdown, end_counts - exposure
+        jacobian_change = np.where(exposure > 0, end_counts / end_factor[:, None] - jacobian, 0.0)
+        end_gram = correction_weight * jacobian_change.T @ jacobian_change
+        gram[slowdowns, slowdowns] += end_gram
+        rhs[slowdowns] += end_gram @ slowdown
+        # Differentiate each column by letting the activations run slightly longer and shorter.
+        longer, shorter = (numerical_jacobian(exposure + step * change, slowdown) for step in (1e-4, -1e-4))
+        load_change = change.sum(axis=1)[:, None] * np.column_stack([np.ones(N), np.sqrt(load.mean() / load)])
+        row_weight = correction_weight * end_factor / factor
+        rhs[slowdowns] -= row_weight @ (longer - shorter) / 2e-4
+        rhs[N_TYPES + M : k] -= row_weight @ change
+        rhs[-2:] -= row_weight @ load_change / load.std()
+
+    inverse = np.linalg.inv(gram[k:, k:] + np.diag(np.concatenate([[0.3], prior_sd[nuisance]]) ** -2))
+    np.testing.assert_allclose(stats.gram, gram[:k, :k] - gram[:k, k:] @ inverse @ gram[k:, :k], rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose(stats.rhs, rhs[:k] - gram[:k, k:] @ inverse @ rhs[k:], rtol=1e-5, atol=1e-4)
+    assert stats.residual_sum == pytest.approx(weight[~cold] @ residual[~cold], rel=1e-12)
+    assert stats.residual_weight == pytest.approx(weight[~cold].sum(), rel=1e-12)
+
+
+def test_rows_on_unknown_node_types_are_counted_but_not_summarized():
+    node_type = np.arange(60) % 3
+    design = make_design(np.linspace(1, 2, 60), np.full((60, 1), 0.5), node_type=node_type)
+    point = LinearizationPoint(victim=0, types=np.array([0, 2]), log_baselines=np.zeros(2), noise=0.2)
+
+    stats = summarize_partition(design, point)
+
+    assert count_unknown_node_types(node_type, point.types) == 20
+    assert (stats.rows, stats.types.tolist(), stats.activations.tolist()) == (40, [0, 2], [60])

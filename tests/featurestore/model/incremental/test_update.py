@@ -54,7 +54,7 @@ def test_accumulation_is_reproducible(week):
     point = linearize(fit_victim(join_days(week[:3])))
     first, second = accumulate(week, point), accumulate(week, point)
     np.testing.assert_allclose(first.gram, second.gram, rtol=1e-9)
-    np.testing.assert_allclose(first.pull, second.pull, rtol=1e-9)
+    np.testing.assert_allclose(first.rhs, second.rhs, rtol=1e-9)
 
 
 def test_adding_one_day_equals_accumulating_all_days(week):
@@ -146,7 +146,7 @@ def test_row_order_does_not_matter(week):
         make_design(times[order], exposure[order], start=start[order], node=node[order]), point
     )
     np.testing.assert_allclose(ordered.gram, shuffled.gram, rtol=1e-9, atol=1e-6)
-    np.testing.assert_allclose(ordered.pull, shuffled.pull, rtol=1e-9, atol=1e-6)
+    np.testing.assert_allclose(ordered.rhs, shuffled.rhs, rtol=1e-9, atol=1e-6)
 
 
 def test_an_unrelated_function_changes_no_other_estimate(week):
@@ -171,7 +171,7 @@ def test_statistics_cover_only_co_runners():
     design = make_design(times, exposure)
     stats = summarize_partition(design, linearize(fit_victim(design)))
     assert stats.gram.shape == (3, 3)
-    assert stats.columns.tolist() == stats.met.tolist() == [9]
+    assert stats.columns.tolist() == stats.co_runners.tolist() == [9]
 
 
 def test_remapping_codes_is_reversible(week):
@@ -181,7 +181,7 @@ def test_remapping_codes_is_reversible(week):
     moved = remap_codes(state, functions, types)
     back = remap_codes(moved, np.array([3, -1, 1, -1, -1, -1, -1, 0, -1, 2]), np.array([-1, -1, -1, 0]))
     assert moved.columns.tolist() == [0, 2, 7, 9]
-    for name in ("types", "columns", "gram", "pull", "met", "overlaps", "activations"):
+    for name in ("types", "columns", "gram", "rhs", "co_runners", "overlaps", "activations"):
         np.testing.assert_array_equal(getattr(back, name), getattr(state, name))
 
 
@@ -194,7 +194,9 @@ def test_drift_is_relative_to_daily_variation(week):
         summarize_partition(join_days([(1.5 * times, exposure, start, node)]), point),
     )
     assert abs(quiet.drift) < 1
-    assert slow.drift - quiet.drift == pytest.approx(np.log(1.5) / np.sqrt(0.1**2 + 1 / slow.weight), rel=0.1)
+    assert slow.drift - quiet.drift == pytest.approx(
+        np.log(1.5) / np.sqrt(0.1**2 + 1 / slow.residual_weight), rel=0.1
+    )
     assert update_stats(quiet, slow).drift == slow.drift
 
 
@@ -210,7 +212,7 @@ def test_correction_is_restricted_to_parameters_with_data(week):
     np.testing.assert_array_equal(stats.types, closed.types)
     moved = solve_dense(update_stats(closed, stats), point, 4)
     assert np.isnan(moved.slowdown[[1, 3]]).all()
-    assert len(incremental_solve.restrict_correction(correction, SufficientStats()).pull) == 0, (
+    assert len(incremental_solve.restrict_correction(correction, SufficientStats()).rhs) == 0, (
         "empty statistics should get no correction"
     )
 
@@ -223,12 +225,14 @@ def test_update_is_stable_when_a_correction_has_no_information():
     together = np.zeros((5, 5))
     together[0, 0] = together[1:3, 1:3] = 400.0
     rhs = together @ [0.0, 0.1, 0.1, 0.0, 0.0] + [0.0, 0.2, -0.2, 0.0, 0.0]
-    state = SufficientStats(np.array([0]), np.array([1, 2]), together, rhs, rows=400.0)
+    state = SufficientStats(types=np.array([0]), columns=np.array([1, 2]), gram=together, rhs=rhs, rows=400.0)
     alone = np.diag([0.0, 4000.0, 0.0])
-    new = SufficientStats(np.array([0]), np.array([1]), alone, alone @ [0.0, 0.3, 0.0], rows=400.0)
+    new = SufficientStats(
+        types=np.array([0]), columns=np.array([1]), gram=alone, rhs=alone @ [0.0, 0.3, 0.0], rows=400.0
+    )
     updated = update_stats(state, new)
     prior_precision = np.array([0.01, 1.0, 1.0, 2e4, 2e4])
-    estimate = np.linalg.solve(updated.gram + np.diag(prior_precision), updated.pull)
+    estimate = np.linalg.solve(updated.gram + np.diag(prior_precision), updated.rhs)
     summed_gram, summed_rhs = together.copy(), rhs.copy()
     summed_gram[1, 1] += 4000.0
     summed_rhs[1] += 4000.0 * 0.3

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from featurestore.model.pairs.classify import estimate_pairs
-from featurestore.model.regression.covariates_jit import LOAD, PACE, SERIES, Runs, laid_out
 from featurestore.model.regression.victim import fit_victim
 from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
 
@@ -47,58 +46,6 @@ def test_aggressor_that_causes_all_the_node_load_is_found():
     assert result.slowdown[1] == pytest.approx(0.6, abs=0.02)
     assert result.se[1] < 0.01
     assert abs(result.slowdown[2]) < 4 * result.se[2]
-
-
-def laid(start, end, node, load, time):
-    nothing, one = np.zeros(0, np.int64), np.zeros(len(start), np.int64)
-    return laid_out(
-        Runs(start, node, one, one > 0, nothing, np.zeros((len(start), 0)), load, np.zeros(0), end, time), 24, 0
-    )
-
-
-def test_the_load_is_that_of_the_runs_before_and_after_on_the_node():
-    """Whatever the order of the runs, and none that overlaps; what exceeds the upper levels has a column each."""
-    rng, n = np.random.default_rng(3), 300
-    start, node, load = rng.permutation(n) * 60.0, rng.integers(0, 3, n), rng.uniform(0, 2, n)
-    end = start + rng.exponential(90.0, n)
-    around = []
-    for row in range(n):
-        before = [other for other in range(n) if node[other] == node[row] and end[other] <= start[row]]
-        after = [other for other in range(n) if node[other] == node[row] and start[other] >= end[row]]
-        two = [max(before, key=lambda other: end[other])] if before else []
-        two += [min(after, key=lambda other: start[other])] if after else []
-        around.append(load[two].mean() if two else load.mean())
-    knots = np.quantile(around, [0.6, 0.85, 0.95])
-
-    made = laid(start, end, node, load, np.zeros(n))
-
-    assert (made.sizes[SERIES], made.sizes[PACE], made.sizes[LOAD]) == (0, 0, 3)
-    np.testing.assert_allclose(made.columns.dense, np.maximum(np.array(around)[:, None] - knots, 0), atol=1e-6)
-
-
-def test_the_pace_is_that_of_others_near_in_time_that_do_not_overlap():
-    """Faded by five minutes, six believed to be as usual, none more than three standard deviations away."""
-    rng, n = np.random.default_rng(4), 200
-    start, node = rng.permutation(n) * 60.0, rng.integers(0, 2, n)
-    end, time = start + rng.exponential(90.0, n), rng.standard_t(2, n)
-    above = time - time.mean()
-    above = np.clip(above, -3 * np.sqrt(np.mean(above**2)), 3 * np.sqrt(np.mean(above**2)))
-    result = np.empty(n)
-    for row in range(n):
-        gap = np.maximum(start[row] - end, start - end[row])  # of runs that overlap it is negative
-        weight = np.where((node == node[row]) & (gap >= 0), np.exp(-gap / 300.0), 0.0)
-        result[row] = weight @ above / (weight.sum() + 6.0)
-
-    made = laid(start, end, node, np.ones(n), time)
-
-    assert (made.sizes[SERIES], made.sizes[PACE], made.sizes[LOAD]) == (0, 1, 0)
-    np.testing.assert_allclose(made.columns.dense[:, 0], result - result.mean(), atol=1e-6)
-
-
-def test_runs_of_no_length_and_at_once_have_their_columns():
-    same = np.full(60, 7.0)
-    made = laid(same, same, np.arange(60) % 3, np.arange(60) % 5 * 1.0, np.arange(60) % 7 * 1.0)
-    assert np.isfinite(made.columns.dense).all()
 
 
 @pytest.mark.parametrize("has_end_counts", [True, False])

@@ -1,66 +1,52 @@
+"""Gram matrices and scores, checked against dense matrix products."""
+
 import numpy as np
 import pytest
-from scipy import sparse
+from scipy.sparse import csr_array
 
-from featurestore.model.regression.normal_equations import Equations, along, product, square, squares
-from tests.support.columns import columns_of, mixed
+from featurestore.model.regression.normal_equations import (
+    CovariateMatrix,
+    compute_gram,
+    compute_group_scores,
+    compute_score,
+)
 
-N, Q, M = 300, 5, 7
+N = 5_000
 
 
-@pytest.fixture(params=[0, 6])
-def parts(request):
-    """Equations, and what they stand for: controls and slopes as dense columns; without and with levels."""
+@pytest.fixture(params=[(0, 5), (6, 5), (6, 0)], ids=["dense only", "both", "sparse only"])
+def design(request):
+    """Return covariates, a Jacobian, and the dense matrix that they form together."""
+    n_sparse, n_dense = request.param
     rng = np.random.default_rng(0)
-    columns, controls = mixed(rng, N, Q, request.param) if request.param else columns_of(rng.normal(size=(N, Q)))
-    exposure = sparse.random(N, M, 0.3, format="csr", random_state=1)
-    equations = Equations(columns, exposure)
-    slope = rng.normal(size=len(equations.exposure.values))
-    dense = sparse.csr_matrix((slope, exposure.indices, exposure.indptr), shape=(N, M)).toarray()
-    return equations, slope, np.concatenate([controls, dense], axis=1)
+    sparse, jacobian = (rng.normal(size=(N, width)) * (rng.random((N, width)) < 0.3) for width in (n_sparse, 7))
+    dense = rng.normal(size=(N, n_dense))
+    return CovariateMatrix(csr_array(sparse), dense), csr_array(jacobian), np.hstack([sparse, dense, jacobian])
 
 
-@pytest.mark.parametrize("much", [0.0, 0.7])
-@pytest.mark.parametrize("outside", [0.6, 0.05, 0.0])
-def test_rows_that_are_not_inside_are_not_there(parts, outside, much):
-    """Slopes have so much of the products of their drifts besides, in rows that are there."""
-    equations, slope, columns = parts
-    draw = np.random.default_rng(5)
-    drifts = draw.normal(size=len(slope))
-    inside, level = draw.random(N) >= outside, np.arange(N) % 2 * draw.uniform(0.5, 1, N)
+@pytest.mark.parametrize("fraction_not_one", [0.0, 0.1, 0.9])
+def test_gram_matches_the_dense_product(design, fraction_not_one):
+    covariates, jacobian, matrix = design
+    rng = np.random.default_rng(1)
+    weight = np.where(rng.random(N) < fraction_not_one, rng.choice([0.0, 0.3, 2.5], N), 1.0)
 
-    found = equations.weighed(slope, level, inside, square(equations.columns, np.arange(N), level), drifts, much)
+    gram = compute_gram(covariates, jacobian, weight)
 
-    expected = columns.T @ (columns * (level * inside)[:, None])
-    exposure = equations.exposure
-    moved = sparse.csr_matrix((drifts, exposure.indices, exposure.indptr), shape=(N, M)).toarray()
-    moved[level * inside == 0] = 0
-    expected[-M:, -M:] += much * moved.T @ moved
-    np.testing.assert_allclose(found, expected, rtol=1e-10, atol=1e-10)
+    np.testing.assert_allclose(gram, matrix.T @ (matrix * weight[:, None]), rtol=1e-10, atol=1e-10)
 
 
-def test_squares_of_parts_are_those_of_their_rows():
-    kept, rows = columns_of(np.random.default_rng(6).normal(size=(3_000, Q)))
-    part = np.arange(3_000) % 7 // 3
+def test_scores_match_the_dense_products(design):
+    covariates, jacobian, matrix = design
+    values, membership = np.random.default_rng(3).normal(size=N), np.eye(4)[np.arange(N) % 4]
 
-    found = squares(kept, np.arange(3_000), np.ones(3_000), part, 4)
+    score = compute_score(covariates, jacobian, values)
+    group_scores = compute_group_scores(covariates, jacobian, values, csr_array(membership))
 
-    for own in range(4):
-        np.testing.assert_allclose(found[own], rows[part == own].T @ rows[part == own], rtol=1e-10, atol=1e-10)
-
-
-def test_sums_by_value_of_clusters_are_those_of_dense_columns(parts):
-    equations, slope, columns = parts
-    value, cluster = np.random.default_rng(3).normal(size=N), np.arange(N) % 4
-
-    expected = [(columns * value[:, None])[cluster == each].sum(axis=0) for each in range(4)]
-    np.testing.assert_allclose(equations.summed(slope, value, cluster, 4), expected, rtol=1e-10, atol=1e-10)
+    np.testing.assert_allclose(score, values @ matrix, rtol=1e-10, atol=1e-10)
+    np.testing.assert_allclose(group_scores, membership.T @ (matrix * values[:, None]), rtol=1e-10, atol=1e-10)
 
 
-def test_levels_less_their_means_are_the_columns_that_they_stand_for():
-    draw = np.random.default_rng(9)
-    columns, whole = mixed(draw, N, Q, 6)
-    beta, value = draw.normal(size=whole.shape[1]), draw.normal(size=N)
-
-    np.testing.assert_allclose(product(columns, beta), whole @ beta, rtol=1e-10, atol=1e-10)
-    np.testing.assert_allclose(along(columns, value), value @ whole, rtol=1e-10, atol=1e-10)
+def test_dot_matches_the_dense_product(design):
+    covariates, _, matrix = design
+    beta = np.random.default_rng(9).normal(size=covariates.n_columns)
+    np.testing.assert_allclose(covariates.dot(beta), matrix[:, : len(beta)] @ beta, rtol=1e-10, atol=1e-10)

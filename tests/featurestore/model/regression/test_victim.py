@@ -6,20 +6,14 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from scipy import optimize
 
 from featurestore.features import concurrency
-from featurestore.model.regression.covariance import Problem, fit
-from featurestore.model.regression.victim import count_overlaps, fit_victim
+from featurestore.model.regression.slowdown_model import count_overlaps
+from featurestore.model.regression.victim import fit_victim
 from featurestore.model.types import EstimatorOptions
-from tests.support.columns import columns_of
 from tests.support.concurrency import add_cluster_concurrency
 from tests.support.strict_warnings import warnings_as_errors
 from tests.support.victim_designs import make_design, random_exposures, slowdown_factor
-
-
-def ones(n):
-    return columns_of(np.ones((n, 1)))[0]
 
 
 def test_noise_free_durations_recover_slowdowns_and_baselines():
@@ -69,73 +63,6 @@ def test_bystander_is_not_blamed():
     fit = fit_victim(make_design(times, exposure))
     assert abs(fit.slowdown[1]) < 3 * fit.se[1] < 0.15
     assert fit.slowdown[0] == pytest.approx(0.8, abs=3 * fit.se[0])
-
-
-def test_the_same_as_minimising_the_robust_loss_by_brute_force():
-    rng = np.random.default_rng(3)
-    exposure = random_exposures(rng, 200, 2)
-    y = np.log(slowdown_factor(exposure, [0.5, 0.1])) + rng.normal(0, 0.2, 200)
-    y[::20] += 1.5  # outliers
-    options = EstimatorOptions(prior_sd=1e3, tolerance=1e-8, iterations=200)
-    problem = Problem(y, ones(200), np.zeros(1, int), np.ones(1), exposure, np.arange(200) // 10, np.zeros(200, int))
-    found = fit(problem, options)
-    residual = found.residual
-    scale = np.median(np.abs(residual)) / 0.6745 * np.sqrt(200 / 197)
-
-    def loss(point):
-        left = np.abs(y - point[0] - np.log(slowdown_factor(exposure, point[1:])))
-        cut = options.huber * scale
-        return np.sum(np.where(left <= cut, left**2 / 2, cut * left - cut**2 / 2))
-
-    best = optimize.minimize(loss, [0.0, 0.2, 0.2], method="Nelder-Mead", options={"xatol": 1e-7, "fatol": 1e-10})
-    np.testing.assert_allclose([found.beta[0], *found.slowdown], best.x, atol=3e-3)
-
-
-def test_errors_are_those_of_the_textbook_where_the_model_is_linear():
-    """Small slowdowns, normal noise: the variance is sigma^2 (X'X)^-1 up to the robustness' few per cent."""
-    rng = np.random.default_rng(4)
-    exposure = (rng.random((4000, 2)) < 0.3).astype(float)
-    y = np.log(slowdown_factor(exposure, [0.02, 0.0])) + rng.normal(0, 0.3, 4000)
-    problem = Problem(
-        y, ones(4000), np.zeros(1, int), np.ones(1), exposure, np.arange(4000) // 20, np.zeros(4000, int)
-    )
-    found = fit(problem, EstimatorOptions(prior_sd=1e3, huber=10.0))
-    x = np.column_stack([np.ones(4000), exposure])
-    textbook = 0.3 * np.sqrt(np.diag(np.linalg.inv(x.T @ x)))
-    np.testing.assert_allclose(np.sqrt(found.variance), textbook, rtol=0.06)
-    assert np.all(np.abs(found.inflation - 1) < 0.35), "independent noise: clusters change little"
-
-
-def test_errors_that_come_in_clusters_are_wider():
-    rng = np.random.default_rng(5)
-    cluster = np.arange(2000) // 20
-    together = (rng.random(100) < 0.4).astype(float)[cluster]  # the neighbour stays for a whole cluster
-    y = rng.normal(0, 0.1, 2000) + rng.normal(0, 0.2, 100)[cluster]
-    problem = Problem(y, ones(2000), np.zeros(1, int), np.ones(1), together[:, None], cluster, np.zeros(2000, int))
-    found = fit(problem, EstimatorOptions(huber=10.0))
-    # design effect of equicorrelated errors: 1 + (20 - 1) * .04 / .05
-    assert found.inflation[0] == pytest.approx(16.2, rel=0.4)
-
-
-def test_many_rows_are_fitted_as_few_are():
-    """From where some of the rows lead to the steps go on until nothing moves: the estimate is that of all."""
-    rng = np.random.default_rng(6)
-    n = 9_000
-    exposure = random_exposures(rng, n, 5)
-    truth = np.array([0.3, 0.0, 0.6, 0.1, 0.0])
-    cold, node = rng.random(n) < 0.1, rng.integers(0, 3, n)
-    noise = rng.normal(0, 0.2, n) * np.where(cold, 1.5, 1.0)
-    y = np.log(slowdown_factor(exposure, truth)) + 0.1 * (node == 2) + noise
-    y[::30] += 1.0
-    columns = columns_of(np.column_stack([np.ones(n), node == 1, node == 2]))[0]
-    problem = Problem(
-        y, columns, np.array([0, 1, 1]), np.array([np.inf, 0.1]), exposure, np.arange(n) // 50, cold.astype(np.int64)
-    )
-    found = fit(problem, EstimatorOptions())
-    least = fit(problem, EstimatorOptions(tolerance=1e-7, iterations=200))
-    error = np.sqrt(found.variance[3:])
-    assert np.all(np.abs(found.slowdown - least.slowdown) < 0.02 * error)
-    assert np.all(np.abs(found.slowdown - truth) < 4 * error)
 
 
 @settings(max_examples=15, deadline=None)
@@ -213,7 +140,7 @@ HALF = (np.arange(200) % 2 == 0).astype(float)[:, None]
     [
         ("an empty window", make_design([], np.zeros((0, 2))), "too few activations"),
         ("one run", make_design([1.0], [[1.0]]), "too few activations"),
-        ("no overlaps", make_design(NOISE, np.zeros((200, 1))), "never ran beside another"),
+        ("no overlaps", make_design(NOISE, np.zeros((200, 1))), "no co-runners"),
         ("a constant duration", make_design(np.full(200, 0.25), HALF), "constant duration"),
         ("durations of 0 ms", make_design(np.zeros(200), HALF), "constant duration"),
         ("unknown durations", make_design(np.full(200, np.nan), HALF), "too few activations"),

@@ -1,0 +1,119 @@
+"""The end-of-run correction, which removes the bias that arises because exposures depend on the duration.
+
+An exposure is a mean over an interval whose end is the response. Least squares treats it as fixed and therefore
+underestimates slowdowns, most of all when durations vary widely and co-runners start and stop during an activation.
+
+The correction follows from Stein's identity. The amount of work of an activation is log-normal, and co-runners start
+and stop independently of it. Each regressor s is then a function of the log work, and::
+
+    E[psi(e) s - c ds / d log(work)] = 0,        c = E[psi(e) e],
+
+where e is the residual and psi is Huber's influence function. This also holds to first order if e is not normal. The
+second term is added to the score, and c is called the correction weight. If an activation runs a little longer, an
+exposure E moves towards the number N of co-runners at its end: dE / d log(time) = N - E. Log time grows
+``end_factor / factor`` times as fast as log work, where ``end_factor = 1 + sum(S N)``.
+
+The derivation assumes that co-runners slow down all parts of an activation equally. That is false if an activation
+ends with a wait or starts its successor. `covariance` detects such cases, and the fit is repeated without the
+correction.
+
+References:
+    Stein, Ann. Statist. 9 (1981) 1135. Kalbfleisch and Prentice, The Statistical Analysis of Failure Time Data
+    (2002), ch. 6, for time-dependent covariates. Combining them in this way is specific to this project.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from featurestore.array_types import Floats, Ints
+from featurestore.model.regression.covariates import CLUSTER_LOAD, PLACEBO, Covariates, cluster_load_scales
+from featurestore.model.regression.normal_equations import weighted_product
+from featurestore.model.regression.slowdown_model import MIN_FACTOR, Exposures, SlowdownTerms, sum_design_rows
+from featurestore.model.types import VictimDesign
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EndCorrection:
+    """The terms that the end-of-run correction adds to the normal equations, for a correction weight of 1.
+
+    Attributes:
+        exposures: Exposures of n activations to m aggressors.
+        end_counts: N for each stored exposure.
+        n_covariates: Number of covariates, q.
+        placebo_columns: Covariate columns with the cluster-wide concurrency of the first aggressors. May be empty.
+        load_columns: Covariate columns of the cluster load. May be empty.
+        load_change: Value of these columns at the end of each activation minus their mean over the activation.
+    """
+
+    exposures: Exposures
+    end_counts: Floats
+    n_covariates: int
+    placebo_columns: slice
+    load_columns: slice
+    load_change: Floats
+
+    def gram(self, terms: SlowdownTerms, weight: Floats) -> Floats:
+        """Return the addition to the slowdowns' block of the Gram matrix, shape (m, m), for row weights (n,)."""
+        jacobian_at_end = self.end_counts / self._end_factor(terms)[self.exposures.entry_rows]
+        change = self.exposures.with_entries(jacobian_at_end - terms.jacobian.data)
+        return weighted_product(change, change, weight)
+
+    def score(self, terms: SlowdownTerms) -> Floats:
+        """Return the addition to the score, shape (q + m,)."""
+        score: Floats = self.group_scores(terms, np.zeros(len(terms.factor), np.int64), 1)[0]
+        return score
+
+    def group_scores(self, terms: SlowdownTerms, group: Ints, n_groups: int) -> Floats:
+        """Return the addition to the score of each group of rows, shape (n_groups, q + m), given group codes (n,)."""
+        rows, exposure = self.exposures.entry_rows, self.exposures.matrix.data
+        m = self.exposures.matrix.shape[1]
+        # Derivatives with respect to log time.
+        d_exposure = self.end_counts - exposure
+        scaled = terms.correction**2 * d_exposure / terms.factor[rows]
+        d_log_factor = self.exposures.sum_rows(terms.slowdown * (1.0 + terms.corrected_slowdown) * scaled)
+        d_jacobian = (1.0 + 2.0 * terms.corrected_slowdown * exposure * terms.correction) * scaled
+        d_jacobian -= terms.jacobian.data * d_log_factor[rows]
+
+        time_per_work = self._end_factor(terms) / terms.factor
+        entry_time_per_work = time_per_work[rows]
+        cell = group[rows] * m + self.exposures.matrix.indices
+
+        def sum_by_aggressor(derivative: Floats) -> Floats:
+            sums = np.bincount(cell, entry_time_per_work * derivative, n_groups * m)
+            return sums.astype(np.float64, copy=False).reshape(n_groups, m)
+
+        derivatives = np.zeros((n_groups, self.n_covariates + m))
+        derivatives[:, self.n_covariates :] = sum_by_aggressor(d_jacobian)
+        placebos = derivatives[:, self.placebo_columns]
+        placebos += sum_by_aggressor(d_exposure)[:, : placebos.shape[1]]
+        for column, change in enumerate(self.load_change.T, self.load_columns.start):
+            derivatives[:, column] = np.bincount(group, time_per_work * change, n_groups)
+        return -derivatives
+
+    def _end_factor(self, terms: SlowdownTerms) -> Floats:
+        return np.maximum(1.0 + self.exposures.sum_rows(terms.slowdown * self.end_counts), MIN_FACTOR)
+
+
+def build_end_correction(
+    design: VictimDesign, rows: Ints, exposures: Exposures, covariates: Covariates
+) -> EndCorrection | None:
+    """Prepare the correction for some rows of a design, or return None if the end counts are unknown.
+
+    The concurrency on other nodes is assumed to be constant during an activation.
+    """
+    if design.ending is None or exposures.end_counts is None:
+        return None
+    load, load_change = covariates.cluster_load, np.zeros((len(rows), 0))
+    if load is not None and CLUSTER_LOAD in covariates.groups:
+        change = sum_design_rows(design, design.ending - design.values)[rows]
+        root_change = change / (2.0 * np.sqrt(np.maximum(load, 1.0)))
+        load_change = np.column_stack([change, root_change]) * cluster_load_scales(load)
+    return EndCorrection(
+        exposures=exposures,
+        end_counts=exposures.end_counts,
+        n_covariates=covariates.matrix.n_columns,
+        placebo_columns=covariates.groups.get(PLACEBO, slice(0, 0)),
+        load_columns=covariates.groups.get(CLUSTER_LOAD, slice(0, 0)),
+        load_change=load_change,
+    )
