@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from featurestore.model.types import Bools, Ints
+from featurestore.array_types import Ints, Mask
 
 #: One block in so many is set aside.
 HOLDOUT_ONE_IN = 16
@@ -23,10 +23,10 @@ def hash_nodes(names: Sequence[str]) -> NDArray[np.uint64]:
     return np.array([int.from_bytes(digest, "little") for digest in digests], np.uint64)
 
 
-def is_holdout(key: NDArray[np.uint64], at: Ints) -> Bools:
+def is_holdout(key: NDArray[np.uint64], at: Ints) -> Mask:
     """Return which moments *at* [n] (microseconds) on the nodes of *key* [n] lie in blocks that are set aside."""
     mixed = key + (at // HOLDOUT_BLOCK_US).astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)
     mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     mixed = (mixed ^ (mixed >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    found: Bools = (mixed ^ (mixed >> np.uint64(31))) % np.uint64(HOLDOUT_ONE_IN) == 0
+    found: Mask = (mixed ^ (mixed >> np.uint64(31))) % np.uint64(HOLDOUT_ONE_IN) == 0
     return found

@@ -18,7 +18,7 @@ from jobs import config
 from jobs.demo import recording as demo_recording
 from jobs.demo.environment import CLUSTER, replay
 from jobs.demo.output import Finding, covered
-from jobs.demo.run import run as learned
+from jobs.demo.run import run as run_demo
 
 
 def run(scale: float = 1.0) -> list[Figure]:

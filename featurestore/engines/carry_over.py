@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Blob, Ids, Ints
+from featurestore.array_types import Blob, Floats, Ids, Ints
 from featurestore.arrow import unique_strings
 from featurestore.engines.base import TrainingOptions
 from featurestore.engines.partitions import map_ordered
@@ -33,7 +33,7 @@ from featurestore.model.incremental.checkpoint import (
     unpack_stats,
 )
 from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats, remap_codes
-from featurestore.model.types import Floats, SparseFit
+from featurestore.model.types import SparseFit
 
 #: A block of which so large a share of the evidence is still stored is fitted again.
 _MIN_STORED_SHARE = 0.98
@@ -72,7 +72,11 @@ def carry_over_prior(
         if block.information > 0
     }
     points = {victim: state.points[victim] for victim in aged if victim in state.points}
-    used = {code for victim, block in aged.items() for code in (victim, *block.met.tolist(), *block.columns.tolist())}
+    used = {
+        code
+        for victim, block in aged.items()
+        for code in (victim, *block.co_runners.tolist(), *block.columns.tolist())
+    }
     names = unique_strings(pa.chunked_array([runs.functions]), _select_names(state.header.names, sorted(used)))
     kinds = unique_strings(pa.chunked_array([runs.node_types]), _select_names(state.header.node_types, None))
     of = _index_in(state.header.names, names)

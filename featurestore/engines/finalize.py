@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Mask
 from featurestore.arrow import to_codes
 from featurestore.engines import output_tables
 from featurestore.engines.base import (
@@ -28,7 +28,7 @@ from featurestore.features import classifier, profiles
 from featurestore.model.incremental import solve
 from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader
 from featurestore.model.pairs import classify, posterior
-from featurestore.model.types import PER_AGGRESSOR_DEFAULTS, Bools, SparseFit
+from featurestore.model.types import PER_AGGRESSOR_DEFAULTS, SparseFit
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,12 +112,12 @@ def _predictable_functions(
     fits: Sequence[SparseFit],
     profile: Floats,
     options: TrainingOptions,
-) -> Bools:
+) -> Mask:
     """Return of which functions enough is known to predict anything: those with a profile, or that ran often enough
     to be fitted. What one ran once beside says nothing of it, however little that says of the others."""
     number = np.array([counted[name, ""][0] if (name, "") in counted else 0 for name in names], np.int64)
     fitted = np.array([fit.rows for fit in fits])
-    found: Bools = np.isfinite(profile).any(axis=1) | (np.maximum(number, fitted) >= options.estimation.min_rows)
+    found: Mask = np.isfinite(profile).any(axis=1) | (np.maximum(number, fitted) >= options.estimation.min_rows)
     return found
 
 

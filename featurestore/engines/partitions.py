@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from featurestore.array_types import OPEN_END, Ints
+from featurestore.array_types import OPEN_END, Ints, Mask
 from featurestore.arrow import factorize
 from featurestore.engines.base import TrainingOptions
 from featurestore.features.activations import Activations
@@ -25,7 +25,7 @@ from featurestore.model.incremental.summarize import MIN_PARTITION_OVERLAP, coun
 from featurestore.model.incremental.summarize import summarize_partition as reduce
 from featurestore.model.incremental.update import update_stats
 from featurestore.model.regression.slowdown_model import count_overlaps
-from featurestore.model.types import Bools, VictimDesign
+from featurestore.model.types import VictimDesign
 
 HOUR = 3_600_000_000
 DAY = 24 * HOUR
@@ -79,9 +79,9 @@ def edges_from_hourly_counts(
     return [*found, until]
 
 
-def partition_mask(runs: Activations, since: int, until: int) -> Bools:
+def partition_mask(runs: Activations, since: int, until: int) -> Mask:
     """Return which runs are evidence of the block from *since* to *until*."""
-    found: Bools = runs.evidence & (runs.end >= since) & (runs.end < until)
+    found: Mask = runs.evidence & (runs.end >= since) & (runs.end < until)
     return found
 
 

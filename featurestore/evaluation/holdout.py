@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from scipy import sparse, special, stats
 
-from featurestore.array_types import Ids
+from featurestore.array_types import Floats, Ids, Ints, Mask
 from featurestore.arrow import (
     CHUNK_ROWS,
     factorize_rows,
@@ -33,7 +33,6 @@ from featurestore.arrow import (
 )
 from featurestore.features.activations import Activations
 from featurestore.features.exposure import sweep_exposure
-from featurestore.model.types import Bools, Floats, Ints
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.splits import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 
@@ -61,7 +60,7 @@ class Holdout:
     node: Ints
     block: Ints
     hour: Ints
-    cold: Bools
+    cold: Mask
     execution: Floats
     exposure: sparse.csr_matrix
 
@@ -138,7 +137,7 @@ def _left(held: Holdout, slowdown: sparse.csr_matrix) -> Floats:
     return found
 
 
-def _groups(held: Holdout) -> tuple[Ints, Bools]:
+def _groups(held: Holdout) -> tuple[Ints, Mask]:
     """Return the group of each run (victim, node, cold or not), and whether its group is large enough."""
     _, group = factorize_rows(held.victim, held.node, held.cold.astype(np.int64))
     counts = np.bincount(group)
@@ -152,7 +151,7 @@ def _centred(values: Floats, group: Ints) -> Floats:
     return found
 
 
-def _scales(residual: Floats, victim: Ints, usable: Bools) -> Floats:
+def _scales(residual: Floats, victim: Ints, usable: Mask) -> Floats:
     """Return each run's scale [n]: the median absolute residual of its victim as that of a t distribution."""
     functions = int(victim.max(initial=-1)) + 1
     middle = grouped_quantiles(victim[usable], np.abs(residual[usable]), functions, (0.5,))[:, 0]
@@ -166,7 +165,7 @@ def _density(residual: Floats, scale: Floats) -> Floats:
     return found
 
 
-def holdout_mask(runs: Activations) -> Bools:
+def holdout_mask(runs: Activations) -> Mask:
     """Return which of *runs* [n] ended in a block that is set aside."""
     found = np.zeros(len(runs), bool)
     key = np.append(hash_nodes(runs.nodes.to_pylist()), np.uint64(0))

@@ -22,12 +22,12 @@ from sklearn.model_selection import KFold, cross_val_predict
 from sklearn.pipeline import Pipeline, make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from featurestore.array_types import Ids
+from featurestore.array_types import Floats, Ids
 from featurestore.arrow import to_codes, to_floats
 from featurestore.features import profiles
 from featurestore.features.activations import Activations
 from featurestore.features.profiles import RESOURCES, Profiles
-from featurestore.model.types import Floats, SparseFit
+from featurestore.model.types import SparseFit
 from featurestore.numeric.quantiles import grouped_quantiles
 
 #: Fewer measured functions teach no class; so many parts they are cut into for the held-out score.

@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import numpy as np
 
+from featurestore.array_types import Floats, Ints
 from featurestore.features.concurrency import ConcurrencyIntegrals
-from featurestore.model.types import ClusterConcurrency, Floats, Ints, VictimDesign
+from featurestore.model.types import ClusterConcurrency, VictimDesign
 
 #: Intervals shorter than this (microseconds) are widened to it.
 MIN_DURATION_US = 1_000

@@ -134,7 +134,7 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
             cluster_load
         )
         placebo_columns = np.searchsorted(concurrency.columns, aggressors)
-        dense[PLACEBO] = concurrency.per_function.take(rows, axis=0).take(placebo_columns, axis=1)
+        dense[PLACEBO] = concurrency.per_function.take(rows, axis=0).take(placebo_columns, axis=1).astype(np.float64)
 
     matrix = CovariateMatrix(_stack_sparse(list(sparse.values())), _stack_centered(list(dense.values()), len(rows)))
     widths = [group.width for group in sparse.values()] + [columns.shape[1] for columns in dense.values()]
@@ -172,7 +172,8 @@ def covariate_effects(covariates: Covariates, coefficients: Floats) -> dict[str,
 
 def cluster_load_scales(cluster_load: Floats) -> Floats:
     """Return scales for the cluster load and its square root that give both columns the same slope at the mean."""
-    return np.array([1.0, 2 * np.sqrt(cluster_load.mean())]) / max(float(cluster_load.std()), 1e-6)
+    spread = max(float(cluster_load.std()), 1e-6)
+    return np.array([1.0 / spread, 2 * np.sqrt(cluster_load.mean()) / spread])
 
 
 def cluster_load_effect(covariates: Covariates, coefficients: Floats) -> Floats:

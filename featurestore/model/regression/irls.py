@@ -141,7 +141,7 @@ def run_irls(problem: RegressionProblem, options: EstimatorOptions) -> SolverRes
         prior_precision = _update_prior_precision(
             problem.random_effects, prior_precision, current.coefficients, unit_variance * scale**2, options.pseudo
         )
-        effective_parameters = len(step) - unit_variance @ (penalty + cholesky.ridge)
+        effective_parameters = len(step) - float(unit_variance @ (penalty + cholesky.ridge))
         degrees_of_freedom = max(n - effective_parameters, 0.0)
         scale = shrunk_scale(n * _robust_scale(residual) ** 2, null_scale, degrees_of_freedom)
 

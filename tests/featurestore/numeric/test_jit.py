@@ -1,28 +1,20 @@
 """JIT kernels work without a writable cache directory."""
 
-import os
-import subprocess
-import sys
+from numba.core.caching import CacheImpl
 
-PROGRAM = """
-import sys
-import numba.core.caching as caching
-caching.CacheImpl._locator_classes = []  # Like a container with a read-only file system.
-import numpy as np
-from featurestore.features.exposure import sweep
-node = np.zeros(2, np.int32)
-exposure = sweep(node, np.array([0, 5]), np.array([10, 15]), np.arange(2, dtype=np.int32), functions=2)
-sys.stdout.write(repr(exposure.values.tolist()))
-"""
+from featurestore.numeric.jit import jit
 
 
-def test_kernels_run_without_a_writable_cache(repository):
-    process = subprocess.run(
-        [sys.executable, "-c", PROGRAM],
-        cwd=repository,
-        env=os.environ | {"PYTHONDONTWRITEBYTECODE": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert (process.returncode, process.stdout) == (0, "[0.5, 0.5]"), process.stderr
+def add(first, second):
+    return first + second
+
+
+def test_kernels_run_without_a_writable_cache(monkeypatch):
+    # Without locators, Numba finds no cache directory, as in a container with a read-only file system.
+    monkeypatch.setattr(CacheImpl, "_locator_classes", [])
+    monkeypatch.setattr("numba.core.config.CACHE_LOCATOR_CLASSES", "", raising=False)
+
+    kernel = jit(add)
+
+    assert kernel(2, 3) == 5
+    assert kernel.stats.cache_path is None

@@ -126,7 +126,7 @@ def test_node_slowness_is_a_decaying_mean_of_non_overlapping_activations():
     """Weights decay in five minutes, the prior counts as six rows, and values are clipped at three deviations."""
     rng, n = np.random.default_rng(4), 200
     start, node = rng.permutation(n) * 60.0, rng.integers(0, 2, n)
-    end, log_duration = start + rng.exponential(90.0, n), 30.0 + rng.standard_t(2, n)
+    end, log_duration = start + rng.exponential(90.0, n), 200.0 + rng.standard_t(2, n)
     excess = np.clip(centered(log_duration), -3 * log_duration.std(), 3 * log_duration.std())
     slowness = np.empty(n)
     for row in range(n):
