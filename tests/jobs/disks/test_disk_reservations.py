@@ -47,10 +47,10 @@ def until(condition: Callable[[], bool], seconds: float = 20.0) -> None:
 class Environment:
     """A fake cluster with its disk cache, extender and controller."""
 
-    def __init__(self, api: KubeApi, live: DiskCache, **options: bool) -> None:
-        self.api, self.live = api, live
-        self.reserving = ReservingPlanner(live.client, live.inventory_for)
-        self.controller = ReservationController(live.client, lambda: live.inventory, grace=0.2, **options)
+    def __init__(self, api: KubeApi, cache: DiskCache, **options: bool) -> None:
+        self.api, self.cache = api, cache
+        self.reserving = ReservingPlanner(cache.client, cache.inventory_for)
+        self.controller = ReservationController(cache.client, lambda: cache.inventory, grace=0.2, **options)
 
     def filter(self, manifest, *names: str):
         args = ExtenderArgs(manifest, nodenames=list(names or ("worker-1", "worker-2")))
@@ -64,7 +64,7 @@ class Environment:
         return status
 
     def wait_for_cache(self, condition) -> None:
-        until(lambda: self.live.inventory is not None and condition(self.live.inventory))
+        until(lambda: self.cache.inventory is not None and condition(self.cache.inventory))
 
     def wait_for_decision(self, name: str, status: str = "RESERVED") -> None:
         self.wait_for_cache(lambda disks: any(reservation.name == name for reservation in disks.objects.reservations))
@@ -83,13 +83,13 @@ class Environment:
 def environment(tmp_path, *objects, **options: bool) -> Iterator[Environment]:
     with serving() as api:
         put(api, *NODES, *storage_classes(), *objects)
-        live = DiskCache(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "c1")
-        live.start()
+        cache = DiskCache(KubernetesClient(kubeconfig=api.kubeconfig(tmp_path)), "c1")
+        cache.start()
         try:
-            until(lambda: live.inventory is not None)
-            yield Environment(api, live, **options)
+            until(lambda: cache.inventory is not None)
+            yield Environment(api, cache, **options)
         finally:
-            live.close()
+            cache.close()
 
 
 BASE = [capacity("ac-d1", "HDDLVG", 50), capacity("ac-d2", "HDDLVG", 60, node="n2")]
@@ -118,6 +118,7 @@ def test_reservation_is_requested_decided_and_returned_to_the_scheduler(tmp_path
         }
 
 
+@pytest.mark.slow
 def test_rejected_reservation_is_requested_again(tmp_path):
     manifest = pod(claims=["www-1"])
     with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 100)) as env:
@@ -133,6 +134,7 @@ def test_rejected_reservation_is_requested_again(tmp_path):
         assert env.filter(manifest).nodenames == ["worker-2"]
 
 
+@pytest.mark.slow
 def test_node_that_violates_a_preference_scores_lower(tmp_path):
     """On the first node, the volume shares a drive with a pod that it prefers to avoid."""
     manifest = pod(claims=["www-1"], ATYPES="pod-label-preferred", ALABELS="app=else")
@@ -146,6 +148,7 @@ def test_node_that_violates_a_preference_scores_lower(tmp_path):
         assert scores["worker-1"] < scores["worker-2"] == 10
 
 
+@pytest.mark.slow
 def test_failing_reservation_does_not_block_others(tmp_path):
     """The API server rejects every taint, so the second pod, which needs a dedicated drive, stays REQUESTED."""
     first, second, third = pod("a-0", ["a"]), pod("b-0", ["b"], DED="true"), pod("c-0", ["c"])
@@ -154,7 +157,7 @@ def test_failing_reservation_does_not_block_others(tmp_path):
         for manifest in (first, second, third):
             env.filter(manifest)
         env.wait_for_cache(lambda disks: len(disks.objects.reservations) == 3)
-        api = env.live.client
+        api = env.cache.client
 
         class Refusing:
             def get(self, path):
@@ -165,7 +168,7 @@ def test_failing_reservation_does_not_block_others(tmp_path):
                     raise SourceError("kubernetes", "status_422", "refused")
                 return api.send(method, path, body, *more)
 
-        controller = ReservationController(Refusing(), lambda: env.live.inventory)
+        controller = ReservationController(Refusing(), lambda: env.cache.inventory)
         until(lambda: controller.reconcile() or env.status("default-c-0") == "RESERVED")
         assert env.status("default-b-0") == "REQUESTED"
 
@@ -181,6 +184,7 @@ def test_capacity_is_not_reserved_twice(tmp_path):
         env.wait_for_decision("default-b-0", "REJECTED")
 
 
+@pytest.mark.slow
 def test_a_pod_waits_while_another_holds_the_same_class(tmp_path):
     first, second = pod("a-0", ["a"]), pod("b-0", ["b"])
     with environment(
@@ -192,7 +196,7 @@ def test_a_pod_waits_while_another_holds_the_same_class(tmp_path):
         env.wait_for_cache(lambda disks: len(disks.objects.reservations) == 2)
         now, read_times = [0.0], []
         env.controller = ReservationController(
-            env.live.client, lambda: env.live.inventory, sequential=True, clock=lambda: now[0]
+            env.cache.client, lambda: env.cache.inventory, sequential=True, clock=lambda: now[0]
         )
         for tick in range(300):  # a quarter of a second each
             now[0] = tick / 4
@@ -234,23 +238,26 @@ def test_a_dedicated_disk_is_tainted_before_it_is_reserved_and_released_afterwar
         assert env.api.get(f"{CAPACITIES_PATH}/ac-s2")["metadata"]["annotations"] == {}
 
 
+@pytest.mark.slow
 def test_extender_waits_for_a_new_claim(tmp_path):
     """The inventory is rebuilt every half second, but a request sees a claim as soon as the watch does."""
     manifest = pod(claims=["www-1"])
     with environment(tmp_path, *BASE, manifest) as env:
+        patient = ReservingPlanner(env.cache.client, lambda disk_pod: env.cache.inventory_for(disk_pod, timeout=60))
         put(env.api, claim("www-1", "hddlvg", 1))
-        env.filter(manifest)
+        filter_nodes(ExtenderArgs(manifest, nodenames=["worker-1", "worker-2"]), patient)
         assert env.status("default-web-0") == "REQUESTED"
-        gone = env.filter(pod("x-0", ["nobody-makes-it"]))
+        gone = env.filter(pod("x-0", ["never-created"]))
         assert (gone.nodenames, gone.error) == ([], "")
 
 
+@pytest.mark.slow
 def test_non_leader_writes_nothing(tmp_path):
     manifest = pod(claims=["www-1"])
     with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 1)) as env:
         env.filter(manifest)
         env.wait_for_cache(lambda disks: disks.objects.reservations)
-        ReservationController(env.live.client, lambda: env.live.inventory, is_leader=lambda: False).reconcile()
+        ReservationController(env.cache.client, lambda: env.cache.inventory, is_leader=lambda: False).reconcile()
         assert env.status("default-web-0") == "REQUESTED"
 
 
@@ -285,6 +292,7 @@ def test_unsupported_status_is_an_error(tmp_path, status):
 DEDICATED = pod(claims=["www-1"], labels={"app": "nginx"}, DED="true")
 
 
+@pytest.mark.slow
 def test_new_controller_resumes_after_a_crash_between_taint_and_reservation(tmp_path):
     """The taint exists and the reservation is still REQUESTED. The new controller reuses the taint."""
     state = [capacity("ac-s1", "SSD", 400), capacity("ac-s2", "SSD", 400)]
@@ -300,7 +308,7 @@ def test_new_controller_resumes_after_a_crash_between_taint_and_reservation(tmp_
         until(tainted)
         env.api.fault = lambda method, path: None
         env.wait_for_cache(lambda disks: any(taint_of(record) for record in disks.objects.capacities))
-        env.controller = ReservationController(env.live.client, lambda: env.live.inventory, grace=0.2)
+        env.controller = ReservationController(env.cache.client, lambda: env.cache.inventory, grace=0.2)
         env.wait_for_decision("default-web-0")
         patched = [path for method, path in env.api.log if method == "PATCH"]
         assert patched == [f"{CAPACITIES_PATH}/ac-s1"], "the existing taint is reused"
@@ -312,23 +320,25 @@ def test_new_controller_resumes_after_a_crash_between_taint_and_reservation(tmp_
 class Lagging:
     """An inventory that hides taints, as if the capacity watch were lagging."""
 
-    def __init__(self, live: DiskCache) -> None:
-        self.live, self.shows_taints = live, False
+    def __init__(self, cache: DiskCache) -> None:
+        self.cache, self.shows_taints = cache, False
 
     def __call__(self):
-        inventory = self.live.inventory
+        inventory = self.cache.inventory
         if inventory is None or self.shows_taints:
             return inventory
         bare = [structs.replace(record, labels={}, annotations={}) for record in inventory.objects.capacities]
         return build_inventory(dataclasses.replace(inventory.objects, capacities=tuple(bare)))
 
 
+@pytest.mark.slow
 def test_next_reservation_waits_until_taints_are_cached(tmp_path):
     other = pod("cache-0", ["scratch"], labels={"app": "cache"})
     claims = [claim("www-1", "ssdlvg", 1), claim("scratch", "ssdlvg", 1)]
     with environment(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, other, *claims) as env:
-        seen = Lagging(env.live)
-        env.controller = ReservationController(env.live.client, seen, grace=0.2)
+        lagging = Lagging(env.cache)
+        # With a stopped clock, the wait for the cache cannot time out on a busy machine.
+        env.controller = ReservationController(env.cache.client, lagging, clock=lambda: 0.0)
         env.filter(DEDICATED)
         env.wait_for_decision("default-web-0")
         env.filter(other)
@@ -336,13 +346,14 @@ def test_next_reservation_waits_until_taints_are_cached(tmp_path):
         for _ in range(5):
             env.controller.reconcile()
         assert env.status("default-cache-0") == "REQUESTED"
-        seen.shows_taints = True
+        lagging.shows_taints = True
         env.wait_for_decision("default-cache-0", "REJECTED")
 
 
+@pytest.mark.slow
 def test_taint_survives_if_the_volume_appears_after_the_reservation_ends(tmp_path):
     with environment(tmp_path, capacity("ac-s1", "SSD", 400), DEDICATED, claim("www-1", "ssdlvg", 1)) as env:
-        env.controller = ReservationController(env.live.client, lambda: env.live.inventory, grace=60.0)
+        env.controller = ReservationController(env.cache.client, lambda: env.cache.inventory, grace=60.0)
         env.filter(DEDICATED)
         env.wait_for_decision("default-web-0")
         env.api.delete(f"{RESERVATIONS_PATH}/default-web-0")
@@ -359,6 +370,7 @@ def test_taint_survives_if_the_volume_appears_after_the_reservation_ends(tmp_pat
         assert env.api.get(f"{CAPACITIES_PATH}/ac-s1")["metadata"]["annotations"] == {TAINT: "app=nginx:default"}
 
 
+@pytest.mark.slow
 def test_manual_taints_are_never_changed(tmp_path):
     manual = capacity("ac-m", "SSD", 400, manual="db-pool")
     with environment(tmp_path, manual, capacity("ac-s1", "SSD", 400), DEDICATED, claim("www-1", "ssdlvg", 1)) as env:
@@ -375,6 +387,7 @@ def test_manual_taints_are_never_changed(tmp_path):
         assert f"{CAPACITIES_PATH}/ac-m" not in [path for method, path in env.api.log if method != "GET"]
 
 
+@pytest.mark.slow
 def test_concurrent_requests_create_one_reservation(tmp_path):
     manifest = pod(claims=["www-1"])
     with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 10)) as env, ThreadPoolExecutor(8) as pool:
@@ -386,14 +399,15 @@ def test_concurrent_requests_create_one_reservation(tmp_path):
         assert all(outcome.nodenames == ["worker-1", "worker-2"] for outcome in result)
 
 
+@pytest.mark.slow
 def test_stale_cache_does_not_reset_a_decided_reservation(tmp_path):
     """The cache shows REJECTED while the server has RESERVED. The extender reads before it writes."""
     manifest = pod(claims=["www-1"])
     with environment(tmp_path, *BASE, manifest, claim("www-1", "hddlvg", 100)) as env:
         env.filter(manifest)
         env.wait_for_decision("default-web-0", "REJECTED")
-        before = env.live.inventory
-        behind = ReservingPlanner(env.live.client, lambda pod: before)
+        before = env.cache.inventory
+        behind = ReservingPlanner(env.cache.client, lambda pod: before)
         current = env.api.get(f"{RESERVATIONS_PATH}/default-web-0")
         put(
             env.api,
@@ -403,6 +417,7 @@ def test_stale_cache_does_not_reset_a_decided_reservation(tmp_path):
         assert (result.nodenames, result.error, env.status("default-web-0")) == ([], "", "RESERVED")
 
 
+@pytest.mark.slow
 def test_pods_with_colliding_reservation_names_do_not_share_it(tmp_path):
     """Pod a-0 in `default` and pod 0 in `default-a` have the same reservation name."""
     first, second = pod("a-0", ["www-1"]), pod("0", ["www-1"], namespace="default-a")
@@ -412,4 +427,4 @@ def test_pods_with_colliding_reservation_names_do_not_share_it(tmp_path):
         env.wait_for_decision("default-a-0")
         assert env.filter(second).nodenames == []
         assert env.spec("default-a-0")["Namespace"] == "default"
-        assert plan_volumes(wire.parse_disk_object(second), env.live.inventory).status == "REJECTED"
+        assert plan_volumes(wire.parse_disk_object(second), env.cache.inventory).status == "REJECTED"

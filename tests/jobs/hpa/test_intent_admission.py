@@ -62,8 +62,8 @@ class Served:
         self.recorded: list[AdmissionResult] = []
         policy = replace(Policy(excluded_namespaces=("kube-system",)), mode=mode)  # type: ignore[arg-type]
         state: Any = Fixed(Scenario(list(nodes)))
-        self.desk = Advisor(state, policy, AssumedPods(), intents=lambda: self.watched.current)
-        self.admission = AdmissionHandler(self.desk.decide, self._keep, self.tally, lambda: NOW)
+        self.advisor = Advisor(state, policy, AssumedPods(), intents=lambda: self.watched.current)
+        self.admission = AdmissionHandler(self.advisor.decide, self._keep, self.tally, lambda: NOW)
         for name, body in (
             ("project", meta("p1")),
             ("composite_app", meta("ca1", compositeAppVersion="v1")),
@@ -139,11 +139,7 @@ def test_cached_response_is_not_reused_after_intents_change(served: Served) -> N
     assert "limits" not in served.admit(make_pod())["spec"]["containers"][0]["resources"]
     served.consume(allocatable("cpu", 2, 2))
     assert served.admit(make_pod())["spec"]["containers"][0]["resources"]["limits"] == {"cpu": "2"}
-    assert (
-        served.admit(make_pod("other-6d4cf56db6"))["spec"]
-        == make_pod()["spec"] | {"affinity": served.admit(make_pod("other-6d4cf56db6"))["spec"].get("affinity")}
-        or "limits" not in served.admit(make_pod("other-6d4cf56db6"))["spec"]["containers"][0]["resources"]
-    )
+    assert "limits" not in served.admit(make_pod("other-6d4cf56db6"))["spec"]["containers"][0]["resources"]
     served.intents.delete("requirement", {**PARENTS, "requirement": "r0"})
     assert "limits" not in served.admit(make_pod())["spec"]["containers"][0]["resources"]
 
