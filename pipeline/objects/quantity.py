@@ -1,48 +1,63 @@
-"""Kubernetes quantities: one reader for every field that holds one.
+"""Parsing of Kubernetes quantities such as ``500m`` or ``1.5Gi``.
 
-The arithmetic is the official client's; the grammar is checked before, since the client also reads what the API
-server refuses (inner spaces, ``1_000``, ``NaN``). See apimachinery's ``resource.Quantity`` for the grammar.
+The grammar is that of apimachinery's ``resource.Quantity``, without negative values. The parser in the official
+Python client is not used, because it accepts text that the API server rejects, such as ``1K`` and ``NaN``.
 """
 
 import math
 import re
+from collections.abc import Mapping
+from decimal import Decimal
 from functools import lru_cache
-
-from kubernetes.utils.quantity import parse_quantity
+from typing import Final, NamedTuple
 
 from pipeline.errors import BadInput
 
-_GRAMMAR = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3}|[KMGTPE]i|[numkKMGTPE])?")
+_GRAMMAR: Final = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3}|[KMGTPE]i|[numkMGTPE]|)")
+_POWERS_OF_TEN: Final = {"n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}
+_POWERS_OF_TWO: Final = {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40, "Pi": 50, "Ei": 60}
+
+#: Multiplier of each unit suffix.
+SUFFIX_SCALES: Final[Mapping[str, Decimal]] = {
+    **{suffix: Decimal(10) ** power for suffix, power in _POWERS_OF_TEN.items()},
+    **{suffix: Decimal(2) ** power for suffix, power in _POWERS_OF_TWO.items()},
+}
 
 
-def parse_amount(field: str, text: object) -> float:
-    """Return the amount in base units (cores, bytes, items) that *text* states: a string, or a bare number.
+class Quantity(NamedTuple):
+    """A decimal value in base units, and the unit suffix or exponent that it was written with, if any."""
 
-    Raises `BadInput` naming *field* for what is no quantity, not finite, or below zero.
-    """
-    try:
-        if isinstance(text, str):
-            return _parse_string(text)
-        if isinstance(text, (int, float)) and not isinstance(text, bool):
-            return _check_range(float(text))
-    except (ValueError, OverflowError):
-        pass
-    raise BadInput(f"{field}: {_abbreviate(text)} is no quantity such as 500m, 2 or 1.5Gi")
+    value: Decimal
+    suffix: str
 
 
 @lru_cache(maxsize=16384)
-def _parse_string(text: str) -> float:
-    if _GRAMMAR.fullmatch(text) is None:
-        raise ValueError(text)
-    return _check_range(float(parse_quantity(text)))  # type: ignore[no-untyped-call]
+def parse_quantity(text: str) -> Quantity | None:
+    """Parse a quantity with decimal arithmetic. Return None if the text is not a valid, non-negative quantity."""
+    match = _GRAMMAR.fullmatch(text)
+    if match is None:
+        return None
+    number, suffix = match.groups()
+    scale = SUFFIX_SCALES[suffix] if suffix in SUFFIX_SCALES else Decimal(10) ** int(suffix[1:])
+    return Quantity(Decimal(number) * scale, suffix)
 
 
-def _check_range(amount: float) -> float:
-    if not math.isfinite(amount) or amount < 0:
-        raise ValueError(amount)
+def parse_amount(field: str, raw: object) -> float:
+    """Convert a quantity string or a number to base units (cores, bytes or items).
+
+    Raises:
+        BadInput: If the value is not a quantity, is negative or is not finite. The message names `field`.
+    """
+    amount = math.nan
+    if isinstance(raw, str) and (quantity := parse_quantity(raw)) is not None:
+        amount = float(quantity.value)
+    elif isinstance(raw, (int, float)) and not isinstance(raw, bool):
+        amount = float(Decimal(raw))  # unlike float(raw), this does not raise for a huge integer
+    if not 0 <= amount < math.inf:
+        raise BadInput(f"{field}: {_abbreviate(raw)} is not a quantity such as 500m, 2 or 1.5Gi")
     return amount
 
 
-def _abbreviate(text: object) -> str:
-    shown = repr(text)
-    return shown if len(shown) <= 60 else shown[:57] + "..."
+def _abbreviate(raw: object) -> str:
+    text = repr(raw)
+    return text if len(text) <= 60 else text[:57] + "..."

@@ -3,12 +3,12 @@
 Amounts use decimal arithmetic, so that 0.1 + 0.2 cores equals 0.3 cores.
 """
 
-import re
 from collections.abc import Mapping
 from decimal import Decimal
 from typing import Final
 
 from pipeline.errors import BadInput, ColocationError
+from pipeline.objects.quantity import SUFFIX_SCALES, parse_quantity
 
 
 class WrongType(BadInput):
@@ -21,18 +21,12 @@ class Contradiction(ColocationError):
 
 RawAmount = int | float | str
 
-_QUANTITY: Final = re.compile(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,3}|[KMGTPE]i|[numkMGTPE])?")
-_DECIMAL: Final = {"n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}
-_BINARY: Final = {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40, "Pi": 50, "Ei": 60}
-_SCALES: Final = {suffix: Decimal(10) ** power for suffix, power in _DECIMAL.items()} | {
-    suffix: Decimal(2) ** power for suffix, power in _BINARY.items()
-}
 #: Accepted values of `units`, by resource. The first one is the default.
 _CPU_UNITS: Final[Mapping[str, Decimal]] = {
     "cores": Decimal(1), "core": Decimal(1), "m": Decimal("0.001")
 }  # fmt: skip
 _MEMORY_UNITS: Final[Mapping[str, Decimal]] = {
-    spelled: _SCALES[suffix]
+    spelled: SUFFIX_SCALES[suffix]
     for suffix in ("M", "k", "G", "T", "Mi", "Ki", "Gi", "Ti")
     for spelled in (f"{suffix}B", suffix)
 }
@@ -55,8 +49,8 @@ def huge_page_size(resource: str) -> int:
     if not resource.startswith("hugepages-"):
         return 0
     size = resource.removeprefix("hugepages-")
-    match = _QUANTITY.fullmatch(size)
-    if match is None or not (page := int(Decimal(match[1]) * _scale(match[2] or ""))):
+    quantity = parse_quantity(size)
+    if quantity is None or not (page := int(quantity.value)):
         raise BadInput(f"spec.name: {resource}: {size!r} is not a valid page size")
     return page
 
@@ -80,15 +74,11 @@ def parse_amount(resource: str, raw: RawAmount, units: str | None, field: str) -
         BadInput: If the value is too small, too large or fractional.
     """
     text = repr(raw) if isinstance(raw, float) else str(raw)
-    match = _QUANTITY.fullmatch(text.removeprefix("-") if not isinstance(raw, str) else text)
-    if match is None:
+    quantity = parse_quantity(text.removeprefix("-") if not isinstance(raw, str) else text)
+    if quantity is None:
         raise WrongType(f"{field}: {_abbreviate(raw)} is not a quantity such as 4, 0.5, 500m or 2Gi")
-    suffix = match[2] or ""
-    if isinstance(raw, float):  # repr() may use exponent notation, such as 1e-05
-        value, suffix = Decimal(text), ""
-    else:
-        value = Decimal(match[1]) * _scale(suffix)
-        value = -value if text.startswith("-") else value
+    value = -quantity.value if text.startswith("-") else quantity.value
+    suffix = quantity.suffix if isinstance(raw, str) else ""  # the exponent in a float's repr() is not a unit
     scale = unit_scale(resource, units)
     if suffix and units:
         raise BadInput(f"spec.units: {units} conflicts with the suffix of {field} {raw}; remove one of them")
@@ -128,7 +118,7 @@ def format_amount(resource: str, amount: int) -> str:
         return str(amount)
     spellings = [str(amount)]
     for suffix in ("k", "M", "G", "T", "P", "Ki", "Mi", "Gi", "Ti", "Pi"):
-        scale = int(_SCALES[suffix])
+        scale = int(SUFFIX_SCALES[suffix])
         if amount % scale == 0:
             spellings.append(f"{amount // scale}{suffix}")
     return min(spellings, key=len)
@@ -140,16 +130,11 @@ def parse_manifest_quantity(resource: str, raw: object, field: str) -> int:
     Raises:
         BadInput: If the value is not a quantity.
     """
-    match = _QUANTITY.fullmatch(str(raw)) if isinstance(raw, (int, float, str)) else None
-    if match is None or isinstance(raw, bool):
+    quantity = parse_quantity(str(raw)) if isinstance(raw, (int, float, str)) else None
+    if quantity is None:
         raise BadInput(f"{field}: {_abbreviate(raw)} is not a quantity such as 500m, 2 or 1.5Gi")
-    value = Decimal(match[1]) * _scale(match[2] or "")
-    amount = value * 1000 if resource == "cpu" else value
+    amount = quantity.value * 1000 if resource == "cpu" else quantity.value
     return int(amount.to_integral_value(rounding="ROUND_CEILING"))
-
-
-def _scale(suffix: str) -> Decimal:
-    return _SCALES[suffix] if suffix in _SCALES else Decimal(10) ** int(suffix[1:])
 
 
 def _abbreviate(raw: object) -> str:

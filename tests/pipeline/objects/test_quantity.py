@@ -1,11 +1,13 @@
 """Tests of parsing Kubernetes quantities."""
 
+from decimal import Decimal
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline.errors import BadInput
-from pipeline.objects.quantity import parse_amount
+from pipeline.objects.quantity import Quantity, parse_amount, parse_quantity
 
 
 @pytest.mark.parametrize(
@@ -39,6 +41,7 @@ def test_valid_quantity_is_in_base_units(text: object, amount: float) -> None:
 @pytest.mark.parametrize(
     "text",
     ["", " ", "16g", "1 Gi", " 1Gi", "1Gi ", "NaN", "nan", "Infinity", "-Infinity", "inf", "-1", "-1Gi", "1Kii",
+     "1K", "1.5K",
      "1ki", "1mi", "1_000", "0x10", "1e999", "e6", "Gi", ".", "1,5", "١", None, True, [], float("nan"), float("inf"),
      -1, 10**400],
 )  # fmt: skip
@@ -58,3 +61,11 @@ def test_error_is_short_and_not_cached() -> None:
 @given(st.integers(0, 10**12), st.sampled_from([("", 1), ("k", 10**3), ("M", 10**6), ("Ki", 2**10), ("Mi", 2**20)]))
 def test_suffix_multiplies_integer(number: int, suffix: tuple[str, int]) -> None:
     assert parse_amount("memory", f"{number}{suffix[0]}") == float(number * suffix[1])
+
+
+def test_parse_quantity_is_exact_and_reports_suffix() -> None:
+    assert parse_quantity("100m") == Quantity(Decimal("0.1"), "m")
+    assert parse_quantity("1k") == Quantity(Decimal(1000), "k")
+    assert parse_quantity("2e3") == Quantity(Decimal(2000), "e3")
+    assert parse_quantity("9007199254740993") == Quantity(Decimal(2**53 + 1), "")
+    assert parse_quantity("1K") is None
