@@ -6,7 +6,6 @@ transaction. Replicas receive a copy through `dump_control_store` and `restore_c
 """
 
 import json
-import random
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
@@ -20,6 +19,7 @@ import msgspec
 
 from featurestore.store import migrations
 from pipeline.errors import JSON_ERRORS, BadInput, ColocationError, PermanentError, TemporaryError
+from pipeline.retry import retry_while_locked
 
 T = TypeVar("T")
 
@@ -58,33 +58,19 @@ class ControlStore:
 
     def _transact(self, work: Callable[[sqlite3.Connection], T], begin: str) -> T:
         until = time.monotonic() + self.deadline.total_seconds()
-        pause = 0.005
-        while True:
-            try:
-                with closing(self._open(until)) as con:
-                    self._migrate(con)
+        # SQLite's busy timeout does not cover switching to the write-ahead log or upgrading a stale read.
+        result: T = retry_while_locked(until)(self._try_transaction, work, begin, until)
+        return result
+
+    def _try_transaction(self, work: Callable[[sqlite3.Connection], T], begin: str, until: float) -> T:
+        try:
+            with closing(self._open(until)) as con:
+                self._migrate(con)
+                with con:  # commits, or rolls back after an exception
                     con.execute(begin)
-                    try:
-                        result = work(con)
-                        con.execute("COMMIT")
-                    except BaseException:
-                        if con.in_transaction:
-                            con.execute("ROLLBACK")
-                        raise
-                    return result
-            except sqlite3.OperationalError as error:
-                # SQLite's own waiting does not cover the change to a write-ahead log and stale reads.
-                if not _is_busy(error):
-                    raise self._translate_error(error) from error
-                if time.monotonic() + pause > until:
-                    waited = f"{self.deadline.total_seconds():g} s"
-                    raise TemporaryError(
-                        "control", "locked", f"{self.path}: locked for longer than {waited}"
-                    ) from error
-            except sqlite3.DatabaseError as error:
-                raise self._translate_error(error) from error
-            time.sleep(random.uniform(pause / 2, pause))
-            pause = min(pause * 1.5, 0.1)
+                    return work(con)
+        except sqlite3.DatabaseError as error:
+            raise self._translate_error(error) from error
 
     def _open(self, until: float) -> sqlite3.Connection:
         con = sqlite3.connect(self.path, timeout=max(0.0, until - time.monotonic()), isolation_level=None)
@@ -120,6 +106,9 @@ class ControlStore:
             raise
 
     def _translate_error(self, error: sqlite3.DatabaseError) -> ColocationError:
+        if _is_busy(error):
+            waited = f"{self.deadline.total_seconds():g} s"
+            return TemporaryError("control", "locked", f"{self.path}: locked for longer than {waited}")
         if self.path.is_dir():
             return BadInput(f"{self.path}: is a directory, not an SQLite file")
         if not self.path.parent.is_dir():
@@ -134,7 +123,7 @@ class ControlStore:
         return PermanentError("control", "io", f"{self.path}: {text}")
 
 
-def _is_busy(error: sqlite3.OperationalError) -> bool:
+def _is_busy(error: sqlite3.DatabaseError) -> bool:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 
 

@@ -6,11 +6,10 @@ prepared in an in-memory database (`staging_connection`), and the file is locked
 
 import copy
 import os
-import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -22,6 +21,7 @@ from duckdb import DuckDBPyConnection
 
 from featurestore.store import migrations
 from pipeline.errors import BadInput, ColocationError, CorruptFileError, PermanentError, TemporaryError
+from pipeline.retry import retry_while_locked
 
 # The main header and the two alternating database headers.
 _HEADER_BYTES: Final = 3 * 4096
@@ -296,7 +296,7 @@ class Store:
     def _run_attached(
         self, con: DuckDBPyConnection, work: Callable[[DuckDBPyConnection], T], until: float, *, read_only: bool
     ) -> T:
-        with self._open(con, until, read_only):
+        with retry_while_locked(until)(self._attach, con, read_only):
             con.execute("USE store")
             if not migrations.migrate(con, self.path, read_only=read_only):
                 raise _MigrationRequired
@@ -309,36 +309,26 @@ class Store:
                 raise
             return result
 
-    @contextmanager
-    def _open(self, con: DuckDBPyConnection, until: float, read_only: bool) -> Iterator[None]:
-        """Attach the file as ``store`` within the block, waiting until the deadline if it is locked."""
-        pause = 0.005
-        while True:
-            with FileHeaders(self.path) as headers:  # must stay open until DETACH, because closing releases the lock
-                if self._attach(con, read_only, headers):
-                    opened = time.monotonic()
-                    try:
-                        yield
-                    finally:
-                        self._detach(con, opened)
-                    return
-            if time.monotonic() + pause > until:
-                raise self._locked_error()
-            time.sleep(random.uniform(pause / 2, pause))
-            pause = min(pause * 1.5, 0.1)
+    def _attach(self, con: DuckDBPyConnection, read_only: bool) -> ExitStack:
+        """Attach the file as ``store``, and return a context manager that detaches it.
 
-    def _attach(self, con: DuckDBPyConnection, read_only: bool, headers: FileHeaders) -> bool:
-        """Try to attach the file. Return False if another process has it locked or has just changed it."""
-        try:
-            con.execute("ATTACH ? AS store (READ_ONLY)" if read_only else "ATTACH ? AS store", [str(self.path)])
-        except duckdb.Error as error:
-            if "Could not set lock" in str(error) or headers.changed():
-                return False
-            raise
-        if headers.changed():
-            con.execute("DETACH store")
-            return False
-        return True
+        Raises:
+            TemporaryError: If another process has the file locked or has just changed it.
+        """
+        with ExitStack() as stack:
+            # The headers must stay open until DETACH, because closing them releases the lock.
+            headers = stack.enter_context(FileHeaders(self.path))
+            try:
+                con.execute("ATTACH ? AS store (READ_ONLY)" if read_only else "ATTACH ? AS store", [str(self.path)])
+            except duckdb.Error as error:
+                if "Could not set lock" in str(error) or headers.changed():
+                    raise self._locked_error() from None
+                raise
+            if headers.changed():
+                con.execute("DETACH store")
+                raise self._locked_error()
+            stack.callback(self._detach, con, time.monotonic())
+            return stack.pop_all()
 
     def _detach(self, con: DuckDBPyConnection, opened: float) -> None:
         con.execute("USE memory")

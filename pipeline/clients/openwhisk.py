@@ -2,7 +2,6 @@
 
 import math
 import os
-import random
 import ssl
 import tempfile
 import time
@@ -24,6 +23,7 @@ from pipeline.clients.http import (
     without_credentials,
 )
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
+from pipeline.retry import retry_request
 
 SOURCE = "openwhisk"
 
@@ -31,8 +31,6 @@ SOURCE = "openwhisk"
 MAX_ATTEMPTS = 4
 INITIAL_BACKOFF_S = 1.0
 
-#: If Retry-After is longer than this, give up until the next collection.
-_MAX_RETRY_AFTER_S = 30.0
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -127,8 +125,7 @@ class OpenWhiskClient:
         self.namespace = namespace
         self._key = key
         self._limit = page
-        self._attempts = attempts
-        self._sleep = sleep
+        self._retry = retry_request(attempts, initial_s=INITIAL_BACKOFF_S, sleep=sleep)
         self._timeout = timeout.total_seconds()
         user, _, password = key.value.partition(":")
         self._http = httpx.Client(
@@ -224,26 +221,13 @@ class OpenWhiskClient:
         return headers
 
     def _get(self, parameters: Mapping[str, str | int], *, limited: bool = False) -> bytes:
-        """The body of a good answer; what may pass is tried again, a limit that is refused is halved.
-
-        Where nobody can be connected to, the next collection is soon enough.
-        """
-        attempt = 1
+        """Return the body of a successful response. If `limited`, send the page size and halve it after HTTP 400."""
         while True:
-            asked = {**parameters, "limit": self._limit} if limited else dict(parameters)
-            try:
-                response = self._send(asked)
-            except TemporaryError as error:
-                if attempt >= self._attempts or error.delay > _MAX_RETRY_AFTER_S or error.reason == "connection":
-                    raise
-                self._sleep(max(error.delay, INITIAL_BACKOFF_S * 2 ** (attempt - 1)) * (1 + random.random() / 4))
-                attempt += 1
-                continue
-            if response.status == 400 and limited and self._limit > 1:
-                self._limit //= 2
-                continue
-            self._raise_for_status(response)
-            return response.content
+            response = self._retry(self._send, {**parameters, "limit": self._limit} if limited else parameters)
+            if response.status != 400 or not limited or self._limit <= 1:
+                self._raise_for_status(response)
+                return response.content
+            self._limit //= 2
 
     def _send(self, parameters: Mapping[str, str | int]) -> _Response:
         """Send one request. Raise `TemporaryError` if a retry may succeed."""
