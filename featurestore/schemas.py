@@ -12,9 +12,6 @@ How activations are placed on nodes: the methods by name, and what is said where
 """
 
 from collections.abc import Mapping
-from pathlib import Path
-from typing import Final
-from urllib.parse import quote, unquote
 
 import pyarrow as pa
 
@@ -69,8 +66,6 @@ RESOURCE_USAGE = pa.schema(
 _TIME = pa.timestamp("us", tz="UTC")
 _STRING, _NUMBER_EXPORTED, _FLAG = pa.string(), pa.float64(), pa.bool_()
 
-#: The node of what ran nobody knows where: Hive's name of a partition of nulls.
-NULL_PARTITION: Final = "__HIVE_DEFAULT_PARTITION__"
 
 #: The columns of every table, without the cluster and the day, which stand in the path alone. So does the node, the
 #: first column of those that have a day: of activations where their record names it, of placements and specifications
@@ -133,19 +128,6 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
     ),
     "workflows": pa.schema([("namespace", _STRING), ("workflow", _STRING), ("seen", _TIME), ("document", _STRING)]),
 }
-
-
-def format_partition(column: str, value: str) -> str:
-    """Return the name of the directory of one value."""
-    return f"{column}={quote(value, safe='')}"
-
-
-def parse_partition(path: Path, column: str) -> str | None:
-    """Return the value of *column* that the directories of *path* tell; None where they tell none, or it is null."""
-    for name in (each.name for each in path.parents):
-        if name.startswith(f"{column}=") and name != f"{column}={NULL_PARTITION}":
-            return unquote(name.removeprefix(f"{column}="))
-    return None
 
 
 ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given")

@@ -12,11 +12,11 @@ from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from duckdb import DuckDBPyConnection
 
 from featurestore.array_types import Ints
 from featurestore.arrow import encode_strings
-from featurestore.features import activations as features_activations
 from featurestore.splits import HOLDOUT_BLOCK_US, HOLDOUT_ONE_IN, hash_nodes, is_holdout
 from featurestore.store import queries, regions
 from featurestore.store.database import Store
@@ -235,9 +235,11 @@ def _compact(table: pa.Table) -> pa.Table:
 
     DuckDB frees a result only as a whole, so without the copy one retained column would keep all others in memory.
     """
-    table = encode_strings(table)
-    order = features_activations.chronological_order(table) if "activation_id" in table.schema.names else None
-    return table.take(pa.array(np.arange(len(table), dtype=np.int32) if order is None else order))
+    if "activation_id" in table.schema.names:
+        order = pc.sort_indices(table, [("start", "ascending"), ("activation_id", "ascending")])
+    else:
+        order = pa.array(np.arange(len(table), dtype=np.int32))
+    return encode_strings(table).take(order)
 
 
 def list_clusters(con: DuckDBPyConnection) -> list[str]:

@@ -19,12 +19,13 @@ from urllib.parse import quote, unquote
 import duckdb
 from duckdb import DuckDBPyConnection
 
-from featurestore.schemas import EXPORT_TABLES, format_partition
+from featurestore.schemas import EXPORT_TABLES
 from featurestore.store import export as store_export
 from featurestore.store import windows
 from featurestore.store.database import Store, staging_connection
 from jobs.export.lock import lock_export_directory
 from pipeline.errors import BadInput
+from pipeline.partitions import format_partition
 from pipeline.records import Window
 
 #: Directories for the partition being written and the partition being replaced. Parquet readers ignore names that

@@ -12,9 +12,9 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.schemas import parse_partition
 from pipeline.errors import BadInput
 from pipeline.importers.reader import Bools, RawTable, is_string_type, read_table
+from pipeline.partitions import parse_partition
 from pipeline.schemas import ACTIVATIONS, PROFILES
 
 #: A validated table, and the names of the file's columns that were ignored.

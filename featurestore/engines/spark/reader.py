@@ -16,8 +16,9 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from featurestore.engines.spark.worker import pack_table
-from featurestore.schemas import EXPORT_TABLES, format_partition
+from featurestore.schemas import EXPORT_TABLES
 from pipeline.errors import BadInput
+from pipeline.partitions import format_partition
 
 #: Files of more bytes are left to Spark, which reads a part of one at a time.
 MAX_WHOLE_FILE_BYTES = 32 * 1024**2

@@ -13,12 +13,13 @@ import pyarrow.dataset
 import pyarrow.parquet
 import pytest
 
-from featurestore.schemas import EXPORT_TABLES, NULL_PARTITION
+from featurestore.schemas import EXPORT_TABLES
 from featurestore.store import windows
 from featurestore.store.database import Store
 from jobs.cli import main
 from jobs.export.parquet import export_parquet
 from pipeline.errors import BadInput
+from pipeline.partitions import NULL_PARTITION
 from pipeline.records import Window
 from tests.support.full_disk import limit_file_size
 from tests.support.history import BEGIN, ingest_history, simulate_history
@@ -138,14 +139,14 @@ import os, signal, sys
 from pathlib import Path
 from featurestore.store.database import Store
 from jobs.export import parquet
-put, seen = parquet._put, []
+put, seen = parquet._replace_partition, []
 def dies(directory, place, temporary):
     seen.append(place)
     if len(seen) == 2:
         os.kill(os.getpid(), signal.SIGKILL)
     put(directory, place, temporary)
-parquet._put = dies
-parquet.export(Store(Path(sys.argv[1])), Path(sys.argv[2]))
+parquet._replace_partition = dies
+parquet.export_parquet(Store(Path(sys.argv[1])), Path(sys.argv[2]))
 """
 
 
