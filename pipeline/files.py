@@ -4,9 +4,11 @@ import os
 import select
 import stat
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from io import FileIO
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from pipeline.errors import BadInput
 
@@ -14,6 +16,35 @@ from pipeline.errors import BadInput
 MAX_STREAM_BYTES: Final = 256 << 20
 #: Seconds to wait for a writer to open a named pipe.
 PIPE_TIMEOUT_S: Final = 5.0
+
+
+@contextmanager
+def atomic_write(path: Path, *, sync: bool = False) -> Iterator[BinaryIO]:
+    """Yield a temporary file that replaces `path` when the block succeeds, so readers never see partial content.
+
+    The temporary file is ``.<name>.<pid>`` in the same directory. It is deleted if the block raises. Several
+    processes may write the same path concurrently, but several threads of one process may not.
+
+    Args:
+        path: File to create or replace.
+        sync: Flush the content and the rename to disk, so that both survive a power failure.
+    """
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        with temporary.open("wb") as file:
+            yield file
+            if sync:
+                file.flush()
+                os.fsync(file.fileno())
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+    if sync:
+        directory = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
 
 
 def read_text(file: Path, max_bytes: int | None = None) -> str:

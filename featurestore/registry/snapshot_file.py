@@ -32,6 +32,7 @@ import structlog
 from featurestore.arrow import from_codes, to_codes, unique_strings
 from featurestore.snapshot import FUNCTION_COLUMNS, TABLES, Column, Snapshot
 from pipeline.errors import JSON_ERRORS, BadInput
+from pipeline.files import atomic_write
 
 _log = structlog.get_logger(__name__)
 
@@ -191,19 +192,12 @@ def write_snapshot(snapshot: Snapshot, path: Path, lay: Lay = lambda coded: {}) 
     )
     start = _body_offset(len(header))
     head = b"".join((_MAGIC, *(number.to_bytes(8, "little") for number in (len(header), zlib.crc32(header))), header))
-    aside = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with aside.open("wb") as file:
-            file.write(head)
-            for at, buffer in parts:
-                file.seek(start + at)
-                file.write(buffer)
-            file.truncate(start + end)
-            file.flush()
-            os.fsync(file.fileno())
-        aside.replace(path)
-    finally:
-        aside.unlink(missing_ok=True)
+    with atomic_write(path, sync=True) as file:
+        file.write(head)
+        for at, buffer in parts:
+            file.seek(start + at)
+            file.write(buffer)
+        file.truncate(start + end)
     _delete_stale_temp_files(path.parent, f".{escape(path.name)}.*")
 
 

@@ -29,6 +29,7 @@ from featurestore.store.database import Store, staging_connection
 from featurestore.store.decisions import Decision, RawDecision
 from featurestore.store.queries import query_arrow
 from pipeline.errors import BadInput, TemporaryError
+from pipeline.files import atomic_write
 
 _log = structlog.get_logger(__name__)
 
@@ -99,7 +100,7 @@ class Spool:
 
     def _open(self) -> IO[bytes]:
         self._directory.mkdir(parents=True, exist_ok=True)
-        self._path = self._directory / f"decisions-{time.time_ns():020d}-{os.getpid()}-{secrets.token_hex(4)}.part"
+        self._path = self._directory / f"{_new_file_stem()}.part"
         self._file = self._path.open("xb")
         fcntl.flock(self._file, fcntl.LOCK_EX)
         self._opened = time.monotonic()
@@ -286,28 +287,16 @@ def receive_decisions(directory: Path, content: bytes, *, files: int = _MAX_PEND
                 raise TemporaryError(
                     "spool", "full", f"{directory}: {files} files are waiting to be flushed to the store", delay=10.0
                 )
-            _write_spool_file(directory, b"".join(line + b"\n" for line in valid))
+            with atomic_write(directory / f"{_new_file_stem()}.jsonl", sync=True) as file:
+                file.writelines(line + b"\n" for line in valid)
         except OSError as error:
             raise BadInput(f"{directory}: cannot be written: {error.strerror}") from error
     return ReceiveResult(len(valid), len(lines) - len(valid))
 
 
-def _write_spool_file(directory: Path, content: bytes) -> None:
-    name = f"decisions-{time.time_ns():020d}-{os.getpid()}-{secrets.token_hex(4)}.jsonl"
-    aside = directory / f".{name}"
-    try:
-        with aside.open("xb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        aside.replace(directory / name)
-    finally:
-        aside.unlink(missing_ok=True)
-    entry = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(entry)
-    finally:
-        os.close(entry)
+def _new_file_stem() -> str:
+    """Return a unique file name, without a suffix, that sorts by creation time."""
+    return f"decisions-{time.time_ns():020d}-{os.getpid()}-{secrets.token_hex(4)}"
 
 
 def list_ready_files(directory: Path) -> list[Path]:

@@ -105,7 +105,7 @@ def export_openmetrics(
     days = [day for day in days if day * _DAY_S < end] if begin < end else []  # the requested range may be empty
     try:
         with lock_export_directory(directory), store.session() as session:
-            for leftover in directory.glob(f".*{_SUFFIX}"):  # temporary file of a killed export
+            for leftover in directory.glob(f".*{_SUFFIX}*"):  # temporary file of a killed export
                 leftover.unlink(missing_ok=True)
             for done, day in enumerate(days):
                 progress(done, len(days))
@@ -120,7 +120,7 @@ def export_openmetrics(
                 written.append(ExportedFile(path, writer.samples))
                 on_file(written[-1])
     except OSError as error:
-        raise BadInput(f"{error.filename or directory}: {error.strerror}") from error
+        raise BadInput(f"{error.filename2 or error.filename or directory}: {error.strerror}") from error
     progress(len(days), len(days))
     return written
 

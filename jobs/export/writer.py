@@ -10,12 +10,15 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from io import TextIOWrapper
 from itertools import repeat
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from duckdb import DuckDBPyConnection
 from prometheus_client.metrics_core import Metric
+
+from pipeline.files import atomic_write
 
 _METRIC_TYPES = {"gauge", "counter", "info"}
 
@@ -48,17 +51,12 @@ class OpenMetricsWriter:
 
     def write(self, path: Path) -> None:
         """Write the accumulated samples to a file atomically."""
-        aside = path.with_name(f".{path.name}")
-        try:
-            with aside.open("w", encoding="utf-8") as file:
-                for _, (head, series) in sorted(self._families.items()):
-                    file.write(head)
-                    for key, segments in series.items():
-                        file.writelines(_format_lines(key, segments))
-                file.write("# EOF\n")
-            aside.replace(path)
-        finally:
-            aside.unlink(missing_ok=True)
+        with atomic_write(path) as binary, TextIOWrapper(binary, encoding="utf-8") as file:
+            for _, (header, series) in sorted(self._families.items()):
+                file.write(header)
+                for key, segments in series.items():
+                    file.writelines(_format_lines(key, segments))
+            file.write("# EOF\n")
 
     def _family_series(self, family: Metric) -> _Series:
         assert family.type in _METRIC_TYPES, family.type

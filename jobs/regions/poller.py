@@ -19,6 +19,7 @@ from jobs.runtime.periodic import PeriodicTask
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import regions
 from pipeline.errors import ColocationError
+from pipeline.files import atomic_write
 from pipeline.records import Batch
 
 _log = structlog.get_logger(__name__)
@@ -100,10 +101,8 @@ def write_regions_file(path: Path, regions_by_cluster: Mapping[str, tuple[pa.Tab
         extended = extended.append_column("seen", pa.array([at] * count, schema.field("seen").type))
         tables.append(extended.select(schema.names).cast(schema))
     table = pa.concat_tables(tables).unify_dictionaries().combine_chunks()
-    temporary = path.with_name(f".{path.name}")
-    with pa.OSFile(str(temporary), "wb") as file, pa.ipc.new_file(file, schema) as writer:
+    with atomic_write(path) as file, pa.ipc.new_file(file, schema) as writer:
         writer.write_table(table)
-    temporary.replace(path)
 
 
 def read_latest_regions(directory: Path | None, fallback: pa.Table) -> pa.Table:

@@ -3,13 +3,14 @@
 The sources' health: from the supervisor, who sees each run, else from the snapshot.
 """
 
-import os
 from collections.abc import Iterable
 from datetime import datetime
 from pathlib import Path
 
 import msgspec
 import pyarrow as pa
+
+from pipeline.files import atomic_write
 
 #: The file's name in the directory that the supervisor shares with the serving processes.
 STATUS_FILE = "supervisor.json"
@@ -108,9 +109,8 @@ _decoder = msgspec.json.Decoder(Status)
 
 def write_status(status: Status, path: Path) -> None:
     """Write *status* aside and rename it to *path*."""
-    aside = path.with_name(f".{path.name}.{os.getpid()}")
-    aside.write_bytes(msgspec.json.encode(status))
-    aside.replace(path)
+    with atomic_write(path) as file:
+        file.write(msgspec.json.encode(status))
 
 
 def read_status(path: Path | None) -> Status | None:

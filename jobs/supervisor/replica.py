@@ -4,7 +4,6 @@ Workers behave the same on a replica: they reload changed files and spool decisi
 they serve the last snapshot and decisions stay on disk.
 """
 
-import os
 import ssl
 import time
 from collections.abc import Callable
@@ -27,6 +26,7 @@ from jobs.server.api import replication
 from jobs.server.api.replication import REPLICATION_PREFIX
 from pipeline.clients.http import is_header_safe
 from pipeline.errors import BadInput, ColocationError, TemporaryError
+from pipeline.files import atomic_write
 
 _log = structlog.get_logger(__name__)
 
@@ -112,29 +112,25 @@ class Replica:
         of missing.
         """
         path = self._snapshot
-        temporary = path.with_name(f".{path.name}.{os.getpid()}.fetched")
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            with temporary.open("wb") as file:
-                for block in response.iter_bytes():
-                    file.write(block)
+            with atomic_write(path, sync=True) as file:
+                file.writelines(response.iter_bytes())
                 file.flush()
-                os.fsync(file.fileno())
-            if replication.sha256_path(temporary) != digest:
-                raise BadInput("the downloaded snapshot does not match its SHA-256 digest")
-            try:
-                snapshot_file.load_snapshot(temporary)
-            except BadInput as error:
-                self._rejected_snapshot = digest, str(error).replace(str(temporary), f"{self._url}snapshot")
-                if not path.exists():
-                    temporary.replace(path)
-                raise BadInput(self._rejected_snapshot[1]) from error
-            self._rejected_snapshot = None
-            temporary.replace(path)
+                temporary = Path(file.name)
+                if replication.sha256_path(temporary) != digest:
+                    raise BadInput("the downloaded snapshot does not match its SHA-256 digest")
+                try:
+                    snapshot_file.load_snapshot(temporary)
+                    self._rejected_snapshot = None
+                except BadInput as error:
+                    self._rejected_snapshot = digest, str(error).replace(str(temporary), f"{self._url}snapshot")
+                    if path.exists():
+                        raise BadInput(self._rejected_snapshot[1]) from error
         except OSError as error:
             raise BadInput(f"{path}: cannot be written: {error.strerror}") from error
-        finally:
-            temporary.unlink(missing_ok=True)
+        if self._rejected_snapshot is not None:
+            raise BadInput(self._rejected_snapshot[1])
 
     def _install_control(self, response: httpx.Response, digest: str) -> None:
         content = response.read()

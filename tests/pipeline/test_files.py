@@ -1,4 +1,4 @@
-"""Tests of reading files, pipes, devices and standard input."""
+"""Tests of atomic writes, and of reading files, pipes, devices and standard input."""
 
 import os
 import subprocess
@@ -142,3 +142,25 @@ def test_command_handles_closed_standard_streams(tmp_path: Path, arguments: str,
     assert done.returncode == code
     assert done.stderr.strip().endswith(last)
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize("sync", [False, True])
+def test_atomic_write_replaces_file_only_at_the_end(tmp_path: Path, sync: bool) -> None:
+    path = tmp_path / "f"
+    path.write_bytes(b"old")
+    with files.atomic_write(path, sync=sync) as file:
+        file.write(b"new")
+        file.flush()
+        assert path.read_bytes() == b"old"
+    assert path.read_bytes() == b"new"
+    assert list(tmp_path.iterdir()) == [path]
+
+
+def test_failed_atomic_write_keeps_old_file_and_cleans_up(tmp_path: Path) -> None:
+    path = tmp_path / "f"
+    path.write_bytes(b"old")
+    with pytest.raises(KeyError), files.atomic_write(path) as file:
+        file.write(b"partial")
+        raise KeyError
+    assert path.read_bytes() == b"old"
+    assert list(tmp_path.iterdir()) == [path]

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from pipeline.files import atomic_write
 from tools.recorder import activations, layout, machine, objects, openmetrics, truth
 from tools.recorder.functions import FUNCTIONS
 
@@ -79,14 +80,12 @@ def compact(value: object) -> str:
 
 def write_lines(path: Path, lines: Iterable[str]) -> None:
     """Compress *lines* to *path*, written aside and then renamed; no time or name is put into the file."""
-    aside = path.with_suffix(".part")
     with (
-        aside.open("wb") as raw,
+        atomic_write(path) as raw,
         gzip.GzipFile("", "wb", 9, raw, mtime=0) as packed,
         io.TextIOWrapper(packed, encoding="utf-8") as file,
     ):
         file.writelines(lines)
-    aside.replace(path)
 
 
 def write_json(path: Path, value: object) -> None:
