@@ -12,8 +12,8 @@ from pipeline.errors import BadInput
 
 _KILLED = """
 import os, pathlib, signal, sys
-from jobs import collect as pages
-with pages.directory(pathlib.Path(sys.argv[1]), "usage") as place:
+from jobs import collect
+with collect.page_directory(pathlib.Path(sys.argv[1]), "usage") as place:
     (place / "page.json").write_text("[]")
     os.kill(os.getpid(), signal.SIGKILL)
 """

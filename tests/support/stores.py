@@ -46,12 +46,12 @@ def put(
     table: str,
     *values: Mapping[str, object],
     at: datetime = NOON,
-    fields: bool = True,
+    complete: bool = True,
     refused: tuple[Rejection, ...] = (),
     watermark: datetime | None = None,
 ) -> IngestResult:
     """Ingest rows into a table for the cluster ``east``."""
-    batch = Batch(table, rows=rows(table, *values), complete=fields, rejected=refused, watermark=watermark)
+    batch = Batch(table, rows=rows(table, *values), complete=complete, rejected=refused, watermark=watermark)
     return ingest(store, "east", batch, collected=at, overlap=OVERLAP)
 
 

@@ -60,7 +60,7 @@ def _collect(path: Path, files: list[Path], barrier: "multiprocessing.synchroniz
         "started": NOON,
     }
     for minute in range(3):
-        put(store, "placements", pod | {"at": NOON + minutes(minute)}, whole=False)
+        put(store, "placements", pod | {"at": NOON + minutes(minute)}, complete=False)
 
 
 def test_concurrent_writers_lose_and_duplicate_nothing(tmp_path: Path) -> None:

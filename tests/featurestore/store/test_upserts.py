@@ -116,7 +116,7 @@ def test_empty_list_closes_every_node(store: Store) -> None:
 
 def test_incomplete_list_closes_no_node(store: Store) -> None:
     put(store, "nodes", NODE)
-    put(store, "nodes", NODE | {"node": "n2", "at": NOON + minutes(1)}, whole=False)
+    put(store, "nodes", NODE | {"node": "n2", "at": NOON + minutes(1)}, complete=False)
     assert [row[2] for row in node_history(store)] == [None, None]
     failed = Batch("nodes", rejected=(Rejection("nodes", "no answer"),))
     assert ingest(store, "east", failed, collected=NOON + minutes(2), overlap=OVERLAP) == IngestResult()
@@ -171,7 +171,7 @@ def test_malformed_pod_is_not_ended(store: Store) -> None:
 
 
 def test_older_list_does_not_end_newer_pod(store: Store) -> None:
-    put(store, "placements", POD | {"at": NOON + minutes(1)}, whole=False)
+    put(store, "placements", POD | {"at": NOON + minutes(1)}, complete=False)
     put(store, "placements", POD | {"uid": "p2"}, at=NOON)
     assert placement(store)["ended"] is None
 
@@ -211,7 +211,7 @@ def test_function_from_is_derived_from_lists(store: Store, seen: list[dict[str, 
 )
 def test_function_from_prefers_watch_timestamp(store: Store, seen: list[dict[str, Any]], since: float) -> None:
     for minute, observation in enumerate(seen):
-        put(store, "placements", POD | observation | {"at": NOON + minutes(minute)}, whole=False)
+        put(store, "placements", POD | observation | {"at": NOON + minutes(minute)}, complete=False)
     assert (placement(store)["function"], placement(store)["function_from"]) == ("f", NOON + minutes(since))
 
 

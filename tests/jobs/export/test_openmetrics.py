@@ -166,7 +166,7 @@ def test_partial_export_includes_earlier_counts(store: Store, tmp_path: Path) ->
 def test_empty_range_processes_no_days(store: Store, tmp_path: Path, since: int | None, until: int | None) -> None:
     days: list[int] = []
     begin, end = (None if entry is None else DAY + timedelta(days=entry) for entry in (since, until))
-    options = {"most": 10, "step": STEP, "since": begin, "until": end}
+    options = {"max_series": 10, "step": STEP, "since": begin, "until": end}
     assert export_openmetrics(store, tmp_path, **options, progress=lambda done, of: days.append(of)) == []  # type: ignore[arg-type]
     assert set(days) == {0}
 

@@ -40,7 +40,7 @@ def connect(url: str, **options) -> OpenWhiskClient:
     starts=st.lists(st.integers(0, 6), max_size=25),
     late=st.lists(st.tuples(st.integers(0, 12), st.integers(0, 6), st.integers(-3, 30)), max_size=8),
     page=st.integers(1, 7),
-    most=st.sampled_from([1, 2, 3, 200]),
+    max_limit=st.sampled_from([1, 2, 3, 200]),
     window=st.tuples(st.integers(0, 3), st.integers(3, 8)),
 )
 def test_pagination_loses_no_record_while_others_arrive(starts, late, page, max_limit, window):

@@ -120,17 +120,17 @@ class TestPlacements:
 
     def test_identifies_function_from_pod_name(self) -> None:
         name = "wskowdev-invoker-00-20-guest-videoprocessing"
-        [row] = self.collect(pod(name, "n1"), known=self.KNOWN)
+        [row] = self.collect(pod(name, "n1"), functions=self.KNOWN)
         assert (row["function"], row["named"]) == ("guest/video-processing", True)
-        [row] = self.collect(self.labelled(name, "video-processing"), known=self.KNOWN)
+        [row] = self.collect(self.labelled(name, "video-processing"), functions=self.KNOWN)
         assert (row["function"], row["named"]) == ("guest/video-processing", True)
 
     def test_labels_override_pod_name(self) -> None:
-        [row] = self.collect(self.labelled("w-invoker-00-20-guest-videoprocessing", "hello"), known=self.KNOWN)
+        [row] = self.collect(self.labelled("w-invoker-00-20-guest-videoprocessing", "hello"), functions=self.KNOWN)
         assert (row["function"], row["named"]) == ("guest/hello", False)
 
     def test_other_workloads_have_no_function(self) -> None:
-        [row] = self.collect(pod("web-5d9c7b6f4-x2x2x", "n1", namespace="shop"), known=self.KNOWN)
+        [row] = self.collect(pod("web-5d9c7b6f4-x2x2x", "n1", namespace="shop"), functions=self.KNOWN)
         assert (row["function"], row["named"], row["namespace"]) == (None, False, "shop")
 
     def test_requires_both_function_labels(self) -> None:
