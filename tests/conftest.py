@@ -1,4 +1,4 @@
-"""Shared fixtures; what needs files or programs from outside the checkout skips and says why."""
+"""Shared fixtures, and the split between the fast and the slow test suite."""
 
 import contextlib
 import functools
@@ -6,7 +6,7 @@ import inspect
 import os
 import shutil
 import uuid
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -14,12 +14,43 @@ from hypothesis import settings
 
 from featurestore.store import migrations
 
-# How long an example takes says how busy the machine is; and what CI tries is the same each time.
+# Deadlines would fail on a busy machine. CI always tries the same examples.
 settings.register_profile("steady", deadline=None, derandomize="CI" in os.environ)
 settings.load_profile("steady")
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 SHARED = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared"))
+
+#: Tests with one of these markers or fixtures, or in one of these directories, need more than Python and make.
+_SLOW_MARKERS = {"cluster", "prometheus", "spark", "wheel"}
+_SLOW_FIXTURES = {"shared", "real", "csi_baremetal"}
+_SLOW_DIRECTORIES = [REPOSITORY / "tests" / name for name in ("browser", "cluster", "spark")]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-skips", action="store_true", help="fail tests that would be skipped")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark every test that needs an external program or input as slow."""
+    for item in items:
+        if (
+            _SLOW_MARKERS.intersection(marker.name for marker in item.iter_markers())
+            or _SLOW_FIXTURES.intersection(getattr(item, "fixturenames", ()))
+            or any(item.path.is_relative_to(directory) for directory in _SLOW_DIRECTORIES)
+        ):
+            item.add_marker(pytest.mark.slow)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """With ``--no-skips``, report a skipped test as a failure."""
+    report = yield
+    if report.skipped and item.config.getoption("--no-skips") and isinstance(report.longrepr, tuple):
+        report.outcome = "failed"
+        report.longrepr = f"--no-skips: {report.longrepr[2]}"
+    return report
 
 
 @pytest.fixture(scope="session")
@@ -29,50 +60,49 @@ def repository() -> Path:
 
 
 @pytest.fixture(scope="session")
-def real() -> Path:
-    """The directory of real inputs, which is not part of the repository."""
-    directory = SHARED / "data" / "real"
-    if not directory.is_dir():
-        pytest.skip(f"real inputs are not at {directory} (set COLOCATION_SHARED)")
-    return directory
+def shared() -> Path:
+    """The directory of test inputs that are not part of the repository."""
+    if not SHARED.is_dir():
+        pytest.skip(f"no external test inputs at {SHARED}; set COLOCATION_SHARED")
+    return SHARED
 
 
 @pytest.fixture(scope="session")
-def csi_baremetal() -> Path:
-    """The directory of samples of the storage driver's objects, which is not part of the repository."""
-    directory = SHARED / "data" / "csi-baremetal"
-    if not directory.is_dir():
-        pytest.skip(f"samples of the storage driver are not at {directory} (set COLOCATION_SHARED)")
-    return directory
+def real(shared: Path) -> Path:
+    """The directory of objects and metrics from real clusters."""
+    return shared / "data" / "real"
+
+
+@pytest.fixture(scope="session")
+def csi_baremetal(shared: Path) -> Path:
+    """The directory of sample objects of the csi-baremetal storage driver."""
+    return shared / "data" / "csi-baremetal"
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _new_stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """A new store is a copy of the first one that the product makes: hundreds of tests begin with one.
+def _copy_new_stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Create new stores by copying a template, which is much faster than running the migrations each time."""
+    template = tmp_path_factory.mktemp("store") / "new.duckdb"
+    create_store = migrations.create_store
 
-    Tests of how it is made ask for `made_anew`.
-    """
-    made = tmp_path_factory.mktemp("store") / "new.duckdb"
-    create = migrations.create_store
-
-    @functools.wraps(create)
-    def copied(path: Path) -> None:
-        if not made.exists():
-            create(made)
+    @functools.wraps(create_store)
+    def copy_template(path: Path) -> None:
+        if not template.exists():
+            create_store(template)
         if path.parent.is_dir() and os.access(path.parent, os.W_OK) and not path.exists():
-            shutil.copyfile(made, aside := path.with_name(f".{path.name}.{uuid.uuid4()}"))
+            shutil.copyfile(template, temporary := path.with_name(f".{path.name}.{uuid.uuid4()}"))
             with contextlib.suppress(FileExistsError):
-                os.link(aside, path)
-            aside.unlink()
+                os.link(temporary, path)
+            temporary.unlink()
         else:
-            create(path)
+            create_store(path)
 
-    migrations.create_store = copied
+    migrations.create_store = copy_template
     yield
-    migrations.create_store = create
+    migrations.create_store = create_store
 
 
 @pytest.fixture
-def made_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    """New stores are made by the product, each."""
+def real_store_creation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Create new stores by running the migrations, instead of copying the template."""
     monkeypatch.setattr(migrations, "create_store", inspect.unwrap(migrations.create_store))

@@ -53,7 +53,7 @@ SHORT = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 SETTINGS = {
     "spark.executor.memory": "3g",
     "spark.driver.memory": "2g",
-    "spark.shuffle.compress": "false",  # on one machine; as docs/spark.md has it
+    "spark.shuffle.compress": "false",  # on one machine; as docs/how-to/spark.md has it
     "spark.driver.host": "127.0.0.1",
     "spark.driver.extraJavaOptions": SHORT,
     # A heap that begins small is searched as a whole each time that it grows.

@@ -47,7 +47,7 @@ def simulate(
     The first part of the window is learned from, the second is replayed, by slowdowns learned from it alone or by a
     given truth. Latencies are multiples of what a run takes alone on its best hardware; slowed is the share of runs
     that took more than half as long again. Pods that never got a node are pending, those that waited for one delayed;
-    runs that no pod was there for are unserved, and not in the mean. docs/operating.md says what each policy knows.
+    runs that no pod was there for are unserved, and not in the mean. docs/how-to/simulate.md says what each policy knows.
     """
     from jobs.simulation import run
 

@@ -128,4 +128,4 @@ def test_provisioning_names_a_source_and_a_directory_of_dashboards() -> None:
     assert (source["type"], source["access"]) == ("prometheus", "proxy")
     [provider] = yaml.safe_load((provisioning / "dashboards" / "colocation.yaml").read_text())["providers"]
     assert (provider["type"], provider["allowUiUpdates"]) == ("file", False)
-    assert provider["options"]["path"] in (DIRECTORY.parents[2] / "docs" / "dashboards.md").read_text()
+    assert provider["options"]["path"] in (DIRECTORY.parents[2] / "docs/how-to/dashboards.md").read_text()

@@ -57,7 +57,7 @@ def test_a_job_of_the_readme_is_planned_submitted_and_released(api: KubeApi) -> 
         tagged = node(name)
         tagged["metadata"]["labels"]["streams.ibm.com/hostpool"] = "ib"
         api.put(NODES, tagged)
-    Path("job.yaml").write_text(example("README.md", "job: ex"))
+    Path("job.yaml").write_text(example("docs/how-to/host-constraints.md", "job: ex"))
     before = api.all(NODES)
     planned, submitted = documented("hosts apply")
     run(planned)
@@ -79,7 +79,7 @@ def test_a_job_of_the_readme_is_planned_submitted_and_released(api: KubeApi) -> 
 
 def test_regions_of_the_documentation_are_applied_shown_reset_and_drained(api: KubeApi) -> None:
     """Region 1 is made operator-driven, as the example says; the operator is reached by its URL."""
-    document = yaml.safe_load(example("docs/consistent-regions.md", "apiVersion: streams.ibm.com/v1"))
+    document = yaml.safe_load(example("docs/how-to/consistent-regions.md", "apiVersion: streams.ibm.com/v1"))
     regions = document["spec"]["consistentRegions"]
     driven = {
         "regionIndex": 1,

@@ -30,7 +30,7 @@ RUN = {
     *("export openmetrics", "export parquet", "hpa place", "hpa apply", "disks plan"),
 }
 #: What stands for the reader's own names.
-OWN = {"JOB": "ex", "REGION": "0", "A": "guest/alpha", "B": "guest/beta", "DIR": "state"}
+OWN = {"JOB": "ex", "REGION": "0", "A": "guest/alpha", "B": "guest/beta", "DIR": "state", "shop/journal": "guest/alpha", "media/transcode": "guest/beta"}
 WEB = """
 apiVersion: apps/v1
 kind: StatefulSet
@@ -74,7 +74,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Town]:
             (home / name).write_text(json.dumps(listed))
         (home / "deploy").symlink_to(ROOT / "deploy")
         (home / "pod.yaml").symlink_to(ROOT / "deploy" / "samples" / "pod.yaml")
-        [intents] = INTENTS.findall((ROOT / "README.md").read_text(encoding="utf-8"))
+        [intents] = INTENTS.findall((ROOT / "docs/how-to/hardware-intents.md").read_text(encoding="utf-8"))
         (home / "intents.yaml").write_text(intents.replace("kind: StatefulSet", "kind: Deployment"))
         (home / "state").mkdir()
         objects = [capacity("ac-d1", "HDD", 100), *storage_classes()]

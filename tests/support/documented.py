@@ -9,10 +9,10 @@ import typer
 
 from jobs.cli.help import commands
 from jobs.cli.main import app
+from tools.docgen.__main__ import PAGES as GENERATED
 
 ROOT = Path(__file__).resolve().parents[2]
-GENERATED = {"commands.md", "http.md", "metrics.md"}
-PAGES = [ROOT / "README.md", *sorted(each for each in (ROOT / "docs").glob("*.md") if each.name not in GENERATED)]
+PAGES = [ROOT / "README.md", *sorted(each for each in (ROOT / "docs").rglob("*.md") if each.name not in GENERATED)]
 COMMANDS = dict(commands(typer.main.get_command(app)))
 #: Options of the root, before a command.
 ROOT_OPTIONS = {"-v", "--verbose"}

@@ -60,7 +60,7 @@ def open_session(master: str) -> Iterator[Any]:
         from pyspark.errors import PySparkException
         from pyspark.sql import SparkSession
     except ImportError:
-        raise BadInput("--engine spark: pyspark is not installed; see docs/spark.md") from None
+        raise BadInput("--engine spark: pyspark is not installed; see docs/how-to/spark.md") from None
     _check_java()
     _check_master(master)
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)

@@ -20,7 +20,7 @@ from pipeline.errors import BadInput, CorruptFileError, PermanentError, Temporar
 from tests.support.full_disk import limit_file_size
 from tests.support.stores import select
 
-pytestmark = pytest.mark.usefixtures("made_anew")
+pytestmark = pytest.mark.usefixtures("real_store_creation")
 
 _HOLD = """
 import sys, time, duckdb

@@ -128,5 +128,5 @@ def test_without_any_history(tmp_path: Path, capsys: pytest.CaptureFixture[str])
 
 
 def test_what_each_policy_knows_is_documented() -> None:
-    text = (Path(__file__).parents[3] / "docs" / "operating.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/how-to/simulate.md").read_text()
     assert [name for name in POLICIES if f"\n| `{name}` |" not in text] == []

@@ -22,7 +22,7 @@ UNITLESS = re.compile(r"_(drift|distance|pairs|nodes|drives|overlaps|activations
 
 
 def test_the_page_in_docs_is_what_the_code_says(repository: Path) -> None:
-    assert (repository / "docs" / "metrics.md").read_text(encoding="utf-8") == docgen_metrics.markdown()
+    assert (repository / "docs/reference/metrics.md").read_text(encoding="utf-8") == docgen_metrics.markdown()
 
 
 def test_every_family_of_a_page_is_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,19 @@
+"""``python -m tools.docgen``: regenerate the reference pages in ``docs/reference`` from the code."""
+
+from pathlib import Path
+
+from tools.docgen import commands, http_api, metrics, region_transitions, settings
+
+DIRECTORY = Path(__file__).resolve().parents[2] / "docs" / "reference"
+#: Function that renders each page, by file name.
+PAGES = {
+    "commands.md": commands.markdown,
+    "http.md": http_api.markdown,
+    "metrics.md": metrics.markdown,
+    "region-transitions.md": region_transitions.markdown,
+    "settings.md": settings.markdown,
+}
+
+if __name__ == "__main__":
+    for name, render in PAGES.items():
+        (DIRECTORY / name).write_text(render(), encoding="utf-8")
