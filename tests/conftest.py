@@ -23,7 +23,7 @@ SHARED = Path(os.environ.get("COLOCATION_SHARED", REPOSITORY.parent / "shared"))
 
 #: Tests with one of these markers or fixtures, or in one of these directories, need more than Python and make.
 _SLOW_MARKERS = {"cluster", "prometheus", "spark", "wheel"}
-_SLOW_FIXTURES = {"shared", "real", "csi_baremetal"}
+_SLOW_FIXTURES = {"external_inputs"}
 _SLOW_DIRECTORIES = [REPOSITORY / "tests" / name for name in ("browser", "cluster", "spark")]
 
 
@@ -60,7 +60,7 @@ def repository() -> Path:
 
 
 @pytest.fixture(scope="session")
-def shared() -> Path:
+def external_inputs() -> Path:
     """The directory of test inputs that are not part of the repository."""
     if not SHARED.is_dir():
         pytest.skip(f"no external test inputs at {SHARED}; set COLOCATION_SHARED")
@@ -68,15 +68,15 @@ def shared() -> Path:
 
 
 @pytest.fixture(scope="session")
-def real(shared: Path) -> Path:
+def real(external_inputs: Path) -> Path:
     """The directory of objects and metrics from real clusters."""
-    return shared / "data" / "real"
+    return external_inputs / "data" / "real"
 
 
 @pytest.fixture(scope="session")
-def csi_baremetal(shared: Path) -> Path:
+def csi_baremetal(external_inputs: Path) -> Path:
     """The directory of sample objects of the csi-baremetal storage driver."""
-    return shared / "data" / "csi-baremetal"
+    return external_inputs / "data" / "csi-baremetal"
 
 
 @pytest.fixture(scope="session", autouse=True)

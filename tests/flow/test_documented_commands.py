@@ -30,7 +30,15 @@ RUN = {
     *("export openmetrics", "export parquet", "hpa place", "hpa apply", "disks plan"),
 }
 #: What stands for the reader's own names.
-OWN = {"JOB": "ex", "REGION": "0", "A": "guest/alpha", "B": "guest/beta", "DIR": "state", "shop/journal": "guest/alpha", "media/transcode": "guest/beta"}
+OWN = {
+    "JOB": "ex",
+    "REGION": "0",
+    "A": "guest/alpha",
+    "B": "guest/beta",
+    "DIR": "state",
+    "shop/journal": "guest/alpha",
+    "media/transcode": "guest/beta",
+}
 WEB = """
 apiVersion: apps/v1
 kind: StatefulSet

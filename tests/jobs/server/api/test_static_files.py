@@ -79,7 +79,7 @@ def test_ui_has_no_external_references_or_html_injection() -> None:
 
 
 def test_documentation_pictures_are_used_and_small(repository: Path) -> None:
-    texts = [repository / "README.md", *(repository / "docs").glob("*.md")]
+    texts = [repository / "README.md", *(repository / "docs").rglob("*.md")]
     referenced = {name for text in texts for name in re.findall(r"\bpictures/([\w.-]+)", text.read_text())}
     sizes = {item.name: item.stat().st_size for item in (repository / "docs" / "pictures").iterdir()}
     assert referenced == set(sizes)
