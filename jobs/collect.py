@@ -26,52 +26,6 @@ from jobs.runtime import tracing
 from pipeline.errors import BadInput, ColocationError, SourceError
 from pipeline.records import Batch, Window
 
-_PAGE_DIRECTORY_PREFIX = "pages-"
-_LOCK_FILE = "lock"
-
-
-def prepare_spool(spool: Path) -> None:
-    """Create the spool directory and delete page directories left by crashed processes.
-
-    Raises:
-        BadInput: If the directory cannot be created.
-    """
-    try:
-        spool.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
-    for leftover in spool.glob(f"{_PAGE_DIRECTORY_PREFIX}*"):
-        try:
-            with (leftover / _LOCK_FILE).open("w") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(leftover, ignore_errors=True)
-        except OSError:  # still in use, or already deleted
-            continue
-
-
-@contextmanager
-def page_directory(spool: Path, name: str) -> Iterator[Path]:
-    """Yield a locked temporary directory for downloaded pages. After a crash, `prepare_spool` deletes it.
-
-    Raises:
-        BadInput: If the directory cannot be created.
-    """
-    try:
-        directory = Path(tempfile.mkdtemp(prefix=f".{name}-", dir=spool))
-        lock = (directory / _LOCK_FILE).open("w")
-        fcntl.flock(lock, fcntl.LOCK_EX)  # released by the kernel when this process exits
-        directory = directory.rename(
-            spool / f"{_PAGE_DIRECTORY_PREFIX}{directory.name[1:]}"
-        )  # clean-up sees it only once it is locked
-    except OSError as error:
-        raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
-    with lock:
-        try:
-            yield directory
-        finally:
-            shutil.rmtree(directory, ignore_errors=True)
-
-
 _log = structlog.get_logger(__name__)
 
 #: Sources mostly wait for remote servers, so several are collected in parallel.
@@ -303,3 +257,49 @@ def _windows_to_collect(
 def utc_now() -> datetime:
     """Return the current time in UTC."""
     return datetime.now(UTC)
+
+
+_PAGE_DIRECTORY_PREFIX = "pages-"
+_LOCK_FILE = "lock"
+
+
+def prepare_spool(spool: Path) -> None:
+    """Create the spool directory and delete page directories left by crashed processes.
+
+    Raises:
+        BadInput: If the directory cannot be created.
+    """
+    try:
+        spool.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
+    for leftover in spool.glob(f"{_PAGE_DIRECTORY_PREFIX}*"):
+        try:
+            with (leftover / _LOCK_FILE).open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                shutil.rmtree(leftover, ignore_errors=True)
+        except OSError:  # still in use, or already deleted
+            continue
+
+
+@contextmanager
+def page_directory(spool: Path, name: str) -> Iterator[Path]:
+    """Yield a locked temporary directory for downloaded pages. After a crash, `prepare_spool` deletes it.
+
+    Raises:
+        BadInput: If the directory cannot be created.
+    """
+    try:
+        directory = Path(tempfile.mkdtemp(prefix=f".{name}-", dir=spool))
+        lock = (directory / _LOCK_FILE).open("w")
+        fcntl.flock(lock, fcntl.LOCK_EX)  # released by the kernel when this process exits
+        directory = directory.rename(
+            spool / f"{_PAGE_DIRECTORY_PREFIX}{directory.name[1:]}"
+        )  # clean-up sees it only once it is locked
+    except OSError as error:
+        raise BadInput(f"store.spool: {spool}: {error.strerror}") from None
+    with lock:
+        try:
+            yield directory
+        finally:
+            shutil.rmtree(directory, ignore_errors=True)

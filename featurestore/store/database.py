@@ -23,46 +23,6 @@ from featurestore.store import migrations
 from pipeline.errors import BadInput, ColocationError, CorruptFileError, PermanentError, TemporaryError
 from pipeline.retry import retry_while_locked
 
-# The main header and the two alternating database headers.
-_HEADER_BYTES: Final = 3 * 4096
-
-
-class FileHeaders:
-    """Context manager that detects whether another process commits while this one opens a DuckDB file.
-
-    DuckDB 2.0.1 reads the headers before it takes the file lock. If another process commits in between, DuckDB
-    continues from the old state, which loses that commit and reads freed blocks. Every checkpoint changes the
-    headers, so comparing them detects the race.
-
-    Leaving the block closes the file, which releases any lock that this process has on it.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    def __enter__(self) -> Self:
-        try:
-            self._file = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        except OSError:  # DuckDB will report a clearer error
-            self._file = -1
-        self._before = self._read()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._file >= 0:
-            os.close(self._file)
-
-    def changed(self) -> bool:
-        """Return whether the headers have changed since the block was entered."""
-        return self._read() != self._before
-
-    def _read(self) -> bytes:
-        try:
-            return os.pread(self._file, _HEADER_BYTES, 0)
-        except OSError:  # the file is not open, or is a directory
-            return b""
-
-
 T = TypeVar("T")
 
 #: Transactions that lock the file for longer than this are logged.
@@ -191,6 +151,46 @@ class _StagingPool:
 
 
 _staging_pool = _StagingPool()
+
+
+# The main header and the two alternating database headers.
+_HEADER_BYTES: Final = 3 * 4096
+
+
+class FileHeaders:
+    """Context manager that detects whether another process commits while this one opens a DuckDB file.
+
+    DuckDB 2.0.1 reads the headers before it takes the file lock. If another process commits in between, DuckDB
+    continues from the old state, which loses that commit and reads freed blocks. Every checkpoint changes the
+    headers, so comparing them detects the race.
+
+    Leaving the block closes the file, which releases any lock that this process has on it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __enter__(self) -> Self:
+        try:
+            self._file = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        except OSError:  # DuckDB will report a clearer error
+            self._file = -1
+        self._before = self._read()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._file >= 0:
+            os.close(self._file)
+
+    def changed(self) -> bool:
+        """Return whether the headers have changed since the block was entered."""
+        return self._read() != self._before
+
+    def _read(self) -> bytes:
+        try:
+            return os.pread(self._file, _HEADER_BYTES, 0)
+        except OSError:  # the file is not open, or is a directory
+            return b""
 
 
 class _MigrationRequired(Exception):

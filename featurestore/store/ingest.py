@@ -31,83 +31,6 @@ from featurestore.store.database import (
 )
 from pipeline.records import Batch
 
-#: Approximate number of stored activations that one transaction scans, and the rows sampled per slice to find the
-#: slice boundaries. Scanning a long history at once would lock the file for too long.
-RECONCILE_SLICE_ROWS, _SAMPLES_PER_SLICE = 4_000_000, 8
-_ALL_TIME = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
-_IN_SLICE = 'a.cluster = $cluster AND a."start" >= $since AND a."start" < $until'
-
-#: Columns that say where an activation ran. OpenWhisk's records do not include them.
-_PLACEMENT_COLUMNS = ("node", "pod", "node_type")
-_ADDS_PLACEMENT = " OR ".join(f"a.{name} IS NULL AND s.{name} IS NOT NULL" for name in _PLACEMENT_COLUMNS)
-_COMPARED_COLUMNS = ("start", "end", "function", "status_code", *_PLACEMENT_COLUMNS)
-
-_SET_PLACEMENT = ", ".join(f"{name} = coalesce(a.{name}, s.{name})" for name in _PLACEMENT_COLUMNS)
-
-_FILL_PLACEMENTS = f"""
-UPDATE activations AS a SET collected = $collected, {_SET_PLACEMENT} FROM staged AS s
-WHERE {_IN_SLICE} AND a.activation_id = s.activation_id AND s.verdict IS NULL AND ({_ADDS_PLACEMENT})
-"""
-
-# A missing placement in the file is not a conflict.
-_CONFLICT_CONDITION = " OR ".join(
-    f'a."{name}" IS DISTINCT FROM '
-    + (f'coalesce(s."{name}", a."{name}")' if name in _PLACEMENT_COLUMNS else f's."{name}"')
-    for name in _COMPARED_COLUMNS
-)
-_FIND_CONFLICTS = f"""
-CREATE OR REPLACE TEMP TABLE conflicts AS SELECT s.rowid AS place, a."start" IS DISTINCT FROM s."start" AS moved
-FROM staged AS s JOIN activations AS a ON a.activation_id = s.activation_id
-WHERE {_IN_SLICE} AND s.verdict IS NULL AND ({_CONFLICT_CONDITION})
-"""
-
-
-def reconcile_import(store: Store, staged: DuckDBPyConnection, cluster: str, collected: datetime) -> tuple[int, int]:
-    """Reconcile the activations in the ``staged`` table with stored activations that have the same ID.
-
-    Missing nodes, pods and node types are filled in from the import. Conflicting values never overwrite stored ones.
-    Staged rows that are stored with another start time are dropped, so that they are not inserted twice.
-
-    Returns:
-        The number of stored activations that were updated, and the number of conflicts.
-    """
-    updated = conflicts = 0
-    for number, span in enumerate(
-        pairwise([_ALL_TIME[0], *store.read(partial(_slice_boundaries, cluster=cluster)), _ALL_TIME[1]])
-    ):
-        time.sleep(YIELD_DELAY_S if number else 0.0)
-        filled, conflicting = store.write(
-            partial(_reconcile_slice, cluster=cluster, collected=collected, span=span), staged
-        )
-        updated, conflicts = updated + filled, conflicts + conflicting
-    return updated, conflicts
-
-
-def _slice_boundaries(con: DuckDBPyConnection, cluster: str) -> list[datetime]:
-    """Return ascending start times that split the stored activations into slices of similar size."""
-    every = max(RECONCILE_SLICE_ROWS // _SAMPLES_PER_SLICE, 1)
-    [[last]] = con.execute("SELECT coalesce(max(rowid), 0) FROM activations").fetchall()
-    rows = ", ".join(map(str, range(0, last + 1, every)))  # an explicit list avoids a full scan
-    query = f'SELECT "start" FROM activations WHERE cluster = ? AND rowid IN ({rows}) ORDER BY 1'
-    starts = con.execute(query, [cluster]).fetchall()
-    return [start for (start,) in starts[:: RECONCILE_SLICE_ROWS // every][1:]]
-
-
-def _reconcile_slice(
-    con: DuckDBPyConnection, cluster: str, collected: datetime, span: tuple[datetime, datetime]
-) -> tuple[int, int]:
-    values = {"cluster": cluster, "since": span[0], "until": span[1]}
-    # Usually no activation is stored yet, which a cheap check of the IDs shows.
-    any_stored = f"SELECT 1 FROM activations AS a SEMI JOIN staged USING (activation_id) WHERE {_IN_SLICE} LIMIT 1"
-    if not con.execute(any_stored, values).fetchall():
-        return 0, 0
-    filled = execute_counting(con, _FILL_PLACEMENTS, values | {"collected": collected})
-    con.execute(_FIND_CONFLICTS, values)
-    con.execute("DELETE FROM staged USING conflicts WHERE staged.rowid = conflicts.place AND conflicts.moved")
-    [[conflicts]] = con.execute("SELECT count(DISTINCT place) FROM conflicts").fetchall()
-    return filled, int(conflicts)
-
-
 _log = structlog.get_logger(__name__)
 
 #: Source name of data imported from files.
@@ -317,3 +240,80 @@ def _deduplicate(con: DuckDBPyConnection) -> int:
         " WHERE staged.activation_id = duplicated.activation_id AND staged.rowid <> last_row AND verdict IS NULL"
     ).fetchall()
     return int(removed)
+
+
+#: Approximate number of stored activations that one transaction scans, and the rows sampled per slice to find the
+#: slice boundaries. Scanning a long history at once would lock the file for too long.
+RECONCILE_SLICE_ROWS, _SAMPLES_PER_SLICE = 4_000_000, 8
+_ALL_TIME = (datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC))
+_IN_SLICE = 'a.cluster = $cluster AND a."start" >= $since AND a."start" < $until'
+
+#: Columns that say where an activation ran. OpenWhisk's records do not include them.
+_PLACEMENT_COLUMNS = ("node", "pod", "node_type")
+_ADDS_PLACEMENT = " OR ".join(f"a.{name} IS NULL AND s.{name} IS NOT NULL" for name in _PLACEMENT_COLUMNS)
+_COMPARED_COLUMNS = ("start", "end", "function", "status_code", *_PLACEMENT_COLUMNS)
+
+_SET_PLACEMENT = ", ".join(f"{name} = coalesce(a.{name}, s.{name})" for name in _PLACEMENT_COLUMNS)
+
+_FILL_PLACEMENTS = f"""
+UPDATE activations AS a SET collected = $collected, {_SET_PLACEMENT} FROM staged AS s
+WHERE {_IN_SLICE} AND a.activation_id = s.activation_id AND s.verdict IS NULL AND ({_ADDS_PLACEMENT})
+"""
+
+# A missing placement in the file is not a conflict.
+_CONFLICT_CONDITION = " OR ".join(
+    f'a."{name}" IS DISTINCT FROM '
+    + (f'coalesce(s."{name}", a."{name}")' if name in _PLACEMENT_COLUMNS else f's."{name}"')
+    for name in _COMPARED_COLUMNS
+)
+_FIND_CONFLICTS = f"""
+CREATE OR REPLACE TEMP TABLE conflicts AS SELECT s.rowid AS place, a."start" IS DISTINCT FROM s."start" AS moved
+FROM staged AS s JOIN activations AS a ON a.activation_id = s.activation_id
+WHERE {_IN_SLICE} AND s.verdict IS NULL AND ({_CONFLICT_CONDITION})
+"""
+
+
+def reconcile_import(store: Store, staged: DuckDBPyConnection, cluster: str, collected: datetime) -> tuple[int, int]:
+    """Reconcile the activations in the ``staged`` table with stored activations that have the same ID.
+
+    Missing nodes, pods and node types are filled in from the import. Conflicting values never overwrite stored ones.
+    Staged rows that are stored with another start time are dropped, so that they are not inserted twice.
+
+    Returns:
+        The number of stored activations that were updated, and the number of conflicts.
+    """
+    updated = conflicts = 0
+    for number, span in enumerate(
+        pairwise([_ALL_TIME[0], *store.read(partial(_slice_boundaries, cluster=cluster)), _ALL_TIME[1]])
+    ):
+        time.sleep(YIELD_DELAY_S if number else 0.0)
+        filled, conflicting = store.write(
+            partial(_reconcile_slice, cluster=cluster, collected=collected, span=span), staged
+        )
+        updated, conflicts = updated + filled, conflicts + conflicting
+    return updated, conflicts
+
+
+def _slice_boundaries(con: DuckDBPyConnection, cluster: str) -> list[datetime]:
+    """Return ascending start times that split the stored activations into slices of similar size."""
+    every = max(RECONCILE_SLICE_ROWS // _SAMPLES_PER_SLICE, 1)
+    [[last]] = con.execute("SELECT coalesce(max(rowid), 0) FROM activations").fetchall()
+    rows = ", ".join(map(str, range(0, last + 1, every)))  # an explicit list avoids a full scan
+    query = f'SELECT "start" FROM activations WHERE cluster = ? AND rowid IN ({rows}) ORDER BY 1'
+    starts = con.execute(query, [cluster]).fetchall()
+    return [start for (start,) in starts[:: RECONCILE_SLICE_ROWS // every][1:]]
+
+
+def _reconcile_slice(
+    con: DuckDBPyConnection, cluster: str, collected: datetime, span: tuple[datetime, datetime]
+) -> tuple[int, int]:
+    values = {"cluster": cluster, "since": span[0], "until": span[1]}
+    # Usually no activation is stored yet, which a cheap check of the IDs shows.
+    any_stored = f"SELECT 1 FROM activations AS a SEMI JOIN staged USING (activation_id) WHERE {_IN_SLICE} LIMIT 1"
+    if not con.execute(any_stored, values).fetchall():
+        return 0, 0
+    filled = execute_counting(con, _FILL_PLACEMENTS, values | {"collected": collected})
+    con.execute(_FIND_CONFLICTS, values)
+    con.execute("DELETE FROM staged USING conflicts WHERE staged.rowid = conflicts.place AND conflicts.moved")
+    [[conflicts]] = con.execute("SELECT count(DISTINCT place) FROM conflicts").fetchall()
+    return filled, int(conflicts)

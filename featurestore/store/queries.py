@@ -1,4 +1,4 @@
-"""Queries and maintenance statements: history, watermarks, job runs, retention, purging and disk objects.
+"""Queries and maintenance statements: history, watermarks, job runs, retention and purging.
 
 Results are copied to Arrow tables with ``timestamp[us, UTC]`` columns, so they remain valid after the file is closed.
 """
@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.store.database import StagedBatch, Store, execute_counting
+from featurestore.store.database import Store, execute_counting
 
 _FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
 
@@ -295,43 +295,6 @@ def _list_cluster_tables(con: DuckDBPyConnection) -> list[str]:
 
 def _select_clusters(table: str) -> str:
     return f"SELECT cluster FROM {table}"
-
-
-DISK_KEYS = "kind, namespace, name"
-
-
-def merge_disks(con: DuckDBPyConnection, listed: StagedBatch) -> int:
-    """Replace a cluster's disk objects with the staged list, and return the number of changes.
-
-    Objects that could not be parsed are kept. A list that is older than the stored data changes nothing.
-    """
-    values: dict[str, object] = {"cluster": listed.cluster, "at": listed.at}
-    [[newer]] = con.execute("SELECT count(*) FROM disks WHERE cluster = $cluster AND seen > $at", values).fetchall()
-    if newer:
-        return 0
-    rows = execute_counting(
-        con,
-        """
-        DELETE FROM disks WHERE cluster = $cluster AND NOT EXISTS (
-            FROM listed AS l WHERE l.kind = disks.kind AND l.namespace = disks.namespace AND l.name = disks.name
-                AND l.document = disks.document
-        ) AND NOT EXISTS (FROM unparsed AS s WHERE s.namespace = disks.namespace AND s.name = disks.name)
-        """,
-        {"cluster": listed.cluster},
-    )
-    rows = max(
-        rows,
-        execute_counting(
-            con,
-            f"""
-            INSERT INTO disks SELECT $cluster, {DISK_KEYS}, $at, document FROM listed
-            ANTI JOIN (SELECT {DISK_KEYS} FROM disks WHERE cluster = $cluster) AS stored USING ({DISK_KEYS})
-            """,
-            values,
-        ),
-    )
-    con.execute("UPDATE disks SET seen = $at WHERE cluster = $cluster", values)
-    return rows
 
 
 def has_drives(con: DuckDBPyConnection, cluster: str) -> bool:

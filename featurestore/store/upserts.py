@@ -1,4 +1,4 @@
-"""Idempotent merges of staged nodes, placements, workflows, profiles and usage samples into their tables.
+"""Idempotent merges of staged nodes, placements, workflows, profiles, disks and usage samples.
 
 `stage_batch` creates the two temporary tables that the merges read. ``listed`` contains the batch's rows with unique
 keys. ``unparsed`` names the objects that were in the list but could not be parsed, and so must not be treated as
@@ -12,7 +12,7 @@ from datetime import datetime
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
-from featurestore.store import queries, regions
+from featurestore.store import regions
 from featurestore.store.database import Merge, StagedBatch, execute_counting
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
@@ -26,58 +26,7 @@ SAMPLE_ORDER = '"at", place'
 SAMPLE_KEYS = 'scope, namespace, name, metric, "at"'
 
 
-@dataclass(frozen=True, slots=True)
-class SampleRange:
-    """An inclusive range of row IDs in ``listed``, and the inclusive time range of those rows."""
-
-    first: int
-    last: int
-    since: datetime
-    until: datetime
-
-
-def split_samples(con: DuckDBPyConnection) -> Iterator[SampleRange]:
-    """Split the staged samples into ranges that fit in one transaction each."""
-    ranges = con.execute(
-        """
-        SELECT min(rowid), max(rowid), min("at"), max("at") FROM listed
-        GROUP BY rowid // ? ORDER BY 1
-        """,
-        [SAMPLES_PER_TRANSACTION],
-    ).fetchall()
-    return (SampleRange(*row) for row in ranges)
-
-
-def merge_samples(con: DuckDBPyConnection, cluster: str, part: SampleRange) -> int:
-    """Insert or update a range of staged samples, and return the number of changes."""
-    rows = {"first": part.first, "last": part.last}
-    con.execute(
-        """
-        CREATE OR REPLACE TEMP TABLE stored AS
-        SELECT u.rowid AS place, part.rowid AS row, part.value AS value,
-            u.value IS DISTINCT FROM part.value AS differs
-        FROM usage AS u, listed AS part
-        WHERE u.cluster = $cluster AND u."at" BETWEEN $since AND $until AND part.rowid BETWEEN $first AND $last
-            AND u."at" = part."at" AND u.scope = part.scope AND u.metric = part.metric
-            AND u.name = part.name AND u.namespace = part.namespace
-        """,
-        {"cluster": cluster, "since": part.since, "until": part.until, **rows},
-    )
-    [[updated]] = con.execute("SELECT count(*) FROM stored WHERE differs").fetchall()
-    if updated:
-        con.execute(
-            "UPDATE usage SET value = stored.value FROM stored WHERE stored.differs AND usage.rowid = stored.place"
-        )
-    return int(updated) + execute_counting(
-        con,
-        """
-        INSERT INTO usage
-        SELECT $cluster, scope, namespace, name, metric, "at", value FROM listed
-        WHERE rowid BETWEEN $first AND $last AND rowid NOT IN (SELECT row FROM stored)
-        """,
-        {"cluster": cluster, **rows},
-    )
-
+_DISK_KEYS = "kind, namespace, name"
 
 #: Key columns of each table.
 _KEYS: Mapping[str, str] = {
@@ -87,7 +36,7 @@ _KEYS: Mapping[str, str] = {
     "workflows": "namespace, workflow",
     "regions": regions.REGION_KEYS,
     "profiles": "function, node_type",
-    "disks": queries.DISK_KEYS,
+    "disks": _DISK_KEYS,
 }
 
 
@@ -348,6 +297,40 @@ def merge_profiles(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     )
 
 
+def merge_disks(con: DuckDBPyConnection, listed: StagedBatch) -> int:
+    """Replace a cluster's disk objects with the staged list, and return the number of changes.
+
+    Objects that could not be parsed are kept. A list that is older than the stored data changes nothing.
+    """
+    values: dict[str, object] = {"cluster": listed.cluster, "at": listed.at}
+    [[newer]] = con.execute("SELECT count(*) FROM disks WHERE cluster = $cluster AND seen > $at", values).fetchall()
+    if newer:
+        return 0
+    rows = execute_counting(
+        con,
+        """
+        DELETE FROM disks WHERE cluster = $cluster AND NOT EXISTS (
+            FROM listed AS l WHERE l.kind = disks.kind AND l.namespace = disks.namespace AND l.name = disks.name
+                AND l.document = disks.document
+        ) AND NOT EXISTS (FROM unparsed AS s WHERE s.namespace = disks.namespace AND s.name = disks.name)
+        """,
+        {"cluster": listed.cluster},
+    )
+    rows = max(
+        rows,
+        execute_counting(
+            con,
+            f"""
+            INSERT INTO disks SELECT $cluster, {_DISK_KEYS}, $at, document FROM listed
+            ANTI JOIN (SELECT {_DISK_KEYS} FROM disks WHERE cluster = $cluster) AS stored USING ({_DISK_KEYS})
+            """,
+            values,
+        ),
+    )
+    con.execute("UPDATE disks SET seen = $at WHERE cluster = $cluster", values)
+    return rows
+
+
 #: Merge function by `Batch.table`. Usage samples are merged in ranges by `merge_samples` instead.
 MERGES: Mapping[str, Merge] = {
     "nodes": merge_nodes,
@@ -355,5 +338,58 @@ MERGES: Mapping[str, Merge] = {
     "workflows": merge_workflows,
     "regions": regions.merge_regions,
     "profiles": merge_profiles,
-    "disks": queries.merge_disks,
+    "disks": merge_disks,
 }
+
+
+@dataclass(frozen=True, slots=True)
+class SampleRange:
+    """An inclusive range of row IDs in ``listed``, and the inclusive time range of those rows."""
+
+    first: int
+    last: int
+    since: datetime
+    until: datetime
+
+
+def split_samples(con: DuckDBPyConnection) -> Iterator[SampleRange]:
+    """Split the staged samples into ranges that fit in one transaction each."""
+    ranges = con.execute(
+        """
+        SELECT min(rowid), max(rowid), min("at"), max("at") FROM listed
+        GROUP BY rowid // ? ORDER BY 1
+        """,
+        [SAMPLES_PER_TRANSACTION],
+    ).fetchall()
+    return (SampleRange(*row) for row in ranges)
+
+
+def merge_samples(con: DuckDBPyConnection, cluster: str, part: SampleRange) -> int:
+    """Insert or update a range of staged samples, and return the number of changes."""
+    rows = {"first": part.first, "last": part.last}
+    con.execute(
+        """
+        CREATE OR REPLACE TEMP TABLE stored AS
+        SELECT u.rowid AS place, part.rowid AS row, part.value AS value,
+            u.value IS DISTINCT FROM part.value AS differs
+        FROM usage AS u, listed AS part
+        WHERE u.cluster = $cluster AND u."at" BETWEEN $since AND $until AND part.rowid BETWEEN $first AND $last
+            AND u."at" = part."at" AND u.scope = part.scope AND u.metric = part.metric
+            AND u.name = part.name AND u.namespace = part.namespace
+        """,
+        {"cluster": cluster, "since": part.since, "until": part.until, **rows},
+    )
+    [[updated]] = con.execute("SELECT count(*) FROM stored WHERE differs").fetchall()
+    if updated:
+        con.execute(
+            "UPDATE usage SET value = stored.value FROM stored WHERE stored.differs AND usage.rowid = stored.place"
+        )
+    return int(updated) + execute_counting(
+        con,
+        """
+        INSERT INTO usage
+        SELECT $cluster, scope, namespace, name, metric, "at", value FROM listed
+        WHERE rowid BETWEEN $first AND $last AND rowid NOT IN (SELECT row FROM stored)
+        """,
+        {"cluster": cluster, **rows},
+    )

@@ -28,6 +28,11 @@ from pipeline.records import Listing
 SOURCE = "kubernetes"
 #: Maximum number of bytes per socket read.
 _CHUNK_BYTES = 1 << 20
+_LIST_ATTEMPTS = 3
+_WATCH_GRACE_S = 10.0
+
+#: Maximum number of bytes to read from an error response.
+_MAX_ERROR_BYTES = 1 << 18
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
@@ -115,36 +120,6 @@ class HttpWatchStream:
         gone = status.code == 410 or status.reason in ("Expired", "Gone")
         message = f"{self._target}: watch error {status.code or ''}: {_shorten(status.message or '')}"
         raise TemporaryError(SOURCE, "gone" if gone else "watch_error", message)
-
-
-def transport_error(error: Exception, target: str) -> TemporaryError:
-    """Convert a transport exception to a `TemporaryError`, omitting its text, which may contain credentials."""
-    refused = isinstance(error, transport.NewConnectionError)  # urllib3 derives this error from TimeoutError
-    if isinstance(error, transport.TimeoutError) and not refused:
-        return TemporaryError(SOURCE, "timeout", f"{target}: request timed out")
-    if isinstance(error, (transport.ProtocolError, IncompleteRead)):
-        if isinstance(error, IncompleteRead) or any(isinstance(part, IncompleteRead) for part in error.args):
-            return TemporaryError(SOURCE, "half_page", f"{target}: the response was truncated")
-        return TemporaryError(SOURCE, "connection", f"{target}: the connection was lost")
-    if (problem := find_certificate_problem(error)) is not None:
-        return TemporaryError(SOURCE, problem.reason, f"{target}: {problem.message}")
-    if isinstance(error, transport.SSLError):
-        return TemporaryError(
-            SOURCE, "tls", f"{target}: TLS handshake failed; check the server and client certificates"
-        )
-    return TemporaryError(SOURCE, "connection", f"{target}: cannot connect")
-
-
-def _shorten(text: str) -> str:
-    """Return the first 200 characters of a server message on one line."""
-    return " ".join(text.split())[:200]
-
-
-_LIST_ATTEMPTS = 3
-_WATCH_GRACE_S = 10.0
-
-#: Maximum number of bytes to read from an error response.
-_MAX_ERROR_BYTES = 1 << 18
 
 
 class _PageMeta(msgspec.Struct, rename={"resource_version": "resourceVersion", "next": "continue"}):
@@ -413,3 +388,26 @@ def _selector_parameters(label: str, field: str) -> dict[str, str]:
 
 def _parse_retry_after(retry_after: str | None) -> float:
     return float(retry_after) if retry_after and retry_after.isdecimal() else 1.0
+
+
+def transport_error(error: Exception, target: str) -> TemporaryError:
+    """Convert a transport exception to a `TemporaryError`, omitting its text, which may contain credentials."""
+    refused = isinstance(error, transport.NewConnectionError)  # urllib3 derives this error from TimeoutError
+    if isinstance(error, transport.TimeoutError) and not refused:
+        return TemporaryError(SOURCE, "timeout", f"{target}: request timed out")
+    if isinstance(error, (transport.ProtocolError, IncompleteRead)):
+        if isinstance(error, IncompleteRead) or any(isinstance(part, IncompleteRead) for part in error.args):
+            return TemporaryError(SOURCE, "half_page", f"{target}: the response was truncated")
+        return TemporaryError(SOURCE, "connection", f"{target}: the connection was lost")
+    if (problem := find_certificate_problem(error)) is not None:
+        return TemporaryError(SOURCE, problem.reason, f"{target}: {problem.message}")
+    if isinstance(error, transport.SSLError):
+        return TemporaryError(
+            SOURCE, "tls", f"{target}: TLS handshake failed; check the server and client certificates"
+        )
+    return TemporaryError(SOURCE, "connection", f"{target}: cannot connect")
+
+
+def _shorten(text: str) -> str:
+    """Return the first 200 characters of a server message on one line."""
+    return " ".join(text.split())[:200]

@@ -30,88 +30,6 @@ from pipeline.clients.http import (
 from pipeline.errors import JSON_ERRORS, BadInput, PermanentError, SourceError, TemporaryError
 from pipeline.records import Rejection, Series
 
-
-def parse_series(result: Sequence[Any]) -> tuple[list[Series], list[Rejection]]:
-    """Parse the ``data.result`` of a vector, matrix or scalar response.
-
-    Returns:
-        The series, with NaN and infinite values preserved, and a rejection for each native histogram.
-
-    Raises:
-        ValueError, TypeError, LookupError: If the result has an unexpected structure.
-    """
-    if len(result) == 2 and not isinstance(result[0], Mapping):
-        return [_single_series({}, [result])], []
-    labelled: list[dict[str, str]] = []
-    sampled: list[Sequence[Any]] = []
-    rejections: list[Rejection] = []
-    for item in result:
-        labels = {str(name): str(value) for name, value in item["metric"].items()}
-        if "histogram" in item or "histograms" in item:
-            rejections.append(Rejection(_format_labels(labels), "native histograms are not supported"))
-        samples = item["values"] if "values" in item else [item["value"]] if "value" in item else []
-        if samples:
-            labelled.append(labels)
-            sampled.append(samples)
-        elif "histogram" not in item and "histograms" not in item:
-            raise LookupError("a series without values")
-    return _build_series(labelled, sampled), rejections
-
-
-def _build_series(labelled: Sequence[Mapping[str, str]], sampled: Sequence[Sequence[Any]]) -> list[Series]:
-    """Build the series as views of two shared arrays, which is faster for many short series."""
-    times = np.array([float(time) for samples in sampled for time, _ in samples])
-    values = np.array([float(value) for samples in sampled for _, value in samples])
-    series, first = [], 0
-    for labels, samples in zip(labelled, sampled, strict=True):
-        last = first + len(samples)
-        series.append(Series(labels, times[first:last], values[first:last]))
-        first = last
-    return series
-
-
-def _single_series(labels: Mapping[str, str], samples: Sequence[Any]) -> Series:
-    times = np.fromiter((float(time) for time, _ in samples), np.float64, len(samples))
-    values = np.fromiter((float(value) for _, value in samples), np.float64, len(samples))
-    return Series(labels, times, values)
-
-
-def _format_labels(labels: Mapping[str, str]) -> str:
-    inner = ",".join(f'{name}="{value}"' for name, value in sorted(labels.items()) if name != "__name__")
-    return f"{labels.get('__name__', '')}{{{inner}}}"
-
-
-def merge_replicas(series: Iterable[Series], replica_labels: Sequence[str]) -> list[Series]:
-    """Merge series that differ only in their replica labels, and sort the result by labels.
-
-    If several replicas have a sample at the same time, a finite value wins. Remaining ties go to the replica whose
-    labels sort first, so the result does not depend on the input order.
-    """
-    replicas = frozenset(replica_labels)
-    ranking = sorted(replicas)
-    groups: dict[tuple[tuple[str, str], ...], list[tuple[list[str], Series]]] = {}
-    for member in series:
-        key = tuple(sorted((name, value) for name, value in member.labels.items() if name not in replicas))
-        rank = [member.labels.get(name, "") for name in ranking]
-        groups.setdefault(key, []).append((rank, member))
-    return [_merge_group(dict(key), groups[key]) for key in sorted(groups)]
-
-
-def _merge_group(labels: Mapping[str, str], members: list[tuple[list[str], Series]]) -> Series:
-    times = members[0][1].times
-    if len(members) == 1 and bool((times[1:] > times[:-1]).all()):  # common case: one sorted series
-        return Series(labels, times, members[0][1].values)
-    ranks = {tuple(rank): index for index, rank in enumerate(sorted(rank for rank, _ in members))}
-    times = np.concatenate([member.times for _, member in members])
-    values = np.concatenate([member.values for _, member in members])
-    preference = np.concatenate([np.full(len(member.times), ranks[tuple(rank)]) for rank, member in members])
-    order = np.lexsort((preference, ~np.isfinite(values), times))
-    times, values = times[order], values[order]
-    first = np.ones(len(times), dtype=np.bool_)
-    first[1:] = times[1:] != times[:-1]
-    return Series(labels, times[first], values[first])
-
-
 SOURCE = "prometheus"
 
 _CHUNK_BYTES = 1 << 16
@@ -341,3 +259,84 @@ def split_range(since: datetime, until: datetime, step: timedelta) -> Iterator[t
     last = (until - _EPOCH) // step
     for start in range(first, last + 1, MAX_POINTS):
         yield _EPOCH + start * step, _EPOCH + min(start + MAX_POINTS - 1, last) * step
+
+
+def parse_series(result: Sequence[Any]) -> tuple[list[Series], list[Rejection]]:
+    """Parse the ``data.result`` of a vector, matrix or scalar response.
+
+    Returns:
+        The series, with NaN and infinite values preserved, and a rejection for each native histogram.
+
+    Raises:
+        ValueError, TypeError, LookupError: If the result has an unexpected structure.
+    """
+    if len(result) == 2 and not isinstance(result[0], Mapping):
+        return [_single_series({}, [result])], []
+    labelled: list[dict[str, str]] = []
+    sampled: list[Sequence[Any]] = []
+    rejections: list[Rejection] = []
+    for item in result:
+        labels = {str(name): str(value) for name, value in item["metric"].items()}
+        if "histogram" in item or "histograms" in item:
+            rejections.append(Rejection(_format_labels(labels), "native histograms are not supported"))
+        samples = item["values"] if "values" in item else [item["value"]] if "value" in item else []
+        if samples:
+            labelled.append(labels)
+            sampled.append(samples)
+        elif "histogram" not in item and "histograms" not in item:
+            raise LookupError("a series without values")
+    return _build_series(labelled, sampled), rejections
+
+
+def _build_series(labelled: Sequence[Mapping[str, str]], sampled: Sequence[Sequence[Any]]) -> list[Series]:
+    """Build the series as views of two shared arrays, which is faster for many short series."""
+    times = np.array([float(time) for samples in sampled for time, _ in samples])
+    values = np.array([float(value) for samples in sampled for _, value in samples])
+    series, first = [], 0
+    for labels, samples in zip(labelled, sampled, strict=True):
+        last = first + len(samples)
+        series.append(Series(labels, times[first:last], values[first:last]))
+        first = last
+    return series
+
+
+def _single_series(labels: Mapping[str, str], samples: Sequence[Any]) -> Series:
+    times = np.fromiter((float(time) for time, _ in samples), np.float64, len(samples))
+    values = np.fromiter((float(value) for _, value in samples), np.float64, len(samples))
+    return Series(labels, times, values)
+
+
+def _format_labels(labels: Mapping[str, str]) -> str:
+    inner = ",".join(f'{name}="{value}"' for name, value in sorted(labels.items()) if name != "__name__")
+    return f"{labels.get('__name__', '')}{{{inner}}}"
+
+
+def merge_replicas(series: Iterable[Series], replica_labels: Sequence[str]) -> list[Series]:
+    """Merge series that differ only in their replica labels, and sort the result by labels.
+
+    If several replicas have a sample at the same time, a finite value wins. Remaining ties go to the replica whose
+    labels sort first, so the result does not depend on the input order.
+    """
+    replicas = frozenset(replica_labels)
+    ranking = sorted(replicas)
+    groups: dict[tuple[tuple[str, str], ...], list[tuple[list[str], Series]]] = {}
+    for member in series:
+        key = tuple(sorted((name, value) for name, value in member.labels.items() if name not in replicas))
+        rank = [member.labels.get(name, "") for name in ranking]
+        groups.setdefault(key, []).append((rank, member))
+    return [_merge_group(dict(key), groups[key]) for key in sorted(groups)]
+
+
+def _merge_group(labels: Mapping[str, str], members: list[tuple[list[str], Series]]) -> Series:
+    times = members[0][1].times
+    if len(members) == 1 and bool((times[1:] > times[:-1]).all()):  # common case: one sorted series
+        return Series(labels, times, members[0][1].values)
+    ranks = {tuple(rank): index for index, rank in enumerate(sorted(rank for rank, _ in members))}
+    times = np.concatenate([member.times for _, member in members])
+    values = np.concatenate([member.values for _, member in members])
+    preference = np.concatenate([np.full(len(member.times), ranks[tuple(rank)]) for rank, member in members])
+    order = np.lexsort((preference, ~np.isfinite(values), times))
+    times, values = times[order], values[order]
+    first = np.ones(len(times), dtype=np.bool_)
+    first[1:] = times[1:] != times[:-1]
+    return Series(labels, times[first], values[first])

@@ -10,76 +10,6 @@ from pipeline.errors import BadInput
 from pipeline.objects import wire
 from pipeline.records import Labels, Pod, PodSelection, Requirement, SpreadConstraint
 
-
-def parse_required_affinity(
-    spec: wire.Affinity | None, namespace: str, labels: Labels
-) -> tuple[tuple[PodSelection, ...], tuple[PodSelection, ...]]:
-    """Return the required affinity terms and anti-affinity terms of a pod."""
-    if spec is None:
-        return (), ()
-    affinity, anti_affinity = (
-        _required_terms(terms, namespace, labels) for terms in (spec.pod_affinity, spec.pod_anti_affinity)
-    )
-    return affinity, anti_affinity
-
-
-def parse_spread_constraints(
-    constraints: Iterable[wire.SpreadConstraint], labels: Labels
-) -> Iterator[SpreadConstraint]:
-    """Yield the topology spread constraints that are required (``DoNotSchedule``)."""
-    for constraint in constraints:
-        if constraint.when_unsatisfiable in (None, "DoNotSchedule"):
-            yield SpreadConstraint(
-                requirements=_requirements(constraint.label_selector, labels, constraint.match_label_keys),
-                topology_key=constraint.topology_key or "",
-                max_skew=constraint.max_skew or 1,
-                min_domains=constraint.min_domains or 1,
-                honors_affinity=constraint.node_affinity_policy != "Ignore",
-                honors_taints=constraint.node_taints_policy == "Honor",
-            )
-
-
-def _required_terms(terms: wire.PodTerms | None, namespace: str, labels: Labels) -> tuple[PodSelection, ...]:
-    required = terms.required_during_scheduling_ignored_during_execution if terms is not None else None
-    return tuple(_selection(term, namespace, labels) for term in required or ())
-
-
-def _selection(term: wire.PodTerm, namespace: str, labels: Labels) -> PodSelection:
-    """Convert a term. Without namespaces or a namespace selector, it applies to the pod's namespace."""
-    named = tuple(term.namespaces or ())
-    selector = term.namespace_selector
-    return PodSelection(
-        requirements=_requirements(term.label_selector, labels, term.match_label_keys, term.mismatch_label_keys),
-        topology_key=term.topology_key or "",
-        namespaces=named if named or selector is not None else (namespace,),
-        namespace_requirements=_requirements(selector, {}),
-    )
-
-
-def _requirements(
-    selector: wire.Selector | None,
-    labels: Labels,
-    match_keys: Iterable[str] | None = None,
-    mismatch_keys: Iterable[str] | None = None,
-) -> tuple[Requirement, ...] | None:
-    """Convert a selector, adding requirements for ``matchLabelKeys`` and ``mismatchLabelKeys``."""
-    if selector is None:
-        return None
-    return (
-        *(Requirement(key, "In", (value,)) for key, value in sorted((selector.match_labels or {}).items())),
-        *(
-            Requirement(expression.key, expression.operator, tuple(expression.values or ()))
-            for expression in selector.match_expressions or ()
-        ),
-        *(
-            Requirement(key, operator, (labels[key],))
-            for operator, keys in (("In", match_keys), ("NotIn", mismatch_keys))
-            for key in keys or ()
-            if key in labels
-        ),
-    )
-
-
 #: Value of `Pod.created` for a pod that does not exist yet, such as a manifest or a pod under admission.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -223,3 +153,72 @@ def _add(total: dict[str, float], more: Mapping[str, float]) -> dict[str, float]
     for name, amount in more.items():
         total[name] = total.get(name, 0.0) + amount
     return total
+
+
+def parse_required_affinity(
+    spec: wire.Affinity | None, namespace: str, labels: Labels
+) -> tuple[tuple[PodSelection, ...], tuple[PodSelection, ...]]:
+    """Return the required affinity terms and anti-affinity terms of a pod."""
+    if spec is None:
+        return (), ()
+    affinity, anti_affinity = (
+        _required_terms(terms, namespace, labels) for terms in (spec.pod_affinity, spec.pod_anti_affinity)
+    )
+    return affinity, anti_affinity
+
+
+def parse_spread_constraints(
+    constraints: Iterable[wire.SpreadConstraint], labels: Labels
+) -> Iterator[SpreadConstraint]:
+    """Yield the topology spread constraints that are required (``DoNotSchedule``)."""
+    for constraint in constraints:
+        if constraint.when_unsatisfiable in (None, "DoNotSchedule"):
+            yield SpreadConstraint(
+                requirements=_requirements(constraint.label_selector, labels, constraint.match_label_keys),
+                topology_key=constraint.topology_key or "",
+                max_skew=constraint.max_skew or 1,
+                min_domains=constraint.min_domains or 1,
+                honors_affinity=constraint.node_affinity_policy != "Ignore",
+                honors_taints=constraint.node_taints_policy == "Honor",
+            )
+
+
+def _required_terms(terms: wire.PodTerms | None, namespace: str, labels: Labels) -> tuple[PodSelection, ...]:
+    required = terms.required_during_scheduling_ignored_during_execution if terms is not None else None
+    return tuple(_selection(term, namespace, labels) for term in required or ())
+
+
+def _selection(term: wire.PodTerm, namespace: str, labels: Labels) -> PodSelection:
+    """Convert a term. Without namespaces or a namespace selector, it applies to the pod's namespace."""
+    named = tuple(term.namespaces or ())
+    selector = term.namespace_selector
+    return PodSelection(
+        requirements=_requirements(term.label_selector, labels, term.match_label_keys, term.mismatch_label_keys),
+        topology_key=term.topology_key or "",
+        namespaces=named if named or selector is not None else (namespace,),
+        namespace_requirements=_requirements(selector, {}),
+    )
+
+
+def _requirements(
+    selector: wire.Selector | None,
+    labels: Labels,
+    match_keys: Iterable[str] | None = None,
+    mismatch_keys: Iterable[str] | None = None,
+) -> tuple[Requirement, ...] | None:
+    """Convert a selector, adding requirements for ``matchLabelKeys`` and ``mismatchLabelKeys``."""
+    if selector is None:
+        return None
+    return (
+        *(Requirement(key, "In", (value,)) for key, value in sorted((selector.match_labels or {}).items())),
+        *(
+            Requirement(expression.key, expression.operator, tuple(expression.values or ()))
+            for expression in selector.match_expressions or ()
+        ),
+        *(
+            Requirement(key, operator, (labels[key],))
+            for operator, keys in (("In", match_keys), ("NotIn", mismatch_keys))
+            for key in keys or ()
+            if key in labels
+        ),
+    )

@@ -68,100 +68,6 @@ def _checked_constructor(kind: str, construct: Callable[[Any, Any], Any]) -> Cal
     return value
 
 
-_FIRST_KEY = re.compile(r"(?P<indent> *)- (?P<key>[A-Za-z][\w.-]*:.*)")
-_BLOCK = re.compile(r"(?P<indent> *)(?:- +)?[A-Za-z][\w.-]*:\s*[|>][+-]?\s*")
-_KEY = re.compile(r"(?P<indent> *)(?:- +)?[A-Za-z][\w.-]*:(?:\s|$)")
-
-
-class _WorkflowLoader(yaml.SafeLoader):
-    """Safe YAML loader that rejects duplicate keys."""
-
-
-def _construct_unique_mapping(loader: _WorkflowLoader, node: yaml.MappingNode) -> dict[Any, Any]:
-    loader.flatten_mapping(node)
-    mapping: dict[Any, Any] = {}
-    for key_node, value_node in node.value:
-        key = loader.construct_object(key_node, deep=True)
-        if isinstance(key, (list, dict)):
-            raise yaml.constructor.ConstructorError(None, None, "a key must be a scalar", key_node.start_mark)
-        if key in mapping:
-            raise yaml.constructor.ConstructorError(None, None, f"duplicate key {key}", key_node.start_mark)
-        mapping[key] = loader.construct_object(value_node, deep=True)
-    return mapping
-
-
-use_kubernetes_scalars(_WorkflowLoader)
-_WorkflowLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _construct_unique_mapping)
-
-
-def parse_flattened_yaml(text: str, where: str) -> Iterator[dict[str, Any]]:
-    """Yield the mappings in a YAML text. If it is invalid, retry with `repair_indentation`.
-
-    Raises:
-        BadInput: If the text cannot be parsed. The message names `where` and the line.
-    """
-    try:
-        documents = list(yaml.load_all(text, _WorkflowLoader))
-    except yaml.YAMLError as first:
-        try:
-            documents = list(yaml.load_all(repair_indentation(text), _WorkflowLoader))
-        except (yaml.YAMLError, RecursionError):
-            raise BadInput(f"{where}: {_describe_error(first)}") from None
-    except RecursionError:
-        raise BadInput(f"{where}: nested too deeply") from None
-    for document in documents:
-        if isinstance(document, dict):
-            yield document
-        elif document is not None:
-            raise BadInput(f"{where}: each document must be an object")
-
-
-def repair_indentation(text: str) -> str:
-    """Restore the indentation that is needed for a flattened text to parse.
-
-    A ``- name: x`` line is aligned with the more deeply indented fields that follow it. The lines after ``key: |``
-    are indented into the block, up to the next line at the key's depth that looks like a field.
-    """
-    lines = text.splitlines()
-    result: list[str] = []
-    block: int | None = None
-    below = _next_nonblank_lines(lines)
-    for line, following in zip(lines, below, strict=True):
-        depth = len(line) - len(line.lstrip(" "))
-        if block is not None:
-            key = _KEY.match(line)
-            if line.strip() and key and depth <= block:
-                block = None
-            else:
-                result.append(line if depth > block or not line.strip() else f"  {line}")
-                continue
-        item = _FIRST_KEY.fullmatch(line)
-        deeper = _KEY.match(following)
-        if item and deeper and len(deeper["indent"]) > depth + 2:
-            line = f"{item['indent']}-{' ' * (len(deeper['indent']) - depth - 1)}{item['key']}"
-        start = _BLOCK.fullmatch(line)
-        if start:
-            block = len(line) - len(line.lstrip(" -"))
-        result.append(line)
-    return "\n".join(result)
-
-
-def _next_nonblank_lines(lines: list[str]) -> list[str]:
-    """Return, for each line, the next line that is not blank."""
-    result: list[str] = []
-    following = ""
-    for line in reversed(lines):
-        result.append(following)
-        following = line if line.strip() else following
-    return result[::-1]
-
-
-def _describe_error(error: yaml.YAMLError) -> str:
-    mark = getattr(error, "problem_mark", None)
-    problem = str(getattr(error, "problem", None) or error).split("\n")[0]
-    return f"line {mark.line + 1}: {problem}" if mark else problem
-
-
 #: Limit on the number of values after alias expansion. A few lines of nested aliases could exhaust memory.
 _MAX_EXPANDED_VALUES: Final = 20_000_000
 #: Limit on %TAG directives, which take quadratic time to parse.
@@ -256,3 +162,97 @@ def _count_expanded_values(part: object, sizes: dict[int, int]) -> int:
     if size >= _MAX_EXPANDED_VALUES:
         raise ValueError("aliases are recursive or expand to too many values")
     return size
+
+
+_FIRST_KEY = re.compile(r"(?P<indent> *)- (?P<key>[A-Za-z][\w.-]*:.*)")
+_BLOCK = re.compile(r"(?P<indent> *)(?:- +)?[A-Za-z][\w.-]*:\s*[|>][+-]?\s*")
+_KEY = re.compile(r"(?P<indent> *)(?:- +)?[A-Za-z][\w.-]*:(?:\s|$)")
+
+
+class _WorkflowLoader(yaml.SafeLoader):
+    """Safe YAML loader that rejects duplicate keys."""
+
+
+def _construct_unique_mapping(loader: _WorkflowLoader, node: yaml.MappingNode) -> dict[Any, Any]:
+    loader.flatten_mapping(node)
+    mapping: dict[Any, Any] = {}
+    for key_node, value_node in node.value:
+        key = loader.construct_object(key_node, deep=True)
+        if isinstance(key, (list, dict)):
+            raise yaml.constructor.ConstructorError(None, None, "a key must be a scalar", key_node.start_mark)
+        if key in mapping:
+            raise yaml.constructor.ConstructorError(None, None, f"duplicate key {key}", key_node.start_mark)
+        mapping[key] = loader.construct_object(value_node, deep=True)
+    return mapping
+
+
+use_kubernetes_scalars(_WorkflowLoader)
+_WorkflowLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _construct_unique_mapping)
+
+
+def parse_flattened_yaml(text: str, where: str) -> Iterator[dict[str, Any]]:
+    """Yield the mappings in a YAML text. If it is invalid, retry with `repair_indentation`.
+
+    Raises:
+        BadInput: If the text cannot be parsed. The message names `where` and the line.
+    """
+    try:
+        documents = list(yaml.load_all(text, _WorkflowLoader))
+    except yaml.YAMLError as first:
+        try:
+            documents = list(yaml.load_all(repair_indentation(text), _WorkflowLoader))
+        except (yaml.YAMLError, RecursionError):
+            raise BadInput(f"{where}: {_describe_error(first)}") from None
+    except RecursionError:
+        raise BadInput(f"{where}: nested too deeply") from None
+    for document in documents:
+        if isinstance(document, dict):
+            yield document
+        elif document is not None:
+            raise BadInput(f"{where}: each document must be an object")
+
+
+def repair_indentation(text: str) -> str:
+    """Restore the indentation that is needed for a flattened text to parse.
+
+    A ``- name: x`` line is aligned with the more deeply indented fields that follow it. The lines after ``key: |``
+    are indented into the block, up to the next line at the key's depth that looks like a field.
+    """
+    lines = text.splitlines()
+    result: list[str] = []
+    block: int | None = None
+    below = _next_nonblank_lines(lines)
+    for line, following in zip(lines, below, strict=True):
+        depth = len(line) - len(line.lstrip(" "))
+        if block is not None:
+            key = _KEY.match(line)
+            if line.strip() and key and depth <= block:
+                block = None
+            else:
+                result.append(line if depth > block or not line.strip() else f"  {line}")
+                continue
+        item = _FIRST_KEY.fullmatch(line)
+        deeper = _KEY.match(following)
+        if item and deeper and len(deeper["indent"]) > depth + 2:
+            line = f"{item['indent']}-{' ' * (len(deeper['indent']) - depth - 1)}{item['key']}"
+        start = _BLOCK.fullmatch(line)
+        if start:
+            block = len(line) - len(line.lstrip(" -"))
+        result.append(line)
+    return "\n".join(result)
+
+
+def _next_nonblank_lines(lines: list[str]) -> list[str]:
+    """Return, for each line, the next line that is not blank."""
+    result: list[str] = []
+    following = ""
+    for line in reversed(lines):
+        result.append(following)
+        following = line if line.strip() else following
+    return result[::-1]
+
+
+def _describe_error(error: yaml.YAMLError) -> str:
+    mark = getattr(error, "problem_mark", None)
+    problem = str(getattr(error, "problem", None) or error).split("\n")[0]
+    return f"line {mark.line + 1}: {problem}" if mark else problem

@@ -14,6 +14,8 @@ from jobs.config import ClusterSettings, Settings
 from pipeline.errors import BadInput
 from tests.support.history import ingest_history, simulate_history
 
+pytestmark = pytest.mark.slow
+
 NOW = datetime(2024, 5, 4, tzinfo=UTC)
 
 

@@ -26,6 +26,7 @@ def test_directory_is_deleted_after_error(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_prepare_deletes_only_abandoned_directories(tmp_path: Path) -> None:
     decisions = tmp_path / "decisions-1.jsonl"
     decisions.write_text("{}")

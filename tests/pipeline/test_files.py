@@ -137,6 +137,7 @@ def _run(directory: Path, arguments: str) -> "subprocess.CompletedProcess[str]":
         (f"recommend -f <(cat {POD}) -o patch >/dev/null", 0, "answering from nothing"),
     ],
 )
+@pytest.mark.slow
 def test_command_handles_closed_standard_streams(tmp_path: Path, arguments: str, code: int, last: str) -> None:
     done = _run(tmp_path, arguments)
     assert done.returncode == code

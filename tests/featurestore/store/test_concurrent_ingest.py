@@ -3,6 +3,8 @@
 import multiprocessing
 from pathlib import Path
 
+import pytest
+
 from benchmarks.collection.activation_pages import NEWEST, pages
 from benchmarks.collection.crash_recovery import RECORDS, kill_repeatedly, look
 from featurestore.store import queries
@@ -11,6 +13,8 @@ from featurestore.store.ingest import IngestResult, ingest
 from pipeline.records import Batch
 from tests.support.forked import CONTEXT
 from tests.support.stores import NOON, OVERLAP, minutes, put, put_pages, record, rows, select, write_page
+
+pytestmark = pytest.mark.slow
 
 #: Number of times that the ingesting process is killed.
 KILLS = 20

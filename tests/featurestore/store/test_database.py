@@ -62,6 +62,7 @@ def test_new_file_applies_every_migration_once(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["s.duckdb"]
 
 
+@pytest.mark.slow
 def test_session_releases_file_between_calls(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb", deadline=timedelta(seconds=0.2))
     with store.session() as session:
@@ -119,6 +120,7 @@ def test_waits_for_lock_of_another_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("how", "action"), [("write", "read"), ("write", "write"), ("read", "write")])
+@pytest.mark.slow
 def test_times_out_on_locked_file(tmp_path: Path, how: str, action: str) -> None:
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=0.2))
     store.write(insert_marker("first"))
@@ -128,6 +130,7 @@ def test_times_out_on_locked_file(tmp_path: Path, how: str, action: str) -> None
     assert caught.value.reason == "locked"
 
 
+@pytest.mark.slow
 def test_readers_do_not_block_each_other(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb", timedelta(seconds=0.2))
     store.write(insert_marker("first"))
@@ -190,6 +193,7 @@ def test_rejects_truncated_file(tmp_path: Path, remaining: float) -> None:
 
 
 @pytest.mark.parametrize("action", ["read", "write"])
+@pytest.mark.slow
 def test_bad_checksum_raises_corrupt_file_error(tmp_path: Path, action: str) -> None:
     path = tmp_path / "s.duckdb"
     Store(path).write(lambda con: con.execute("CREATE TABLE big AS SELECT uuid()::VARCHAR AS t FROM range(99999)"))
@@ -235,6 +239,7 @@ def test_empty_database_becomes_store(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("rows", [20, 400_000])
+@pytest.mark.slow
 def test_full_disk_preserves_committed_data(tmp_path: Path, rows: int) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(insert_marker("first"))
@@ -257,6 +262,7 @@ def test_failed_checkpoint_reports_cause(tmp_path: Path) -> None:
     assert select(store, "SELECT count(*) FROM big") == [(100_000,)]
 
 
+@pytest.mark.slow
 def test_staging_reports_exhausted_memory_and_disk(tmp_path: Path) -> None:
     sorting = "CREATE TEMP TABLE big AS SELECT uuid()::VARCHAR t FROM range(1000000) ORDER BY t"
     with pytest.raises(PermanentError) as caught, staging_connection() as con:
@@ -340,6 +346,7 @@ def test_failed_migration_is_rolled_back(tmp_path: Path, monkeypatch: pytest.Mon
     assert read_markers(store) == ["kept"]
 
 
+@pytest.mark.slow
 def test_replays_log_of_killed_writer(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(insert_marker("before"))

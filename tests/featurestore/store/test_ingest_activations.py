@@ -283,6 +283,7 @@ def test_empty_pages_advance_watermark(store: Store, tmp_path: Path) -> None:
     assert store.read(lambda con: queries.read_watermark(con, "east", "activations")) == NOON
 
 
+@pytest.mark.slow
 def test_ingests_record_above_reader_limit(store: Store, tmp_path: Path) -> None:
     large = record(1, logs=["x" * (17 << 20)])
     assert put_pages(store, write_page(tmp_path / "large.json", [large])) == IngestResult(rows=1)
@@ -354,6 +355,7 @@ def test_records_job_run(store: Store, tmp_path: Path) -> None:
     assert store.read(lambda con: queries.read_watermark(con, "east", "history")) == NOON
 
 
+@pytest.mark.slow
 def test_times_are_utc_in_any_local_zone(tmp_path: Path, repository: Path) -> None:
     script = """
 import sys
@@ -379,6 +381,7 @@ print(mark.isoformat(), sampled, datetime.now().astimezone().utcoffset())
 
 
 @pytest.mark.parametrize("form", ["lines", "array"])
+@pytest.mark.slow
 def test_stages_large_file_within_memory_limit(tmp_path: Path, form: str) -> None:
     text = [json.dumps(record(number, response={"result": {"text": "x" * 300_000}})) for number in range(400)]
     file = tmp_path / "long.json"
@@ -389,6 +392,7 @@ def test_stages_large_file_within_memory_limit(tmp_path: Path, form: str) -> Non
         assert con.execute("SELECT count(*) FROM staged WHERE verdict IS NULL").fetchall() == [(400,)]
 
 
+@pytest.mark.slow
 def test_unicode_line_separators_do_not_split_records(tmp_path: Path) -> None:
     good = json.dumps(record(1, version="a\u2028b\x85c"), ensure_ascii=False)
     file = tmp_path / "lines.json"
@@ -401,6 +405,7 @@ def test_unicode_line_separators_do_not_split_records(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("form", ["lines", "array"])
+@pytest.mark.slow
 def test_stages_record_above_reader_limit(tmp_path: Path, form: str) -> None:
     text = [json.dumps(record(n, response={"result": {"text": "x" * (n * 35_000_000)}})) for n in range(2)]
     file = tmp_path / "long.json"

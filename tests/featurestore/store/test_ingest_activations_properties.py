@@ -20,6 +20,7 @@ BATCHES = st.lists(st.lists(st.tuples(st.integers(0, 12), st.integers(0, 3)), ma
 
 @settings(max_examples=15, deadline=None)
 @given(batches=BATCHES, split=st.integers(1, 5), part=st.sampled_from([1, 3, 1000]))
+@pytest.mark.slow
 def test_first_batch_wins_and_last_record_within_a_batch_wins(
     batches: list[list[tuple[int, int]]], split: int, part: int
 ) -> None:

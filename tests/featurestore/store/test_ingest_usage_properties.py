@@ -42,6 +42,7 @@ def expected(model: dict[Key, int]) -> list[tuple[Any, ...]]:
 
 @settings(max_examples=25, deadline=None)
 @given(batches=BATCHES, part=st.sampled_from([1, 4, 1000]))
+@pytest.mark.slow
 def test_last_value_of_each_sample_wins(batches: Sequence[Sequence[Any]], part: int) -> None:
     model: dict[Key, int] = {}
     with tempfile.TemporaryDirectory() as directory, mock.patch.object(upserts, "SAMPLES_PER_TRANSACTION", part):

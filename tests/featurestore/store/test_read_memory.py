@@ -7,6 +7,8 @@ import pytest
 
 from featurestore.store.database import Store
 
+pytestmark = pytest.mark.slow
+
 READER = """
 import sys
 from pathlib import Path

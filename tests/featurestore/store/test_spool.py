@@ -100,6 +100,7 @@ def test_interrupted_flush_creates_no_duplicates(
     assert list(directory.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_flush_adopts_files_of_killed_process(store: Store, directory: Path, repository: Path) -> None:
     script = """
 import os, sys

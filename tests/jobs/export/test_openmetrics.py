@@ -197,6 +197,7 @@ def test_rejects_invalid_time_range(
     assert [entry.name for entry in into.glob("*.openmetrics")] == ["2026-03-01.openmetrics"]
 
 
+@pytest.mark.slow
 def test_skips_days_without_data(tmp_path: Path) -> None:
     """A sample in the year 1 precedes the others by about 739,000 days, but only three days have data."""
     store = Store(tmp_path / "s.duckdb")
@@ -215,6 +216,7 @@ def test_skips_days_without_data(tmp_path: Path) -> None:
     assert [entry.samples for entry in later] == [entry.samples for entry in written][-2:]
 
 
+@pytest.mark.slow
 def test_exports_last_day_of_year_9999(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(_fill)
@@ -227,6 +229,7 @@ def test_exports_last_day_of_year_9999(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("until", [[], ["--until", "9999-12-31"]])
+@pytest.mark.slow
 def test_command_exports_no_future_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, until: list[str]) -> None:
     """Samples from a wrong clock, one minute ahead and in the year 9999, must not extend the export."""
     store, now = Store(tmp_path / "s.duckdb"), datetime.now(UTC)
@@ -265,6 +268,7 @@ def test_reports_missing_history_and_invalid_directory(
         export_openmetrics(store, tmp_path / "file", max_series=1, step=STEP)
 
 
+@pytest.mark.slow
 def test_rejects_concurrent_export(store: Store, tmp_path: Path) -> None:
     def again(_: object) -> None:
         with pytest.raises(BadInput, match="another export is writing to this directory"):
@@ -273,6 +277,7 @@ def test_rejects_concurrent_export(store: Store, tmp_path: Path) -> None:
     assert export_openmetrics(store, tmp_path, max_series=1, step=STEP, on_file=again)
 
 
+@pytest.mark.slow
 def test_failed_rename_leaves_no_temporary_file(store: Store, tmp_path: Path) -> None:
     (tmp_path / ".2026-02-01.openmetrics").write_text("half of one that was killed")
     (tmp_path / "2026-03-02.openmetrics").mkdir()

@@ -109,6 +109,7 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {str(path.relative_to(directory)): path.read_bytes() for path in files}
 
 
+@pytest.mark.slow
 def test_export_is_idempotent(store: Store, exported: Path) -> None:
     before = contents(exported)
     export_parquet(store, exported)
@@ -123,6 +124,7 @@ def test_since_limits_only_activations_and_usage(store: Store, tmp_path: Path) -
     assert ("placements", "day=2024-05-01") in days
 
 
+@pytest.mark.slow
 def test_exports_last_day_of_year_9999(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     ingest_history(store, simulate_history(an_hour=1), CLUSTER)
@@ -150,6 +152,7 @@ parquet.export_parquet(Store(Path(sys.argv[1])), Path(sys.argv[2]))
 """
 
 
+@pytest.mark.slow
 def test_killed_export_leaves_only_complete_days(store: Store, exported: Path, tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", KILLED, store.path, tmp_path], check=False, timeout=120)
     assert done.returncode == -9
@@ -167,6 +170,7 @@ def test_killed_export_leaves_only_complete_days(store: Store, exported: Path, t
     assert contents(tmp_path) == complete
 
 
+@pytest.mark.slow
 def test_restores_day_from_backup_after_crash(store: Store, tmp_path: Path) -> None:
     export_parquet(store, tmp_path)
     place = Path("usage") / f"cluster={quote(CLUSTER, safe='')}" / "day=2024-05-01"
@@ -179,6 +183,7 @@ def test_restores_day_from_backup_after_crash(store: Store, tmp_path: Path) -> N
     assert not before.parent.exists()
 
 
+@pytest.mark.slow
 def test_rejects_concurrent_export(store: Store, tmp_path: Path) -> None:
     def again(_: object) -> None:
         with pytest.raises(BadInput, match="another export is writing to this directory"):
@@ -194,6 +199,7 @@ def test_rejects_file_as_directory(store: Store, tmp_path: Path) -> None:
     assert (tmp_path / "tables").read_text("utf-8") == "kept"
 
 
+@pytest.mark.slow
 def test_full_disk_preserves_previous_export(store: Store, tmp_path: Path) -> None:
     export_parquet(store, tmp_path)
     previous = {entry: contents(tmp_path / entry) for entry in EXPORT_TABLES}
@@ -225,6 +231,7 @@ def test_command_reports_partitions(
 
 
 @pytest.mark.parametrize("command", [["export", "parquet", "to"], ["export", "openmetrics", "to"], ["learn"]])
+@pytest.mark.slow
 def test_commands_report_corrupt_store_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: list[str]
 ) -> None:

@@ -121,6 +121,7 @@ def test_error_includes_server_message(server: KubeServer, connect: Connect) -> 
 
 
 @pytest.mark.parametrize("code", [401, 403, 500])
+@pytest.mark.slow
 def test_slow_error_body_is_not_awaited(tmp_path: Path, code: int) -> None:
     body = json.dumps({"kind": "Status", "message": "detail from the server"}).encode()
     for trickle, has_detail in ((0.0, True), (0.05, False)):
@@ -131,7 +132,9 @@ def test_slow_error_body_is_not_awaited(tmp_path: Path, code: int) -> None:
                 "clusters": [cluster], "contexts": [context], "users": [{"name": "u", "user": {}}],
                 "current-context": "c",
             }))  # fmt: skip
-            client = KubernetesClient(kubeconfig=tmp_path / "config", timeout=timedelta(seconds=0.5))
+            client = KubernetesClient(
+                kubeconfig=tmp_path / "config", timeout=timedelta(seconds=0.5 if trickle else 30)
+            )
             with pytest.raises(SourceError, match=f"status {code}") as caught:
                 client.get(NODES)
         assert ("detail from the server" in str(caught.value)) == has_detail

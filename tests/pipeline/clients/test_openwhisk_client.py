@@ -43,6 +43,7 @@ def connect(url: str, **options) -> OpenWhiskClient:
     max_limit=st.sampled_from([1, 2, 3, 200]),
     window=st.tuples(st.integers(0, 3), st.integers(3, 8)),
 )
+@pytest.mark.slow
 def test_pagination_loses_no_record_while_others_arrive(starts, late, page, max_limit, window):
     """Initial IDs are 1,000 apart, so late records can sort between them within one millisecond."""
     since, until = window
@@ -131,9 +132,8 @@ FAULTS: list[tuple[list[Fault | None], type[SourceError], str]] = [
 def test_error_names_namespace_and_url_but_not_key(faults, kind, reason, tmp_path):
     waits: list[float] = []
     with StandIn([activation(n, n) for n in range(5)], KEYS, faults=faults) as server:
-        client = OpenWhiskClient(
-            server.url, "guest", KEY, page=2, timeout=timedelta(milliseconds=200), sleep=waits.append
-        )
+        timeout = timedelta(seconds=0.2 if reason == "timeout" else 30)
+        client = OpenWhiskClient(server.url, "guest", KEY, page=2, timeout=timeout, sleep=waits.append)
         with client, pytest.raises(SourceError) as caught:
             list(client(at(0), at(9), tmp_path))
     error = caught.value
@@ -146,6 +146,7 @@ def test_error_names_namespace_and_url_but_not_key(faults, kind, reason, tmp_pat
     assert waits == sorted(waits) and all(wait > 0 for wait in waits)
 
 
+@pytest.mark.slow
 def test_slow_response_times_out(tmp_path):
     with (
         answering(lambda _: Reply("[]" + " " * 100, trickle=0.1)) as url,
@@ -307,6 +308,7 @@ def test_reads_key_from_settings_file_or_environment(tmp_path, monkeypatch):
         assert "nocolon" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_verifies_certificate_by_default(tmp_path):
     certificate = make_certificate(tmp_path)
     with answering(lambda _: Reply('{"activations": 4}'), certificate) as url:

@@ -167,7 +167,9 @@ FAULTS = [
 def test_error_names_url_but_no_secret(fault, kind, reason):
     with answering(lambda _: fault) as url:
         client = PrometheusClient(
-            url.replace("http://", "http://me:hunter2@"), headers={"X-Key": "s3cret"}, timeout=timedelta(seconds=1)
+            url.replace("http://", "http://me:hunter2@"),
+            headers={"X-Key": "s3cret"},
+            timeout=timedelta(seconds=1 if reason == "timeout" else 30),
         )
         with pytest.raises(SourceError) as caught:
             client("up", T0, T0 + STEP, STEP)
@@ -257,6 +259,7 @@ def test_invalid_token_error_hides_content(tmp_path: Path, content: str):
     assert caught.value.reason == "token"
 
 
+@pytest.mark.slow
 def test_verifies_certificate_by_default(tmp_path: Path):
     certificate = make_certificate(tmp_path)
     with answering(lambda _: Reply(EMPTY), certificate) as url:

@@ -15,7 +15,7 @@ from pipeline.schemas import METRICS
 from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
 
-pytestmark = [pytest.mark.prometheus, needs_prometheus]
+pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 
 #: A multiple of 300; the history lasts five minutes from here on.
 T0 = 1_700_000_100

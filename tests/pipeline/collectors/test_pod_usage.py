@@ -17,7 +17,7 @@ from tests.support.openmetrics import MetricHistory, linear_counter
 from tests.support.prometheus import needs_prometheus, start_prometheus
 from tests.support.web import Reply, answering
 
-pytestmark = [pytest.mark.prometheus, needs_prometheus]
+pytestmark = [pytest.mark.slow, pytest.mark.prometheus, needs_prometheus]
 
 #: A multiple of 300; the history lasts from here to ten minutes later.
 T0 = 1_700_000_100

@@ -372,6 +372,7 @@ class TestRealObjects:
         assert pod.created.tzinfo is UTC
 
 
+@pytest.mark.slow
 def test_parsing_a_pod_triggers_no_imports() -> None:
     """A lazy import would delay the first admission request."""
     program = (

@@ -60,6 +60,7 @@ def test_limits_tag_directives(reader: str) -> None:
         READERS[reader](many)
 
 
+@pytest.mark.slow
 def test_rejects_deep_nesting() -> None:
     with pytest.raises(BadInput, match=r"^f: [^\n]+$"):
         next(yaml_io.parse_flattened_yaml("a: " + "[" * 5000, "f"))
