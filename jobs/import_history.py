@@ -181,23 +181,23 @@ def _parse_nodes(files: Sequence[Path], at: datetime, done: Callable[[Path], Non
     The batch is not a complete list, so stored nodes that are missing from the files are kept.
     """
     rows: dict[str, tuple[object, ...]] = {}
-    refused: list[Rejection] = []
+    rejected: list[Rejection] = []
     for file in files:
-        good, bad = dict[str, tuple[object, ...]](), list[Rejection]()
+        valid, invalid = dict[str, tuple[object, ...]](), list[Rejection]()
         for number, mapping in enumerate(_read_node_objects(file), 1):
             try:
                 row = nodes.node_row(node_from_mapping(mapping), at)
             except BadInput as error:
-                bad.append(Rejection(f"{file}, object {number}", str(error)))
+                invalid.append(Rejection(f"{file}, object {number}", str(error)))
             else:
-                good[str(row[0])] = row
-        if not good:
-            raise BadInput(f"{bad[0].what}: {bad[0].why}" if bad else f"{file}: contains no nodes")
-        rows |= good
-        refused += bad
+                valid[str(row[0])] = row
+        if not valid:
+            raise BadInput(f"{invalid[0].what}: {invalid[0].why}" if invalid else f"{file}: contains no nodes")
+        rows |= valid
+        rejected += invalid
         done(file)
     return _Parsed(
-        (Batch("nodes", rows=rows_to_table(NODES, list(rows.values())), rejected=tuple(refused), complete=False),)
+        (Batch("nodes", rows=rows_to_table(NODES, list(rows.values())), rejected=tuple(rejected), complete=False),)
     )
 
 

@@ -34,13 +34,13 @@ FROM (
 """
 
 
-def merge_regions(con: DuckDBPyConnection, listed: StagedBatch) -> int:
+def merge_regions(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     """Replace the stored regions with the staged ones, add new spans, and return the number of changes.
 
     A list that is older than the stored data adds spans but does not change any region's state.
     """
-    cluster = listed.cluster
-    values = {"cluster": cluster, "at": listed.at}
+    cluster = batch.cluster
+    values = {"cluster": cluster, "at": batch.at}
     con.execute(_EXTRACT_SPANS)
     [[rows]] = con.execute(
         """
@@ -60,7 +60,7 @@ def merge_regions(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     [[changed]] = con.execute(
         f"SELECT count(*) FROM (SELECT {_REGION_COLUMNS} FROM listed EXCEPT {stored})", {"cluster": cluster}
     ).fetchall()
-    operator, table = ("NOT EXISTS", "unparsed") if listed.complete else ("EXISTS", "listed")
+    operator, table = ("NOT EXISTS", "unparsed") if batch.complete else ("EXISTS", "listed")
     condition = f" AND {operator} (FROM {table} AS o WHERE o.namespace = regions.namespace AND o.name = regions.name)"
     [[before]] = con.execute("SELECT count(*) FROM regions WHERE cluster = $cluster", {"cluster": cluster}).fetchall()
     con.execute(f"DELETE FROM regions WHERE cluster = $cluster{condition}", {"cluster": cluster})

@@ -66,8 +66,8 @@ def stage_batch(con: DuckDBPyConnection, batch: Batch) -> tuple[int, int]:
     con.register("names", _split_object_names(refusal.what for refusal in batch.rejected))
     con.execute("CREATE OR REPLACE TEMP TABLE unparsed AS SELECT DISTINCT * FROM names")
     con.unregister("names")
-    [[listed]] = con.execute("SELECT count(*) FROM listed").fetchall()
-    return listed, (batch.rows.num_rows if batch.rows is not None else 0) - usable
+    [[staged_rows]] = con.execute("SELECT count(*) FROM listed").fetchall()
+    return staged_rows, (batch.rows.num_rows if batch.rows is not None else 0) - usable
 
 
 def _batch_rows(batch: Batch) -> pa.Table:
@@ -91,7 +91,7 @@ _NODE_COLUMNS = (
 )
 
 
-def merge_nodes(con: DuckDBPyConnection, listed: StagedBatch) -> int:
+def merge_nodes(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     """Update the node history, and return the number of changes.
 
     The current row of a changed or deleted node is closed, and a row is added for a changed or new node. A list that
@@ -108,9 +108,9 @@ def merge_nodes(con: DuckDBPyConnection, listed: StagedBatch) -> int:
             )
         )
         """,
-        [listed.cluster],
+        [batch.cluster],
     )
-    values: dict[str, object] = {"cluster": listed.cluster}
+    values: dict[str, object] = {"cluster": batch.cluster}
     con.execute(
         """
         UPDATE node_specs SET valid_to = moved."at" FROM moved
@@ -126,7 +126,7 @@ def merge_nodes(con: DuckDBPyConnection, listed: StagedBatch) -> int:
         """,
         values,
     )
-    if listed.complete:
+    if batch.complete:
         rows += execute_counting(
             con,
             """
@@ -134,7 +134,7 @@ def merge_nodes(con: DuckDBPyConnection, listed: StagedBatch) -> int:
             WHERE cluster = $cluster AND valid_to IS NULL AND valid_from < $at
                 AND node NOT IN (SELECT node FROM listed) AND node NOT IN (SELECT name FROM unparsed)
             """,
-            values | {"at": listed.at},
+            values | {"at": batch.at},
         )
     return rows
 
@@ -177,13 +177,13 @@ FROM listed LEFT JOIN (SELECT * FROM placements WHERE cluster = $cluster) AS p O
 _LIFETIME_COLUMNS = f"function, function_from, started, ended, {_LATEST_COLUMNS}"
 
 
-def merge_placements(con: DuckDBPyConnection, listed: StagedBatch) -> int:
+def merge_placements(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     """Update the lifetime of each listed pod, and return the number of changes.
 
     If a complete list lacks a pod, its `ended` is set to the time of the list, which is an upper bound. `last_seen`
     remains the last time at which the pod was observed.
     """
-    values: dict[str, object] = {"cluster": listed.cluster}
+    values: dict[str, object] = {"cluster": batch.cluster}
     con.execute(_MERGE_LIFETIMES, values)
     rows = execute_counting(
         con,
@@ -210,7 +210,7 @@ def merge_placements(con: DuckDBPyConnection, listed: StagedBatch) -> int:
         """,
         values,
     )
-    if listed.complete:
+    if batch.complete:
         rows += execute_counting(
             con,
             """
@@ -220,14 +220,14 @@ def merge_placements(con: DuckDBPyConnection, listed: StagedBatch) -> int:
                     FROM unparsed AS s WHERE s.namespace = placements.namespace AND s.name = placements.pod
                 )
             """,
-            values | {"at": listed.at},
+            values | {"at": batch.at},
         )
     return rows
 
 
-def merge_workflows(con: DuckDBPyConnection, listed: StagedBatch) -> int:
+def merge_workflows(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     """Store the listed workflows, unless newer ones are stored, and return the number of changes."""
-    values: dict[str, object] = {"cluster": listed.cluster, "at": listed.at}
+    values: dict[str, object] = {"cluster": batch.cluster, "at": batch.at}
     rows = execute_counting(
         con,
         """
@@ -255,7 +255,7 @@ def merge_workflows(con: DuckDBPyConnection, listed: StagedBatch) -> int:
         """,
         values,
     )
-    if listed.complete:
+    if batch.complete:
         rows += execute_counting(
             con,
             """
@@ -271,7 +271,7 @@ def merge_workflows(con: DuckDBPyConnection, listed: StagedBatch) -> int:
     return rows
 
 
-def merge_profiles(con: DuckDBPyConnection, listed: StagedBatch) -> int:
+def merge_profiles(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     """Replace the declared profile of each listed function and node type, and return the number of changes."""
     amounts = "cpu_cores, memory_bytes, network_bytes_per_s, disk_bytes_per_s"
     con.execute(
@@ -281,28 +281,28 @@ def merge_profiles(con: DuckDBPyConnection, listed: StagedBatch) -> int:
             WHERE d.cluster = $cluster AND d.function = listed.function AND d.node_type = listed.node_type
                 AND ({_qualify("d", amounts)}) IS NOT DISTINCT FROM ({_qualify("listed", amounts)}))
         """,
-        {"cluster": listed.cluster},
+        {"cluster": batch.cluster},
     )
     con.execute(
         """
         DELETE FROM declared_profiles USING other WHERE declared_profiles.cluster = $cluster
             AND declared_profiles.function = other.function AND declared_profiles.node_type = other.node_type
         """,
-        {"cluster": listed.cluster},
+        {"cluster": batch.cluster},
     )
     return execute_counting(
         con,
         f"INSERT INTO declared_profiles SELECT $cluster, function, node_type, {amounts}, $at FROM other",
-        {"cluster": listed.cluster, "at": listed.at},
+        {"cluster": batch.cluster, "at": batch.at},
     )
 
 
-def merge_disks(con: DuckDBPyConnection, listed: StagedBatch) -> int:
+def merge_disks(con: DuckDBPyConnection, batch: StagedBatch) -> int:
     """Replace a cluster's disk objects with the staged list, and return the number of changes.
 
     Objects that could not be parsed are kept. A list that is older than the stored data changes nothing.
     """
-    values: dict[str, object] = {"cluster": listed.cluster, "at": listed.at}
+    values: dict[str, object] = {"cluster": batch.cluster, "at": batch.at}
     [[newer]] = con.execute("SELECT count(*) FROM disks WHERE cluster = $cluster AND seen > $at", values).fetchall()
     if newer:
         return 0
@@ -314,7 +314,7 @@ def merge_disks(con: DuckDBPyConnection, listed: StagedBatch) -> int:
                 AND l.document = disks.document
         ) AND NOT EXISTS (FROM unparsed AS s WHERE s.namespace = disks.namespace AND s.name = disks.name)
         """,
-        {"cluster": listed.cluster},
+        {"cluster": batch.cluster},
     )
     rows = max(
         rows,

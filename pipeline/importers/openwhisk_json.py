@@ -36,10 +36,10 @@ def validate_records(file: Path) -> int | None:
             content = file.read_bytes().removeprefix(_BOM)
             msgspec.json.decode(content, type=msgspec.Raw)
         except JSON_ERRORS as document_error:
-            line, why = (
+            line, cause = (
                 (_error_line(document_error, content), document_error) if error.number == 1 else (error.number, error)
             )
-            raise BadInput(f"{file}, line {line}: not JSON: {why}") from None
+            raise BadInput(f"{file}, line {line}: not JSON: {cause}") from None
         return _scan_records(file, [(1, content)])
 
 
@@ -52,8 +52,8 @@ def _error_line(error: Exception, text: bytes) -> int:
 class _InvalidLineError(ValueError):
     """A line is not a JSON document on its own."""
 
-    def __init__(self, number: int, why: Exception) -> None:
-        super().__init__(str(why))
+    def __init__(self, number: int, cause: Exception) -> None:
+        super().__init__(str(cause))
         self.number = number
 
 

@@ -26,8 +26,8 @@ T = TypeVar("T")
 class RowError(Exception):
     """A validation error in the row with the zero-based index `row`."""
 
-    def __init__(self, row: int, why: str) -> None:
-        super().__init__(why)
+    def __init__(self, row: int, message: str) -> None:
+        super().__init__(message)
         self.row = row
 
 
@@ -71,14 +71,14 @@ class RawTable:
                 break
         raise BadInput(f"{self.file}, {self.locate_row(first_error.row)}: {first_error}") from None
 
-    def reject_rows(self, column: str, bad: Bools, why: str) -> None:
+    def reject_rows(self, column: str, bad: Bools, problem: str) -> None:
         """Raise `RowError` for the first row in which the mask `bad` is true, if any."""
         where = np.flatnonzero(bad)
         if len(where):
             row = int(where[0])
             value = _format_value(self.table[column][row]) if column in self.table.column_names else None
             shown = "" if value is None else f" {value[:60]!r}"
-            raise RowError(row, f"{column}{shown}: {why}")
+            raise RowError(row, f"{column}{shown}: {problem}")
 
     def column(self, name: str) -> pa.ChunkedArray | None:
         """Return a column with strings trimmed and empty strings as nulls, or None if it is missing or all null."""

@@ -366,9 +366,9 @@ from tests.support.stores import *
 store = Store(Path(sys.argv[1]) / "s.duckdb")
 put_pages(store, write_page(Path(sys.argv[1]) / "p.json", [record(1)]), watermark=NOON)
 put(store, "usage", {"scope": "node", "name": "n", "metric": "cpu_cores", "at": NOON, "value": 1.0, "namespace": ""})
-found = activations(store, "east", NOON, NOON + minutes(1))
-assert found["start"].to_pylist() == [NOON + minutes(1 / 60)], found
-assert str(found.schema.field("start").type) == "timestamp[us, tz=UTC]"
+table = activations(store, "east", NOON, NOON + minutes(1))
+assert table["start"].to_pylist() == [NOON + minutes(1 / 60)], table
+assert str(table.schema.field("start").type) == "timestamp[us, tz=UTC]"
 mark = store.read(lambda con: queries.read_watermark(con, "east", "activations"))
 [[sampled]] = select(store, 'SELECT epoch_ms("at") FROM usage')
 print(mark.isoformat(), sampled, datetime.now().astimezone().utcoffset())

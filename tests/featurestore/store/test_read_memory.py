@@ -37,7 +37,7 @@ def test_memory_is_released_after_scan(tmp_path):
     ran = subprocess.run([sys.executable, "-c", READER, str(store.path)], capture_output=True, text=True, check=True)
     count, needed, left = map(
         float, ran.stdout.splitlines()[-1].split()
-    )  # a busy machine is count_distinct of before
+    )  # a slow-transaction warning may precede this line
     assert count == 3_000_000
     assert needed > 100
     assert left < needed / 3
