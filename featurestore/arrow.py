@@ -1,4 +1,7 @@
-"""Arrow columns to the plain arrays that kernels take, and back."""
+"""Convert between Arrow columns and NumPy arrays, and encode values as dense integer codes.
+
+The ``to_*`` functions return new, writable arrays.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -8,77 +11,51 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import OPEN_END, Floats, Ids, Ints
+from featurestore.array_types import OPEN_END, Floats, Ids, Ints, Mask
 
 TEXT = pa.dictionary(pa.int32(), pa.string())
 TIME = pa.timestamp("us", tz="UTC")
 
-#: Rows that are worked on at a time where what comes in between would be as long as all of them: memory that is used
-#: again is in the cache, and new memory is slow.
+#: Long arrays are processed in chunks of this many rows, so that temporary arrays stay small.
 CHUNK_ROWS = 1 << 18
 
 
 def to_micros(column: pa.ChunkedArray, missing: int = OPEN_END) -> Ints:
-    """Return the times of a column as microseconds since the epoch, *missing* where there is none."""
-    return _to_numpy(column.cast(TIME).cast(pa.int64()), missing, np.dtype(np.int64))
+    """Convert timestamps to microseconds since the epoch. Nulls become `missing`."""
+    return _to_numpy(column.cast(TIME).cast(pa.int64()), missing, np.int64)
 
 
 def to_floats(column: pa.ChunkedArray) -> Floats:
-    """Return a column of numbers, NaN where there is none."""
-    return _to_numpy(column.cast(pa.float64()), float("nan"), np.dtype(np.float64))
+    """Convert numbers to floats. Nulls become NaN."""
+    return _to_numpy(column.cast(pa.float64()), float("nan"), np.float64)
 
 
 def to_ints(column: pa.ChunkedArray, missing: int) -> Ints:
-    """Return a column of integers, *missing* where there is none."""
-    return _to_numpy(column.cast(pa.int64()), missing, np.dtype(np.int64))
+    """Convert integers to int64. Nulls become `missing`."""
+    return _to_numpy(column.cast(pa.int64()), missing, np.int64)
 
 
-def to_mask(column: pa.ChunkedArray) -> npt.NDArray[np.bool_]:
-    """Return a column of truth values, False where there is none."""
-    return _to_numpy(column, False, np.dtype(np.bool_))
+def to_mask(column: pa.ChunkedArray) -> Mask:
+    """Convert booleans. Nulls become False."""
+    return _to_numpy(column, False, np.bool_)
 
 
 def to_codes(column: pa.ChunkedArray, names: pa.Array) -> Ids:
-    """Return where each value of a text column stands in *names*, -1 where it does not.
-
-    Of a dictionary column only the dictionary is looked up.
-    """
+    """Return the index of each string in `names`, or -1 if it is null or not listed."""
     if not pa.types.is_dictionary(column.type):
-        return _to_numpy(pc.index_in(column, value_set=names), -1, np.dtype(np.int32))
-    found = np.empty(len(column), np.int32)
-    at = 0
+        return _to_numpy(pc.index_in(column, value_set=names), -1, np.int32)
+    codes = np.empty(len(column), np.int32)
+    offset = 0
     for chunk in column.chunks:
-        place = _to_numpy(pc.index_in(chunk.dictionary.cast(pa.string()), value_set=names), -1, np.dtype(np.int32))
-        index = chunk.indices.fill_null(len(place)) if chunk.null_count else chunk.indices
-        np.append(place, np.int32(-1)).take(index.to_numpy(), out=found[at : at + len(chunk)], mode="clip")
-        at += len(chunk)
-    return found
-
-
-def encode_strings(table: pa.Table) -> pa.Table:
-    """Return *table* in one piece, with texts that recur in dictionaries: all but the ids of activations."""
-    table = table.combine_chunks()
-    for index, field in enumerate(table.schema):
-        if pa.types.is_string(field.type) and field.name != "activation_id":
-            table = table.set_column(index, field.name, table[index].dictionary_encode())
-    return table
-
-
-def cast_null_to_string(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Return a column of texts as it is, in a dictionary or not; one without a type, all null, as texts."""
-    return column.cast(pa.string()) if pa.types.is_null(column.type) else column
-
-
-def unique_strings(*columns: pa.ChunkedArray) -> pa.Array:
-    """Return the different texts of all *columns*, sorted, without nulls."""
-    # The values that a dictionary column has, not those that its dictionary offers.
-    parts = [_decode(pc.unique(column)) for column in columns if len(column)]
-    found = pc.unique(pa.chunked_array(parts, pa.string())).drop_null()
-    return found.take(pc.sort_indices(found))
+        lookup = _to_numpy(pc.index_in(chunk.dictionary.cast(pa.string()), value_set=names), -1, np.int32)
+        indices = chunk.indices.fill_null(len(lookup)) if chunk.null_count else chunk.indices
+        np.append(lookup, np.int32(-1)).take(indices.to_numpy(), out=codes[offset : offset + len(chunk)], mode="clip")
+        offset += len(chunk)
+    return codes
 
 
 def from_codes(code: npt.NDArray[np.integer], names: pa.Array | Sequence[str]) -> pa.DictionaryArray:
-    """Return the dictionary column of *code* into *names*, null where a code is negative; it may keep *code*."""
+    """Build a dictionary array in which negative codes are null. It may share memory with `code`."""
     values = names if isinstance(names, pa.Array) else pa.array(names, pa.string())
     return pa.DictionaryArray.from_arrays(pa.array(np.asarray(code, np.int32), mask=code < 0), values)
 
@@ -89,80 +66,96 @@ def from_floats(values: Floats) -> pa.Array:
     return pa.array(values) if is_finite.all() else pa.array(values, mask=~is_finite)
 
 
-def _decode(unique: pa.Array) -> pa.Array:
-    return unique.dictionary_decode() if pa.types.is_dictionary(unique.type) else unique
+def encode_strings(table: pa.Table) -> pa.Table:
+    """Combine a table's chunks, and dictionary-encode all string columns except the unique activation_id."""
+    table = table.combine_chunks()
+    for index, field in enumerate(table.schema):
+        if pa.types.is_string(field.type) and field.name != "activation_id":
+            table = table.set_column(index, field.name, table[index].dictionary_encode())
+    return table
 
 
-def _to_numpy(column: pa.ChunkedArray | pa.Array, missing: float, kind: np.dtype[Any]) -> npt.NDArray[Any]:
-    """Return an array of its own, which kernels may write to; nothing but it is as long as the column."""
-    found = np.empty(len(column), kind)
-    at = 0
-    for chunk in column.chunks if isinstance(column, pa.ChunkedArray) else [column]:
-        whole = chunk.fill_null(missing) if chunk.null_count else chunk
-        found[at : at + len(whole)] = whole.to_numpy(zero_copy_only=False)
-        at += len(whole)
-    return found
+def cast_null_to_string(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Cast a column of the null type to strings, and leave any other column unchanged."""
+    return column.cast(pa.string()) if pa.types.is_null(column.type) else column
 
 
-def factorize(value: Ints) -> tuple[Ints, Ints]:
-    """Return the different integers, in order, and which of them each *value* is (n,): looked up, not sorted."""
-    encoded = pa.array(value).dictionary_encode()
-    present = encoded.dictionary.to_numpy()
-    order = np.argsort(present)
-    place = np.empty(len(present), np.int64)
-    place[order] = np.arange(len(present))
-    return present[order], place[encoded.indices.to_numpy()]
+def unique_strings(*columns: pa.ChunkedArray) -> pa.Array:
+    """Return the sorted distinct strings that occur in the columns, without nulls or unused dictionary entries."""
+    parts = [_decode(pc.unique(column)) for column in columns if len(column)]
+    strings = pc.unique(pa.chunked_array(parts, pa.string())).drop_null()
+    return strings.take(pc.sort_indices(strings))
+
+
+def factorize(values: Ints) -> tuple[Ints, Ints]:
+    """Return the same as ``np.unique(values, return_inverse=True)``, but faster if there are few distinct values."""
+    encoded = pa.array(values).dictionary_encode()
+    distinct = encoded.dictionary.to_numpy()
+    order = np.argsort(distinct)
+    rank = np.empty(len(distinct), np.int64)
+    rank[order] = np.arange(len(distinct))
+    return distinct[order], rank[encoded.indices.to_numpy()]
 
 
 def factorize_rows(*columns: npt.NDArray[np.integer]) -> tuple[Ints, Ints]:
-    """Return the different rows (k, columns) of some integer columns (n,), in order, and which each row is (n,).
+    """Return the sorted distinct rows of integer columns, shape (n_distinct, n_columns), and each row's index.
 
-    By one ranking of plain integers: sorting rows as such takes ten times as long. What is before a column is ranked
-    by itself only where both together would be too many to be looked up.
+    The columns are packed into one integer key, which is about ten times faster than ``np.unique(axis=0)``.
     """
-    code, number = np.zeros(len(columns[0]), np.int64), 1
-    for column in columns if len(code) else ():
+    key, n_keys = np.zeros(len(columns[0]), np.int64), 1
+    for column in columns if len(key) else ():
         low, width = int(column.min()), int(column.max()) - int(column.min()) + 1
-        own = column
-        if number * width > _max_lookup_size(len(code)):
-            number, code = dense_rank(code)
-            low, (width, own) = 0, dense_rank(column.astype(np.int64))
-        for some in _chunks(len(code)) if width > 1 else ():
-            code[some] = code[some] * width + np.subtract(own[some], low, dtype=np.int64)
-        number *= width
-    number, code = dense_rank(code, code)
-    first = np.empty(number, np.int64)
-    for some in _chunks(len(code)):
-        first[code[some]] = np.arange(some.start, some.stop)
-    return np.stack([column[first].astype(np.int64) for column in columns], axis=1), code
+        digits = column
+        if n_keys * width > _max_lookup_size(len(key)):
+            n_keys, key = dense_rank(key)
+            low, (width, digits) = 0, dense_rank(column.astype(np.int64))
+        for rows in _chunks(len(key)) if width > 1 else ():
+            key[rows] = key[rows] * width + np.subtract(digits[rows], low, dtype=np.int64)
+        n_keys *= width
+    n_keys, code = dense_rank(key, out=key)
+    example_row = np.empty(n_keys, np.int64)
+    for rows in _chunks(len(code)):
+        example_row[code[rows]] = np.arange(rows.start, rows.stop)
+    return np.stack([column[example_row].astype(np.int64) for column in columns], axis=1), code
 
 
-def dense_rank(value: Ints, room: Ints | None = None) -> tuple[int, Ints]:
-    """Return how many different integers there are, and which of them, in order, each *value* is (n,).
-
-    Ids lie close together: they are looked up in a table and not sorted. The answer may take the place of
-    *room* (n,), which may be *value* itself.
-    """
-    if not len(value):
-        return 0, value
-    low, high = int(value.min()), int(value.max())
-    if high - low >= _max_lookup_size(len(value)):
-        present, code = factorize(value)
-        return len(present), code
-    there = np.zeros(high - low + 1, bool)
-    for some in _chunks(len(value)):
-        there[value[some] - low] = True
-    place = np.cumsum(there)
-    found = np.empty(len(value), np.int64) if room is None else room
-    for some in _chunks(len(value)):
-        found[some] = place[value[some] - low] - 1
-    return int(place[-1]), found
+def dense_rank(values: Ints, out: Ints | None = None) -> tuple[int, Ints]:
+    """Return the number of distinct values and each value's rank. The ranks may be written to `out`."""
+    if not len(values):
+        return 0, values
+    low, high = int(values.min()), int(values.max())
+    if high - low >= _max_lookup_size(len(values)):
+        distinct, rank = factorize(values)
+        return len(distinct), rank
+    occurs = np.zeros(high - low + 1, bool)
+    for rows in _chunks(len(values)):
+        occurs[values[rows] - low] = True
+    lookup = np.cumsum(occurs)
+    rank = np.empty(len(values), np.int64) if out is None else out
+    for rows in _chunks(len(values)):
+        rank[rows] = lookup[values[rows] - low] - 1
+    return int(lookup[-1]), rank
 
 
-def _chunks(rows: int) -> list[slice]:
-    return [slice(at, min(at + CHUNK_ROWS, rows)) for at in range(0, rows, CHUNK_ROWS)]
+def _decode(array: pa.Array) -> pa.Array:
+    return array.dictionary_decode() if pa.types.is_dictionary(array.type) else array
 
 
-def _max_lookup_size(rows: int) -> int:
-    """Return of how many integers so many *rows* are looked up in a table, and not sorted."""
-    return 4 * rows + 1025
+def _to_numpy(column: pa.ChunkedArray | pa.Array, missing: float, dtype: type[np.generic]) -> npt.NDArray[Any]:
+    """Copy a column chunk by chunk, which avoids a temporary copy of the whole column."""
+    array = np.empty(len(column), dtype)
+    offset = 0
+    for chunk in column.chunks if isinstance(column, pa.ChunkedArray) else [column]:
+        filled = chunk.fill_null(missing) if chunk.null_count else chunk
+        array[offset : offset + len(filled)] = filled.to_numpy(zero_copy_only=False)
+        offset += len(filled)
+    return array
+
+
+def _chunks(n_rows: int) -> list[slice]:
+    return [slice(first, min(first + CHUNK_ROWS, n_rows)) for first in range(0, n_rows, CHUNK_ROWS)]
+
+
+def _max_lookup_size(n_rows: int) -> int:
+    """Return the largest range of values for which a lookup table is used in place of hashing."""
+    return 4 * n_rows + 1025

@@ -1,14 +1,6 @@
-"""The tables of what a fit knows beside its pairs, apart from what fills them: who only reads them fits nothing.
+"""Arrow schemas of the model details, the resource usage and the Parquet export, and the attribution methods.
 
-The table of what activations used, apart from what works it out: who only reads it compiles nothing.
-
-The tables of an export: what learning reads of a cluster's history, as Parquet that any engine reads.
-
-``TABLE/cluster=C/day=D/node=N/*.parquet`` below one directory, a path or the URL of an object store; declared
-profiles and workflows, which have no day, are in ``TABLE/cluster=C``. Values in paths are percent-encoded, as Hive
-has them; a node that is not known has the name `UNKNOWN`, which every reader takes for null.
-
-How activations are placed on nodes: the methods by name, and what is said where most have no certain one.
+They are separate from the code that fills them, so that readers do not have to import SciPy or Numba.
 """
 
 from collections.abc import Mapping
@@ -17,9 +9,20 @@ import pyarrow as pa
 
 from featurestore.arrow import TEXT, TIME
 
-_NUMBER = pa.float64()
+_STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
 
-#: Every table of details, with its columns in the store's order.
+#: How the node of an activation was found. `featurestore.features.attribution` defines each method.
+ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given")
+EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN = range(6)
+#: The methods whose node is certain enough for training.
+CERTAIN_METHODS = (EXACT, NODE, INFERRED, GIVEN)
+
+#: Advice for users whose activations have no certain node.
+UNATTRIBUTED_HINT = (
+    "collect pod placements (configure [clusters.kubernetes] and run colocate collect), or import records with a node"
+)
+
+#: The tables that are saved with a model to explain its pairs. Columns are in the store's order.
 DETAIL_TABLES: Mapping[str, pa.Schema] = {
     "pair_evidence": pa.schema(
         [
@@ -41,8 +44,7 @@ DETAIL_TABLES: Mapping[str, pa.Schema] = {
     ),
 }
 
-
-#: The columns of what is kept of each activation; amounts in base units, times in UTC.
+#: The resources that each activation used. Amounts are in base units, and times are in UTC.
 RESOURCE_USAGE = pa.schema(
     [
         pa.field("activation_id", pa.string()),
@@ -62,19 +64,14 @@ RESOURCE_USAGE = pa.schema(
     ]
 )
 
-
-_TIME = pa.timestamp("us", tz="UTC")
-_STRING, _NUMBER_EXPORTED, _FLAG = pa.string(), pa.float64(), pa.bool_()
-
-
-#: The columns of every table, without the cluster and the day, which stand in the path alone. So does the node, the
-#: first column of those that have a day: of activations where their record names it, of placements and specifications
-#: their own, of samples that of the pod.
+#: The tables of the Parquet export. Files are at ``TABLE/cluster=C/day=D/node=N/*.parquet``, or at
+#: ``TABLE/cluster=C`` for tables without a node. The schemas omit the cluster and the day. They list the node,
+#: although it too is stored only in the path.
 EXPORT_TABLES: Mapping[str, pa.Schema] = {
     "activations": pa.schema(
         [
             *(("node", _STRING), ("activation_id", _STRING), ("function", _STRING), ("version", _STRING)),
-            *(("start", _TIME), ("end", _TIME), ("duration_ms", _NUMBER_EXPORTED), ("init_ms", _NUMBER_EXPORTED)),
+            *(("start", TIME), ("end", TIME), ("duration_ms", _NUMBER), ("init_ms", _NUMBER)),
             *(("status_code", pa.int32()), ("memory_mb", pa.int32()), ("timeout_ms", pa.int64())),
             *(("composite", _FLAG), ("pod", _STRING), ("node_type", _STRING)),
         ]
@@ -82,9 +79,9 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
     "placements": pa.schema(
         [
             *(("node", _STRING), ("uid", _STRING), ("namespace", _STRING), ("pod", _STRING), ("function", _STRING)),
-            *(("function_from", _TIME), ("started", _TIME), ("ended", _TIME), ("last_seen", _TIME)),
-            *(("phase", _STRING), ("cpu_limit_cores", _NUMBER_EXPORTED), ("memory_limit_bytes", _NUMBER_EXPORTED)),
-            *(("cpu_request_cores", _NUMBER_EXPORTED), ("memory_request_bytes", _NUMBER_EXPORTED)),
+            *(("function_from", TIME), ("started", TIME), ("ended", TIME), ("last_seen", TIME)),
+            *(("phase", _STRING), ("cpu_limit_cores", _NUMBER), ("memory_limit_bytes", _NUMBER)),
+            *(("cpu_request_cores", _NUMBER), ("memory_request_bytes", _NUMBER)),
             *(("labels", _STRING), ("other_requests", _STRING)),
         ]
     ),
@@ -93,14 +90,14 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
             *(
                 ("node", _STRING),
                 ("uid", _STRING),
-                ("valid_from", _TIME),
-                ("valid_to", _TIME),
+                ("valid_from", TIME),
+                ("valid_to", TIME),
                 ("node_type", _STRING),
             ),
             *(("ready", _FLAG), ("schedulable", _FLAG)),
-            *((name, _NUMBER_EXPORTED) for name in ("cpu_cores", "memory_bytes", "pods")),
+            *((name, _NUMBER) for name in ("cpu_cores", "memory_bytes", "pods")),
             *(("gpu_count", pa.int32()), ("gpu_model", _STRING), ("disk_type", _STRING)),
-            ("network_bytes_per_s", _NUMBER_EXPORTED),
+            ("network_bytes_per_s", _NUMBER),
             *((name, _STRING) for name in ("labels", "taints", "addresses", "conditions", "capacity")),
             *((name, _STRING) for name in ("allocatable", "kernel")),
         ]
@@ -111,8 +108,8 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
             ("namespace", _STRING),
             ("name", _STRING),
             ("metric", _STRING),
-            ("at", _TIME),
-            ("value", _NUMBER_EXPORTED),
+            ("at", TIME),
+            ("value", _NUMBER),
         ]
     ),
     "declared": pa.schema(
@@ -120,30 +117,18 @@ EXPORT_TABLES: Mapping[str, pa.Schema] = {
             *(
                 ("function", _STRING),
                 ("node_type", _STRING),
-                ("cpu_cores", _NUMBER_EXPORTED),
-                ("memory_bytes", _NUMBER_EXPORTED),
+                ("cpu_cores", _NUMBER),
+                ("memory_bytes", _NUMBER),
             ),
-            *(("network_bytes_per_s", _NUMBER_EXPORTED), ("disk_bytes_per_s", _NUMBER_EXPORTED), ("seen", _TIME)),
+            *(("network_bytes_per_s", _NUMBER), ("disk_bytes_per_s", _NUMBER), ("seen", TIME)),
         ]
     ),
-    "workflows": pa.schema([("namespace", _STRING), ("workflow", _STRING), ("seen", _TIME), ("document", _STRING)]),
+    "workflows": pa.schema([("namespace", _STRING), ("workflow", _STRING), ("seen", TIME), ("document", _STRING)]),
 }
 
 
-ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given")
-EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN = range(6)
-
-#: Whose node is certain enough to be evidence.
-CERTAIN_METHODS = (EXACT, NODE, INFERRED, GIVEN)
-
-#: What would tell the node of activations that have none.
-UNATTRIBUTED_HINT = (
-    "placements of their pods ([clusters.kubernetes], colocate collect), or a node in imported records, would tell it"
-)
-
-
 def describe_unattributed(counts: Mapping[str, float]) -> str:
-    """Say that most activations have no certain node, given their *counts* by method; "" where most have one."""
-    number = [round(counts.get(name, 0.0)) for name in ATTRIBUTION_METHODS]
-    every, certain = sum(number), sum(number[code] for code in CERTAIN_METHODS)
-    return f"{every - certain:,} of {every:,} activations have no certain node" if 2 * certain < every else ""
+    """Return a warning if most activations have no certain node, given their counts by method. Otherwise ""."""
+    by_method = [round(counts.get(name, 0.0)) for name in ATTRIBUTION_METHODS]
+    total, certain = sum(by_method), sum(by_method[code] for code in CERTAIN_METHODS)
+    return f"{total - certain:,} of {total:,} activations have no certain node" if 2 * certain < total else ""

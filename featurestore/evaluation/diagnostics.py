@@ -1,105 +1,104 @@
-"""What a fit knows besides the table of pairs, as tables that are saved with the model: the answer to "why".
+"""Build the detail tables that are saved with a model and used to explain its pairs.
 
-Slowdowns are fractions; the columns of `comparisons` named after parts are differences of logs.
+The schemas are in `featurestore.schemas.DETAIL_TABLES`. Slowdowns are fractions, and the ``*_part`` columns are
+differences of logarithms.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 import pyarrow as pa
 
-from featurestore.array_types import Floats
-from featurestore.arrow import from_codes
+from featurestore.arrow import from_codes, from_floats
 from featurestore.evaluation.naive import NaiveComparison
 from featurestore.model.pairs.classify import PairTable
 from featurestore.model.regression.bias_correction import correct_reverse_causation
 from featurestore.model.types import SparseFit
 from featurestore.schemas import DETAIL_TABLES
 
-#: What only a fit over whole runs tells: it stays with the models that are folded from it.
+#: The tables that only a full fit produces. Incremental updates keep those of the last full fit.
 FULL_FIT_TABLES = ("controls", "comparisons")
 
 
 def empty_detail_tables() -> dict[str, pa.Table]:
-    """Return the details of one who knows nothing."""
+    """Return all detail tables without rows."""
     return {name: schema.empty_table() for name, schema in DETAIL_TABLES.items()}
 
 
 def build_fit_tables(
-    functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], table: PairTable
+    functions: pa.Array, node_types: pa.Array, fits: Sequence[SparseFit], pairs: PairTable
 ) -> dict[str, pa.Table]:
-    """Return `pair_evidence`, `fits` and `base_times` of *fits*, one a function in order, and the *table* of them."""
+    """Build the tables pair_evidence, fits and base_times from one fit per function and their pair table."""
     if not fits:
         return {name: DETAIL_TABLES[name].empty_table() for name in ("pair_evidence", "fits", "base_times")}
     fits = correct_reverse_causation(fits)
-    kept = np.flatnonzero(table.effective_overlaps > 0)  # of those that met, the same pairs in the same order
-    met = np.concatenate([fit.effective_overlaps > 0 for fit in fits])
+    # The pairs that overlapped are in the same order in the pair table and in the concatenated fits.
+    rows = np.flatnonzero(pairs.effective_overlaps > 0)
+    overlapped = np.concatenate([fit.effective_overlaps > 0 for fit in fits])
 
-    def of_pairs(name: str) -> pa.Array:
-        return _known(np.concatenate([getattr(fit, name) for fit in fits])[met])
+    def pair_column(name: str) -> pa.Array:
+        return from_floats(np.concatenate([getattr(fit, name) for fit in fits])[overlapped])
 
-    evidence = {
-        "victim": from_codes(table.victim[kept], functions),
-        "aggressor": from_codes(table.aggressor[kept], functions),
-        "estimate": of_pairs("slowdown"),
-        "error": of_pairs("se"),
-        "inflation": of_pairs("inflation"),
-        "discovered": pa.array(table.discovered[kept]),
-        "placebo": _known(table.placebo[kept]),
-        "placebo_error": _known(table.placebo_se[kept]),
-    }
-    each = {
-        "function": from_codes(np.array([fit.victim for fit in fits]), functions),
-        "runs": pa.array([fit.rows for fit in fits]),
-        "reason": pa.array([fit.reason for fit in fits]),
-        "noise": _known(np.array([fit.noise for fit in fits])),
-        "drift": _known(np.array([fit.drift for fit in fits])),
-    }
-    bases = [(fit.victim, kind, seconds) for fit in fits for kind, seconds in fit.base.items()]
-    kinds = [*node_types.to_pylist(), ""]  # -1, of no known type, is the last
-    base = {
-        "function": from_codes(np.array([victim for victim, _, _ in bases], np.int64), functions),
-        "node_type": pa.array([kinds[kind] for _, kind, _ in bases], pa.string()),
-        "base_ms": pa.array([1000 * seconds for _, _, seconds in bases], pa.float64()),
-    }
+    baselines = [(fit.victim, node_type, seconds) for fit in fits for node_type, seconds in fit.base.items()]
+    type_names = [*node_types.to_pylist(), ""]  # The last element is for type -1.
     return {
-        "pair_evidence": _table("pair_evidence", evidence),
-        "fits": _table("fits", each),
-        "base_times": _table("base_times", base),
+        "pair_evidence": _build_table(
+            "pair_evidence",
+            victim=from_codes(pairs.victim[rows], functions),
+            aggressor=from_codes(pairs.aggressor[rows], functions),
+            estimate=pair_column("slowdown"),
+            error=pair_column("se"),
+            inflation=pair_column("inflation"),
+            discovered=pa.array(pairs.discovered[rows]),
+            placebo=from_floats(pairs.placebo[rows]),
+            placebo_error=from_floats(pairs.placebo_se[rows]),
+        ),
+        "fits": _build_table(
+            "fits",
+            function=from_codes(np.array([fit.victim for fit in fits]), functions),
+            runs=pa.array([fit.rows for fit in fits]),
+            reason=pa.array([fit.reason for fit in fits]),
+            noise=from_floats(np.array([fit.noise for fit in fits])),
+            drift=from_floats(np.array([fit.drift for fit in fits])),
+        ),
+        "base_times": _build_table(
+            "base_times",
+            function=from_codes(np.array([victim for victim, _, _ in baselines], np.int64), functions),
+            node_type=pa.array([type_names[node_type] for _, node_type, _ in baselines], pa.string()),
+            base_ms=pa.array([1000 * seconds for _, _, seconds in baselines], pa.float64()),
+        ),
     }
 
 
 def build_comparison_tables(
-    functions: pa.Array, fits: Sequence[SparseFit], found: Sequence[NaiveComparison]
+    functions: pa.Array, fits: Sequence[SparseFit], comparisons: Sequence[NaiveComparison]
 ) -> dict[str, pa.Table]:
-    """Return `controls` and `comparisons` of a full fit: the *fits* of some of *functions*, and what was *found* by
-    comparing the runs of each."""
+    """Build `FULL_FIT_TABLES` from the fits of some victims and the naive comparison of each."""
     if not fits:
         return {name: DETAIL_TABLES[name].empty_table() for name in FULL_FIT_TABLES}
-    many = [len(each.aggressor) for each in found]
+    n_aggressors = [len(comparison.aggressor) for comparison in comparisons]
 
-    def of_pairs(name: str) -> pa.Array:
-        return _known(np.concatenate([getattr(each, name) for each in found]))
+    def pair_column(name: str) -> pa.Array:
+        return from_floats(np.concatenate([getattr(comparison, name) for comparison in comparisons]))
 
-    moved = [(fit.victim, name, float(by)) for fit in fits for name, by in fit.covariate_effects.items()]
-    pairs = {
-        "victim": from_codes(np.repeat([fit.victim for fit in fits], many), functions),
-        "aggressor": from_codes(np.concatenate([each.aggressor for each in found]), functions),
-        "alone": pa.array(np.repeat([each.alone for each in found], many)),
-        **{name: of_pairs(name) for name in ("naive", "cold_beside", "cold_without")},
-        **{f"{part}_part": of_pairs(part) for part in ("own", "others", "node_types", "rest")},
+    effects = [(fit.victim, name, float(effect)) for fit in fits for name, effect in fit.covariate_effects.items()]
+    return {
+        "controls": _build_table(
+            "controls",
+            function=from_codes(np.array([victim for victim, _, _ in effects], np.int64), functions),
+            control=pa.array([name for _, name, _ in effects], pa.string()),
+            moved=pa.array([effect for _, _, effect in effects], pa.float64()),
+        ),
+        "comparisons": _build_table(
+            "comparisons",
+            victim=from_codes(np.repeat([fit.victim for fit in fits], n_aggressors), functions),
+            aggressor=from_codes(np.concatenate([comparison.aggressor for comparison in comparisons]), functions),
+            alone=pa.array(np.repeat([comparison.alone for comparison in comparisons], n_aggressors)),
+            **{name: pair_column(name) for name in ("naive", "cold_beside", "cold_without")},
+            **{f"{part}_part": pair_column(part) for part in ("own", "others", "node_types", "rest")},
+        ),
     }
-    controls = {
-        "function": from_codes(np.array([victim for victim, _, _ in moved], np.int64), functions),
-        "control": pa.array([name for _, name, _ in moved], pa.string()),
-        "moved": pa.array([by for _, _, by in moved], pa.float64()),
-    }
-    return {"controls": _table("controls", controls), "comparisons": _table("comparisons", pairs)}
 
 
-def _known(values: Floats) -> pa.Array:
-    return pa.array(values, mask=~np.isfinite(values))
-
-
-def _table(name: str, columns: Mapping[str, object]) -> pa.Table:
+def _build_table(name: str, **columns: pa.Array) -> pa.Table:
     return pa.table(columns).select(DETAIL_TABLES[name].names).cast(DETAIL_TABLES[name])

@@ -1,75 +1,61 @@
-"""Why one pair is told as it is: evidence, controls, placebo, the obvious comparison, what is missing. Pure.
+"""Explain one pair's estimate: its supporting data, covariates, placebo test, naive estimate and missing data.
 
-In one plain sentence whether a neighbour disturbs a function, as far as it is known. Pure.
-
-How far more overlaps narrow the interval of a slowdown. Pure.
-
-Where and when two functions ran at once: counts by node, from when and where each of them ran.
+This module does no input or output.
 """
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from featurestore.arrow import TEXT, TIME, from_codes, to_codes, to_micros, unique_strings
+from featurestore.model.pairs.intervals import SYSTEMATIC_ERROR, Z_90, evidence_factor_to_halve
 from featurestore.schemas import UNATTRIBUTED_HINT
-
-#: Probabilities up to which a pair is told not to disturb, and from which on it is told to.
-UNDECIDED = (0.1, 0.9)
-
-
-def format_verdict(pair: Mapping[str, Any], least_effect: str) -> str:
-    """Return whether the aggressor of a told *pair* disturbs its victim by more than *least_effect* (in words): a
-    status says how that is known, and `observed` is also a pair that is known to do nothing."""
-    victim, aggressor, status, probability = (pair[name] for name in ("victim", "aggressor", "status", "probability"))
-    if status == "shared_cause":
-        return f"{aggressor} is not held to disturb {victim}"
-    if status == "unknown" or probability is None:
-        return f"it is not known whether {aggressor} disturbs {victim}"
-    sure = "" if status == "observed" else "probably "
-    if probability >= UNDECIDED[1]:
-        return f"{aggressor} {sure}disturbs {victim} (by more than {least_effect})"
-    if probability <= UNDECIDED[0]:
-        does = f"{sure}does not disturb"
-        return f"{aggressor} {does} {victim} (not by more than {least_effect})"
-    return f"it is undecided whether {aggressor} disturbs {victim} (by more than {least_effect})"
-
-
-#: What no standard error tells: the standard deviation of what partial overlaps and skewed clocks do to a log.
-SYSTEMATIC_ERROR: Final = 0.016
-#: Standard deviations to either side of the middle that a 90 % interval reaches.
-Z_90: Final = 1.645
-
-
-def evidence_factor_to_halve(low: float, high: float) -> float | None:
-    """Return how many times the evidence of a 90 % interval from *low* to *high* halves it, as slowdowns above -1.
-
-    Standard errors fall with the square root of what is seen, and `FLOOR` stays: None where that alone is too wide.
-    """
-    variance = (math.log1p(high) - math.log1p(low)) ** 2 / (2 * Z_90) ** 2
-    left = variance / 4 - SYSTEMATIC_ERROR**2
-    return (variance - SYSTEMATIC_ERROR**2) / left if left > 0 else None
-
 
 Row = Mapping[str, Any]
 
-#: A placebo beyond so many standard errors shows something.
-_SHOWN = 2.0
-_DAY = 86_400.0
+#: A pair whose probability of interfering lies between these values is reported as undecided.
+UNDECIDED = (0.1, 0.9)
+
+#: Per node: the first and last start of the victim's activations that overlapped with the aggressor, and their count.
+OVERLAP_SCHEMA = pa.schema([("node", TEXT), ("from", TIME), ("to", TIME), ("runs", pa.int64())])
+
+#: Effects beyond this many standard errors are reported as significant.
+_SIGNIFICANT_Z = 2.0
+_DAY_S = 86_400.0
+#: The parts of the naive estimate, by column. These names are keys in the JSON output.
+_NAIVE_PARTS = {
+    "own_part": "the aggressor",
+    "others_part": "other co-runners",
+    "node_types_part": "node types",
+    "rest_part": "all else",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class PairFacts:
-    """What is known of a pair; rows are those of the tables of `featurestore.snapshot` and `featurestore.schemas`.
+    """Everything that is known about a pair.
 
-    *pair* is the told row, *reverse* that of the other direction. *seen* are rows of `interference.together` with
-    their *node_type*; *node_types* and *nodes* (their number) those of the cluster. *details* says whether the
-    store holds those of the model; *unplaced* that most activations of the cluster have no certain
-    node (`methods.unplaced`).
+    Attributes:
+        pair: The pair's row in the snapshot.
+        model: The identity of the model.
+        min_overlaps: Effective overlaps that an estimate needs.
+        min_effect: Smallest slowdown that counts as interference.
+        reverse: The row with victim and aggressor swapped.
+        evidence: The pair's row in the detail table pair_evidence.
+        fit: The victim's row in the detail table fits.
+        comparison: The pair's row in the detail table comparisons.
+        controls: The effect of each covariate on the victim.
+        base_ms: The victim's baseline duration by node type.
+        overlaps_by_node: Rows of `OVERLAP_SCHEMA`, each with its node_type.
+        node_types: The cluster's node types.
+        nodes: The cluster's number of nodes.
+        min_runs: Activations that a victim needs to be fitted.
+        unattributed: The result of `schemas.describe_unattributed`.
+        has_details: Whether the store has the model's detail tables.
     """
 
     pair: Row
@@ -90,240 +76,248 @@ class PairFacts:
     has_details: bool = True
 
 
+def format_percent(share: float, *, sign: bool = False) -> str:
+    """Format a fraction as a percentage, with one decimal below 100 % unless it is zero: "12.3 %", "5 %"."""
+    decimals = 1 if abs(share) < 1 else 0
+    number = f"{100 * share:{'+' if sign else ''}.{decimals}f}".removesuffix(".0")
+    return "0 %" if number in ("-0", "+0") else f"{number} %"
+
+
+def format_slowdown(slowdown: float) -> str:
+    """Format a slowdown with its sign: 5.706 becomes "+571 %"."""
+    return format_percent(slowdown, sign=True)
+
+
+def format_verdict(pair: Row, min_effect: float) -> str:
+    """State in one sentence whether the aggressor slows down the victim."""
+    victim, aggressor, status, probability = (pair[name] for name in ("victim", "aggressor", "status", "probability"))
+    if status == "shared_cause":
+        return f"{aggressor} is not the cause of the slowdown of {victim}"
+    if status == "unknown" or probability is None:
+        return f"it is not known whether {aggressor} slows down {victim}"
+    probably = "" if status == "observed" else "probably "
+    effect = f"{victim} by more than {format_percent(min_effect)}"
+    if probability >= UNDECIDED[1]:
+        return f"{aggressor} {probably}slows down {effect}"
+    if probability <= UNDECIDED[0]:
+        return f"{aggressor} {probably}does not slow down {effect}"
+    return f"it is undecided whether {aggressor} slows down {effect}"
+
+
 def explain_pair(facts: PairFacts) -> dict[str, Any]:
-    """Return the whole explanation as one document: the pair's columns, then a part for each question."""
-    pair = facts.pair
-    by_type: dict[str, int] = {}
-    for place in facts.overlaps_by_node:
-        by_type[place["node_type"]] = by_type.get(place["node_type"], 0) + place["runs"]
+    """Return the pair's columns and its explanation as one document."""
+    pair, inflation = facts.pair, facts.evidence.get("inflation")
+    by_node_type: dict[str, int] = {}
+    for node in facts.overlaps_by_node:
+        by_node_type[node["node_type"]] = by_node_type.get(node["node_type"], 0) + node["runs"]
     return {
         **pair,
-        "verdict": format_verdict(pair, format_percent(facts.min_effect)),
-        "meaning": _meaning(facts),
+        "verdict": format_verdict(pair, facts.min_effect),
+        "meaning": _describe_estimate(facts),
         "model": dict(facts.model),
         "evidence": {
             "effective_overlaps": pair["effective_overlaps"],
             "activations": pair["activations"],
-            "runs": _runs(facts),
+            "runs": _victim_activations(facts),
             "alone": facts.comparison.get("alone"),
-            "node_types": by_type,
-            "nodes": [dict(place) for place in facts.overlaps_by_node],
+            "node_types": by_node_type,
+            "nodes": [dict(node) for node in facts.overlaps_by_node],
         },
         "estimate": {
             "slowdown": facts.evidence.get("estimate"),
             "error": facts.evidence.get("error"),
-            "widened": _root(facts.evidence.get("inflation")),
-            "beyond_chance": facts.evidence.get("discovered") if _judged(facts) else None,
+            "widened": None if inflation is None else math.sqrt(inflation),
+            "beyond_chance": facts.evidence.get("discovered") if _is_testable(facts) else None,
         },
         "controls": dict(facts.controls),
-        "placebo": _placebo(facts),
-        "naive": _naive(facts),
+        "placebo": _explain_placebo(facts),
+        "naive": _explain_naive_estimate(facts.comparison),
         "base_ms": dict(facts.base_ms),
         "other_direction": None if facts.reverse is None else dict(facts.reverse),
         "missing": list(describe_missing_data(facts)),
     }
 
 
-def _judged(facts: PairFacts) -> bool:
-    """Return whether chance is judged: where the pair's own evidence decides, and speaks of no run made shorter."""
+def describe_missing_data(facts: PairFacts) -> Iterator[str]:
+    """Yield one sentence for each kind of data that would improve the estimate."""
+    pair, victim, aggressor = facts.pair, facts.pair["victim"], facts.pair["aggressor"]
+    if not facts.has_details:
+        yield "the store has no details for this model, so the evidence, placebo test and naive estimate are omitted"
+    yield from _describe_missing_fit(facts)
+    overlaps = float(pair["effective_overlaps"] or 0.0)
+    if (shortfall := facts.min_overlaps - overlaps) > 0:
+        yield (
+            f"about {math.ceil(shortfall):,} more effective overlaps are needed for a direct estimate"
+            f"{_describe_wait(pair, shortfall)}"
+        )
+    elif pair["status"] == "unknown" and facts.evidence.get("estimate") is not None:
+        yield (
+            f"{victim} appears much faster when co-located with {aggressor}, which interference cannot cause: one may"
+            " trigger the other, or both may start together; activations that overlap by chance are needed"
+        )
+    elif pair["status"] == "unknown" and not facts.fit.get("reason"):
+        yield (
+            f"{victim} overlapped with {aggressor} only when other functions also ran; overlaps with {aggressor}"
+            " alone are needed to separate their effects"
+        )
+    else:
+        if pair["low"] is not None and pair["high"] > pair["low"]:
+            yield _describe_narrowing(pair, overlaps)
+        if pair["probability"] is not None and UNDECIDED[0] < pair["probability"] < UNDECIDED[1]:
+            yield f"undecided: the slowdown may be below or above {format_percent(facts.min_effect)}"
+    if not facts.fit.get("reason") and pair["activations"] == (_victim_activations(facts) or 0) > 0:
+        yield f"{victim} never ran without {aggressor}, so the estimate relies on how much the overlaps varied"
+    if facts.comparison.get("alone") == 0:
+        yield f"{victim} never ran alone on a node, so its baseline duration is extrapolated from partial overlaps"
+    yield from _describe_missing_coverage(facts)
+
+
+def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool = False) -> pa.Table:
+    """Count the victim's activations that overlapped with the aggressor on each node.
+
+    Args:
+        victim: The victim's activations, with the columns node, start and end, and no nulls.
+        aggressor: The aggressor's activations.
+        same: Whether both are the same function. An activation does not overlap with itself.
+
+    Returns:
+        An `OVERLAP_SCHEMA` table, with the highest count first.
+    """
+    nodes = unique_strings(victim["node"])
+    victim_node, other_node = to_codes(victim["node"], nodes), to_codes(aggressor["node"], nodes)
+    start, end = to_micros(victim["start"]), to_micros(victim["end"])
+    other_start, other_end = to_micros(aggressor["start"]), to_micros(aggressor["end"])
+    rows: list[tuple[int, int, int, int]] = []
+    for node in range(len(nodes)):
+        own = np.flatnonzero(victim_node == node)
+        others = np.flatnonzero((other_node == node) & (other_end > other_start))
+        started_before_end = np.searchsorted(np.sort(other_start[others]), end[own])
+        ended_before_start = np.searchsorted(np.sort(other_end[others]), start[own], side="right")
+        itself = (end[own] > start[own]) if same else 0
+        starts = start[own][started_before_end - ended_before_start - itself > 0]
+        if len(starts):
+            rows.append((node, int(starts.min()), int(starts.max()), len(starts)))
+    rows.sort(key=lambda row: (-row[3], row[0]))
+    code, first, last, count = np.array(rows, np.int64).reshape(-1, 4).T
+    columns = [from_codes(code, nodes), pa.array(first).cast(TIME), pa.array(last).cast(TIME), pa.array(count)]
+    return pa.table(columns, names=OVERLAP_SCHEMA.names).cast(OVERLAP_SCHEMA)
+
+
+def _is_testable(facts: PairFacts) -> bool:
+    """Return whether the significance test is meaningful: there is enough data, and no significant speed-up."""
     estimate, error = (float(facts.evidence.get(name) or 0.0) for name in ("estimate", "error"))
-    enough = float(facts.pair["effective_overlaps"] or 0.0) >= facts.min_overlaps
-    return enough and facts.pair["status"] != "unknown" and estimate >= -_SHOWN * error
+    has_enough_data = float(facts.pair["effective_overlaps"] or 0.0) >= facts.min_overlaps
+    return has_enough_data and facts.pair["status"] != "unknown" and estimate >= -_SIGNIFICANT_Z * error
 
 
-def _meaning(facts: PairFacts) -> str:
+def _victim_activations(facts: PairFacts) -> int | None:
+    """Return the victim's number of activations, or None if it is inconsistent with the overlap counts.
+
+    That happens because the total discounts the activations of older versions, while the overlap counts do not.
+    """
+    total: int | None = facts.fit.get("runs")
+    counted = facts.pair["activations"] + (facts.comparison.get("alone") or 0)
+    return None if total is None or counted > total else total
+
+
+def _describe_estimate(facts: PairFacts) -> str:
     pair = facts.pair
     victim, aggressor, status = pair["victim"], pair["aggressor"], pair["status"]
     if status == "unknown" or pair["slowdown"] is None:
-        return f"it is not known whether {aggressor} slows {victim} down"
-    told = (
-        f"{victim} takes {format_percent(pair['slowdown'])} longer beside one always running {aggressor}"
-        f" (90 % interval {format_percent(pair['low'])} to {format_percent(pair['high'])}); the probability that it is more than"
-        f" {format_percent(facts.min_effect)} is {pair['probability']:.2f}"
+        return f"it is not known whether {aggressor} slows down {victim}"
+    estimate = (
+        f"the slowdown of {victim} is {format_slowdown(pair['slowdown'])} while one activation of {aggressor} runs on"
+        f" its node (90 % interval {format_slowdown(pair['low'])} to {format_slowdown(pair['high'])}); the"
+        f" probability that it exceeds {format_percent(facts.min_effect)} is {pair['probability']:.2f}"
     )
     if status == "predicted":
-        seen = "too little of it seen" if facts.pair["activations"] else "never seen"
-        return f"predicted from functions that are alike, {seen}: {told}"
+        frequency = "rarely" if pair["activations"] else "never"
+        return f"predicted from similar functions, because the two {frequency} ran together: {estimate}"
     if status == "shared_cause":
-        return f"{victim} is slow while {aggressor} runs on other nodes too: something else drives both ({told})"
-    return told
+        return f"{victim} is also slow while {aggressor} runs on other nodes, so they share a cause ({estimate})"
+    return estimate
 
 
-def _placebo(facts: PairFacts) -> dict[str, Any] | None:
+def _explain_placebo(facts: PairFacts) -> dict[str, Any] | None:
     effect, error = facts.evidence.get("placebo"), facts.evidence.get("placebo_error")
     if effect is None or not error:
         return None
-    victim, aggressor = facts.pair["victim"], facts.pair["aggressor"]
-    change = f"{format_percent(effect, sign=True)} ± {format_percent(Z_90 * error)}"
-    found = f"one more run of {aggressor} on other nodes goes with {change} for {victim}"
-    if effect > _SHOWN * error:
-        return {"effect": effect, "error": error, "meaning": f"{found}: something besides the node drives both"}
-    return {"effect": effect, "error": error, "meaning": f"{found}: no sign of a cause that both share"}
+    conclusion = "this suggests a shared cause" if effect > _SIGNIFICANT_Z * error else "no sign of a shared cause"
+    meaning = (
+        f"with one more activation of {facts.pair['aggressor']} on other nodes, the duration of"
+        f" {facts.pair['victim']} changes by {format_slowdown(effect)} ± {format_percent(Z_90 * error)}: {conclusion}"
+    )
+    return {"effect": effect, "error": error, "meaning": meaning}
 
 
-def _naive(facts: PairFacts) -> dict[str, Any] | None:
-    told = facts.comparison
-    if told.get("naive") is None:
+def _explain_naive_estimate(comparison: Row) -> dict[str, Any] | None:
+    if comparison.get("naive") is None:
         return None
-    names = {"own_part": "the aggressor", "others_part": "other co-runners"}
-    names |= {"node_types_part": "node types", "rest_part": "all else"}
-    parts = {name: math.expm1(told[key]) for key, name in names.items() if told.get(key) is not None}
-    said = ", ".join(f"{name} {format_percent(part, sign=True)}" for name, part in parts.items())
-    meaning = f"runs beside it took {format_percent(told['naive'], sign=True)} against those without it"
-    if said:
-        meaning += f"; of this, by what was learned: {said}"
-    cold = [told["cold_beside"], told["cold_without"]]
-    if None not in cold and max(cold) > 0:
-        meaning += (
-            f" (cold starts: {format_percent(cold[0])} of those beside, {format_percent(cold[1])} of those without)"
-        )
+    parts = {name: math.expm1(part) for key, name in _NAIVE_PARTS.items() if (part := comparison.get(key)) is not None}
+    meaning = f"durations with the aggressor differ by {format_slowdown(comparison['naive'])} from those without it"
+    if parts:
+        meaning += "; the model attributes this to "
+        meaning += ", ".join(f"{name} {format_slowdown(part)}" for name, part in parts.items())
+    cold_with, cold_without = comparison["cold_beside"], comparison["cold_without"]
+    if None not in (cold_with, cold_without) and max(cold_with, cold_without) > 0:
+        meaning += f" (cold starts: {format_percent(cold_with)} with it, {format_percent(cold_without)} without it)"
     return {
-        "slowdown": told["naive"],
+        "slowdown": comparison["naive"],
         "parts": parts,
-        "cold_beside": cold[0],
-        "cold_without": cold[1],
+        "cold_beside": cold_with,
+        "cold_without": cold_without,
         "meaning": meaning,
     }
 
 
-def describe_missing_data(facts: PairFacts) -> Iterator[str]:
-    """Yield what would have to be seen to know more, in sentences."""
-    pair, victim, aggressor = facts.pair, facts.pair["victim"], facts.pair["aggressor"]
-    if not facts.has_details:
-        yield "the store does not hold this model's details: evidence, placebo and comparison are not shown"
-    yield from _not_fitted(facts)
-    overlaps = float(pair["effective_overlaps"] or 0.0)
-    if overlaps < facts.min_overlaps:
-        yield (
-            f"about {math.ceil(facts.min_overlaps - overlaps):,} more effective overlaps until their own evidence"
-            f" decides{_pace(pair, facts.min_overlaps - overlaps)}"
-        )
-    elif pair["status"] == "unknown" and facts.evidence.get("estimate") is not None:
-        yield (
-            f"{victim} would run much shorter beside {aggressor}, which no neighbour brings about: one may start the"
-            " other, or both start together; runs that met by chance would tell"
-        )
-    elif pair["status"] == "unknown" and not facts.fit.get("reason"):
-        yield f"{victim} met {aggressor} only together with others: runs beside it alone would tell them apart"
-    else:
-        if pair["low"] is not None and pair["high"] > pair["low"]:
-            yield _narrower(pair, overlaps)
-        if pair["probability"] is not None and UNDECIDED[0] < pair["probability"] < UNDECIDED[1]:
-            yield f"undecided: the evidence allows less than {format_percent(facts.min_effect)} as well as more"
-    if not facts.fit.get("reason") and pair["activations"] == (_runs(facts) or 0) > 0:
-        yield f"{victim} never ran without {aggressor}: only how long they ran together tells what it does"
-    if facts.comparison.get("alone") == 0:
-        yield f"{victim} never ran on a node alone: its undisturbed time is worked out from partial overlaps"
-    yield from _places(facts)
-
-
-def _runs(facts: PairFacts) -> int | None:
-    """Return how many runs the victim has; None where that is not known: those of older versions count as what they
-    are worth, but all of them where they met somebody or nobody."""
-    runs: int | None = facts.fit.get("runs")
-    told = facts.pair["activations"] + (facts.comparison.get("alone") or 0)
-    return None if runs is None or told > runs else runs
-
-
-def _not_fitted(facts: PairFacts) -> Iterator[str]:
-    reason, victim = facts.fit.get("reason"), facts.pair["victim"]
+def _describe_missing_fit(facts: PairFacts) -> Iterator[str]:
+    reason, victim, count = facts.fit.get("reason"), facts.pair["victim"], facts.fit.get("runs") or 0
     if not reason:
         return
-    runs = facts.fit.get("runs") or 0
-    if runs < facts.min_runs:
-        yield f"{victim} has {runs:,} runs that count; {facts.min_runs - runs:,} more are needed for an estimate"
+    if count < facts.min_runs:
+        yield f"{victim} has {count:,} usable activations; {facts.min_runs - count:,} more are needed for an estimate"
         if facts.unattributed:
             yield f"{facts.unattributed}: {UNATTRIBUTED_HINT}"
     else:
         yield f"nothing can be estimated for {victim}: {reason}"
 
 
-def _places(facts: PairFacts) -> Iterator[str]:
-    victim = facts.pair["victim"]
+def _describe_missing_coverage(facts: PairFacts) -> Iterator[str]:
+    nodes = facts.overlaps_by_node
     if facts.nodes == 1:
-        yield "the cluster has one node: a cause that functions share cannot be told from interference"
-    together = {place["node_type"] for place in facts.overlaps_by_node}
-    for kind in facts.node_types:
-        if facts.fit and not facts.fit.get("reason") and kind not in facts.base_ms:
-            yield f"no runs of {victim} on node type {kind}"
-        elif facts.overlaps_by_node and kind not in together:
-            yield f"never seen together on node type {kind}"
-    if len(facts.overlaps_by_node) == 1 and facts.nodes > 1:
-        yield f"all seen on one node, {facts.overlaps_by_node[0]['node']}: seeing both on another would confirm it"
-    if facts.overlaps_by_node:
-        first, last = (
-            min(place["from"] for place in facts.overlaps_by_node),
-            max(place["to"] for place in facts.overlaps_by_node),
-        )
-        if (last - first).total_seconds() < _DAY:
-            yield "all seen within one day: another day would tell the hour from the neighbour"
+        yield "the cluster has one node, so a shared cause cannot be distinguished from interference"
+    covered_types = {node["node_type"] for node in nodes}
+    for node_type in facts.node_types:
+        if facts.fit and not facts.fit.get("reason") and node_type not in facts.base_ms:
+            yield f"{facts.pair['victim']} never ran on node type {node_type}"
+        elif nodes and node_type not in covered_types:
+            yield f"the two never ran together on node type {node_type}"
+    if len(nodes) == 1 and facts.nodes > 1:
+        yield f"all overlaps were on one node, {nodes[0]['node']}; overlaps on another would confirm the estimate"
+    if nodes:
+        span = max(node["to"] for node in nodes) - min(node["from"] for node in nodes)
+        if span.total_seconds() < _DAY_S:
+            yield "all overlaps were within one day; another day would separate interference from the time of day"
 
 
-def _narrower(pair: Row, overlaps: float) -> str:
-    """Say how many more *overlaps* would halve the interval of *pair*, as far as they can."""
-    times = evidence_factor_to_halve(pair["low"], pair["high"])
-    if times is None:
-        left = format_percent(math.expm1(Z_90 * SYSTEMATIC_ERROR))
-        return f"the interval cannot be halved: partial overlaps and skewed clocks leave {left} to either side open"
-    more = (times - 1) * overlaps
-    return f"about {more:,.0f} more effective overlaps would halve the interval{_pace(pair, more)}"
+def _describe_narrowing(pair: Row, overlaps: float) -> str:
+    factor = evidence_factor_to_halve(pair["low"], pair["high"])
+    if factor is None:
+        limit = format_percent(math.expm1(Z_90 * SYSTEMATIC_ERROR))
+        return f"more data cannot halve the interval: partial overlaps and clock skew leave an error of ± {limit}"
+    needed = (factor - 1) * overlaps
+    return f"about {needed:,.0f} more effective overlaps would halve the interval{_describe_wait(pair, needed)}"
 
 
-def _pace(pair: Row, more: float) -> str:
-    """Say how long *more* overlaps take as they came in the window of the evidence."""
+def _describe_wait(pair: Row, needed: float) -> str:
+    """Estimate how long it takes to collect more overlaps. Return "" if the rate is unknown."""
     start, end, overlaps = pair["window_start"], pair["window_end"], pair["effective_overlaps"]
     if start is None or end is None or not overlaps or end <= start:
         return ""
-    days = more * (end - start).total_seconds() / _DAY / overlaps
-    if 24 * days < 2:
-        minutes = max(1, round(24 * 60 * days))
-        return f" (some {minutes:,} minute{'' if minutes == 1 else 's'} as things go)"
-    return f" (some {days:,.0f} days as things go)" if days >= 2 else f" (some {24 * days:,.0f} hours as things go)"
-
-
-def format_percent(share: float, *, sign: bool = False) -> str:
-    """Write a share with a tenth of a percent at most, and no zeros that say nothing."""
-    text = f"{100 * share:{'+' if sign else ''}.1f}".removesuffix(".0")
-    return "0%" if text in ("-0", "+0") else f"{text}%"
-
-
-def _root(value: float | None) -> float | None:
-    return None if value is None else math.sqrt(value)
-
-
-#: One row a node: the first and the last start of the victim's runs that met the aggressor there, and their number.
-OVERLAP_SCHEMA = pa.schema(
-    [pa.field("node", TEXT), pa.field("from", TIME), pa.field("to", TIME), pa.field("runs", pa.int64())]
-)
-
-
-def count_overlaps_by_node(victim: pa.Table, aggressor: pa.Table, *, same: bool = False) -> pa.Table:
-    """Return `TOGETHER` of two functions' runs (node, start, end; none null), most runs first.
-
-    A run met another that ran at some moment of it; *same* says that both are one function, whose runs do not meet
-    themselves. O(n log n).
-    """
-    nodes = unique_strings(victim["node"])
-    own, other = to_codes(victim["node"], nodes), to_codes(aggressor["node"], nodes)
-    start, end = to_micros(victim["start"]), to_micros(victim["end"])
-    begin, until = to_micros(aggressor["start"]), to_micros(aggressor["end"])
-    lasting = (other >= 0) & (until > begin)
-    found: list[tuple[int, int, int, int]] = []
-    for node in range(len(nodes)):
-        mine, theirs = np.flatnonzero(own == node), np.flatnonzero(lasting & (other == node))
-        begun = np.searchsorted(np.sort(begin[theirs]), end[mine])
-        ended = np.searchsorted(np.sort(until[theirs]), start[mine], side="right")
-        itself = (end[mine] > start[mine]) if same else 0
-        met = start[mine][begun - ended - itself > 0]
-        if len(met):
-            found.append((node, int(met.min()), int(met.max()), len(met)))
-    found.sort(key=lambda row: (-row[3], row[0]))
-    code, first, last, number = np.array(found, np.int64).reshape(-1, 4).T
-    return pa.table(
-        {
-            "node": from_codes(code, nodes),
-            "from": pa.array(first).cast(TIME),
-            "to": pa.array(last).cast(TIME),
-            "runs": number,
-        }
-    ).cast(OVERLAP_SCHEMA)
+    hours = needed * (end - start).total_seconds() / 3600 / overlaps
+    if hours < 2:
+        minutes = max(1, round(60 * hours))
+        duration = f"{minutes:,} minute{'' if minutes == 1 else 's'}"
+    else:
+        duration = f"{hours / 24:,.0f} days" if hours >= 48 else f"{hours:,.0f} hours"
+    return f" ({duration} at the current rate)"

@@ -1,11 +1,8 @@
-"""Classes of functions without measurements, predicted from what is known of them.
+"""Predict the resource levels and the dominant resource of functions that have no usage measurements.
 
-Low, medium or high of each resource, and the dominant resource, are learned from the functions that were measured:
-from their memory limit and time limit, how long they run and how much that varies, and what they and their co-runners
-do to each other, by the co-runner's dominant resource. A class is predicted only where functions that were left out
-of the learning show that it is told better than by always naming the most frequent one.
-
-What is known of each function apart from measured use, and the classes that follow from it.
+A logistic regression learns from the measured functions. Its features are the memory limit, timeout, runtime and
+duration of a function, and its slowdowns by and of the functions of each dominant resource. A target is predicted only
+if cross-validation shows that the model beats the majority class.
 """
 
 import warnings
@@ -13,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 from scipy import sparse
 from sklearn.impute import SimpleImputer
@@ -24,80 +22,105 @@ from sklearn.preprocessing import StandardScaler
 
 from featurestore.array_types import Floats, Ids
 from featurestore.arrow import to_codes, to_floats
-from featurestore.features import profiles
 from featurestore.features.activations import Activations
-from featurestore.features.profiles import RESOURCES, Profiles
+from featurestore.features.profiles import RESOURCES, Profiles, classify_levels, find_dominant_resource
 from featurestore.model.types import SparseFit
 from featurestore.numeric.quantiles import grouped_quantiles
 
-#: Fewer measured functions teach no class; so many parts they are cut into for the held-out score.
-_LEAST, _FOLDS = 20, 5
+_MIN_MEASURED_FUNCTIONS = 20
+_FOLDS = 5
+#: Only the most frequent runtimes become features.
+_MAX_RUNTIMES = 6
+#: Slowdowns whose logarithm has a larger standard error are not used as features.
+_MAX_LOG_ERROR = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class PredictedClasses:
-    """*predicted* by target ("dominant" and the resources): a name for each function, "" where none is stated;
-    *scores* by target: macro-F1 on held-out functions, that of the majority class, and the number of functions."""
+    """Predictions and their quality, by target: "dominant" or a resource.
+
+    Attributes:
+        predicted: The class of each function, or "" if it is not predicted.
+        scores: The cross-validated "macro_f1", that of the "majority" class, and the number of "functions".
+    """
 
     predicted: Mapping[str, list[str]]
     scores: Mapping[str, Mapping[str, float]]
 
 
-def interference_features(probability: sparse.coo_matrix, dominant: Sequence[str]) -> Floats:
-    """Return what each function suffers from, and does to, functions of each dominant resource [F, 8].
+def build_function_features(activations: Activations, records: pa.Table) -> Floats:
+    """Return the features that need no usage samples, shape (n_functions, n_features).
 
-    *probability* [F, F] victim by aggressor of interfering, where it is known, zeros included; *dominant* "" where
-    not measured. A function's own class takes no part in its own row. NaN where it met none of that resource.
+    Args:
+        activations: The activations as arrays.
+        records: Activation records with the columns function, memory_mb, timeout_ms, and optionally kind (runtime).
     """
-    apart = probability.row != probability.col
-    at = (probability.row[apart], probability.col[apart])
-    values = sparse.csr_matrix((probability.data[apart], at), shape=probability.shape)
-    known = sparse.csr_matrix((np.ones(len(at[0])), at), shape=probability.shape)
-    of = np.array([[name == resource for resource in RESOURCES] for name in dominant], float).reshape(-1, 4)
-    sums = np.concatenate([values @ of, values.T @ of], axis=1)
-    counts = np.concatenate([known @ of, known.T @ of], axis=1)
-    found: Floats = np.where(counts > 0, sums / np.maximum(counts, 1), np.nan)
-    return found
+    return np.concatenate([_limit_features(activations.functions, records), _duration_features(activations)], axis=1)
 
 
-def fit_predict_classes(known: Floats, targets: Mapping[str, Sequence[str]]) -> PredictedClasses:
-    """Learn each of *targets* (a class for each function, "" where not measured) from what is *known* [F, k].
+def classify_unmeasured(
+    features: Floats, measured: Profiles, thresholds: Floats, fits: Sequence[SparseFit]
+) -> PredictedClasses:
+    """Predict the classes of the functions that were not measured.
 
-    NaN is filled with the median of the column. Deterministic.
+    Args:
+        features: The result of `build_function_features`.
+        measured: The measured profiles, which provide the labels.
+        thresholds: The result of `profiles.fit_level_thresholds`.
+        fits: The regression results of the victims.
     """
+    n_functions = len(features)
+    targets: dict[str, list[str]] = {name: [""] * n_functions for name in ("dominant", *RESOURCES)}
+    for row in np.flatnonzero(measured.node_type < 0):
+        function = int(measured.function[row])
+        targets["dominant"][function] = find_dominant_resource(measured.share[row])
+        for resource, level in zip(RESOURCES, classify_levels(measured.share[row], thresholds), strict=True):
+            targets[resource][function] = level
+    interference = interference_features(_log_slowdowns(fits, n_functions), targets["dominant"])
+    return fit_predict_classes(np.concatenate([features, interference], axis=1), targets)
+
+
+def interference_features(effect: sparse.coo_matrix, dominant: Sequence[str]) -> Floats:
+    """Average the effects that each function suffers from, and has on, the functions of each dominant resource.
+
+    Args:
+        effect: Victim-by-aggressor matrix. Stored zeros count as known, and the diagonal is ignored.
+        dominant: Dominant resource of each function, or "" if it is unknown.
+
+    Returns:
+        Shape (n_functions, 8), NaN where there is no such pair.
+    """
+    off_diagonal = effect.row != effect.col
+    cells = (effect.row[off_diagonal], effect.col[off_diagonal])
+    values = sparse.csr_matrix((effect.data[off_diagonal], cells), shape=effect.shape)
+    present = sparse.csr_matrix((np.ones(len(cells[0])), cells), shape=effect.shape)
+    one_hot = np.array([[name == resource for resource in RESOURCES] for name in dominant], float).reshape(-1, 4)
+    sums = np.concatenate([values @ one_hot, values.T @ one_hot], axis=1)
+    counts = np.concatenate([present @ one_hot, present.T @ one_hot], axis=1)
+    means: Floats = np.where(counts > 0, sums / np.maximum(counts, 1), np.nan)
+    return means
+
+
+def fit_predict_classes(features: Floats, targets: Mapping[str, Sequence[str]]) -> PredictedClasses:
+    """Predict each target for the functions whose label is "". NaN features are replaced by the median."""
     predicted: dict[str, list[str]] = {}
     scores: dict[str, Mapping[str, float]] = {}
-    usable = known[:, np.isfinite(known).any(axis=0)] if known.size else known
+    features = features[:, np.isfinite(features).any(axis=0)] if features.size else features
     for target, classes in targets.items():
-        names = np.array(list(classes), dtype=object).astype(str)
-        predicted[target] = [""] * len(names)
-        rows = np.flatnonzero(names != "")
-        if len(rows) < _LEAST or usable.shape[1] == 0 or len(set(names[rows])) < 2:
+        labels = np.array(list(classes), dtype=str)
+        predicted[target] = [""] * len(labels)
+        train, unlabelled = np.flatnonzero(labels != ""), np.flatnonzero(labels == "")
+        if len(train) < _MIN_MEASURED_FUNCTIONS or features.shape[1] == 0 or len(set(labels[train])) < 2:
             continue
-        scores[target] = score = _score(usable[rows], names[rows])
-        rest = np.flatnonzero(names == "")
-        if len(rest) and score["macro_f1"] > score["majority"]:
-            learned = _pipeline().fit(usable[rows], names[rows])
-            for row, name in zip(rest, learned.predict(usable[rest]), strict=True):
-                predicted[target][row] = str(name)
+        scores[target] = score = _cross_validate(features[train], labels[train])
+        if len(unlabelled) and score["macro_f1"] > score["majority"]:
+            model = _make_model().fit(features[train], labels[train])
+            for row, label in zip(unlabelled, model.predict(features[unlabelled]), strict=True):
+                predicted[target][row] = str(label)
     return PredictedClasses(predicted, scores)
 
 
-def _score(known: Floats, names: np.ndarray[tuple[int], np.dtype[np.str_]]) -> Mapping[str, float]:
-    folds = KFold(_FOLDS, shuffle=True, random_state=0)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # a fold may lack a rare class or a column altogether
-        held_out = cross_val_predict(_pipeline(), known, names, cv=folds)
-    present, counts = np.unique(names, return_counts=True)
-    majority = np.full(len(names), present[np.argmax(counts)])
-    return {
-        "macro_f1": float(f1_score(names, held_out, average="macro", zero_division=0)),
-        "majority": float(f1_score(names, majority, average="macro", zero_division=0)),
-        "functions": len(names),
-    }
-
-
-def _pipeline() -> Pipeline:
+def _make_model() -> Pipeline:
     return make_pipeline(
         SimpleImputer(strategy="median", keep_empty_features=True),
         StandardScaler(),
@@ -105,77 +128,59 @@ def _pipeline() -> Pipeline:
     )
 
 
-#: Runtimes that are told apart: the most frequent ones.
-_KINDS = 6
-#: A slowdown whose log has a larger standard error says nothing of a function.
-_SURE = 0.25
+def _cross_validate(features: Floats, labels: npt.NDArray[np.str_]) -> Mapping[str, float]:
+    folds = KFold(_FOLDS, shuffle=True, random_state=0)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # A fold may lack a rare class, or have no value for a feature.
+        out_of_fold = cross_val_predict(_make_model(), features, labels, cv=folds)
+    classes, counts = np.unique(labels, return_counts=True)
+    majority = np.full(len(labels), classes[np.argmax(counts)])
+    return {
+        "macro_f1": float(f1_score(labels, out_of_fold, average="macro", zero_division=0)),
+        "majority": float(f1_score(labels, majority, average="macro", zero_division=0)),
+        "functions": len(labels),
+    }
 
 
-def build_function_features(runs: Activations, activations: pa.Table) -> Floats:
-    """Return what is known of each function without measuring it [F, columns]: limits, runtime, durations.
-
-    *activations* have function, memory_mb, timeout_ms and, where it is known, kind.
-    """
-    return np.concatenate([_limits(runs, activations), _durations(runs)], axis=1)
-
-
-def classify_unmeasured(
-    known: Floats, measured: Profiles, limits: Floats, fits: Sequence[SparseFit]
-) -> PredictedClasses:
-    """Return the classes of functions that were not measured, in order of their codes.
-
-    *known* are the `facts`; *limits* (4, 2) are those between the classes of what was measured.
-    """
-    number = len(known)
-    targets: dict[str, list[str]] = {name: [""] * number for name in ("dominant", *RESOURCES)}
-    for row in np.flatnonzero(measured.node_type < 0):
-        code = int(measured.function[row])
-        targets["dominant"][code] = profiles.find_dominant_resource(measured.share[row])
-        for name, level in zip(RESOURCES, profiles.classify_levels(measured.share[row], limits), strict=True):
-            targets[name][code] = level
-    return fit_predict_classes(
-        np.concatenate([known, interference_features(_hurt(fits, number), targets["dominant"])], axis=1), targets
-    )
+def _log_slowdowns(fits: Sequence[SparseFit], n_functions: int) -> sparse.coo_matrix:
+    """Return log(1 + slowdown) of the precisely estimated pairs, as a victim-by-aggressor matrix."""
+    shape = (n_functions, n_functions)
+    if not fits:
+        return sparse.coo_matrix(shape)
+    victim = np.repeat([fit.victim for fit in fits], [len(fit.met) for fit in fits])
+    aggressor = np.concatenate([fit.met for fit in fits])
+    slowdown = np.concatenate([fit.slowdown for fit in fits])
+    precise = np.concatenate([fit.se for fit in fits]) / (1.0 + slowdown) < _MAX_LOG_ERROR
+    values = np.log1p(np.maximum(slowdown[precise], -0.5))
+    return sparse.coo_matrix((values, (victim[precise], aggressor[precise])), shape=shape)
 
 
-def _hurt(fits: Sequence[SparseFit], number: int) -> sparse.coo_matrix:
-    """Return the log of what is surely known of a victim's slowdown by an aggressor [F, F]."""
-    sure = [fit.se / (1.0 + fit.slowdown) < _SURE for fit in fits]
-    parts = [np.log1p(np.maximum(fit.slowdown[own], -0.5)) for fit, own in zip(fits, sure, strict=True)]
-    victim = np.repeat([fit.victim for fit in fits], [len(part) for part in parts])
-    aggressor = [fit.met[own] for fit, own in zip(fits, sure, strict=True)]
-    if not parts:
-        return sparse.coo_matrix((number, number))
-    return sparse.coo_matrix((np.concatenate(parts), (victim, np.concatenate(aggressor))), shape=(number, number))
-
-
-def _limits(runs: Activations, activations: pa.Table) -> Floats:
-    """Return memory and time limit (logs) and the runtime [F, 2 + kinds] of each function."""
-    function = to_codes(activations["function"], runs.functions)
-    found = [
-        np.log(np.maximum(_mean(function, to_floats(activations[name]), len(runs.functions)), 1.0))
+def _limit_features(functions: pa.Array, records: pa.Table) -> Floats:
+    """Return each function's log memory limit, log timeout, and share of activations on each frequent runtime."""
+    function = to_codes(records["function"], functions)
+    columns = [
+        np.log(np.maximum(_group_means(function, to_floats(records[name]), len(functions)), 1.0))
         for name in ("memory_mb", "timeout_ms")
     ]
-    if "kind" in activations.column_names:
-        kind = activations["kind"].cast(pa.string()).fill_null("")
-        names, counts = np.unique(kind.to_numpy(), return_counts=True)
-        for name in names[np.argsort(-counts, kind="stable")[:_KINDS]]:
-            is_it = (kind.to_numpy() == name).astype(np.float64)
-            found.append(_mean(function, is_it, len(runs.functions)))
-    return np.stack(found, axis=1)
+    if "kind" in records.column_names:
+        runtime = records["kind"].cast(pa.string()).fill_null("").to_numpy()
+        names, counts = np.unique(runtime, return_counts=True)
+        for name in names[np.argsort(-counts, kind="stable")[:_MAX_RUNTIMES]]:
+            columns.append(_group_means(function, (runtime == name).astype(np.float64), len(functions)))
+    return np.stack(columns, axis=1)
 
 
-def _mean(group: Ids, values: Floats, groups: int) -> Floats:
+def _duration_features(activations: Activations) -> Floats:
+    """Return each function's log median duration, and the log ratio of its 95th percentile to the median."""
+    function = np.where(activations.evidence & np.isfinite(activations.execution), activations.function, -1)
+    quantiles = grouped_quantiles(function, activations.execution, len(activations.functions), (0.5, 0.95))
+    p50, p95 = np.log(np.maximum(quantiles, 1e-4)).T
+    return np.stack([p50, p95 - p50], axis=1)
+
+
+def _group_means(group: Ids, values: Floats, n_groups: int) -> Floats:
     """Return the mean of the finite, non-negative values in each group, or NaN if there are none."""
     valid = (group >= 0) & (values >= 0) & np.isfinite(values)
     group = group[valid]
-    count, total = np.bincount(group, minlength=groups), np.bincount(group, values[valid], groups)
+    count, total = np.bincount(group, minlength=n_groups), np.bincount(group, values[valid], n_groups)
     return np.where(count > 0, total / np.maximum(count, 1), np.nan)
-
-
-def _durations(runs: Activations) -> Floats:
-    """Return the median of the execution and how far its tail reaches (logs) [F, 2]."""
-    own = runs.evidence & np.isfinite(runs.execution)
-    levels = grouped_quantiles(np.where(own, runs.function, -1), runs.execution, len(runs.functions), (0.5, 0.95))
-    usual = np.log(np.maximum(levels[:, 0], 1e-4))
-    return np.stack([usual, np.log(np.maximum(levels[:, 1], 1e-4)) - usual], axis=1)

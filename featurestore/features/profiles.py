@@ -1,11 +1,11 @@
-"""What a function uses: amounts per second busy and per invocation, by node type, from its pods' own series.
+"""Resource profiles of functions: measured from pod usage samples, or declared in workflows.
 
-A sample says what a pod used over the step before it. For every step, function and node, the use of the function's
-pods is divided by the time that its activations ran there (so an idle pod's use is not taken for the function's), and
-the steps are weighed by that time. Memory is no rate: it is the working set of one pod. Shares are amounts by the
-node's allocatable; where a node states no bandwidth of its network or disks, the largest use seen stands for it.
+For each step, function and node, the usage of the function's pods is divided by the time that its activations ran
+there. Quantiles over these steps are weighted by the same time, so that idle pods do not distort the profile. Memory
+is a level, not a rate: it is the working set of one pod.
 
-What workflows declare of their functions' use of resources, and where it is not what was measured.
+A share is an amount divided by a node's capacity. If nodes do not report their network or disk bandwidth, the highest
+observed usage stands in for it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,29 +26,36 @@ from pipeline.records import Workflow
 RESOURCES = ("cpu", "memory", "network", "disk")
 AMOUNTS = ("cpu_cores", "memory_bytes", "network_bytes_per_s", "disk_bytes_per_s")
 
-#: The usage metrics that make up each amount.
+#: The usage metrics that add up to each amount.
 AMOUNT_METRICS: Mapping[str, tuple[str, ...]] = {
     "cpu_cores": ("cpu_cores",),
     "memory_bytes": ("memory_bytes",),
     "network_bytes_per_s": ("network_receive_bytes_per_s", "network_transmit_bytes_per_s"),
     "disk_bytes_per_s": ("disk_read_bytes_per_s", "disk_write_bytes_per_s"),
 }
-_NAMES = pa.array([metric for metrics in AMOUNT_METRICS.values() for metric in metrics])
+_METRIC_NAMES = pa.array([metric for metrics in AMOUNT_METRICS.values() for metric in metrics])
 
-#: A step in which the function was busy for a smaller share says more of idling than of the function.
-_BUSY_SHARE = 0.02
-
-#: Bandwidths where neither the node nor any use seen says more: a gigabit, a plain solid-state disk.
-_LEAST_CAPACITY: Mapping[str, float] = {"network_bytes_per_s": 125e6, "disk_bytes_per_s": 200e6}
+#: Steps in which a function ran for a smaller share of the time are ignored, because they mostly measure idling.
+_MIN_BUSY_SHARE = 0.02
+#: Lower bounds for bandwidths that nodes do not report: gigabit Ethernet and a basic solid-state disk.
+_MIN_CAPACITY: Mapping[str, float] = {"network_bytes_per_s": 125e6, "disk_bytes_per_s": 200e6}
+#: Level thresholds are fitted to an evenly spaced sample of at most this many shares.
+_MAX_THRESHOLD_VALUES = 200
 
 
 @dataclass(frozen=True, slots=True)
 class Profiles:
-    """Measured use of functions by node type; rows of the arrays belong together.
+    """Measured usage, with one row per function and node type.
 
-    *function*, *node_type* codes (node type -1: all together); *p50*, *p95* (rows, 4) in the order of `AMOUNTS`, per
-    second busy (memory: of one pod), NaN where not measured; *invocation* (rows, 4) the p50 of one invocation
-    (core-seconds, bytes); *share* (rows, 4) p50 by the node's allocatable.
+    The float arrays have one column for each of `AMOUNTS`, and are NaN where nothing was measured.
+
+    Attributes:
+        function: Function code.
+        node_type: Node type code, or -1 for all types together.
+        p50: Median usage per second of running. For memory, the working set of one pod.
+        p95: 95th percentile of the same.
+        invocation: Median usage of one activation, in core-seconds or bytes.
+        share: `p50` as a share of a node's capacity.
     """
 
     function: Ints
@@ -59,286 +66,275 @@ class Profiles:
     share: Floats
 
 
-def measure_profiles(
-    runs: Activations, placements: pa.Table, usage: pa.Table, specs: pa.Table, step_us: int
-) -> Profiles:
-    """Measure the profiles of all functions that have samples: one row a function and node type, and one for all.
-
-    Rows for all types come first, then the others, each by function and node type.
-    """
-    found, most = measure_amounts(runs, placements, usage, step_us)
-    return add_node_shares(found, most, specs, runs.node_types)
-
-
-def add_node_shares(found: Profiles, most: Floats, specs: pa.Table, node_types: pa.Array) -> Profiles:
-    """Return the profiles that were *found* with their shares of what nodes offer, by their *specs*; *most* (4,) is
-    the largest use of a function's pods on one node that was seen."""
-    return replace(found, share=found.p50 / _capacity(specs, most, node_types)[found.node_type + 1])
-
-
-def measure_amounts(
-    runs: Activations, placements: pa.Table, usage: pa.Table, step_us: int
-) -> tuple[Profiles, Floats]:
-    """Return the profiles of the functions of *runs* without their shares (NaN), and the largest use seen (4,).
-
-    A function's rows are made of its own runs, pods and samples.
-    """
-    cells = _cells(runs, placements, usage, step_us)
-    functions, types = len(runs.functions), len(runs.node_types)
-    keys: list[Ints] = []
-    parts: list[tuple[Floats, Floats]] = []
-    for all_types in (True, False):
-        found = np.full((functions * (types + 1), 4, 2), np.nan)
-        for r, amount in enumerate(AMOUNTS):
-            cell = cells[amount]
-            kind = np.full(len(cell.function), -1) if all_types else cell.node_type
-            found[:, r] = _weighted(
-                cell.function * (types + 1) + kind + 1, cell.value, cell.busy, functions * (types + 1)
-            )
-        rows = np.flatnonzero(np.isfinite(found[:, :, 0]).any(axis=1))
-        rows = rows if all_types else rows[rows % (types + 1) > 0]
-        keys.append(rows)
-        parts.append((found[rows, :, 0], found[rows, :, 1]))
-    key = np.concatenate(keys)
-    function, node_type = key // (types + 1), key % (types + 1) - 1
-    p50 = np.concatenate([part[0] for part in parts])
-    p95 = np.concatenate([part[1] for part in parts])
-    seconds = _mean_execution(runs)[function] if len(function) else np.zeros(0)
-    invocation = p50 * np.where(np.arange(4) == 1, 1.0, seconds[:, None])
-    most = np.array([cells[amount].total.max(initial=0.0) for amount in AMOUNTS])
-    return Profiles(function, node_type, p50, p95, invocation, np.full_like(p50, np.nan)), most
-
-
 def empty_profiles() -> Profiles:
-    """Return the profiles of one who measured nothing."""
+    """Return profiles without rows."""
     codes, amounts = np.zeros(0, np.int64), np.zeros((0, len(AMOUNTS)))
     return Profiles(codes, codes, amounts, amounts, amounts, amounts)
 
 
+def measure_profiles(
+    activations: Activations, placements: pa.Table, usage: pa.Table, specs: pa.Table, step_us: int
+) -> Profiles:
+    """Measure every function that has usage samples. The rows for all node types together come first."""
+    profiles, peak_usage = measure_amounts(activations, placements, usage, step_us)
+    return add_node_shares(profiles, peak_usage, specs, activations.node_types)
+
+
+def measure_amounts(
+    activations: Activations, placements: pa.Table, usage: pa.Table, step_us: int
+) -> tuple[Profiles, Floats]:
+    """Measure profiles without their shares. A function's rows depend only on its own activations and pods.
+
+    Returns:
+        The profiles, and for each amount the highest usage of one function on one node.
+    """
+    steps = _usage_by_step(activations, placements, usage, step_us)
+    # A key is a function and a node type. Slot 0 of each function is for all node types together.
+    n_slots = len(activations.node_types) + 1
+    n_keys = len(activations.functions) * n_slots
+    quantiles = np.empty((n_keys, len(AMOUNTS), 2))
+    for column, amount in enumerate(AMOUNTS):
+        step = steps[amount]
+        quantiles[:, column] = _weighted_quantiles(step.function * n_slots + step.node_type + 1, step, n_keys)
+        quantiles[::n_slots, column] = _weighted_quantiles(step.function, step, len(activations.functions))
+    keys = np.flatnonzero(np.isfinite(quantiles[:, :, 0]).any(axis=1))
+    keys = keys[np.argsort(keys % n_slots > 0, kind="stable")]
+
+    function, slot = np.divmod(keys, n_slots)
+    p50, p95 = quantiles[keys, :, 0], quantiles[keys, :, 1]
+    seconds = _mean_execution(activations)[function] if len(function) else np.zeros(0)
+    invocation = p50 * np.where(np.array(AMOUNTS) == "memory_bytes", 1.0, seconds[:, None])
+    peak_usage = np.array([steps[amount].total.max(initial=0.0) for amount in AMOUNTS])
+    return Profiles(function, slot - 1, p50, p95, invocation, np.full_like(p50, np.nan)), peak_usage
+
+
+def add_node_shares(profiles: Profiles, peak_usage: Floats, specs: pa.Table, node_types: pa.Array) -> Profiles:
+    """Fill in the shares of the result of `measure_amounts`, using the capacities in the node specifications."""
+    return replace(profiles, share=profiles.p50 / _capacity(specs, peak_usage, node_types)[profiles.node_type + 1])
+
+
 def find_dominant_resource(share: Sequence[float] | Floats) -> str:
-    """Name the resource with the largest share if at least 1.5 times the second, else ``mixed``; "" if none known."""
-    known = [(float(value), name) for value, name in zip(share, RESOURCES, strict=True) if np.isfinite(value)]
-    known.sort(key=lambda pair: -pair[0])
-    if not known or known[0][0] <= 0:
+    """Return the resource whose share is at least 1.5 times any other, else "mixed", or "" if nothing was used."""
+    ranked = [(float(value), name) for value, name in zip(share, RESOURCES, strict=True) if np.isfinite(value)]
+    ranked.sort(key=lambda pair: -pair[0])
+    if not ranked or ranked[0][0] <= 0:
         return ""
-    if len(known) > 1 and known[0][0] < 1.5 * known[1][0] * (1 - 1e-9):  # .3 is 1.5 times .2
+    if len(ranked) > 1 and ranked[0][0] < 1.5 * ranked[1][0] * (1 - 1e-9):  # Allow for rounding: 0.3 is 1.5 x 0.2.
         return "mixed"
-    return known[0][1]
+    return ranked[0][1]
 
 
 def fit_level_thresholds(share: Floats) -> Floats:
-    """Return the two limits (4, 2) between low, medium and high for each resource, from the functions' shares (k, 4).
+    """Fit the two thresholds between low, medium and high usage of each resource.
 
-    The limits cut the logarithms into the three groups of least squares (Fisher, J. Am. Statist. Assoc. 53 (1958)
-    789). A resource for which fewer than three different shares are known has its limits at a tenth and a third of
-    a node.
+    The thresholds divide the log shares into the three groups with the least sum of squares (Fisher, J. Am. Statist.
+    Assoc. 53 (1958) 789). With fewer than three distinct shares, they are a tenth and a third of a node.
+
+    Args:
+        share: Shares of shape (n_functions, 4).
+
+    Returns:
+        Thresholds of shape (4, 2).
     """
-    found = np.tile(np.array([0.1, 1 / 3]), (4, 1))
-    for r in range(share.shape[1] if share.ndim == 2 else 0):
-        values = np.log(np.unique(share[np.isfinite(share[:, r]) & (share[:, r] > 0), r]))
+    thresholds = np.tile([0.1, 1 / 3], (len(RESOURCES), 1))
+    for resource, shares in enumerate(share.T):
+        values = np.log(np.unique(shares[np.isfinite(shares) & (shares > 0)]))
         if len(values) >= 3:
-            found[r] = np.exp(_natural_breaks(values))
-    return found
+            thresholds[resource] = np.exp(_natural_breaks(values))
+    return thresholds
 
 
-def classify_levels(share: Floats, limits: Floats) -> list[str]:
-    """Return low, medium or high for each resource of one function, "" where its share is not known."""
+def classify_levels(share: Floats, thresholds: Floats) -> list[str]:
+    """Return "low", "medium" or "high" for each resource of one function, or "" if its share is unknown."""
     return [
-        "" if not np.isfinite(value) else ("low", "medium", "high")[int(np.sum(value > limit))]
-        for value, limit in zip(share, limits, strict=True)
+        ("low", "medium", "high")[int(np.sum(value > limits))] if np.isfinite(value) else ""
+        for value, limits in zip(share, thresholds, strict=True)
     ]
 
 
-def _natural_breaks(values: Floats) -> tuple[float, float]:
-    """Return the midpoints that cut sorted distinct *values* into three groups of least squares.
+def read_declared_levels(workflows: pa.Table, functions: Iterable[str]) -> dict[str, dict[str, str]]:
+    """Return the levels that workflows declare, by function and resource. Actions match the last part of a name."""
+    by_action: dict[str, list[str]] = {}
+    for name in functions:
+        by_action.setdefault(name.rpartition("/")[2], []).append(name)
+    declared: dict[str, dict[str, str]] = {}
+    for document in workflows["document"].to_pylist():
+        for action in msgspec.json.decode(document, type=Workflow).actions:
+            if action.performance_profile:
+                declared |= dict.fromkeys(by_action.get(action.name, ()), action.performance_profile)
+    return declared
 
-    At most 200 values are looked at, evenly taken by rank.
+
+def describe_declared_mismatches(functions: pa.Table, workflows: pa.Table) -> pa.Array:
+    """List the declared levels that differ from the measured ones, for each row of a snapshot's functions table.
+
+    An example is "cpu low, disk high". The string is empty if nothing differs or nothing was measured.
     """
-    if len(values) > 200:
-        values = values[np.linspace(0, len(values) - 1, 200).astype(np.int64)]
-    n = len(values)
-    total, square = np.concatenate([[0], np.cumsum(values)]), np.concatenate([[0], np.cumsum(values**2)])
+    function_cluster, workflow_cluster = (table["cluster"].cast(pa.string()) for table in (functions, workflows))
+    by_cluster = {
+        cluster: read_declared_levels(
+            workflows.filter(pc.equal(workflow_cluster, cluster)),
+            functions.filter(pc.equal(function_cluster, cluster))["function"].to_pylist(),
+        )
+        for cluster in pc.unique(function_cluster).to_pylist()
+    }
+    descriptions = []
+    for row in functions.select(["cluster", "function", "source", *RESOURCES]).to_pylist():
+        declared = by_cluster[row["cluster"]].get(row["function"], {}) if row["source"] == "measured" else {}
+        differing = [name for name in RESOURCES if declared.get(name) and row[name] and declared[name] != row[name]]
+        descriptions.append(", ".join(f"{name} {declared[name]}" for name in differing))
+    return pa.array(descriptions, pa.string())
 
-    def spread(first: Ints, last: Ints) -> Floats:
-        found: Floats = square[last] - square[first] - (total[last] - total[first]) ** 2 / (last - first)
-        return found
 
-    low, high = np.triu_indices(n - 1, 1)
-    low, high = low + 1, high + 1
-    cost = spread(np.zeros_like(low), low) + spread(low, high) + spread(high, np.full_like(high, n))
-    best = int(np.argmin(cost))
-    a, b = int(low[best]), int(high[best])
-    return float(values[a - 1 : a + 1].mean()), float(values[b - 1 : b + 1].mean())
+def find_declared_mismatches(
+    functions: pa.Array, measured: Profiles, thresholds: Floats, declared: Mapping[str, Mapping[str, str]]
+) -> list[dict[str, str]]:
+    """Return a record for each function and resource whose declared level differs from the measured one."""
+    mismatches = []
+    for row in np.flatnonzero(measured.node_type < 0):
+        name = functions[int(measured.function[row])].as_py()
+        for resource, level in zip(RESOURCES, classify_levels(measured.share[row], thresholds), strict=True):
+            expected = declared.get(name, {}).get(resource, "")
+            if expected and level and expected != level:
+                mismatches.append({"function": name, "resource": resource, "declared": expected, "measured": level})
+    return sorted(mismatches, key=lambda mismatch: (mismatch["function"], mismatch["resource"]))
+
+
+def _natural_breaks(values: Floats) -> tuple[float, float]:
+    """Return the two midpoints that divide sorted distinct values into three groups with the least sum of squares."""
+    if len(values) > _MAX_THRESHOLD_VALUES:
+        values = values[np.linspace(0, len(values) - 1, _MAX_THRESHOLD_VALUES).astype(np.int64)]
+    sums, squares = np.concatenate([[0], np.cumsum(values)]), np.concatenate([[0], np.cumsum(values**2)])
+
+    def sum_of_squares(first: Ints | int, last: Ints | int) -> Floats:
+        total: Floats = squares[last] - squares[first] - (sums[last] - sums[first]) ** 2 / (last - first)
+        return total
+
+    low, high = np.array(np.triu_indices(len(values) - 1, 1)) + 1
+    best = np.argmin(sum_of_squares(0, low) + sum_of_squares(low, high) + sum_of_squares(high, len(values)))
+    lower, upper = (float(values[cut - 1 : cut + 1].mean()) for cut in (low[best], high[best]))
+    return lower, upper
 
 
 @dataclass(frozen=True, slots=True)
-class _Cells:
-    """Use by function, node and step: *value* per second busy (memory: per pod), *total* of the node's pods."""
+class _StepUsage:
+    """Usage of one amount, with a row per function, node and step.
+
+    `total` is the usage of all the function's pods on the node. `value` is per second of running, or per pod for
+    memory.
+    """
 
     function: Ints
-    node: Ints
     node_type: Ints
     value: Floats
     total: Floats
-    busy: Floats
+    busy_seconds: Floats
 
 
-def _cells(runs: Activations, placements: pa.Table, usage: pa.Table, step: int) -> Mapping[str, _Cells]:
-    kind = np.full(len(runs.nodes) + 1, -1, np.int64)
-    kind[runs.node[::-1]] = runs.node_type[::-1]
-    samples = _of_functions(runs, placements, usage)
-    busy = _Busy(runs if len(samples) else runs.take(np.zeros(0, np.int64)))
-    found = {}
+def _usage_by_step(
+    activations: Activations, placements: pa.Table, usage: pa.Table, step_us: int
+) -> Mapping[str, _StepUsage]:
+    type_of_node = np.full(len(activations.nodes) + 1, -1, np.int64)
+    type_of_node[activations.node[::-1]] = activations.node_type[::-1]  # The node's first activation wins.
+    samples = _function_samples(activations, placements, usage)
+    busy_time = _BusyTime(activations if len(samples) else activations.take(np.zeros(0, np.int64)))
+    by_amount = {}
     for amount, metrics in AMOUNT_METRICS.items():
-        mine = samples.filter(pc.is_in(samples["metric"], pc.index_in(pa.array(metrics), value_set=_NAMES)))
-        summed = mine.group_by(["function", "node", "at"]).aggregate([("value", "sum"), ("pod", "count_distinct")])
-        function, node = (to_floats(summed[name]).astype(np.int64) for name in ("function", "node"))
-        at, total = to_ints(summed["at"], 0), to_floats(summed["value_sum"])
-        seconds = busy.between(function, node, at - step, at)
-        enough = seconds >= _BUSY_SHARE * step / 1e6
+        rows = samples.filter(pc.is_in(samples["metric"], pc.index_in(pa.array(metrics), value_set=_METRIC_NAMES)))
+        sums = rows.group_by(["function", "node", "at"]).aggregate([("value", "sum"), ("pod", "count_distinct")])
+        function, node, time = (to_ints(sums[name], 0) for name in ("function", "node", "at"))
+        total, seconds = to_floats(sums["value_sum"]), busy_time.between(function, node, time - step_us, time)
         if amount == "memory_bytes":
-            value = total / to_floats(summed["pod_count_distinct"])
+            value = total / to_floats(sums["pod_count_distinct"])
         else:
-            value = total * (step / 1e6) / np.maximum(seconds, 1e-9)
-        found[amount] = _Cells(
-            *(column[enough] for column in (function, node, kind[node], value, total, seconds)),  # type: ignore[arg-type]
+            value = total * (step_us / 1e6) / np.maximum(seconds, 1e-9)
+        busy = seconds >= _MIN_BUSY_SHARE * step_us / 1e6
+        by_amount[amount] = _StepUsage(
+            function[busy], type_of_node[node[busy]], value[busy], total[busy], seconds[busy]
         )
-    return found
+    return by_amount
 
 
-def _of_functions(runs: Activations, placements: pa.Table, usage: pa.Table) -> pa.Table:
-    """Return the samples of functions' pods as codes: function, node, pod (placement), metric, at, value."""
-    function, node = to_codes(placements["function"], runs.functions), to_codes(placements["node"], runs.nodes)
+def _function_samples(activations: Activations, placements: pa.Table, usage: pa.Table) -> pa.Table:
+    """Return the samples that were taken while a function's pod was alive, with all strings replaced by codes."""
+    function = to_codes(placements["function"], activations.functions)
+    node = to_codes(placements["node"], activations.nodes)
     row, pod = join_usage_to_pods(placements, usage)
-    at = to_micros(usage["at"])[row]
-    alive = (at > to_micros(placements["started"])[pod]) & (at <= to_micros(placements["ended"])[pod])
-    kept = np.flatnonzero(alive & (function[pod] >= 0) & (node[pod] >= 0))
-    row, pod = row[kept], pod[kept]
+    time = to_micros(usage["at"])[row]
+    alive = (time > to_micros(placements["started"])[pod]) & (time <= to_micros(placements["ended"])[pod])
+    valid = alive & (function[pod] >= 0) & (node[pod] >= 0)
+    row, pod = row[valid], pod[valid]
     return pa.table(
         {
             "function": function[pod],
             "node": node[pod],
             "pod": pod,
-            "metric": to_codes(usage["metric"], _NAMES)[row],
-            "at": at[kept],
+            "metric": to_codes(usage["metric"], _METRIC_NAMES)[row],
+            "at": time[valid],
             "value": to_floats(usage["value"])[row],
         }
     )
 
 
-class _Busy:
-    """How long the activations of a function ran on a node within a span."""
+class _BusyTime:
+    """Looks up how long the activations of a function ran on a node within an interval."""
 
-    def __init__(self, runs: Activations) -> None:
-        placed = runs.node >= 0
-        key = runs.function[placed].astype(np.int64) * max(1, len(runs.nodes)) + runs.node[placed]
-        self.present, code = np.unique(key, return_inverse=True)
-        self.nodes = max(1, len(runs.nodes))
-        self.integrals = build_integrals(
-            code.astype(np.int64), runs.start[placed] / 1e6, runs.end[placed] / 1e6, len(self.present)
-        )
+    def __init__(self, activations: Activations) -> None:
+        placed = activations.node >= 0
+        self._n_nodes = max(1, len(activations.nodes))
+        key = activations.function[placed].astype(np.int64) * self._n_nodes + activations.node[placed]
+        self._keys, code = np.unique(key, return_inverse=True)
+        start, end = activations.start[placed] / 1e6, activations.end[placed] / 1e6
+        self._integrals = build_integrals(code, start, end, len(self._keys))
 
     def between(self, function: Ints, node: Ints, since: Ints, until: Ints) -> Floats:
-        """Return activation-seconds (n,) of *function* on *node* from *since* to *until* (microseconds)."""
-        key = function * self.nodes + node
-        found = np.zeros(len(key))
+        """Return the activation-seconds in each interval. Times are in microseconds."""
+        key = function * self._n_nodes + node
+        seconds = np.zeros(len(key))
         order = np.argsort(key, kind="stable")
-        wanted, first = np.unique(key[order], return_index=True)
-        for k, rows in zip(wanted, np.split(order, first)[1:], strict=True):
-            at = int(np.searchsorted(self.present, k))
-            if at < len(self.present) and self.present[at] == k:
-                span = slice(self.integrals.offsets[at], self.integrals.offsets[at + 1])
-                times, area = self.integrals.times[span], self.integrals.integral[span]
-                area = (area - area[0]) / 1e6  # whole numbers first: the same whichever functions are beside it
-                found[rows] = np.interp(until[rows], times, area) - np.interp(since[rows], times, area)
-        return found
+        distinct, first = np.unique(key[order], return_index=True)
+        for wanted, rows in zip(distinct, np.split(order, first)[1:], strict=True):
+            code = int(np.searchsorted(self._keys, wanted))
+            if code < len(self._keys) and self._keys[code] == wanted:
+                points = slice(self._integrals.offsets[code], self._integrals.offsets[code + 1])
+                times, integral = self._integrals.times[points], self._integrals.integral[points]
+                # Subtract as integers, so that rounding does not depend on the other functions.
+                area = (integral - integral[0]) / 1e6
+                seconds[rows] = np.interp(until[rows], times, area) - np.interp(since[rows], times, area)
+        return seconds
 
 
-def _capacity(specs: pa.Table, most: Floats, node_types: pa.Array) -> Floats:
-    """Return what a node offers, (node types + 1, 4): the median over the nodes of each type, first over all."""
-    kind = to_codes(specs["node_type"], node_types)
-    stated = {
-        "cpu_cores": to_floats(specs["cpu_cores"]),
-        "memory_bytes": to_floats(specs["memory_bytes"]),
-        "network_bytes_per_s": to_floats(specs["network_bytes_per_s"]),
-        "disk_bytes_per_s": np.full(len(kind), np.nan),
-    }
-    found = np.full((len(node_types) + 1, 4), np.nan)
-    for r, amount in enumerate(AMOUNTS):
-        for row in range(len(found)):
-            mine = stated[amount][(kind == row - 1) | (row == 0)]
-            mine = mine[np.isfinite(mine) & (mine > 0)]
-            if len(mine):
-                found[row, r] = np.median(mine)
-            elif amount in _LEAST_CAPACITY:
-                found[row, r] = max(_LEAST_CAPACITY[amount], float(most[r]))
-    return found
+def _capacity(specs: pa.Table, peak_usage: Floats, node_types: pa.Array) -> Floats:
+    """Return the median capacity of all nodes (row 0) and of each node type, shape (n_node_types + 1, 4)."""
+    node_type = to_codes(specs["node_type"], node_types)
+    capacity = np.full((len(node_types) + 1, len(AMOUNTS)), np.nan)
+    for column, amount in enumerate(AMOUNTS):
+        reported = np.full(len(node_type), np.nan) if amount == "disk_bytes_per_s" else to_floats(specs[amount])
+        for row in range(len(capacity)):
+            values = reported[((node_type == row - 1) | (row == 0)) & np.isfinite(reported) & (reported > 0)]
+            if len(values):
+                capacity[row, column] = np.median(values)
+            elif amount in _MIN_CAPACITY:
+                capacity[row, column] = max(_MIN_CAPACITY[amount], float(peak_usage[column]))
+    return capacity
 
 
-def _mean_execution(runs: Activations) -> Floats:
-    number = np.bincount(runs.function[runs.evidence], minlength=len(runs.functions))
-    total = np.bincount(
-        runs.function[runs.evidence],
-        weights=np.nan_to_num(runs.execution[runs.evidence]),
-        minlength=len(runs.functions),
-    )
-    return np.where(number > 0, total / np.maximum(number, 1), np.nan)
+def _mean_execution(activations: Activations) -> Floats:
+    function, n_functions = activations.function[activations.evidence], len(activations.functions)
+    count = np.bincount(function, minlength=n_functions)
+    total = np.bincount(function, np.nan_to_num(activations.execution[activations.evidence]), n_functions)
+    return np.where(count > 0, total / np.maximum(count, 1), np.nan)
 
 
-def _weighted(group: Ints, value: Floats, weight: Floats, groups: int) -> Floats:
-    """Return the weighted median and 95th percentile of *value* by *group*: (groups, 2), NaN where empty."""
-    order = np.lexsort((value, group))
-    group, value, weight = group[order], value[order], weight[order]
-    total = np.concatenate([[0.0], np.cumsum(weight)])
-    first = np.searchsorted(group, np.arange(groups + 1))
-    found = np.full((groups, 2), np.nan)
-    some = np.flatnonzero(np.diff(first) > 0)
+def _weighted_quantiles(group: Ints, steps: _StepUsage, n_groups: int) -> Floats:
+    """Return each group's median and 95th percentile weighted by busy time, shape (n_groups, 2), NaN if empty."""
+    order = np.lexsort((steps.value, group))
+    value, cumulative = steps.value[order], np.concatenate([[0.0], np.cumsum(steps.busy_seconds[order])])
+    offsets = np.searchsorted(group[order], np.arange(n_groups + 1))
+    present = np.flatnonzero(np.diff(offsets))
+    first, stop = offsets[present], offsets[present + 1]
+    quantiles = np.full((n_groups, 2), np.nan)
     for column, level in enumerate((0.5, 0.95)):
-        wanted = total[first[some]] + level * (total[first[some + 1]] - total[first[some]])
-        at = np.searchsorted(total, wanted, side="left") - 1
-        found[some, column] = value[np.clip(at, first[some], first[some + 1] - 1)]
-    return found
-
-
-def read_declared_levels(workflows: pa.Table, functions: Iterable[str]) -> dict[str, dict[str, str]]:
-    """Return the classes, by resource, that *workflows* (their documents) declare for those of *functions* that they
-    name: an action is known by its last name."""
-    by_action: dict[str, list[str]] = {}
-    for name in functions:
-        by_action.setdefault(name.rpartition("/")[2], []).append(name)
-    found: dict[str, dict[str, str]] = {}
-    for document in workflows["document"].to_pylist():
-        for action in msgspec.json.decode(document, type=Workflow).actions:
-            if action.performance_profile:
-                found |= dict.fromkeys(by_action.get(action.name, ()), action.performance_profile)
-    return found
-
-
-def describe_declared_mismatches(functions: pa.Table, workflows: pa.Table) -> pa.Array:
-    """Return for each row of *functions* (a snapshot's, measured or not) which classes its workflow declares that are
-    not the measured ones, such as ``cpu low, disk high``; "" where none differs."""
-    stated: dict[str, dict[str, dict[str, str]]] = {}
-    clusters = workflows["cluster"].cast(pa.string())
-    for cluster in pc.unique(functions["cluster"].cast(pa.string())).to_pylist():
-        own = functions.filter(pc.equal(functions["cluster"].cast(pa.string()), cluster))["function"].to_pylist()
-        stated[cluster] = read_declared_levels(workflows.filter(pc.equal(clusters, cluster)), own)
-    said = []
-    for row in functions.select(["cluster", "function", "source", *RESOURCES]).to_pylist():
-        declared = stated[row["cluster"]].get(row["function"], {}) if row["source"] == "measured" else {}
-        differ = [name for name in RESOURCES if declared.get(name) and row[name] and declared[name] != row[name]]
-        said.append(", ".join(f"{name} {declared[name]}" for name in differ))
-    return pa.array(said, pa.string())
-
-
-def find_declared_mismatches(
-    functions: pa.Array, measured: Profiles, limits: Floats, declared: Mapping[str, Mapping[str, str]]
-) -> list[dict[str, str]]:
-    """Return where a class that a workflow declares is not the one that was measured, by function and resource."""
-    found = []
-    for row in np.flatnonzero(measured.node_type < 0):
-        name = functions[int(measured.function[row])].as_py()
-        for resource, level in zip(RESOURCES, classify_levels(measured.share[row], limits), strict=True):
-            said = declared.get(name, {}).get(resource, "")
-            if said and level and said != level:
-                found.append({"function": name, "resource": resource, "declared": said, "measured": level})
-    return sorted(found, key=lambda each: (each["function"], each["resource"]))
+        target = cumulative[first] + level * (cumulative[stop] - cumulative[first])
+        quantiles[present, column] = value[np.clip(np.searchsorted(cumulative, target) - 1, first, stop - 1)]
+    return quantiles

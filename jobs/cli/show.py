@@ -76,8 +76,8 @@ def _other(row: Mapping[str, Any]) -> str:
     pair = f"The other way, {escape_unprintable(row['victim'])} beside {escape_unprintable(row['aggressor'])}: {row['status']}"
     if row["slowdown"] is None:
         return f"{pair}.\n"
-    slowdown, low, high = (format_percent(row[name]) for name in ("slowdown", "low", "high"))
-    return f"{pair}, {slowdown} longer ({low} to {high}), probability {row['probability']:.2f}.\n"
+    slowdown, low, high = (format_percent(row[name], sign=True) for name in ("slowdown", "low", "high"))
+    return f"{pair}, {slowdown} ({low} to {high}), probability {row['probability']:.2f}.\n"
 
 
 def _listed(head: str, sentences: Sequence[str]) -> str:

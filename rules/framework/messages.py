@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from datetime import datetime
 from functools import lru_cache
 
-from featurestore.evaluation import explain
 from pipeline.timestamps import format_minute
 from rules.framework.advice import Evidence, Reason
 from rules.framework.request import Request
@@ -44,7 +43,7 @@ def format_share(share: float) -> str:
     """Return *share* in whole percent, below one in tenths."""
     if share < 0.0005:
         return "less than 0.1%"
-    return explain.format_percent(round(100 * share, 1 if share < 0.01 else 0) / 100)  # 49.5 is a half, 0.495 less
+    return f"{100 * share:.{1 if share < 0.01 else 0}f}".removesuffix(".0") + "%"
 
 
 def explain_preferred_only(rule: str, request: Request, some: bool, required: bool) -> Iterator[Reason]:
