@@ -1,1 +1,1 @@
-"""What is known: the stores, the kernels that learn from them, and the snapshot that answers are given from."""
+"""Store collected data, train interference models on it, and publish the snapshot that the rules read."""

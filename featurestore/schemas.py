@@ -11,7 +11,7 @@ from featurestore.arrow import TEXT, TIME
 
 _STRING, _NUMBER, _FLAG = pa.string(), pa.float64(), pa.bool_()
 
-#: How the node of an activation was found. `featurestore.features.attribution` defines each method.
+#: Ways to find the node of an activation. `featurestore.features.attribution` defines each method.
 ATTRIBUTION_METHODS = ("exact", "node", "inferred", "ambiguous", "none", "given")
 EXACT, NODE, INFERRED, AMBIGUOUS, NONE, GIVEN = range(6)
 #: The methods whose node is certain enough for training.

@@ -1,6 +1,6 @@
-"""The immutable snapshot that answers are given from: Arrow tables and what they were made of.
+"""The immutable snapshot from which recommendations are made: Arrow tables and their metadata.
 
-Pure values; reading and publishing the file is `featurestore.registry.snapshot_file`.
+This module does no input or output. `featurestore.registry.snapshot_file` reads and writes the file.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,16 +13,16 @@ import pyarrow as pa
 
 from pipeline.schemas import TIME, make_schema
 
-#: So many rows become Python values at once: a millisecond or two.
+#: Rows that are converted to Python values at once. This holds the GIL for a millisecond or two.
 _ROWS_PER_BATCH: Final = 250
 
 #: Numbers in one piece, one dimension.
 Column: TypeAlias = npt.NDArray[Any]
-#: When a snapshot was made that nobody could read: too long ago to be acted upon.
+#: Creation time of a snapshot that could not be read. It is old enough to count as stale.
 NEVER: Final = datetime.fromtimestamp(0, UTC)
 _TEXT = pa.dictionary(pa.int32(), pa.string())
 
-#: Every table of a snapshot; amounts in base units, fractions in 0..1 unless overloaded.
+#: The tables of a snapshot. Amounts are in base units, and ratios are fractions.
 TABLES: Mapping[str, pa.Schema] = {
     "nodes": make_schema(
         cluster=_TEXT,
@@ -75,13 +75,13 @@ TABLES: Mapping[str, pa.Schema] = {
         p50_ms=pa.float64(),
         p95_ms=pa.float64(),
     ),
-    "base_times": make_schema(  # the time alone by node type, as the fit found it: company and load taken out
+    "base_times": make_schema(  # Baseline duration by node type, without co-runners and load.
         cluster=_TEXT,
         function=_TEXT,
         node_type=_TEXT,
         base_ms=pa.float64(),
     ),
-    "company": make_schema(  # medians by the company that runs had: `featurestore.company`
+    "company": make_schema(  # Median duration by co-runner set; see `featurestore.co_runners`.
         cluster=_TEXT,
         function=_TEXT,
         node_type=_TEXT,
@@ -116,21 +116,21 @@ TABLES: Mapping[str, pa.Schema] = {
         started=TIME,
         cpu_request_cores=pa.float64(),
         memory_request_bytes=pa.float64(),
-        other_requests=pa.string(),  # {resource: amount} beside cpu and memory, null for none
+        other_requests=pa.string(),  # JSON object of requests other than CPU and memory, or null.
         labels=pa.string(),
     ),
-    "busyness": make_schema(  # mean numbers of a function's running activations and pods on a node, last hour
+    "busyness": make_schema(  # Mean running activations and pods by function and node in the last hour.
         cluster=_TEXT,
         node=_TEXT,
         function=_TEXT,
         running=pa.float64(),
-        pods=pa.float64(),  # null where none is known
+        pods=pa.float64(),  # Null if unknown.
     ),
     "workflows": make_schema(cluster=_TEXT, namespace=_TEXT, workflow=pa.string(), document=pa.string()),
     "disks": make_schema(  # records of `pipeline.disk_records` as JSON
         cluster=_TEXT, kind=_TEXT, namespace=_TEXT, name=pa.string(), document=pa.string()
     ),
-    "drives": make_schema(  # how busy devices of nodes were, last known of the last hour
+    "drives": make_schema(  # Latest utilisation of each block device within the last hour.
         cluster=_TEXT, node=_TEXT, device=_TEXT, busy_ratio=pa.float64()
     ),
     "regions": make_schema(  # consistent regions of stream jobs, as last listed
@@ -169,7 +169,7 @@ TABLES: Mapping[str, pa.Schema] = {
     ),
 }
 
-#: Columns that name functions, by table. In a published file their dictionaries are one: all functions, in order.
+#: The (table, column) pairs that hold function names. In the snapshot file they share one sorted dictionary.
 FUNCTION_COLUMNS: Final = (
     *(("functions", "function"), ("pairs", "victim"), ("pairs", "aggressor"), ("placements", "function")),
     *(("busyness", "function"), ("latencies", "function"), ("base_times", "function"), ("company", "function")),
@@ -178,13 +178,17 @@ FUNCTION_COLUMNS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Everything learned and last seen, at *created*; *version* names it in every decision.
+    """The active models and the latest cluster state.
 
-    *models* maps a cluster to its promoted model; *attribution* a cluster to the counts by method of its last
-    learning run (``exact``, ``node``, ``inferred``, ``ambiguous``, ``none``, ``skew_max_ms``); *learning* a cluster
-    to what its model says of itself: ``drift`` by function, ``distance`` of the folded state to full fits, and its
-    calibration: ``calibration_error`` by status, ``stated`` and ``found`` shares by ``status/bin``. *laid* maps a
-    cluster to columns that were laid out of its tables as they were published, by name, where there are any.
+    Attributes:
+        version: Identifier that is recorded with every decision.
+        created: When the snapshot was built.
+        clusters: Cluster names.
+        models: The active model of each cluster.
+        attribution: By cluster, the last training run's activation counts per attribution method, and its clock skew.
+        tables: The tables of `TABLES`.
+        learning: Model metrics by cluster: ``drift`` by function, the ``distance`` between incremental and full fits,
+            ``calibration_error`` by status, and the ``stated`` and ``found`` probabilities by ``status/bin``.
     """
 
     version: str
@@ -201,20 +205,19 @@ class Snapshot:
 
 
 def empty_snapshot(created: datetime, version: str = "empty") -> Snapshot:
-    """Return a snapshot that knows nothing, for answers without a store."""
+    """Return a snapshot without any data, for use when there is no store."""
     return Snapshot(version, created, (), {}, {}, {name: schema.empty_table() for name, schema in TABLES.items()})
 
 
 def iter_rows(table: pa.Table, columns: Sequence[str] | None = None) -> Iterator[dict[str, Any]]:
-    """Yield the rows of *table*, or of its *columns* alone.
+    """Yield a table's rows as dictionaries, optionally restricted to some columns.
 
-    Python's values of a dictionary's codes are made forty times as slowly as those of texts, and no other thread runs
-    meanwhile: codes become texts first, and only some rows are made at once.
+    Dictionary columns are decoded first, because converting them directly is about forty times slower.
     """
-    wanted = table if columns is None else table.select(columns)
+    selected = table if columns is None else table.select(columns)
     fields = [
         field.with_type(field.type.value_type) if pa.types.is_dictionary(field.type) else field
-        for field in wanted.schema
+        for field in selected.schema
     ]
-    for part in wanted.cast(pa.schema(fields)).to_batches(max_chunksize=_ROWS_PER_BATCH):
-        yield from part.to_pylist()
+    for batch in selected.cast(pa.schema(fields)).to_batches(max_chunksize=_ROWS_PER_BATCH):
+        yield from batch.to_pylist()

@@ -1,1 +1,1 @@
-"""The evaluation package."""
+"""Evaluate and explain models: hold-out comparison, naive estimates, pair explanations and replay."""

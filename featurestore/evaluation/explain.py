@@ -253,7 +253,9 @@ def _explain_placebo(facts: PairFacts) -> dict[str, Any] | None:
 def _explain_naive_estimate(comparison: Row) -> dict[str, Any] | None:
     if comparison.get("naive") is None:
         return None
-    parts = {name: math.expm1(part) for key, name in _NAIVE_PARTS.items() if (part := comparison.get(key)) is not None}
+    parts = {
+        name: math.expm1(part) for key, name in _NAIVE_PARTS.items() if (part := comparison.get(key)) is not None
+    }
     meaning = f"durations with the aggressor differ by {format_slowdown(comparison['naive'])} from those without it"
     if parts:
         meaning += "; the model attributes this to "

@@ -1,1 +1,1 @@
-"""The features package."""
+"""Feature engineering: from stored records to activation arrays, exposures, design matrices and profiles."""

@@ -1,8 +1,8 @@
 """Predict the resource levels and the dominant resource of functions that have no usage measurements.
 
 A logistic regression learns from the measured functions. Its features are the memory limit, timeout, runtime and
-duration of a function, and its slowdowns by and of the functions of each dominant resource. A target is predicted only
-if cross-validation shows that the model beats the majority class.
+duration of a function, and its slowdowns by and of the functions of each dominant resource. A target is predicted
+only if cross-validation shows that the model beats the majority class.
 """
 
 import warnings
@@ -165,8 +165,8 @@ def _limit_features(functions: pa.Array, records: pa.Table) -> Floats:
     if "kind" in records.column_names:
         runtime = records["kind"].cast(pa.string()).fill_null("").to_numpy()
         names, counts = np.unique(runtime, return_counts=True)
-        for name in names[np.argsort(-counts, kind="stable")[:_MAX_RUNTIMES]]:
-            columns.append(_group_means(function, (runtime == name).astype(np.float64), len(functions)))
+        frequent = names[np.argsort(-counts, kind="stable")[:_MAX_RUNTIMES]]
+        columns += [_group_means(function, (runtime == name).astype(float), len(functions)) for name in frequent]
     return np.stack(columns, axis=1)
 
 

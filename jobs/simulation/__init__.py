@@ -1,1 +1,1 @@
-"""What policies of placement would have made of a recorded history: no clock, no store, nothing written."""
+"""Replay recorded history under different placement policies (``colocate simulate``)."""

@@ -1,14 +1,7 @@
-"""This product's own advice: each pod is asked about as the service asks, and goes to the node that is ranked first.
+"""Placement policies that evaluate the product's own rules, as the webhook does.
 
-The answer comes from `rules.recommend.evaluate` on a view that is kept current by `rules.view.updates.apply_changes`. Where the
-service learns anew of use and of how busy functions are, so does the view, from what the replay measured, over the
-same hour; what is known of pairs and profiles stays what was known before the replay. Medians on single nodes are
-left out, since they were measured in another company.
-
-The advice had it learned the truth: the same rules at the same moments, asked with the true slowdowns.
-
-What it falls short of the oracle is lost by deciding without knowing how busy pods will be; what the advice falls
-short of it, by what the slowdowns were learned from.
+Usage and concurrency are refreshed from the replay's measurements. Pairs and profiles stay as they were trained
+before the replay.
 """
 
 from collections import deque
@@ -33,32 +26,37 @@ from rules.view.updates import Changes, apply_changes
 from rules.view.view import View, build_view, index_snapshot
 
 _NAMESPACE = "default"
-#: Seconds over which the service knows how busy functions are.
-_HOUR = 3600.0
+#: Length of the window over which concurrency is averaged, as in training.
+_HOUR_S = 3600.0
 
 
 class AdvisorPolicy(LeastLoaded):
-    """Asks the rules; where they leave a pod alone, or allow no node that fits, the least loaded one."""
+    """Places each pod on the node that the rules rank first."""
 
     def __init__(self, cluster: Cluster, policy: Policy) -> None:
         super().__init__(cluster)
-        world = cluster.scenario
+        scenario = cluster.scenario
         self._policy = policy
-        known = index_snapshot(
-            world.snapshot, world.cluster, function_labels=policy.function_labels, label_prefix=policy.label_prefix
+        indexed = index_snapshot(
+            scenario.snapshot,
+            scenario.cluster,
+            function_labels=policy.function_labels,
+            label_prefix=policy.label_prefix,
         )
-        latencies = known.tables["latencies"]
-        general = latencies.filter(pc.equal(latencies["node"].cast(pa.string()), ""))
-        self._learned = replace(known, tables={**known.tables, "latencies": general})
+        # Latencies of single nodes were measured with other co-runners, so only those of node types are kept.
+        latencies = indexed.tables["latencies"]
+        by_node_type = latencies.filter(pc.equal(latencies["node"].cast(pa.string()), ""))
+        self._indexed = replace(indexed, tables={**indexed.tables, "latencies": by_node_type})
         self._running: dict[int, Pod] = {}
         self._added: dict[int, None] = {}
         self._removed: list[Pod] = []
         self._now = 0.0
-        self._placed = np.full(len(world.pods), np.inf)
+        self._placed = np.full(len(scenario.pods), np.inf)
         self._last_hour: deque[_Interval] = deque()
         self._view = self._rebuild_view(0.0)
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
+        """Choose the best node that fits, or the least loaded one if the rules recommend none."""
         self._now = at
         view, record = self._current_view(), self._pod_record(pod, "")
         metadata = {"name": record.name, "namespace": _NAMESPACE, "labels": dict(record.labels)}
@@ -70,111 +68,123 @@ class AdvisorPolicy(LeastLoaded):
             cluster=view.cluster,
             policy=self._policy,
         )
-        told = evaluate(request, view, self._policy, decision=record.name, at=view.at)
-        if told.combined is None or not (fits & told.combined.allowed).any():
+        evaluation = evaluate(request, view, self._policy, decision=record.name, at=view.at)
+        if evaluation.combined is None or not (fits & evaluation.combined.allowed).any():
             return super().choose(pod, fits, at)
         return self._cluster.choose_cheapest(
-            fits & told.combined.allowed, -told.combined.scores, *self._cluster.allocation_costs(pod)
+            fits & evaluation.combined.allowed, -evaluation.combined.scores, *self._cluster.allocation_costs(pod)
         )
 
     def on_pod_added(self, pod: int, node: int, /) -> None:
+        """Queue the pod for the next update of the view."""
         self._running[pod] = self._pod_record(pod, self._cluster.scenario.nodes.names[node])
         self._added[pod] = None
         self._placed[pod] = self._now
 
     def on_pod_removed(self, pod: int, node: int, /) -> None:
+        """Queue the deletion for the next update of the view."""
         record = self._running.pop(pod)
         if pod in self._added:
             del self._added[pod]
         else:
             self._removed.append(record)
 
-    def on_measurement(self, now: Measurement, /) -> None:
+    def on_measurement(self, measurement: Measurement, /) -> None:
+        """Rebuild the view with the measured usage and concurrency."""
         self._added, self._removed = {}, []
-        self._last_hour.append(self._summarize_interval(now))
-        while self._last_hour[0].at <= now.at - _HOUR:
+        self._last_hour.append(self._summarize_interval(measurement))
+        while self._last_hour[0].at <= measurement.at - _HOUR_S:
             self._last_hour.popleft()
-        self._view = self._rebuild_view(now.at, now.usage)
+        self._view = self._rebuild_view(measurement.at, measurement.usage)
 
-    def _summarize_interval(self, now: Measurement) -> "_Interval":
-        """Return what ran since the last measurement, and in which pods."""
+    def _summarize_interval(self, measurement: Measurement) -> "_Interval":
+        """Sum the busy time and lifetime of pods by function and node."""
         pods, nodes = self._cluster.scenario.pods, len(self._cluster.scenario.nodes)
-        there = np.minimum(pods.deleted, now.at) - np.maximum(self._placed, now.at - now.interval)
-        mine = np.flatnonzero((pods.function >= 0) & (there > 0))
-        cell, row = np.unique(pods.function[mine] * nodes + self._cluster.node[mine], return_inverse=True)
-        sums = (np.bincount(row, each[mine], len(cell)).astype(np.float64) for each in (now.busy_seconds, there))
-        return _Interval(now.at, cell, *sums)
+        lifetime = np.minimum(pods.deleted, measurement.at) - np.maximum(
+            self._placed, measurement.at - measurement.interval
+        )
+        active = np.flatnonzero((pods.function >= 0) & (lifetime > 0))
+        cell, row = np.unique(pods.function[active] * nodes + self._cluster.node[active], return_inverse=True)
+        sums = (
+            np.bincount(row, seconds[active], len(cell)).astype(np.float64)
+            for seconds in (measurement.busy_seconds, lifetime)
+        )
+        return _Interval(measurement.at, cell, *sums)
 
     def _pod_record(self, pod: int, node: str) -> Pod:
-        world = self._cluster.scenario
+        scenario = self._cluster.scenario
         namespace, action = self._policy.function_labels
-        function = int(world.pods.function[pod])
-        name = world.functions[function] if function >= 0 else ""
+        function = int(scenario.pods.function[pod])
+        name = scenario.functions[function] if function >= 0 else ""
         labels = {action: name.rpartition("/")[2]} if name else {}
         if "/" in name:
             labels[namespace] = name.partition("/")[0]
-        asked = world.pods.requests[pod]
+        requests = scenario.pods.requests[pod]
         return Pod(
             namespace=_NAMESPACE,
-            name=world.pods.names[pod],
-            uid=world.pods.names[pod],
+            name=scenario.pods.names[pod],
+            uid=scenario.pods.names[pod],
             node=node,
             phase="Running",
             labels=labels,
             annotations={},
-            requests={"cpu": float(asked[0]), "memory": float(asked[1])},
+            requests={"cpu": float(requests[0]), "memory": float(requests[1])},
             limits={},
-            # Behind what was measured at that moment, as the first pods are behind what is known from before.
-            created=world.since + timedelta(seconds=float(world.pods.created[pod]), microseconds=1),
+            # One microsecond later, so that the pod counts as newer than a measurement at the same time.
+            created=scenario.since + timedelta(seconds=float(scenario.pods.created[pod]), microseconds=1),
         )
 
     def _current_view(self) -> View:
-        """Return the view with all that came and went."""
+        """Apply the queued pod changes and return the view."""
         if self._added or self._removed:
             changes = Changes(added=tuple(self._running[pod] for pod in self._added), removed=tuple(self._removed))
             self._view = apply_changes(self._view, self._view.at, changes)
             self._added, self._removed = {}, []
         return self._view
 
-    def _rebuild_view(self, at: float, use: Floats | None = None) -> View:
-        """Make the view of all that stands now; *use* (K, 2) is what was measured."""
-        world = self._cluster.scenario
-        now = world.since + timedelta(seconds=at)
-        listed = self._learned.tables["nodes"]
-        if use is not None:
-            listed = _replace_column(listed, "cpu_used_cores", use[:, 0])
-            listed = _replace_column(listed, "memory_used_bytes", use[:, 1])
-        tables = {**self._learned.tables, "nodes": listed, "busyness": self._mean_concurrency(at)}
-        learned = replace(self._learned, created=now, tables=tables)
-        view = build_view(learned, now, pods=list(self._running.values()))
+    def _rebuild_view(self, at: float, usage: Floats | None = None) -> View:
+        """Build a view of the current pods, with the measured CPU and memory usage if given."""
+        scenario = self._cluster.scenario
+        now = scenario.since + timedelta(seconds=at)
+        nodes = self._indexed.tables["nodes"]
+        if usage is not None:
+            nodes = _replace_column(nodes, "cpu_used_cores", usage[:, 0])
+            nodes = _replace_column(nodes, "memory_used_bytes", usage[:, 1])
+        tables = {**self._indexed.tables, "nodes": nodes, "busyness": self._mean_concurrency(at)}
+        indexed = replace(self._indexed, created=now, tables=tables)
+        view = build_view(indexed, now, pods=list(self._running.values()))
         if view.concurrency is None:
-            nothing = Concurrency(
+            empty = Concurrency(
                 np.zeros(len(view.snapshot.functions) + 1, np.int64), np.zeros(0, np.int32), np.zeros(0), np.zeros(0)
             )
-            view = replace(view, concurrency=nothing)
+            view = replace(view, concurrency=empty)
         return view
 
     def _mean_concurrency(self, at: float) -> pa.Table:
-        """Return what ran at once in the last hour and in how many pods, as learning would: of the time before the
-        replay as much as still belongs to it."""
-        world = self._cluster.scenario
-        known, nodes = self._learned.tables["busyness"], len(world.nodes)
-        share = max(0.0, 1.0 - at / _HOUR)
-        parts = [(each.cell, each.busy_seconds / _HOUR, each.pod_seconds / _HOUR) for each in self._last_hour]
-        if share and len(known):
+        """Return the last hour's mean concurrency, including its part before the replay."""
+        scenario = self._cluster.scenario
+        before, nodes = self._indexed.tables["busyness"], len(scenario.nodes)
+        share = max(0.0, 1.0 - at / _HOUR_S)
+        parts = [
+            (interval.cell, interval.busy_seconds / _HOUR_S, interval.pod_seconds / _HOUR_S)
+            for interval in self._last_hour
+        ]
+        if share and len(before):
             function, node = (
-                pc.index_in(known[name].cast(pa.string()), pa.array(names, pa.string())).to_numpy()
-                for name, names in (("function", world.functions), ("node", world.nodes.names))
+                pc.index_in(before[name].cast(pa.string()), pa.array(names, pa.string())).to_numpy()
+                for name, names in (("function", scenario.functions), ("node", scenario.nodes.names))
             )
-            parts.append((function * nodes + node, *(share * known[name].to_numpy() for name in ("running", "pods"))))
+            parts.append(
+                (function * nodes + node, *(share * before[name].to_numpy() for name in ("running", "pods")))
+            )
         if not parts:
             return TABLES["busyness"].empty_table()
-        of, running, pods = (np.concatenate(columns) for columns in zip(*parts, strict=True))
-        cell, row = np.unique(of, return_inverse=True)
+        cells, running, pods = (np.concatenate(columns) for columns in zip(*parts, strict=True))
+        cell, row = np.unique(cells, return_inverse=True)
         columns = {
-            "cluster": pa.array([world.cluster] * len(cell)),
-            "node": pa.array(world.nodes.names).take(pa.array(cell % nodes)),
-            "function": pa.array(world.functions, pa.string()).take(pa.array(cell // nodes)),
+            "cluster": pa.array([scenario.cluster] * len(cell)),
+            "node": pa.array(scenario.nodes.names).take(pa.array(cell % nodes)),
+            "function": pa.array(scenario.functions, pa.string()).take(pa.array(cell // nodes)),
             "running": pa.array(np.bincount(row, running, len(cell))),
             "pods": pa.array(np.bincount(row, pods, len(cell))),
         }
@@ -183,7 +193,7 @@ class AdvisorPolicy(LeastLoaded):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Interval:
-    """The seconds that runs took and that pods were there, up to *at*, by *cell*: function times nodes, and node."""
+    """Totals of one measurement interval. A cell is ``function * n_nodes + node``."""
 
     at: float
     cell: Ints
@@ -196,7 +206,11 @@ def _replace_column(table: pa.Table, column: str, values: Floats) -> pa.Table:
 
 
 class InformedAdvisorPolicy(AdvisorPolicy):
-    """Asks the rules about a snapshot whose pairs are the true ones, each of them certain."""
+    """Evaluates the same rules with the true slowdowns.
+
+    Its advantage over `AdvisorPolicy` is the cost of estimation errors. Its gap to the oracle is the cost of not
+    knowing the future load.
+    """
 
     def __init__(self, cluster: Cluster, policy: Policy) -> None:
         super().__init__(
@@ -205,12 +219,12 @@ class InformedAdvisorPolicy(AdvisorPolicy):
         )
 
 
-def _with_true_slowdowns(world: Scenario) -> Snapshot:
-    """Return what is known in *world*, with the slowdowns that its runs go by in the place of the learned pairs."""
-    load, names = world.load, pa.array(world.functions, pa.string())
+def _with_true_slowdowns(scenario: Scenario) -> Snapshot:
+    """Return the scenario's snapshot with its pairs replaced by the true slowdowns."""
+    load, names = scenario.load, pa.array(scenario.functions, pa.string())
     victim = np.repeat(np.arange(len(names)), np.diff(load.indptr))
-    given = {
-        "cluster": pa.repeat(world.cluster, len(victim)),
+    values = {
+        "cluster": pa.repeat(scenario.cluster, len(victim)),
         "victim": names.take(pa.array(victim)),
         "aggressor": names.take(pa.array(load.aggressor)),
         "node_type": pa.repeat("", len(victim)),
@@ -221,5 +235,5 @@ def _with_true_slowdowns(world: Scenario) -> Snapshot:
     }
     schema = TABLES["pairs"]
     empty = (pa.nulls(len(victim), field.type) for field in schema)
-    columns = {field.name: given.get(field.name, none) for field, none in zip(schema, empty, strict=True)}
-    return replace(world.snapshot, tables={**world.snapshot.tables, "pairs": pa.table(columns).cast(schema)})
+    columns = {field.name: values.get(field.name, nulls) for field, nulls in zip(schema, empty, strict=True)}
+    return replace(scenario.snapshot, tables={**scenario.snapshot.tables, "pairs": pa.table(columns).cast(schema)})

@@ -1,23 +1,4 @@
-"""Policies that look at requests alone: what happened, and the least loaded node.
-
-The oracle: knows the true slowdowns and how often each function will run, and takes the node that costs least.
-
-The cost of a node is what the pod's runs would take there, over what they take alone on the best hardware, times how
-many there are; and by how much the runs of its neighbours would grow longer, in the same measure.
-
-The predecessor: required anti-affinity between functions whose mean time together is a tenth above that apart.
-
-Such a term works both ways: the new pod may not stand beside what slows it, nor beside what it slows.
-
-Load-variation-aware scoring: Trimaran's LoadVariationRiskBalancing beside the scheduler's LeastAllocated.
-
-The risk of a node is, for CPU and memory each, ``(mean + margin * deviation ** (1 / sensitivity)) / 2``: the mean
-use with the pod's request and the standard deviation, both as shares of the node between 0 and 1; the score is 100
-times what the larger risk leaves of 1, a whole number. Source: the README of the plugin in
-kubernetes-sigs/scheduler-plugins (``pkg/trimaran/loadvariationriskbalancing``), with its defaults: margin 1,
-sensitivity 1. Its example enables it beside the default plugins, so that both scores, 0 to 100 each, add up. Before
-the first measurement the plugin scores all nodes alike.
-"""
+"""Baseline placement policies, against which the advisor is compared."""
 
 import numpy as np
 
@@ -27,70 +8,81 @@ from jobs.simulation.scenario import to_csr_by_victim
 
 
 class LeastLoaded:
-    """The node of which least is requested with the pod, as the ordinary scheduler's LeastAllocated score has it; of
-    equal ones that with the fewest pods."""
+    """Chooses the node with the lowest requested share, like the scheduler's LeastAllocated score.
+
+    Ties go to the node with the fewest pods. The other policies extend this class.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
+        """Choose the least loaded node."""
         return self._cluster.choose_cheapest(fits, *self._cluster.allocation_costs(pod))
 
     def on_pod_added(self, pod: int, node: int, /) -> None:
-        """Nothing is remembered."""
+        """Ignore the event."""
 
     def on_pod_removed(self, pod: int, node: int, /) -> None:
-        """Nothing is remembered."""
+        """Ignore the event."""
 
-    def on_measurement(self, now: Measurement, /) -> None:
-        """Nothing is remembered."""
+    def on_measurement(self, measurement: Measurement, /) -> None:
+        """Ignore the measurement."""
 
 
 class AsRecorded(LeastLoaded):
-    """The node that the pod really had, whether it seems to fit or not."""
+    """Reproduces the recorded placement."""
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
+        """Choose the recorded node, even if the pod does not seem to fit."""
         return int(self._cluster.scenario.pods.node[pod])
 
 
 class Oracle(LeastLoaded):
-    """Greedy, pod by pod: an upper mark for what is placed one after the other, not the best of all placements."""
+    """Knows the true slowdowns and each function's future load, and places each pod greedily.
+
+    The cost of a node is the relative duration of the pod's activations there, plus the increase for the other pods,
+    both weighted by their activation rates. The result is a reference for online placement, not a global optimum.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
-        world, load = cluster.scenario, cluster.scenario.load
-        size = len(world.functions)
-        own = world.pods.function >= 0
-        life = np.minimum(world.pods.deleted, world.duration)[own] - world.pods.created[own]
-        lived = np.maximum(np.bincount(world.pods.function[own], life, size), 1e-9)
-        self._rate = np.bincount(load.function, minlength=size) / lived
-        self._busy = np.bincount(load.function, load.work, size) / lived
-        victim = np.repeat(np.arange(size), np.diff(load.indptr))
-        self._first, self._victim, self._caused = to_csr_by_victim(load.aggressor, victim, load.slowdown, size)
+        scenario, load = cluster.scenario, cluster.scenario.load
+        n_functions = len(scenario.functions)
+        has_function = scenario.pods.function >= 0
+        lifetime = (
+            np.minimum(scenario.pods.deleted, scenario.duration)[has_function] - scenario.pods.created[has_function]
+        )
+        pod_seconds = np.maximum(np.bincount(scenario.pods.function[has_function], lifetime, n_functions), 1e-9)
+        self._rate = np.bincount(load.function, minlength=n_functions) / pod_seconds
+        self._busy = np.bincount(load.function, load.work, n_functions) / pod_seconds
+        victim = np.repeat(np.arange(n_functions), np.diff(load.indptr))
+        self._first, self._victim, self._caused = to_csr_by_victim(load.aggressor, victim, load.slowdown, n_functions)
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
-        world, load = self._cluster.scenario, self._cluster.scenario.load
-        f = int(world.pods.function[pod])
+        """Choose the node with the lowest cost."""
+        scenario, load = self._cluster.scenario, self._cluster.scenario.load
+        function = int(scenario.pods.function[pod])
         suffered, caused = np.zeros(len(fits)), np.zeros(len(fits))
-        for row in range(load.indptr[f], load.indptr[f + 1]):
+        for row in range(load.indptr[function], load.indptr[function + 1]):
             other = int(load.aggressor[row])
             for node, pods in self._cluster.pods_by_function[other].items():
                 suffered[node] += load.slowdown[row] * self._busy[other] * pods
-        for row in range(self._first[f], self._first[f + 1]):
+        for row in range(self._first[function], self._first[function + 1]):
             other = int(self._victim[row])
             for node, pods in self._cluster.pods_by_function[other].items():
                 caused[node] += self._caused[row] * self._rate[other] * pods
-        speed = load.speed[f, load.node_type]
-        cost = speed * (self._rate[f] * (1.0 + suffered) + self._busy[f] * caused)
+        speed = load.speed[function, load.node_type]
+        cost = speed * (self._rate[function] * (1.0 + suffered) + self._busy[function] * caused)
         return self._cluster.choose_cheapest(fits, cost, *self._cluster.allocation_costs(pod))
 
 
-#: How much longer the mean time together has to be than the mean apart.
+#: The fraction by which the naive estimate must exceed zero for a pair to be flagged.
 NAIVE_THRESHOLD = 0.1
 
 
 class Predecessor(LeastLoaded):
-    """The least loaded of the nodes without any function of a naive pair with the pod's; else it waits."""
+    """Applies required anti-affinity, in both directions, to every pair that the naive estimate flags."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
@@ -100,43 +92,60 @@ class Predecessor(LeastLoaded):
             self._conflicts[aggressor].add(victim)
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
-        company = self._cluster.pods_by_function
-        taken = [
+        """Choose the least loaded node without a conflicting function, or leave the pod pending."""
+        pods_by_function = self._cluster.pods_by_function
+        conflicting = [
             node
             for other in self._conflicts[int(self._cluster.scenario.pods.function[pod])]
-            for node in company[other]
+            for node in pods_by_function[other]
         ]
         allowed = fits.copy()
-        allowed[np.array(taken, np.int64)] = False
+        allowed[np.array(conflicting, np.int64)] = False
         return super().choose(pod, allowed, at)
 
 
 MARGIN, SENSITIVITY = 1.0, 1.0
 
 
-def score_load_variation(used: Floats, deviation: Floats, asked: Floats, capacity: Floats) -> Floats:
-    """Return the plugin's score (K,) of nodes by *used* and *deviation* (K, 2), for a pod that *asked* (2,)."""
-    mean = np.clip((np.clip(used, 0.0, capacity) + asked) / capacity, 0.0, 1.0)
+def score_load_variation(usage: Floats, deviation: Floats, requests: Floats, capacity: Floats) -> Floats:
+    """Return each node's score from Trimaran's LoadVariationRiskBalancing plugin.
+
+    For CPU and for memory, the risk is ``(mean + margin * deviation ** (1 / sensitivity)) / 2``, where the mean
+    includes the pod's request and both values are shares of the node. The score is ``100 * (1 - risk)`` for the
+    higher risk. The formula and its defaults are from ``pkg/trimaran/loadvariationriskbalancing`` in
+    kubernetes-sigs/scheduler-plugins.
+
+    Args:
+        usage: Mean CPU and memory usage, shape (n_nodes, 2).
+        deviation: Their standard deviations.
+        requests: The pod's CPU and memory requests.
+        capacity: Capacity of the nodes.
+    """
+    mean = np.clip((np.clip(usage, 0.0, capacity) + requests) / capacity, 0.0, 1.0)
     spread = np.clip(MARGIN * (np.clip(deviation, 0.0, capacity) / capacity) ** (1.0 / SENSITIVITY), 0.0, 1.0)
     scores: Floats = np.floor((1.0 - (mean + spread) / 2.0) * 100.0 + 0.5).min(axis=1)
     return scores
 
 
 class LoadVariation(LeastLoaded):
-    """The node of the highest sum of both scores."""
+    """Adds `score_load_variation` to the LeastAllocated score, as the plugin's example configuration does."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
-        self._now: Measurement | None = None
+        self._measurement: Measurement | None = None
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
+        """Choose the node with the highest total. Before the first measurement, all risks are equal."""
         share, pods = self._cluster.allocation_costs(pod)
         least_allocated = np.floor(100.0 * (1.0 - share))
-        risk = np.zeros(len(share))
-        if self._now is not None:
-            nodes, asked = self._cluster.scenario.nodes, self._cluster.scenario.pods.requests[pod, :2]
-            risk = score_load_variation(self._now.usage, self._now.deviation, asked, nodes.allocatable[:, :2])
-        return self._cluster.choose_cheapest(fits, -(risk + least_allocated), pods)
+        risk_score = np.zeros(len(share))
+        if self._measurement is not None:
+            nodes, requests = self._cluster.scenario.nodes, self._cluster.scenario.pods.requests[pod, :2]
+            risk_score = score_load_variation(
+                self._measurement.usage, self._measurement.deviation, requests, nodes.allocatable[:, :2]
+            )
+        return self._cluster.choose_cheapest(fits, -(risk_score + least_allocated), pods)
 
-    def on_measurement(self, now: Measurement, /) -> None:
-        self._now = now
+    def on_measurement(self, measurement: Measurement, /) -> None:
+        """Keep the latest measurement."""
+        self._measurement = measurement

@@ -1,4 +1,4 @@
-"""All policies, by hand; a new one is one line here."""
+"""The placement policies that can be simulated. To add one, add a line to `POLICIES`."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -9,15 +9,15 @@ from jobs.simulation.baselines import AsRecorded, LeastLoaded, LoadVariation, Or
 from jobs.simulation.replay import PolicyFactory
 from rules.view import policy
 
-#: By name, in the order in which they are shown; each is made from the limits of the rules.
+#: Policies by name, in display order. Each entry takes the settings of the rules.
 POLICIES: Final[Mapping[str, Callable[[policy.Policy], PolicyFactory]]] = {
     "as-happened": lambda _: AsRecorded,
     "least-loaded": lambda _: LeastLoaded,
     "predecessor": lambda _: Predecessor,
     "load-variation": lambda _: LoadVariation,
-    "advised": lambda limits: partial(AdvisorPolicy, policy=limits),
-    "informed": lambda limits: partial(InformedAdvisorPolicy, policy=limits),
+    "advised": lambda settings: partial(AdvisorPolicy, policy=settings),
+    "informed": lambda settings: partial(InformedAdvisorPolicy, policy=settings),
     "oracle": lambda _: Oracle,
 }
-#: Those that make sense only where the truth is given.
+#: Policies that need the true slowdowns.
 REQUIRES_TRUTH: Final = ("informed", "oracle")

@@ -1,8 +1,7 @@
-"""One replay under one policy: pods come, are given a node or wait for one, serve and go.
+"""Replay a scenario under one placement policy.
 
-As a scheduler does, pods are placed in the order of their coming; one that fits nowhere waits, and is tried again
-when pods have gone, at most every `RETRY` seconds. Of waiting pods that are alike only the first is tried: where it
-finds no node, the others find none.
+Like the Kubernetes scheduler, the replay places pods in order of creation. A pod that fits nowhere stays pending,
+and is retried after other pods are deleted, at most once every `RETRY_INTERVAL_S` seconds.
 """
 
 from dataclasses import dataclass, field
@@ -15,22 +14,26 @@ from featurestore.evaluation import replay as evaluation_replay
 from featurestore.evaluation.replay import ReplayState
 from jobs.simulation.scenario import Scenario
 
-#: Seconds between two attempts to place what waits: the scheduler's longest pause after a failure.
+#: The scheduler's longest backoff after a failed attempt.
 RETRY_INTERVAL_S = 10.0
 
-#: A policy learns of the cluster's use at most so often in a replay.
+#: Maximum number of usage measurements in one replay.
 _MAX_MEASUREMENTS = 200
 
-#: What sums of requests in another order may differ by.
+#: Tolerance for rounding errors in sums of requests.
 _TOLERANCE = 1e-9
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Measurement:
-    """What was measured *at* a time since the last one, *lasted* seconds ago.
+    """Usage during one measurement interval.
 
-    *use* and *deviation* (K, 2) are of CPU (cores) and memory (bytes) on the nodes, *served* (P,) the seconds that
-    runs took in each pod, all of them together.
+    Attributes:
+        at: End of the interval in seconds.
+        interval: Length of the interval.
+        usage: Mean CPU (cores) and memory (bytes) of each node, shape (n_nodes, 2).
+        deviation: Their standard deviations.
+        busy_seconds: Total running time of the activations in each pod.
     """
 
     at: float
@@ -42,8 +45,15 @@ class Measurement:
 
 @dataclass(slots=True, eq=False)
 class Cluster:
-    """What stands where now: *held* (K, 3) requests, *node* (P,) of the pods, -1 without one, and *company*: the
-    number of pods by node of each function. *rank* (K,) decides between nodes that are as good."""
+    """The current placement of pods.
+
+    Attributes:
+        scenario: The scenario that is being replayed.
+        rank: Tie-breaker between equally good nodes.
+        requested: Sum of the requests on each node, shape (n_nodes, 3).
+        node: Node of each pod, or -1.
+        pods_by_function: For each function, its number of pods by node.
+    """
 
     scenario: Scenario
     rank: Ints
@@ -53,51 +63,58 @@ class Cluster:
 
     @property
     def free(self) -> Floats:
+        """The capacity of each node that is not requested."""
         return self.scenario.nodes.allocatable - self.requested
 
     def choose_cheapest(self, allowed: Mask, *costs: Floats) -> int:
-        """Return the allowed node of the least cost, by the first cost in which two differ, else by *rank*; or -1."""
-        among = np.flatnonzero(allowed)
+        """Return the allowed node with the lowest cost, or -1. Later costs and `rank` break ties."""
+        candidates = np.flatnonzero(allowed)
         for cost in (*costs, self.rank):
-            if not among.size:
+            if not candidates.size:
                 return -1
-            values = cost[among]
-            among = among[values <= values.min() + _TOLERANCE]
-        return int(among[0])
+            values = cost[candidates]
+            candidates = candidates[values <= values.min() + _TOLERANCE]
+        return int(candidates[0])
 
     def allocation_costs(self, pod: int) -> tuple[Floats, Floats]:
-        """Return what each node would have requested of it with *pod*: the mean share of CPU and memory, and pods.
+        """Return two costs per node: its requested share with the pod added, and its number of pods.
 
-        The first is what the ordinary scheduler's LeastAllocated score falls by.
+        The share is the mean over CPU and memory, as in the scheduler's LeastAllocated score.
         """
         share = (self.requested + self.scenario.pods.requests[pod]) / self.scenario.nodes.allocatable
         return share[:, :2].mean(axis=1), self.requested[:, 2]
 
 
 class PlacementPolicy(Protocol):
-    """Chooses nodes; told of all that happens. One object serves one replay."""
+    """Chooses a node for each pod. An instance is used for one replay."""
 
     def choose(self, pod: int, fits: Mask, at: float, /) -> int:
-        """Return a node out of *fits* (K,) for *pod*, or -1 to let it wait."""
+        """Return one of the nodes on which the pod fits, or -1 to leave it pending."""
         ...
 
     def on_pod_added(self, pod: int, node: int, /) -> None:
-        """Hear that *pod* stands on *node*."""
+        """Record that a pod was placed on a node."""
         ...
 
     def on_pod_removed(self, pod: int, node: int, /) -> None:
-        """Hear that *pod* has left *node*."""
+        """Record that a pod was deleted from a node."""
         ...
 
-    def on_measurement(self, now: Measurement, /) -> None:
-        """Hear what was measured."""
+    def on_measurement(self, measurement: Measurement, /) -> None:
+        """Record a usage measurement."""
         ...
 
 
 @dataclass(slots=True, eq=False)
 class ReplayResult:
-    """What came of it: *state* holds every run, *node* (P,) where pods stood last, -1 of those that never ran,
-    *placed* (P,) since when (seconds, NaN), and *waited* which of them found no node at once."""
+    """The result of one replay.
+
+    Attributes:
+        state: The final state, with the start and end of every activation.
+        node: Node of each pod, or -1 if it was never placed.
+        placed: Time at which each pod was placed, or NaN.
+        waited: Whether each pod was pending at first.
+    """
 
     state: ReplayState
     node: Ints
@@ -112,15 +129,17 @@ class _Scheduler:
     policy: PlacementPolicy
     state: ReplayState
     placed: Floats
-    waiting: dict[int, None] = field(default_factory=dict)  #: in the order of their coming
+    waiting: dict[int, None] = field(default_factory=dict)  #: In order of creation.
 
     def try_to_place(self, pod: int, at: float) -> bool:
         pods = self.scenario.pods
         if pods.function[pod] < 0:
             node = int(pods.node[pod])
         else:
-            asked = pods.requests[pod]
-            fits = self.scenario.nodes.usable & (self.cluster.free >= asked - _TOLERANCE * np.abs(asked)).all(axis=1)
+            requests = pods.requests[pod]
+            fits = self.scenario.nodes.usable & (self.cluster.free >= requests - _TOLERANCE * np.abs(requests)).all(
+                axis=1
+            )
             node = self.policy.choose(pod, fits, at)
         if node < 0:
             return False
@@ -129,8 +148,8 @@ class _Scheduler:
         self.placed[pod] = at
         function = int(pods.function[pod])
         if function >= 0:
-            company = self.cluster.pods_by_function[function]
-            company[node] = company.get(node, 0) + 1
+            pods_by_node = self.cluster.pods_by_function[function]
+            pods_by_node[node] = pods_by_node.get(node, 0) + 1
             evaluation_replay.add_pod(self.scenario.load, self.state, pod, node, at)
         self.policy.on_pod_added(pod, node)
         return True
@@ -142,77 +161,88 @@ class _Scheduler:
             return
         self.cluster.requested[node] -= self.scenario.pods.requests[pod]
         if function >= 0:
-            company = self.cluster.pods_by_function[function]
-            company[node] -= 1
-            if not company[node]:
-                del company[node]
+            pods_by_node = self.cluster.pods_by_function[function]
+            pods_by_node[node] -= 1
+            if not pods_by_node[node]:
+                del pods_by_node[node]
             evaluation_replay.remove_pod(self.scenario.load, self.state, pod, at)
         self.policy.on_pod_removed(pod, node)
 
     def retry(self, at: float) -> None:
-        """Try what waits, in order, one of each kind until it fails."""
-        hopeless: set[tuple[int, ...]] = set()
+        """Retry the pending pods in order. After a failure, skip pods with the same function and requests."""
+        failed: set[tuple[int, ...]] = set()
         for pod in list(self.waiting):
-            kind = (int(self.scenario.pods.function[pod]), *self.scenario.pods.requests[pod].tolist())
-            if kind in hopeless or not self.try_to_place(pod, at):
-                hopeless.add(kind)
+            key = (int(self.scenario.pods.function[pod]), *self.scenario.pods.requests[pod].tolist())
+            if key in failed or not self.try_to_place(pod, at):
+                failed.add(key)
             else:
                 del self.waiting[pod]
 
 
 class PolicyFactory(Protocol):
-    """Make the policy of one replay."""
+    """Creates the policy for one replay."""
 
-    def __call__(self, cluster: Cluster, /) -> PlacementPolicy: ...
+    def __call__(self, cluster: Cluster, /) -> PlacementPolicy:
+        """Create a policy that observes the given cluster."""
+        ...
 
 
-def replay_scenario(world: Scenario, make: PolicyFactory, *, seed: int = 0, step: float = 300.0) -> ReplayResult:
-    """Replay *world* under the policy that *make* makes; the same *seed* gives the same.
+def replay_scenario(
+    scenario: Scenario, create_policy: PolicyFactory, *, seed: int = 0, step: float = 300.0
+) -> ReplayResult:
+    """Replay a scenario. The result is deterministic for a given seed.
 
-    *seed* decides between nodes that a policy holds equal. Use is measured every *step* seconds, less often in a long
-    history.
+    Args:
+        scenario: The scenario.
+        create_policy: Creates the placement policy.
+        seed: Breaks ties between nodes.
+        step: Seconds between usage measurements. Long scenarios use a larger interval.
     """
-    pods, nodes = world.pods, world.nodes
-    held = np.zeros((len(nodes), 3))
+    pods, nodes = scenario.pods, scenario.nodes
+    requested = np.zeros((len(nodes), 3))
     rank = np.random.default_rng(seed).permutation(len(nodes)).astype(np.int64)
-    cluster = Cluster(world, rank, held, np.full(len(pods), -1, np.int64), [{} for _ in world.functions])
-    run = _Scheduler(
-        world, cluster, make(cluster), evaluation_replay.create_state(world.load), np.full(len(pods), np.nan)
+    cluster = Cluster(scenario, rank, requested, np.full(len(pods), -1, np.int64), [{} for _ in scenario.functions])
+    scheduler = _Scheduler(
+        scenario,
+        cluster,
+        create_policy(cluster),
+        evaluation_replay.create_state(scenario.load),
+        np.full(len(pods), np.nan),
     )
-    meter = _Meter(run.state, max(step, world.duration / _MAX_MEASUREMENTS))
+    meter = _Meter(scheduler.state, max(step, scenario.duration / _MAX_MEASUREMENTS))
     waited = np.zeros(len(pods), np.bool_)
-    came, went = np.argsort(pods.created, kind="stable"), np.argsort(pods.deleted, kind="stable")
-    retried, freed, i, j = -RETRY_INTERVAL_S, False, 0, 0
+    by_creation, by_deletion = np.argsort(pods.created, kind="stable"), np.argsort(pods.deleted, kind="stable")
+    last_retry, capacity_freed, n_created, n_deleted = -RETRY_INTERVAL_S, False, 0, 0
     while True:
-        next_came = pods.created[came[i]] if i < len(came) else np.inf
-        next_went = pods.deleted[went[j]] if j < len(went) else np.inf
-        next_retry = retried + RETRY_INTERVAL_S if freed and run.waiting else np.inf
-        at = min(next_came, next_went, next_retry, meter.due)
-        if at > world.duration:
+        next_creation = pods.created[by_creation[n_created]] if n_created < len(by_creation) else np.inf
+        next_deletion = pods.deleted[by_deletion[n_deleted]] if n_deleted < len(by_deletion) else np.inf
+        next_retry = last_retry + RETRY_INTERVAL_S if capacity_freed and scheduler.waiting else np.inf
+        at = min(next_creation, next_deletion, next_retry, meter.due)
+        if at > scenario.duration:
             break
-        evaluation_replay.advance(world.load, run.state, at)
-        if at == next_went:
-            run.remove(int(went[j]), at)
-            freed, j = True, j + 1
+        evaluation_replay.advance(scenario.load, scheduler.state, at)
+        if at == next_deletion:
+            scheduler.remove(int(by_deletion[n_deleted]), at)
+            capacity_freed, n_deleted = True, n_deleted + 1
         elif at == meter.due:
-            run.policy.on_measurement(meter.read(at))
+            scheduler.policy.on_measurement(meter.read(at))
         elif at == next_retry:
-            run.retry(at)
-            retried, freed = at, False
+            scheduler.retry(at)
+            last_retry, capacity_freed = at, False
         else:
-            pod = int(came[i])
-            i += 1
-            if not run.try_to_place(pod, at):
+            pod = int(by_creation[n_created])
+            n_created += 1
+            if not scheduler.try_to_place(pod, at):
                 waited[pod] = True
-                run.waiting[pod] = None
-        if freed and run.waiting and retried + RETRY_INTERVAL_S < at:
-            retried = at - RETRY_INTERVAL_S
-    evaluation_replay.advance(world.load, run.state, evaluation_replay.NEVER)
-    return ReplayResult(run.state, cluster.node, run.placed, waited)
+                scheduler.waiting[pod] = None
+        if capacity_freed and scheduler.waiting and last_retry + RETRY_INTERVAL_S < at:
+            last_retry = at - RETRY_INTERVAL_S
+    evaluation_replay.advance(scenario.load, scheduler.state, evaluation_replay.NEVER)
+    return ReplayResult(scheduler.state, cluster.node, scheduler.placed, waited)
 
 
 class _Meter:
-    """Reads the integrals of the replay, one interval after the other."""
+    """Turns the replay's usage integrals into one measurement per interval."""
 
     def __init__(self, state: ReplayState, step: float) -> None:
         self._state, self._step, self._last = state, step, 0.0
@@ -221,13 +251,13 @@ class _Meter:
         self._busy = state.busy_seconds.copy()
 
     def read(self, at: float) -> Measurement:
-        """Return what happened since the last reading."""
-        state, gone = self._state, at - self._last
+        """Return the usage since the previous reading."""
+        state, elapsed = self._state, at - self._last
         evaluation_replay.update_integrals(state, at)
-        use = (state.usage_integral - self._seconds) / gone
-        squares = (state.usage_square_integral - self._squares) / gone
-        served = state.busy_seconds - self._busy
+        usage = (state.usage_integral - self._seconds) / elapsed
+        squares = (state.usage_square_integral - self._squares) / elapsed
+        busy_seconds = state.busy_seconds - self._busy
         self._seconds, self._squares = state.usage_integral.copy(), state.usage_square_integral.copy()
         self._busy = state.busy_seconds.copy()
         self._last, self.due = at, at + self._step
-        return Measurement(at, gone, use, np.sqrt(np.maximum(squares - use**2, 0.0)), served)
+        return Measurement(at, elapsed, usage, np.sqrt(np.maximum(squares - usage**2, 0.0)), busy_seconds)

@@ -1,7 +1,4 @@
-"""``colocate simulate``: what policies of placement would have made of a cluster's recorded history.
-
-What a policy came to, in figures.
-"""
+"""Run ``colocate simulate``: replay a cluster's history under each placement policy and summarise the outcomes."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -31,17 +28,29 @@ from pipeline.records import Window
 from pipeline.timestamps import format_minute
 from rules.view.policy import Mode
 
-#: A run is slowed when it takes more than this many times what it takes alone.
+#: An activation counts as slowed if its relative latency exceeds this factor.
 SLOWED_FACTOR = 1.5
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """Latencies are times what a run takes alone on its best hardware, from its arrival on.
+    """The outcome of one policy.
 
-    *mean* is over the runs that were served; in *p95*, *p99* and *slowed* (the share that took more than half as long
-    again) a run that never was counts as endless. *pending* pods never got a node, *delayed* ones not at once;
-    *nodes* had at least one pod.
+    An activation's relative latency is the time from its arrival to its end, divided by its duration when it runs
+    alone on its fastest node type. It is infinite if the activation was never served.
+
+    Attributes:
+        policy: Name of the policy.
+        mean: Mean relative latency of the activations that were served.
+        p95: 95th percentile of the relative latency.
+        p99: 99th percentile of the relative latency.
+        slowed: Share of activations above `SLOWED_FACTOR`.
+        pending: Pods that never got a node.
+        delayed: Pods that got a node after waiting.
+        unserved: Activations that were never served.
+        nodes: Nodes that ran at least one function pod.
+        runs: Number of activations.
+        pods: Number of function pods.
     """
 
     policy: str
@@ -57,27 +66,27 @@ class Outcome:
     pods: int
 
 
-def summarize_replay(policy: str, world: Scenario, replayed: ReplayResult) -> Outcome:
-    """Sum up one replay of *world*."""
-    load, state = world.load, replayed.state
-    taken = (state.end - load.arrival) / load.work
-    served = np.isfinite(taken)
-    endless = np.where(served, taken, np.inf)
-    own = world.pods.function >= 0
-    nowhere = own & (replayed.node < 0)
-    p95, p99 = np.quantile(endless, (0.95, 0.99), method="higher") if len(endless) else (np.nan, np.nan)
+def summarize_replay(policy: str, scenario: Scenario, replayed: ReplayResult) -> Outcome:
+    """Compute the outcome of one replay."""
+    load, state = scenario.load, replayed.state
+    latency = (state.end - load.arrival) / load.work
+    served = np.isfinite(latency)
+    with_unserved = np.where(served, latency, np.inf)
+    has_function = scenario.pods.function >= 0
+    pending = has_function & (replayed.node < 0)
+    p95, p99 = np.quantile(with_unserved, (0.95, 0.99), method="higher") if len(with_unserved) else (np.nan, np.nan)
     return Outcome(
         policy=policy,
-        mean=float(taken[served].mean()) if served.any() else float("nan"),
+        mean=float(latency[served].mean()) if served.any() else float("nan"),
         p95=float(p95),
         p99=float(p99),
-        slowed=float((endless > SLOWED_FACTOR).mean()) if len(endless) else float("nan"),
-        pending=int(nowhere.sum()),
-        delayed=int((replayed.waited & ~nowhere & own).sum()),
+        slowed=float((with_unserved > SLOWED_FACTOR).mean()) if len(with_unserved) else float("nan"),
+        pending=int(pending.sum()),
+        delayed=int((replayed.waited & ~pending & has_function).sum()),
         unserved=int((~served).sum()),
-        nodes=len(np.unique(replayed.node[own & (replayed.node >= 0)])),
-        runs=len(endless),
-        pods=int(own.sum()),
+        nodes=len(np.unique(replayed.node[has_function & (replayed.node >= 0)])),
+        runs=len(with_unserved),
+        pods=int(has_function.sum()),
     )
 
 
@@ -86,9 +95,15 @@ Progress = Callable[[int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class SimulationResult:
-    """Outcomes by policy of one cluster: what was known was of [*since*, *split*), replayed was [*split*, *until*).
+    """The outcomes of all policies on one cluster.
 
-    *truth* is the file of the slowdowns that the replay went by; "": those learned from the replayed part itself.
+    Attributes:
+        cluster: Cluster name.
+        since: Start of the training period.
+        split: End of the training period and start of the replayed period.
+        until: End of the replayed period.
+        truth: Path of the true slowdowns, or "" if they were estimated from the replayed period.
+        outcomes: One outcome per policy.
     """
 
     cluster: str
@@ -106,17 +121,20 @@ class _Slowdown(msgspec.Struct, frozen=True):
 
 
 def resolve_cluster(settings: Settings, name: str | None) -> str:
-    """Return the cluster that is meant: the named one, else the served one, else the only one there is.
+    """Return the named cluster, or else the served cluster, or else the only one in the store.
 
-    Raises `BadInput` where there is no history, or none of that cluster, or several clusters to choose from.
+    Raises:
+        BadInput: If the store or the cluster does not exist, or the choice is ambiguous.
     """
     if not settings.store.path.exists():
-        raise BadInput(f"store.path: {settings.store.path}: no such file (colocate collect or import brings history)")
-    known = list_clusters(settings, Store(settings.store.path, settings.store.deadline))
-    name = name or settings.serve.cluster or (known[0] if len(known) == 1 else None)
-    if name not in known:
         raise BadInput(
-            f"--cluster: {f'no cluster {name!r}; ' if name else ''}name one of {', '.join(known) or 'none'}"
+            f"store.path: {settings.store.path}: no such file; run colocate collect or colocate import first"
+        )
+    clusters = list_clusters(settings, Store(settings.store.path, settings.store.deadline))
+    name = name or settings.serve.cluster or (clusters[0] if len(clusters) == 1 else None)
+    if name not in clusters:
+        raise BadInput(
+            f"--cluster: {f'no cluster {name!r}; ' if name else ''}choose one of {', '.join(clusters) or 'none'}"
         )
     return name
 
@@ -133,17 +151,28 @@ def run_simulation(
     seed: int = 0,
     truth: Path | None = None,
     mode: Mode = "prefer",
-    progress: Progress = lambda done, of: None,
+    progress: Progress = lambda done, total: None,
 ) -> SimulationResult:
-    """Replay [*split*, *until*) of *cluster* under *policies* (default: all that can be); known is what was before.
+    """Train on the first part of a window, and replay the second part under each policy.
 
-    *split* is the middle by default. The default window is the one that learning looks at, up to the last start of a
-    run. *truth* names a file of slowdowns; `truth_of` says of what form. *progress* is told how many of the policies
-    are done. Raises `BadInput` for a policy that is not known, or that needs a truth which is not given, and where
-    there is nothing to replay.
+    Args:
+        settings: The configuration.
+        cluster: Cluster name.
+        now: The current time.
+        since: Start of the window. Defaults to the start of the training window.
+        split: Start of the replay. Defaults to the middle of the window.
+        until: End of the window. Defaults to just after the last activation started.
+        policies: Policy names. Defaults to all that can run.
+        seed: Breaks ties between nodes.
+        truth: File with the true slowdowns; see `read_true_slowdowns`.
+        mode: Mode in which the rules are evaluated.
+        progress: Called with the number of finished policies and their total.
+
+    Raises:
+        BadInput: If a policy or time is invalid, or there is nothing to replay.
     """
     chosen = _select_policies(policies, truth)
-    given = None if truth is None else read_true_slowdowns(truth)
+    true_slowdowns = None if truth is None else read_true_slowdowns(truth)
     store = Store(settings.store.path, settings.store.deadline)
     window = store.read(lambda con: windows.choose_window(con, cluster, now, settings.learn.window))
     oldest = store.read(lambda con: windows.oldest_activation_start(con, cluster))
@@ -157,19 +186,21 @@ def run_simulation(
     if not window.since < split < window.until:
         raise BadInput(f"--split: {format_minute(split)} UTC is not within the window")
     earlier = _load_period(settings, store, cluster, Window(window.since, split))
-    laid = build_scenario(
-        cluster, earlier, _load_period(settings, store, cluster, Window(split, window.until)), given
+    scenario = build_scenario(
+        cluster, earlier, _load_period(settings, store, cluster, Window(split, window.until)), true_slowdowns
     )
-    if given is not None and not len(laid.load.slowdown):
-        raise BadInput(f"{truth}: none of its functions with a slowdown ran")
-    limits = wiring.build_policy(settings, cluster, mode=mode)
+    if true_slowdowns is not None and not len(scenario.load.slowdown):
+        raise BadInput(f"{truth}: none of its pairs with a slowdown ran in this cluster; check the function names")
+    rule_settings = wiring.build_policy(settings, cluster, mode=mode)
     outcomes = []
     for done, name in enumerate(chosen):
         progress(done, len(chosen))
-        made = POLICIES[name](limits)
+        create_policy = POLICIES[name](rule_settings)
         outcomes.append(
             summarize_replay(
-                name, laid, replay_scenario(laid, made, seed=seed, step=settings.schedule.step.total_seconds())
+                name,
+                scenario,
+                replay_scenario(scenario, create_policy, seed=seed, step=settings.schedule.step.total_seconds()),
             )
         )
     progress(len(chosen), len(chosen))
@@ -177,7 +208,7 @@ def run_simulation(
 
 
 def read_true_slowdowns(file: Path) -> pa.Table:
-    """Read true slowdowns: victim, aggressor, slowdown (fraction; missing: none), of CSV, Parquet or a JSON array."""
+    """Read the columns victim, aggressor and slowdown (a fraction, or empty) from CSV, Parquet or JSON."""
     files.require_regular_file(file)
     if file.suffix != ".json":
         return tables.read_slowdowns(file)
@@ -189,18 +220,18 @@ def read_true_slowdowns(file: Path) -> pa.Table:
         raise BadInput(f"{file}: {error}") from None
     for row in rows:
         if row.slowdown is not None and not math.isfinite(row.slowdown):
-            raise BadInput(f"{file}: slowdown of {row.victim} beside {row.aggressor}: is not finite")
+            raise BadInput(f"{file}: the slowdown of {row.victim} by {row.aggressor} is not finite")
     return pa.Table.from_pylist([msgspec.to_builtins(row) for row in rows], tables.SLOWDOWNS)
 
 
 def _select_policies(policies: Sequence[str], truth: Path | None) -> list[str]:
     for name in policies:
         if name not in POLICIES:
-            raise BadInput(f"--policy: {name!r} is none; there are {', '.join(POLICIES)}")
+            raise BadInput(f"--policy: unknown policy {name!r}; choose from {', '.join(POLICIES)}")
         if name in REQUIRES_TRUTH and truth is None:
             raise BadInput(f"--policy: {name!r} needs the true slowdowns (--truth FILE)")
-    asked = policies or [name for name in POLICIES if truth is not None or name not in REQUIRES_TRUTH]
-    return [name for name in POLICIES if name in asked]
+    requested = policies or [name for name in POLICIES if truth is not None or name not in REQUIRES_TRUTH]
+    return [name for name in POLICIES if name in requested]
 
 
 def _load_period(settings: Settings, store: Store, cluster: str, window: Window) -> Period:

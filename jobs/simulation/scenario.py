@@ -1,4 +1,4 @@
-"""A history laid out to be replayed: nodes, pods and their requests, runs, and what slows whom."""
+"""The input of a simulation: nodes, pods, activations and slowdowns."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -9,18 +9,23 @@ from featurestore.array_types import Floats, Ints, Mask
 from featurestore.evaluation.replay import ReplayInput
 from featurestore.snapshot import Snapshot
 
-#: Functions differ in how much longer they take on a type by a standard deviation of some .13 of the log, single
-#: runs of one function by some .45, and two types are compared: so many runs of each say as much of it as all other
-#: functions do.
+#: Weight, in activations, of the typical difference between node types. Functions vary in that difference with a
+#: standard deviation of about 0.13 (log scale), and single activations with about 0.45.
 _PRIOR_ACTIVATIONS = 30.0
 
-#: What a pod requests, in the order of the columns.
+#: The columns of `Nodes.allocatable` and `Pods.requests`.
 RESOURCES = ("cpu", "memory", "pods")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Nodes:
-    """K nodes: *allocatable* (K, 3) by `RESOURCES`, infinite where nothing is known, and which may take new pods."""
+    """The nodes of a scenario.
+
+    Attributes:
+        names: Node names.
+        allocatable: Capacity by `RESOURCES`, shape (n_nodes, 3). It is infinite if it is unknown.
+        usable: Whether each node accepts new pods.
+    """
 
     names: tuple[str, ...]
     allocatable: Floats
@@ -32,10 +37,15 @@ class Nodes:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Pods:
-    """P pods by their coming: *function* (-1: of none, it stays where it was), *node* where it was recorded,
-    *requests* (P, 3) by `RESOURCES`; lives from *came* until *went* (infinite: beyond the replay), in seconds.
+    """The pods of a scenario, in order of creation.
 
-    *names* are unique.
+    Attributes:
+        names: Unique pod names.
+        function: Function code, or -1 for any other pod. Other pods stay on their recorded node.
+        node: The recorded node.
+        created: Creation time in seconds.
+        deleted: Deletion time in seconds, or infinity if the pod outlives the replay.
+        requests: Requests by `RESOURCES`, shape (n_pods, 3).
     """
 
     names: tuple[str, ...]
@@ -51,11 +61,19 @@ class Pods:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Scenario:
-    """One history from *since* on, times in seconds from there, up to *length*.
+    """A period of history that is ready to be replayed. Times are in seconds after `since`.
 
-    *load* are its runs and the truth that the replay goes by. What a policy may know is of the time before: *known*,
-    the snapshot of it; *naive* (k, 2), the predecessor's pairs. *told* says whether the slowdowns of *load* are a
-    given truth, or were learned from the replayed part itself.
+    Attributes:
+        cluster: Cluster name.
+        since: Start of the period.
+        duration: Length of the period.
+        functions: Function names.
+        nodes: The nodes.
+        pods: The pods.
+        load: The activations, and the slowdowns that the replay applies.
+        snapshot: The model that policies may use. It was trained on the preceding period.
+        naive_pairs: The (victim, aggressor) pairs that the naive estimate flagged in the preceding period.
+        has_ground_truth: Whether the user supplied the slowdowns. Otherwise they were estimated from this period.
     """
 
     cluster: str
@@ -71,34 +89,47 @@ class Scenario:
 
 
 def to_csr_by_victim(victim: Ints, aggressor: Ints, slowdown: Floats, functions: int) -> tuple[Ints, Ints, Floats]:
-    """Return pairs as the rows of `Load`: *first*, *aggressor*, *slowdown*; those that slow nothing left out."""
-    kept = np.flatnonzero(np.nan_to_num(slowdown) > 0)
-    order = kept[np.lexsort((aggressor[kept], victim[kept]))]
-    first = np.searchsorted(victim[order], np.arange(functions + 1)).astype(np.int64)
-    return first, aggressor[order].astype(np.int64), slowdown[order].astype(np.float64)
+    """Return the positive slowdowns as a CSR matrix (indptr, aggressor, slowdown) with a row per victim."""
+    positive = np.flatnonzero(np.nan_to_num(slowdown) > 0)
+    order = positive[np.lexsort((aggressor[positive], victim[positive]))]
+    indptr = np.searchsorted(victim[order], np.arange(functions + 1)).astype(np.int64)
+    return indptr, aggressor[order].astype(np.int64), slowdown[order].astype(np.float64)
 
 
-def estimate_hardware_factors(function: Ints, kind: Ints, seconds: Floats, shape: tuple[int, int]) -> Floats:
-    """Return how much longer each function takes on each type than on its fastest, of *shape* (F, T).
+def estimate_hardware_factors(function: Ints, node_type: Ints, seconds: Floats, shape: tuple[int, int]) -> Floats:
+    """Estimate each function's duration on each node type, relative to its fastest type.
 
-    *seconds* is what runs (n,) took less what their company explains, *function* and *kind* say of whom and where;
-    their medians are compared. What the types usually differ by (the median over functions seen on several) stands
-    in where a function was not seen on a type, and counts for as much as `_USUAL` runs there; without any, all types
-    are alike.
+    Each function's median durations are shrunk towards the typical difference between the types, which is the
+    median over the functions that ran on several types.
+
+    Args:
+        function: Function code of each activation.
+        node_type: Node type code of each activation.
+        seconds: Duration of each activation without the effect of its co-runners.
+        shape: The numbers of functions and of node types, which is the shape of the result.
     """
-    cell = function * shape[1] + kind
+    cell = function * shape[1] + node_type
     order = np.lexsort((seconds, cell))
     present, first, count = np.unique(cell[order], return_index=True, return_counts=True)
-    middle = np.log(seconds[order][np.stack((first + (count - 1) // 2, first + count // 2))]).mean(axis=0)
-    level, runs = np.full(shape, np.nan), np.zeros(shape)
-    level.flat[present], runs.flat[present] = middle, count
-    seen = runs > 0
-    kinds = seen.sum(axis=1)
-    apart = level - np.divide(np.nansum(level, axis=1), kinds, out=np.zeros(shape[0]), where=kinds > 0)[:, None]
-    told = seen & (kinds > 1)[:, None]
-    usual = np.array([np.median(apart[told[:, t], t]) if told[:, t].any() else 0.0 for t in range(shape[1])])
-    own = np.where(seen, level - usual, 0.0)
-    mean = np.divide((own * runs).sum(axis=1), runs.sum(axis=1), out=np.zeros(shape[0]), where=kinds > 0)
-    longer = usual + np.where(seen, own - mean[:, None], 0.0) * runs / (runs + _PRIOR_ACTIVATIONS)
-    speed: Floats = np.exp(longer - longer.min(axis=1, initial=np.inf)[:, None]) if shape[1] else longer
+    log_median = np.log(seconds[order][np.stack((first + (count - 1) // 2, first + count // 2))]).mean(axis=0)
+    log_duration, n_activations = np.full(shape, np.nan), np.zeros(shape)
+    log_duration.flat[present], n_activations.flat[present] = log_median, count
+    seen = n_activations > 0
+    n_types = seen.sum(axis=1)
+    centered = (
+        log_duration
+        - np.divide(np.nansum(log_duration, axis=1), n_types, out=np.zeros(shape[0]), where=n_types > 0)[:, None]
+    )
+    comparable = seen & (n_types > 1)[:, None]
+    typical = np.array(
+        [np.median(centered[comparable[:, t], t]) if comparable[:, t].any() else 0.0 for t in range(shape[1])]
+    )
+    adjusted = np.where(seen, log_duration - typical, 0.0)
+    mean = np.divide(
+        (adjusted * n_activations).sum(axis=1), n_activations.sum(axis=1), out=np.zeros(shape[0]), where=n_types > 0
+    )
+    log_factor = typical + np.where(seen, adjusted - mean[:, None], 0.0) * n_activations / (
+        n_activations + _PRIOR_ACTIVATIONS
+    )
+    speed: Floats = np.exp(log_factor - log_factor.min(axis=1, initial=np.inf)[:, None]) if shape[1] else log_factor
     return speed

@@ -177,7 +177,7 @@ def test_clicking_a_pair_shows_its_evidence(demo: Demo, page: Page) -> None:
     assert facts["Effective overlaps"] == f"{overlaps:,.1f}"
     assert facts["Runs that met it"].split(" of ")[0] == f"{runs:,}"
     short, long = evidence.locator(".meaning").all_inner_texts()
-    assert short.startswith(f"In short: {aggressor} disturbs {victim} (")
+    assert short.startswith(f"In short: {aggressor} slows down {victim} by more than ")
     assert long.startswith(f"{victim} takes {100 * slowdown:.1f}% longer")
     expect(evidence).to_contain_text(f"{aggressor} beside {victim}:")
     for name in (victim, aggressor):

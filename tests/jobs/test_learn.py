@@ -251,7 +251,7 @@ def test_activations_without_placements_are_said_to_be_no_evidence(settings, sto
     batch = Batch("activations", rows=given.activations.cast(TABLES["activations"]))
     ingest(store, "c1", batch, collected=NOW, overlap=dt.timedelta(minutes=10))
     outcome = trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
-    assert "have no certain node: placements of their pods" in outcome.message
+    assert "have no certain node: collect pod placements" in outcome.message
     assert outcome.attribution["none"] == outcome.activations
     later = NOW + dt.timedelta(minutes=15)
     again = trainer.run_training(settings, "c1", now=lambda: later, store=store)

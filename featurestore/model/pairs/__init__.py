@@ -1,1 +1,1 @@
-"""The pairs package."""
+"""Combine the fits of all victims into the pair table, by empirical Bayes."""

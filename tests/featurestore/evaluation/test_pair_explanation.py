@@ -49,44 +49,44 @@ def test_halving_an_interval_takes_four_times_the_evidence_where_nothing_but_cha
         "high": 5.0,
     }  # in logs 1.39 = 3.29 x .421; the floor of .016 is next to none
     [found] = said(wide)
-    assert found == "about 121 more effective overlaps would halve the interval (some 12 days as things go)"
+    assert found == "about 121 more effective overlaps would halve the interval (12 days at the current rate)"
 
 
 def test_what_more_overlaps_cannot_narrow_counts_against_them():
     # log(1.5 / 1.3) / 3.29 = .0435; .0435^2 - .016^2 = .001636, to become .0435^2 / 4 - .016^2 = .000217: 7.5 times
-    assert said() == ["about 262 more effective overlaps would halve the interval (some 26 days as things go)"]
+    assert said() == ["about 262 more effective overlaps would halve the interval (26 days at the current rate)"]
     # log(1.44 / 1.36) / 3.29 = .0174 is .016 but for a little
     assert said(PAIR | {"low": 0.36, "high": 0.44}) == [
-        "the interval cannot be halved: partial overlaps and skewed clocks leave 2.7% to either side open"
+        "more data cannot halve the interval: partial overlaps and clock skew leave an error of ± 2.7 %"
     ]
 
 
 def test_too_few_overlaps_say_how_many_more_decide():
     few = UNKNOWN | {"effective_overlaps": 24.0}
     assert said(few) == [
-        "about 6 more effective overlaps until their own evidence decides (some 24 hours as things go)"
+        "about 6 more effective overlaps are needed for a direct estimate (24 hours at the current rate)"
     ]
     soon = UNKNOWN | {"effective_overlaps": 29.0, "window_end": BEGIN + dt.timedelta(hours=29)}
     assert said(soon) == [  # one an hour
-        "about 1 more effective overlaps until their own evidence decides (some 60 minutes as things go)"
+        "about 1 more effective overlaps are needed for a direct estimate (60 minutes at the current rate)"
     ]
     never = UNKNOWN | {"effective_overlaps": 0.0}
-    assert said(never, overlaps_by_node=()) == ["about 30 more effective overlaps until their own evidence decides"]
+    assert said(never, overlaps_by_node=()) == ["about 30 more effective overlaps are needed for a direct estimate"]
 
 
 @pytest.mark.parametrize(
     ("facts", "sentence"),
     [
-        ({"fit": {"reason": "too few activations", "runs": 7}}, "a has 7 runs that count; 13 more are needed"),
+        ({"fit": {"reason": "too few activations", "runs": 7}}, "a has 7 usable activations; 13 more are needed"),
         ({"fit": {"reason": "constant duration", "runs": 50}}, "nothing can be estimated for a: constant duration"),
-        ({"comparison": {"alone": 0}}, "a never ran on a node alone"),
-        ({"fit": {"reason": "", "runs": 90}}, "a never ran without b: only how long they ran together tells"),
+        ({"comparison": {"alone": 0}}, "a never ran alone on a node"),
+        ({"fit": {"reason": "", "runs": 90}}, "a never ran without b, so the estimate relies on"),
         ({"nodes": 1}, "the cluster has one node"),
-        ({"fit": {"reason": "", "runs": 50}, "base_ms": {"t1": 9.0}}, "no runs of a on node type t2"),
-        ({"overlaps_by_node": SEEN[:1]}, "never seen together on node type t2"),
-        ({"overlaps_by_node": SEEN[:1]}, "all seen on one node, n1"),
-        ({"overlaps_by_node": (place("n1", "t1", 0.5), place("n2", "t2", 0.9))}, "all seen within one day"),
-        ({"has_details": False}, "the store does not hold this model's details"),
+        ({"fit": {"reason": "", "runs": 50}, "base_ms": {"t1": 9.0}}, "a never ran on node type t2"),
+        ({"overlaps_by_node": SEEN[:1]}, "the two never ran together on node type t2"),
+        ({"overlaps_by_node": SEEN[:1]}, "all overlaps were on one node, n1"),
+        ({"overlaps_by_node": (place("n1", "t1", 0.5), place("n2", "t2", 0.9))}, "all overlaps were within one day"),
+        ({"has_details": False}, "the store has no details for this model"),
     ],
 )
 def test_each_gap_is_said(facts, sentence):
@@ -100,7 +100,7 @@ def test_neither_less_nor_more_is_undecided():
 
 def test_an_estimate_that_no_neighbour_brings_about_is_not_told_as_one_that_others_hide():
     [sentence] = said(UNKNOWN, fit={"reason": "", "runs": 200}, evidence={"estimate": -0.34, "error": 0.013})
-    assert sentence.startswith("a would run much shorter beside b, which no neighbour brings about: ")
+    assert sentence.startswith("a appears much faster when co-located with b, which interference cannot cause: ")
 
 
 @pytest.mark.parametrize(
@@ -128,19 +128,22 @@ def test_a_number_of_runs_that_the_others_contradict_is_none_and_concludes_nothi
 
 def test_enough_overlaps_that_nothing_tells_apart_ask_for_runs_alone():
     fit = {"reason": "", "runs": 200}
-    assert said(UNKNOWN, fit=fit) == ["a met b only together with others: runs beside it alone would tell them apart"]
+    assert said(UNKNOWN, fit=fit) == [
+        "a overlapped with b only when other functions also ran;"
+        " overlaps with b alone are needed to separate their effects"
+    ]
 
 
 @pytest.mark.parametrize(
     ("status", "probability", "told"),
     [
-        ("observed", 0.9, "b disturbs a (by more than 5%)"),
-        ("observed", 0.1, "b does not disturb a (not by more than 5%)"),
-        ("observed", 0.5, "it is undecided whether b disturbs a (by more than 5%)"),
-        ("predicted", 0.95, "b probably disturbs a (by more than 5%)"),
-        ("predicted", 0.02, "b probably does not disturb a (not by more than 5%)"),
-        ("shared_cause", 0.0, "b is not held to disturb a"),
-        ("unknown", None, "it is not known whether b disturbs a"),
+        ("observed", 0.9, "b slows down a by more than 5 %"),
+        ("observed", 0.1, "b does not slow down a by more than 5 %"),
+        ("observed", 0.5, "it is undecided whether b slows down a by more than 5 %"),
+        ("predicted", 0.95, "b probably slows down a by more than 5 %"),
+        ("predicted", 0.02, "b probably does not slow down a by more than 5 %"),
+        ("shared_cause", 0.0, "b is not the cause of the slowdown of a"),
+        ("unknown", None, "it is not known whether b slows down a"),
     ],
 )
 def test_the_verdict_says_what_a_status_does_not(status, probability, told):
@@ -156,12 +159,20 @@ def test_a_placebo_that_shows_something_and_one_that_does_not():
         return explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, evidence=evidence))["placebo"]["meaning"]
 
     assert placebo(0.03) == (
-        "one more run of b on other nodes goes with +3% ± 1.6% for a: something besides the node drives both"
+        "with one more activation of b on other nodes, the duration of a changes by +3 % ± 1.6 %:"
+        " this suggests a shared cause"
     )
-    assert placebo(0.005).endswith("no sign of a cause that both share")
+    assert placebo(0.005).endswith("no sign of a shared cause")
     assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05))["placebo"] is None
 
 
-@pytest.mark.parametrize(("share", "text"), [(0.05, "5%"), (0.1234, "12.3%"), (-0.0001, "0%"), (12.5, "1250%")])
+@pytest.mark.parametrize(("share", "text"), [(0.05, "5 %"), (0.1234, "12.3 %"), (-0.0001, "0 %"), (12.5, "1250 %")])
 def test_shares_are_written_as_people_read_them(share, text):
     assert format_percent(share) == text
+
+
+def test_slowdowns_are_shown_as_signed_percentages():
+    pair = PAIR | {"slowdown": 5.706, "low": 0.254, "high": 6.2}
+    meaning = explain_pair(PairFacts(pair, {}, 30.0, 0.05))["meaning"]
+    assert "is +571 % while" in meaning
+    assert "interval +25.4 % to +620 %" in meaning

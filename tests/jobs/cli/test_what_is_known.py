@@ -171,7 +171,7 @@ def test_a_pair_without_evidence_is_unknown_and_says_what_it_takes(config, capsy
     pairs = json.loads(said(capsys, file, "interference", "-o", "json"))
     little = next(row for row in pairs if row["status"] == "unknown")
     text = said(capsys, file, "interference", little["victim"], little["aggressor"])
-    assert f"it is not known whether {little['aggressor']} slows {little['victim']} down" in text
+    assert f"it is not known whether {little['aggressor']} slows down {little['victim']}" in text
     assert f"about {math.ceil(30 - little['effective_overlaps'])} more effective overlaps" in text
 
 

@@ -90,7 +90,7 @@ def test_csv_and_a_window_of_ones_own(home: Path, capsys: pytest.CaptureFixture[
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("--policy", "best"), "--policy: 'best' is none; there are as-happened, least-loaded"),
+        (("--policy", "best"), "--policy: unknown policy 'best'; choose from as-happened, least-loaded"),
         (("--policy", "informed"), "--policy: 'informed' needs the true slowdowns (--truth FILE)"),
         (("--policy", "oracle"), "--policy: 'oracle' needs the true slowdowns (--truth FILE)"),
         (("--since", "yesterday"), "--since: 'yesterday' is no RFC 3339 time"),
@@ -103,9 +103,9 @@ def test_csv_and_a_window_of_ones_own(home: Path, capsys: pytest.CaptureFixture[
         (("--split", "2026-01-04"), "--split: 2026-01-04 00:00 UTC is not within the window"),
         (("--until", "2026-01-05T00:00:00"), "--until: '2026-01-05T00:00:00' is no RFC 3339 time with a time zone"),
         (("--split", "2027-01-01T00:00:00Z"), "--split: 2027-01-01 00:00 UTC is not within the window"),
-        (("--cluster", "other"), "--cluster: no cluster 'other'; name one of hand"),
+        (("--cluster", "other"), "--cluster: no cluster 'other'; choose one of hand"),
         (("--truth", "runs.csv"), "missing column victim"),
-        (("--truth", "strange.csv"), "none of its functions with a slowdown ran"),
+        (("--truth", "strange.csv"), "none of its pairs with a slowdown ran"),
         (("--since", "2026-01-07T00:00:00Z"), "is not before the end of the window"),
     ],
 )
