@@ -7,9 +7,9 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.array_types import Counts, Floats, Ids, Ints
+from featurestore.array_types import Counts, Floats, Hashes, Ids, Ints
 from featurestore.arrow import CHUNK_ROWS, TEXT, TIME, factorize, factorize_rows, from_codes, to_codes, to_micros
-from featurestore.co_runners import MIN_CONCURRENCY, Hashes, hash_functions
+from featurestore.co_runners import MIN_CONCURRENCY, hash_functions
 from featurestore.features import profiles
 from featurestore.features.activations import Activations
 from featurestore.features.exposure import Exposure

@@ -200,7 +200,8 @@ def _log_factor(holdout: Holdout, slowdowns: sparse.csr_matrix) -> Floats:
 
 def _group_median(values: Floats, group: Ints) -> Floats:
     """Return the median of each element's group."""
-    return grouped_quantiles(group, values, int(group.max()) + 1, (0.5,))[group, 0]
+    medians: Floats = grouped_quantiles(group, values, int(group.max()) + 1, (0.5,))[group, 0]
+    return medians
 
 
 def _build_holdout(activations: pa.Table, functions: pa.Array) -> Holdout:

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from featurestore import co_runners
+from featurestore.array_types import Hashes
 from pipeline.function_names import FunctionIndex, mangle, normalize_key
 from pipeline.lookup import Lookup, Numbered, Share, alone
 from pipeline.records import Action, Workflow
@@ -94,7 +95,7 @@ class Functions:
     p50: Floats
     importance: npt.NDArray[np.int8]
     strict: npt.NDArray[np.bool_]
-    hashes: co_runners.Hashes
+    hashes: Hashes
 
     def __len__(self) -> int:
         return len(self.names)
