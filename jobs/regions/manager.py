@@ -19,6 +19,8 @@ from pipeline.clients.watch import LazySource, Watcher
 from pipeline.errors import BadInput, PermanentError, SourceError
 from rules.regions.resource import API_VERSION, OPERATOR_KIND
 
+_log = structlog.get_logger(__name__)
+
 #: Labels that mark the objects as managed by the advisor.
 MANAGED_LABELS = {
     "app.kubernetes.io/managed-by": "colocation-advisor",
@@ -153,8 +155,6 @@ def _build_object(version: str, kind: str, name: str, operator: OperatorSpec, sp
     digest = hashlib.blake2b(msgspec.json.encode(manifest, order="sorted"), digest_size=8).hexdigest()
     return {**manifest, "metadata": {**meta, "annotations": {HASH_ANNOTATION: digest}}}
 
-
-_log = structlog.get_logger(__name__)
 
 _ALL_DEPLOYMENTS, _ALL_SERVICES = "/apis/apps/v1/deployments", "/api/v1/services"
 _MANAGED_SELECTOR = ",".join(f"{name}={value}" for name, value in MANAGED_LABELS.items())

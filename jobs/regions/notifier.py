@@ -15,6 +15,8 @@ import structlog
 
 from rules.regions.events import Notification
 
+_log = structlog.get_logger(__name__)
+
 
 class NotificationStore:
     """The latest notification per PE and region. Thread-safe."""
@@ -55,8 +57,6 @@ class NotificationStore:
             entry = self._by_pe.get(pe, {}).get(region)
         return None if entry is None else msgspec.json.encode(entry)
 
-
-_log = structlog.get_logger(__name__)
 
 #: Addresses are cached only briefly, because a replaced pod gets a new one.
 _DNS_CACHE_TTL_S = 5.0

@@ -27,6 +27,8 @@ from pipeline.clients.watch import Watcher
 from pipeline.errors import BadInput, TemporaryError
 from pipeline.objects.wire import object_name
 
+_log = structlog.get_logger(__name__)
+
 
 class OperatorArgs(NamedTuple):
     """Job identity that the Deployment passes to the operator in environment variables.
@@ -67,8 +69,6 @@ class OperatorArgs(NamedTuple):
 #: Arguments of an operator that was started manually.
 NO_ARGS = OperatorArgs()
 
-
-_log = structlog.get_logger(__name__)
 
 #: Minimum and maximum delay between attempts to read the operator's resource at startup.
 _BACKOFF_RANGE_S = (0.2, 10.0)
@@ -125,9 +125,8 @@ class Operator:
             options.identity,
             seconds=options.lease_seconds,
         )
-        if (
-            self._read_operator_resource(job_resources) is None
-        ):  # report a missing resource before waiting for the lease
+        # Report a missing resource before waiting for the lease.
+        if self._read_operator_resource(job_resources) is None:
             return True
         if not lease.acquire(self._stopped.is_set):
             lease.release()

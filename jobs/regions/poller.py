@@ -24,6 +24,7 @@ from pipeline.records import Batch
 
 _log = structlog.get_logger(__name__)
 
+
 #: File in the directory that the supervisor shares with its workers.
 REGIONS_FILE = "regions.arrow"
 
@@ -83,7 +84,7 @@ class RegionPoller:
         stored = self._stored.get(cluster)
         if stored is not None and stored[0].equals(rows) and at < stored[1] + _REWRITE_INTERVAL:
             return
-        if stored is None or rows.num_rows or stored[0].num_rows:  # a cluster without regions is written once
+        if stored is None or rows.num_rows or stored[0].num_rows:  # store an empty result only once
             self._ingest(cluster, batch, at)
         self._stored[cluster] = rows, at
 

@@ -32,6 +32,7 @@ from rules.regions.model import Region, RegionStatus, State, restart_region
 
 _log = structlog.get_logger(__name__)
 
+
 #: Maximum delay before the progress marks of individual PEs are written.
 MARK_WRITE_DELAY_S = 1.0
 

@@ -96,6 +96,34 @@ def pod_selector(job: str) -> str:
     return f"app=streams,svc=pe,{pe_selector(job)}"
 
 
+#: Maximum length of a DNS label. A job's name must be shorter, because it is part of the Service name.
+_MAX_NAME_LENGTH: Final = 63
+_MAX_JOB_NAME_LENGTH: Final = _MAX_NAME_LENGTH - len(service_name(""))
+_DNS_LABEL: Final = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?")
+
+
+def validate_job_name(name: object, where: str) -> str:
+    """Return a job name, or raise `BadInput` if the job's objects cannot be named after it."""
+    return _validate_name(name, where, _MAX_JOB_NAME_LENGTH)
+
+
+def validate_namespace(name: object, where: str) -> str:
+    """Return a namespace name, or raise `BadInput` if it is invalid."""
+    return _validate_name(name, where, _MAX_NAME_LENGTH)
+
+
+def _validate_name(name: object, where: str, max_length: int) -> str:
+    if not isinstance(name, str):
+        raise BadInput(f"{where}: {str(name)[:60]!r} is not a string")
+    if not _DNS_LABEL.fullmatch(name) or len(name) > max_length:
+        raise BadInput(
+            f"{where}: {name[:60]!r}: only a-z, 0-9 and inner hyphens are allowed, at most {max_length} characters"
+            if name
+            else f"{where}: must not be empty"
+        )
+    return name
+
+
 _DECODE_ERRORS: tuple[type[Exception], ...] = (*JSON_ERRORS, KeyError, TypeError)
 
 
@@ -225,31 +253,3 @@ def _decode_object(raw: bytes, path: str) -> dict[str, Any]:
     if not isinstance(body, dict) or not isinstance(body.get("metadata"), dict):
         raise PermanentError("kubernetes", "not_json", f"{path}: the response is not a Kubernetes object")
     return body
-
-
-#: Maximum length of a DNS label. A job's name must be shorter, because it is part of the Service name.
-_MAX_NAME_LENGTH: Final = 63
-_MAX_JOB_NAME_LENGTH: Final = _MAX_NAME_LENGTH - len(service_name(""))
-_DNS_LABEL: Final = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?")
-
-
-def validate_job_name(name: object, where: str) -> str:
-    """Return a job name, or raise `BadInput` if the job's objects cannot be named after it."""
-    return _validate_name(name, where, _MAX_JOB_NAME_LENGTH)
-
-
-def validate_namespace(name: object, where: str) -> str:
-    """Return a namespace name, or raise `BadInput` if it is invalid."""
-    return _validate_name(name, where, _MAX_NAME_LENGTH)
-
-
-def _validate_name(name: object, where: str, max_length: int) -> str:
-    if not isinstance(name, str):
-        raise BadInput(f"{where}: {str(name)[:60]!r} is not a string")
-    if not _DNS_LABEL.fullmatch(name) or len(name) > max_length:
-        raise BadInput(
-            f"{where}: {name[:60]!r}: only a-z, 0-9 and inner hyphens are allowed, at most {max_length} characters"
-            if name
-            else f"{where}: must not be empty"
-        )
-    return name

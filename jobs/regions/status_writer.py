@@ -12,6 +12,8 @@ from pipeline.errors import BadInput, SourceError
 from rules.regions.events import Event, Outcome
 from rules.regions.model import Region, RegionSpec, RegionStatus, restart_region
 
+_log = structlog.get_logger(__name__)
+
 #: Maximum number of deferred events per region. The oldest are dropped first.
 MAX_DEFERRED_EVENTS = 10_000
 
@@ -79,8 +81,6 @@ def changes_only_marks(before: RegionStatus, outcome: Outcome) -> bool:
         and after.pe_to_completion is not before.pe_to_completion
     )
 
-
-_log = structlog.get_logger(__name__)
 
 #: Number of immediate attempts when a write conflicts with another change.
 _MAX_CONFLICT_ATTEMPTS = 5

@@ -149,7 +149,7 @@ class Replica:
                     with client.stream("POST", self._url + "decisions", content=batch) as response:
                         _raise_for_status(response)
                         received = _RECEIPT_DECODER.decode(response.read())
-                    self._count_decisions(handed_back=received.accepted, lost=received.refused)
+                    self._count_decisions(forwarded=received.accepted, lost=received.refused)
                 path.unlink(missing_ok=True)
 
     def _attempt(self, resource: str, work: Callable[[], None]) -> bool:
@@ -174,9 +174,9 @@ class Replica:
             counts = self._status.exchanges.setdefault(resource, {})
             counts[outcome] = counts.get(outcome, 0) + 1
 
-    def _count_decisions(self, *, handed_back: int = 0, lost: int = 0) -> None:
+    def _count_decisions(self, *, forwarded: int = 0, lost: int = 0) -> None:
         with self._lock:
-            self._status.handed_back += handed_back
+            self._status.handed_back += forwarded
             self._status.lost += lost
 
 

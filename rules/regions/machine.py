@@ -101,6 +101,7 @@ def _index_transitions() -> dict[tuple[State, type[Any]], tuple[Transition, ...]
 
 
 _TRANSITION_INDEX = _index_transitions()
+_HEALTH_BY_EVENT: dict[type[Any], bool] = {BecameHealthy: True, BecameUnhealthy: False}
 
 
 def find_transition(region: Region, event: Event) -> Transition | None:
@@ -111,9 +112,6 @@ def find_transition(region: Region, event: Event) -> Transition | None:
         if row.guard.holds(region, event):
             return row
     return None
-
-
-_HEALTH_BY_EVENT: dict[type[Any], bool] = {BecameHealthy: True, BecameUnhealthy: False}
 
 
 def step(region: Region, event: Event, now: int) -> Outcome:

@@ -140,7 +140,7 @@ def assert_consistent(job: JobFixture, operator: ProcessOperator, *states: str) 
 
 
 def wait_for_drain_after(job: JobFixture, index: int, seq: int) -> None:
-    """Wait until a later drain than *seq* is completed."""
+    """Wait until a later drain than `seq` is completed."""
     wait_for(lambda: job.status(index).get("lastCompletedSeqID", 0) > seq, 120, f"a drain after {seq}")
 
 
@@ -181,12 +181,12 @@ def test_region_lifecycle(kubeconfig: Path, job: JobFixture, tmp_path: Path) -> 
     operator = ProcessOperator(kubeconfig, job, port, free_ports(), tmp_path / "operator.log")
     try:
         with simulated_pes(job, operator, port, manner) as (simulator, loop):
-            # the operator is there before the PEs
+            # the operator starts before the PEs
             for index in (0, 1):
                 job.wait(index, seconds=60, state="STARTED")
             wait_for(operator.is_listening, 60, "the operator's interfaces")
             assert_consistent(job, operator, "STARTED", "STARTED")
-            # start and ten drains: each is held until all is compared, and compared again when it is completed
+            # ten drains, each checked while it is paused and again after it completes
             job.run_pes()
             for seq in range(1, 11):
                 for index in (0, 1):
@@ -224,7 +224,7 @@ def test_region_lifecycle(kubeconfig: Path, job: JobFixture, tmp_path: Path) -> 
             notified = {message.type for _, message in simulator.pes[2].told}
             assert {"triggerReset", "resumeSubmission"} <= notified
             assert_consistent(job, operator)
-            # attempts used up: PE 3 answers no reset
+            # PE 3 ignores resets until no attempts remain
             refusing = True
             job.connect(3, "Partial")
             job.wait(1, state="UNHEALTHY")

@@ -77,7 +77,7 @@ class KubeApi:
             return self._store(collection, name, json.loads(json.dumps(obj)), before)
 
     def delete(self, path: str) -> bool:
-        """Delete an object; whether it was there."""
+        """Delete an object and return whether it existed."""
         collection, _, name = path.rpartition("/")
         with self._changed:
             obj = self._objects.get(collection, {}).pop(name, None)
@@ -162,7 +162,7 @@ class KubeApi:
         return _status(404, "NotFound") if existing is None else (200, existing)
 
     def find(self, path: str) -> list[tuple[str, dict[str, dict[str, Any]]]]:
-        """The collections under *path*: itself, or those of every namespace."""
+        """Return the collections that a path covers: one collection, or one per namespace."""
         group, _, plural = path.rpartition("/")
         return [
             (collection_path, objects)
@@ -209,7 +209,7 @@ class KubeApi:
 
 @contextmanager
 def serving() -> Iterator[KubeApi]:
-    """A server for the length of a with block."""
+    """Run a fake server until the block exits."""
     api = KubeApi()
     try:
         yield api

@@ -72,7 +72,7 @@ class KubeServer:
         self.collections[path] = [item if isinstance(item, bytes) else json.dumps(item).encode() for item in objects]
 
     def event(self, path: str, kind: str, obj: Mapping[str, Any]) -> int:
-        """Send an event to every watch of *path*; returns its version. A BOOKMARK carries only the version."""
+        """Send an event to every watch of `path`; returns its version. A BOOKMARK carries only the version."""
         with self._changed:
             self.version += 1
             meta = {**obj.get("metadata", {}), "resourceVersion": str(self.version)}
@@ -134,7 +134,7 @@ class KubeServer:
 
 @contextmanager
 def serving(collections: Mapping[str, Sequence[Mapping[str, Any]]] | None = None) -> Iterator[KubeServer]:
-    """A server for the length of a with block."""
+    """Run a fake server until the block exits."""
     server = KubeServer(collections)
     try:
         yield server

@@ -8,14 +8,14 @@ from typing import Any
 
 
 def is_alive(pid: int) -> bool:
-    """Whether process *pid* runs; a zombie does not."""
+    """Whether process `pid` runs; a zombie does not."""
     with contextlib.suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     return False
 
 
 def child_processes(pid: int) -> dict[int, str]:
-    """The command lines of the children of *pid* that run, by process id."""
+    """The command lines of the children of `pid` that run, by process id."""
     commands = {}
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError, ValueError):

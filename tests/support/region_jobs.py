@@ -22,7 +22,7 @@ ADDRESS = "127.0.{high}.{low}"
 
 
 def wait_for(condition: Callable[[], bool], seconds: float = 20.0, what: str = "it", every: float = 0.01) -> None:
-    """Wait until *condition* holds; fails when it does not in time."""
+    """Wait until `condition` holds; fails when it does not in time."""
     end = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < end, f"{what} did not happen in time"
@@ -162,7 +162,7 @@ class JobFixture:
         return (self.send("GET", path).get("status") or {}).get("hasStarted") is True
 
     def wait(self, region: int = 0, seconds: float = 20.0, **wanted: object) -> dict[str, Any]:
-        """Wait until the status of a region has the *wanted* values."""
+        """Wait until the status of a region has the `wanted` values."""
         last: dict[str, Any] = {}
 
         def matches() -> bool:

@@ -247,7 +247,7 @@ class Loop:
 def simulated_pes(
     job: JobFixture, running: OperatorClient, notify_port: int, manner: Manner
 ) -> Iterator[tuple[Simulator, Loop]]:
-    """The PEs of *job* against a running operator."""
+    """The PEs of `job` against a running operator."""
     loop = Loop()
     simulator = Simulator(
         job.pes,

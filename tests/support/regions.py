@@ -48,7 +48,7 @@ START_MS = 1_800_000_000_000
 
 
 def periodic_region(pes: tuple[int, ...] = (0, 1), period: float = 5.0, **more: object) -> Region:
-    """A region that drains every *period* seconds."""
+    """A region that drains every `period` seconds."""
     return create_region(
         RegionSpec(region_index=0, pes_in_region=pes, trigger=Trigger.PERIODIC, period=period, **more)
     )  # type: ignore[arg-type]
@@ -68,7 +68,7 @@ def with_status(region: Region, **changes: object) -> Region:
 
 
 def ids(region: Region) -> tuple[int, int, int, int]:
-    """(current, last completed, pending, to retire)."""
+    """Return the current, last completed, pending and to-retire sequence IDs."""
     status = region.status
     return (
         status.current_seq_id,
@@ -79,7 +79,7 @@ def ids(region: Region) -> tuple[int, int, int, int]:
 
 
 def attempts(region: Region) -> tuple[int, int]:
-    """(attempts used, limit)."""
+    """Return the number of reset attempts and their limit."""
     return region.status.current_reset_attempt, region.status.current_max_reset_attempts
 
 

@@ -50,7 +50,7 @@ class SupervisorProcess:
         return self._log.read_text()
 
     def metric(self, name: str, *, client: httpx.Client | None = None, **labels: str) -> float | None:
-        """The value of the first sample of *name* that has *labels*."""
+        """The value of the first sample of `name` that has `labels`."""
         get = httpx.get if client is None else client.get
         for family in text_string_to_metric_families(get(self.url + "/metrics").text):
             for sample in family.samples:

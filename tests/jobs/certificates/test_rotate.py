@@ -36,6 +36,7 @@ def _write_pair(directory: Path, pair: KeyPair, name: str) -> tuple[Path, Path]:
     return certificate, key
 
 
+@pytest.mark.slow
 def test_openssl_accepts_certificate_only_for_its_hosts_and_ca(tmp_path: Path) -> None:
     if shutil.which("openssl") is None:
         pytest.skip("not installed: openssl")
@@ -103,6 +104,7 @@ def test_changed_hosts_get_new_certificate() -> None:
     assert issue.dns_names(after.server) == {*HOSTS, "new.svc"}
 
 
+@pytest.mark.slow
 def test_ca_is_trusted_before_use_over_ten_years() -> None:
     """The signing CA was already in the bundle at the previous check, and no certificate has expired.
 

@@ -274,6 +274,7 @@ def test_deleted_working_directory_is_reported(tmp_path: Path, monkeypatch: pyte
         config.load_settings(None)
 
 
+@pytest.mark.slow
 def test_command_reports_deleted_working_directory(tmp_path: Path) -> None:
     script = "import os; os.rmdir(os.getcwd()); from jobs.cli.main import main; raise SystemExit(main(['doctor']))"
     root = Path(config.__file__).parents[2]

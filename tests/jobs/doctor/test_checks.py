@@ -103,6 +103,7 @@ def test_foreign_database_is_reported_once_and_not_modified(tmp_path: Path, monk
     assert path.read_bytes() == before
 
 
+@pytest.mark.slow
 def test_corrupt_data_is_reported_with_a_fix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     path = Settings().store.path

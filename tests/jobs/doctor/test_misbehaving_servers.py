@@ -179,6 +179,7 @@ headers = {{Authorization = "s3cret"}}
         (_other_protocol, {"check the address"}),
     ],
 )
+@pytest.mark.slow
 def test_each_misbehaving_source_gives_one_finding_with_a_fix(
     handler: Handler, remedies: set[str], tmp_path: Path
 ) -> None:

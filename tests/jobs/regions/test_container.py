@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from jobs.cli.regions import serve
 from jobs.regions import manager, resources
@@ -21,6 +22,7 @@ def test_container_ports_match_command_defaults() -> None:
     assert (defaults["port"], defaults["metrics_port"]) == (manager.REST_PORT, manager.METRICS_PORT) == (10000, 9696)
 
 
+@pytest.mark.slow
 def test_container_command_starts_and_stops_on_sigterm(tmp_path: Path) -> None:
     with serving() as api:
         client = KubernetesClient(kubeconfig=api.kubeconfig(tmp_path))

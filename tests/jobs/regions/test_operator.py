@@ -71,6 +71,7 @@ def test_a_job_starts_clean_and_drains(client: KubernetesClient, tmp_path: Path)
             socket.create_connection(("127.0.0.1", listened), timeout=5)
 
 
+@pytest.mark.slow
 def test_drains_complete_despite_lost_duplicated_and_late_datagrams(client: KubernetesClient, tmp_path: Path) -> None:
     job, port = (
         JobFixture(client, "j", [region(pes=(0, 1, 2, 3)), region(1, pes=(2, 3, 4))], tmp_path),
@@ -114,6 +115,7 @@ def test_operator_driven_region_drains_on_request(client: KubernetesClient, tmp_
     operator.stop()
 
 
+@pytest.mark.slow
 def test_two_operators_do_not_both_act(client: KubernetesClient, tmp_path: Path) -> None:
     job, port = JobFixture(client, "j", [region()], tmp_path), free_udp_port()
     job.apply()
@@ -137,6 +139,7 @@ def test_missing_operator_resource_fails_immediately(client: KubernetesClient, t
     assert "has no ConsistentRegionOperator" in str(operator.error)
 
 
+@pytest.mark.slow
 def test_killed_operator_resumes_without_reusing_ids(api: KubeApi, client: KubernetesClient, tmp_path: Path) -> None:
     job, port = JobFixture(client, "j", [region(maxConsecutiveResetAttempts=1000)], tmp_path), free_udp_port()
     job.apply()
@@ -159,6 +162,7 @@ def test_killed_operator_resumes_without_reusing_ids(api: KubeApi, client: Kuber
         forked.kill()
 
 
+@pytest.mark.slow
 def test_startup_retries_until_api_server_responds(api: KubeApi, client: KubernetesClient, tmp_path: Path) -> None:
     job, port = JobFixture(client, "j", [region()], tmp_path), free_udp_port()
     job.apply()
@@ -202,6 +206,7 @@ def test_forbidden_startup_fails_immediately(api: KubeApi, client: KubernetesCli
 
 
 @pytest.mark.parametrize("fault", [503, "drop"])
+@pytest.mark.slow
 def test_api_server_outage_causes_no_reset_or_lost_checkpoint(
     api: KubeApi, client: KubernetesClient, tmp_path: Path, fault: int | str
 ) -> None:

@@ -213,10 +213,11 @@ def _kill(served: SupervisorProcess) -> None:
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
+@pytest.mark.slow
 def test_replicas_survive_swap_and_crash_and_deliver_each_decision_once(
     tmp_path: Path,
 ) -> None:
-    """The snapshot v1 has Model_training on a, v2 on b: hello belongs on the other one."""
+    """The aggressor is on node a in snapshot v1 and on node b in v2, so the victim belongs on the other node."""
     right = {"v1": "b", "v2": "a"}
     directories = {name: tmp_path / name for name in ("writer", "one", "two")}
     for place in directories.values():

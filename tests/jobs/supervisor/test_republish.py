@@ -31,6 +31,7 @@ def config(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("content", [b"COLOSNP1 of a former version", b""])
+@pytest.mark.slow
 def test_unreadable_snapshot_is_rebuilt(config: Path, content: bytes) -> None:
     (config.parent / "snapshot").write_bytes(content)
     with run_supervisor(config) as served:
@@ -39,6 +40,7 @@ def test_unreadable_snapshot_is_rebuilt(config: Path, content: bytes) -> None:
         assert served.log().count("rebuilt the unreadable snapshot") == 1
 
 
+@pytest.mark.slow
 def test_snapshot_is_kept_if_readable_or_without_a_store(config: Path) -> None:
     path = config.parent / "snapshot"
     snapshot_file.write_snapshot(snapshot(AT, {}, version="mine"), path)

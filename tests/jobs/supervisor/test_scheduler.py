@@ -68,6 +68,7 @@ def test_job_outcomes_are_counted(run: Run, path: Path) -> None:
     assert not any(job.running for job in jobs.values())
 
 
+@pytest.mark.slow
 def test_hung_job_is_killed_with_its_children(run: Run, path: Path, tmp_path: Path) -> None:
     pid_file = tmp_path / "pids"
     run(_job("hung", "hang", str(pid_file), limit=3))
@@ -78,12 +79,14 @@ def test_hung_job_is_killed_with_its_children(run: Run, path: Path, tmp_path: Pa
     wait_until(lambda: not any(is_alive(pid) for pid in pids))
 
 
+@pytest.mark.slow
 def test_overlapping_run_is_counted_as_overrun(run: Run, path: Path, tmp_path: Path) -> None:
     run(_job("slow", "hang", str(tmp_path / "pids"), every=1))
     wait_until(lambda: _status(path).jobs["slow"].overrun >= 1)
     assert _status(path).jobs["slow"].running
 
 
+@pytest.mark.slow
 def test_late_run_is_counted_as_missed(run: Run, path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scheduler, "_MAX_CONCURRENT_JOBS", 1)
     monkeypatch.setattr(scheduler, "_MISFIRE_GRACE_TIME", timedelta(seconds=1))
@@ -101,13 +104,15 @@ def test_training_runs_right_after_first_collections(run: Run, path: Path) -> No
     assert jobs["nodes"].runs == {"ok": 1}
 
 
+@pytest.mark.slow
 def test_stop_terminates_jobs_and_starts_no_more(run: Run, path: Path, tmp_path: Path) -> None:
     pid_file = tmp_path / "pids"
     work = run(_job("hung", "hang", str(pid_file), every=1))
     wait_until(pid_file.exists)
     pids = [int(pid) for pid in pid_file.read_text().split()]
     work.stop()
-    assert not any(is_alive(pid) for pid in pids)
+    assert not is_alive(pids[0])
+    wait_until(lambda: not is_alive(pids[1]))  # stop() kills the grandchild but cannot wait for it
     pid_file.unlink()
     time.sleep(1.5)
     assert not pid_file.exists()

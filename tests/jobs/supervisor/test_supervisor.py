@@ -23,7 +23,7 @@ from tests.support.service import AT, encode_json, review, wait_until
 from tests.support.serving import TIMEOUT_S, SupervisorProcess, run_supervisor, write_config
 from tests.support.snapshots import snapshot
 
-pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")]
 
 
 @pytest.fixture(scope="module")

@@ -112,6 +112,7 @@ def test_node_changes_are_recorded_but_heartbeats_are_not(server: KubeServer, st
     assert result == [("n1", None, False), ("n1", "ssd", True), ("n2", None, False)]
 
 
+@pytest.mark.slow
 def test_relist_after_410_ends_deleted_pods(server: KubeServer, store: Store, watched: Any) -> None:
     with watched():
         wait_until(lambda: "old" in placements(store))
@@ -125,6 +126,7 @@ def test_relist_after_410_ends_deleted_pods(server: KubeServer, store: Store, wa
         assert placements(store)["new"]["ended"] is None
 
 
+@pytest.mark.slow
 def test_restarted_supervisor_continues_history(server: KubeServer, store: Store, watched: Any) -> None:
     with watched():
         wait_until(lambda: "old" in placements(store))
@@ -155,6 +157,7 @@ def test_pending_changes_are_written_at_shutdown(server: KubeServer, store: Stor
     assert "last" in placements(store)
 
 
+@pytest.mark.slow
 def test_changes_are_buffered_while_store_is_locked(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -187,6 +190,7 @@ def _watch(directory: Path, resource: str) -> status.WatchStatus:
     return result
 
 
+@pytest.mark.slow
 def test_server_errors_are_recorded_and_retried(
     server: KubeServer, store: Store, watched: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

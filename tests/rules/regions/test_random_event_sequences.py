@@ -76,7 +76,7 @@ class RegionMachine(RuleBasedStateMachine):
     def unhealthy(self) -> None:
         self.apply(BecameUnhealthy())
 
-    @rule(pe=PES, off=st.sampled_from((0, 0, 0, 0, -1, 1)), blocking=st.booleans())
+    @rule(pe=PES, offset=st.sampled_from((0, 0, 0, 0, -1, 1)), blocking=st.booleans())
     def checkpoint(self, pe: int, offset: int, blocking: bool) -> None:
         state = self.region.status.state
         expected = (
@@ -92,12 +92,12 @@ class RegionMachine(RuleBasedStateMachine):
                 self.checkpointed.setdefault(seq, set()).add(pe)
             self.apply(CheckpointDone(pe, seq))
 
-    @rule(pe=PES, off=st.sampled_from((0, 0, 0, 1)))
+    @rule(pe=PES, offset=st.sampled_from((0, 0, 0, 1)))
     def reset_done(self, pe: int, offset: int) -> None:
         status = self.region.status
         self.apply(ResetDone(pe, status.last_completed_seq_id, status.current_reset_attempt - 1 + offset))
 
-    @rule(off=st.sampled_from((0, 0, 5)))
+    @rule(offset=st.sampled_from((0, 0, 5)))
     def drain(self, offset: int) -> None:
         self.apply(OperatorDrain("Src", self.region.status.current_seq_id + offset))
 

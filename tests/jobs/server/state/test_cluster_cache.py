@@ -224,6 +224,7 @@ def test_deleting_a_malformed_pod_removes_it(live: ClusterCache, server: KubeSer
     assert "d1 False" in seen
 
 
+@pytest.mark.slow
 def test_deleted_pods_do_not_leak_memory(server: KubeServer, tmp_path: Path) -> None:
     """OpenWhisk labels each pod with its own name, which would leak about 900 bytes per pod."""
     live = ClusterCache(KubernetesClient(kubeconfig=server.kubeconfig(tmp_path)), annotations=())
