@@ -1,4 +1,4 @@
-"""What every learning run takes and gives, and the one place where the tables of a candidate model are made."""
+"""Inputs, options and results of training, and the steps that full and incremental fits share."""
 
 import hashlib
 import os
@@ -31,11 +31,18 @@ from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFi
 
 @dataclass(frozen=True, slots=True)
 class TrainingData:
-    """Copies of one cluster's history up to *until* (microseconds): the columns of the store's tables.
+    """One cluster's history, as copies of the store's tables. Times are epoch microseconds.
 
-    Runs that ended at *since* or later are evidence; earlier ones are there as those that ran beside them. What ended
-    before *settled* is known for good. *usage* are pods' samples (namespace, name, metric, at, value); *nodes* the
-    specifications with their validity.
+    Attributes:
+        activations: Activations in the window, and the earlier ones that overlap them.
+        placements: Pods and the nodes they ran on.
+        nodes: Node specifications with their validity periods.
+        usage: Pod usage samples (namespace, name, metric, at, value).
+        declared: Resource profiles declared in imported files.
+        workflows: Workflow documents.
+        since: Activations that ended at or after this time are training rows. Earlier ones are only co-runners.
+        until: End of the window.
+        settled: No late data is expected for activations that ended before this time.
     """
 
     activations: pa.Table
@@ -51,11 +58,20 @@ class TrainingData:
 
 @dataclass(frozen=True, slots=True)
 class TrainingOptions:
-    """*model*, *code_version* go into the state that is begun; *skew_us*: tolerated difference between clocks;
-    *step_us*: how much time a usage sample speaks of; *use_since_us*: the use of activations that ended before is
-    known already (microseconds, None: of none); *threads*: victims fitted at once; *memory*: see `fold.fold`;
-    *holdout*: a part of the evidence is set aside (`interference.spared`), which no fit sees; *most*: a block of a
-    history that is learned at once ends when it holds so many runs (`folding.cuts`); each costs by its victims."""
+    """Options of one training run. Times are microseconds.
+
+    Attributes:
+        model: Name of the new model, recorded in the checkpoint.
+        code_version: Product version, recorded in the checkpoint.
+        skew_us: Tolerated difference between the clocks of different machines.
+        step_us: Interval that one usage sample covers.
+        use_since_us: Resource usage is computed for activations that ended at or after this time. None means all.
+        threads: Number of victims fitted in parallel.
+        memory: Controls how quickly incremental updates forget old data; see `update_stats`.
+        holdout: Whether to exclude the hold-out split from the fit.
+        max_partition_rows: Row count at which a full fit or a backfill starts a new partition.
+        estimation: Hyperparameters of the estimator.
+    """
 
     model: str = ""
     code_version: str = ""
@@ -71,12 +87,16 @@ class TrainingOptions:
 
 @dataclass(frozen=True, slots=True)
 class TrainingResult:
-    """What one run learned, *changed* whether that differs from before.
+    """A trained model that has not been validated or saved yet.
 
-    *tables* are pairs, functions, latencies, busyness (`featurestore.snapshot.TABLES` less the cluster), *used* what
-    activations used (`used.USE`), *attribution* counts by method, *metrics* JSON values for the model's
-    record, *state* the state where it is another one than before, *details* those that are new of
-    `featurestore.schemas.DETAIL_TABLES`.
+    Attributes:
+        tables: Snapshot tables by name, without the cluster column.
+        resource_usage: Resources used by each activation, with the `RESOURCE_USAGE` schema.
+        attribution: Number of activations by attribution method.
+        metrics: JSON values to store with the model.
+        checkpoint: The new checkpoint, or None if the stored one is still current.
+        changed: Whether the model differs from the previous one.
+        details: The diagnostic tables (`DETAIL_TABLES`) that this run recomputed.
     """
 
     tables: Mapping[str, pa.Table]
@@ -90,8 +110,18 @@ class TrainingResult:
 
 @dataclass(frozen=True, slots=True)
 class PreparedData:
-    """Inputs as runs: *usage* without what is no number, what was *used*; *composites*, and how many runs were
-    *placed* on a node, counted; *aside* [n] marks the runs that are kept from every fit."""
+    """Activations that were attributed to nodes and converted to arrays.
+
+    Attributes:
+        runs: The activations as arrays.
+        usage: Pod usage samples with finite values.
+        resource_usage: Resources used by each activation.
+        attribution: Number of activations by attribution method.
+        activations: Number of activations read.
+        composites: How many of them are sequences, conductors or triggers.
+        placed: How many of them have a known node.
+        holdout_mask: Activations that no fit may use, shape (n_activations,).
+    """
 
     runs: Activations
     usage: pa.Table
@@ -104,47 +134,61 @@ class PreparedData:
 
     @property
     def without_holdout(self) -> "PreparedData":
-        """The same with those that are set aside no evidence."""
+        """The same data with the hold-out split removed from the training rows."""
         return replace(self, runs=replace(self.runs, evidence=self.runs.evidence & ~self.holdout_mask))
 
 
 def prepare_data(
-    inputs: TrainingData,
+    data: TrainingData,
     options: TrainingOptions,
     functions: Sequence[str] = (),
     node_types: Sequence[str] = (),
     keep: Callable[[pa.Table], pa.Table] = lambda used: used,
 ) -> PreparedData:
-    """Attribute the activations and read them as runs; *functions* and *node_types* come first among the names.
+    """Attribute activations to nodes, measure their resource usage and convert them to arrays.
 
-    *keep* is given what they used as soon as that is known, and returns what of it is to stay.
+    The given functions and node types get the first codes, so that codes stay compatible with a checkpoint.
     """
-    activations = sort_by_start(inputs.activations)
-    usage = inputs.usage.filter(pc.is_finite(inputs.usage["value"]))
+    activations = sort_by_start(data.activations)
+    usage = data.usage.filter(pc.is_finite(data.usage["value"]))
     cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
     attributed = attribute_activations(
-        activations, inputs.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
+        activations, data.placements, cpu, skew_us=options.skew_us, step_us=options.step_us, threads=options.threads
     )
-    with ThreadPoolExecutor(1) as beside:  # most of it holds no lock
+    with ThreadPoolExecutor(1) as pool:  # most of this work releases the GIL
         measure = partial(resource_usage.measure_usage, step_us=options.step_us, since_us=options.use_since_us)
-        used = beside.submit(lambda: keep(measure(activations, attributed, inputs.placements, usage)))
+        usage_future = pool.submit(lambda: keep(measure(activations, attributed, data.placements, usage)))
         runs = build_activations(
-            activations, attributed, inputs.nodes, inputs.placements, inputs.until, functions, node_types
+            activations, attributed, data.nodes, data.placements, data.until, functions, node_types
         )
         runs = add_pressure_covariates(runs, usage, options.step_us)
         composites = int(to_mask(activations["composite"]).sum())
-        apart = holdout_mask(runs) if options.holdout else np.zeros(len(runs), bool)
+        held_out = holdout_mask(runs) if options.holdout else np.zeros(len(runs), bool)
         placed = int((runs.node >= 0).sum())
     return PreparedData(
-        runs, usage, used.result(), summarize_attribution(attributed), len(activations), composites, placed, apart
+        runs,
+        usage,
+        usage_future.result(),
+        summarize_attribution(attributed),
+        len(activations),
+        composites,
+        placed,
+        held_out,
     )
 
 
 @dataclass(frozen=True, slots=True)
 class Estimates:
-    """What a candidate's pairs are decided from: the *fits* of all functions in order, *predictions* or none,
-    *first* and *last*, the span of the evidence (microseconds, None: there is none), and the *calibration* measured
-    at the last full fit (`pairs.reliability`); *weighed* the fits, where they are weighed already."""
+    """The estimates from which pairs are classified.
+
+    Attributes:
+        fits: One fit per function, in code order.
+        predictions: Prior probabilities for pairs with little or no data, if available.
+        first_start: Start of the first training row in epoch microseconds, or None without training rows.
+        last_end: End of the last training row, likewise.
+        calibration: Calibration measured by the last full fit.
+        posterior: The posterior of the fits, if it was already computed.
+    """
 
     fits: Sequence[SparseFit]
     predictions: PairPredictions | None
@@ -155,46 +199,45 @@ class Estimates:
 
 
 def build_result(
-    ready: PreparedData,
-    known: Estimates,
+    prepared: PreparedData,
+    estimates: Estimates,
     options: TrainingOptions,
     tables: Mapping[str, pa.Table],
     metrics: Mapping[str, Any],
 ) -> TrainingResult:
-    """Decide over all pairs and return the candidate: *tables* are those beside the pairs, *metrics* what the way of
-    learning adds. Full fits and increments end here."""
-    observed = calibration.parse_calibration(known.calibration.get(OBSERVED))
-    table = classify_pairs(known.fits, options.estimation, known.predictions, observed, known.posterior)
-    runs = ready.runs
-    pairs = output_tables.build_pair_table(runs.functions, table, known.first_start, known.last_end)
+    """Classify all pairs and combine the pair table with the other tables and metrics."""
+    observed = calibration.parse_calibration(estimates.calibration.get(OBSERVED))
+    table = classify_pairs(estimates.fits, options.estimation, estimates.predictions, observed, estimates.posterior)
+    runs = prepared.runs
+    pairs = output_tables.build_pair_table(runs.functions, table, estimates.first_start, estimates.last_end)
     return TrainingResult(
         {"pairs": pairs, **tables},
-        ready.resource_usage,
-        ready.attribution,
+        prepared.resource_usage,
+        prepared.attribution,
         {
-            **count_metrics(ready, pairs),
-            **fit_metrics(runs, known.fits),
-            "calibration": dict(known.calibration),
+            **count_metrics(prepared, pairs),
+            **fit_metrics(runs, estimates.fits),
+            "calibration": dict(estimates.calibration),
             **metrics,
         },
-        details=diagnostics.build_fit_tables(runs.functions, runs.node_types, known.fits, table),
+        details=diagnostics.build_fit_tables(runs.functions, runs.node_types, estimates.fits, table),
     )
 
 
-def count_metrics(ready: PreparedData, pairs: pa.Table) -> dict[str, Any]:
-    """Return the metrics of what was read and of how many pairs are known."""
+def count_metrics(prepared: PreparedData, pairs: pa.Table) -> dict[str, Any]:
+    """Return the counts of activations read and of pairs by status."""
     status = pc.value_counts(pairs["status"].cast(pa.string())).to_pylist()
     return {
-        "attribution": dict(ready.attribution),
-        "activations": ready.activations,
-        "composites": ready.composites,
-        "placed": ready.placed,
+        "attribution": dict(prepared.attribution),
+        "activations": prepared.activations,
+        "composites": prepared.composites,
+        "placed": prepared.placed,
         "pairs": {row["values"]: row["counts"] for row in status},
     }
 
 
 def fit_metrics(runs: Activations, fits: Sequence[SparseFit]) -> dict[str, Any]:
-    """Return the metrics of the fits: why victims are not fitted, and each victim's drift."""
+    """Return the number of unfitted victims by reason, and the drift of each fitted victim."""
     unfitted: dict[str, int] = {}
     drift: dict[str, float] = {}
     for fit in fits:
@@ -206,15 +249,18 @@ def fit_metrics(runs: Activations, fits: Sequence[SparseFit]) -> dict[str, Any]:
 
 
 def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
-    """Return in words what the estimation is set to; a state holds for these settings."""
-    own = {name: f"{getattr(options, name)}" for name in ("skew_us", "step_us", "memory", "holdout")}
-    return {**own, **{each.name: f"{getattr(options.estimation, each.name)}" for each in fields(options.estimation)}}
+    """Return the settings that a checkpoint depends on. A change requires a full fit."""
+    fingerprint = {name: f"{getattr(options, name)}" for name in ("skew_us", "step_us", "memory", "holdout")}
+    return {
+        **fingerprint,
+        **{option.name: f"{getattr(options.estimation, option.name)}" for option in fields(options.estimation)},
+    }
 
 
-def declarations_digest(inputs: TrainingData) -> str:
-    """Return a name of what is declared of functions, by files and by workflows."""
+def declarations_digest(data: TrainingData) -> str:
+    """Return a hash of the declared profiles and the workflows."""
     digest = hashlib.blake2b(digest_size=8)
-    columns = [name for name in inputs.declared.column_names if name != "seen"]
-    digest.update(repr(inputs.declared.select(columns).to_pylist()).encode())
-    digest.update(repr(inputs.workflows["document"].to_pylist()).encode())
+    columns = [name for name in data.declared.column_names if name != "seen"]
+    digest.update(repr(data.declared.select(columns).to_pylist()).encode())
+    digest.update(repr(data.workflows["document"].to_pylist()).encode())
     return digest.hexdigest()

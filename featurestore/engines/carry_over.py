@@ -1,11 +1,8 @@
-"""What a full fit takes over from the state before: evidence older than the window, or whose activations are gone.
+"""Build the initial checkpoint state of a full fit, carrying over what the previous checkpoint knew.
 
-It is carried as it was folded, a Gaussian over slowdowns that keeps its meaning at the new point; blocks of which the
-activations are all there are fitted again instead.
-
-A state is begun: from the full fits of a window, its days, and what is known from before it.
-
-The days are reduced at the points of the fits, by whichever engine has their runs (`victims.said`).
+Data that is older than the window, or whose activations were deleted, cannot be refitted. Its statistics are kept as
+a Gaussian prior on the slowdowns, which remains valid at the new linearization points. The window's partitions are
+then added to that prior.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
@@ -35,14 +32,20 @@ from featurestore.model.incremental.checkpoint import (
 from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats, remap_codes
 from featurestore.model.types import SparseFit
 
-#: A block of which so large a share of the evidence is still stored is fitted again.
+#: A partition is refitted, not carried over, if at least this share of its rows is still stored.
 _MIN_STORED_SHARE = 0.98
 
 
 @dataclass(frozen=True, slots=True)
 class CarriedPrior:
-    """*aged* states in order of victims, of so many *rows* of evidence, and the *points* that these had, by the codes
-    of the new run; *since*: later ends of runs are evidence of the new fit."""
+    """The part of the previous checkpoint that a full fit keeps, using the codes of the new fit.
+
+    Attributes:
+        since: Activations that ended at or after this time are refitted.
+        stats: Statistics of the older data, in victim order.
+        points: The linearization points of those statistics.
+        rows: Number of training rows that they summarize.
+    """
 
     since: int
     stats: PackedStats = field(default_factory=lambda: PackedStats([]))
@@ -51,52 +54,74 @@ class CarriedPrior:
 
 
 def carry_over_prior(
-    state: Checkpoint | None, runs: Activations, since: int, memory: float
+    previous: Checkpoint | None, runs: Activations, since: int, memory: float
 ) -> tuple[CarriedPrior, Activations]:
-    """Return what stays of *state* (with all its steps) when runs that ended from *since* on are fitted in full, and
-    *runs* under codes that name the functions and node types of both."""
-    if state is None:
+    """Extract the statistics that a full fit cannot recompute from the previous checkpoint.
+
+    Args:
+        previous: The previous checkpoint with all its partitions, if there is one.
+        runs: The activations of the new fit.
+        since: Start of the new window in epoch microseconds.
+        memory: Forgetting parameter of `update_stats`.
+
+    Returns:
+        The prior, and the activations recoded so that their codes cover the prior's functions and node types too.
+    """
+    if previous is None:
         return CarriedPrior(since), runs
-    since = max(since, state.header.aged)
-    kept: list[PartitionStats] = []
-    for step in state.partitions:
-        there = int(np.sum(runs.evidence & (runs.end >= step.since) & (runs.end < step.until)))
-        if step.since < step.until and step.until > since and there >= _MIN_STORED_SHARE * step.rows:
+    since = max(since, previous.header.aged)
+    carried: list[PartitionStats] = []
+    for partition in previous.partitions:
+        n_stored = int(np.sum(runs.evidence & (runs.end >= partition.since) & (runs.end < partition.until)))
+        if (
+            partition.since < partition.until
+            and partition.until > since
+            and n_stored >= _MIN_STORED_SHARE * partition.rows
+        ):
             break
-        if step.until <= since or step.since < step.until:
-            kept.append(step)
-            since = max(since, step.until)
-    aged = {
-        victim: block
-        for victim, block in apply_partitions(state.carried_over, kept, memory).items()
-        if block.information > 0
+        if partition.until <= since or partition.since < partition.until:
+            carried.append(partition)
+            since = max(since, partition.until)
+    old_stats = {
+        victim: victim_stats
+        for victim, victim_stats in apply_partitions(previous.carried_over, carried, memory).items()
+        if victim_stats.information > 0
     }
-    points = {victim: state.points[victim] for victim in aged if victim in state.points}
+    points = {victim: previous.points[victim] for victim in old_stats if victim in previous.points}
     used = {
         code
-        for victim, block in aged.items()
-        for code in (victim, *block.co_runners.tolist(), *block.columns.tolist())
+        for victim, victim_stats in old_stats.items()
+        for code in (victim, *victim_stats.co_runners.tolist(), *victim_stats.columns.tolist())
     }
-    names = unique_strings(pa.chunked_array([runs.functions]), _select_names(state.header.names, sorted(used)))
-    kinds = unique_strings(pa.chunked_array([runs.node_types]), _select_names(state.header.node_types, None))
-    of = _index_in(state.header.names, names)
-    types = np.append(_index_in(state.header.node_types, kinds), -1)  # that of runs whose type is not known stays -1
+    names = unique_strings(pa.chunked_array([runs.functions]), _select_names(previous.header.names, sorted(used)))
+    type_names = unique_strings(pa.chunked_array([runs.node_types]), _select_names(previous.header.node_types, None))
+    function_codes = _index_in(previous.header.names, names)
+    # the code -1 (unknown type) maps to itself
+    type_codes = np.append(_index_in(previous.header.node_types, type_names), -1)
     runs = replace(
         runs,
         functions=names,
-        node_types=kinds,
+        node_types=type_names,
         function=_recode(runs.function, runs.functions, names),
-        node_type=_recode(runs.node_type, runs.node_types, kinds),
+        node_type=_recode(runs.node_type, runs.node_types, type_names),
     )
     return (
         CarriedPrior(
             since,
-            PackedStats.pack({int(of[victim]): remap_codes(aged.pop(victim), of, types) for victim in list(aged)}),
-            {int(of[victim]): _recode_point(point, of, types) for victim, point in points.items()},
-            state.header.past
-            + state.header.rows
-            - sum(step.rows for step in state.partitions)
-            + sum(step.rows for step in kept),
+            PackedStats.pack(
+                {
+                    int(function_codes[victim]): remap_codes(old_stats.pop(victim), function_codes, type_codes)
+                    for victim in list(old_stats)
+                }
+            ),
+            {
+                int(function_codes[victim]): _recode_point(point, function_codes, type_codes)
+                for victim, point in points.items()
+            },
+            previous.header.past
+            + previous.header.rows
+            - sum(partition.rows for partition in previous.partitions)
+            + sum(partition.rows for partition in carried),
         ),
         runs,
     )
@@ -107,39 +132,45 @@ def _select_names(names: Sequence[str], codes: Sequence[int] | None) -> pa.Chunk
 
 
 def _index_in(names: Sequence[str], among: pa.Array) -> Ints:
-    """Return where each of *names* stands *among* others, -1 where it does not."""
-    place = {name: code for code, name in enumerate(among.to_pylist())}
-    return np.array([place.get(name, -1) for name in names], np.int64)
+    """Return the index of each name in `among`, or -1 if it is absent."""
+    index_of = {name: code for code, name in enumerate(among.to_pylist())}
+    return np.array([index_of.get(name, -1) for name in names], np.int64)
 
 
 def _recode(code: Ids, names: pa.Array, among: pa.Array) -> Ids:
-    place = np.append(_index_in(names.to_pylist(), among), -1)
-    found: Ids = place[code].astype(np.int32)
-    return found
+    mapping = np.append(_index_in(names.to_pylist(), among), -1)
+    recoded: Ids = mapping[code].astype(np.int32)
+    return recoded
 
 
 def _recode_point(point: LinearizationPoint, functions: Ints, types: Ints) -> LinearizationPoint:
-    """Return the point under other codes; functions that have no code any more are left out."""
-    here = np.flatnonzero(functions[point.columns] >= 0)
-    at = here[np.argsort(functions[point.columns[here]])]
-    kinds = np.argsort(types[point.types])
+    """Translate a linearization point to new codes, dropping functions that no longer have one."""
+    present = np.flatnonzero(functions[point.columns] >= 0)
+    order = present[np.argsort(functions[point.columns[present]])]
+    type_order = np.argsort(types[point.types])
     return replace(
         point,
         victim=int(functions[point.victim]),
-        types=types[point.types][kinds],
-        log_baselines=point.log_baselines[kinds],
-        columns=functions[point.columns[at]],
-        slowdown=point.slowdown[at],
-        se_factors=point.se_factors[at],
+        types=types[point.types][type_order],
+        log_baselines=point.log_baselines[type_order],
+        columns=functions[point.columns[order]],
+        slowdown=point.slowdown[order],
+        se_factors=point.se_factors[order],
     )
 
 
 @dataclass(frozen=True, slots=True)
 class InitialState:
-    """*fits* are what is known now, from *rows* of evidence.
+    """The model state directly after a full fit.
 
-    *steps* are folded for good up to *closed*, and *current* is what they come to.
-    *distance* tells how far the days folded at the new points lie from the full fits, in standard errors.
+    Attributes:
+        fits: The final fit of each function, including the carried-over prior.
+        rows: Number of training rows in the window.
+        points: Linearization point of each victim.
+        current: Total statistics of the prior and the committed partitions.
+        partitions: The committed partitions, followed by the correction to the full fit.
+        committed_until: End of the last committed partition, in epoch microseconds.
+        distance: Distance between the incremental solution and the full fit, in standard errors.
     """
 
     fits: Sequence[SparseFit]
@@ -151,72 +182,90 @@ class InitialState:
     distance: Mapping[str, float]
 
 
-def linearization_points(fits: Sequence[SparseFit], past: CarriedPrior) -> dict[int, LinearizationPoint]:
-    """Return the points at which days are reduced: those of the *fits*, else those from before."""
-    return {**past.points, **{fit.victim: solve.linearize(fit) for fit in fits if not fit.reason}}
+def linearization_points(fits: Sequence[SparseFit], prior: CarriedPrior) -> dict[int, LinearizationPoint]:
+    """Return each victim's linearization point: that of its fit, or else that of the prior."""
+    return {**prior.points, **{fit.victim: solve.linearize(fit) for fit in fits if not fit.reason}}
 
 
 def build_initial_state(
     fits: Sequence[SparseFit],
-    days: ShardedPartitions,
-    several: Set[int],
-    past: CarriedPrior,
-    settled: int,
+    sharded: ShardedPartitions,
+    multi_version: Set[int],
+    prior: CarriedPrior,
+    complete_until: int,
     options: TrainingOptions,
 ) -> InitialState:
-    """Return the state that begins with *fits*; *days* that ended by *settled* are folded for good.
+    """Accumulate the window's partitions and the prior into the initial state.
 
-    A victim of one version, with no evidence under kernels that vanished, of which nothing is known from before says
-    what its full fit says, and the fold is corrected to it; of the others, among them *several* (`renewed`), the fold
-    says it, in which old evidence is a prior. A correction belongs to days that are folded for good: what these say
-    nothing of is not corrected. Some victims are folded at a time, as their days are packed.
+    For most victims the full fit is the final estimate, and a correction makes the accumulated statistics agree with
+    it. Victims with a prior, several versions or data from a retired OS kernel use the solution of the accumulated
+    statistics instead, because that discounts old data. A correction is stored only for victims with data in a
+    committed partition.
+
+    Args:
+        fits: The full fit of each function, in code order.
+        sharded: Statistics of the window's partitions.
+        multi_version: Victims that ran in several versions.
+        prior: Statistics carried over from the previous checkpoint.
+        complete_until: Partitions that end by this time (epoch microseconds) are committed.
+        options: Training options.
     """
-    points = linearization_points(fits, past)
-    done = sum(step.until <= settled for step in days.partitions)
-    closed = days.partitions[done - 1].until if done else past.since
-    given = _ShardAccumulator(
-        {fit.victim: fit for fit in fits}, days.partitions, done, closed, points, several, len(fits), options
+    points = linearization_points(fits, prior)
+    n_committed = sum(partition.until <= complete_until for partition in sharded.partitions)
+    committed_until = sharded.partitions[n_committed - 1].until if n_committed else prior.since
+    accumulator = _ShardAccumulator(
+        {fit.victim: fit for fit in fits},
+        sharded.partitions,
+        n_committed,
+        committed_until,
+        points,
+        multi_version,
+        len(fits),
+        options,
     )
-    found = list(map_ordered(given.accumulate, _pair_with_prior(days.shards, past), options.threads))
-    corrections = PackedStats([part for each in found for part in each.corrections])
-    correcting = [PartitionStats(closed, closed, 0.0, corrections)] if corrections.parts else []
-    said = {victim: fit for each in found for victim, fit in each.fits.items()}
-    every = np.concatenate([np.zeros(0), *(gap for each in found for gap in each.gaps)])
+    results = list(map_ordered(accumulator.accumulate, _pair_with_prior(sharded.shards, prior), options.threads))
+    corrections = PackedStats([part for result in results for part in result.corrections])
+    correcting = [PartitionStats(committed_until, committed_until, 0.0, corrections)] if corrections.parts else []
+    final_fits = {victim: fit for result in results for victim, fit in result.fits.items()}
+    all_gaps = np.concatenate([np.zeros(0), *(gap for result in results for gap in result.gaps)])
     return InitialState(
-        fits=[said.get(fit.victim, fit) for fit in fits],
-        rows=round(sum(step.rows for step in days.partitions)),
-        points={**points, **{victim: point for each in found for victim, point in each.points.items()}},
-        current=PackedStats([part for each in found for part in each.current]),
-        partitions=[*(days.assemble(day) for day in range(done)), *correcting],
-        committed_until=closed,
-        distance={"largest": round(float(every.max()), 3), "typical": round(float(np.sqrt(np.mean(every**2))), 3)}
-        if len(every)
+        fits=[final_fits.get(fit.victim, fit) for fit in fits],
+        rows=round(sum(partition.rows for partition in sharded.partitions)),
+        points={**points, **{victim: point for result in results for victim, point in result.points.items()}},
+        current=PackedStats([part for result in results for part in result.current]),
+        partitions=[*(sharded.assemble(index) for index in range(n_committed)), *correcting],
+        committed_until=committed_until,
+        distance={
+            "largest": round(float(all_gaps.max()), 3),
+            "typical": round(float(np.sqrt(np.mean(all_gaps**2))), 3),
+        }
+        if len(all_gaps)
         else {},
     )
 
 
 def _pair_with_prior(
-    shares: Sequence[Shard], past: CarriedPrior
+    shards: Sequence[Shard], prior: CarriedPrior
 ) -> Iterator[tuple[Shard, dict[int, SufficientStats]]]:
-    """Yield each share with what is known of its victims from before, and then the other victims of which it is.
+    """Yield each shard with its victims' prior statistics, then the victims that only have a prior.
 
-    Both come in order of victims, or nearly: few of those of before wait unpacked.
+    Shards and prior are both roughly in victim order, so only a few prior statistics are deserialized at a time.
     """
-    given, waiting, any_known = iter(past.stats.items()), dict[int, SufficientStats](), bool(past.stats.parts)
-    for share in shares:
-        victims = {victim for parts in share.values() for victim in PackedStats(parts)} if any_known else set[int]()
-        newest = max(waiting, default=-1)
-        while newest < max(victims, default=-1) and (known := next(given, None)) is not None:
-            newest, waiting[known[0]] = known
-        yield share, {victim: waiting.pop(victim) for victim in sorted(victims & waiting.keys())}
-    waiting.update(given)
-    while waiting:
-        yield {}, {victim: waiting.pop(victim) for victim in sorted(waiting)[:VICTIMS_PER_PART]}
+    prior_items, pending, has_prior = iter(prior.stats.items()), dict[int, SufficientStats](), bool(prior.stats.parts)
+    for shard in shards:
+        victims = {victim for parts in shard.values() for victim in PackedStats(parts)} if has_prior else set[int]()
+        newest = max(pending, default=-1)
+        while newest < max(victims, default=-1) and (item := next(prior_items, None)) is not None:
+            newest, pending[item[0]] = item
+        yield shard, {victim: pending.pop(victim) for victim in sorted(victims & pending.keys())}
+    pending.update(prior_items)
+    while pending:
+        yield {}, {victim: pending.pop(victim) for victim in sorted(pending)[:VICTIMS_PER_PART]}
 
 
 @dataclass(frozen=True, slots=True)
 class _ShardResult:
-    """What some victims say: packed blocks, the *said* fits and moved *points* by victim, and *gaps* (`Begun`)."""
+    """One shard's contribution to `InitialState`."""
 
     current: list[Blob]
     corrections: list[Blob]
@@ -227,8 +276,7 @@ class _ShardResult:
 
 @dataclass(frozen=True, slots=True)
 class _ShardAccumulator:
-    """What folding some victims needs: *steps* without blocks, of which those *done* are folded for good, up to
-    *closed*; of so many *functions*."""
+    """Accumulates the partitions of one shard at a time."""
 
     fits: Mapping[int, SparseFit]
     partitions: Sequence[PartitionStats]
@@ -239,78 +287,85 @@ class _ShardAccumulator:
     n_functions: int
     options: TrainingOptions
 
-    def accumulate(self, given: tuple[Shard, StatsByVictim]) -> _ShardResult:
-        """Fold a share of the victims, and what is known of them from before. Each day is unpacked as its turn comes:
-        of all days' sums only one day's are at hand at once."""
-        share, aged = given
-        memory, known = self.options.memory, set(aged)
-        held: StatsByVictim = {}
-        young, named = list[PartitionStats](), list[PartitionStats]()
-        for day, head in enumerate(self.partitions):
-            step = replace(head, stats=unpack_stats(share.get(day, ())))
+    def accumulate(self, item: tuple[Shard, StatsByVictim]) -> _ShardResult:
+        """Accumulate a shard and its prior, deserializing one partition at a time to save memory."""
+        shard, with_prior = item
+        memory, has_prior = self.options.memory, set(with_prior)
+        committed: StatsByVictim = {}
+        open_partitions, kernel_partitions = list[PartitionStats](), list[PartitionStats]()
+        for index, bounds in enumerate(self.partitions):
+            partition = replace(bounds, stats=unpack_stats(shard.get(index, ())))
             kernels = {
-                victim: SufficientStats(os_kernels=own.os_kernels)
-                for victim, own in step.stats.items()
-                if own.os_kernels
+                victim: SufficientStats(os_kernels=entry.os_kernels)
+                for victim, entry in partition.stats.items()
+                if entry.os_kernels
             }
-            named.append(replace(step, stats=kernels))
-            if day < self.n_committed:
-                held = apply_partitions(held, [step], memory)
-                aged = apply_partitions(aged, [step], memory) if known else aged
+            kernel_partitions.append(replace(partition, stats=kernels))
+            if index < self.n_committed:
+                committed = apply_partitions(committed, [partition], memory)
+                with_prior = apply_partitions(with_prior, [partition], memory) if has_prior else with_prior
             else:
-                young.append(step)
-        alone = apply_partitions(held, young, memory)
-        several = self.multi_version | _find_victims_on_retired_kernels(named)
-        alike = [fit for victim in alone if victim not in several and not (fit := self.fits[victim]).reason]
+                open_partitions.append(partition)
+        window_total = apply_partitions(committed, open_partitions, memory)
+        discounted = self.multi_version | _find_victims_on_retired_kernels(kernel_partitions)
+        plain_fits = [
+            fit for victim in window_total if victim not in discounted and not (fit := self.fits[victim]).reason
+        ]
         corrected = {
             fit.victim: solve.compute_correction(
-                alone[fit.victim], fit, self.points[fit.victim], self.options.estimation
+                window_total[fit.victim], fit, self.points[fit.victim], self.options.estimation
             )
-            for fit in alike
+            for fit in plain_fits
         }
-        points = {victim: own.point for victim, own in corrected.items()}
+        points = {victim: entry.point for victim, entry in corrected.items()}
         corrections = {
-            victim: solve.restrict_correction(own.stats, held[victim])
-            for victim, own in corrected.items()
-            if victim in held
+            victim: solve.restrict_correction(entry.stats, committed[victim])
+            for victim, entry in corrected.items()
+            if victim in committed
         }
-        gaps = [own.gaps for own in corrected.values()]
-        drift = {fit.victim: alone[fit.victim].drift for fit in alike if fit.victim not in known}
-        del alone, corrected
+        gaps = [entry.gaps for entry in corrected.values()]
+        drift = {fit.victim: window_total[fit.victim].drift for fit in plain_fits if fit.victim not in has_prior}
+        del window_total, corrected
         correcting = (
             [PartitionStats(self.committed_until, self.committed_until, 0.0, corrections)] if corrections else []
         )
-        # Of those of whom nothing is known from before what is folded for good is all that is known.
-        current = apply_partitions({**held, **aged}, correcting, memory)
-        left = [replace(day, stats=_without(day.stats, drift)) for day in young]
-        final = apply_partitions(_without(current, drift), left, memory)
-        said = {victim: replace(self.fits[victim], drift=own) for victim, own in drift.items()}
+        # For a victim without a prior, the committed partitions are the whole state.
+        current = apply_partitions({**committed, **with_prior}, correcting, memory)
+        remaining = [replace(partition, stats=_without(partition.stats, drift)) for partition in open_partitions]
+        final = apply_partitions(_without(current, drift), remaining, memory)
+        final_fits = {victim: replace(self.fits[victim], drift=entry) for victim, entry in drift.items()}
         for victim in final.keys() & self.fits.keys():
             if (moved := points.get(victim, self.points.get(victim))) is not None:
-                said[victim] = solve.solve_stats(final[victim], moved, self.n_functions, self.options.estimation)
-        return _ShardResult(pack_stats(current), pack_stats(corrections), said, points, gaps)
+                final_fits[victim] = solve.solve_stats(
+                    final[victim], moved, self.n_functions, self.options.estimation
+                )
+        return _ShardResult(pack_stats(current), pack_stats(corrections), final_fits, points, gaps)
 
 
-def _without(blocks: StatsByVictim, victims: Collection[int]) -> dict[int, SufficientStats]:
-    return {victim: block for victim, block in blocks.items() if victim not in victims}
+def _without(stats: StatsByVictim, victims: Collection[int]) -> dict[int, SufficientStats]:
+    return {victim: victim_stats for victim, victim_stats in stats.items() if victim not in victims}
 
 
 def find_multi_version_functions(runs: Activations) -> set[int]:
-    """Return the functions whose runs that are evidence are of several versions."""
+    """Return the functions whose training rows come from more than one version."""
     function, version = runs.function[runs.evidence], runs.version[runs.evidence]
-    one = np.zeros(len(runs.functions), version.dtype)
-    one[function] = version  # of each function any
-    return set(np.flatnonzero(np.bincount(function[version != one[function]])).tolist())
+    any_version = np.zeros(len(runs.functions), version.dtype)
+    any_version[function] = version  # one arbitrary version per function
+    return set(np.flatnonzero(np.bincount(function[version != any_version[function]])).tolist())
 
 
-def _find_victims_on_retired_kernels(days: Sequence[PartitionStats]) -> set[int]:
-    """Return the functions with evidence under a kernel that a later day, or its own, saw no node run any more."""
-    under: dict[int, set[str]] = {}
-    found: set[int] = set()
-    for day in days:
-        for victim, own in day.stats.items():
-            if own.os_kernels:
-                under.setdefault(victim, set()).update(own.os_kernels)
-        if day.running_kernels:
-            found |= {victim for victim, kernels in under.items() if not kernels.issubset(day.running_kernels)}
-    return found
+def _find_victims_on_retired_kernels(partitions: Sequence[PartitionStats]) -> set[int]:
+    """Return the victims with data from an OS kernel that no node runs any more."""
+    kernels_by_victim: dict[int, set[str]] = {}
+    victims: set[int] = set()
+    for partition in partitions:
+        for victim, victim_stats in partition.stats.items():
+            if victim_stats.os_kernels:
+                kernels_by_victim.setdefault(victim, set()).update(victim_stats.os_kernels)
+        if partition.running_kernels:
+            victims |= {
+                victim
+                for victim, kernels in kernels_by_victim.items()
+                if not kernels.issubset(partition.running_kernels)
+            }
+    return victims

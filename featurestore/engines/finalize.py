@@ -1,6 +1,6 @@
-"""The end of a full fit, the same for every engine: from what victims, nodes and functions said to a candidate model.
+"""The last stage of a full fit, shared by all engines: build the checkpoint and the model's tables.
 
-What comes in here is small: a few rows a function, a node or a pair. All that needs runs was done where they are.
+The input is small, a few rows per function, node or pair. The engine has already done all per-activation work.
 """
 
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -33,13 +33,21 @@ from featurestore.model.types import PER_AGGRESSOR_DEFAULTS, SparseFit
 
 @dataclass(frozen=True, slots=True)
 class FullFitOutput:
-    """What an engine found in the runs of a window.
+    """Everything that an engine computes from the activations of a window.
 
-    *fits* of all functions in order; *days* reduced at their points, *several* the victims that ran in several
-    versions; *measured* profiles; *known* the `unmeasured.facts`, *counted* the `answers.answered`; *tables* waits
-    for latencies, company and busyness, *compared* are the details of that name. *ran* functions have runs,
-    *exposures* counts pairs of runs and functions that met; *first* and *last* (microseconds) are the start of the
-    first and the end of the last run that was fitted, None where there is none.
+    Attributes:
+        fits: One fit per function, in code order.
+        partitions: Statistics of the window's partitions at the fitted points.
+        multi_version: Victims that ran in several versions.
+        profiles: Measured resource profiles.
+        class_features: Features for classifying functions without a measured profile.
+        function_stats: Activation counts and latency quantiles by function and node type.
+        get_tables: Returns the latency, co-runner and concurrency tables, waiting for them if necessary.
+        comparisons: Diagnostic tables that compare the fits with naive estimates.
+        n_functions: Number of functions that have activations.
+        n_exposures: Number of (activation, co-running function) entries.
+        first_start: Start of the first training row in epoch microseconds, or None without training rows.
+        last_end: End of the last training row, likewise.
     """
 
     fits: Sequence[SparseFit]
@@ -57,129 +65,144 @@ class FullFitOutput:
 
 
 def finalize_full_fit(
-    found: FullFitOutput,
-    ready: PreparedData,
-    inputs: TrainingData,
+    output: FullFitOutput,
+    prepared: PreparedData,
+    data: TrainingData,
     options: TrainingOptions,
-    past: CarriedPrior,
-    before: Checkpoint | None,
+    carried: CarriedPrior,
+    previous: Checkpoint | None,
     told: Callable[[Checkpoint], None] = lambda state: None,
 ) -> TrainingResult:
-    """Return the candidate: the state begun, pairs predicted and decided, classes told.
+    """Build the checkpoint, predict unseen pairs, and classify pairs and functions.
 
-    Of *ready* only names and counts are read, of *inputs* what is declared, and until when. *told* is given the state
-    as soon as days are folded, still without predictions.
+    Only names and counts are read from `prepared`, and only declarations and time bounds from `data`. An engine can
+    therefore leave the large tables empty.
     """
-    names, kinds = ready.runs.functions.to_pylist(), ready.runs.node_types.to_pylist()
-    begun = build_initial_state(found.fits, found.partitions, found.multi_version, past, inputs.settled, options)
-    state = _build_checkpoint(begun, found, ready, inputs, options, past, before)
+    names, type_names = prepared.runs.functions.to_pylist(), prepared.runs.node_types.to_pylist()
+    initial = build_initial_state(
+        output.fits, output.partitions, output.multi_version, carried, data.settled, options
+    )
+    state = _build_checkpoint(initial, output, prepared, data, options, carried, previous)
     told(state)
-    profile = _profile_matrix(names, found.profiles, inputs.declared)
-    prior = classify.fit_pair_prior(begun.fits, profile, options.estimation)
+    profile = _profile_matrix(names, output.profiles, data.declared)
+    prior = classify.fit_pair_prior(initial.fits, profile, options.estimation)
     prior = (
         None
         if prior is None
-        else prior.restrict_to(_predictable_functions(names, found.function_stats, begun.fits, profile, options))
+        else prior.restrict_to(_predictable_functions(names, output.function_stats, initial.fits, profile, options))
     )
-    limits = profiles.fit_level_thresholds(found.profiles.share[found.profiles.node_type < 0])
-    guessed = classifier.classify_unmeasured(found.class_features, found.profiles, limits, found.fits)
-    stated = profiles.read_declared_levels(inputs.workflows, names)
+    limits = profiles.fit_level_thresholds(output.profiles.share[output.profiles.node_type < 0])
+    classification = classifier.classify_unmeasured(output.class_features, output.profiles, limits, output.fits)
+    declared_levels = profiles.read_declared_levels(data.workflows, names)
     functions, _ = output_tables.build_function_table(
-        names, kinds, found.function_stats, found.profiles, inputs.declared, stated, guessed.predicted
+        names,
+        type_names,
+        output.function_stats,
+        output.profiles,
+        data.declared,
+        declared_levels,
+        classification.predicted,
     )
     state = replace(state, predictions=prior)
     metrics = {
-        "functions": found.n_functions,
-        "evidence": begun.rows,
-        "seen": [begun.rows, found.last_end or 0],
-        "exposures": found.n_exposures,
+        "functions": output.n_functions,
+        "evidence": initial.rows,
+        "seen": [initial.rows, output.last_end or 0],
+        "exposures": output.n_exposures,
         "class_limits": {name: [float(limit) for limit in limits[r]] for r, name in enumerate(profiles.RESOURCES)},
-        "classes": {name: dict(score) for name, score in guessed.scores.items()},
-        "disagreements": profiles.find_declared_mismatches(ready.runs.functions, found.profiles, limits, stated),
-        "distance": {**begun.distance, **_distance_from_previous(before, begun, state)},
+        "classes": {name: dict(score) for name, score in classification.scores.items()},
+        "disagreements": profiles.find_declared_mismatches(
+            prepared.runs.functions, output.profiles, limits, declared_levels
+        ),
+        "distance": {**initial.distance, **_distance_from_previous(previous, initial, state)},
     }
-    first = state.header.since if past.stats or found.last_end is not None else None
-    weighed = posterior.fit_posterior(begun.fits, options.estimation, prior)
-    kept = classify.measure_calibration(found.fits, options.estimation, prior, weighed)
-    known = Estimates(begun.fits, prior, first, found.last_end, kept, weighed)
-    learned = build_result(ready, known, options, {"functions": functions, **found.get_tables()}, metrics)
-    return replace(learned, checkpoint=state, details={**learned.details, **found.comparisons})
+    first = state.header.since if carried.stats or output.last_end is not None else None
+    pair_posterior = posterior.fit_posterior(initial.fits, options.estimation, prior)
+    measured_calibration = classify.measure_calibration(output.fits, options.estimation, prior, pair_posterior)
+    estimates = Estimates(initial.fits, prior, first, output.last_end, measured_calibration, pair_posterior)
+    result = build_result(prepared, estimates, options, {"functions": functions, **output.get_tables()}, metrics)
+    return replace(result, checkpoint=state, details={**result.details, **output.comparisons})
 
 
 def _predictable_functions(
     names: Sequence[str],
-    counted: output_tables.FunctionStats,
+    function_stats: output_tables.FunctionStats,
     fits: Sequence[SparseFit],
     profile: Floats,
     options: TrainingOptions,
 ) -> Mask:
-    """Return of which functions enough is known to predict anything: those with a profile, or that ran often enough
-    to be fitted. What one ran once beside says nothing of it, however little that says of the others."""
-    number = np.array([counted[name, ""][0] if (name, "") in counted else 0 for name in names], np.int64)
+    """Return a mask of the functions that have a profile or enough activations for a prediction."""
+    n_activations = np.array(
+        [function_stats[name, ""][0] if (name, "") in function_stats else 0 for name in names], np.int64
+    )
     fitted = np.array([fit.rows for fit in fits])
-    found: Mask = np.isfinite(profile).any(axis=1) | (np.maximum(number, fitted) >= options.estimation.min_rows)
-    return found
+    mask: Mask = np.isfinite(profile).any(axis=1) | (
+        np.maximum(n_activations, fitted) >= options.estimation.min_rows
+    )
+    return mask
 
 
 def _build_checkpoint(
-    begun: InitialState,
-    found: FullFitOutput,
-    ready: PreparedData,
-    inputs: TrainingData,
+    initial: InitialState,
+    output: FullFitOutput,
+    prepared: PreparedData,
+    data: TrainingData,
     options: TrainingOptions,
-    past: CarriedPrior,
-    before: Checkpoint | None,
+    carried: CarriedPrior,
+    previous: Checkpoint | None,
 ) -> Checkpoint:
-    runs = ready.runs
-    since = found.first_start if found.first_start is not None else past.since
-    head = CheckpointHeader(
+    runs = prepared.runs
+    since = output.first_start if output.first_start is not None else carried.since
+    header = CheckpointHeader(
         model=options.model,
-        made=inputs.until,
-        since=min(since, before.header.since) if before is not None and past.stats else since,
-        closed=begun.committed_until,
+        made=data.until,
+        since=min(since, previous.header.since) if previous is not None and carried.stats else since,
+        closed=initial.committed_until,
         code_version=options.code_version,
         basis=hyperparameter_fingerprint(options),
-        outside=declarations_digest(inputs),
+        outside=declarations_digest(data),
         names=tuple(runs.functions.to_pylist()),
         node_types=tuple(runs.node_types.to_pylist()),
-        rows=sum(step.rows for step in begun.partitions),
-        fitted=float(begun.rows),
-        aged=past.since if past.stats else 0,
-        past=past.rows if past.stats else 0.0,
-        drift={runs.functions[fit.victim].as_py(): fit.drift for fit in begun.fits if np.isfinite(fit.drift)},
+        rows=sum(partition.rows for partition in initial.partitions),
+        fitted=float(initial.rows),
+        aged=carried.since if carried.stats else 0,
+        past=carried.rows if carried.stats else 0.0,
+        drift={runs.functions[fit.victim].as_py(): fit.drift for fit in initial.fits if np.isfinite(fit.drift)},
     )
-    return Checkpoint(head, begun.points, begun.current, None, begun.partitions, past.stats)
+    return Checkpoint(header, initial.points, initial.current, None, initial.partitions, carried.stats)
 
 
-def _distance_from_previous(before: Checkpoint | None, begun: InitialState, state: Checkpoint) -> dict[str, float]:
-    """Return how far the state that was before lies from what is known now, in standard errors (the largest)."""
-    if before is None:
+def _distance_from_previous(
+    previous: Checkpoint | None, initial: InitialState, state: Checkpoint
+) -> dict[str, float]:
+    """Return the largest distance between the previous and the new estimates, in standard errors."""
+    if previous is None:
         return {}
-    place = {name: code for code, name in enumerate(state.header.names)}
-    found = []
-    for victim, block in before.current.items():
-        name = before.header.names[victim]
-        if name not in place or victim not in before.points or block.information <= 0:
+    code_of = {name: code for code, name in enumerate(state.header.names)}
+    distances = []
+    for victim, victim_stats in previous.current.items():
+        name = previous.header.names[victim]
+        if name not in code_of or victim not in previous.points or victim_stats.information <= 0:
             continue
-        old = solve.solve_stats(block, before.points[victim], len(before.header.names))
-        now = np.array([place.get(before.header.names[code], -1) for code in old.met.tolist()], np.int64)
-        kept = np.argsort(now)[int((now < 0).sum()) :]
-        same = {each: getattr(old, each)[kept] for each in PER_AGGRESSOR_DEFAULTS}
-        gap = solve.standardized_gaps(replace(old, met=now[kept], **same), begun.fits[place[name]])
-        found.append(float(gap.max(initial=0.0)))
-    return {"before": round(max(found), 3)} if found else {}
+        old = solve.solve_stats(victim_stats, previous.points[victim], len(previous.header.names))
+        new_codes = np.array([code_of.get(previous.header.names[code], -1) for code in old.met.tolist()], np.int64)
+        order = np.argsort(new_codes)[int((new_codes < 0).sum()) :]
+        reordered = {attribute: getattr(old, attribute)[order] for attribute in PER_AGGRESSOR_DEFAULTS}
+        gap = solve.standardized_gaps(replace(old, met=new_codes[order], **reordered), initial.fits[code_of[name]])
+        distances.append(float(gap.max(initial=0.0)))
+    return {"before": round(max(distances), 3)} if distances else {}
 
 
 def _profile_matrix(names: Sequence[str], measured: profiles.Profiles, declared: pa.Table) -> Floats:
-    """Return the amounts of each function over all node types (F, 4): measured, else declared, else NaN."""
-    found = np.full((len(names), len(profiles.AMOUNTS)), np.nan)
+    """Return each function's resource amounts, shape (n_functions, 4): measured, else declared, else NaN."""
+    matrix = np.full((len(names), len(profiles.AMOUNTS)), np.nan)
     for row, code in enumerate(to_codes(declared["function"], pa.array(names, pa.string()))):
         if code >= 0:
-            for r, name in enumerate(profiles.AMOUNTS):
+            for column, name in enumerate(profiles.AMOUNTS):
                 value = declared[name][row].as_py()
-                found[code, r] = np.nan if value is None else value
-    everywhere = measured.node_type < 0
-    own = measured.p50[everywhere]
-    rows = measured.function[everywhere]
-    found[rows] = np.where(np.isfinite(own), own, found[rows])
-    return found
+                matrix[code, column] = np.nan if value is None else value
+    all_types = measured.node_type < 0
+    medians = measured.p50[all_types]
+    rows = measured.function[all_types]
+    matrix[rows] = np.where(np.isfinite(medians), medians, matrix[rows])
+    return matrix

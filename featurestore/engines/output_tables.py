@@ -1,4 +1,7 @@
-"""Learned values as the tables of the snapshot: latencies, functions, pairs, busyness (without the cluster)."""
+"""Build a model's snapshot tables: pairs, functions, latencies, co-runner sets and concurrency.
+
+The tables have no cluster column; the registry adds it.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -18,44 +21,44 @@ from featurestore.model.pairs.classify import UNKNOWN, PairTable
 from featurestore.numeric.quantiles import grouped_quantiles
 from featurestore.snapshot import TABLES
 
-#: Over which it is said how busy nodes are (microseconds).
+#: Period over which mean concurrency is measured, in microseconds.
 HOUR = 3_600_000_000
 _QUANTILES = (0.5, 0.95)
-#: A median of fewer runs than this says little.
+#: A co-runner set needs this many activations for its median to be reported.
 MIN_CO_RUNNER_SET_ROWS = 10
-#: Spreads numbers over all of their 64 bits.
+#: Odd constant for multiplicative hashing.
 _HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
-#: So many companies of a cluster are kept at most.
+#: Maximum number of rows in a cluster's co-runner table.
 _MAX_CO_RUNNER_SETS = 200_000
 
-#: What is known of one run of a measured function, and the working set that it seldom exceeds.
+#: Resource usage per activation, and the 95th percentile of the working set.
 _PER_RUN_COLUMNS = ("cpu_seconds_per_run", "memory_bytes_p95", "network_bytes_per_run", "disk_bytes_per_run")
 
 
 def table_schema(table: str) -> pa.Schema:
-    """Return the columns of a table of the snapshot without the cluster."""
+    """Return the schema of a snapshot table without the cluster column."""
     return pa.schema([field for field in TABLES[table] if field.name != "cluster"])
 
 
 def empty_tables() -> dict[str, pa.Table]:
-    """Return the learned tables of one who knows nothing."""
+    """Return the tables of a model without any data."""
     return {
         name: table_schema(name).empty_table() for name in ("pairs", "functions", "latencies", "busyness", "company")
     }
 
 
 def build_latency_table(runs: Activations) -> pa.Table:
-    """Return p50 and p95 of the execution of successes (ms, initialisation excluded), by node and by node type.
+    """Return the p50 and p95 execution time of successful activations by node and by node type.
 
-    Node "" is the whole type.
+    Times are in milliseconds and exclude initialization. A row with an empty node covers the whole node type.
     """
-    mine = runs.evidence & np.isfinite(runs.execution)
-    function, kind = runs.function[mine], runs.node_type[mine]
-    milliseconds = runs.execution[mine] * 1000
+    successful = runs.evidence & np.isfinite(runs.execution)
+    function, node_type = runs.function[successful], runs.node_type[successful]
+    milliseconds = runs.execution[successful] * 1000
     tables = []
-    for node in (np.full(len(kind), -1, np.int8), runs.node[mine]):
-        present, group = factorize_rows(function, kind, node)
-        found = grouped_quantiles(group, milliseconds, len(present), _QUANTILES)
+    for node in (np.full(len(node_type), -1, np.int8), runs.node[successful]):
+        present, group = factorize_rows(function, node_type, node)
+        percentiles = grouped_quantiles(group, milliseconds, len(present), _QUANTILES)
         tables.append(
             pa.table(
                 {
@@ -63,8 +66,8 @@ def build_latency_table(runs: Activations) -> pa.Table:
                     "node_type": _names_or_empty(present[:, 1], runs.node_types),
                     "node": _names_or_empty(present[:, 2], runs.nodes),
                     "activations": np.bincount(group, minlength=len(present)),
-                    "p50_ms": found[:, 0],
-                    "p95_ms": found[:, 1],
+                    "p50_ms": percentiles[:, 0],
+                    "p95_ms": percentiles[:, 1],
                 }
             ).cast(table_schema("latencies"))
         )
@@ -72,36 +75,39 @@ def build_latency_table(runs: Activations) -> pa.Table:
 
 
 def build_co_runner_table(runs: Activations, exposure: Exposure) -> pa.Table:
-    """Return the median execution of successes (ms) by the company that they had, by node and by node type.
+    """Return the median execution time in milliseconds for each set of co-runners.
 
-    Node "" is the whole type. Companies met fewer than `MET` times say nothing; of all others the most met are kept.
+    There are rows per node and per node type (with an empty node). Sets with fewer than `MIN_CO_RUNNER_SET_ROWS`
+    activations are omitted, and only the most frequent of the others are kept.
     """
-    names = hash_functions(runs.functions.to_pylist())
-    who = hash_co_runner_sets(exposure.indptr, exposure.indices, exposure.values, names, MIN_CONCURRENCY)
-    counts = np.where(runs.evidence & np.isfinite(runs.execution), runs.function, -1)
-    mine = _maybe_frequent(counts[exposure.rows], who)
-    companies, who = factorize(who[mine])
-    rows = exposure.rows[mine]
-    function, kind = runs.function[rows], runs.node_type[rows]
+    function_hashes = hash_functions(runs.functions.to_pylist())
+    set_ids = hash_co_runner_sets(
+        exposure.indptr, exposure.indices, exposure.values, function_hashes, MIN_CONCURRENCY
+    )
+    eligible = np.where(runs.evidence & np.isfinite(runs.execution), runs.function, -1)
+    selected = _maybe_frequent(eligible[exposure.rows], set_ids)
+    set_hashes, set_ids = factorize(set_ids[selected])
+    rows = exposure.rows[selected]
+    function, node_type = runs.function[rows], runs.node_type[rows]
     parts, milliseconds = [], runs.execution[rows] * 1000
     for node in (np.full(len(rows), -1, np.int8), runs.node[rows]):
-        present, group = factorize_rows(function, kind, node, who)
+        present, group = factorize_rows(function, node_type, node, set_ids)
         count = np.bincount(group, minlength=len(present))
         median = grouped_quantiles(group, milliseconds, len(present), (0.5,))[:, 0]
-        met = count >= MIN_CO_RUNNER_SET_ROWS
-        parts.append((present[met], count[met], median[met]))
-    present, count, median = (np.concatenate(each) for each in zip(*parts, strict=True))
-    found = pa.table(
+        frequent = count >= MIN_CO_RUNNER_SET_ROWS
+        parts.append((present[frequent], count[frequent], median[frequent]))
+    present, count, median = (np.concatenate(arrays) for arrays in zip(*parts, strict=True))
+    table = pa.table(
         {
             "function": from_codes(present[:, 0], runs.functions),
             "node_type": _names_or_empty(present[:, 1], runs.node_types),
             "node": _names_or_empty(present[:, 2], runs.nodes),
-            "company": companies[present[:, 3]],
+            "company": set_hashes[present[:, 3]],
             "activations": count,
             "p50_ms": median,
         }
     ).cast(table_schema("company"))
-    return keep_most_frequent(found)
+    return keep_most_frequent(table)
 
 
 def hash_co_runner_sets(indptr: Ints, indices: Ids | Counts, values: Floats, functions: Hashes, share: float) -> Ints:
@@ -130,22 +136,22 @@ def _maybe_frequent(function: Ids, co_runners: Ints) -> npt.NDArray[np.bool_]:
     return frequent
 
 
-def keep_most_frequent(company: pa.Table) -> pa.Table:
-    """Return the rows of so many companies as are kept at most, in their order."""
-    count = company["activations"].to_numpy()
-    return company.take(np.sort(np.argsort(-count, kind="stable")[:_MAX_CO_RUNNER_SETS]))
+def keep_most_frequent(table: pa.Table) -> pa.Table:
+    """Limit a co-runner table to its most frequent rows, keeping their order."""
+    count = table["activations"].to_numpy()
+    return table.take(np.sort(np.argsort(-count, kind="stable")[:_MAX_CO_RUNNER_SETS]))
 
 
 def build_concurrency_table(runs: Activations, until: int, placements: pa.Table) -> pa.Table:
-    """Return how many activations of each function ran at once on each node, on average over the last hour.
+    """Return the mean concurrency and pod count of each function on each node in the last hour.
 
-    *until* (microseconds) is where the hour ends. Beside it stands the mean number of the function's pods there, of
-    *placements*, null where none is known: what ran in pods that were there for ten minutes ran in a sixth of a pod.
+    The hour ends at `until` (epoch microseconds). A pod that existed for ten minutes counts as one sixth. The pod
+    count is null if no placement is known.
     """
     first = until - HOUR
-    mine = np.flatnonzero((runs.end > first) & (runs.start < until) & (runs.end > runs.start) & (runs.node >= 0))
-    overlap = np.minimum(runs.end[mine], until) - np.maximum(runs.start[mine], first)
-    present, group = factorize_rows(runs.node[mine], runs.function[mine])
+    selected = np.flatnonzero((runs.end > first) & (runs.start < until) & (runs.end > runs.start) & (runs.node >= 0))
+    overlap = np.minimum(runs.end[selected], until) - np.maximum(runs.start[selected], first)
+    present, group = factorize_rows(runs.node[selected], runs.function[selected])
     running = np.bincount(group, weights=overlap, minlength=len(present)) / HOUR
     return pa.table(
         {
@@ -158,128 +164,139 @@ def build_concurrency_table(runs: Activations, until: int, placements: pa.Table)
 
 
 def _mean_pod_counts(runs: Activations, placements: pa.Table, first: int, until: int, present: Ints) -> pa.Array:
-    """Return the mean number of pods between *first* and *until* of each node and function of *present* (n, 2)."""
+    """Return the mean number of pods in [first, until) for each (node, function) row of `present`."""
     began = to_micros(pc.coalesce(placements["function_from"], placements["started"]))
-    there = np.minimum(to_micros(placements["ended"]), until) - np.maximum(began, first)
+    lifetime = np.minimum(to_micros(placements["ended"]), until) - np.maximum(began, first)
     node, function = to_codes(placements["node"], runs.nodes), to_codes(placements["function"], runs.functions)
-    mine = np.flatnonzero((node >= 0) & (function >= 0) & (there > 0))
-    cell = present[:, 0].astype(np.int64) * len(runs.functions) + present[:, 1]  # ascending, as combinations are
-    wanted = node[mine].astype(np.int64) * len(runs.functions) + function[mine]
-    found = np.minimum(np.searchsorted(cell, wanted), max(len(cell) - 1, 0))
-    mine, found = (each[cell[found] == wanted] if len(cell) else each[:0] for each in (mine, found))
-    pods = np.bincount(found, weights=there[mine], minlength=len(cell)) / HOUR
+    selected = np.flatnonzero((node >= 0) & (function >= 0) & (lifetime > 0))
+    # ascending, because `present` is sorted
+    cell = present[:, 0].astype(np.int64) * len(runs.functions) + present[:, 1]
+    pod_cell = node[selected].astype(np.int64) * len(runs.functions) + function[selected]
+    index = np.minimum(np.searchsorted(cell, pod_cell), max(len(cell) - 1, 0))
+    selected, index = (array[cell[index] == pod_cell] if len(cell) else array[:0] for array in (selected, index))
+    pods = np.bincount(index, weights=lifetime[selected], minlength=len(cell)) / HOUR
     return pa.array(pods, mask=pods <= 0)
 
 
 def build_pair_table(names: pa.Array, table: PairTable, first: int | None, last: int | None) -> pa.Table:
-    """Return the pairs that met or of which something is predicted; what is not known is null.
+    """Return the pairs that overlapped or have a prediction. Unknown values are null.
 
-    *names* are the functions', *first* and *last* the span of the evidence (microseconds).
+    `names` holds the function names. `first` and `last` bound the training data, in epoch microseconds.
     """
     status = np.array(table.status, dtype=object)
-    kept = np.flatnonzero((status != UNKNOWN) | (table.effective_overlaps > 0))
+    selected = np.flatnonzero((status != UNKNOWN) | (table.effective_overlaps > 0))
     columns = {
-        "victim": from_codes(table.victim[kept], names),
-        "aggressor": from_codes(table.aggressor[kept], names),
-        "node_type": pa.array([""] * len(kept), TEXT),
-        "status": pa.array(status[kept].tolist(), TEXT),
-        **{name: _nullable(getattr(table, name)[kept]) for name in ("slowdown", "low", "high", "probability")},
-        "effective_overlaps": table.effective_overlaps[kept],
-        "activations": table.activations[kept],
-        "window_start": pa.array([first] * len(kept), TIME),
-        "window_end": pa.array([last] * len(kept), TIME),
+        "victim": from_codes(table.victim[selected], names),
+        "aggressor": from_codes(table.aggressor[selected], names),
+        "node_type": pa.array([""] * len(selected), TEXT),
+        "status": pa.array(status[selected].tolist(), TEXT),
+        **{name: _nullable(getattr(table, name)[selected]) for name in ("slowdown", "low", "high", "probability")},
+        "effective_overlaps": table.effective_overlaps[selected],
+        "activations": table.activations[selected],
+        "window_start": pa.array([first] * len(selected), TIME),
+        "window_end": pa.array([last] * len(selected), TIME),
     }
     return pa.table(columns).cast(table_schema("pairs"))
 
 
-#: What was answered, by function and node type ("": all): runs, and p50 and p95 (ms) of those that are evidence.
+#: Activation count, p50 and p95 (ms), by function and node type. An empty node type means all types.
 FunctionStats = Mapping[tuple[str, str], tuple[int, float | None, float | None]]
 
 
 def build_function_table(
     names: Sequence[str],
     node_types: Sequence[str],
-    counted: FunctionStats,
+    function_stats: FunctionStats,
     measured: Profiles,
     declared: pa.Table,
     levels: Mapping[str, Mapping[str, str]],
     predicted: Mapping[str, Sequence[str]] | None = None,
 ) -> tuple[pa.Table, Floats]:
-    """Return one row a function and node type ("": all), and the classes' limits (4, 2) as shares of a node.
+    """Return one row per function and node type, with resource profile, classes and latency.
 
-    *names* and *node_types* are what codes speak of, *counted* the `answered`. *declared* are amounts from
-    files, *levels* classes by function and resource from workflows; both only where nothing is measured. *predicted*
-    are classes by "dominant" and resource for each function in order of its code, where neither is known. A function
-    of which nothing is known has empty classes.
+    Measured values take precedence over declared ones, and declared ones over predicted ones. A row with an empty
+    node type covers all types.
+
+    Args:
+        names: Function names in code order.
+        node_types: Node type names in code order.
+        function_stats: Result of `compute_function_stats`.
+        measured: Measured resource profiles.
+        declared: Resource amounts from imported files.
+        levels: Classes declared in workflows, by function and resource.
+        predicted: Predicted classes in code order, keyed by resource or "dominant".
+
+    Returns:
+        The table, and the class thresholds as shares of a node, shape (4, 2).
     """
-    everywhere = measured.node_type < 0
-    limits = profiles.fit_level_thresholds(measured.share[everywhere])
+    all_types = measured.node_type < 0
+    limits = profiles.fit_level_thresholds(measured.share[all_types])
     rows: dict[tuple[str, str], dict[str, object]] = {}
-    for (function, kind), (number, p50, p95) in counted.items():
-        rows[function, kind] = _function_row(function, kind, "", number, p50, p95)
+    for (function, node_type), (count, p50, p95) in function_stats.items():
+        rows[function, node_type] = _function_row(function, node_type, "", count, p50, p95)
     for row in range(len(measured.function)):
         function = names[int(measured.function[row])]
         code = int(measured.node_type[row])
-        kind = node_types[code] if code >= 0 else ""
-        own = rows.setdefault((function, kind), _function_row(function, kind, "", 0, None, None))
+        node_type = node_types[code] if code >= 0 else ""
+        entry = rows.setdefault((function, node_type), _function_row(function, node_type, "", 0, None, None))
         classes = profiles.classify_levels(measured.share[row], limits)
-        own |= dict(zip(RESOURCES, classes, strict=True)) | {
+        entry |= dict(zip(RESOURCES, classes, strict=True)) | {
             name: _finite_or_none(value) for name, value in zip(AMOUNTS, measured.p50[row], strict=True)
         }
         cpu, _, network, disk = measured.invocation[row]
-        own |= dict(
+        entry |= dict(
             zip(_PER_RUN_COLUMNS, map(_finite_or_none, (cpu, measured.p95[row, 1], network, disk)), strict=True)
         )
-        own |= {"source": "measured", "dominant": profiles.find_dominant_resource(measured.share[row])}
-    for given in declared.to_pylist():
-        own = rows.setdefault(
-            (given["function"], given["node_type"]),
-            _function_row(given["function"], given["node_type"], "", 0, None, None),
+        entry |= {"source": "measured", "dominant": profiles.find_dominant_resource(measured.share[row])}
+    for declaration in declared.to_pylist():
+        entry = rows.setdefault(
+            (declaration["function"], declaration["node_type"]),
+            _function_row(declaration["function"], declaration["node_type"], "", 0, None, None),
         )
-        if own["source"] != "measured":
-            own |= {name: given[name] for name in AMOUNTS} | {"source": "declared"}
+        if entry["source"] != "measured":
+            entry |= {name: declaration[name] for name in AMOUNTS} | {"source": "declared"}
     for function, named_levels in levels.items():
-        own = rows.setdefault((function, ""), _function_row(function, "", "", 0, None, None))
-        if own["source"] != "measured":
+        entry = rows.setdefault((function, ""), _function_row(function, "", "", 0, None, None))
+        if entry["source"] != "measured":
             high = [name for name in RESOURCES if named_levels.get(name) == "high"]
-            own |= {name: named_levels.get(name, "") for name in RESOURCES} | {"source": "declared"}
-            own["dominant"] = high[0] if len(high) == 1 else "mixed"
-    guessed = predicted or {}
+            entry |= {name: named_levels.get(name, "") for name in RESOURCES} | {"source": "declared"}
+            entry["dominant"] = high[0] if len(high) == 1 else "mixed"
+    predictions = predicted or {}
     for code, function in enumerate(names):
-        own = rows.get((function, ""), {"source": "unknown"})
-        if own["source"] == "" and any(names[code] for names in guessed.values()):
-            own |= {name: names[code] for name, names in guessed.items()} | {"source": "predicted"}
+        entry = rows.get((function, ""), {"source": "unknown"})
+        if entry["source"] == "" and any(names[code] for names in predictions.values()):
+            entry |= {name: names[code] for name, names in predictions.items()} | {"source": "predicted"}
     ordered = [rows[key] for key in sorted(rows)]
     return pa.Table.from_pylist(ordered, schema=table_schema("functions")), limits
 
 
 def compute_function_stats(runs: Activations) -> dict[tuple[str, str], tuple[int, float | None, float | None]]:
-    """Return what `functions` tells of the answers."""
-    number = np.bincount(runs.function, minlength=len(runs.functions))
+    """Return activation counts and latency quantiles by function and node type."""
+    totals = np.bincount(runs.function, minlength=len(runs.functions))
     names = runs.functions.to_pylist()
-    found: dict[tuple[str, str], tuple[int, float | None, float | None]] = {
-        (names[code], ""): (int(number[code]), None, None) for code in np.flatnonzero(number).tolist()
+    stats: dict[tuple[str, str], tuple[int, float | None, float | None]] = {
+        (names[code], ""): (int(totals[code]), None, None) for code in np.flatnonzero(totals).tolist()
     }
     success = runs.evidence & np.isfinite(runs.execution)
     function, milliseconds = runs.function[success], runs.execution[success] * 1000
-    for kind in (np.zeros(len(function), np.int8), runs.node_type[success] + 1):
-        present, group = factorize_rows(function, kind)
+    for type_codes in (np.zeros(len(function), np.int8), runs.node_type[success] + 1):
+        present, group = factorize_rows(function, type_codes)
         levels = grouped_quantiles(group, milliseconds, len(present), _QUANTILES)
         count = np.bincount(group, minlength=len(present))
-        for row, (code, of) in enumerate(present.tolist()):
+        for row, (code, type_code) in enumerate(present.tolist()):
             name = names[code]
-            kind_name = runs.node_types[of - 1].as_py() if of else ""
-            total = int(count[row]) if of else int(number[code])
-            found[name, kind_name] = (total, float(levels[row, 0]), float(levels[row, 1]))
-    return found
+            type_name = runs.node_types[type_code - 1].as_py() if type_code else ""
+            total = int(count[row]) if type_code else int(totals[code])
+            stats[name, type_name] = (total, float(levels[row, 0]), float(levels[row, 1]))
+    return stats
 
 
 def _function_row(
-    function: str, kind: str, source: str, activations: int, p50: float | None, p95: float | None
+    function: str, node_type: str, source: str, activations: int, p50: float | None, p95: float | None
 ) -> dict[str, object]:
     return {
         "function": function,
-        "node_type": kind,
+        "node_type": node_type,
         "source": source,
         "dominant": "",
         **dict.fromkeys(RESOURCES, ""),

@@ -1,8 +1,8 @@
-"""From runs to the blocks that states are folded from: where days are cut, and one block reduced, all its victims.
+"""Split a history into partitions and compute the sufficient statistics of each.
 
-A run belongs to the block in which it ended: its record comes when it has ended, so that a block is whole once the
-records up to its end have come. What a block says depends on nothing but the runs that ended in it and those they
-ran beside, however much more was read: the same block comes out the same, bit for bit.
+An activation belongs to the partition in which it ended, because its record only arrives then. The statistics of a
+partition depend only on its own activations and their co-runners, so they are bit-for-bit reproducible no matter how
+much other data was loaded.
 """
 
 from collections import deque
@@ -30,8 +30,8 @@ from featurestore.model.types import VictimDesign
 HOUR = 3_600_000_000
 DAY = 24 * HOUR
 
-#: A block ends at a full hour when it holds as many runs as this, else with its day (UTC): the block that has not
-#: ended is reduced anew in each increment. Where a history is learned at once it is `Options.most`.
+#: In incremental training, a partition ends at the next full hour once it has this many rows, and otherwise at
+#: midnight UTC. It is small because every increment recomputes the open partition.
 MAX_INCREMENT_ROWS = 50_000
 
 T = TypeVar("T")
@@ -40,9 +40,14 @@ Item = TypeVar("Item")
 
 @dataclass(frozen=True, slots=True)
 class PartitionSummary:
-    """A block of all victims as a *step* of the fold; *strange* are its runs on node types that no point knows, and
-    *pointless* those of victims without a point: what asks for a full fit. Of these, *alone* are by victim the runs
-    of those that met nobody for long enough to be fitted."""
+    """The statistics of one partition, with counts of the rows that could not be used.
+
+    Attributes:
+        stats: Statistics of all victims that have a linearization point.
+        unknown_type_rows: Rows on node types that the victim's linearization point does not cover.
+        unfitted_rows: Rows of victims without a linearization point.
+        isolated_rows: The unfitted rows of victims that had too few overlaps to be fitted, by victim.
+    """
 
     stats: PartitionStats
     unknown_type_rows: int = 0
@@ -51,9 +56,10 @@ class PartitionSummary:
 
 
 def partition_edges(end: Ints, since: int, until: int, max_rows: int = MAX_INCREMENT_ROWS) -> list[int]:
-    """Return where the runs that ended at *end* (microseconds, any order) are cut into blocks, *since* to *until*.
+    """Return the partition boundaries for activations with the given end times, in any order.
 
-    At midnights, and at full hours where a block holds *most* runs; the first is *since*, the last *until*.
+    Partitions end at midnight UTC, or at a full hour once they hold `max_rows` rows. The first boundary is `since`
+    and the last is `until`. Times are epoch microseconds.
     """
     hours, hour = factorize(end[(end >= since) & (end < until)] // HOUR)
     return edges_from_hourly_counts(hours, np.bincount(hour, minlength=len(hours)), since, until, max_rows)
@@ -62,129 +68,145 @@ def partition_edges(end: Ints, since: int, until: int, max_rows: int = MAX_INCRE
 def edges_from_hourly_counts(
     hours: Ints, counts: Ints, since: int, until: int, max_rows: int = MAX_INCREMENT_ROWS
 ) -> list[int]:
-    """Return the `edges` of runs of which so many, *counts*, ended in each of *hours* (since the epoch, in order)."""
-    found, held = [since], 0
+    """Compute `partition_edges` from row counts per hour. Hours are ascending epoch hours."""
+    boundaries, n_rows = [since], 0
     for hour, count in zip(hours.tolist(), counts.tolist(), strict=True):
         midnight = hour * HOUR // DAY * DAY
-        if held and midnight > found[-1]:
-            found.append(midnight)
-            held = 0
-        held += count
-        if held >= max_rows and (hour + 1) * HOUR < until:
-            found.append((hour + 1) * HOUR)
-            held = 0
+        if n_rows and midnight > boundaries[-1]:
+            boundaries.append(midnight)
+            n_rows = 0
+        n_rows += count
+        if n_rows >= max_rows and (hour + 1) * HOUR < until:
+            boundaries.append((hour + 1) * HOUR)
+            n_rows = 0
     last = until // DAY * DAY
-    if held and found[-1] < last < until:
-        found.append(last)
-    return [*found, until]
+    if n_rows and boundaries[-1] < last < until:
+        boundaries.append(last)
+    return [*boundaries, until]
 
 
 def partition_mask(runs: Activations, since: int, until: int) -> Mask:
-    """Return which runs are evidence of the block from *since* to *until*."""
-    found: Mask = runs.evidence & (runs.end >= since) & (runs.end < until)
-    return found
+    """Return a mask of the training rows that ended in the interval [since, until)."""
+    mask: Mask = runs.evidence & (runs.end >= since) & (runs.end < until)
+    return mask
 
 
 def summarize_partitions(
     runs: Activations,
-    cuts: Sequence[tuple[int, int]],
+    intervals: Sequence[tuple[int, int]],
     points: Mapping[int, LinearizationPoint],
     options: TrainingOptions,
 ) -> Iterator[PartitionSummary]:
-    """Yield the `block` from each time to another of *cuts*, packed, in order, as many at once as there are threads.
+    """Summarize partitions in parallel and yield them in order, with serialized statistics.
 
-    Where there are fewer than threads, the others reduce victims.
+    If there are fewer partitions than threads, the spare threads work on victims within a partition.
     """
-    beside = max(1, min(options.threads, len(cuts)))
-    each = replace(options, threads=max(1, options.threads // beside))
+    n_workers = max(1, min(options.threads, len(intervals)))
+    worker_options = replace(options, threads=max(1, options.threads // n_workers))
 
-    def packed(cut: tuple[int, int]) -> PartitionSummary:
-        found = summarize_partition(runs, *cut, points, each)
-        return replace(found, stats=replace(found.stats, stats=PackedStats.pack(found.stats.stats)))
+    def summarize_and_pack(interval: tuple[int, int]) -> PartitionSummary:
+        summary = summarize_partition(runs, *interval, points, worker_options)
+        return replace(summary, stats=replace(summary.stats, stats=PackedStats.pack(summary.stats.stats)))
 
-    return map_ordered(packed, iter(cuts), beside)
+    return map_ordered(summarize_and_pack, iter(intervals), n_workers)
 
 
 def summarize_partition(
     runs: Activations, since: int, until: int, points: Mapping[int, LinearizationPoint], options: TrainingOptions
 ) -> PartitionSummary:
-    """Reduce the runs that ended from *since* to *until*.
+    """Compute the statistics of the activations that ended in the interval [since, until).
 
-    A block that has ended tells which kernels the nodes of the cluster ran in it.
+    A closed partition also records the OS kernels that the cluster's nodes ran during it.
     """
-    # Evidence is of runs of a day at most; what runs for longer is a co-runner for so long as one can rely on.
-    # What started right after is beside those that are taken to be a little longer than they were.
+    # Training rows last at most a day, and co-runners that started more than a day earlier are ignored. Very short
+    # activations are extended to MIN_DURATION_US, so they can overlap one that starts just after the partition.
     low, high = np.searchsorted(runs.start, [since - DAY, min(until, OPEN_END - MIN_DURATION_US) + MIN_DURATION_US])
     evidence, start, end = runs.evidence[low:high], runs.start[low:high], runs.end[low:high]
-    own = evidence & (end >= since) & (end < until)
-    rows = int(own.sum())
+    in_partition = evidence & (end >= since) & (end < until)
+    rows = int(in_partition.sum())
     if rows == 0:
         return PartitionSummary(PartitionStats(since, until, 0.0, {}))
-    near = np.flatnonzero(end >= start[own].min())
-    part = replace(runs.take(low + near), evidence=own[near])
-    strange = pointless = 0
-    alone: dict[int, int] = {}
+    overlapping = np.flatnonzero(end >= start[in_partition].min())
+    subset = replace(runs.take(low + overlapping), evidence=in_partition[overlapping])
+    unknown_type_rows = unfitted_rows = 0
+    isolated_rows: dict[int, int] = {}
 
-    def wanted() -> Iterator[tuple[VictimDesign, Ints]]:
-        nonlocal strange, pointless
-        for design, rows in iter_designs(part, compute_exposure(part), MIN_PARTITION_OVERLAP, include_empty=False):
+    def usable_designs() -> Iterator[tuple[VictimDesign, Ints]]:
+        nonlocal unknown_type_rows, unfitted_rows
+        for design, rows in iter_designs(
+            subset, compute_exposure(subset), MIN_PARTITION_OVERLAP, include_empty=False
+        ):
             if design.victim not in points:
-                pointless += len(design.execution)
+                unfitted_rows += len(design.execution)
                 if count_overlaps(design)[0].max() < options.estimation.column_overlaps:
-                    alone[design.victim] = len(design.execution)
+                    isolated_rows[design.victim] = len(design.execution)
                 continue
-            strange += count_unknown_node_types(design.node_type, points[design.victim].types)
+            unknown_type_rows += count_unknown_node_types(design.node_type, points[design.victim].types)
             yield design, rows
 
-    def one(given: tuple[VictimDesign, Ints]) -> tuple[int, SufficientStats]:
-        design, rows = given
-        return design.victim, summarize_victim_partition(design, rows, part, points[design.victim], options)
+    def summarize_one(item: tuple[VictimDesign, Ints]) -> tuple[int, SufficientStats]:
+        design, rows = item
+        return design.victim, summarize_victim_partition(design, rows, subset, points[design.victim], options)
 
-    found = dict(map_ordered(one, wanted(), options.threads))
-    running = part.os_kernels.during(since, until) if found and until < OPEN_END else ()
-    return PartitionSummary(PartitionStats(since, until, float(rows), found, running), strange, pointless, alone)
+    stats_by_victim = dict(map_ordered(summarize_one, usable_designs(), options.threads))
+    running = subset.os_kernels.during(since, until) if stats_by_victim and until < OPEN_END else ()
+    return PartitionSummary(
+        PartitionStats(since, until, float(rows), stats_by_victim, running),
+        unknown_type_rows,
+        unfitted_rows,
+        isolated_rows,
+    )
 
 
 def summarize_victim_partition(
     design: VictimDesign, rows: Ints, runs: Activations, point: LinearizationPoint, options: TrainingOptions
 ) -> SufficientStats:
-    """Reduce one victim's evidence of a block, that of the *rows* of *runs*.
+    """Compute one victim's statistics for one partition.
 
-    Where it had several versions in it, each is reduced by itself, and what they say folded (`fold.fold`).
+    Each version of the function is summarized separately, and the results are combined with `update_stats`.
     """
-    found = SufficientStats()
-    for version, own, evidence in _split_by_version(
+    total = SufficientStats()
+    for version, selected, version_design in _split_by_version(
         design, runs.version[rows[:1] if design.version is None else rows]
     ):
-        under = None
+        kernel_codes = None
         if runs.os_kernels.names:
-            mine = rows[own]
-            under = runs.os_kernels.names, runs.os_kernels.at(runs.node[mine], runs.start[mine])
-        found = update_stats(
-            found, reduce(evidence, point, options.estimation, runs.versions[version], under), options.memory
+            version_rows = rows[selected]
+            kernel_codes = (
+                runs.os_kernels.names,
+                runs.os_kernels.at(runs.node[version_rows], runs.start[version_rows]),
+            )
+        total = update_stats(
+            total,
+            reduce(version_design, point, options.estimation, runs.versions[version], kernel_codes),
+            options.memory,
         )
-    return found
+    return total
 
 
-def map_ordered(work: Callable[[Item], T], given: Iterator[Item], threads: int, prefetch: int = 1) -> Iterator[T]:
-    """Yield what *work* makes of each one *given*, in order; only as many exist at once as are worked on, and so many
-    *ahead* for the threads that are ready first."""
+def map_ordered(function: Callable[[Item], T], items: Iterator[Item], threads: int, prefetch: int = 1) -> Iterator[T]:
+    """Apply a function in a thread pool and yield the results in input order.
+
+    At most `threads + prefetch` items are in flight, which bounds memory.
+    """
     if threads == 1:
-        yield from map(work, given)
+        yield from map(function, items)
         return
-    waiting: deque[Future[T]] = deque()
+    pending: deque[Future[T]] = deque()
     with ThreadPoolExecutor(threads) as pool:
-        for each in given:
-            waiting.append(pool.submit(work, each))
-            if len(waiting) >= threads + prefetch:
-                yield waiting.popleft().result()
-        while waiting:
-            yield waiting.popleft().result()
+        for item in items:
+            pending.append(pool.submit(function, item))
+            if len(pending) >= threads + prefetch:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
 
 
 def _split_by_version(design: VictimDesign, version: Ints) -> Iterator[tuple[int, Ints, VictimDesign]]:
-    """Yield each version of the victim, its rows and its evidence by itself; the version that ran last comes last.
-    *version* is that of each row, or [1] that of all."""
+    """Yield the code, rows and design matrix of each version, with the most recent version last.
+
+    `version` holds one code per row, or a single code for all rows.
+    """
     if np.all(version == version[0]):
         yield int(version[0]), np.arange(len(design.end)), replace(design, version=None)
         return

@@ -1,7 +1,7 @@
-"""All that the evidence of one victim says, read once: its fit, its runs compared, and its days reduced at that fit.
+"""Fit each victim and summarize its partitions in one pass over its design matrix.
 
-What a day says is what `folding.block` says of it, bit for bit: which other days were read with it changes nothing.
-Days of which that is not so (`apart`) are left to it.
+The statistics are bit-for-bit identical to those of `partitions.summarize_partition`. The exception is a partition
+that overlaps an activation longer than a day (`find_separate_partitions`); callers summarize those separately.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,70 +24,83 @@ from featurestore.model.incremental.summarize import MIN_PARTITION_OVERLAP
 from featurestore.model.regression.victim import fit_victim
 from featurestore.model.types import SparseFit, VictimDesign, to_sparse_fit
 
-#: So many victims are fitted ahead of the one that is told next: the largest takes a second, most a fiftieth of that.
+#: Victims fitted ahead of the consumer. The largest victims take about 50 times as long as typical ones.
 _PREFETCH_VICTIMS = 16
-#: Blocks of so many victims are packed together at most, and of fewer where each has many.
+#: Maximum number of (victim, partition) statistics in one shard.
 _MAX_STATS_PER_SHARD = 10 * VICTIMS_PER_PART
 
-#: What a victim's evidence says: its fit, its runs compared, and its blocks by the number of the day.
+#: One victim's fit, naive comparison, and statistics by partition index.
 VictimResult = tuple[SparseFit, NaiveComparison, Mapping[int, SufficientStats]]
-#: All blocks of some victims, packed (`states.pack_blocks`), by the number of the day.
+#: Serialized statistics (`pack_stats`) of a group of victims, by partition index.
 Shard = Mapping[int, Sequence[Blob]]
 
 
 @dataclass(frozen=True, slots=True)
 class ShardedPartitions:
-    """The days of a window, reduced: the *steps* in order without their blocks, and these by some victims at a time:
-    all that one says is in one of the *shares*."""
+    """The statistics of a window's partitions, grouped by victim.
+
+    Attributes:
+        partitions: Bounds and row counts of the partitions in time order, without statistics.
+        shards: The statistics. All statistics of one victim are in the same shard.
+    """
 
     partitions: Sequence[PartitionStats]
     shards: Sequence[Shard]
 
-    def assemble(self, day: int) -> PartitionStats:
-        """Return one of the steps with its blocks."""
+    def assemble(self, index: int) -> PartitionStats:
+        """Return one partition with the statistics of all victims."""
         return replace(
-            self.partitions[day], stats=PackedStats([part for share in self.shards for part in share.get(day, ())])
+            self.partitions[index],
+            stats=PackedStats([part for shard in self.shards for part in shard.get(index, ())]),
         )
 
-    def with_partitions(self, found: Mapping[int, PartitionStats]) -> "ShardedPartitions":
-        """Return these with days that were *found* elsewhere, in whose places nothing is yet."""
-        steps, shares = list(self.partitions), [dict(share) for share in self.shards]
-        at = {
-            victim: place
-            for place, share in enumerate(shares)
-            for parts in share.values()
+    def with_partitions(self, extra: Mapping[int, PartitionStats]) -> "ShardedPartitions":
+        """Return a copy that includes separately summarized partitions, given by index."""
+        partitions, shards = list(self.partitions), [dict(shard) for shard in self.shards]
+        shard_of = {
+            victim: position
+            for position, shard in enumerate(shards)
+            for parts in shard.values()
             for victim in PackedStats(parts)
         }
-        for day, step in found.items():
-            steps[day] = replace(step, stats={})
-            own: dict[int, dict[int, SufficientStats]] = {}
-            for victim, block in step.stats.items():
-                own.setdefault(at.setdefault(victim, len(shares)), {})[victim] = block
-            shares += [{}] if len(shares) in own else []
-            for place, blocks in own.items():
-                shares[place][day] = pack_stats(blocks)
-        return ShardedPartitions(steps, shares)
+        for index, partition in extra.items():
+            partitions[index] = replace(partition, stats={})
+            by_shard: dict[int, dict[int, SufficientStats]] = {}
+            for victim, victim_stats in partition.stats.items():
+                by_shard.setdefault(shard_of.setdefault(victim, len(shards)), {})[victim] = victim_stats
+            shards += [{}] if len(shards) in by_shard else []
+            for position, shard_stats in by_shard.items():
+                shards[position][index] = pack_stats(shard_stats)
+        return ShardedPartitions(partitions, shards)
 
 
 def assign_partitions(end: Ints, edges: Ints) -> Ints:
-    """Return in which block between *edges* (the last has no end) each run lies that ended at *end* [n]."""
-    found: Ints = np.searchsorted(edges[1:-1], end, side="right")
-    return found
+    """Return the partition index of each end time. The last partition is open-ended."""
+    indices: Ints = np.searchsorted(edges[1:-1], end, side="right")
+    return indices
 
 
 def first_starts(start: Ints, end: Ints, edges: Ints) -> Ints:
-    """Return when the first of the runs from *start* to *end* [n] of each block between *edges* started; `OPEN_END` where
-    a block has none."""
-    found = np.full(len(edges) - 1, OPEN_END)
-    np.minimum.at(found, assign_partitions(end, edges), start)
-    return found
+    """Return the earliest start in each partition, or `OPEN_END` for an empty partition."""
+    earliest = np.full(len(edges) - 1, OPEN_END)
+    np.minimum.at(earliest, assign_partitions(end, edges), start)
+    return earliest
 
 
 def find_separate_partitions(start: Ints, end: Ints, edges: Ints, first: Ints) -> Ints:
-    """Return which blocks between *edges* say something else by themselves: those beside whose evidence, which began
-    at *first* [blocks] (`firsts`), a run was that started more than a day before the block.
+    """Find the partitions that must be summarized separately.
 
-    *start* and *end* [n] are those of all runs, in any order.
+    A partition ignores co-runners that started more than a day before it, but exposure computed over the whole window
+    includes them. The two disagree where such a co-runner overlaps the partition's training rows.
+
+    Args:
+        start: Start times of all activations in any order, shape (n_activations,).
+        end: End times, same shape.
+        edges: Partition boundaries, shape (n_partitions + 1,).
+        first: Earliest start of each partition's training rows, shape (n_partitions,).
+
+    Returns:
+        Partition indices in ascending order.
     """
     latest = np.full(len(first) + 1, np.iinfo(np.int64).min)
     np.maximum.at(latest, np.searchsorted(edges[:-1] - DAY, start, side="right"), end)
@@ -95,16 +108,17 @@ def find_separate_partitions(start: Ints, end: Ints, edges: Ints, first: Ints) -
 
 
 def describe_partitions(
-    counts: Ints, edges: Ints, kernels: OsKernels, shares: Sequence[Shard]
+    counts: Ints, edges: Ints, kernels: OsKernels, shards: Sequence[Shard]
 ) -> list[PartitionStats]:
-    """Return the steps between *edges* of so many runs each, *counts* [blocks], without their blocks: what these say
-    is in *shares*."""
-    found = []
-    for day, rows in enumerate(counts.tolist()):
-        since, until = int(edges[day]), int(edges[day + 1])
-        told = until < OPEN_END and any(day in share for share in shares)
-        found.append(PartitionStats(since, until, float(rows), {}, kernels.during(since, until) if told else ()))
-    return found
+    """Return each partition's bounds, row count and OS kernels, without its statistics."""
+    partitions = []
+    for index, rows in enumerate(counts.tolist()):
+        since, until = int(edges[index]), int(edges[index + 1])
+        has_stats = until < OPEN_END and any(index in shard for shard in shards)
+        partitions.append(
+            PartitionStats(since, until, float(rows), {}, kernels.during(since, until) if has_stats else ())
+        )
+    return partitions
 
 
 def fit_victims(
@@ -117,47 +131,63 @@ def fit_victims(
     include_empty: bool = True,
     cluster_events: tuple[ClusterEvents, Ints] | None = None,
 ) -> Iterator[VictimResult]:
-    """Yield what each function says, in order: its blocks are those between *edges* but those *left* to others.
+    """Fit every victim and summarize its partitions at the fitted linearization point.
 
-    These are reduced at the point of the fit; where nothing is fitted at that of *points*, if there is one. *every*
-    and *among* as in `designs.designs`.
+    Args:
+        runs: The activations.
+        exposure: Their exposure to co-runners.
+        edges: Partition boundaries, shape (n_partitions + 1,).
+        separate: Indices of partitions to skip.
+        points: Fallback linearization points for victims that cannot be fitted.
+        options: Training options.
+        include_empty: Whether to include functions without training rows.
+        cluster_events: Events of the whole cluster and each activation's index in them, if the activations are a
+            subset.
+
+    Returns:
+        An iterator over the results in victim order.
     """
-    # A block has columns for functions that were met less than those that a fit has columns for.
-    least = min(options.estimation.column_overlaps, MIN_PARTITION_OVERLAP)
+    # Partition statistics use a lower overlap threshold for aggressor columns than the fit does.
+    min_overlaps = min(options.estimation.column_overlaps, MIN_PARTITION_OVERLAP)
 
-    def one(given: tuple[VictimDesign, Ints]) -> VictimResult:
-        design, rows = given
+    def fit_one(item: tuple[VictimDesign, Ints]) -> VictimResult:
+        design, rows = item
         fit = to_sparse_fit(fit_victim(design, options.estimation))
-        compared = decompose_naive_estimate(design, fit.met, fit.slowdown, fit.base)
+        comparison = decompose_naive_estimate(design, fit.met, fit.slowdown, fit.base)
         point = points.get(design.victim) if fit.reason else linearize(fit)
         if point is None:
-            return fit, compared, {}
-        day_of, found = assign_partitions(runs.end.take(rows), edges), {}
-        for day in np.setdiff1d(np.flatnonzero(np.bincount(day_of)), separate).tolist():
-            own = np.flatnonzero(day_of == day)
-            found[day] = summarize_victim_partition(select_rows(design, own), rows[own], runs, point, options)
-        return fit, compared, found
+            return fit, comparison, {}
+        partition_of, stats_by_partition = assign_partitions(runs.end.take(rows), edges), {}
+        for index in np.setdiff1d(np.flatnonzero(np.bincount(partition_of)), separate).tolist():
+            selected = np.flatnonzero(partition_of == index)
+            stats_by_partition[index] = summarize_victim_partition(
+                select_rows(design, selected), rows[selected], runs, point, options
+            )
+        return fit, comparison, stats_by_partition
 
     return map_ordered(
-        one, iter_designs(runs, exposure, least, include_empty, cluster_events), options.threads, _PREFETCH_VICTIMS
+        fit_one,
+        iter_designs(runs, exposure, min_overlaps, include_empty, cluster_events),
+        options.threads,
+        _PREFETCH_VICTIMS,
     )
 
 
 def group_into_shards(
-    given: Iterator[VictimResult], max_victims: int = VICTIMS_PER_PART
+    results: Iterator[VictimResult], max_victims: int = VICTIMS_PER_PART
 ) -> Iterator[tuple[list[SparseFit], list[NaiveComparison], Shard]]:
-    """Yield the fits, the comparisons and the share of some victims at a time, of *most* at most."""
-    fits, compared = list[SparseFit](), list[NaiveComparison]()
-    blocks: dict[int, dict[int, SufficientStats]] = {}
-    held = 0
-    for fit, comparison, found in given:
+    """Yield the fits, comparisons and serialized statistics of a group of victims at a time."""
+    fits, comparisons = list[SparseFit](), list[NaiveComparison]()
+    pending: dict[int, dict[int, SufficientStats]] = {}
+    n_pending = 0
+    for fit, comparison, stats_by_partition in results:
         fits.append(fit)
-        compared.append(comparison)
-        for day, block in found.items():
-            blocks.setdefault(day, {})[fit.victim] = block
-        held += len(found)
-        if len(fits) >= max_victims or held >= _MAX_STATS_PER_SHARD:
-            yield fits, compared, {day: pack_stats(own) for day, own in blocks.items()}
-            fits, compared, blocks, held = [], [], {}, 0
+        comparisons.append(comparison)
+        for index, victim_stats in stats_by_partition.items():
+            pending.setdefault(index, {})[fit.victim] = victim_stats
+        n_pending += len(stats_by_partition)
+        if len(fits) >= max_victims or n_pending >= _MAX_STATS_PER_SHARD:
+            yield fits, comparisons, {index: pack_stats(by_victim) for index, by_victim in pending.items()}
+            fits, comparisons, pending, n_pending = [], [], {}, 0
     if fits:
-        yield fits, compared, {day: pack_stats(own) for day, own in blocks.items()}
+        yield fits, comparisons, {index: pack_stats(by_victim) for index, by_victim in pending.items()}

@@ -1,6 +1,7 @@
-"""Learned models in the store: saved whole, one of a cluster promoted, the last few kept.
+"""Save, list and promote models in the store.
 
-Each function takes the connection that `Store.read` or `Store.write` hands to its work.
+Each cluster has one active (promoted) model and keeps a few recent ones. Every function takes the connection that
+`Store.read` or `Store.write` provides.
 """
 
 import json
@@ -17,7 +18,7 @@ from featurestore.snapshot import TABLES
 from featurestore.store.queries import query_arrow
 from pipeline.errors import BadInput
 
-#: Where each learned table of `featurestore.snapshot.TABLES` lies in the store.
+#: Store table for each model table of the snapshot.
 SNAPSHOT_TABLES: Mapping[str, str] = {
     "pairs": "pairs",
     "functions": "function_profiles",
@@ -27,16 +28,26 @@ SNAPSHOT_TABLES: Mapping[str, str] = {
     "company": "company",
 }
 
-#: Every table that belongs to a model.
+#: Store table for every table of a model, including diagnostics.
 _MODEL_TABLES: Mapping[str, str] = {**SNAPSHOT_TABLES, **{name: name for name in DETAIL_TABLES}}
 
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """One learning run; *metrics* is JSON-like: counts, ``attribution``, errors, drift.
+    """The metadata of a trained model.
 
-    *number* counts the models of a cluster from 1 (0: not saved yet). *chosen* marks the promoted model as chosen by
-    a person: it stays promoted whatever is learned later.
+    Attributes:
+        model: Name, derived from the training time.
+        cluster: Cluster that the model describes.
+        created: When the training run started.
+        window_start: Start of the training window.
+        window_end: End of the training window.
+        code_version: Product version that trained the model.
+        reason: Why the model was trained.
+        promoted: Whether this is the cluster's active model.
+        metrics: JSON values such as counts, drift and hold-out results.
+        number: Position among the cluster's models, starting at 1. It is 0 before the model is saved.
+        chosen: Whether a user pinned the model, so that newer models do not replace it.
     """
 
     model: str
@@ -53,14 +64,18 @@ class Model:
 
 
 def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Table], *, keep: int = 5) -> None:
-    """Save *model* with its learned *tables*, replacing one of the same name; keep the cluster's last *keep*.
+    """Save a model and its tables, replacing any model with the same name.
 
-    *tables* are named as in `LEARNED` and `featurestore.schemas.DETAIL_TABLES`, with or without the cluster; one that is
-    missing is empty. The model gets the next number. A promoted model takes the place of the one before, unless a
-    person chose that one; the promoted one is never dropped.
+    A promoted model becomes the active one unless another model is pinned.
+
+    Args:
+        con: Connection with an open write transaction.
+        model: The model's metadata. The number is assigned here.
+        tables: Tables named as in `SNAPSHOT_TABLES` and `DETAIL_TABLES`. Missing tables are empty.
+        keep: Number of models to keep for the cluster. The active model is never deleted.
     """
     pinned = con.execute("SELECT 1 FROM models WHERE cluster = ? AND chosen", [model.cluster]).fetchone() is not None
-    answers = model.promoted and (model.chosen or not pinned)
+    activate = model.promoted and (model.chosen or not pinned)
     [[number]] = con.execute(
         """
         SELECT coalesce(max(number) FILTER (model = $model), max(number) + 1, 1) FROM models WHERE cluster = $cluster
@@ -68,8 +83,8 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
         {"model": model.model, "cluster": model.cluster},
     ).fetchall()
     same = con.execute("SELECT model FROM models WHERE cluster = ? AND model = ?", [model.cluster, model.model])
-    _delete_models(con, model.cluster, [known for (known,) in same.fetchall()])
-    if answers:
+    _delete_models(con, model.cluster, [existing for (existing,) in same.fetchall()])
+    if activate:
         con.execute("UPDATE models SET promoted = false, chosen = false WHERE cluster = ?", [model.cluster])
     con.execute(
         "INSERT INTO models VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
@@ -81,28 +96,28 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
             model.window_end,
             model.code_version,
             model.reason,
-            answers,
+            activate,
             json.dumps(dict(model.metrics), sort_keys=True, allow_nan=False),
             number,
-            model.chosen and answers,
+            model.chosen and activate,
         ],
     )
     insert_tables(con, model.cluster, model.model, tables)
-    old = con.execute(
+    expired = con.execute(
         "SELECT model FROM models WHERE cluster = ? AND NOT promoted ORDER BY number DESC OFFSET ?",
         [model.cluster, max(0, keep - 1)],
     ).fetchall()
-    _delete_models(con, model.cluster, [name for (name,) in old])
+    _delete_models(con, model.cluster, [name for (name,) in expired])
 
 
 def insert_tables(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str, pa.Table]) -> None:
-    """Add rows of *model* to its *tables*; nobody reads them before the model itself is saved."""
+    """Insert the rows of a model's tables."""
     for name, rows in tables.items():
         columns = [column for column in rows.column_names if column != "cluster"]
-        listed = ", ".join(f'"{column}"' for column in columns)
+        column_list = ", ".join(f'"{column}"' for column in columns)
         con.register("learned", rows.select(columns))
         con.execute(
-            f"INSERT INTO {_MODEL_TABLES[name]} (model, cluster, {listed}) SELECT ?, ?, {listed} FROM learned",
+            f"INSERT INTO {_MODEL_TABLES[name]} (model, cluster, {column_list}) SELECT ?, ?, {column_list} FROM learned",
             [model, cluster],
         )
         con.unregister("learned")
@@ -121,7 +136,7 @@ def sweep(con: DuckDBPyConnection, cluster: str) -> None:
 
 
 def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:
-    """Return the models of *cluster* that are kept, newest first."""
+    """Return the cluster's saved models, newest first."""
     rows = con.execute(
         """
         SELECT model, cluster, created, window_start, window_end, code_version, reason, promoted, metrics, number,
@@ -133,40 +148,45 @@ def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:
     return [
         Model(
             model,
-            of,
+            owner,
             _to_utc(created),
             _to_utc(since),
             _to_utc(until),
             code,
-            why,
-            up,
+            reason,
+            is_active,
             json.loads(metrics),
             number,
             chosen,
         )
-        for model, of, created, since, until, code, why, up, metrics, number, chosen in rows
+        for model, owner, created, since, until, code, reason, is_active, metrics, number, chosen in rows
     ]
 
 
 def get_active_model(con: DuckDBPyConnection, cluster: str) -> Model | None:
-    """Return the model that answers for *cluster*, or None before the first."""
+    """Return the cluster's active model, or None if it has no model yet."""
     return next((model for model in list_models(con, cluster) if model.promoted), None)
 
 
 def find_model(con: DuckDBPyConnection, cluster: str, name_or_number: str) -> Model:
-    """Return the saved model of *cluster* that *which* names or numbers; raises `BadInput` where there is none."""
-    known = list_models(con, cluster)
-    for model in known:
+    """Return the model with the given name or number.
+
+    Raises:
+        BadInput: If the cluster has no such model.
+    """
+    candidates = list_models(con, cluster)
+    for model in candidates:
         if name_or_number in (model.model, str(model.number)):
             return model
-    there = ", ".join(str(model.number) for model in known) or "none"
-    raise BadInput(f"model {name_or_number!r}: no such model of cluster {cluster}; there are {there}")
+    available = ", ".join(str(model.number) for model in candidates) or "none"
+    raise BadInput(f"model {name_or_number!r}: not found in cluster {cluster}; available models: {available}")
 
 
 def activate_model(con: DuckDBPyConnection, cluster: str, model: str, *, chosen: bool = True) -> None:
-    """Promote the saved *model* of *cluster*; raises `BadInput` where there is none of that name or number.
+    """Make the model with the given name or number active, and pin it if `chosen` is true.
 
-    *chosen*: a person wants this one, and no later one takes its place by itself.
+    Raises:
+        BadInput: If the cluster has no such model.
     """
     name = find_model(con, cluster, model).model
     con.execute(
@@ -178,7 +198,7 @@ def activate_model(con: DuckDBPyConnection, cluster: str, model: str, *, chosen:
 
 
 def copy_from_previous(con: DuckDBPyConnection, cluster: str, model: str, names: Sequence[str]) -> None:
-    """Give *model* the rows that the newest model before it has in each of the tables *names*."""
+    """Copy the named diagnostic tables from the previous model to the given model."""
     for name in names:
         columns = ", ".join(f'"{column}"' for column in DETAIL_TABLES[name].names)
         con.execute(
@@ -195,10 +215,7 @@ def copy_from_previous(con: DuckDBPyConnection, cluster: str, model: str, names:
 def read_table(
     con: DuckDBPyConnection, model: Model, name: str, filters: Mapping[str, str] | None = None
 ) -> pa.Table:
-    """Copy one table of *model*: the columns of `featurestore.snapshot.TABLES` or `DETAILS`, without the cluster.
-
-    *given* values of columns choose the rows.
-    """
+    """Read one table of a model without the cluster column, optionally filtered by column values."""
     names = DETAIL_TABLES[name].names if name in DETAIL_TABLES else TABLES[name].names
     columns = ", ".join(f'"{column}"' for column in names if column != "cluster")
     match = "".join(f' AND "{column}" = ?' for column in filters or ())
@@ -208,8 +225,8 @@ def read_table(
 
 def _delete_models(con: DuckDBPyConnection, cluster: str, models: list[str]) -> None:
     if models:
-        for place in ("models", *_MODEL_TABLES.values()):
-            con.execute(f"DELETE FROM {place} WHERE cluster = ? AND model IN ?", [cluster, models])
+        for store_table in ("models", *_MODEL_TABLES.values()):
+            con.execute(f"DELETE FROM {store_table} WHERE cluster = ? AND model IN ?", [cluster, models])
 
 
 def _to_utc(time: datetime | None) -> Any:

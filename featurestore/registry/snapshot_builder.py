@@ -1,4 +1,4 @@
-"""The snapshot made from the store: everything that answers need, copied out in one read."""
+"""Build a snapshot from the store in a single read transaction."""
 
 import hashlib
 import json
@@ -13,7 +13,7 @@ from featurestore.registry.models import SNAPSHOT_TABLES
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import queries, regions
 
-#: Usage older than this says nothing about how busy a node is now.
+#: Older usage samples do not count as a node's current load.
 MAX_USAGE_AGE = timedelta(hours=1)
 
 _NODES = """
@@ -56,13 +56,13 @@ UNION SELECT cluster FROM disks ORDER BY 1
 
 
 def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
-    """Copy what is known at *at* out of the store.
+    """Build the snapshot of all clusters at the given time.
 
-    Nodes as last listed with their use of the last hour, pods that are alive, workflows, the promoted models of
-    every cluster, and the sources' health. The version names the time and the content.
+    It holds the current nodes with their recent usage, running pods, workflows, disks, regions, the active models and
+    the health of each source. The version consists of the time and a hash of the content.
     """
     models = con.execute("SELECT cluster, model, metrics FROM models WHERE promoted ORDER BY cluster").fetchall()
-    found = {
+    raw_tables = {
         "nodes": queries.query_arrow(con, _NODES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "placements": queries.query_arrow(con, _PLACEMENTS),
         "workflows": queries.query_arrow(con, _WORKFLOWS),
@@ -70,9 +70,9 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         "drives": queries.query_arrow(con, _DRIVES, {"since": at - MAX_USAGE_AGE, "at": at}),
         "regions": regions.read_regions(con),
         "health": queries.read_source_health(con),
-        **{name: _read_model_table(con, name, place) for name, place in SNAPSHOT_TABLES.items()},
+        **{name: _read_model_table(con, name, store_table) for name, store_table in SNAPSHOT_TABLES.items()},
     }
-    tables = {name: found[name].select(schema.names).cast(schema) for name, schema in TABLES.items()}
+    tables = {name: raw_tables[name].select(schema.names).cast(schema) for name, schema in TABLES.items()}
     return Snapshot(
         version=f"{at.astimezone(UTC):%Y%m%dT%H%M%SZ}-{_content_digest(tables)}",
         created=at,
@@ -81,18 +81,23 @@ def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:
         attribution={cluster: json.loads(metrics).get("attribution", {}) for cluster, _, metrics in models},
         tables=tables,
         learning={
-            cluster: _training_metrics(told) for cluster, _, metrics in models if (told := json.loads(metrics))
+            cluster: _training_metrics(parsed) for cluster, _, metrics in models if (parsed := json.loads(metrics))
         },
     )
 
 
 def build_model_snapshot(con: DuckDBPyConnection, cluster: str, model: str) -> Snapshot:
-    """Copy what the saved *model* of *cluster* says, and nothing else; it need not be promoted."""
-    chosen = "m.cluster = $cluster AND m.model = $model"
-    given = {"cluster": cluster, "model": model}
-    [[created, text]] = con.execute(f"SELECT created, metrics FROM models AS m WHERE {chosen}", given).fetchall()
+    """Build a snapshot that holds only the tables of one saved model, active or not."""
+    condition = "m.cluster = $cluster AND m.model = $model"
+    parameters = {"cluster": cluster, "model": model}
+    [[created, text]] = con.execute(
+        f"SELECT created, metrics FROM models AS m WHERE {condition}", parameters
+    ).fetchall()
     metrics = json.loads(text)
-    found = {name: _read_model_table(con, name, place, chosen, given) for name, place in SNAPSHOT_TABLES.items()}
+    raw_tables = {
+        name: _read_model_table(con, name, store_table, condition, parameters)
+        for name, store_table in SNAPSHOT_TABLES.items()
+    }
     return Snapshot(
         version=model,
         created=created,
@@ -100,7 +105,7 @@ def build_model_snapshot(con: DuckDBPyConnection, cluster: str, model: str) -> S
         models={cluster: model},
         attribution={cluster: metrics.get("attribution", {})},
         tables={
-            name: found[name].select(schema.names).cast(schema) if name in found else schema.empty_table()
+            name: raw_tables[name].select(schema.names).cast(schema) if name in raw_tables else schema.empty_table()
             for name, schema in TABLES.items()
         },
         learning={cluster: _training_metrics(metrics)},
@@ -110,35 +115,35 @@ def build_model_snapshot(con: DuckDBPyConnection, cluster: str, model: str) -> S
 def _read_model_table(
     con: DuckDBPyConnection,
     name: str,
-    place: str,
-    chosen: str = "promoted",
-    given: Mapping[str, object] | None = None,
+    store_table: str,
+    condition: str = "promoted",
+    parameters: Mapping[str, object] | None = None,
 ) -> pa.Table:
-    """A learned table of the promoted models, or of those *chosen*; regions stand in it as victims alone."""
+    """Read a table of the models that match a SQL condition. Regions are kept only as victims."""
     function = "aggressor" if name == "pairs" else "function"
     columns = ", ".join(f'p."{column}"' for column in TABLES[name].names)
     return queries.query_arrow(
         con,
         f"""
-        SELECT {columns} FROM {place} AS p
-        JOIN (SELECT cluster, model FROM models AS m WHERE {chosen}) AS m
+        SELECT {columns} FROM {store_table} AS p
+        JOIN (SELECT cluster, model FROM models AS m WHERE {condition}) AS m
             ON m.cluster = p.cluster AND m.model = p.model
         WHERE NOT starts_with(p.{function}, '{regions.REGION_PREFIX}') ORDER BY ALL
         """,
-        given or {},
+        parameters or {},
     )
 
 
 def _training_metrics(metrics: Mapping[str, Any]) -> dict[str, dict[str, float]]:
-    """What a model says of itself, flat: bins of its calibration are keyed ``status/number``."""
-    found = {name: dict(metrics[name]) for name in ("drift", "distance") if metrics.get(name)}
-    for status, told in metrics.get("calibration", {}).items():
-        if told.get("error") is not None:
-            found.setdefault("calibration_error", {})[status] = told["error"]
-        for number, each in enumerate(told.get("bins", ())):
+    """Flatten a model's drift, distance and calibration metrics. Bins are keyed ``status/number``."""
+    flat = {name: dict(metrics[name]) for name in ("drift", "distance") if metrics.get(name)}
+    for status, status_metrics in metrics.get("calibration", {}).items():
+        if status_metrics.get("error") is not None:
+            flat.setdefault("calibration_error", {})[status] = status_metrics["error"]
+        for number, bin_metrics in enumerate(status_metrics.get("bins", ())):
             for name in ("stated", "found"):
-                found.setdefault(name, {})[f"{status}/{number}"] = each[name]
-    return found
+                flat.setdefault(name, {})[f"{status}/{number}"] = bin_metrics[name]
+    return flat
 
 
 def _content_digest(tables: Mapping[str, pa.Table]) -> str:

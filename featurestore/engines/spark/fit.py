@@ -1,4 +1,4 @@
-"""The fits of all victims on Spark and their days, reduced: by some victims; what that leaves by block of days."""
+"""The Spark stages that compute exposure, fit the victims and summarize the partitions."""
 
 import pickle
 import tempfile
@@ -38,7 +38,7 @@ from featurestore.model.incremental.statistics import LinearizationPoint
 from featurestore.model.regression.victim import fit_victim
 from featurestore.model.types import NO_END_COUNTS, SparseFit, to_sparse_fit
 
-#: Runs in a group of victims, about: what a task holds.
+#: Approximate number of activations per fit task.
 _ROWS_PER_VICTIM_GROUP = 400_000
 
 _NO_EXPOSURE = Exposure(
@@ -48,8 +48,19 @@ _NO_EXPOSURE = Exposure(
 
 @dataclass(frozen=True, slots=True)
 class VictimResults:
-    """What the victims say: their *fits* in order, of each group of them its tables, and the *days* between *edges*
-    but those that are *left*; *first* [blocks] as `victims.firsts` has it."""
+    """The output of the fit stage.
+
+    Attributes:
+        fits: One fit per function, in code order.
+        co_runner_tables: The co-runner table of each task.
+        comparisons: The comparison tables of each task.
+        n_exposures: Number of (activation, co-running function) entries.
+        task_info: The `describe_task` record of each task.
+        partitions: Partition statistics, except for the separate partitions.
+        edges: Partition boundaries.
+        separate: Indices of the partitions that must be summarized separately.
+        first_starts: Earliest start of each partition's training rows.
+    """
 
     fits: Sequence[SparseFit]
     co_runner_tables: Sequence[pa.Table]
@@ -63,108 +74,116 @@ class VictimResults:
 
 
 def fit_all_victims(
-    spark: Any, runs: Any, said: Sequence[worker.AttributionSummary], given: worker.TaskContext, cores: int
+    spark: Any, runs: Any, summaries: Sequence[worker.AttributionSummary], context: worker.TaskContext, cores: int
 ) -> VictimResults:
-    """Sweep the nodes, fit the victims and reduce their days, in groups of about as many of the *runs* each."""
-    counts, start, end = results.merge_intervals(said, len(given.functions))
-    hours, ended, begun = results.merge_hourly_counts(said)
+    """Compute exposure by node, then fit victims and summarize their partitions in balanced groups."""
+    counts, start, end = results.merge_intervals(summaries, len(context.functions))
+    hours, hourly_counts, hourly_first_start = results.merge_hourly_counts(summaries)
     edges = np.array(
         [
-            *edges_from_hourly_counts(hours, ended, given.since, given.until, given.options.max_partition_rows)[:-1],
+            *edges_from_hourly_counts(
+                hours, hourly_counts, context.since, context.until, context.options.max_partition_rows
+            )[:-1],
             OPEN_END,
         ]
     )
-    first = first_starts(begun, hours * HOUR, edges)
-    left = find_separate_partitions(start, end, edges, first)
-    number = min(count_groups(len(start), _ROWS_PER_VICTIM_GROUP, cores), len(counts))
-    swept = tasks.apply_per_group(
-        runs.filter(f"part = '{worker.ACTIVATIONS_PART}' AND key < {given.n_node_groups}"),
-        given.n_node_groups,
+    first = first_starts(hourly_first_start, hours * HOUR, edges)
+    separate = find_separate_partitions(start, end, edges, first)
+    n_groups = min(count_groups(len(start), _ROWS_PER_VICTIM_GROUP, cores), len(counts))
+    with_exposure = tasks.apply_per_group(
+        runs.filter(f"part = '{worker.ACTIVATIONS_PART}' AND key < {context.n_node_groups}"),
+        context.n_node_groups,
         worker.compute_group_exposure,
-        given=given,
-        chunks=results.balance_groups(counts, number),
+        given=context,
+        chunks=results.balance_groups(counts, n_groups),
     )
     with tempfile.TemporaryDirectory(prefix="colocate-") as scratch:
         path = Path(scratch) / f"events-{uuid.uuid4().hex}"
-        whole = partial(shuffle.load_broadcast_events, path.name)
+        load_events = partial(shuffle.load_broadcast_events, path.name)
         fitting = tasks.apply_per_group(
-            swept, number, worker.fit_group, given=given, events=whole, edges=edges, left=left
+            with_exposure, n_groups, worker.fit_group, given=context, events=load_events, edges=edges, left=separate
         )
-        with ThreadPoolExecutor(1) as meanwhile:
-            writing = meanwhile.submit(_write_cluster_events, counts, start, end, path)
+        with ThreadPoolExecutor(1) as pool:
+            writing = pool.submit(_write_cluster_events, counts, start, end, path)
             del start, end
             tasks.run_shuffle(fitting)
             writing.result()
         spark.sparkContext.addFile(str(path))
-        answered = fitting.toArrow()
-    found = tasks.read_summaries(answered)
-    fits = {fit.victim: fit for own, *_ in found for fit in own}
-    for code in set(range(len(counts))) - fits.keys():  # of no evidence at all
-        nothing = build_design(code, empty_activations(given), _NO_EXPOSURE, _NO_EXPOSURE.rows)
-        fits[code] = to_sparse_fit(fit_victim(nothing, given.options.estimation))
+        output = fitting.toArrow()
+    task_results = tasks.read_summaries(output)
+    fits = {fit.victim: fit for task_fits, *_ in task_results for fit in task_fits}
+    for code in set(range(len(counts))) - fits.keys():  # functions without training rows
+        empty_design = build_design(code, empty_activations(context), _NO_EXPOSURE, _NO_EXPOSURE.rows)
+        fits[code] = to_sparse_fit(fit_victim(empty_design, context.options.estimation))
     return VictimResults(
         [fits[code] for code in range(len(counts))],
-        [company for _, company, *_ in found] or [output_tables.empty_tables()["company"]],
-        [compared for _, _, compared, *_ in found] or [diagnostics.empty_detail_tables()],
-        sum(exposures for *_, exposures, _ in found),
-        [where for *_, where in found],
-        _collect_partitions(answered, given, edges, hours, ended),
+        [co_runner_table for _, co_runner_table, *_ in task_results] or [output_tables.empty_tables()["company"]],
+        [comparison for _, _, comparison, *_ in task_results] or [diagnostics.empty_detail_tables()],
+        sum(exposures for *_, exposures, _ in task_results),
+        [info for *_, info in task_results],
+        _collect_partitions(output, context, edges, hours, hourly_counts),
         edges,
-        left,
+        separate,
         first,
     )
 
 
 def _write_cluster_events(counts: Ints, start: Ints, end: Ints, path: Path) -> None:
-    """Write the events of all runs [n], of which each function has its *counts* [F], for the workers."""
+    """Write the events file for the workers. Start and end times are ordered by function."""
     function = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
     shuffle.write_events(build_events(function, start, end, len(counts)), np.cumsum(counts) - counts, path)
 
 
 def _collect_partitions(
-    answered: pa.Table, given: worker.TaskContext, edges: Ints, hours: Ints, ended: Ints
+    output: pa.Table, context: worker.TaskContext, edges: Ints, hours: Ints, hourly_counts: Ints
 ) -> ShardedPartitions:
-    """Return the days between *edges* of which the blocks are *answered*; in each of *hours* so many runs *ended*."""
-    shares: dict[int, dict[int, list[memoryview]]] = {}
-    for key, body in tasks.read_payloads(answered, worker.STATS_PART):
-        share, day = divmod(key, len(edges) - 1)
-        shares.setdefault(share, {}).setdefault(day, []).append(body)
-    own = [shares[share] for share in sorted(shares)]
-    counts = np.bincount(assign_partitions(hours * HOUR, edges), weights=ended, minlength=len(edges) - 1)
+    """Group the statistics in the fit stage's output into shards."""
+    by_shard: dict[int, dict[int, list[memoryview]]] = {}
+    for key, body in tasks.read_payloads(output, worker.STATS_PART):
+        shard, index = divmod(key, len(edges) - 1)
+        by_shard.setdefault(shard, {}).setdefault(index, []).append(body)
+    shards = [by_shard[shard] for shard in sorted(by_shard)]
+    counts = np.bincount(assign_partitions(hours * HOUR, edges), weights=hourly_counts, minlength=len(edges) - 1)
     return ShardedPartitions(
-        describe_partitions(counts, edges, activations.build_os_kernels(given.specs, given.nodes), own), own
+        describe_partitions(counts, edges, activations.build_os_kernels(context.specs, context.nodes), shards), shards
     )
 
 
 def summarize_separate_partitions(
-    runs: Any, given: worker.TaskContext, found: VictimResults, points: Mapping[int, LinearizationPoint]
+    runs: Any, context: worker.TaskContext, fit_output: VictimResults, points: Mapping[int, LinearizationPoint]
 ) -> tuple[ShardedPartitions, list[Mapping[str, Any]]]:
-    """Reduce the blocks of days that were left, each where its *runs* are; return all days, and who did it."""
-    if not len(found.separate):
-        return found.partitions, []
-    first = np.full(len(found.first_starts), OPEN_END)
-    first[found.separate] = found.first_starts[found.separate]
-    near = runs.filter(f"part = '{worker.ACTIVATIONS_PART}'").mapInArrow(
-        bind_task(worker.route_to_partitions, given=given, edges=found.edges, firsts=first), DDL
+    """Summarize the partitions that the fit stage skipped, one task each.
+
+    Returns:
+        All partitions of the window, and the `describe_task` record of each task.
+    """
+    if not len(fit_output.separate):
+        return fit_output.partitions, []
+    first = np.full(len(fit_output.first_starts), OPEN_END)
+    first[fit_output.separate] = fit_output.first_starts[fit_output.separate]
+    routed = runs.filter(f"part = '{worker.ACTIVATIONS_PART}'").mapInArrow(
+        bind_task(worker.route_to_partitions, given=context, edges=fit_output.edges, firsts=first), DDL
     )
-    answered = tasks.apply_per_group(
-        near, len(first), worker.summarize_group, given=given, edges=found.edges, points=points
+    output = tasks.apply_per_group(
+        routed, len(first), worker.summarize_group, given=context, edges=fit_output.edges, points=points
     ).toArrow()
-    said = {day: pickle.loads(body) for day, body in tasks.read_payloads(answered, worker.SUMMARY_PART)}
-    blocks: dict[int, list[bytes]] = {day: [] for day in said}
-    for day, body in tasks.read_payloads(answered, worker.STATS_PART):
-        blocks[day].append(bytes(body))
-    reduced = {day: replace(step, blocks=PackedStats(blocks[day])) for day, (step, _) in said.items()}
-    return found.partitions.with_partitions(reduced), [where for _, where in said.values()]
+    summaries = {index: pickle.loads(body) for index, body in tasks.read_payloads(output, worker.SUMMARY_PART)}
+    payloads: dict[int, list[bytes]] = {index: [] for index in summaries}
+    for index, body in tasks.read_payloads(output, worker.STATS_PART):
+        payloads[index].append(bytes(body))
+    separate = {
+        index: replace(partition, blocks=PackedStats(payloads[index])) for index, (partition, _) in summaries.items()
+    }
+    return fit_output.partitions.with_partitions(separate), [info for _, info in summaries.values()]
 
 
-def empty_activations(given: worker.TaskContext) -> Activations:
-    """Return no runs, under the names of the cluster."""
+def empty_activations(context: worker.TaskContext) -> Activations:
+    """Return an empty `Activations` object with the cluster's names."""
     code, time, flag = np.zeros(0, np.int32), np.zeros(0, np.int64), np.zeros(0, bool)
     return Activations(
-        functions=given.functions,
-        nodes=given.nodes,
-        node_types=given.node_types,
+        functions=context.functions,
+        nodes=context.nodes,
+        node_types=context.node_types,
         pods=pa.array([], pa.string()),
         versions=(),
         function=code,

@@ -1,9 +1,7 @@
-"""The tables of an export as Spark reads them, one cluster's.
+"""Read one cluster's tables from a Parquet export with Spark.
 
-Activations out of the files of an export, in the workers: Spark brings the bytes of whole files, and opens none.
-
-A file of one node and day is small. Spark takes longer to open one than all of it takes here, and makes rows of its
-columns, of which columns have to be made again.
+Activation files hold one node and day, so they are small and numerous. Spark only delivers their bytes and the Python
+workers parse them, which is much faster than Spark's Parquet reader followed by a conversion back to columns.
 """
 
 import zlib
@@ -20,26 +18,28 @@ from featurestore.schemas import EXPORT_TABLES
 from pipeline.errors import BadInput
 from pipeline.partitions import format_partition
 
-#: Files of more bytes are left to Spark, which reads a part of one at a time.
+#: Larger files are read by Spark, which can split them.
 MAX_WHOLE_FILE_BYTES = 32 * 1024**2
 
-#: The rows of Spark that `activations` takes.
+#: Input columns of `pack_activation_files`.
 FILE_COLUMNS = ("node", "path", "content")
 
 
 def pack_activation_files(
     batches: Iterator[pa.RecordBatch], since: int, until: int, groups: int
 ) -> Iterator[pa.RecordBatch]:
-    """Yield the activations of files (`COLUMNS`) that started from *since* to *until* (microseconds) as parcels
-    (`work.pack`), by which of so many *groups* their functions belong to (`group`).
+    """Parse activation files and yield packed batches keyed by function group.
 
-    Raises `ValueError`, which names the file, and the column, where one is no Parquet or has values of another kind.
+    Only activations that started in [since, until) are included. Times are epoch microseconds.
+
+    Raises:
+        ValueError: If a file is not valid Parquet or a column has the wrong type. The message names the file.
     """
     return pack_table(_read_keyed_batches(batches, since, until, groups), "activations")
 
 
 def function_group_sql(function: str, groups: int) -> str:
-    """Return in SQL which of so many groups a function belongs to."""
+    """Return a SQL expression for a function's group. It matches the hash used by the workers."""
     return f"CAST(crc32(CAST({function} AS BINARY)) % {groups} AS INT)"
 
 
@@ -53,23 +53,25 @@ def _read_keyed_batches(
             inside = pc.and_(pc.greater_equal(start, since), pc.less(start, until))
             rows = rows if pc.all(inside, skip_nulls=False).as_py() else rows.filter(inside)
             function = rows["function"].combine_chunks().dictionary_encode()
-            of = np.array([zlib.crc32(name.encode()) % groups for name in function.dictionary.to_pylist()], np.int32)
-            yield from rows.add_column(0, "key", pa.array(of[function.indices.to_numpy()])).to_batches()
+            group_of = np.array(
+                [zlib.crc32(name.encode()) % groups for name in function.dictionary.to_pylist()], np.int32
+            )
+            yield from rows.add_column(0, "key", pa.array(group_of[function.indices.to_numpy()])).to_batches()
 
 
 def _read_activation_file(path: str, node: str | None, content: pa.Buffer) -> pa.Table:
-    """Return what a file has of the columns of activations, null where it does not have one."""
+    """Parse one file into the activations schema, filling missing columns with nulls."""
     schema = EXPORT_TABLES["activations"]
     name = ""
     columns = {}
     try:
-        found = pq.ParquetFile(pa.BufferReader(content)).read(use_threads=False)
-        known = {"node": pa.repeat(pa.scalar(node, pa.string()), len(found))}
+        table = pq.ParquetFile(pa.BufferReader(content)).read(use_threads=False)
+        partition_columns = {"node": pa.repeat(pa.scalar(node, pa.string()), len(table))}
         for name, kind in zip(schema.names, schema.types, strict=True):
-            if name in known:
-                columns[name] = known[name]
+            if name in partition_columns:
+                columns[name] = partition_columns[name]
             else:
-                columns[name] = found[name].cast(kind) if name in found.column_names else pa.nulls(len(found), kind)
+                columns[name] = table[name].cast(kind) if name in table.column_names else pa.nulls(len(table), kind)
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError, OSError) as error:
         raise ValueError(f"{path}{name and f', column {name}'}: {str(error).splitlines()[0]}") from error
     return pa.table(columns, schema=schema)
@@ -86,33 +88,35 @@ _SPARK_TYPES: Mapping[pa.DataType, str] = {
 
 
 class ExportReader:
-    """The export below *place*, a path or URL that the driver and every worker reach, for one *cluster*."""
+    """Reads one cluster's tables from a path or URL that the driver and all workers can reach."""
 
-    def __init__(self, spark: Any, place: str, cluster: str) -> None:
-        self._spark, self._location, self._cluster = spark, place.rstrip("/"), cluster
+    def __init__(self, spark: Any, location: str, cluster: str) -> None:
+        self._spark, self._location, self._cluster = spark, location.rstrip("/"), cluster
         self._frames: dict[str, Any] = {}
 
     def read_table(self, name: str, since: str | None = None, until: str | None = None) -> Any:
-        """Return a table of the cluster, from day *since* to day *until*; empty where the export has none of it."""
-        if name not in self._frames:  # thousands of files are listed for that
+        """Return a DataFrame limited to a range of days. It is empty if the export lacks the table."""
+        if name not in self._frames:  # opening a table lists thousands of files
             self._frames[name] = self._open_table(name)
         return _filter_days(self._frames[name], since, until).select(*EXPORT_TABLES[name].names)
 
     def read_files(self, name: str, since: str) -> tuple[Any, Any]:
-        """Return the bytes of the files of a table that has days, from day *since* on, as `files.COLUMNS`, and the
-        rows of those that are too large for that."""
+        """Return the raw bytes of a table's small files and the rows of its large files.
+
+        Both DataFrames start at the day `since`. The first has the columns `FILE_COLUMNS`.
+        """
         self.read_table(name)
-        found = (
+        all_files = (
             self._spark.read.format("binaryFile")
             .option("basePath", f"{self._location}/{name}")
             .load(self._file_pattern(name))
         )
-        small = _filter_days(found, since).filter(f"length <= {MAX_WHOLE_FILE_BYTES}").select(*FILE_COLUMNS)
+        small = _filter_days(all_files, since).filter(f"length <= {MAX_WHOLE_FILE_BYTES}").select(*FILE_COLUMNS)
         large = _filter_days(self._frames[name], since).filter(f"_metadata.file_size > {MAX_WHOLE_FILE_BYTES}")
         return small, large.select(*EXPORT_TABLES[name].names)
 
     def _file_pattern(self, name: str) -> str:
-        """Return the places of all files of a table: Spark lists them at once, and not level by level."""
+        """Return a glob for a table's directories, so that Spark lists all levels at once."""
         days = "/day=*/node=*" if _is_partitioned_by_day(name) else ""
         return f"{self._location}/{name}/{format_partition('cluster', self._cluster)}{days}"
 
@@ -131,14 +135,14 @@ class ExportReader:
         except AnalysisException as error:
             if "PATH_NOT_FOUND" not in str(error):
                 raise BadInput(f"{self._location}/{name}: {str(error).splitlines()[0]}") from error
-            nothing = self._spark.range(0)  # known to be empty when it is planned, so that no task is spent on it
-            return nothing.selectExpr(*(f"CAST(NULL AS {kind}) AS `{column}`" for column, kind in kinds.items()))
+            empty = self._spark.range(0)  # the planner knows that this is empty and runs no task
+            return empty.selectExpr(*(f"CAST(NULL AS {kind}) AS `{column}`" for column, kind in kinds.items()))
 
     def collect_table(self, name: str) -> pa.Table:
-        """Return a table that fits into memory, as learning has it."""
+        """Return a small table as a sorted Arrow table on the driver."""
         order = [(column, "ascending") for column in EXPORT_TABLES[name].names]
-        found: pa.Table = self.read_table(name).toArrow()
-        return found.cast(EXPORT_TABLES[name]).sort_by(order)
+        table: pa.Table = self.read_table(name).toArrow()
+        return table.cast(EXPORT_TABLES[name]).sort_by(order)
 
 
 def _is_partitioned_by_day(name: str) -> bool:
@@ -146,7 +150,7 @@ def _is_partitioned_by_day(name: str) -> bool:
 
 
 def _filter_days(rows: Any, since: str | None, until: str | None = None) -> Any:
-    """Return *rows* from day *since* to day *until*, where they have days."""
+    """Keep the rows from day `since` to day `until` inclusive, if the table is partitioned by day."""
     if "day" in rows.columns:
         rows = rows if since is None else rows.filter(rows["day"] >= since)
         rows = rows if until is None else rows.filter(rows["day"] <= until)

@@ -1,4 +1,4 @@
-"""What the functions' steps said, put together on the driver as the kernels say it of all functions at once."""
+"""Merge the summaries of the attribution tasks on the Spark driver."""
 
 import heapq
 from collections.abc import Sequence
@@ -14,16 +14,16 @@ from featurestore.engines.spark.worker import AttributionSummary
 from featurestore.features import profiles
 from featurestore.schemas import ATTRIBUTION_METHODS
 
-#: As much as so many runs is what a function takes however few it has.
+#: Fixed cost of fitting one function, expressed as a number of rows.
 _ROWS_PER_FUNCTION_OVERHEAD = 500
 
 
-def merge_profiles(told: Sequence[AttributionSummary]) -> tuple[profiles.Profiles, np.ndarray[Any, Any]]:
-    """Return the profiles of all functions in the order of `profiles.measure`, and the largest use seen."""
-    own = _concat_profiles([each.measured for each in told])
-    order = np.lexsort((own.node_type, own.function, own.node_type >= 0))
-    found = profiles.Profiles(*(getattr(own, field.name)[order] for field in fields(own)))
-    return found, np.max([each.peak_usage for each in told], axis=0, initial=0.0)
+def merge_profiles(summaries: Sequence[AttributionSummary]) -> tuple[profiles.Profiles, np.ndarray[Any, Any]]:
+    """Return all profiles in the order of `measure_profiles`, and the peak usage of each resource."""
+    combined = _concat_profiles([summary.measured for summary in summaries])
+    order = np.lexsort((combined.node_type, combined.function, combined.node_type >= 0))
+    ordered = profiles.Profiles(*(getattr(combined, field.name)[order] for field in fields(combined)))
+    return ordered, np.max([summary.peak_usage for summary in summaries], axis=0, initial=0.0)
 
 
 def _concat_profiles(parts: Sequence[profiles.Profiles]) -> profiles.Profiles:
@@ -31,58 +31,58 @@ def _concat_profiles(parts: Sequence[profiles.Profiles]) -> profiles.Profiles:
     return profiles.Profiles(*(np.concatenate([getattr(part, name) for part in parts]) for name in names))
 
 
-def merge_class_features(told: Sequence[AttributionSummary], functions: int) -> np.ndarray[Any, Any]:
-    """Return the first of `unmeasured.facts` of all functions."""
-    found = np.full((functions, told[0].class_features.shape[1]), np.nan)
-    for each in told:
-        found[each.functions] = each.class_features
-    return found
+def merge_class_features(summaries: Sequence[AttributionSummary], functions: int) -> np.ndarray[Any, Any]:
+    """Return the classifier features of all functions, in code order."""
+    features = np.full((functions, summaries[0].class_features.shape[1]), np.nan)
+    for summary in summaries:
+        features[summary.functions] = summary.class_features
+    return features
 
 
-def merge_intervals(told: Sequence[AttributionSummary], functions: int) -> tuple[Ints, Ints, Ints]:
-    """Return how many runs each function has [F], and start and end (microseconds) of all, function by function."""
+def merge_intervals(summaries: Sequence[AttributionSummary], functions: int) -> tuple[Ints, Ints, Ints]:
+    """Return each function's activation count, and all start and end times ordered by function."""
     counts = np.zeros(functions, np.int64)
-    for each in told:
-        counts[each.functions] = each.row_counts
+    for summary in summaries:
+        counts[summary.functions] = summary.row_counts
     offsets = np.concatenate([[0], np.cumsum(counts)])
     start, end = np.empty(offsets[-1], np.int64), np.empty(offsets[-1], np.int64)
-    for each in told:
-        at = np.repeat(
-            offsets[each.functions] - np.concatenate([[0], np.cumsum(each.row_counts)[:-1]]), each.row_counts
+    for summary in summaries:
+        positions = np.repeat(
+            offsets[summary.functions] - np.concatenate([[0], np.cumsum(summary.row_counts)[:-1]]), summary.row_counts
         )
-        at += np.arange(len(at))
-        start[at], end[at] = each.start, each.end
+        positions += np.arange(len(positions))
+        start[positions], end[positions] = summary.start, summary.end
     return counts, start, end
 
 
-def merge_hourly_counts(told: Sequence[AttributionSummary]) -> tuple[Ints, Ints, Ints]:
-    """Return the hours in which fitted runs ended, in order, how many, and when the first of these started."""
-    found, hour = np.unique(np.concatenate([each.hours for each in told]), return_inverse=True)
-    count, begun = np.zeros(len(found), np.int64), np.full(len(found), OPEN_END)
-    np.add.at(count, hour, np.concatenate([each.hourly_counts for each in told]))
-    np.minimum.at(begun, hour, np.concatenate([each.hourly_first_start for each in told]))
-    return found, count, begun
+def merge_hourly_counts(summaries: Sequence[AttributionSummary]) -> tuple[Ints, Ints, Ints]:
+    """Return the hours in which training rows ended, the count per hour, and the first start per hour."""
+    unique_hours, hour = np.unique(np.concatenate([summary.hours for summary in summaries]), return_inverse=True)
+    count, first_start = np.zeros(len(unique_hours), np.int64), np.full(len(unique_hours), OPEN_END)
+    np.add.at(count, hour, np.concatenate([summary.hourly_counts for summary in summaries]))
+    np.minimum.at(first_start, hour, np.concatenate([summary.hourly_first_start for summary in summaries]))
+    return unique_hours, count, first_start
 
 
-def balance_groups(counts: Ints, number: int) -> Ints:
-    """Return for each function, of so many runs each [F], one of so many groups that have about as many runs."""
-    found, held = np.zeros(len(counts), np.int64), [(0, group) for group in range(number)]
+def balance_groups(counts: Ints, n_groups: int) -> Ints:
+    """Assign each function to a group so that the groups have similar activation counts."""
+    assignment, loads = np.zeros(len(counts), np.int64), [(0, group) for group in range(n_groups)]
     for code in np.argsort(-counts, kind="stable").tolist():
-        runs, found[code] = heapq.heappop(held)
-        heapq.heappush(held, (runs + int(counts[code]) + _ROWS_PER_FUNCTION_OVERHEAD, int(found[code])))
-    return found
+        load, assignment[code] = heapq.heappop(loads)
+        heapq.heappush(loads, (load + int(counts[code]) + _ROWS_PER_FUNCTION_OVERHEAD, int(assignment[code])))
+    return assignment
 
 
 def concat_sorted(parts: Sequence[pa.Table], by: Sequence[str]) -> pa.Table:
-    """Return the rows of all *parts* by the texts of some columns."""
-    whole = pa.concat_tables(parts).unify_dictionaries().combine_chunks()
-    keys = pa.table({name: whole[name].cast(pa.string()) for name in by})
-    return whole.take(pc.sort_indices(keys, [(name, "ascending") for name in by]))
+    """Concatenate tables and sort them by the string values of the given columns."""
+    combined = pa.concat_tables(parts).unify_dictionaries().combine_chunks()
+    keys = pa.table({name: combined[name].cast(pa.string()) for name in by})
+    return combined.take(pc.sort_indices(keys, [(name, "ascending") for name in by]))
 
 
-def merge_attribution_counts(told: Sequence[AttributionSummary]) -> dict[str, float]:
-    """Return what `attribution.attribute.counts` tells."""
-    skew = np.concatenate([each.skew for each in told]) / 1000
-    number = {name: float(sum(each.methods.get(name, 0) for each in told)) for name in ATTRIBUTION_METHODS}
+def merge_attribution_counts(summaries: Sequence[AttributionSummary]) -> dict[str, float]:
+    """Return the equivalent of `summarize_attribution` for all tasks together."""
+    skew = np.concatenate([summary.skew for summary in summaries]) / 1000
+    counts = {name: float(sum(summary.methods.get(name, 0) for summary in summaries)) for name in ATTRIBUTION_METHODS}
     median = float(np.median(skew)) if len(skew) else 0.0
-    return {**number, "skew_max_ms": float(skew.max(initial=0.0)), "skew_median_ms": median}
+    return {**counts, "skew_max_ms": float(skew.max(initial=0.0)), "skew_median_ms": median}

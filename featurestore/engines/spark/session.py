@@ -1,7 +1,4 @@
-"""The connection to a Spark cluster: one session, set up for kernels that compute by themselves.
-
-How many tasks of each step Spark had to try again, as its status tracker knows.
-"""
+"""Open and configure a Spark session, and count the tasks that Spark retried."""
 
 import os
 import shutil
@@ -17,7 +14,7 @@ from urllib.parse import urlsplit
 
 from pipeline.errors import BadInput, PermanentError
 
-#: A task is one thread of one process: libraries that start more only wait for each other.
+#: Each task gets one core, so numerical libraries must not start threads of their own.
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS")
 
 _SETTINGS = {
@@ -25,35 +22,34 @@ _SETTINGS = {
     "spark.ui.enabled": "false",
     "spark.log.level": "ERROR",
     "spark.ui.showConsoleProgress": "false",
-    # Names of nodes and clusters are texts, whatever they look like.
+    # Node and cluster names are strings even if they look like numbers.
     "spark.sql.sources.partitionColumnTypeInference.enabled": "false",
-    # A group of few bytes may be hours of work.
+    # A small partition can take hours to process, so do not merge partitions by size.
     "spark.sql.adaptive.coalescePartitions.enabled": "false",
-    # What victims say comes to the driver as a whole.
+    # The driver collects the statistics of all victims.
     "spark.driver.maxResultSize": "0",
-    # A row is a parcel, of megabytes: ten thousand of them at a time would be all that a task has.
+    # One row is a packed batch of several megabytes, so the default of 10,000 rows is too large.
     "spark.sql.inMemoryColumnarStorage.batchSize": "16",
-    # Only parcels are kept, and those of records are compressed already.
+    # Only packed batches are cached, and those of table records are already compressed.
     "spark.sql.inMemoryColumnarStorage.compressed": "false",
-    # What one victim needed stays with the process for the next.
+    # Let a worker reuse freed memory for the next victim.
     "spark.executorEnv.MALLOC_MMAP_THRESHOLD_": str(32 * 1024**2),
     "spark.executorEnv.MALLOC_TRIM_THRESHOLD_": str(256 * 1024**2),
     **{f"spark.executorEnv.{name}": "1" for name in _THREAD_VARIABLES},
 }
 
 
-#: Seconds in which a master takes a connection.
 _CONNECT_TIMEOUT_S = 10.0
-#: Where a standalone master listens unless told otherwise.
 _DEFAULT_MASTER_PORT = 7077
 
 
 @contextmanager
 def open_session(master: str) -> Iterator[Any]:
-    """Yield a session at *master*, of which other settings come from Spark's own configuration.
+    """Open a Spark session. Settings that are not set here come from Spark's own configuration.
 
-    Raises `BadInput` where pyspark or Java is not installed, `Permanent` where the master cannot be reached or what
-    is done in the session fails.
+    Raises:
+        BadInput: If pyspark or Java is not installed.
+        PermanentError: If the master is unreachable or a Spark job fails.
     """
     try:
         from py4j.protocol import Py4JError
@@ -69,71 +65,71 @@ def open_session(master: str) -> Iterator[Any]:
         builder = builder.config(name, value)
     try:
         spark = builder.getOrCreate()
-    except Exception as error:  # py4j has errors of its own for a JVM that does not start or reach its master
+    except Exception as error:  # py4j raises several unrelated types if the JVM cannot start or connect
         raise PermanentError("spark", "unreachable", f"--master {master}: {summarize_error(str(error))}") from error
     try:
         cores = spark.sparkContext.defaultParallelism
         spark.conf.set("spark.sql.shuffle.partitions", str(3 * cores))
-        # Directories are listed by so many tasks, and not by one each: there is one for each day and node.
+        # There is one directory per day and node; by default each would get its own listing task.
         spark.conf.set("spark.sql.sources.parallelPartitionDiscovery.parallelism", str(8 * cores))
         yield spark
     except (PySparkException, Py4JError) as error:
         raise PermanentError("spark", "failed", f"--master {master}: {summarize_error(str(error))}") from error
     finally:
-        with suppress(Py4JError, OSError):  # of a virtual machine that is gone
+        with suppress(Py4JError, OSError):  # the JVM may already have exited
             spark.stop()
 
 
-def summarize_error(said: str) -> str:
-    """Return what of an error of Spark, a text of many lines, says what went wrong.
+def summarize_error(message: str) -> str:
+    """Extract the most informative line from a multi-line Spark error.
 
-    That is the last line of a worker's traceback, or else the first cause in the virtual machine that is not only the
-    head of another.
+    This is the exception line of a worker's traceback if there is one, and otherwise the first JVM cause with a
+    message.
     """
-    lines = [each.strip() for each in said.split("\nJVM stacktrace:")[0].splitlines() if each.strip()]
-    _, _, traceback = said.partition("Traceback (most recent call last):\n")
-    for each in traceback.splitlines():
-        if each and not each[0].isspace():
-            return each
+    lines = [text.strip() for text in message.split("\nJVM stacktrace:")[0].splitlines() if text.strip()]
+    _, _, traceback = message.partition("Traceback (most recent call last):\n")
+    for text in traceback.splitlines():
+        if text and not text[0].isspace():
+            return text
     causes = [
-        each.removeprefix(": ").removeprefix("Caused by: ")
-        for each in lines
-        if each.startswith((": ", "Caused by: ")) and not each.endswith(":")
+        text.removeprefix(": ").removeprefix("Caused by: ")
+        for text in lines
+        if text.startswith((": ", "Caused by: ")) and not text.endswith(":")
     ]
     return (causes or lines or [""])[0]
 
 
 def _check_java() -> None:
-    """Find Java where Spark looks for it: in the path only where no home is named."""
+    """Check that Java is where Spark looks for it: in JAVA_HOME if that is set, and otherwise in PATH."""
     home = os.environ.get("JAVA_HOME")
     if not (shutil.which("java", path=Path(home, "bin")) if home else shutil.which("java")):
         where = f"JAVA_HOME ({home})" if home else "PATH, and JAVA_HOME is not set"
-        raise BadInput(f"--engine spark: there is no Java in {where}; Spark needs 17 or newer")
+        raise BadInput(f"--engine spark: Java was not found in {where}; install Java 17 or newer")
 
 
 def _check_master(master: str) -> None:
-    """Find that one of a standalone cluster's masters answers; Spark would try for minutes."""
+    """Check that a standalone master accepts connections, because Spark would retry for minutes."""
     if not master.startswith("spark://"):
         return
-    why = ""
-    for place in master.removeprefix("spark://").split(","):
+    reason = ""
+    for endpoint in master.removeprefix("spark://").split(","):
         try:
-            address = urlsplit(f"//{place}")
+            address = urlsplit(f"//{endpoint}")
             with socket.create_connection(
                 (address.hostname or "", address.port or _DEFAULT_MASTER_PORT), _CONNECT_TIMEOUT_S
             ):
                 return
         except (OSError, ValueError) as error:
-            why = getattr(error, "strerror", None) or str(error)
-    raise PermanentError("spark", "unreachable", f"--master {master}: no master answers: {why}")
+            reason = getattr(error, "strerror", None) or str(error)
+    raise PermanentError("spark", "unreachable", f"--master {master}: cannot connect to the Spark master: {reason}")
 
 
-#: Spark records what happened after it went on; so long is waited for that, in seconds.
+#: Spark's status tracker is updated asynchronously; this is the longest wait for it.
 _STATUS_TIMEOUT_S = 30.0
 
 
 class RetryTracker:
-    """Jobs between two calls of `step` belong to the former; each learning has groups of its own."""
+    """Counts retried tasks per training step, using one Spark job group for each step."""
 
     def __init__(self, spark: Any) -> None:
         self._context = spark.sparkContext
@@ -141,16 +137,15 @@ class RetryTracker:
         self._steps: list[str] = []
 
     def start_step(self, name: str) -> None:
-        """Jobs from here on belong to step *name*."""
+        """Assign all following Spark jobs to the named step."""
         self._steps.append(name)
         self._context.setJobGroup(self._job_group(name), f"colocate learn: {name}")
 
     def count_retries(self) -> Mapping[str, int]:
-        """Return of each step but the last how many tasks were tried again.
+        """Return the number of retried tasks for every step except the last.
 
-        Those whose try failed, or whose output was lost, within a stage; and all of a stage that was begun anew, for
-        what an earlier stage had left on a worker that is gone. The last step must have run a job: events arrive in
-        order, so that once one of its is known to be over, all about those before is known.
+        The count includes failed tasks and all tasks of a resubmitted stage. The last step must have run a job:
+        status events arrive in order, so the earlier steps are fully recorded once that job is seen to have finished.
         """
         tracker, (*steps, last) = self._context.statusTracker(), self._steps
         until = time.monotonic() + _STATUS_TIMEOUT_S
@@ -164,11 +159,11 @@ class RetryTracker:
         return any(job is not None and job.status != "RUNNING" for job in jobs)
 
     def _count_step_retries(self, tracker: Any, name: str, counted: set[int]) -> int:
-        """Return how many tasks of stages that are not *counted* yet were tried again, and count those stages."""
+        """Count the retries in the stages that are not in `counted`, and add those stages to it."""
         stages: set[int] = set()
         for job in tracker.getJobIdsForGroup(self._job_group(name)):
-            found = tracker.getJobInfo(job)
-            stages |= set() if found is None else set(found.stageIds)
+            job_info = tracker.getJobInfo(job)
+            stages |= set() if job_info is None else set(job_info.stageIds)
         infos = [tracker.getStageInfo(stage) for stage in sorted(stages - counted)]
         counted |= stages
         return sum(

@@ -1,11 +1,9 @@
-"""What travels between workers: parcels of bytes, which Spark moves by their keys and never looks into.
+"""Serialize the data that Spark moves between workers.
 
-A row of Spark is a parcel of many runs or records. Rows of one run each, with their exposures as lists, cost the
-virtual machine more than the kernels do.
+A Spark row is a packed batch of many activations or records, which Spark routes by key without decoding it. With one
+row per activation, the JVM would take longer than the computation.
 
-What all victims need of the whole cluster, its `Events`, as one file that Spark brings to every worker.
-
-A worker's processes map it and share its pages.
+The events of the whole cluster, which every victim's fit needs, travel as one file that the workers memory-map.
 """
 
 import mmap
@@ -26,15 +24,15 @@ from featurestore.features.concurrency import ClusterEvents
 from featurestore.features.exposure import Exposure, take_csr_rows
 from featurestore.features.grouping import group_by_code
 
-#: A parcel: the group that it goes to, what it is of, and its bytes.
+#: Columns of a packed batch: the destination group, the kind of content, and the payload.
 BATCH_COLUMNS: Mapping[str, str] = {"key": "int", "part": "string", "body": "binary"}
 SCHEMA = pa.schema([("key", pa.int32()), ("part", pa.string()), ("body", pa.binary())])
 DDL = ", ".join(f"`{name}` {kind}" for name, kind in BATCH_COLUMNS.items())
 
-#: Runs in one parcel at most, so that no row is too large for a virtual machine.
+#: Maximum number of activations in a batch, which keeps rows small enough for the JVM.
 MAX_BATCH_ROWS = 100_000
 
-#: The columns of `Runs` that travel.
+#: The `Activations` columns that are sent.
 _COLUMNS = ("function", "node", "node_type", "start", "end", "execution", "cold", "evidence")
 _SERIES = ("throttled", "pressure")
 
@@ -43,8 +41,18 @@ _CODEC, _LENGTH = pa.Codec("zstd", 1), struct.Struct("<q")
 
 @dataclass(frozen=True, slots=True)
 class ActivationBatch:
-    """Runs on their way: *row* [n] counts a function's runs in order; *fitted* [n] marks evidence that is not set
-    aside. *widths* [n], *indices*, *values* and *ending* are the exposure of each run, where they are known."""
+    """The payload of a batch of activations.
+
+    Attributes:
+        columns: Activation columns by name, each of shape (n,).
+        versions: Names for the codes in the "version" column.
+        row: Index of each activation among those of its function.
+        fitted: Mask of the training rows outside the hold-out split.
+        widths: Number of exposure entries per activation. This and the following arrays are None without exposure.
+        indices: Co-running function of each entry.
+        values: Mean concurrency of each entry.
+        ending: Concurrency of each entry at the end of the activation.
+    """
 
     columns: Mapping[str, np.ndarray[Any, Any]]
     versions: tuple[str, ...]
@@ -59,52 +67,60 @@ class ActivationBatch:
 def pack_activations(
     key: Ints, runs: Activations, row: Ids, fitted: Mask, exposure: Exposure | None = None
 ) -> Iterator[Any]:
-    """Yield the key and the bytes of each parcel of *runs* [n] that go to the groups *key* [n]; -1 stays behind.
+    """Yield (group, payload) batches. `key` holds each activation's group, or -1 to drop it.
 
-    *exposure* speaks of all runs that go anywhere.
+    If `exposure` is given, it must cover all activations that are not dropped.
     """
     series = {name: values for name in _SERIES if (values := getattr(runs, name)) is not None}
     columns = {**{name: getattr(runs, name) for name in _COLUMNS}, **series, "version": runs.version.astype(np.int32)}
     rows, offsets = group_by_code((key + 1).astype(np.int32))
-    line = np.zeros(len(runs), np.int32)
+    exposure_row = np.zeros(len(runs), np.int32)
     if exposure is not None:
-        line[exposure.rows] = np.arange(len(exposure.rows))
-    for to in np.flatnonzero(np.diff(offsets[1:])).tolist():
-        for first in range(int(offsets[to + 1]), int(offsets[to + 2]), MAX_BATCH_ROWS):
-            own = rows[first : min(first + MAX_BATCH_ROWS, int(offsets[to + 2]))].astype(np.intp)
-            met: tuple[Any, ...] = ()
+        exposure_row[exposure.rows] = np.arange(len(exposure.rows))
+    for destination in np.flatnonzero(np.diff(offsets[1:])).tolist():
+        for first in range(int(offsets[destination + 1]), int(offsets[destination + 2]), MAX_BATCH_ROWS):
+            selected = rows[first : min(first + MAX_BATCH_ROWS, int(offsets[destination + 2]))].astype(np.intp)
+            exposure_arrays: tuple[Any, ...] = ()
             if exposure is not None:
-                starts, selected = take_csr_rows(line[own], exposure.indptr)
-                entries = (exposure.indices[selected], exposure.values[selected], exposure.ending[selected])
-                met = (np.diff(starts).astype(np.int32), *entries)
-            sent = ActivationBatch(
-                {name: each[own] for name, each in columns.items()}, runs.versions, row[own], fitted[own], *met
+                starts, positions = take_csr_rows(exposure_row[selected], exposure.indptr)
+                entries = (exposure.indices[positions], exposure.values[positions], exposure.ending[positions])
+                exposure_arrays = (np.diff(starts).astype(np.int32), *entries)
+            batch = ActivationBatch(
+                {name: column[selected] for name, column in columns.items()},
+                runs.versions,
+                row[selected],
+                fitted[selected],
+                *exposure_arrays,
             )
-            yield to, pickle.dumps(sent)
+            yield destination, pickle.dumps(batch)
 
 
 def unpack_activations(
-    bodies: Iterable[Any], functions: pa.Array, nodes: pa.Array, node_types: pa.Array
+    payloads: Iterable[Any], functions: pa.Array, nodes: pa.Array, node_types: pa.Array
 ) -> tuple[Activations, Ids, Mask, Exposure | None]:
-    """Return the runs of all parcels in order of start, those of a function in order of their rows; these rows, which
-    are fitted, and the exposure of those whose node is known, where the parcels have one."""
-    sent = [pickle.loads(body) for body in bodies]
-    sent.sort(key=lambda each: (each.columns["function"][0], each.row[0]))
-    columns = {name: _concat([each.columns[name] for each in sent]) for name in (*_COLUMNS, "version")}
-    row, fitted = _concat([each.row for each in sent]), _concat([each.fitted for each in sent])
+    """Merge the payloads of `pack_activations`.
+
+    Returns:
+        The activations ordered by start, each one's index within its function, the mask of training rows, and the
+        exposure of the activations with a known node (None if the batches carry no exposure).
+    """
+    batches = [pickle.loads(body) for body in payloads]
+    batches.sort(key=lambda batch: (batch.columns["function"][0], batch.row[0]))
+    columns = {name: _concat([batch.columns[name] for batch in batches]) for name in (*_COLUMNS, "version")}
+    row, fitted = _concat([batch.row for batch in batches]), _concat([batch.fitted for batch in batches])
     order = np.lexsort((row, columns["start"]))
-    versions, columns["version"] = _unify_versions(sent, columns["version"])
+    versions, columns["version"] = _unify_versions(batches, columns["version"])
     for name in _SERIES:
-        if any(name in each.columns for each in sent):
-            columns[name] = _concat([each.columns.get(name, np.full(len(each.row), np.nan)) for each in sent])
+        if any(name in batch.columns for batch in batches):
+            columns[name] = _concat([batch.columns.get(name, np.full(len(batch.row), np.nan)) for batch in batches])
     exposure = None
-    if sent[0].widths is not None:
-        indptr = np.concatenate([[0], np.cumsum(_concat([each.widths for each in sent]))]).astype(np.int64)
+    if batches[0].widths is not None:
+        indptr = np.concatenate([[0], np.cumsum(_concat([batch.widths for batch in batches]))]).astype(np.int64)
         placed = np.flatnonzero(columns["node"][order] >= 0).astype(np.int32)
-        entries = (_concat([getattr(each, name) for each in sent]) for name in ("indices", "values", "ending"))
-        indptr, selected = take_csr_rows(order[placed], indptr)
-        exposure = Exposure(placed, indptr, *(column[selected] for column in entries))
-    ordered = {name: each[order] for name, each in columns.items()}
+        entries = (_concat([getattr(batch, name) for batch in batches]) for name in ("indices", "values", "ending"))
+        indptr, positions = take_csr_rows(order[placed], indptr)
+        exposure = Exposure(placed, indptr, *(column[positions] for column in entries))
+    ordered = {name: column[order] for name, column in columns.items()}
     runs = Activations(
         functions=functions,
         nodes=nodes,
@@ -118,49 +134,49 @@ def unpack_activations(
 
 
 def to_batch_table(rows: Iterable[tuple[int, str, Any]]) -> pa.Table:
-    """Return parcels (key, part, body) as Spark takes them."""
-    keys, parts, bodies = zip(*rows, strict=True) if (rows := list(rows)) else ((), (), ())
-    return pa.table({"key": pa.array(keys, pa.int32()), "part": list(parts), "body": list(bodies)}, schema=SCHEMA)
+    """Convert (key, part, payload) tuples to the Arrow table that Spark expects."""
+    keys, parts, payloads = zip(*rows, strict=True) if (rows := list(rows)) else ((), (), ())
+    return pa.table({"key": pa.array(keys, pa.int32()), "part": list(parts), "body": list(payloads)}, schema=SCHEMA)
 
 
-def iter_payloads(parcels: pa.Table | pa.RecordBatch, part: str) -> Iterator[memoryview]:
-    """Yield the bytes of the parcels of one part, not copied."""
-    for batch in parcels.to_batches() if isinstance(parcels, pa.Table) else [parcels]:
-        column = batch["body"].cast(pa.large_binary())  # a value of its own would be a copy
-        _, offsets, held = column.buffers()
+def iter_payloads(batches: pa.Table | pa.RecordBatch, part: str) -> Iterator[memoryview]:
+    """Yield the payloads of one part without copying them."""
+    for batch in batches.to_batches() if isinstance(batches, pa.Table) else [batches]:
+        column = batch["body"].cast(pa.large_binary())  # indexing the column would copy the value
+        _, offsets, data = column.buffers()
         for row, name in enumerate(batch["part"].to_pylist(), column.offset):
             if name == part:
                 first, last = np.frombuffer(offsets, np.int64, 2, 8 * row)
-                yield memoryview(held)[first:last]
+                yield memoryview(data)[first:last]
 
 
 def pack_records(rows: pa.Table) -> bytes:
-    """Return records as the body of a parcel: the length of their Arrow stream, and that compressed to under half.
+    """Serialize a table as a compressed Arrow stream, prefixed with its uncompressed length.
 
-    The virtual machine copies each byte many times on its way.
+    Compression pays off because the JVM copies each byte several times.
     """
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, rows.schema) as stream:
         stream.write_table(rows)
-    whole = sink.getvalue()
-    body: bytes = _CODEC.compress(whole, asbytes=True)
-    return _LENGTH.pack(whole.size) + body
+    uncompressed = sink.getvalue()
+    body: bytes = _CODEC.compress(uncompressed, asbytes=True)
+    return _LENGTH.pack(uncompressed.size) + body
 
 
-def unpack_records(found: Iterable[Any], schema: pa.Schema) -> pa.Table:
-    """Return the records of the bodies that are *found* (`written`)."""
-    streams = (_CODEC.decompress(body[_LENGTH.size :], *_LENGTH.unpack_from(body)) for body in found)
+def unpack_records(payloads: Iterable[Any], schema: pa.Schema) -> pa.Table:
+    """Merge the payloads of `pack_records` into one table."""
+    streams = (_CODEC.decompress(body[_LENGTH.size :], *_LENGTH.unpack_from(body)) for body in payloads)
     parts = (pa.ipc.open_stream(stream).read_all() for stream in streams)
-    alike = (part if part.schema == schema else part.select(schema.names).cast(schema) for part in parts)
-    return pa.concat_tables([schema.empty_table(), *alike]).combine_chunks()
+    conformed = (part if part.schema == schema else part.select(schema.names).cast(schema) for part in parts)
+    return pa.concat_tables([schema.empty_table(), *conformed]).combine_chunks()
 
 
-def _unify_versions(sent: list[ActivationBatch], version: Ids) -> tuple[tuple[str, ...], Ints]:
-    """Return the names of the versions that came, and the codes [n] of each run's."""
-    names = sorted({name for each in sent for name in each.versions})
-    place = {name: code for code, name in enumerate(names)}
-    tables = [np.array([place[name] for name in each.versions], np.int64) for each in sent]
-    shift = np.repeat(np.cumsum([0, *map(len, tables)])[:-1], [len(each.row) for each in sent])
+def _unify_versions(batches: list[ActivationBatch], version: Ids) -> tuple[tuple[str, ...], Ints]:
+    """Return the version names of all batches, and each activation's code among them."""
+    names = sorted({name for batch in batches for name in batch.versions})
+    code_of = {name: code for code, name in enumerate(names)}
+    tables = [np.array([code_of[name] for name in batch.versions], np.int64) for batch in batches]
+    shift = np.repeat(np.cumsum([0, *map(len, tables)])[:-1], [len(batch.row) for batch in batches])
     return tuple(names), np.concatenate(tables)[version + shift]
 
 
@@ -173,35 +189,35 @@ _EVENT_ARRAYS = ClusterEvents._fields[1:]
 
 
 def write_events(events: ClusterEvents, offsets: Ints, path: Path) -> None:
-    """Write *events*, function by function, and the *offsets* [F] where each function's begin, to *path*."""
+    """Write the cluster's events, ordered by function, and the offset at which each function starts."""
     arrays = [np.ascontiguousarray(offsets), *(np.ascontiguousarray(getattr(events, name)) for name in _EVENT_ARRAYS)]
-    head = pickle.dumps((events.functions, [(each.dtype.str, len(each)) for each in arrays]))
+    header = pickle.dumps((events.functions, [(array.dtype.str, len(array)) for array in arrays]))
     with path.open("wb") as file:
-        file.write(_HEADER_LENGTH.pack(len(head)))
-        file.write(head)
-        for each in arrays:
+        file.write(_HEADER_LENGTH.pack(len(header)))
+        file.write(header)
+        for array in arrays:
             file.write(b"\0" * (-file.tell() % 64))
-            each.tofile(file)
+            array.tofile(file)
 
 
 @lru_cache(maxsize=1)
 def map_events(path: Path) -> tuple[ClusterEvents, Ints]:
-    """Map what `write` wrote."""
+    """Memory-map a file written by `write_events`."""
     with path.open("rb") as file:
-        held = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)  # the kernels are compiled for writable arrays
-    [length] = _HEADER_LENGTH.unpack_from(held)
-    functions, shapes = pickle.loads(held[_HEADER_LENGTH.size : _HEADER_LENGTH.size + length])
-    found, at = list[np.ndarray[Any, Any]](), _HEADER_LENGTH.size + length
+        mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)  # the JIT kernels require writable arrays
+    [length] = _HEADER_LENGTH.unpack_from(mapped)
+    functions, shapes = pickle.loads(mapped[_HEADER_LENGTH.size : _HEADER_LENGTH.size + length])
+    views, position = list[np.ndarray[Any, Any]](), _HEADER_LENGTH.size + length
     for kind, count in shapes:
-        at += -at % 64
-        found.append(np.frombuffer(held, np.dtype(kind), count, at))
-        at += found[-1].nbytes
-    offsets, *arrays = found
+        position += -position % 64
+        views.append(np.frombuffer(mapped, np.dtype(kind), count, position))
+        position += views[-1].nbytes
+    offsets, *arrays = views
     return ClusterEvents(functions, *arrays), offsets
 
 
 def load_broadcast_events(name: str) -> tuple[ClusterEvents, Ints]:
-    """Return what the driver sent to this worker under *name*."""
+    """Load the events file that the driver distributed under the given name."""
     from pyspark import SparkFiles
 
     return map_events(Path(SparkFiles.get(name)))

@@ -1,4 +1,4 @@
-"""Groups of parcels, each worked on by one task, and what the tasks answer."""
+"""Run one Spark task per group of packed batches, and read the results."""
 
 import pickle
 from collections.abc import Callable
@@ -10,45 +10,45 @@ from featurestore.engines.spark import worker
 from featurestore.engines.spark.shuffle import DDL, iter_payloads
 from featurestore.engines.spark.worker import bind_task
 
-#: Of so many numbers a task all but surely one is hashed to it; where none is, two groups share a task.
+#: Candidate slots per task. If no candidate hashes to a task, two groups merely share a task.
 _SLOTS_PER_TASK = 20
 
 
-def apply_per_group(parcels: Any, number: int, function: Callable[..., pa.Table], **given: object) -> Any:
-    """Return what *function* makes of each of so many groups of *parcels* (keys from 0), as parcels.
+def apply_per_group(batches: Any, n_groups: int, function: Callable[..., pa.Table], **kwargs: object) -> Any:
+    """Apply a function to each group of batches, in one task per group. Keys start at 0.
 
-    Spark deals out by a hash, so that some tasks would get several groups and others none. Each key is therefore
-    given a number that is hashed to the task of its own.
+    Spark partitions by hash, which would give some tasks several groups and others none. Each key is therefore mapped
+    to a slot number that hashes to its own task.
     """
-    hashed = f"transform(sequence(0, {_SLOTS_PER_TASK * number}), n -> pmod(hash(n), {number}))"
-    [tasks] = parcels.sparkSession.sql(f"SELECT {hashed} FROM VALUES (0)").first()
+    hashed = f"transform(sequence(0, {_SLOTS_PER_TASK * n_groups}), n -> pmod(hash(n), {n_groups}))"
+    [tasks] = batches.sparkSession.sql(f"SELECT {hashed} FROM VALUES (0)").first()
     slots = {task: slot for slot, task in enumerate(tasks)}
-    slot = f"array({', '.join(str(slots.get(key, -1 - key)) for key in range(number))})[key] AS slot"
-    dealt = parcels.selectExpr("*", slot).repartition(number, "slot")
-    return dealt.groupBy("slot").applyInArrow(bind_task(function, **given), DDL)
+    slot = f"array({', '.join(str(slots.get(key, -1 - key)) for key in range(n_groups))})[key] AS slot"
+    partitioned = batches.selectExpr("*", slot).repartition(n_groups, "slot")
+    return partitioned.groupBy("slot").applyInArrow(bind_task(function, **kwargs), DDL)
 
 
-def run_shuffle(parcels: Any) -> None:
-    """Have all done that *parcels* of `worked` wait for, up to where their groups are dealt out.
+def run_shuffle(batches: Any) -> None:
+    """Run the stages that precede an `apply_per_group`, up to and including its shuffle.
 
-    Spark plans a stage once those before it are done, and does these only once: to ask for the plan does them.
+    Adaptive execution runs the earlier stages when the plan is requested, and reuses their output later.
     """
-    parcels.rdd.getNumPartitions()
+    batches.rdd.getNumPartitions()
 
 
-def persist_on_disk(parcels: Any) -> Any:
-    """Return *parcels* that are made once, until `unpersist`; on disk, as a heap would copy them again and again."""
+def persist_on_disk(batches: Any) -> Any:
+    """Cache batches until `unpersist`. They go to disk because the JVM heap would copy them repeatedly."""
     from pyspark import StorageLevel
 
-    return parcels.persist(StorageLevel.DISK_ONLY)
+    return batches.persist(StorageLevel.DISK_ONLY)
 
 
-def read_summaries(answered: pa.Table) -> list[Any]:
-    """Return what each group's task said to the driver."""
-    return [pickle.loads(body) for body in iter_payloads(answered, worker.SUMMARY_PART)]
+def read_summaries(output: pa.Table) -> list[Any]:
+    """Return the summary that each task sent to the driver."""
+    return [pickle.loads(body) for body in iter_payloads(output, worker.SUMMARY_PART)]
 
 
-def read_payloads(answered: pa.Table, part: str) -> list[tuple[int, memoryview]]:
-    """Return the keys and the bytes of the parcels of one part."""
-    names = zip(answered["key"].to_pylist(), answered["part"].to_pylist(), strict=True)
-    return list(zip((key for key, name in names if name == part), iter_payloads(answered, part), strict=True))
+def read_payloads(output: pa.Table, part: str) -> list[tuple[int, memoryview]]:
+    """Return the keys and payloads of one part."""
+    names = zip(output["key"].to_pylist(), output["part"].to_pylist(), strict=True)
+    return list(zip((key for key, name in names if name == part), iter_payloads(output, part), strict=True))

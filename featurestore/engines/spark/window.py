@@ -1,4 +1,4 @@
-"""What of an export a fit on Spark learns from: the window, who is in it, and what is attributed together."""
+"""Choose the training window in a Parquet export, load its activations and group them by function."""
 
 import pickle
 from collections.abc import Callable
@@ -19,15 +19,14 @@ from featurestore.features import profiles
 from pipeline.errors import BadInput
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-#: Runs in a group of functions and of nodes, about: what a task holds. There are as many groups a core as `_SPREAD`
-#: even where that makes them smaller.
+#: Approximate number of activations per task. Small inputs still get `_MIN_GROUPS_PER_CORE` groups per core.
 ROWS_PER_FUNCTION_GROUP, _ROWS_PER_NODE_GROUP = 250_000, 500_000
 _MIN_GROUPS_PER_CORE = 4
-#: So many keys a core are given to functions before it is known how many activations there are.
+#: Functions are hashed to this many keys per core before the number of activations is known.
 _KEYS_PER_CORE = 64
-#: An export may lack this share of what the store has of its time: some records always come late.
+#: Share of the store's activations that an export may lack, because some records always arrive late.
 _MAX_MISSING_SHARE = 0.01
-#: The driver numbers all runs of the window with four bytes (`concurrency.Events`).
+#: `ClusterEvents` indexes activations with 32-bit integers.
 MAX_ACTIVATIONS = 2**31 - 1
 
 
@@ -48,20 +47,28 @@ class ExportWindow:
     count_stored: Callable[[int, int], int] = lambda since, until: 0
 
 
-def count_groups(runs: int, each: int, cores: int) -> int:
-    """Return into how many groups of about *each* so many *runs* are put."""
-    return max(_MIN_GROUPS_PER_CORE * cores, -(-runs // each))
+def count_groups(n_rows: int, rows_per_group: int, cores: int) -> int:
+    """Return the number of groups needed for about `rows_per_group` rows each."""
+    return max(_MIN_GROUPS_PER_CORE * cores, -(-n_rows // rows_per_group))
 
 
 def load_window(
-    export: ExportReader, asked: ExportWindow, options: TrainingOptions, cores: int
+    export: ExportReader, spec: ExportWindow, options: TrainingOptions, cores: int
 ) -> tuple[worker.TaskContext, TrainingData, Any, tuple[int, int]]:
-    """Return what all steps are given, the inputs without what is large, the activations, and how many there are,
-    composites apart. The activations are parcels, read once and kept (`unpersist`): files are many and small."""
-    since, until, ended = _window_bounds(export, asked)
+    """Load the activations of the training window.
+
+    Returns:
+        The task context, the training data without its large tables, the activations as cached batches (the caller
+        must
+        `unpersist` them), and the number of activations and of composites among them.
+
+    Raises:
+        BadInput: If the export has no activations, too many, or far fewer than the store.
+    """
+    since, until, export_end = _window_bounds(export, spec)
     first = since
-    for _ in range(2):  # all that ended since, and all that they ran beside: as `store.states.reach` reads
-        [begun] = (
+    for _ in range(2):  # first the window's activations, then their co-runners
+        [earliest] = (
             export.read_table("activations", _format_day(since - DAY), _format_day(first))
             .filter(
                 f"start >= timestamp_micros({since - DAY}) AND start < timestamp_micros({min(first, until)}) AND"
@@ -71,7 +78,7 @@ def load_window(
             .selectExpr("unix_micros(min(start))")
             .first()
         )
-        first = min(first, begun) if begun is not None else first
+        first = min(first, earliest) if earliest is not None else first
     low = max(first - 2 * options.step_us, since - DAY)
     small, large = export.read_files("activations", _format_day(low))
     within = f"start >= timestamp_micros({low}) AND start < timestamp_micros({until})"
@@ -83,26 +90,26 @@ def load_window(
             bind_task(reader.pack_activation_files, since=low, until=until, groups=_KEYS_PER_CORE * cores), DDL
         ).unionByName(large.mapInArrow(bind_task(worker.pack_table, part="activations"), DDL))
     )
-    said = [
+    summaries = [
         pickle.loads(body)
         for body in iter_payloads(
             activations.filter(f"part = '{worker.SUMMARY_PART}'").toArrow(), worker.SUMMARY_PART
         )
     ]
-    count, composites = (sum(each[name] for each in said) for name in ("count", "composites"))
+    count, composites = (sum(summary[name] for summary in summaries) for name in ("count", "composites"))
     if count == composites:
-        raise BadInput(f"{asked.location}: no activations of cluster {asked.cluster!r} but those of compositions")
+        raise BadInput(f"{spec.location}: cluster {spec.cluster!r} has only composite activations")
     if count - composites > MAX_ACTIVATIONS:
         raise BadInput(
-            f"{asked.location}: {count - composites:,} activations in the window, of {MAX_ACTIVATIONS:,} that one fit takes;"
+            f"{spec.location}: {count - composites:,} activations exceed the limit of {MAX_ACTIVATIONS:,} per fit;"
             " shorten learn.window"
         )
-    names = {name: pa.chunked_array([each[name] for each in said]) for name in worker.CODED_COLUMNS}
+    names = {name: pa.chunked_array([summary[name] for summary in summaries]) for name in worker.CODED_COLUMNS}
     specs = export.collect_table("nodes")
-    there = export.read_table("placements").select("node").distinct().toArrow()
-    given = worker.TaskContext(
+    placement_nodes = export.read_table("placements").select("node").distinct().toArrow()
+    context = worker.TaskContext(
         functions=unique_strings(names["function"]),
-        nodes=unique_strings(specs["node"], names["node"], there["node"]),
+        nodes=unique_strings(specs["node"], names["node"], placement_nodes["node"]),
         node_types=unique_strings(specs["node_type"], names["node_type"]),
         specs=specs,
         since=since,
@@ -110,87 +117,88 @@ def load_window(
         options=options,
         n_node_groups=count_groups(count, _ROWS_PER_NODE_GROUP, cores),
     )
-    none = pa.table({})
-    inputs = TrainingData(
-        activations=none,
-        placements=none,
+    empty = pa.table({})
+    data = TrainingData(
+        activations=empty,
+        placements=empty,
         nodes=specs,
-        usage=none,
+        usage=empty,
         declared=export.collect_table("declared"),
         workflows=export.collect_table("workflows"),
         since=since,
         until=until,
-        settled=_complete_until(asked, (low, until, ended), count - composites),
+        settled=_complete_until(spec, (low, until, export_end), count - composites),
     )
-    return given, inputs, activations, (count, composites)
+    return context, data, activations, (count, composites)
 
 
-def _complete_until(asked: ExportWindow, times: tuple[int, int, int], count: int) -> int:
-    """Return up to when days are folded for good: none that the store has more of, or nobody would learn that.
+def _complete_until(spec: ExportWindow, times: tuple[int, int, int], count: int) -> int:
+    """Return the time up to which partitions can be committed.
 
-    *times*: from when and until when so many activations were read, and where the export ends. Raises `BadInput`
-    where it lacks what the store has of before that.
+    A period for which the store has newer data than the export stays open, so that the next increment picks it up.
+    `times` holds the start and end of the loaded activations and the end of the export.
     """
-    low, until, ended = times
-    settled = (ended if asked.count_stored(ended, until) else until) - asked.lag
-    if (lacking := asked.count_stored(low, settled) - count) > _MAX_MISSING_SHARE * count:
+    low, until, export_end = times
+    complete_until = (export_end if spec.count_stored(export_end, until) else until) - spec.lag
+    if (n_missing := spec.count_stored(low, complete_until) - count) > _MAX_MISSING_SHARE * count:
         raise BadInput(
-            f"{asked.location}: lacks at least {lacking:,} of the activations that the store has of the window;"
+            f"{spec.location}: at least {n_missing:,} of the window's stored activations are missing;"
             " export again (colocate export parquet)"
         )
-    return settled
+    return complete_until
 
 
-def _window_bounds(export: ExportReader, asked: ExportWindow) -> tuple[int, int, int]:
-    """Return where the window begins and ends (as `store.windows.window`): it ends as *asked*, or after the newest
-    activation where that is older than the window. And where the export ends.
+def _window_bounds(export: ExportReader, spec: ExportWindow) -> tuple[int, int, int]:
+    """Return the start and end of the window, chosen like `choose_window`, and the end of the export.
 
-    Newest is sought among the last days first, which is a part of the export. What started later than asked is of a
-    clock that is ahead, and must not hide a history that ended long ago.
+    The last day is searched first to avoid a full scan. Activations that start in the future come from a wrong clock
+    and are ignored.
     """
-    told = f"start >= timestamp_micros({asked.min_start})"
-    told += "" if asked.until is None else f" AND start <= timestamp_micros({asked.until})"
-    for days in [None] if asked.until is None else [_format_day(asked.until - DAY), None]:
-        [newest] = export.read_table("activations", days).filter(told).selectExpr("unix_micros(max(start))").first()
+    condition = f"start >= timestamp_micros({spec.min_start})"
+    condition += "" if spec.until is None else f" AND start <= timestamp_micros({spec.until})"
+    for days in [None] if spec.until is None else [_format_day(spec.until - DAY), None]:
+        [newest] = (
+            export.read_table("activations", days).filter(condition).selectExpr("unix_micros(max(start))").first()
+        )
         if newest is not None:
             break
     if newest is None:
-        raise BadInput(f"{asked.location}: no activations of cluster {asked.cluster!r} (colocate export parquet)")
-    ended = int(newest) + 1_000_000
-    until = ended if asked.until is None or newest < asked.until - asked.window else asked.until
-    return (until if asked.collected else min(ended, until)) - asked.window, until, ended
+        raise BadInput(f"{spec.location}: no activations of cluster {spec.cluster!r}; run colocate export parquet")
+    export_end = int(newest) + 1_000_000
+    until = export_end if spec.until is None or newest < spec.until - spec.window else spec.until
+    return (until if spec.collected else min(export_end, until)) - spec.window, until, export_end
 
 
 def group_by_function(
-    export: ExportReader, activations: Any, given: worker.TaskContext, number: int, cores: int
+    export: ExportReader, activations: Any, context: worker.TaskContext, n_groups: int, cores: int
 ) -> Any:
-    """Return parcels of the *activations*, pods and samples of the functions, put into so many groups."""
-    lives = export.read_table("placements").filter(
-        f"started < timestamp_micros({given.until}) AND"
-        f" coalesce(ended, timestamp_micros({given.until})) > timestamp_micros({given.since - 2 * DAY})"
+    """Return batches of activations, placements and usage samples, keyed by function group."""
+    function_pods = export.read_table("placements").filter(
+        f"started < timestamp_micros({context.until}) AND"
+        f" coalesce(ended, timestamp_micros({context.until})) > timestamp_micros({context.since - 2 * DAY})"
         " AND function IS NOT NULL"
     )
-    key = f"{reader.function_group_sql('function', _KEYS_PER_CORE * cores)} % {number}"
-    lives = lives.selectExpr(f"{key} AS key", "*")
-    named = (
-        export.read_table("activations", _format_day(given.since - DAY))
-        .filter(f"NOT composite AND pod IS NOT NULL AND node IS NULL AND start < timestamp_micros({given.until})")
+    key = f"{reader.function_group_sql('function', _KEYS_PER_CORE * cores)} % {n_groups}"
+    function_pods = function_pods.selectExpr(f"{key} AS key", "*")
+    referenced_pods = (
+        export.read_table("activations", _format_day(context.since - DAY))
+        .filter(f"NOT composite AND pod IS NOT NULL AND node IS NULL AND start < timestamp_micros({context.until})")
         .selectExpr(f"{key} AS of", "pod")
         .distinct()
-        .join(lives, "pod")
+        .join(function_pods, "pod")
         .filter("key <> of")
         .drop("key")
         .withColumnRenamed("of", "key")
     )
-    pods = lives.unionByName(named)
+    pods = function_pods.unionByName(referenced_pods)
     metrics = ", ".join(f"'{name}'" for name in sorted(_usage_metrics()))
     samples = (
-        export.read_table("usage", _format_day(given.since - 2 * DAY))
-        .filter(f"metric IN ({metrics}) AND at < timestamp_micros({given.until})")
+        export.read_table("usage", _format_day(context.since - 2 * DAY))
+        .filter(f"metric IN ({metrics}) AND at < timestamp_micros({context.until})")
         .join(pods.selectExpr("key", "namespace", "pod AS name").distinct(), ["namespace", "name"])
     )
     packed = activations.filter(f"part <> '{worker.SUMMARY_PART}'").selectExpr(
-        f"key % {number} AS key", "part", "body"
+        f"key % {n_groups} AS key", "part", "body"
     )
     for part, rows in (("placements", pods), ("usage", samples)):
         packed = packed.unionByName(rows.mapInArrow(bind_task(worker.pack_table, part=part), DDL))
@@ -198,7 +206,7 @@ def group_by_function(
 
 
 def _usage_metrics() -> set[str]:
-    return {metric for own in profiles.AMOUNT_METRICS.values() for metric in own} | {
+    return {metric for resource_metrics in profiles.AMOUNT_METRICS.values() for metric in resource_metrics} | {
         "cpu_throttled",
         "memory_pressure",
     }

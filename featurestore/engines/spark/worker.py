@@ -1,9 +1,6 @@
-"""What runs in the workers: some functions, nodes or victims, or a block of days at a time, as parcels of bytes.
+"""The functions that Spark workers run on a group of functions, nodes or victims, or on one partition.
 
-It knows the kernels and nothing of Spark. What is not rows goes to the driver pickled, as Spark itself
-sends what it runs.
-
-A step as Spark calls it in a worker's process, which is spared what Spark would do there around each task.
+They take and return packed batches and do not import pyspark. Results for the driver are pickled.
 """
 
 import gc
@@ -53,20 +50,19 @@ from featurestore.model.types import SparseFit
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.schemas import EXPORT_TABLES
 
-#: Records that are packed together, and victims whose blocks are.
+#: Table records per packed batch, and victims per shard of statistics.
 _RECORDS_PER_BATCH, _VICTIMS_PER_SHARD = 300_000, 40
 
-#: The columns of activations whose values have codes.
+#: Activation columns that are dictionary-encoded with cluster-wide codes.
 CODED_COLUMNS = ("function", "node", "node_type")
 
-#: Parcels of runs, of what a step says to the driver, and of the blocks of victims.
+#: Kinds of batch: activations, a task's summary for the driver, and victims' statistics.
 ACTIVATIONS_PART, SUMMARY_PART, STATS_PART = "runs", "told", "blocks"
 
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
-    """What every step is given: the cluster's names, the nodes' specifications, the window, the options, and into
-    how many groups nodes are put (*swept*)."""
+    """The inputs that all tasks share: the cluster's names and node specifications, the window and options."""
 
     functions: pa.Array
     nodes: pa.Array
@@ -80,11 +76,28 @@ class TaskContext:
 
 @dataclass(frozen=True, slots=True)
 class AttributionSummary:
-    """What attribution and the series of the pods of some functions [k] say beside their runs.
+    """What an attribution task reports about its group of functions. Times are epoch microseconds.
 
-    *functions* [k] are their codes, *runs* [k] how many each has, *start* and *end* (microseconds) those of all
-    runs, function by function in order; *hours* [h] those in which runs that are fitted ended, *ended* [h] how many,
-    *begun* [h] when the first of them started. *first*, *last*: the span of what is fitted, None where nothing is.
+    Attributes:
+        task_info: The task's `describe_task` record.
+        functions: Function codes, shape (k,).
+        row_counts: Number of activations per function, shape (k,).
+        start: Start times of all activations, ordered by function.
+        end: End times, in the same order.
+        hours: Epoch hours in which training rows ended, shape (h,).
+        hourly_counts: Number of training rows per hour, shape (h,).
+        hourly_first_start: Earliest start of each hour's training rows, shape (h,).
+        first_start: Start of the first training row, or None without training rows.
+        last_end: End of the last training row, likewise.
+        multi_version: Functions that ran in several versions.
+        methods: Number of activations by attribution method.
+        skew: The nonzero clock differences that attribution had to tolerate.
+        class_features: Classifier features, one row per function.
+        function_stats: Activation counts and latency quantiles.
+        latencies: Rows of the latency table.
+        concurrency: Rows of the concurrency table.
+        measured: Measured resource profiles.
+        peak_usage: Highest observed usage of each resource.
     """
 
     task_info: Mapping[str, Any]
@@ -109,32 +122,32 @@ class AttributionSummary:
 
 
 def describe_task(step: str, parts: int = 1) -> dict[str, Any]:
-    """Return who runs *step*, and how many parts of it: the host, the process, and its peak of memory so far."""
+    """Return the host, process and peak memory of the running task, for the model's metrics."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
     return {"step": step, "parts": parts, "host": socket.gethostname(), "pid": os.getpid(), "peak_mb": round(peak, 1)}
 
 
 def pack_table(batches: Iterator[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
-    """Yield the records of one of `exported.TABLES` as parcels by their *key*, a column beside its own.
+    """Pack the records of an exported table into batches, grouped by their "key" column.
 
-    Activations of composites are left out; how many there are of both, and whom the others name, is told as well.
+    For activations, composites are dropped, and a summary reports the counts and the distinct names.
     """
-    waiting, count = list[pa.RecordBatch](), 0
+    pending, count = list[pa.RecordBatch](), 0
     for batch in batches:
-        waiting.append(batch)
+        pending.append(batch)
         count += batch.num_rows
         if count >= _RECORDS_PER_BATCH:
-            yield from _pack_batches(waiting, part)
-            waiting, count = [], 0
+            yield from _pack_batches(pending, part)
+            pending, count = [], 0
     if count:
-        yield from _pack_batches(waiting, part)
+        yield from _pack_batches(pending, part)
 
 
-def attribute_group(table_: pa.Table, context: TaskContext) -> pa.Table:
-    """Attribute the runs of some functions, and measure what their pods used: the runs by node, and a `Placed`."""
+def attribute_group(batches: pa.Table, context: TaskContext) -> pa.Table:
+    """Attribute and profile a group of functions. Return a summary, and the activations keyed by node."""
     options = context.options
     parts = {
-        part: unpack_records(iter_payloads(table_, part), EXPORT_TABLES[part])
+        part: unpack_records(iter_payloads(batches, part), EXPORT_TABLES[part])
         for part in ("activations", "placements", "usage")
     }
     activations = sort_by_start(encode_strings(parts.pop("activations")))
@@ -144,143 +157,157 @@ def attribute_group(table_: pa.Table, context: TaskContext) -> pa.Table:
     usage = parts["usage"].filter(pc.is_finite(parts["usage"]["value"]))
     cpu = usage.filter(pc.equal(usage["metric"], "cpu_cores"))
     attributed = attribute_activations(activations, placements, cpu, skew_us=options.skew_us, step_us=options.step_us)
-    kinds, nodes = context.node_types.to_pylist(), context.nodes.to_pylist()
-    runs = build_activations(activations, attributed, context.specs, placements, context.until, (), kinds, nodes)
+    type_names, nodes = context.node_types.to_pylist(), context.nodes.to_pylist()
+    runs = build_activations(activations, attributed, context.specs, placements, context.until, (), type_names, nodes)
     runs = add_pressure_covariates(runs, usage, options.step_us)
     runs = replace(runs, evidence=runs.evidence & (runs.end >= context.since))
     fitted = runs.evidence & ~holdout_mask(runs) if options.holdout else runs.evidence
-    measured, most = profiles.measure_amounts(runs, placements, usage, options.step_us)
+    measured, peak_usage = profiles.measure_amounts(runs, placements, usage, options.step_us)
     skew = to_floats(attributed["skew_us"])
-    own = to_codes(pa.chunked_array([runs.functions]), context.functions).astype(np.int64)
+    function_codes = to_codes(pa.chunked_array([runs.functions]), context.functions).astype(np.int64)
     rows, offsets = group_by_code(runs.function)
     row = np.empty(len(runs), np.int32)
     row[rows] = np.arange(len(runs)) - np.repeat(offsets[:-1], np.diff(offsets))
-    seen = replace(runs, evidence=fitted)
+    training = replace(runs, evidence=fitted)
     hours, hour = factorize(runs.end[fitted] // HOUR)
-    begun = np.full(len(hours), OPEN_END)
-    np.minimum.at(begun, hour, runs.start[fitted])
-    found = AttributionSummary(
-        task_info=describe_task("attribution", len(own)),
-        functions=own,
+    hourly_first_start = np.full(len(hours), OPEN_END)
+    np.minimum.at(hourly_first_start, hour, runs.start[fitted])
+    summary = AttributionSummary(
+        task_info=describe_task("attribution", len(function_codes)),
+        functions=function_codes,
         row_counts=np.diff(offsets),
         start=runs.start[rows],
         end=runs.end[rows],
         hours=hours,
         hourly_counts=np.bincount(hour, minlength=len(hours)),
-        hourly_first_start=begun,
+        hourly_first_start=hourly_first_start,
         first_start=int(runs.start[fitted].min()) if fitted.any() else None,
         last_end=int(runs.end[fitted].max()) if fitted.any() else None,
-        multi_version={int(own[code]) for code in find_multi_version_functions(seen)},
+        multi_version={int(function_codes[code]) for code in find_multi_version_functions(training)},
         methods=_count_methods(attributed["method"]),
         skew=skew[skew > 0],
         class_features=classifier.build_function_features(runs, activations),
         function_stats=output_tables.compute_function_stats(runs),
         latencies=output_tables.build_latency_table(runs),
         concurrency=output_tables.build_concurrency_table(runs, context.until, placements),
-        measured=replace(measured, function=own[measured.function]),
-        peak_usage=most,
+        measured=replace(measured, function=function_codes[measured.function]),
+        peak_usage=peak_usage,
     )
-    runs = replace(runs, function=own[runs.function].astype(np.int32), functions=context.functions)
-    # Runs on no known node meet nobody; they are kept apart, for the blocks of days count them as they are.
-    to = np.where(runs.node >= 0, runs.node % context.n_node_groups, context.n_node_groups).astype(np.int64)
+    runs = replace(runs, function=function_codes[runs.function].astype(np.int32), functions=context.functions)
+    # Activations without a node have no co-runners. They get their own key, because only the separate partitions need
+    # them.
+    node_group = np.where(runs.node >= 0, runs.node % context.n_node_groups, context.n_node_groups).astype(np.int64)
     return to_batch_table(
         [
-            (0, SUMMARY_PART, pickle.dumps(found)),
-            *((key, ACTIVATIONS_PART, body) for key, body in pack_activations(to, runs, row, fitted)),
+            (0, SUMMARY_PART, pickle.dumps(summary)),
+            *((key, ACTIVATIONS_PART, body) for key, body in pack_activations(node_group, runs, row, fitted)),
         ]
     )
 
 
-def compute_group_exposure(table_: pa.Table, context: TaskContext, victim_groups: Ints) -> pa.Table:
-    """Sweep some nodes: their runs with their exposures, by the *chunks* [F] that victims are put into."""
+def compute_group_exposure(batches: pa.Table, context: TaskContext, victim_groups: Ints) -> pa.Table:
+    """Compute exposure on a group of nodes. Return the activations keyed by victim group."""
     runs, row, fitted, _ = unpack_activations(
-        iter_payloads(table_, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
+        iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
     )
-    found = pack_activations(
+    packed = pack_activations(
         np.where(runs.node >= 0, victim_groups[runs.function], -1), runs, row, fitted, compute_exposure(runs)
     )
-    return to_batch_table((key, ACTIVATIONS_PART, body) for key, body in found)
+    return to_batch_table((key, ACTIVATIONS_PART, body) for key, body in packed)
 
 
 def fit_group(
-    table_: pa.Table,
+    batches: pa.Table,
     context: TaskContext,
     events: Callable[[], tuple[ClusterEvents, Ints]],
     edges: Ints,
     separate: Ints,
 ) -> pa.Table:
-    """Fit some victims, reduce their blocks between *edges* but those that are *left*, and compare their runs.
+    """Fit a group of victims and summarize their partitions.
 
-    The fits, tables and counts, and the blocks of some victims at a time: their key is the first one's code times the
-    number of blocks, plus the block's. *events* gives those of the whole cluster, function by function, and where
-    each function's begin.
+    Args:
+        batches: The victims' activations with their exposure.
+        context: Inputs shared by all tasks.
+        events: Returns the events of the whole cluster and the offset of each function in them.
+        edges: Partition boundaries.
+        separate: Indices of partitions to skip.
+
+    Returns:
+        A summary batch, and batches of statistics with the key ``first_victim * n_partitions + partition``.
     """
-    [key] = set(table_["key"].to_pylist())
-    runs, row, seen, exposure = unpack_activations(
-        iter_payloads(table_, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
+    [key] = set(batches["key"].to_pylist())
+    runs, row, training_mask, exposure = unpack_activations(
+        iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
     )
     assert exposure is not None
-    fitted = replace(runs, evidence=seen, os_kernels=activations.build_os_kernels(context.specs, context.nodes))
-    every, offsets = events()
-    among, options = (every, offsets[runs.function] + row), replace(context.options, threads=1)
-    fits, compared, blocks = list[SparseFit](), list[NaiveComparison](), list[tuple[int, str, Blob]]()
+    fitted = replace(
+        runs, evidence=training_mask, os_kernels=activations.build_os_kernels(context.specs, context.nodes)
+    )
+    all_events, offsets = events()
+    cluster_events, options = (all_events, offsets[runs.function] + row), replace(context.options, threads=1)
+    fits, all_comparisons, stats_batches = list[SparseFit](), list[NaiveComparison](), list[tuple[int, str, Blob]]()
     with single_threaded_blas():
-        victims = fit_victims(fitted, exposure, edges, separate, {}, options, False, among)
-        for own, comparisons, share in group_into_shards(victims, _VICTIMS_PER_SHARD):
-            first = own[0].victim * (len(edges) - 1)
-            blocks += [(first + day, STATS_PART, part) for day, parts in share.items() for part in parts]
-            fits += own
-            compared += comparisons
-        company = output_tables.build_co_runner_table(runs, exposure)
-    tables = diagnostics.build_comparison_tables(context.functions, fits, compared)
-    told = (fits, company, tables, len(exposure.values), describe_task("fit", len(fits)))
-    return to_batch_table([(key, SUMMARY_PART, pickle.dumps(told)), *blocks])
+        victim_results = fit_victims(fitted, exposure, edges, separate, {}, options, False, cluster_events)
+        for shard_fits, comparisons, shard in group_into_shards(victim_results, _VICTIMS_PER_SHARD):
+            first = shard_fits[0].victim * (len(edges) - 1)
+            stats_batches += [(first + index, STATS_PART, part) for index, parts in shard.items() for part in parts]
+            fits += shard_fits
+            all_comparisons += comparisons
+        co_runner_table = output_tables.build_co_runner_table(runs, exposure)
+    tables = diagnostics.build_comparison_tables(context.functions, fits, all_comparisons)
+    summary = (fits, co_runner_table, tables, len(exposure.values), describe_task("fit", len(fits)))
+    return to_batch_table([(key, SUMMARY_PART, pickle.dumps(summary)), *stats_batches])
 
 
 def summarize_group(
-    table_: pa.Table,
+    batches: pa.Table,
     context: TaskContext,
     edges: Ints,
     points: Mapping[int, LinearizationPoint],
 ) -> pa.Table:
-    """Reduce one block of days of all victims by itself: the step, and the blocks of some victims at a time."""
-    [key] = set(table_["key"].to_pylist())
+    """Summarize one separate partition. Return its bounds as a summary, and batches of statistics."""
+    [key] = set(batches["key"].to_pylist())
     runs, _, fitted, _ = unpack_activations(
-        iter_payloads(table_, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
+        iter_payloads(batches, ACTIVATIONS_PART), context.functions, context.nodes, context.node_types
     )
     runs = replace(runs, evidence=fitted, os_kernels=activations.build_os_kernels(context.specs, context.nodes))
     with single_threaded_blas():
-        step = summarize_partition(
+        partition = summarize_partition(
             runs, int(edges[key]), int(edges[key + 1]), points, replace(context.options, threads=1)
         ).stats
-    rows = sorted(step.stats.items())
-    parts = [pack_stats(dict(rows[at : at + _VICTIMS_PER_SHARD])) for at in range(0, len(rows), _VICTIMS_PER_SHARD)]
-    head = (key, SUMMARY_PART, pickle.dumps((replace(step, stats={}), describe_task("fold"))))
-    return to_batch_table([head, *((key, STATS_PART, body) for part in parts for body in part)])
+    rows = sorted(partition.stats.items())
+    parts = [
+        pack_stats(dict(rows[offset : offset + _VICTIMS_PER_SHARD]))
+        for offset in range(0, len(rows), _VICTIMS_PER_SHARD)
+    ]
+    summary = (key, SUMMARY_PART, pickle.dumps((replace(partition, stats={}), describe_task("fold"))))
+    return to_batch_table([summary, *((key, STATS_PART, body) for part in parts for body in part)])
 
 
 def route_to_partitions(
     batches: Iterator[pa.RecordBatch], context: TaskContext, edges: Ints, firsts: Ints
 ) -> Iterator[pa.RecordBatch]:
-    """Yield each run once for every block that `folding.block` would look at it for; *firsts* [blocks] are the starts
-    of the blocks' first runs that are fitted, `OPEN_END` where a block has none."""
+    """Send each activation to every partition that needs it as a training row or a co-runner.
+
+    `firsts` holds the earliest start of each partition's training rows, or `OPEN_END` for a partition to skip.
+    """
     for batch in batches:
         for body in iter_payloads(batch, ACTIVATIONS_PART):
             runs, row, fitted, _ = unpack_activations([body], context.functions, context.nodes, context.node_types)
-            which, to = match_partitions(runs.start, runs.end, edges, firsts)
-            found = pack_activations(to, runs.take(which), row[which], fitted[which])
-            yield from to_batch_table((key, ACTIVATIONS_PART, sent) for key, sent in found).to_batches()
+            selected, destination = match_partitions(runs.start, runs.end, edges, firsts)
+            packed = pack_activations(destination, runs.take(selected), row[selected], fitted[selected])
+            yield from to_batch_table((key, ACTIVATIONS_PART, payload) for key, payload in packed).to_batches()
 
 
 def match_partitions(start: Ints, end: Ints, edges: Ints, firsts: Ints) -> tuple[Ints, Ints]:
-    """Return which of the runs from *start* to *end* [n] go to which block, see `near`."""
-    before = np.minimum.accumulate(firsts[::-1])[::-1]
+    """Return the (activation index, partition index) pairs for `route_to_partitions`."""
+    earliest = np.minimum.accumulate(firsts[::-1])[::-1]
     low = np.searchsorted(edges[1:], start - MIN_DURATION_US, side="right")
-    width = np.maximum(0, np.searchsorted(before, end, side="right") - low)
+    width = np.maximum(0, np.searchsorted(earliest, end, side="right") - low)
     row = np.repeat(np.arange(len(start)), width)
-    block = np.arange(len(row)) - np.repeat(np.cumsum(width) - width, width) + low[row]
-    kept = (end[row] >= firsts[block]) & (start[row] >= edges[block] - DAY)
-    return row[kept], block[kept]
+    partition = np.arange(len(row)) - np.repeat(np.cumsum(width) - width, width) + low[row]
+    needed = (end[row] >= firsts[partition]) & (start[row] >= edges[partition] - DAY)
+    return row[needed], partition[needed]
 
 
 def _pack_batches(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
@@ -311,39 +338,38 @@ def _pack_batches(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.Recor
 
 
 def _count_methods(method: pa.ChunkedArray) -> Mapping[str, int]:
-    return {each["values"]: each["counts"] for each in pc.value_counts(method.cast(pa.string())).to_pylist()}
+    return {entry["values"]: entry["counts"] for entry in pc.value_counts(method.cast(pa.string())).to_pylist()}
 
 
 T = TypeVar("T")
 
-#: So many objects that stay are those of libraries and of compiled code; a task leaves few.
+#: More live objects than this means that libraries were just loaded; a task leaves few behind.
 _FREEZE_THRESHOLD = 20_000
 
 
-def bind_task(function: Callable[..., T], **given: object) -> Callable[[Any], T]:
-    """Return *function* of one thing alone, a table or batches, with all else given, as Spark calls it."""
-    work = partial(function, **given)
+def bind_task(function: Callable[..., T], **kwargs: object) -> Callable[[Any], T]:
+    """Bind keyword arguments to a worker function, and reduce Spark's overhead around each call."""
+    bound_function = partial(function, **kwargs)
 
-    def called(alone: Any) -> T:
+    def run_task(data: Any) -> T:
         _drop_zip_importers()
         _freeze_loaded_objects()
-        return work(alone)
+        return bound_function(data)
 
-    return called
+    return run_task
 
 
 def _drop_zip_importers() -> None:
-    """Let the archives that modules come from be known as they are: before each task Spark asks Python to look for
-    new modules, and it reads the directory of an archive anew each time, for longer than many a task takes."""
+    """Remove cached zip importers, because Spark makes each one reread its archive before every task."""
     for path, finder in list(sys.path_importer_cache.items()):
         if isinstance(finder, zipimporter):
-            del sys.path_importer_cache[path]  # found again by what was read of it, when something is imported
+            del sys.path_importer_cache[path]  # recreated cheaply by the next import
 
 
 def _freeze_loaded_objects() -> None:
-    """Keep what was loaded from the search for cycles, which Spark asks for after each task: a tenth of a fit's time.
+    """Exclude loaded libraries from the garbage collection that Spark runs after every task.
 
-    Only after much was loaded, some times in a process's life: a cycle among what is kept would never be freed.
+    Frozen reference cycles are never freed, so this only happens after many objects have been loaded.
     """
     if len(gc.get_objects()) > _FREEZE_THRESHOLD:
         gc.collect()
