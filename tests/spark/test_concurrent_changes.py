@@ -1,4 +1,4 @@
-"""A store goes on while tables lie and Spark fits them; and each group has a task of its own."""
+"""Spark training while the store keeps changing, and the assignment of groups to tasks."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -37,78 +37,78 @@ def now() -> datetime:
     return datetime.now(UTC)
 
 
-def installed(home: Path) -> tuple[Settings, Store]:
+def make_store(home: Path) -> tuple[Settings, Store]:
     return Settings(store=StoreSettings(path=home / "store", snapshot=home / "snapshot")), Store(home / "store")
 
 
-def exported_before(home: Path, first: tuple[int, int], then: tuple[int, int]) -> tuple[Settings, Store, int]:
-    """Return a store of two spans of hours, the first of which is exported, and how many activations it has."""
-    (settings, store), given = installed(home), simulate_history(hours=52, an_hour=15)
-    ingest_placements(store, given)
-    ingest_rows(store, "activations", activations_ended_between(given, *first), hour(52))
+def store_with_stale_export(home: Path, first: tuple[int, int], then: tuple[int, int]) -> tuple[Settings, Store, int]:
+    """Ingest two ranges of hours and export after the first. Also return the activation count."""
+    (settings, store), simulated = make_store(home), simulate_history(hours=52, an_hour=15)
+    ingest_placements(store, simulated)
+    ingest_rows(store, "activations", activations_ended_between(simulated, *first), hour(52))
     export_parquet(store, home / "tables")
-    ingest_rows(store, "activations", activations_ended_between(given, *then), hour(52))
-    return settings, store, given.activations.num_rows
+    ingest_rows(store, "activations", activations_ended_between(simulated, *then), hour(52))
+    return settings, store, simulated.activations.num_rows
 
 
 def hour(number: int) -> datetime:
     return BEGIN + timedelta(hours=number)
 
 
-def test_what_came_after_the_export_is_folded_by_the_next_learning(spark: Any, tmp_path: Path) -> None:
-    settings, store, count = exported_before(tmp_path, (0, 44), (44, 52))
+def test_next_increment_picks_up_data_newer_than_the_export(spark: Any, tmp_path: Path) -> None:
+    settings, store, count = store_with_stale_export(tmp_path, (0, 44), (44, 52))
     learn.train_in_session(spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(53), store=store)
     assert store.read(lambda con: checkpoints.read_header(con, "c1")).closed == hour(24).timestamp() * 1e6
     assert trainer.run_training(settings, "c1", now=lambda: hour(54)).evidence == count
 
 
-def test_an_export_that_lacks_earlier_days_is_refused(spark: Any, tmp_path: Path) -> None:
-    settings, store, _ = exported_before(tmp_path, (30, 52), (0, 30))
-    with pytest.raises(BadInput, match=r"tables: lacks at least 3,600 of .* export again"):  # 30 hours of 8 x 15
+def test_rejects_an_export_that_lacks_earlier_days(spark: Any, tmp_path: Path) -> None:
+    settings, store, _ = store_with_stale_export(tmp_path, (30, 52), (0, 30))
+    with pytest.raises(BadInput, match=r"tables: at least 3,600 of .* export again"):  # 30 hours of 8 x 15
         learn.train_in_session(
             spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(60), store=store
         )
     assert store.read(lambda con: models.list_models(con, "c1")) == []
 
 
-def test_a_history_without_nodes_is_told_so(spark: Any, tmp_path: Path) -> None:
-    settings, store = installed(tmp_path)
+def test_reports_a_history_without_nodes(spark: Any, tmp_path: Path) -> None:
+    settings, store = make_store(tmp_path)
     ingest_rows(store, "activations", simulate_history(hours=1, an_hour=15).activations, hour(1))
     export_parquet(store, tmp_path / "tables")
-    found = learn.train_in_session(spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store)
-    assert "120 of 120 activations have no certain node" in found.message
+    result = learn.train_in_session(spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store)
+    assert "120 of 120 activations have no certain node" in result.message
 
 
-def test_a_fit_is_saved_though_another_learned_meanwhile(
+def test_fit_is_saved_even_if_another_run_saved_first(
     spark: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(beside, "BYTES_AT_ONCE", -1)  # as of a large state, which is begun to be written early
-    settings, store = installed(tmp_path)
+    settings, store = make_store(tmp_path)
     ingest_history(store, simulate_history(slowdown=0.6, hours=12, an_hour=40))
     export_parquet(store, tmp_path / "tables")
     others = []
 
-    def meanwhile(done: int, of: int) -> None:
+    def train_locally(done: int, of: int) -> None:
         if done == 1:
             others.append(trainer.run_training(settings, "c1", now=now).model)
 
-    found = learn.train_in_session(
-        spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store, progress=meanwhile
+    result = learn.train_in_session(
+        spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store, progress=train_locally
     )
     saved = store.read(lambda con: models.list_models(con, "c1"))
-    assert [(each.model, each.promoted) for each in saved] == [(found.model, True), (others[0], False)]
-    state = store.read(lambda con: checkpoints.load_checkpoint(con, "c1"))
-    assert (state.header.model, state.header.serial) == (found.model, 2)
+    assert [(item.model, item.promoted) for item in saved] == [(result.model, True), (others[0], False)]
+    stored = store.read(lambda con: checkpoints.load_checkpoint(con, "c1"))
+    assert (stored.header.model, stored.header.serial) == (result.model, 2)
 
 
-def test_each_group_has_a_task_of_its_own(spark: Any) -> None:
-    def told(group: pa.Table) -> pa.Table:
+def test_each_group_gets_its_own_task(spark: Any) -> None:
+    def report_task(group: pa.Table) -> pa.Table:
         from pyspark import TaskContext
 
         return shuffle.to_batch_table(
             (key, str(TaskContext.get().partitionId()), b"") for key in group["key"].to_pylist()
         )
 
-    parcels = spark.createDataFrame(shuffle.to_batch_table((key % 7, "", b"") for key in range(14)))
-    found = tasks.apply_per_group(parcels, 7, told).collect()
-    assert sorted((each.key, int(each.part)) for each in found) == sorted([(key, key) for key in range(7)] * 2)
+    batches = spark.createDataFrame(shuffle.to_batch_table((key % 7, "", b"") for key in range(14)))
+    result = tasks.apply_per_group(batches, 7, report_task).collect()
+    assert sorted((item.key, int(item.part)) for item in result) == sorted([(key, key) for key in range(7)] * 2)

@@ -1,4 +1,4 @@
-"""What Spark cannot do is one line that names the culprit, not a page of two languages' traces."""
+"""Spark failures are reported in one line that names the cause, without stack traces."""
 
 import socket
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from tests.support.history import ingest_history, simulate_history
 
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
-    """A place with an hour of history of cluster c1, and its tables."""
+    """A directory with a store and an export of one hour of cluster c1."""
     (tmp_path / "colocate.toml").write_text(
         f'[store]\npath = "{tmp_path}/history.duckdb"\nsnapshot = "{tmp_path}/snapshot"\n', encoding="utf-8"
     )
@@ -29,81 +29,83 @@ def home(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def learned(home: Path, master: str, tables: object) -> int:
+def learn_on_spark(home: Path, master: str, tables: object) -> int:
     command = ["learn", "--engine", "spark", "--master", master, "--from", str(tables)]
     return main(["--config", str(home / "colocate.toml"), *command])
 
 
-def test_a_master_that_is_not_there(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_master(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with socket.socket() as bound:  # a port that nobody listens on
         bound.bind(("127.0.0.1", 0))
         url = f"spark://127.0.0.1:{bound.getsockname()[1]}"
-        assert learned(home, url, home / "tables") == BAD
-    assert capsys.readouterr().err.splitlines()[-1].endswith(f"--master {url}: no master answers: Connection refused")
+        assert learn_on_spark(home, url, home / "tables") == BAD
+    assert (
+        capsys.readouterr()
+        .err.splitlines()[-1]
+        .endswith(f"--master {url}: cannot connect to the Spark master: Connection refused")
+    )
     assert not (home / "snapshot").exists()
 
 
-def test_a_machine_without_java(
-    home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_java(home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(home))
     monkeypatch.delenv("JAVA_HOME", raising=False)
-    assert learned(home, "local[1]", home / "tables") == BAD
-    assert "--engine spark: there is no Java in PATH" in capsys.readouterr().err.splitlines()[-1]
+    assert learn_on_spark(home, "local[1]", home / "tables") == BAD
+    assert "--engine spark: Java was not found in PATH" in capsys.readouterr().err.splitlines()[-1]
 
 
-def test_a_home_without_java_counts_though_the_path_has_one(
+def test_java_home_takes_precedence_over_path(
     home: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("JAVA_HOME", str(home))
-    assert learned(home, "local[1]", home / "tables") == BAD
+    assert learn_on_spark(home, "local[1]", home / "tables") == BAD
     [line] = capfd.readouterr().err.splitlines()
-    assert f"there is no Java in JAVA_HOME ({home})" in line
+    assert f"Java was not found in JAVA_HOME ({home})" in line
 
 
-def test_more_activations_than_the_driver_can_number(
+def test_too_many_activations(
     home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(window, "MAX_ACTIVATIONS", 3)
-    assert learned(home, "local[1]", home / "tables") == BAD
-    assert capsys.readouterr().err.splitlines()[-1].endswith("of 3 that one fit takes; shorten learn.window")
+    assert learn_on_spark(home, "local[1]", home / "tables") == BAD
+    assert capsys.readouterr().err.splitlines()[-1].endswith("exceed the limit of 3 per fit; shorten learn.window")
     assert not (home / "snapshot").exists()
 
 
-def test_a_master_of_no_known_kind(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert learned(home, "sparkk://x", home / "tables") == BAD
-    assert "--master sparkk://x: " in (said := capsys.readouterr().err.splitlines()[-1])
-    assert "Could not parse Master URL" in said
+def test_invalid_master_url(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert learn_on_spark(home, "sparkk://x", home / "tables") == BAD
+    assert "--master sparkk://x: " in (message := capsys.readouterr().err.splitlines()[-1])
+    assert "Could not parse Master URL" in message
 
 
-def test_tables_that_are_not_there(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert learned(home, "local[1]", home / "elsewhere") == BAD
+def test_missing_export(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert learn_on_spark(home, "local[1]", home / "elsewhere") == BAD
     assert f"{home}/elsewhere: no activations of cluster 'c1'" in capsys.readouterr().err.splitlines()[-1]
     assert not (home / "snapshot").exists()
 
 
-def test_a_clock_that_is_ahead_hides_no_history(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_future_activation_does_not_hide_the_history(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (home / "ahead.csv").write_text("activation_id,function,start,end\nz,f,4070908800000,4070908801000\n")
-    told = ["import", "activations", str(home / "ahead.csv"), "--cluster", "c1"]
-    assert main(["--config", str(home / "colocate.toml"), *told]) == DONE
+    command = ["import", "activations", str(home / "ahead.csv"), "--cluster", "c1"]
+    assert main(["--config", str(home / "colocate.toml"), *command]) == DONE
     export_parquet(Store(home / "history.duckdb"), home / "tables")
-    assert learned(home, "local[1]", home / "tables") == DONE
+    assert learn_on_spark(home, "local[1]", home / "tables") == DONE
     assert (home / "snapshot").exists()
 
 
-def test_an_object_store_that_spark_has_no_connector_for(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert learned(home, "local[1]", "s3a://history/tables") == BAD
+def test_missing_object_store_connector(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert learn_on_spark(home, "local[1]", "s3a://history/tables") == BAD
     assert "S3AFileSystem not found" in capsys.readouterr().err.splitlines()[-1]
 
 
-def test_a_file_that_is_no_parquet(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_parquet_file(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = sorted((home / "tables" / "activations").rglob("*.parquet"))[0]
     path.write_bytes(b"no table at all")
-    assert learned(home, "local[1]", home / "tables") == BAD
+    assert learn_on_spark(home, "local[1]", home / "tables") == BAD
     assert path.name in capsys.readouterr().err.splitlines()[-1]
 
 
-def test_what_breaks_in_a_worker() -> None:
+def test_exception_in_a_worker() -> None:
     def broken(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         yield from batches
         raise ValueError("the step broke")

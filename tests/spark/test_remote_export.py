@@ -1,4 +1,4 @@
-"""Tables that no machine has as files: Spark reads them over the network, from where a URL says."""
+"""Spark reads an export from a URL."""
 
 from pathlib import Path
 
@@ -14,32 +14,32 @@ from tests.spark.webhdfs import serve_directory
 from tests.support.history import ingest_history, simulate_history
 
 
-def learned(home: Path, name: str, tables: str) -> int:
-    """Learn on Spark, into a store and a snapshot of that *name*."""
+def learn_on_spark(home: Path, name: str, tables: str) -> int:
+    """Run `colocate learn` on Spark with a store and a snapshot of the given name."""
     config = home / f"{name}.toml"
     config.write_text(f'[store]\npath = "{home}/{name}.duckdb"\nsnapshot = "{home}/{name}.snapshot"\n', "utf-8")
     command = ["learn", "--engine", "spark", "--master", "local[2]", "--from", tables]
     return main(["--config", str(config), *command])
 
 
-def test_tables_of_a_url_say_what_those_of_a_path_say(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_url_and_path_give_the_same_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("path", "url"):
         ingest_history(Store(tmp_path / f"{name}.duckdb"), simulate_history(slowdown=0.6, hours=12, an_hour=40))
-    shelf = tmp_path / "bucket"
-    export_parquet(Store(tmp_path / "path.duckdb"), shelf / "tables")
-    assert learned(tmp_path, "path", str(shelf / "tables")) == DONE
-    with serve_directory(shelf) as there:
-        assert learned(tmp_path, "url", f"{there.address}/tables/") == DONE
-        files = {str(path.relative_to(shelf)) for path in shelf.rglob("*.parquet")}
-        assert there.read <= files
-        of_runs = {path for path in files if path.startswith("tables/activations/")}
-        assert of_runs
-        assert of_runs <= there.read
+    bucket = tmp_path / "bucket"
+    export_parquet(Store(tmp_path / "path.duckdb"), bucket / "tables")
+    assert learn_on_spark(tmp_path, "path", str(bucket / "tables")) == DONE
+    with serve_directory(bucket) as server:
+        assert learn_on_spark(tmp_path, "url", f"{server.address}/tables/") == DONE
+        files = {str(path.relative_to(bucket)) for path in bucket.rglob("*.parquet")}
+        assert server.read <= files
+        activation_files = {path for path in files if path.startswith("tables/activations/")}
+        assert activation_files
+        assert activation_files <= server.read
 
         capsys.readouterr()
-        assert learned(tmp_path, "url", f"{there.address}/elsewhere") == BAD
-        said = capsys.readouterr().err.splitlines()[-1]
-        assert f"{there.address}/elsewhere: no activations of cluster 'c1'" in said
+        assert learn_on_spark(tmp_path, "url", f"{server.address}/elsewhere") == BAD
+        message = capsys.readouterr().err.splitlines()[-1]
+        assert f"{server.address}/elsewhere: no activations of cluster 'c1'" in message
     by_path, by_url = (snapshot_file.load_snapshot(tmp_path / f"{name}.snapshot") for name in ("path", "url"))
     for table in ("pairs", "functions", "latencies"):
         assert_same(by_url[table], by_path[table])

@@ -1,4 +1,4 @@
-"""Takes a worker's power while it is at a task, and knows which tasks that cost."""
+"""Kill a Spark worker while it runs a task, and track which tasks were interrupted."""
 
 import os
 import signal
@@ -11,13 +11,13 @@ from typing import Any
 
 from tests.spark.conftest import TIMEOUT_S, Cluster, kill_tree, list_descendants
 
-#: One partition of one stage.
+#: A stage ID and a partition ID.
 Part = tuple[int, int]
 
 
 @dataclass(frozen=True)
 class TaskAttempt:
-    """One try at a part, as the driver's status store has it."""
+    """One attempt at a task, as recorded in the driver's status store."""
 
     part: Part
     executor: str
@@ -25,12 +25,14 @@ class TaskAttempt:
 
 
 class WorkerKiller(threading.Thread):
-    """Watches a run, and cuts one worker off in the middle of it.
+    """Kills one worker in the middle of a task.
 
-    The worker's Python processes are stopped between two steps: what they are handed next they leave unread in
-    their sockets. As soon as something lies there, and the driver knows a task of theirs as running, the worker is
-    killed with all below it. *struck* are the parts that it was at then, *seen* all processes that were ever below a
-    worker.
+    `arm` suspends the worker's Python processes between two steps, so their next input stays unread in their sockets.
+    Once such input is waiting and the driver lists the task as running, the worker and its descendants are killed.
+
+    Attributes:
+        interrupted: The tasks that the worker was running when it was killed.
+        worker_pids: All descendants of any worker that were seen.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -44,13 +46,13 @@ class WorkerKiller(threading.Thread):
         self.worker_pids: set[int] = set()
 
     def arm(self, spark: Any) -> None:
-        """Let the worker stand still, and kill it as soon as it is at a task."""
+        """Suspend the worker, so that it is killed as soon as it receives a task."""
         self._status = StatusStore(spark)
         programs = {pid: _command_line(pid) for pid in list_descendants(self._target.pid)}
         [self.executor] = {
-            words[words.index("--executor-id") + 1] for words in programs.values() if _EXECUTOR_CLASS in words
+            argv[argv.index("--executor-id") + 1] for argv in programs.values() if _EXECUTOR_CLASS in argv
         }
-        pythons = [pid for pid, words in programs.items() if "python" in words[0]]
+        pythons = [pid for pid, argv in programs.items() if "python" in argv[0]]
         for pid in pythons:
             os.kill(pid, signal.SIGSTOP)
         assert pythons
@@ -68,39 +70,49 @@ class WorkerKiller(threading.Thread):
                 if self._status and _has_unread_data(self._stopped):
                     running = self._status.list_attempts(self._status.active_stages())
                     self.interrupted = {
-                        each.part for each in running if self._ran_on_target(each) and each.status == "RUNNING"
+                        attempt.part
+                        for attempt in running
+                        if self._ran_on_target(attempt) and attempt.status == "RUNNING"
                     }
                 if self.interrupted or time.monotonic() > until:
                     kill_tree(self._target)
-        finally:  # whatever went wrong here, the run must not wait for what stands still
+        finally:  # never leave a suspended worker behind, or the fit would hang
             if self._target.poll() is None:
                 kill_tree(self._target)
 
     def stop(self) -> None:
-        """Watch no longer."""
+        """Stop watching."""
         self._stop_requested.set()
         self.join()
 
     def outcomes(self) -> tuple[set[Part], set[Part]]:
-        """Return which parts failed on the lost worker, and which of those were done elsewhere; waits until the
-        driver has recorded it of all that were struck."""
+        """Return the tasks that failed on the killed worker, and those of them that succeeded elsewhere.
+
+        Waits until the driver has recorded both for all interrupted tasks.
+        """
         assert self._status
         until = time.monotonic() + TIMEOUT_S
         while True:
-            tries = list(self._status.list_attempts({stage for stage, _ in self.interrupted}))
-            failed = {each.part for each in tries if self._ran_on_target(each) and each.status == "FAILED"}
-            again = {each.part for each in tries if not self._ran_on_target(each) and each.status == "SUCCESS"}
-            if self.interrupted <= failed & again or time.monotonic() > until:
-                return failed, failed & again
+            attempts = list(self._status.list_attempts({stage for stage, _ in self.interrupted}))
+            failed = {
+                attempt.part for attempt in attempts if self._ran_on_target(attempt) and attempt.status == "FAILED"
+            }
+            succeeded = {
+                attempt.part
+                for attempt in attempts
+                if not self._ran_on_target(attempt) and attempt.status == "SUCCESS"
+            }
+            if self.interrupted <= failed & succeeded or time.monotonic() > until:
+                return failed, failed & succeeded
             time.sleep(0.1)
 
-    def _ran_on_target(self, tried: TaskAttempt) -> bool:
-        return tried.executor == self.executor
+    def _ran_on_target(self, attempt: TaskAttempt) -> bool:
+        return attempt.executor == self.executor
 
 
 @dataclass
 class StatusStore:
-    """The driver's status store, which its pages and its REST interface read from."""
+    """The driver's status store, which backs the Spark UI and REST API."""
 
     spark: Any
     store: Any = field(init=False)
@@ -109,12 +121,12 @@ class StatusStore:
         self.store = self.spark.sparkContext._jsc.sc().statusStore()
 
     def active_stages(self) -> Iterable[int]:
-        """Return the stages that are being worked on."""
-        found: list[int] = self.spark.sparkContext.statusTracker().getActiveStageIds()
-        return found
+        """Return the IDs of the running stages."""
+        stage_ids: list[int] = self.spark.sparkContext.statusTracker().getActiveStageIds()
+        return stage_ids
 
     def list_attempts(self, stages: Iterable[int]) -> Iterator[TaskAttempt]:
-        """Yield all tries at the parts of *stages*, those of stages that were begun anew included."""
+        """Yield all task attempts of the given stages, including those of resubmitted stages."""
         for stage in stages:
             for attempt in range(self.store.lastStageAttempt(stage).attemptId() + 1):
                 tasks = self.store.taskList(stage, attempt, 1000)
@@ -128,19 +140,19 @@ _EXECUTOR_CLASS = "org.apache.spark.executor.CoarseGrainedExecutorBackend"
 def _command_line(pid: int) -> list[str]:
     try:
         return Path(f"/proc/{pid}/cmdline").read_text().split("\0")
-    except OSError:  # gone
+    except OSError:  # the process has exited
         return [""]
 
 
 def _has_unread_data(pids: Iterable[int]) -> bool:
-    """Whether bytes, or connections, lie unread in a socket of one of the processes."""
-    held = set()
+    """Return whether any of the processes has a socket with unread data or a pending connection."""
+    open_files = set()
     for pid in pids:
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-            held.add(str(descriptor.readlink()))
+            open_files.add(str(descriptor.readlink()))
     for table in ("tcp", "tcp6"):
         for line in Path(f"/proc/net/{table}").read_text().splitlines()[1:]:
             fields = line.split()
-            if f"socket:[{fields[9]}]" in held and int(fields[4].partition(":")[2], 16) > 0:
+            if f"socket:[{fields[9]}]" in open_files and int(fields[4].partition(":")[2], 16) > 0:
                 return True
     return False

@@ -1,15 +1,15 @@
-"""Runs as learning reads them, made by hand."""
+"""Build `Activations` arrays by hand."""
 
 import numpy as np
 import pyarrow as pa
 
 from featurestore.features.activations import Activations
 
-NAMES, NODES, TYPES = (pa.array([f"{each}{number}" for number in range(10)]) for each in "fnt")
+NAMES, NODES, TYPES = (pa.array([f"{prefix}{number}" for number in range(10)]) for prefix in "fnt")
 
 
 def make_activations(start, end, function, node, version=("v",), evidence=True):
-    """Runs in order of start."""
+    """Build activations from columns that are ordered by start."""
     n = len(start)
     return Activations(
         functions=NAMES,

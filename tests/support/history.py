@@ -1,4 +1,4 @@
-"""A small simulated history whose slowdowns are known: pods that move between nodes, runs that slow each other."""
+"""A small simulated history with known slowdowns, and helpers that ingest it."""
 
 import datetime as dt
 from dataclasses import dataclass
@@ -34,9 +34,10 @@ def to_timestamps(seconds):
 
 
 def simulate_history(*, slowdown=0.6, functions=5, nodes=3, hours=36, an_hour=90, seed=1):
-    """Simulate: f0 takes ``1 + slowdown * n`` times as long beside n runs of f1; nothing else interferes.
+    """Simulate a history in which f0 takes ``1 + slowdown * n`` times as long next to n activations of f1.
 
-    Every hour each function's only pod is on another random node. f1 runs 4 s, the others 1 s alone, lognormal.
+    No other pair interferes. Every hour, each function's only pod moves to a random node. Durations are lognormal,
+    with a median of 4 s for f1 and 1 s for the others.
     """
     rng = np.random.default_rng(seed)
     where = rng.integers(0, nodes, (hours, functions))
@@ -80,17 +81,17 @@ def empty_amounts():
 
 
 def finish_time(start, work, busy, slowdown):
-    """Return when *work* is done that advances at 1 / (1 + slowdown * runs of the aggressor at that moment)."""
+    """Return when the work finishes if it advances at the rate 1 / (1 + slowdown * running aggressors)."""
     near = busy[(busy[:, 1] > start) & (busy[:, 0] < start + 20 * work)]
     points = np.unique(near[near > start])
     now, left = start, work
     for point in [*points, np.inf]:
-        pace = 1 / (1 + slowdown * np.sum((near[:, 0] <= now) & (near[:, 1] > now)))
-        if left <= (point - now) * pace:
-            return now + left / pace
-        left -= (point - now) * pace
+        rate = 1 / (1 + slowdown * np.sum((near[:, 0] <= now) & (near[:, 1] > now)))
+        if left <= (point - now) * rate:
+            return now + left / rate
+        left -= (point - now) * rate
         now = point
-    raise AssertionError("the last stretch has no end")
+    raise AssertionError("unreachable: the last interval is unbounded")
 
 
 def build_activations(function, start, end, names, init_ms):
@@ -121,7 +122,7 @@ def build_activations(function, start, end, names, init_ms):
 
 def build_placements(where, names):
     hours, functions = where.shape
-    hour, f = (each.ravel() for each in np.meshgrid(np.arange(hours), np.arange(functions), indexing="ij"))
+    hour, f = (grid.ravel() for grid in np.meshgrid(np.arange(hours), np.arange(functions), indexing="ij"))
     n = len(hour)
     started, ended = to_timestamps(hour * HOUR), to_timestamps((hour + 1) * HOUR)
     return pa.table(
@@ -172,13 +173,13 @@ def build_node_specs(nodes):
 
 
 def build_usage(function, node, start, end, where, hours, step=300):
-    """A pod uses 0.8 cores while f0 or f1 runs in it, 0.1 for others; 100 MB at all times; f2 sends 50 MB/s."""
+    """Pods use 100 MB, and 0.8 cores (f0, f1) or 0.1 cores (others) while busy. f2 sends 50 MB/s while busy."""
     rows = []
     for hour in range(hours):
         for f in range(where.shape[1]):
-            mine = function == f
+            selected = function == f
             for at in hour * HOUR + np.arange(step, HOUR + 1, step):
-                busy = np.clip(np.minimum(end[mine], at) - np.maximum(start[mine], at - step), 0, None).sum()
+                busy = np.clip(np.minimum(end[selected], at) - np.maximum(start[selected], at - step), 0, None).sum()
                 pod = f"pod-{hour}-{f}"
                 rows.append((pod, "cpu_cores", at, (0.8 if f < 2 else 0.1) * busy / step))
                 rows.append((pod, "memory_bytes", at, 1e8))
@@ -195,44 +196,44 @@ def build_usage(function, node, start, end, where, hours, step=300):
     )
 
 
-def ingest_history(store, given, cluster="c1"):
-    """Put a simulated history into the store through the door that collections use."""
-    n = given.placements.num_rows
+def ingest_history(store, simulated, cluster="c1"):
+    """Ingest a whole simulated history, as a collector would."""
+    n = simulated.placements.num_rows
     placements = (
-        given.placements.drop_columns(["last_seen"])
-        .append_column("at", given.placements["ended"])
+        simulated.placements.drop_columns(["last_seen"])
+        .append_column("at", simulated.placements["ended"])
         .append_column("named", pa.array([True] * n))
     )
-    nodes = given.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"})
-    usage = given.usage.append_column("scope", pa.array(["pod"] * given.usage.num_rows))
-    known = BEGIN + dt.timedelta(hours=36)
+    nodes = simulated.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"})
+    usage = simulated.usage.append_column("scope", pa.array(["pod"] * simulated.usage.num_rows))
+    collected = BEGIN + dt.timedelta(hours=36)
     for name, rows in (
         ("nodes", nodes),
         ("placements", placements),
         ("usage", usage),
-        ("activations", given.activations),
+        ("activations", simulated.activations),
     ):
         schema = TABLES[name]
         batch = Batch(name, rows=rows.select(schema.names).cast(schema), complete=False)
-        ingest(store, cluster, batch, collected=known, overlap=dt.timedelta(minutes=10))
+        ingest(store, cluster, batch, collected=collected, overlap=dt.timedelta(minutes=10))
 
 
 def ingest_rows(store, name, rows, at):
-    """Put rows of one kind into the store as a collection at a time does."""
+    """Ingest rows of one table into cluster c1, as collected at the given time."""
     schema = TABLES[name]
     batch = Batch(name, rows=rows.select(schema.names).cast(schema), complete=False)
     ingest(store, "c1", batch, collected=at, overlap=dt.timedelta(minutes=10))
 
 
-def ingest_placements(store, given, at=BEGIN):
-    """Put in where the pods of a history run."""
-    placements = given.placements.drop_columns(["last_seen"]).append_column("at", given.placements["ended"])
-    ingest_rows(store, "nodes", given.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"}), at)
+def ingest_placements(store, simulated, at=BEGIN):
+    """Ingest the nodes and placements of a history."""
+    placements = simulated.placements.drop_columns(["last_seen"]).append_column("at", simulated.placements["ended"])
+    ingest_rows(store, "nodes", simulated.nodes.drop_columns(["valid_to"]).rename_columns({"valid_from": "at"}), at)
     ingest_rows(store, "placements", placements.append_column("named", pa.array([True] * placements.num_rows)), at)
 
 
-def activations_ended_between(given, since, until):
-    """The activations of a history that ended in a span of hours, as a collection at its end brings them."""
+def activations_ended_between(simulated, since, until):
+    """Return the activations that ended between two hours of the history."""
     low, high = (pa.scalar(BEGIN + hours * dt.timedelta(hours=1), TIME) for hours in (since, until))
-    end = given.activations["end"]
-    return given.activations.filter(pc.and_(pc.greater_equal(end, low), pc.less(end, high)))
+    end = simulated.activations["end"]
+    return simulated.activations.filter(pc.and_(pc.greater_equal(end, low), pc.less(end, high)))

@@ -1,4 +1,4 @@
-"""What a full fit takes over from the state before."""
+"""Which statistics a full fit carries over from the previous checkpoint."""
 
 import numpy as np
 import pyarrow as pa
@@ -14,15 +14,14 @@ NO_CODES = np.zeros(0, np.int64)
 
 
 @pytest.fixture
-def nobody():
-    """Not a single run."""
-    texts, codes = pa.array([], pa.string()), np.zeros(0, np.int32)
-    given = (texts, texts, texts, texts, (), codes, codes, codes, codes, NO_CODES, NO_CODES, NONE)
-    return Activations(*given, np.zeros(0, bool), NO_CODES, np.zeros(0, bool))
+def no_activations():
+    names, codes = pa.array([], pa.string()), np.zeros(0, np.int32)
+    arrays = (names, names, names, names, (), codes, codes, codes, codes, NO_CODES, NO_CODES, NONE)
+    return Activations(*arrays, np.zeros(0, bool), NO_CODES, np.zeros(0, bool))
 
 
-def state(block):
-    """A state of two functions whose only step is *block*, a correction."""
+def checkpoint_with(stats):
+    """A checkpoint of two functions whose only partition is a correction with the given statistics."""
     head = CheckpointHeader(
         model="m",
         made=9,
@@ -46,21 +45,21 @@ def state(block):
         se_factors=NONE,
         noise=0.1,
     )
-    return Checkpoint(head, {0: point}, {0: block}, partitions=[PartitionStats(5, 5, 0.0, {0: block})])
+    return Checkpoint(head, {0: point}, {0: stats}, partitions=[PartitionStats(5, 5, 0.0, {0: stats})])
 
 
-def test_a_correction_without_a_day_is_not_taken_over(nobody):
-    """As states held it that were stored before: a pull of its own, which would say anything at all."""
-    alone = SufficientStats(
+def test_correction_without_data_is_dropped(no_activations):
+    """Older checkpoints can hold a score without information, which would imply arbitrary slowdowns."""
+    correction = SufficientStats(
         types=np.array([0]), columns=np.array([1]), gram=np.zeros((3, 3)), rhs=np.array([9.0, 3.0, 0.0])
     )
-    past, _ = carry_over_prior(state(alone), nobody, 7, 1e9)
-    assert (past.stats, past.points) == ({}, {})
+    prior, _ = carry_over_prior(checkpoint_with(correction), no_activations, 7, 1e9)
+    assert (prior.stats, prior.points) == ({}, {})
 
 
-def test_what_days_have_evidence_of_is_taken_over(nobody):
-    days = SufficientStats(
+def test_statistics_with_data_are_carried_over(no_activations):
+    observed = SufficientStats(
         types=np.array([0]), columns=np.array([1]), gram=np.eye(3), rhs=np.array([9.0, 3.0, 0.0]), rows=4.0
     )
-    past, _ = carry_over_prior(state(days), nobody, 7, 1e9)
-    assert list(past.stats) == [0]
+    prior, _ = carry_over_prior(checkpoint_with(observed), no_activations, 7, 1e9)
+    assert list(prior.stats) == [0]

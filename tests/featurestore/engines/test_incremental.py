@@ -1,4 +1,4 @@
-"""What increments leave out must not be missed."""
+"""Incremental training computes new latency rows from all the activations that belong to them."""
 
 import numpy as np
 import pyarrow as pa
@@ -9,8 +9,8 @@ from featurestore.engines.incremental import select_new_placements
 from featurestore.features.activations import Activations
 
 
-def some_runs(count=600, seed=3):
-    """Runs of five functions on six nodes of three types, a tenth of them without a node or no evidence."""
+def random_activations(count=600, seed=3):
+    """Five functions on six nodes of three types. About a tenth have no node or are not training rows."""
     rng = np.random.default_rng(seed)
     node = rng.integers(0, 6, count).astype(np.int32)
     node[rng.random(count) < 0.1] = -1
@@ -35,12 +35,12 @@ def some_runs(count=600, seed=3):
     )
 
 
-def rows(table):
+def rows_by_key(table):
     return {(row["function"], row["node_type"], row["node"]): row for row in table.to_pylist()}
 
 
 @pytest.mark.parametrize(
-    "told",
+    "select_previous",
     [
         lambda runs: np.zeros(len(runs), bool),
         lambda runs: runs.function < 3,  # two functions are new
@@ -49,16 +49,16 @@ def rows(table):
         lambda runs: np.ones(len(runs), bool),
     ],
 )
-def test_rows_that_are_new_are_made_of_the_same_runs(told):
-    runs = some_runs()
-    known = output_tables.build_latency_table(runs.take(np.flatnonzero(told(runs))))
-    part = select_new_placements(runs, known)
-    whole, own, before = (
-        rows(output_tables.build_latency_table(runs)),
-        rows(output_tables.build_latency_table(part)),
-        rows(known),
+def test_new_latency_rows_equal_those_of_a_full_computation(select_previous):
+    runs = random_activations()
+    previous = output_tables.build_latency_table(runs.take(np.flatnonzero(select_previous(runs))))
+    selected = select_new_placements(runs, previous)
+    complete, partial, before = (
+        rows_by_key(output_tables.build_latency_table(runs)),
+        rows_by_key(output_tables.build_latency_table(selected)),
+        rows_by_key(previous),
     )
-    new = whole.keys() - before.keys()
-    assert new <= own.keys()
-    assert all(own[key] == whole[key] for key in new)
-    assert len(part) < len(runs) or not before
+    new = complete.keys() - before.keys()
+    assert new <= partial.keys()
+    assert all(partial[key] == complete[key] for key in new)
+    assert len(selected) < len(runs) or not before

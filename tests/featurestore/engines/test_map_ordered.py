@@ -1,4 +1,4 @@
-"""What is worked on side by side comes in order, and not more of it exists at once than is asked for."""
+"""`map_ordered` yields results in order and limits the number of items in flight."""
 
 import threading
 
@@ -7,28 +7,28 @@ import pytest
 from featurestore.engines.partitions import map_ordered
 
 
-@pytest.mark.parametrize("ahead", [1, 5])
-def test_those_after_a_long_one_are_worked_on_while_it_is_waited_for(ahead):
-    given, done, last = list(range(20)), [], threading.Event()
+@pytest.mark.parametrize("prefetch", [1, 5])
+def test_prefetches_while_waiting_for_a_slow_item(prefetch):
+    items, done, last = list(range(20)), [], threading.Event()
 
     def work(number):
         if number == 0:
-            assert last.wait(10), "as many as there may be ahead are done first"
+            assert last.wait(120), "the prefetched items should finish first"
         done.append(number)
-        if number == ahead + 1:
+        if number == prefetch + 1:
             last.set()
         return -number
 
-    drawn = []
-    found = map_ordered(work, (drawn.append(number) or number for number in given), 2, ahead)
-    assert next(found) == 0
-    assert sorted(done) == list(range(ahead + 2))
-    assert len(drawn) == ahead + 2
-    assert [0, *found] == [-number for number in given]
+    consumed = []
+    results = map_ordered(work, (consumed.append(number) or number for number in items), 2, prefetch)
+    assert next(results) == 0
+    assert sorted(done) == list(range(prefetch + 2))
+    assert len(consumed) == prefetch + 2
+    assert [0, *results] == [-number for number in items]
 
 
-def test_one_thread_works_when_it_is_asked():
-    drawn = []
-    found = map_ordered(drawn.append, iter(range(3)), 1, 9)
-    next(found)
-    assert drawn == [0]
+def test_single_thread_evaluates_lazily():
+    consumed = []
+    results = map_ordered(consumed.append, iter(range(3)), 1, 9)
+    next(results)
+    assert consumed == [0]

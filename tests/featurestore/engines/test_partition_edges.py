@@ -1,4 +1,4 @@
-"""Where a history is cut into blocks, worked by hand: at midnights, and at full hours where a block holds enough."""
+"""Partition boundaries, checked against hand-computed examples."""
 
 import numpy as np
 
@@ -6,7 +6,7 @@ from featurestore.engines.base import TrainingOptions
 from featurestore.engines.partitions import DAY, HOUR, MAX_INCREMENT_ROWS, edges_from_hourly_counts, partition_edges
 
 
-def test_blocks_end_at_midnight_or_when_they_hold_enough():
+def test_partitions_end_at_midnight_or_at_the_row_limit():
     since, until = 10 * HOUR, 2 * DAY + 5 * HOUR
     hours = np.array([10, 11, 12, 26, 49])
     counts = np.array([30, 30, 30, 5, 5])
@@ -14,12 +14,12 @@ def test_blocks_end_at_midnight_or_when_they_hold_enough():
     assert edges_from_hourly_counts(hours, counts, since, until, 1_000) == [since, DAY, 2 * DAY, until]
 
 
-def test_the_edges_of_runs_are_the_cuts_of_their_hours():
+def test_edges_from_end_times_use_hourly_counts():
     end = np.array([HOUR + 5, 3 * HOUR, HOUR + 1, 3 * HOUR + 1, 9 * HOUR])
     assert partition_edges(end, HOUR, 9 * HOUR, 2) == [HOUR, 2 * HOUR, 4 * HOUR, 9 * HOUR]
 
 
-def test_a_history_that_is_learned_at_once_has_fewer_blocks():
+def test_full_fit_uses_larger_partitions():
     hours, counts = np.arange(48), np.full(48, MAX_INCREMENT_ROWS)
     assert len(edges_from_hourly_counts(hours, counts, 0, 2 * DAY)) == 49
     assert edges_from_hourly_counts(hours, counts, 0, 2 * DAY, TrainingOptions().max_partition_rows) == [
@@ -29,4 +29,4 @@ def test_a_history_that_is_learned_at_once_has_fewer_blocks():
     ]  # 1.2 million a day
     assert (
         len(edges_from_hourly_counts(hours, 4 * counts, 0, 2 * DAY, TrainingOptions().max_partition_rows)) == 7
-    )  # 10 hours, 10 and 4 of each day
+    )  # each day splits into 10, 10 and 4 hours

@@ -1,4 +1,4 @@
-"""Blocks of days are the same, bit for bit, side by side or alone, by day or victim, and whatever else was swept."""
+"""Partition statistics are bit-for-bit identical regardless of threading and of how they are computed."""
 
 from dataclasses import fields, replace
 from itertools import pairwise
@@ -23,131 +23,157 @@ HOUR = DAY // 24
 
 
 @pytest.fixture(scope="module")
-def given():
-    made = simulate_history(slowdown=0.6)
-    tables = (made.activations, made.placements, made.nodes, made.usage, made.declared, made.workflows)
-    until = BEGIN_US + made.hours * HOUR
+def fitted_history():
+    simulated = simulate_history(slowdown=0.6)
+    tables = (
+        simulated.activations,
+        simulated.placements,
+        simulated.nodes,
+        simulated.usage,
+        simulated.declared,
+        simulated.workflows,
+    )
+    until = BEGIN_US + simulated.hours * HOUR
     runs = prepare_data(TrainingData(*tables, BEGIN_US, until), TrainingOptions()).without_holdout.runs
-    points = {fit.victim: linearize(fit) for fit in fits_of(runs) if not fit.reason}
+    points = {fit.victim: linearize(fit) for fit in fit_all(runs) if not fit.reason}
     cuts = list(pairwise(partition_edges(runs.end[runs.evidence], BEGIN_US, until, 2_000)))
     assert len(cuts) > 3
     return runs, points, cuts
 
 
-def fits_of(runs):
+def fit_all(runs):
     return [
-        fit_victim(each)
-        for each, _ in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), MIN_PARTITION_OVERLAP)
+        fit_victim(item)
+        for item, _ in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), MIN_PARTITION_OVERLAP)
     ]
 
 
-def same(some, others):
-    some, others = list(some), list(others)
-    assert len(some) == len(others)
-    for one, other in zip(some, others, strict=True):
-        assert (one.unknown_type_rows, one.unfitted_rows) == (other.unknown_type_rows, other.unfitted_rows)
-        assert (one.step.since, one.step.until, one.step.rows) == (
-            other.step.since,
-            other.step.until,
-            other.step.rows,
+def assert_same_summaries(actual, expected):
+    actual, expected = list(actual), list(expected)
+    assert len(actual) == len(expected)
+    for summary, reference in zip(actual, expected, strict=True):
+        assert (summary.unknown_type_rows, summary.unfitted_rows) == (
+            reference.unknown_type_rows,
+            reference.unfitted_rows,
         )
-        assert one.step.blocks.keys() == other.step.blocks.keys()
-        for victim, block in one.step.blocks.items():
-            for each in fields(block):
+        assert (summary.step.since, summary.step.until, summary.step.rows) == (
+            reference.step.since,
+            reference.step.until,
+            reference.step.rows,
+        )
+        assert summary.step.blocks.keys() == reference.step.blocks.keys()
+        for victim, victim_stats in summary.step.blocks.items():
+            for item in fields(victim_stats):
                 np.testing.assert_array_equal(
-                    getattr(block, each.name), getattr(other.step.blocks[victim], each.name)
+                    getattr(victim_stats, item.name), getattr(reference.step.blocks[victim], item.name)
                 )
 
 
 @pytest.mark.parametrize("threads", [2, 3, 64])
-def test_blocks_side_by_side_are_those_one_after_the_other(given, threads):
-    runs, points, cuts = given
-    alone = list(summarize_partitions(runs, cuts, points, TrainingOptions(threads=1)))
-    assert sum(each.stats.rows for each in alone) == runs.evidence.sum()
-    same(alone, summarize_partitions(runs, cuts, points, TrainingOptions(threads=threads)))
+def test_parallel_and_serial_summaries_are_identical(fitted_history, threads):
+    runs, points, cuts = fitted_history
+    serial = list(summarize_partitions(runs, cuts, points, TrainingOptions(threads=1)))
+    assert sum(item.stats.rows for item in serial) == runs.evidence.sum()
+    assert_same_summaries(serial, summarize_partitions(runs, cuts, points, TrainingOptions(threads=threads)))
 
 
-def by_victims(runs, cuts, points, threads=1):
-    """The blocks as each victim's evidence says them, read once, of which those apart are left to others."""
-    at = np.array([*(since for since, _ in cuts), OPEN_END])
+def summarize_by_victim(runs, cuts, points, threads=1):
+    """Summarize victim by victim, as a full fit does. Also return the separate partitions' indices."""
+    boundaries = np.array([*(since for since, _ in cuts), OPEN_END])
     start, end = runs.start[runs.evidence], runs.end[runs.evidence]
-    left = victims.find_separate_partitions(runs.start, runs.end, at, victims.first_starts(start, end, at))
-    counts = np.bincount(victims.assign_partitions(end, at), minlength=len(cuts))
+    separate = victims.find_separate_partitions(
+        runs.start, runs.end, boundaries, victims.first_starts(start, end, boundaries)
+    )
+    counts = np.bincount(victims.assign_partitions(end, boundaries), minlength=len(cuts))
     options = TrainingOptions(threads=threads)
-    given = victims.fit_victims(runs, design_matrix.compute_exposure(runs), at, left, {}, options)
-    shares = [share for *_, share in victims.group_into_shards(given, 3)]
-    days = victims.ShardedPartitions(victims.describe_partitions(counts, at, runs.kernels, shares), shares)
-    others = summarize_partitions(runs, [(int(at[day]), int(at[day + 1])) for day in left], points, options)
-    days = days.with_partitions({day: found.stats for day, found in zip(left.tolist(), others, strict=True)})
-    return left, [days.assemble(day) for day in range(len(cuts))]
+    fitted_history = victims.fit_victims(
+        runs, design_matrix.compute_exposure(runs), boundaries, separate, {}, options
+    )
+    shards = [shard for *_, shard in victims.group_into_shards(fitted_history, 3)]
+    sharded = victims.ShardedPartitions(victims.describe_partitions(counts, boundaries, runs.kernels, shards), shards)
+    others = summarize_partitions(
+        runs, [(int(boundaries[index]), int(boundaries[index + 1])) for index in separate], points, options
+    )
+    sharded = sharded.with_partitions(
+        {index: result.stats for index, result in zip(separate.tolist(), others, strict=True)}
+    )
+    return separate, [sharded.assemble(index) for index in range(len(cuts))]
 
 
-def alike(steps, others):
-    for step, other in zip(steps, others, strict=True):
-        assert (step.since, step.until, step.rows) == (other.step.since, other.step.until, other.step.rows)
-        assert dict(step.blocks).keys() == other.step.blocks.keys()
-        for victim, block in step.blocks.items():
-            for each in fields(block):
+def assert_same_partitions(actual, expected):
+    for partition, reference in zip(actual, expected, strict=True):
+        assert (partition.since, partition.until, partition.rows) == (
+            reference.step.since,
+            reference.step.until,
+            reference.step.rows,
+        )
+        assert dict(partition.blocks).keys() == reference.step.blocks.keys()
+        for victim, victim_stats in partition.blocks.items():
+            for item in fields(victim_stats):
                 np.testing.assert_array_equal(
-                    getattr(block, each.name), getattr(other.step.blocks[victim], each.name)
+                    getattr(victim_stats, item.name), getattr(reference.step.blocks[victim], item.name)
                 )
 
 
 @pytest.mark.parametrize("threads", [1, 2])
-def test_blocks_by_victims_are_those_of_each_day(given, threads):
-    runs, points, cuts = given
+def test_summaries_by_victim_equal_summaries_by_partition(fitted_history, threads):
+    runs, points, cuts = fitted_history
     open_ended = [*cuts[:-1], (cuts[-1][0], OPEN_END)]
-    left, steps = by_victims(runs, cuts, points, threads)
+    left, steps = summarize_by_victim(runs, cuts, points, threads)
     assert len(left) == 0
-    assert len(steps[0].blocks) > 3  # so that they are of more than one share
-    alike(steps, summarize_partitions(runs, open_ended, points, TrainingOptions()))
+    assert len(steps[0].blocks) > 3  # enough victims for several shards
+    assert_same_partitions(steps, summarize_partitions(runs, open_ended, points, TrainingOptions()))
 
 
-def test_what_ran_for_more_than_a_day_counts_for_no_longer_though_all_runs_were_swept(given):
-    runs, points, cuts = given
+def test_co_runner_older_than_a_day_is_ignored_by_both_methods(fitted_history):
+    runs, points, cuts = fitted_history
     open_ended = [*cuts[:-1], (cuts[-1][0], OPEN_END)]
     first = np.flatnonzero(runs.node >= 0)[0]
     end, evidence = runs.end.copy(), runs.evidence.copy()
     end[first], evidence[first] = runs.end.max(), False
     longer = replace(runs, end=end, evidence=evidence)
-    left, steps = by_victims(longer, cuts, points)
+    left, steps = summarize_by_victim(longer, cuts, points)
     late = [day for day, (since, _) in enumerate(cuts) if since - runs.start[first] > DAY]
     assert 0 < len(late) < len(cuts)
     assert left.tolist() == late
-    # As the points are those of these runs here, the days of each are compared at points of their own.
-    own = {fit.victim: linearize(fit) for fit in fits_of(longer) if not fit.reason}
-    _, steps = by_victims(longer, cuts, own)
-    alike(steps, summarize_partitions(longer, open_ended, own, TrainingOptions()))
-    gone = longer.take(np.delete(np.arange(len(runs)), first))  # in late days it is as if it had not run
-    alike(steps[late[0] :], summarize_partitions(gone, open_ended[late[0] :], own, TrainingOptions()))
+    # The long activation changes the fits, so both methods need the new linearization points.
+    selected = {fit.victim: linearize(fit) for fit in fit_all(longer) if not fit.reason}
+    _, steps = summarize_by_victim(longer, cuts, selected)
+    assert_same_partitions(steps, summarize_partitions(longer, open_ended, selected, TrainingOptions()))
+    without_long = longer.take(np.delete(np.arange(len(runs)), first))  # later partitions must ignore it
+    assert_same_partitions(
+        steps[late[0] :], summarize_partitions(without_long, open_ended[late[0] :], selected, TrainingOptions())
+    )
 
 
-def test_a_block_is_apart_where_a_run_of_more_than_a_day_before_was_beside_its_evidence():
-    draw = np.random.default_rng(7)
+def test_finds_partitions_that_overlap_an_activation_older_than_a_day():
+    rng = np.random.default_rng(7)
     for _ in range(30):
-        start = draw.integers(0, 6 * DAY, 40)
-        end = start + (draw.exponential(0.3, 40) * DAY).astype(np.int64)
-        evidence = (end - start <= DAY) & (draw.random(40) < 0.7)
+        start = rng.integers(0, 6 * DAY, 40)
+        end = start + (rng.exponential(0.3, 40) * DAY).astype(np.int64)
+        evidence = (end - start <= DAY) & (rng.random(40) < 0.7)
         at = np.array([0, DAY, DAY + HOUR, 3 * DAY, 4 * DAY, OPEN_END])
-        wanted = []
+        expected = []
         for day in range(len(at) - 1):
-            own = evidence & (end >= at[day]) & (end < at[day + 1])
-            if own.any() and np.any((start < at[day] - DAY) & (end >= start[own].min())):
-                wanted.append(day)
-        found = victims.find_separate_partitions(
+            selected = evidence & (end >= at[day]) & (end < at[day + 1])
+            if selected.any() and np.any((start < at[day] - DAY) & (end >= start[selected].min())):
+                expected.append(day)
+        result = victims.find_separate_partitions(
             start, end, at, victims.first_starts(start[evidence], end[evidence], at)
         )
-        assert found.tolist() == wanted
+        assert result.tolist() == expected
 
 
-def test_few_blocks_are_packed_together_where_victims_have_many(monkeypatch):
+def test_shards_are_smaller_when_victims_have_many_partitions(monkeypatch):
     monkeypatch.setattr(victims, "_MAX_STATS_PER_SHARD", 6)
     fits = [SimpleNamespace(victim=victim) for victim in range(5)]
-    given = [(fit, None, {day: SufficientStats(rows=10.0 * fit.victim + day) for day in range(2)}) for fit in fits]
-    found = list(victims.group_into_shards(iter(given), 4))
-    assert [[fit.victim for fit in own] for own, *_ in found] == [[0, 1, 2], [3, 4]]
+    fitted_history = [
+        (fit, None, {day: SufficientStats(rows=10.0 * fit.victim + day) for day in range(2)}) for fit in fits
+    ]
+    result = list(victims.group_into_shards(iter(fitted_history), 4))
+    assert [[fit.victim for fit in selected] for selected, *_ in result] == [[0, 1, 2], [3, 4]]
     days = victims.ShardedPartitions(
-        [PartitionStats(0, 1, 0.0, {}), PartitionStats(1, 2, 0.0, {})], [share for *_, share in found]
+        [PartitionStats(0, 1, 0.0, {}), PartitionStats(1, 2, 0.0, {})], [share for *_, share in result]
     )
     assert {victim: block.rows for victim, block in days.assemble(1).stats.items()} == {
         0: 1,
@@ -158,15 +184,15 @@ def test_few_blocks_are_packed_together_where_victims_have_many(monkeypatch):
     }
 
 
-def test_days_found_elsewhere_are_put_beside_the_others_of_their_victims():
+def test_separate_partitions_join_the_shard_of_their_victim():
     share = {0: pack_stats({4: SufficientStats(rows=1.0), 2: SufficientStats(rows=2.0)})}
     days = victims.ShardedPartitions([PartitionStats(0, 1, 3.0, {}), PartitionStats(1, 2, 0.0, {})], [share])
-    found = days.with_partitions(
+    result = days.with_partitions(
         {1: PartitionStats(1, 2, 7.0, {2: SufficientStats(rows=5.0), 9: SufficientStats(rows=6.0)}, ("k",))}
     )
-    assert {victim: block.rows for victim, block in found.assemble(0).stats.items()} == {2: 2.0, 4: 1.0}
-    later = found.assemble(1)
+    assert {victim: block.rows for victim, block in result.assemble(0).stats.items()} == {2: 2.0, 4: 1.0}
+    later = result.assemble(1)
     assert {victim: block.rows for victim, block in later.stats.items()} == {2: 5.0, 9: 6.0}
     assert (later.rows, later.running_kernels) == (7.0, ("k",))
-    of = [{victim for parts in each.values() for victim in PackedStats(parts)} for each in found.shards]
+    of = [{victim for parts in item.values() for victim in PackedStats(parts)} for item in result.shards]
     assert of == [{2, 4}, {9}]

@@ -1,4 +1,4 @@
-"""Models are saved whole and promoted; the snapshot is made of them and of what was last seen."""
+"""Saving and promoting models, and building snapshots from the store."""
 
 import os
 import time
@@ -41,19 +41,21 @@ def store(tmp_path: Path) -> Store:
     return Store(tmp_path / "s.duckdb")
 
 
-def learned(name: str, *rows: dict[str, Any]) -> pa.Table:
-    """A learned table as an engine gives it: without the cluster."""
+def model_table(name: str, *rows: dict[str, Any]) -> pa.Table:
+    """Build a model table as an engine returns it, without the cluster column."""
     schema = pa.schema([field for field in TABLES[name] if field.name != "cluster"])
     return pa.Table.from_pylist(list(rows), schema=schema)
 
 
-def save(store: Store, name: str, minute: int, *, slowdown: float = 0.5, **given: Any) -> None:
-    keep = given.pop("keep", 5)
+def save(store: Store, name: str, minute: int, *, slowdown: float = 0.5, **options: Any) -> None:
+    keep = options.pop("keep", 5)
     tables = {
-        "pairs": learned("pairs", PAIR | {"slowdown": slowdown}),
-        "busyness": learned("busyness", {"node": "n1", "function": "a", "running": slowdown, "pods": 2 * slowdown}),
+        "pairs": model_table("pairs", PAIR | {"slowdown": slowdown}),
+        "busyness": model_table(
+            "busyness", {"node": "n1", "function": "a", "running": slowdown, "pods": 2 * slowdown}
+        ),
     }
-    model = Model(name, given.pop("cluster", "east"), NOON + minutes(minute), **given)
+    model = Model(name, options.pop("cluster", "east"), NOON + minutes(minute), **options)
     store.write(lambda con: models.save_model(con, model, tables, keep=keep))
 
 
@@ -61,7 +63,7 @@ def names(store: Store) -> list[tuple[str, bool]]:
     return [(model.model, model.promoted) for model in store.read(lambda con: models.list_models(con, "east"))]
 
 
-def test_a_promoted_model_takes_the_place_of_the_one_before(store: Store) -> None:
+def test_promoted_model_replaces_the_active_one(store: Store) -> None:
     save(store, "m1", 1)
     save(store, "m2", 2)
     save(store, "m3", 3, promoted=False)
@@ -72,7 +74,7 @@ def test_a_promoted_model_takes_the_place_of_the_one_before(store: Store) -> Non
         store.write(lambda con: models.activate_model(con, "east", "m9"))
 
 
-def test_the_last_few_and_the_promoted_one_are_kept_whole(store: Store) -> None:
+def test_keeps_recent_models_and_the_active_one(store: Store) -> None:
     save(store, "m0", 0, keep=3)
     for number in range(1, 6):
         save(store, f"m{number}", number, keep=3, promoted=False)
@@ -82,14 +84,14 @@ def test_the_last_few_and_the_promoted_one_are_kept_whole(store: Store) -> None:
     assert len(select(store, "FROM pairs")) == 3
 
 
-def test_saving_again_replaces_and_other_clusters_are_left_alone(store: Store) -> None:
+def test_saving_the_same_name_replaces_only_that_clusters_model(store: Store) -> None:
     save(store, "m1", 1, cluster="west")
     save(store, "m1", 1)
     save(store, "m1", 1, slowdown=0.75)
     assert sorted(select(store, "SELECT cluster, slowdown FROM pairs")) == [("east", 0.75), ("west", 0.5)]
 
 
-def test_a_model_comes_back_as_it_was_saved(store: Store) -> None:
+def test_model_round_trip(store: Store) -> None:
     metrics = {"attribution": {"exact": 3.0, "ambiguous": 1.0}, "pairs": 1}
     save(store, "m1", 1, window_start=NOON, window_end=NOON + minutes(60), reason="scheduled", metrics=metrics)
     model = store.read(lambda con: models.get_active_model(con, "east"))
@@ -100,13 +102,13 @@ def test_a_model_comes_back_as_it_was_saved(store: Store) -> None:
     assert store.read(lambda con: models.read_table(con, model, "pairs")).to_pylist() == [PAIR]
 
 
-def test_metrics_that_are_no_numbers_are_not_saved(store: Store) -> None:
+def test_rejects_nan_metrics(store: Store) -> None:
     with pytest.raises(ValueError, match="JSON"):
         save(store, "m1", 1, metrics={"error": float("nan")})
     assert names(store) == []
 
 
-def test_an_empty_store_gives_an_empty_snapshot(store: Store, tmp_path: Path) -> None:
+def test_empty_store_gives_an_empty_snapshot(store: Store, tmp_path: Path) -> None:
     snapshot = store.read(lambda con: snapshot_builder.build_snapshot(con, NOON))
     assert snapshot.clusters == ()
     assert {name: table.num_rows for name, table in snapshot.tables.items()} == dict.fromkeys(TABLES, 0)
@@ -114,47 +116,47 @@ def test_an_empty_store_gives_an_empty_snapshot(store: Store, tmp_path: Path) ->
     assert snapshot_file.load_snapshot(tmp_path / "snapshot").version == snapshot.version
 
 
-def test_a_damaged_head_of_a_snapshot_is_refused_and_the_file_named(store: Store, tmp_path: Path) -> None:
+def test_damaged_header_error_names_the_file(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
     snapshot_file.write_snapshot(store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)), file)
     good = file.read_bytes()
     for byte in range(8, 60):
-        file.write_bytes(good[:byte] + b"\xff" + good[byte + 1 :])  # is no part of any UTF-8 text
+        file.write_bytes(good[:byte] + b"\xff" + good[byte + 1 :])  # never valid in UTF-8
         with pytest.raises(BadInput, match=str(file)):
             snapshot_file.load_snapshot(file)
 
 
-def test_damage_within_a_table_of_a_snapshot_is_refused_and_the_file_named(store: Store, tmp_path: Path) -> None:
+def test_damaged_table_error_names_the_file(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
     save(store, "m1", 1)
     snapshot_file.write_snapshot(store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)), file)
     good = file.read_bytes()
-    said, start = read_header(good)
-    at, size = said["tables"]["pairs"]
+    header, start = read_header(good)
+    at, size = header["tables"]["pairs"]
     first = start + at
     whole = pa.py_buffer(good)
     pairs = pa.ipc.open_file(whole.slice(first, size)).read_all()
     victim = pairs["victim"].chunk(0)
     _, starts, texts = victim.dictionary.buffers()
     far = (2**20).to_bytes(4, "little")
-    for buffer, put_there in ((victim.indices.buffers()[1], far), (starts, far), (texts, b"\xff")):
+    for buffer, garbage in ((victim.indices.buffers()[1], far), (starts, far), (texts, b"\xff")):
         byte = buffer.address - whole.address
-        file.write_bytes(with_valid_checksums(good[:byte] + put_there + good[byte + len(put_there) :]))
+        file.write_bytes(with_valid_checksums(good[:byte] + garbage + good[byte + len(garbage) :]))
         with pytest.raises(BadInput, match=f"^{file}: cannot be read as a snapshot: [^\n]+$"):
             snapshot_file.load_snapshot(file)
     for number in (-size * 1000, 2**70):
-        file.write_bytes(with_valid_checksums(good, tables=said["tables"] | {"pairs": [number, size]}))
+        file.write_bytes(with_valid_checksums(good, tables=header["tables"] | {"pairs": [number, size]}))
         with pytest.raises(BadInput, match=f"^{file}: cannot be read as a snapshot: [^\n]+$"):
             snapshot_file.load_snapshot(file)
 
 
-def test_a_pipe_is_no_snapshot_and_nobody_waits_for_it(tmp_path: Path) -> None:
+def test_rejects_a_pipe_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(BadInput, match=f"^{tmp_path}/pipe: is a pipe or a device, not a snapshot$"):
         snapshot_file.load_snapshot(tmp_path / "pipe")
 
 
-def test_publishing_deletes_what_killed_publishers_left_aside(store: Store, tmp_path: Path) -> None:
+def test_publishing_deletes_stale_temporary_files(store: Store, tmp_path: Path) -> None:
     old, fresh, others = ".snapshot.4711", ".snapshot.4712", (".snapshot.turn", ".snapshot.1.fetched", ".other.4711")
     for name in (old, fresh, *others):
         (tmp_path / name).write_bytes(b"half")
@@ -163,11 +165,11 @@ def test_publishing_deletes_what_killed_publishers_left_aside(store: Store, tmp_
     snapshot_file.write_snapshot(
         store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)), tmp_path / "snapshot"
     )
-    left = {each.name for each in tmp_path.iterdir() if each.name.startswith(".")}
+    left = {entry.name for entry in tmp_path.iterdir() if entry.name.startswith(".")}
     assert left == {fresh, *others}
 
 
-def fill(store: Store) -> None:
+def populate(store: Store) -> None:
     node: dict[str, Any] = {
         "uid": "u", "at": NOON, "node_type": "t", "ready": True, "schedulable": True, "cpu_cores": 4.0,
         "gpu_count": 0, "gpu_model": "", "disk_type": "", "labels": "{}", "taints": "[]", "addresses": "{}",
@@ -205,8 +207,8 @@ def fill(store: Store) -> None:
     save(store, "m2", 2, slowdown=0.9, promoted=False)
 
 
-def test_a_snapshot_holds_what_is_now(store: Store) -> None:
-    fill(store)
+def test_snapshot_holds_the_current_state(store: Store) -> None:
+    populate(store)
     snapshot = store.read(lambda con: snapshot_builder.build_snapshot(con, NOON + minutes(30)))
     assert snapshot.clusters == ("east", "west")
     assert snapshot.models == {"east": "m1"}
@@ -226,8 +228,8 @@ def test_a_snapshot_holds_what_is_now(store: Store) -> None:
     assert [(row["cluster"], row["outcome"]) for row in snapshot["health"].to_pylist()] == [("west", "failed")]
 
 
-def test_a_version_names_time_and_content(store: Store) -> None:
-    fill(store)
+def test_version_depends_on_time_and_content(store: Store) -> None:
+    populate(store)
     first, again = (store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)).version for _ in range(2))
     assert first == again
     assert first.startswith("20250601T120000Z-")
@@ -235,9 +237,9 @@ def test_a_version_names_time_and_content(store: Store) -> None:
     assert store.read(lambda con: snapshot_builder.build_snapshot(con, NOON)).version != first
 
 
-def mapped(tmp_path: Path, rows: Sequence[tuple[str, str, str]], *, others: bool = False) -> View:
-    """The view of cluster a from a file of pairs (cluster, victim, aggressor) and one node."""
-    given = snapshot(
+def view_from_file(tmp_path: Path, rows: Sequence[tuple[str, str, str]], *, others: bool = False) -> View:
+    """Publish (cluster, victim, aggressor) pairs and one node, and load the view of cluster a."""
+    options = snapshot(
         NOON,
         {
             "pairs": [
@@ -249,7 +251,7 @@ def mapped(tmp_path: Path, rows: Sequence[tuple[str, str, str]], *, others: bool
         },
         clusters=("a", "b"),
     )
-    snapshot_file.write_snapshot(given, tmp_path / "snapshot")
+    snapshot_file.write_snapshot(options, tmp_path / "snapshot")
     return load_view(snapshot_file.load_snapshot(tmp_path / "snapshot"), "a", NOON)
 
 
@@ -262,15 +264,15 @@ def named_pairs(view: View) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("others", [False, True])
-def test_the_functions_of_pairs_are_read_where_they_lie_in_the_file(tmp_path: Path, others: bool) -> None:
-    view = mapped(tmp_path, PAIRS, others=others)
+def test_pair_columns_are_read_without_copying(tmp_path: Path, others: bool) -> None:
+    view = view_from_file(tmp_path, PAIRS, others=others)
     assert named_pairs(view) == [("b/y", "b/x"), ("b/z", "b/y"), ("b/z", "b/é")]
-    ordered = mapped(tmp_path, sorted(PAIRS), others=others).pairs
+    ordered = view_from_file(tmp_path, sorted(PAIRS), others=others).pairs
     for column in (ordered.victim, ordered.aggressor, ordered.slowdown, ordered.status_of):
         assert not column.flags.owndata
 
 
-def test_beside_another_cluster_the_functions_of_pairs_have_their_own_numbers(tmp_path: Path) -> None:
-    view = mapped(tmp_path, [("b", "b/a", "b/yy"), *PAIRS])
+def test_function_codes_are_per_cluster(tmp_path: Path) -> None:
+    view = view_from_file(tmp_path, [("b", "b/a", "b/yy"), *PAIRS])
     assert tuple(view.functions.names) == ("b/x", "b/y", "b/z", "b/é", "z")
     assert named_pairs(view) == [("b/y", "b/x"), ("b/z", "b/y"), ("b/z", "b/é")]

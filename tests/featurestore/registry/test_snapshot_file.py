@@ -1,4 +1,4 @@
-"""A snapshot that was cut off or changed is refused, and what becomes of its file later changes no answer."""
+"""Damaged snapshot files are rejected, and a loaded snapshot does not depend on its file."""
 
 import os
 import subprocess
@@ -19,15 +19,15 @@ from tests.support.stores import NOON
 NODES = [{"cluster": "a", "node": f"n{number}"} for number in range(2000)]
 
 
-def _written(path: Path, version: str = "v1") -> bytes:
-    made = snapshot(NOON, {"nodes": NODES}, version=version)
-    snapshot_file.write_snapshot(made, path, lambda _: {"a": {"numbers": np.arange(10_000, dtype=np.int32)}})
+def write_example(path: Path, version: str = "v1") -> bytes:
+    example = snapshot(NOON, {"nodes": NODES}, version=version)
+    snapshot_file.write_snapshot(example, path, lambda _: {"a": {"numbers": np.arange(10_000, dtype=np.int32)}})
     return path.read_bytes()
 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    _written(tmp_path / "snapshot")
+    write_example(tmp_path / "snapshot")
     return tmp_path / "snapshot"
 
 
@@ -37,10 +37,10 @@ def shared(tmp_path: Path) -> Path:
     return tmp_path / "shared"
 
 
-def test_one_bit_anywhere_is_noticed(file: Path) -> None:
+def test_detects_a_flipped_bit_anywhere(file: Path) -> None:
     good = file.read_bytes()
     _, start = read_header(good)
-    end = len(good[:start].rstrip(bytes(1)))  # what fills up to where the rest begins nobody reads
+    end = len(good[:start].rstrip(bytes(1)))  # the padding after the header is never read
     for at in (*range(0, end, 7), start, start + 1000, len(good) // 2, len(good) - 40_000, len(good) - 1):
         changed = bytearray(good)
         changed[at] ^= 4
@@ -50,7 +50,7 @@ def test_one_bit_anywhere_is_noticed(file: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 7, 20, 100, 5000, -1])
-def test_a_file_that_was_cut_off_is_refused(file: Path, shared: Path, size: int) -> None:
+def test_rejects_a_truncated_file(file: Path, shared: Path, size: int) -> None:
     content = file.read_bytes()
     file.write_bytes(content[:size])
     for directory in (None, shared):
@@ -59,7 +59,7 @@ def test_a_file_that_was_cut_off_is_refused(file: Path, shared: Path, size: int)
     assert snapshot_file.list_copies(shared) == []
 
 
-def test_a_file_of_a_former_version_is_refused_in_words(file: Path) -> None:
+def test_rejects_an_older_format(file: Path) -> None:
     file.write_bytes(b"COLOSNP1" + file.read_bytes()[8:])
     with pytest.raises(BadInput, match=r"not a snapshot of this version \(colocate learn publishes one\)$"):
         snapshot_file.load_snapshot(file)
@@ -77,24 +77,24 @@ print(known["nodes"]["node"].to_pylist()[-1], known.laid["a"]["numbers"].sum())
 
 
 @pytest.mark.parametrize("shares", [False, True])
-def test_a_file_that_is_cut_off_while_it_is_in_use_ends_nobody(file: Path, shared: Path, shares: bool) -> None:
+def test_truncating_the_file_does_not_crash_a_reader(file: Path, shared: Path, shares: bool) -> None:
     arguments = [str(file), *([str(shared)] if shares else [])]
     done = subprocess.run([sys.executable, "-c", _READ, *arguments], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout.split()) == (0, ["n1999", str(sum(range(10_000)))])
 
 
 @pytest.mark.parametrize("size", [0, 1000])
-def test_a_file_that_is_cut_off_while_it_is_read_is_refused(
+def test_rejects_a_file_truncated_during_the_read(
     file: Path, shared: Path, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = snapshot_file._read_content
 
-    def cut_off(*given: object) -> object:
+    def truncate_then_read(*args: object) -> object:
         os.truncate(file, size)
-        return content(*given)  # type: ignore[arg-type]
+        return content(*args)  # type: ignore[arg-type]
 
     whole = file.read_bytes()
-    monkeypatch.setattr(snapshot_file, "_read_content", cut_off)
+    monkeypatch.setattr(snapshot_file, "_read_content", truncate_then_read)
     for directory in (None, shared):
         file.write_bytes(whole)
         with pytest.raises(BadInput, match=f"^{file}: cannot be read as a snapshot: ends after {size} of"):
@@ -102,54 +102,54 @@ def test_a_file_that_is_cut_off_while_it_is_read_is_refused(
     assert list(shared.iterdir()) == []
 
 
-def test_processes_with_one_directory_share_one_copy_and_the_former_goes(file: Path, shared: Path) -> None:
+def test_processes_share_one_copy_and_delete_the_previous_one(file: Path, shared: Path) -> None:
     def inodes() -> list[int]:
-        return [each.stat().st_ino for each in shared.iterdir()]
+        return [entry.stat().st_ino for entry in shared.iterdir()]
 
     first = snapshot_file.load_snapshot(file, shared)
     [copy] = inodes()
     assert snapshot_file.load_snapshot(file, shared).version == first.version
     assert inodes() == [copy]
-    _written(file, "v2")
+    write_example(file, "v2")
     assert snapshot_file.load_snapshot(file, shared).version == "v2"
     assert len(inodes()) == 1
     assert inodes() != [copy]
     assert first["nodes"]["node"].to_pylist() == [row["node"] for row in NODES]
 
 
-def test_two_that_begin_at_once_share_one_copy(file: Path, shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_loads_share_one_copy(file: Path, shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copied: list[int] = []
     copy = snapshot_file.shutil.copyfileobj
 
-    def meanwhile(*given: object) -> None:
+    def load_during_copy(*args: object) -> None:
         if not copied:
             copied.append(0)
             snapshot_file.load_snapshot(file, shared)
-            copied.append(*(each.stat().st_ino for each in snapshot_file.list_copies(shared)))
-        copy(*given)  # type: ignore[call-overload]
+            copied.append(*(entry.stat().st_ino for entry in snapshot_file.list_copies(shared)))
+        copy(*args)  # type: ignore[call-overload]
 
-    monkeypatch.setattr(snapshot_file.shutil, "copyfileobj", meanwhile)
+    monkeypatch.setattr(snapshot_file.shutil, "copyfileobj", load_during_copy)
     with monkeypatch.context() as patched:
         numbers = iter((1, 2))
         patched.setattr(snapshot_file.os, "getpid", lambda: next(numbers))
         snapshot_file.load_snapshot(file, shared)
-    assert [each.stat().st_ino for each in shared.iterdir()] == copied[1:]
+    assert [entry.stat().st_ino for entry in shared.iterdir()] == copied[1:]
 
 
-@pytest.mark.parametrize("how", ["one bit changed", "cut off in the tables", "cut off in the head", "longer"])
-def test_a_copy_that_was_damaged_is_made_anew(file: Path, shared: Path, how: str) -> None:
+@pytest.mark.parametrize("how", ["one bit changed", "cut off in the tables", "cut off in the header", "longer"])
+def test_damaged_copy_is_recreated(file: Path, shared: Path, how: str) -> None:
     snapshot_file.load_snapshot(file, shared)
     [copy] = snapshot_file.list_copies(shared)
     content = bytearray(copy.read_bytes())
     content[-100] ^= how == "one bit changed"
-    size = {"cut off in the tables": len(content) - 1000, "cut off in the head": 30}.get(how, len(content))
+    size = {"cut off in the tables": len(content) - 1000, "cut off in the header": 30}.get(how, len(content))
     copy.write_bytes(content[:size] + b"more" * (how == "longer"))
     assert snapshot_file.load_snapshot(file, shared)["nodes"]["node"].to_pylist() == [row["node"] for row in NODES]
     [copy] = snapshot_file.list_copies(shared)
     assert copy.read_bytes() == file.read_bytes()
 
 
-def test_of_a_damaged_file_no_copy_stays(file: Path, shared: Path) -> None:
+def test_no_copy_of_a_damaged_file_remains(file: Path, shared: Path) -> None:
     content = bytearray(file.read_bytes())
     content[-100] ^= 1
     file.write_bytes(content)
@@ -158,19 +158,21 @@ def test_of_a_damaged_file_no_copy_stays(file: Path, shared: Path) -> None:
     assert list(shared.iterdir()) == []
 
 
-def test_what_was_left_aside_an_hour_ago_goes_with_the_former_copy(file: Path, shared: Path) -> None:
+def test_loading_deletes_stale_temporary_files(file: Path, shared: Path) -> None:
     now = time.time()
     for name, age in (("1-1.copy.77", 3700.0), ("2-2.copy.78", 60.0), ("supervisor.json", 3700.0)):
         (shared / name).touch()
         os.utime(shared / name, (now - age, now - age))
     snapshot_file.load_snapshot(file, shared)
-    assert {each.name for each in shared.iterdir()} - {each.name for each in snapshot_file.list_copies(shared)} == {
+    assert {entry.name for entry in shared.iterdir()} - {
+        entry.name for entry in snapshot_file.list_copies(shared)
+    } == {
         "2-2.copy.78",
         "supervisor.json",
     }
 
 
-def test_without_room_for_a_copy_each_process_has_its_own(file: Path, tmp_path: Path) -> None:
+def test_falls_back_to_private_memory_if_no_copy_can_be_written(file: Path, tmp_path: Path) -> None:
     with capture_logs() as logs:
         assert snapshot_file.load_snapshot(file, tmp_path / "gone").version == "v1"
     assert [(line["event"], line["log_level"]) for line in logs] == [
@@ -178,13 +180,13 @@ def test_without_room_for_a_copy_each_process_has_its_own(file: Path, tmp_path: 
     ]
 
 
-def test_what_was_read_last_is_known_without_the_file(file: Path, shared: Path) -> None:
+def test_last_copy_can_be_loaded_without_the_file(file: Path, shared: Path) -> None:
     assert snapshot_file.load_last_copy(shared) is None
     snapshot_file.load_snapshot(file, shared)
     file.unlink()
-    known: Snapshot | None = snapshot_file.load_last_copy(shared)
-    assert known is not None
-    assert known.version == "v1"
+    loaded: Snapshot | None = snapshot_file.load_last_copy(shared)
+    assert loaded is not None
+    assert loaded.version == "v1"
     for copy in snapshot_file.list_copies(shared):
         os.truncate(copy, 100)
     assert snapshot_file.load_last_copy(shared) is None

@@ -1,4 +1,4 @@
-"""What asks for a full fit, and what does not."""
+"""Conditions under which an increment falls back to a full fit."""
 
 import datetime as dt
 from unittest.mock import patch
@@ -17,52 +17,66 @@ HOUR = dt.timedelta(hours=1)
 
 
 @pytest.fixture(scope="module")
-def given():
+def simulated():
     return simulate_history(slowdown=0.6, hours=8, an_hour=20)
 
 
-def second_reason(place, given, first, then, hours):
-    """Learn *first* after five hours and *then* after so many *hours*; return why the second model was made."""
-    settings = Settings(store=StoreSettings(path=place / "history.duckdb", snapshot=place / "snapshot"))
+def reason_of_second_model(directory, simulated, first, then, hours):
+    """Train on `first` at hour 5 and on `then` at the given hour. Return the second model's reason."""
+    settings = Settings(store=StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot"))
     store = Store(settings.store.path)
-    ingest_placements(store, given)
+    ingest_placements(store, simulated)
     for rows, at in ((first, BEGIN + 5 * HOUR), (then, BEGIN + hours * HOUR)):
         ingest_rows(store, "activations", rows, at)
         trainer.run_training(settings, "c1", now=lambda at=at: at, store=store)
     return store.read(lambda con: models.list_models(con, "c1"))[0].reason
 
 
-def hermit(given, since, until, every=HOUR / 100):
-    """Runs of a second of a function on a node of its own, and those that are *given* of these hours."""
-    others = activations_ended_between(given, since, until)
-    [like] = others.slice(0, 1).to_pylist()
+def with_isolated_function(simulated, since, until, every=HOUR / 100):
+    """Return the activations of a range of hours, plus those of a function that has a node to itself."""
+    others = activations_ended_between(simulated, since, until)
+    [template] = others.slice(0, 1).to_pylist()
     rows = []
     for number in range(100 * (until - since)):
         start, ms = BEGIN + since * HOUR + number * every, 1_000.0 + number
-        own = {"activation_id": f"h{since}-{number}", "function": "guest/hermit", "node": "far", "pod": None}
-        rows.append({**like, **own, "start": start, "end": start + dt.timedelta(milliseconds=ms), "duration_ms": ms})
+        identity = {"activation_id": f"h{since}-{number}", "function": "guest/hermit", "node": "far", "pod": None}
+        rows.append(
+            {**template, **identity, "start": start, "end": start + dt.timedelta(milliseconds=ms), "duration_ms": ms}
+        )
     return pa.concat_tables([others, pa.Table.from_pylist(rows, others.schema)])
 
 
-def test_a_known_function_that_still_meets_nobody_asks_for_none(tmp_path, given):
-    assert second_reason(tmp_path, given, hermit(given, 0, 5), hermit(given, 5, 6), 6).startswith("newer history")
+def test_known_isolated_function_does_not_trigger(tmp_path, simulated):
+    assert reason_of_second_model(
+        tmp_path, simulated, with_isolated_function(simulated, 0, 5), with_isolated_function(simulated, 5, 6), 6
+    ).startswith("newer history")
 
 
-def test_one_that_meets_somebody_now_does(tmp_path, given):
-    crowded = hermit(given, 5, 6, every=dt.timedelta(seconds=0.5))
-    assert second_reason(tmp_path, given, hermit(given, 0, 5), crowded, 6).endswith("did not know run often")
+def test_known_function_with_first_overlaps_triggers(tmp_path, simulated):
+    crowded = with_isolated_function(simulated, 5, 6, every=dt.timedelta(seconds=0.5))
+    assert reason_of_second_model(
+        tmp_path, simulated, with_isolated_function(simulated, 0, 5), crowded, 6
+    ).startswith("many new activations belong to functions")
 
 
-def test_so_does_a_new_one_which_has_no_profile_yet(tmp_path, given):
-    found = second_reason(tmp_path, given, activations_ended_between(given, 0, 5), hermit(given, 5, 6), 6)
-    assert found.endswith("did not know run often")
+def test_new_function_triggers(tmp_path, simulated):
+    reason = reason_of_second_model(
+        tmp_path, simulated, activations_ended_between(simulated, 0, 5), with_isolated_function(simulated, 5, 6), 6
+    )
+    assert reason.startswith("many new activations belong to functions")
 
 
-@pytest.mark.parametrize(("hours", "reason", "folded"), [(7, "newer history", True), (8, "evidence grew", False)])
-def test_evidence_that_grew_by_half_does_before_anything_is_folded(tmp_path, given, hours, reason, folded):
-    """Each hour has as many runs: 7 / 5 = 1.4 and 8 / 5 = 1.6, on either side of 1.5."""
-    with patch.object(incremental, "blocks", wraps=incremental.blocks) as reduced:
-        assert second_reason(
-            tmp_path, given, activations_ended_between(given, 0, 5), activations_ended_between(given, 5, hours), hours
+@pytest.mark.parametrize(
+    ("hours", "reason", "summarized"), [(7, "newer history", True), (8, "training data grew", False)]
+)
+def test_growth_by_half_triggers_before_any_partition_is_summarized(tmp_path, simulated, hours, reason, summarized):
+    """Every hour has the same number of rows, so the growth is 7 / 5 = 1.4 or 8 / 5 = 1.6."""
+    with patch.object(incremental, "blocks", wraps=incremental.blocks) as summarize:
+        assert reason_of_second_model(
+            tmp_path,
+            simulated,
+            activations_ended_between(simulated, 0, 5),
+            activations_ended_between(simulated, 5, hours),
+            hours,
         ).startswith(reason)
-    assert reduced.called is folded
+    assert summarize.called is summarized

@@ -1,4 +1,4 @@
-"""What files tell anew of what was learned: the next learning knows it, whatever the clock says."""
+"""Imports that change an already trained period are picked up by the next training run."""
 
 import datetime as dt
 import itertools
@@ -24,24 +24,24 @@ MINUTE = dt.timedelta(minutes=1)
 
 
 @pytest.fixture(scope="module")
-def given():
-    """Three days and a quarter whose records name the node: days are closed with the first model."""
-    made = simulate_history(slowdown=0.6, hours=HOURS, an_hour=20)
-    where = dict(zip(made.placements["uid"].to_pylist(), made.placements["node"].to_pylist(), strict=True))
-    hours = [(start - BEGIN) // dt.timedelta(hours=1) for start in made.activations["start"].to_pylist()]
-    functions = [name.removeprefix("guest/f") for name in made.activations["function"].to_pylist()]
+def example():
+    """78 hours of activations that name their node, so the first model commits three days."""
+    simulated = simulate_history(slowdown=0.6, hours=HOURS, an_hour=20)
+    where = dict(zip(simulated.placements["uid"].to_pylist(), simulated.placements["node"].to_pylist(), strict=True))
+    hours = [(start - BEGIN) // dt.timedelta(hours=1) for start in simulated.activations["start"].to_pylist()]
+    functions = [name.removeprefix("guest/f") for name in simulated.activations["function"].to_pylist()]
     nodes = [where[f"uid-{hour}-{f}"] for hour, f in zip(hours, functions, strict=True)]
-    return replaced(made.activations, "node", nodes), made.nodes
+    return with_column(simulated.activations, "node", nodes), simulated.nodes
 
 
-def replaced(rows, name, values):
+def with_column(rows, name, values):
     field = rows.schema.field(name)
     return rows.set_column(rows.schema.get_field_index(name), field, pa.array(values, field.type))
 
 
 @dataclass
 class Offline:
-    """A cluster that is known from files alone; a minute passes with each import."""
+    """A cluster with imported data only. The clock advances by a minute with each operation."""
 
     settings: Settings
     store: Store
@@ -72,20 +72,20 @@ def offline(tmp_path):
     return Offline(Settings(store=place, learn=LearnSettings(min_overlaps=10)), Store(place.path))
 
 
-def without(rows, name, places):
-    """The rows with nothing in a column at some places."""
+def with_nulls(rows, name, places):
+    """Set a column to null at the given row indices."""
     values = rows[name].to_pylist()
-    return replaced(rows, name, [None if place in places else value for place, value in enumerate(values)])
+    return with_column(rows, name, [None if place in places else value for place, value in enumerate(values)])
 
 
-def specs(nodes, at):
+def node_rows(nodes, at):
     named = nodes.drop_columns(["valid_to", "valid_from"])
     return named.append_column("at", pa.array([at] * nodes.num_rows, pa.timestamp("us", "UTC")))
 
 
-def test_nodes_that_come_after_a_history_was_learned_without_are_learned(given, offline):
-    rows, _ = given
-    offline.put(without(rows, "node", range(len(rows))))
+def test_nodes_imported_later_trigger_a_full_fit(example, offline):
+    rows, _ = example
+    offline.put(with_nulls(rows, "node", range(len(rows))))
     assert offline.learn().evidence == 0
     offline.put(rows)
     outcome = offline.learn()
@@ -95,10 +95,10 @@ def test_nodes_that_come_after_a_history_was_learned_without_are_learned(given, 
 
 
 @pytest.mark.parametrize("places", [range(10, 13), range(-13, -10)])
-def test_nodes_of_three_records_are_learned_of_a_closed_day_and_of_one_that_is_not(given, offline, places):
-    rows, _ = given
+def test_a_few_imported_nodes_are_picked_up_in_committed_and_open_days(example, offline, places):
+    rows, _ = example
     some = {place % len(rows) for place in places}
-    offline.put(without(rows, "node", some))
+    offline.put(with_nulls(rows, "node", some))
     assert offline.learn().attribution["given"] == len(rows) - 3
     offline.put(rows)
     assert offline.learn().attribution["given"] == len(rows)
@@ -106,37 +106,37 @@ def test_nodes_of_three_records_are_learned_of_a_closed_day_and_of_one_that_is_n
     assert offline.learn().message.startswith("nothing new since model 2 was learned")
 
 
-def test_records_that_are_imported_for_a_closed_day_are_learned(given, offline):
-    rows, _ = given
+def test_activations_imported_for_a_committed_day_are_picked_up(example, offline):
+    rows, _ = example
     offline.put(rows.slice(3))
     assert offline.learn().attribution["given"] == len(rows) - 3
     offline.put(rows)
     assert offline.learn().attribution["given"] == len(rows)
 
 
-def test_types_that_records_name_later_are_learned(given, offline):
-    rows, _ = given
+def test_node_types_added_to_activations_are_picked_up(example, offline):
+    rows, _ = example
     offline.put(rows)
     offline.learn()
     assert offline.types() == set()
-    offline.put(replaced(rows, "node_type", ["t2"] * len(rows)))
+    offline.put(with_column(rows, "node_type", ["t2"] * len(rows)))
     offline.learn()
     assert offline.types() == {"t2"}
 
 
-def test_types_of_nodes_that_are_imported_later_are_learned(given, offline):
-    rows, nodes = given
+def test_imported_node_types_are_picked_up(example, offline):
+    rows, nodes = example
     offline.put(rows)
     offline.learn()
-    offline.put(specs(nodes, offline.at + MINUTE), "nodes")
+    offline.put(node_rows(nodes, offline.at + MINUTE), "nodes")
     offline.learn()
     assert offline.types() == {"t1"}
     assert offline.reason() == "the type of 3 nodes was imported, on which runs were learned"
     assert offline.learn().message.startswith("nothing new since model 2 was learned")
 
 
-def test_what_only_goes_on_is_folded(given, offline):
-    rows, _ = given
+def test_appended_data_is_trained_incrementally(example, offline):
+    rows, _ = example
     offline.put(rows.slice(0, len(rows) - 200))
     offline.learn()
     offline.put(rows.slice(len(rows) - 200))
@@ -144,8 +144,8 @@ def test_what_only_goes_on_is_folded(given, offline):
     assert offline.reason().startswith("newer history: ")
 
 
-def straddled(rows):
-    """The rows of two files, split where runs begin: one of the second ends before the last one of the first does."""
+def split_with_overlap(rows):
+    """Split rows by start time so that a row of the second file ends before the last row of the first."""
     runs = sorted(zip(rows["start"].to_pylist(), rows["end"].to_pylist(), strict=True), reverse=True)
     earliest = itertools.accumulate((end for _, end in runs), min)
     split = next(
@@ -157,9 +157,9 @@ def straddled(rows):
     return rows.filter(pc.invert(begin)), rows.filter(begin)
 
 
-def test_runs_that_straddle_two_files_are_folded(given, offline, tmp_path):
-    rows, _ = given
-    first, second = straddled(rows)
+def test_overlapping_files_are_trained_incrementally(example, offline, tmp_path):
+    rows, _ = example
+    first, second = split_with_overlap(rows)
     assert pc.min(second["end"]).as_py() < pc.max(first["end"]).as_py()
     offline.put(first)
     offline.learn()
@@ -170,15 +170,17 @@ def test_runs_that_straddle_two_files_are_folded(given, offline, tmp_path):
     whole = Offline(Settings(store=place, learn=offline.settings.learn), Store(place.path))
     whole.put(rows)
     whole.learn()
-    folded, fitted = (snapshot_file.load_snapshot(each.settings.store.snapshot)["pairs"] for each in (offline, whole))
-    assert folded["activations"].to_pylist() == fitted["activations"].to_pylist()
-    assert folded["slowdown"].to_pylist() == pytest.approx(fitted["slowdown"].to_pylist(), abs=0.02, nan_ok=True)
+    incremental, fitted = (
+        snapshot_file.load_snapshot(item.settings.store.snapshot)["pairs"] for item in (offline, whole)
+    )
+    assert incremental["activations"].to_pylist() == fitted["activations"].to_pylist()
+    assert incremental["slowdown"].to_pylist() == pytest.approx(fitted["slowdown"].to_pylist(), abs=0.02, nan_ok=True)
 
 
 @pytest.mark.parametrize("collected", [False, True])
-def test_of_files_the_last_window_that_is_there_is_learned(given, offline, collected):
-    """The window of two days reaches, from a day and a half after the end, over half a day of it, or two."""
-    rows, _ = given
+def test_window_of_imported_data_ends_at_the_last_activation(example, offline, collected):
+    """36 hours after the last activation, a two-day window covers 12 hours of collected data or 48 of imported."""
+    rows, _ = example
     ended = pc.max(rows["start"]).as_py() + dt.timedelta(seconds=1)
     offline.settings = Settings(
         store=offline.settings.store, learn=LearnSettings(min_overlaps=10, window=dt.timedelta(days=2))
@@ -198,51 +200,50 @@ def test_of_files_the_last_window_that_is_there_is_learned(given, offline, colle
 
 
 @pytest.fixture
-def in_parts(offline):
-    """A day and a half are learned together, at most."""
+def chunked(offline):
+    """Limit one fit to a day and a half of activations."""
     learning = LearnSettings(min_overlaps=10, activations=6_000)
     offline.settings = Settings(store=offline.settings.store, learn=learning)
     return offline
 
 
-def folded(offline):
-    """How many activations what is known now was learned from."""
+def rows_in_checkpoint(offline):
+    """Return the number of training rows that the checkpoint summarizes."""
     head = offline.store.read(lambda con: checkpoints.read_header(con, "c1"))
     return head.rows + head.past
 
 
-def test_a_history_in_parts_that_had_no_nodes_is_learned_from_its_begin(given, in_parts):
-    rows, _ = given
-    in_parts.put(without(rows, "node", range(len(rows))))
-    in_parts.learn()
-    assert folded(in_parts) == 0
-    in_parts.put(rows)
-    in_parts.learn()
-    assert folded(in_parts) == days(rows)
+def test_chunked_history_restarts_when_nodes_are_imported(example, chunked):
+    rows, _ = example
+    chunked.put(with_nulls(rows, "node", range(len(rows))))
+    chunked.learn()
+    assert rows_in_checkpoint(chunked) == 0
+    chunked.put(rows)
+    chunked.learn()
+    assert rows_in_checkpoint(chunked) == rows_in_first_three_days(rows)
 
 
-def test_what_parts_knew_of_nodes_without_type_is_taken_up_by_a_full_fit(given, in_parts):
-    rows, _ = given
-    in_parts.put(rows)
-    in_parts.learn()
-    known = snapshot_file.load_snapshot(in_parts.settings.store.snapshot)["pairs"]
-    trainer.run_training(in_parts.settings, "c1", now=lambda: in_parts.at + MINUTE, store=in_parts.store, full=True)
-    assert folded(in_parts) == days(rows)
-    again = snapshot_file.load_snapshot(in_parts.settings.store.snapshot)["pairs"]
-    assert again["slowdown"].to_pylist() == pytest.approx(known["slowdown"].to_pylist(), abs=0.1, nan_ok=True)
+def test_full_fit_keeps_the_chunked_prior_of_untyped_nodes(example, chunked):
+    rows, _ = example
+    chunked.put(rows)
+    chunked.learn()
+    before = snapshot_file.load_snapshot(chunked.settings.store.snapshot)["pairs"]
+    trainer.run_training(chunked.settings, "c1", now=lambda: chunked.at + MINUTE, store=chunked.store, full=True)
+    assert rows_in_checkpoint(chunked) == rows_in_first_three_days(rows)
+    again = snapshot_file.load_snapshot(chunked.settings.store.snapshot)["pairs"]
+    assert again["slowdown"].to_pylist() == pytest.approx(before["slowdown"].to_pylist(), abs=0.1, nan_ok=True)
 
 
-def days(rows):
-    """How many ended on the first three days."""
+def rows_in_first_three_days(rows):
     return sum(end < BEGIN + dt.timedelta(days=3) for end in rows["end"].to_pylist())
 
 
-def test_where_activations_are_collected_the_first_nodes_that_are_imported_are_learned_at_once(given, offline):
-    """No day is closed, and the last full fit, of a history without any node, is minutes old."""
-    rows, _ = given
+def test_first_imported_nodes_trigger_a_full_fit_of_collected_data(example, offline):
+    """No day is committed, and the last full fit, which had no nodes, is only minutes old."""
+    rows, _ = example
     day = rows.filter(pc.less(rows["end"], pa.scalar(BEGIN + dt.timedelta(hours=20), rows.schema.field("end").type)))
     offline.store.write(lambda con: queries.advance_watermark(con, "c1", "activations", "guest", BEGIN))
-    offline.put(without(day, "node", range(len(day))), source="activations")
+    offline.put(with_nulls(day, "node", range(len(day))), source="activations")
     assert offline.learn().evidence == 0
     offline.put(day)
     outcome = offline.learn()
@@ -252,8 +253,8 @@ def test_where_activations_are_collected_the_first_nodes_that_are_imported_are_l
     assert offline.learn().message.startswith("nothing new since model 2 was learned")
 
 
-def test_where_activations_are_collected_few_late_ones_wait_for_the_full_fit_of_the_day(given, offline):
-    rows, _ = given
+def test_a_few_late_collected_activations_wait_for_the_daily_full_fit(example, offline):
+    rows, _ = example
     until = BEGIN + dt.timedelta(hours=HOURS)
     offline.store.write(lambda con: queries.advance_watermark(con, "c1", "activations", "guest", until))
     offline.put(rows.slice(3), source="activations")

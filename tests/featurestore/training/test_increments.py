@@ -1,4 +1,4 @@
-"""Learning step by step, on a real store: increments, the days folded again, what stays known and what gives way."""
+"""Incremental training on a real store: accuracy, verification, and what the checkpoint remembers."""
 
 import csv
 import datetime as dt
@@ -29,20 +29,22 @@ from tests.support.history import (
 HOUR = dt.timedelta(hours=1)
 
 
-def made(tmp_path, **learning):
+def make_store(tmp_path, **learning):
     place = StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot")
     return Settings(store=place, learn=LearnSettings(**learning)), Store(tmp_path / "history.duckdb")
 
 
 @pytest.fixture(scope="module")
-def given():
+def simulated():
     return simulate_history(slowdown=0.6, hours=36, an_hour=40)
 
 
-def step(settings, store, given, since, until, *, full=False):
-    """Collect what ended from hour *since* to hour *until*, and learn then."""
+def collect_and_train(settings, store, simulated, since, until, *, full=False):
+    """Ingest the activations that ended between two hours, and train at the later one."""
     at = BEGIN + until * HOUR
-    ingest_rows(store, "activations", activations_ended_between(given, since, until), at - dt.timedelta(seconds=1))
+    ingest_rows(
+        store, "activations", activations_ended_between(simulated, since, until), at - dt.timedelta(seconds=1)
+    )
     return trainer.run_training(settings, "c1", now=lambda: at, store=store, full=full)
 
 
@@ -59,12 +61,12 @@ def stored(store, table="folded"):
     return store.read(lambda con: queries.query_arrow(con, f"SELECT * FROM {table} ORDER BY ALL"))
 
 
-def test_nodes_that_were_collected_after_a_history_ended_have_their_types(given, tmp_path):
-    """Their facts are first known two hours after the last run, and learned from long afterwards."""
-    settings, store = made(tmp_path)
-    ingest_placements(store, given)
+def test_nodes_collected_after_the_history_provide_node_types(simulated, tmp_path):
+    """The nodes are first seen two hours after the last activation, and training runs much later."""
+    settings, store = make_store(tmp_path)
+    ingest_placements(store, simulated)
     store.write(lambda con: con.execute("UPDATE node_specs SET valid_from = ?", [BEGIN + 38 * HOUR]))
-    ingest_rows(store, "activations", given.activations, BEGIN + 38 * HOUR)
+    ingest_rows(store, "activations", simulated.activations, BEGIN + 38 * HOUR)
     trainer.run_training(settings, "c1", now=lambda: BEGIN + 300 * 24 * HOUR, store=store)
     table = snapshot_file.load_snapshot(settings.store.snapshot)["latencies"]
     assert {kind for kind in table["node_type"].to_pylist() if kind} == {"t1"}
@@ -74,47 +76,50 @@ STEPS = ((0, 23), (23, 24.5), (24.5, 26), (26, 29), (29, 34))
 
 
 @pytest.fixture(scope="module")
-def stepped(tmp_path_factory, given):
-    """A history learned in steps: in full up to hour 23, then by increments, within which a day is closed."""
-    settings, store = made(tmp_path_factory.mktemp("stepped"), full_every=dt.timedelta(days=9))
-    ingest_placements(store, given)
-    found = [step(settings, store, given, since, until) for since, until in STEPS]
-    return settings, store, found
+def incremental(tmp_path_factory, simulated):
+    """A full fit at hour 23, followed by increments, one of which commits a day."""
+    settings, store = make_store(tmp_path_factory.mktemp("stepped"), full_every=dt.timedelta(days=9))
+    ingest_placements(store, simulated)
+    actual = [collect_and_train(settings, store, simulated, since, until) for since, until in STEPS]
+    return settings, store, actual
 
 
-def test_increments_follow_the_first_full_fit(stepped):
-    settings, store, outcomes = stepped
+def test_increments_follow_the_first_full_fit(incremental):
+    settings, store, outcomes = incremental
     first, *others = reasons(store)
     assert first == "first model"
     assert all(reason.startswith("newer history: ") for reason in others)
     assert outcomes[-1].evidence == len(
         activations_ended_between(simulate_history(slowdown=0.6, hours=36, an_hour=40), 0, 34)
     )
-    found = pairs(settings)["guest/f0", "guest/f1"]
-    assert found["status"] == "observed"
-    assert found["low"] <= 0.6 <= found["high"]
+    actual = pairs(settings)["guest/f0", "guest/f1"]
+    assert actual["status"] == "observed"
+    assert actual["low"] <= 0.6 <= actual["high"]
     others = [row for pair, row in pairs(settings).items() if pair != ("guest/f0", "guest/f1")]
     assert len(others) > 10
-    known = [row for row in others if row["status"] != "unknown"]
-    assert len(known) > 3
-    assert all(row["low"] < settings.learn.min_effect for row in known), "no interval lies above the least effect"
-    likely = [row["probability"] for row in known if row["probability"] >= 0.5]
-    # A harmless estimate of 12.3 % +- 4.6 % came about by chance; where a fifth interferes, that is a toss of a coin.
-    assert len(likely) <= 1, "but for one, none is likelier than not"
-    assert all(probability < settings.advice.probability for probability in likely), "and that is not acted upon"
+    estimated = [row for row in others if row["status"] != "unknown"]
+    assert len(estimated) > 3
+    assert all(row["low"] < settings.learn.min_effect for row in estimated), (
+        "no interval should lie above the minimum effect"
+    )
+    likely = [row["probability"] for row in estimated if row["probability"] >= 0.5]
+    # One harmless pair is estimated at 12.3 % +- 4.6 % by chance, which gives a probability near one half.
+    assert len(likely) <= 1, "at most one harmless pair may reach 50 %"
+    assert all(probability < settings.advice.probability for probability in likely), (
+        "no harmless pair may reach the action threshold"
+    )
 
 
-def test_the_stored_days_folded_again_are_the_state(stepped):
-    settings, store, _ = stepped
+def test_checkpoint_verifies_after_increments(incremental):
+    settings, store, _ = incremental
     steps = stored(store).filter(pc.equal(stored(store)["kind"], "step"))
-    assert len(steps) == 1  # the day that was closed by an increment: at the full fit none was, to be corrected
+    assert len(steps) == 1  # one day committed by an increment; the full fit had none to correct
     assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_the_command_says_whether_the_stored_days_are_the_state(stepped, tmp_path, capsys, lost):
-    """Where runs of a day that was folded are gone from the store, the state is another than its days."""
-    settings, _, _ = stepped
+def test_refold_command_detects_deleted_activations(incremental, tmp_path, capsys, lost):
+    settings, _, _ = incremental
     shutil.copy(settings.store.path, tmp_path / "history.duckdb")
     config = tmp_path / "colocate.toml"
     config.write_text(f'[store]\npath = "{tmp_path}/history.duckdb"\nsnapshot = "{tmp_path}/snapshot"\n', "utf-8")
@@ -129,53 +134,52 @@ def test_the_command_says_whether_the_stored_days_are_the_state(stepped, tmp_pat
     assert (float(row["difference"]) <= 1e-9) is not lost
 
 
-def test_increments_stay_near_the_one_shot_fit(stepped, given, tmp_path):
-    """What the increments say lies within two of the one-shot fit's standard errors of what that says.
+def test_increments_agree_with_a_single_fit(incremental, simulated, tmp_path):
+    """The raw estimates agree within two standard errors.
 
-    Both before any belief: where most pairs are harmless, what is believed of one that is told to be harmless has an
-    interval much narrower than its error.
+    Posterior intervals are not compared, because the prior makes those of harmless pairs much narrower than the
+    error.
     """
-    settings, store = made(tmp_path)
-    ingest_placements(store, given)
-    step(settings, store, given, 0, 34)
-    whole, folded = pairs(settings), pairs(stepped[0])
-    assert whole.keys() == folded.keys()
-    said, by_steps = estimates(store), estimates(stepped[1])
-    assert said.keys() == by_steps.keys()
-    for pair, row in whole.items():
-        assert row["effective_overlaps"] == pytest.approx(folded[pair]["effective_overlaps"], rel=0.02)
-        assert (row["status"] == "unknown") is (folded[pair]["status"] == "unknown")
-    for pair, (estimate, error) in said.items():
-        assert abs(by_steps[pair][0] - estimate) < 2 * error
-    assert len(said) >= 6
+    settings, store = make_store(tmp_path)
+    ingest_placements(store, simulated)
+    collect_and_train(settings, store, simulated, 0, 34)
+    from_single_fit, from_increments = pairs(settings), pairs(incremental[0])
+    assert from_single_fit.keys() == from_increments.keys()
+    single, stepwise = estimates(store), estimates(incremental[1])
+    assert single.keys() == stepwise.keys()
+    for pair, row in from_single_fit.items():
+        assert row["effective_overlaps"] == pytest.approx(from_increments[pair]["effective_overlaps"], rel=0.02)
+        assert (row["status"] == "unknown") is (from_increments[pair]["status"] == "unknown")
+    for pair, (estimate, error) in single.items():
+        assert abs(stepwise[pair][0] - estimate) < 2 * error
+    assert len(single) >= 6
 
 
 def estimates(store):
-    """Return by pair the slowdown of the newest model and its standard error, where it is known."""
-    found = stored(store, "pair_evidence")
-    newest = found.filter(pc.equal(found["model"], pc.max(found["model"])))
+    """Return the newest model's slowdown and standard error for each estimated pair."""
+    actual = stored(store, "pair_evidence")
+    newest = actual.filter(pc.equal(actual["model"], pc.max(actual["model"])))
     rows = newest.filter(pc.is_finite(newest["estimate"])).to_pylist()
     return {(row["victim"], row["aggressor"]): (row["estimate"], row["error"]) for row in rows}
 
 
-def test_the_distance_to_the_one_shot_fit_is_recorded(given, tmp_path):
-    settings, store = made(tmp_path)
-    ingest_placements(store, given)
-    step(settings, store, given, 0, 36)
+def test_distance_to_the_full_fit_is_recorded(simulated, tmp_path):
+    settings, store = make_store(tmp_path)
+    ingest_placements(store, simulated)
+    collect_and_train(settings, store, simulated, 0, 36)
     [model] = store.read(lambda con: models.list_models(con, "c1"))
     assert 0 < model.metrics["distance"]["typical"] < 1
     assert model.metrics["distance"]["largest"] < 3
     steps = stored(store).filter(pc.equal(stored(store)["kind"], "step"))
-    assert len(steps) == 2  # the day that is closed, and its correction
+    assert len(steps) == 2  # the committed day and its correction
     assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_history_of_which_no_day_is_closed_is_fitted_again_as_at_first(given, tmp_path):
-    """Nothing is folded for good yet: the second full fit of the same says the same, in the fit's words again."""
-    settings, store = made(tmp_path)
-    ingest_placements(store, given)
-    step(settings, store, given, 0, 23)
+def test_refit_without_committed_days_is_identical(simulated, tmp_path):
+    settings, store = make_store(tmp_path)
+    ingest_placements(store, simulated)
+    collect_and_train(settings, store, simulated, 0, 23)
     first = pairs(settings)
     assert stored(store).filter(pc.equal(stored(store)["kind"], "step")).num_rows == 0
     trainer.run_training(settings, "c1", now=lambda: BEGIN + 23.1 * HOUR, store=store, full=True)
@@ -183,22 +187,22 @@ def test_a_history_of_which_no_day_is_closed_is_fitted_again_as_at_first(given, 
     assert verify.verify_checkpoint(settings, store, "c1") == 0
 
 
-def test_learning_without_news_changes_nothing(stepped):
-    settings, store, _ = stepped
+def test_training_without_new_data_changes_nothing(incremental):
+    settings, store, _ = incremental
     last = trainer.run_training(
         settings, "c1", now=lambda: BEGIN + 35.5 * HOUR, store=store
-    )  # nobody runs in its last hour
+    )  # no activations in the last hour
     before = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
     again = trainer.run_training(settings, "c1", now=lambda: BEGIN + 35.6 * HOUR, store=store)
     assert again.model == last.model
     after = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
-    assert all(one.equals(other) for one, other in zip(before, after, strict=True))
+    assert all(old.equals(new) for old, new in zip(before, after, strict=True))
     assert snapshot_file.load_snapshot(settings.store.snapshot)["pairs"].equals(snapshot["pairs"])
 
 
-class Dying(Store):
-    """Dies as it is about to commit."""
+class InterruptedStore(Store):
+    """Interrupts the transaction that saves a model just before it commits."""
 
     def write(self, work, prepared=None):
         def last(con):
@@ -208,45 +212,45 @@ class Dying(Store):
         return super().write(last, prepared)
 
 
-def test_a_run_that_dies_leaves_what_was(given, tmp_path):
-    settings, store = made(tmp_path, full_every=dt.timedelta(days=9))
-    ingest_placements(store, given)
-    step(settings, store, given, 0, 23)
+def test_interrupted_increment_changes_nothing(simulated, tmp_path):
+    settings, store = make_store(tmp_path, full_every=dt.timedelta(days=9))
+    ingest_placements(store, simulated)
+    collect_and_train(settings, store, simulated, 0, 23)
     before = stored(store), stored(store, "models")
     at = BEGIN + 26 * HOUR
-    ingest_rows(store, "activations", activations_ended_between(given, 23, 26), at)
+    ingest_rows(store, "activations", activations_ended_between(simulated, 23, 26), at)
     with pytest.raises(KeyboardInterrupt):
-        trainer.run_training(settings, "c1", now=lambda: at, store=Dying(store.path))
-    assert all(one.equals(other) for one, other in zip(before, (stored(store), stored(store, "models")), strict=True))
+        trainer.run_training(settings, "c1", now=lambda: at, store=InterruptedStore(store.path))
+    assert all(old.equals(new) for old, new in zip(before, (stored(store), stored(store, "models")), strict=True))
     trainer.run_training(settings, "c1", now=lambda: at, store=store)
     assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
     assert reasons(store)[-1].startswith("newer history")
 
 
-def test_a_pair_that_is_kept_apart_stays_known_beyond_window_and_retention(given, tmp_path):
-    """After a day together f1 never runs beside f0 again; window and retention are a day."""
-    settings, store = made(tmp_path, window=dt.timedelta(days=1))
-    ingest_placements(store, given)
-    step(settings, store, given, 0, 24)
+def test_separated_pair_is_remembered_beyond_window_and_retention(simulated, tmp_path):
+    """After the first day, f1 never overlaps f0 again. Window and retention are one day."""
+    settings, store = make_store(tmp_path, window=dt.timedelta(days=1))
+    ingest_placements(store, simulated)
+    collect_and_train(settings, store, simulated, 0, 24)
     before = pairs(settings)["guest/f0", "guest/f1"]
     later = shifted(simulate_history(slowdown=0.6, hours=36, an_hour=40, seed=2), 36)
     later = replace(
         later, activations=later.activations.filter(pc.not_equal(later.activations["function"], "guest/f1"))
     )
     ingest_placements(store, later, BEGIN + 36 * HOUR)
-    step(settings, store, later, 36, 60)
+    collect_and_train(settings, store, later, 36, 60)
     store.write(lambda con: con.execute('DELETE FROM activations WHERE "start" < ?', [BEGIN + 36 * HOUR]))
-    step(settings, store, later, 60, 72)
+    collect_and_train(settings, store, later, 60, 72)
     trainer.run_training(settings, "c1", now=lambda: BEGIN + 73 * HOUR, store=store, full=True)
-    assert reasons(store)[-1] == "asked for in full"
+    assert reasons(store)[-1] == "full fit requested"
     after = pairs(settings)["guest/f0", "guest/f1"]
     assert after["status"] == "observed"
     assert after["low"] <= 0.6 <= after["high"]
     assert after["effective_overlaps"] > 0.5 * before["effective_overlaps"]
 
 
-def shifted(given, hours):
-    """The same history so many hours later, its activations and pods under other names."""
+def shifted(simulated, hours):
+    """Return the same history some hours later, with new activation and pod names."""
 
     def later(table, columns):
         for name in columns:
@@ -258,50 +262,50 @@ def shifted(given, hours):
         names = pc.binary_join_element_wise(f"h{hours}", table[column], "-")
         return table.set_column(table.schema.get_field_index(column), column, names)
 
-    placements = later(given.placements, ("function_from", "started", "ended", "last_seen"))
+    placements = later(simulated.placements, ("function_from", "started", "ended", "last_seen"))
     return replace(
-        given,
-        activations=renamed(later(given.activations, ("start", "end")), "activation_id"),
+        simulated,
+        activations=renamed(later(simulated.activations, ("start", "end")), "activation_id"),
         placements=renamed(renamed(placements, "uid"), "pod"),
     )
 
 
-def renewed(given, version):
-    column = pa.array([version] * given.activations.num_rows)
-    where = given.activations.schema.get_field_index("version")
-    return replace(given, activations=given.activations.set_column(where, "version", column))
+def with_version(simulated, version):
+    column = pa.array([version] * simulated.activations.num_rows)
+    where = simulated.activations.schema.get_field_index("version")
+    return replace(simulated, activations=simulated.activations.set_column(where, "version", column))
 
 
-@pytest.mark.parametrize(("version", "most"), [("0.0.2", 0.25), ("0.0.1", 1.0)])
-def test_a_new_version_starts_its_own_evidence(given, tmp_path, version, most):
-    """f0 was mended after 36 hours. With a new version ten hours show it; as the same version they are outweighed."""
-    settings, store = made(tmp_path, full_every=dt.timedelta(days=9))
-    ingest_placements(store, given)
-    step(settings, store, given, 0, 36)
-    mended = renewed(shifted(simulate_history(slowdown=0.0, hours=12, an_hour=40, seed=3), 36), version)
-    ingest_placements(store, mended, BEGIN + 36 * HOUR)
-    step(settings, store, mended, 36, 48)
-    found = pairs(settings)["guest/f0", "guest/f1"]["slowdown"]
-    assert (found < most) if version == "0.0.2" else (0.25 < found < most)
+@pytest.mark.parametrize(("version", "upper_bound"), [("0.0.2", 0.25), ("0.0.1", 1.0)])
+def test_new_version_discounts_old_data(simulated, tmp_path, version, upper_bound):
+    """After 36 hours f0 is fixed. Twelve more hours show this only if its version changed."""
+    settings, store = make_store(tmp_path, full_every=dt.timedelta(days=9))
+    ingest_placements(store, simulated)
+    collect_and_train(settings, store, simulated, 0, 36)
+    fixed = with_version(shifted(simulate_history(slowdown=0.0, hours=12, an_hour=40, seed=3), 36), version)
+    ingest_placements(store, fixed, BEGIN + 36 * HOUR)
+    collect_and_train(settings, store, fixed, 36, 48)
+    actual = pairs(settings)["guest/f0", "guest/f1"]["slowdown"]
+    assert (actual < upper_bound) if version == "0.0.2" else (0.25 < actual < upper_bound)
 
 
-def test_the_state_is_compact_and_keyed_by_names(stepped):
-    """A victim holds its own co-runners only, whatever else the cluster knows."""
+def test_checkpoint_is_sparse_and_keyed_by_name(incremental):
+    """A victim's statistics have columns only for its own co-runners."""
     from featurestore.registry import checkpoints
 
-    _, store, _ = stepped
+    _, store, _ = incremental
     state = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
     assert state.head.names == tuple(f"guest/f{f}" for f in range(5))
-    for block in state.current.values():
-        assert len(block.columns) <= 5
-        assert block.gram.shape == (len(block.types) + 2 * len(block.columns),) * 2
-        assert np.array_equal(block.gram, block.gram.T)
+    for victim_stats in state.current.values():
+        assert len(victim_stats.columns) <= 5
+        assert victim_stats.gram.shape == (len(victim_stats.types) + 2 * len(victim_stats.columns),) * 2
+        assert np.array_equal(victim_stats.gram, victim_stats.gram.T)
 
 
-def test_a_model_without_more_activations_says_what_is_new(given, tmp_path):
-    settings, store = made(tmp_path, full_every=dt.timedelta(days=9))
-    ingest_placements(store, given)
-    step(settings, store, given, 0, 23)
-    for hours, news in ((23.5, "how busy functions were in the last hour"), (50, "days were closed")):
+def test_reason_explains_a_model_without_new_activations(simulated, tmp_path):
+    settings, store = make_store(tmp_path, full_every=dt.timedelta(days=9))
+    ingest_placements(store, simulated)
+    collect_and_train(settings, store, simulated, 0, 23)
+    for hours, change in ((23.5, "concurrency in the last hour changed"), (50, "completed periods were committed")):
         trainer.run_training(settings, "c1", now=lambda at=BEGIN + hours * HOUR: at, store=store)
-        assert reasons(store)[-1] == f"newer history: {news}"
+        assert reasons(store)[-1] == f"newer history: {change}"

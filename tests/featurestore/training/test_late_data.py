@@ -1,4 +1,4 @@
-"""What comes for days that are closed, where a model was there before a long history was learned in parts."""
+"""Detection of late data when a backfill follows an existing model."""
 
 import datetime as dt
 
@@ -15,38 +15,38 @@ HOUR = dt.timedelta(hours=1)
 DAYS = 4
 FIRST, UNTIL = BEGIN + 36 * HOUR, BEGIN + DAYS * 24 * HOUR
 #: A day has 24 x 8 x 20 = 3,840 activations.
-MOST = 6_000
+MAX_ACTIVATIONS = 6_000
 
 
 @pytest.fixture(scope="module")
-def given():
+def simulated():
     return simulate_history(slowdown=0.6, hours=DAYS * 24, an_hour=20)
 
 
 @pytest.fixture
-def learned(tmp_path, given):
-    """A day and a half are learned."""
+def trained(tmp_path, simulated):
+    """A store with a model of the first 36 hours."""
     place = StoreSettings(path=tmp_path / "history.duckdb", snapshot=tmp_path / "snapshot")
-    learning = LearnSettings(min_overlaps=10, activations=MOST, full_every=dt.timedelta(days=99))
+    learning = LearnSettings(min_overlaps=10, activations=MAX_ACTIVATIONS, full_every=dt.timedelta(days=99))
     settings, store = Settings(store=place, learn=learning), Store(place.path)
-    ingest_placements(store, given)
-    ingest_rows(store, "activations", activations_ended_between(given, 0, 36), FIRST)
+    ingest_placements(store, simulated)
+    ingest_rows(store, "activations", activations_ended_between(simulated, 0, 36), FIRST)
     trainer.run_training(settings, "c1", now=lambda: FIRST, store=store)
     return settings, store
 
 
 @pytest.fixture
-def followed(learned, given):
-    """The others come at once, as after a source was away, and are learned in parts."""
-    settings, store = learned
-    ingest_rows(store, "activations", activations_ended_between(given, 36, DAYS * 24), UNTIL)
+def backfilled(trained, simulated):
+    """The remaining days arrive at once, as after an outage, and are trained in chunks."""
+    settings, store = trained
+    ingest_rows(store, "activations", activations_ended_between(simulated, 36, DAYS * 24), UNTIL)
     trainer.run_training(settings, "c1", now=lambda: UNTIL, store=store)
-    return learned
+    return trained
 
 
-def late(given, since, until):
-    """Two hundred records of a span of hours under names of their own."""
-    rows = activations_ended_between(given, since, until).slice(0, 200)
+def late_rows(simulated, since, until):
+    """Return 200 activations from a range of hours, with new IDs."""
+    rows = activations_ended_between(simulated, since, until).slice(0, 200)
     place = rows.schema.get_field_index("activation_id")
     return rows.set_column(place, "activation_id", pa.array([f"late{number}" for number in range(200)]))
 
@@ -55,28 +55,28 @@ def reasons(store):
     return [model.reason for model in reversed(store.read(lambda con: models.list_models(con, "c1")))]
 
 
-def test_what_parts_have_learned_did_not_come_late(followed):
-    """The parts close days of activations that all were collected after the newest model."""
-    _, store = followed
-    assert [reason for reason in reasons(store) if "came late" in reason] == []
+def test_backfilled_data_is_not_late(backfilled):
+    """The chunks commit days whose activations were all collected after the newest model."""
+    _, store = backfilled
+    assert [reason for reason in reasons(store) if "arrived late" in reason] == []
 
 
-def test_what_comes_after_the_parts_for_their_days_is_late(followed, given):
-    """Two hundred, of 15,360 activations: more than 50, and than one in a hundred."""
-    settings, store = followed
-    ingest_rows(store, "activations", late(given, 40, 60), UNTIL + HOUR)
+def test_data_for_backfilled_days_is_late(backfilled, simulated):
+    """200 of 15,360 activations exceed both thresholds: 50 rows and 1 %."""
+    settings, store = backfilled
+    ingest_rows(store, "activations", late_rows(simulated, 40, 60), UNTIL + HOUR)
     trainer.run_training(settings, "c1", now=lambda: UNTIL + HOUR, store=store)
-    assert reasons(store)[-1] == "200 activations came late, for days that were closed"
+    assert reasons(store)[-1] == "200 activations arrived late for periods that were already committed"
 
 
-def test_what_comes_with_a_long_history_for_days_before_it_is_late(learned, given):
-    """Two hundred of the first day, which the first model closed, in the same batch as two days and a half."""
-    settings, store = learned
+def test_late_data_is_detected_within_a_backfill(trained, simulated):
+    """200 activations of the committed first day arrive together with 60 new hours."""
+    settings, store = trained
     ingest_rows(
         store,
         "activations",
-        pa.concat_tables([activations_ended_between(given, 36, DAYS * 24), late(given, 4, 20)]),
+        pa.concat_tables([activations_ended_between(simulated, 36, DAYS * 24), late_rows(simulated, 4, 20)]),
         UNTIL,
     )
     trainer.run_training(settings, "c1", now=lambda: UNTIL, store=store)
-    assert "200 activations came late, for days that were closed" in reasons(store)
+    assert "200 activations arrived late for periods that were already committed" in reasons(store)

@@ -1,4 +1,4 @@
-"""A cluster's nodes get another kernel: what was learned under the old one fades once, and folding again agrees."""
+"""After an OS kernel upgrade, data from the old kernel is discounted exactly once."""
 
 import datetime as dt
 
@@ -26,74 +26,80 @@ def put(store, name, rows, at):
     ingest(store, "c1", batch, collected=at, overlap=dt.timedelta(minutes=10))
 
 
-def listed(store, nodes, kernel, at):
-    kept = nodes.drop_columns(["valid_from", "valid_to", "kernel"])
-    kept = kept.append_column("at", pa.array([at] * len(kept))).append_column(
-        "kernel", pa.array([kernel] * len(kept))
+def ingest_nodes(store, nodes, kernel, at):
+    rows = nodes.drop_columns(["valid_from", "valid_to", "kernel"])
+    rows = rows.append_column("at", pa.array([at] * len(rows))).append_column(
+        "kernel", pa.array([kernel] * len(rows))
     )
-    put(store, "nodes", kept, at)
+    put(store, "nodes", rows, at)
 
 
-def whole(store):
+def stored_checkpoint(store):
     return store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
 
 
 @pytest.fixture(scope="module")
 def upgraded(tmp_path_factory):
-    """30 hours from a midnight on, of which the first 12 under kernel 6.1: learned in full at hour 26, and by an
-    increment at hour 50, when the second day has ended."""
+    """30 hours of history, the first 12 on kernel 6.1. A full fit runs at hour 26 and an increment at hour 50."""
     directory = tmp_path_factory.mktemp("upgraded")
     place = StoreSettings(path=directory / "history.duckdb", snapshot=directory / "snapshot")
     settings = Settings(store=place, learn=LearnSettings(full_every=dt.timedelta(days=9)))
-    store, given = Store(place.path), simulate_history(slowdown=0.6, hours=30, an_hour=40)
-    placements = given.placements.drop_columns(["last_seen"]).append_column("at", given.placements["ended"])
+    store, simulated = Store(place.path), simulate_history(slowdown=0.6, hours=30, an_hour=40)
+    placements = simulated.placements.drop_columns(["last_seen"]).append_column("at", simulated.placements["ended"])
     put(store, "placements", placements.append_column("named", pa.array([True] * len(placements))), BEGIN)
-    listed(store, given.nodes, "6.1.0", BEGIN)
-    listed(store, given.nodes, "6.8.0", BEGIN + 12 * HOUR)
-    found = []
+    ingest_nodes(store, simulated.nodes, "6.1.0", BEGIN)
+    ingest_nodes(store, simulated.nodes, "6.8.0", BEGIN + 12 * HOUR)
+    snapshots = []
     for hour, end in ((26, 26), (50, 30)):
         now = BEGIN + hour * HOUR
-        ended = np.array([each < BEGIN + end * HOUR for each in given.activations["end"].to_pylist()])
-        put(store, "activations", given.activations.filter(pa.array(ended)), now - dt.timedelta(seconds=1))
+        ended = np.array([item < BEGIN + end * HOUR for item in simulated.activations["end"].to_pylist()])
+        put(store, "activations", simulated.activations.filter(pa.array(ended)), now - dt.timedelta(seconds=1))
         trainer.run_training(settings, "c1", now=lambda now=now: now, store=store)
-        found.append(whole(store))
-    return settings, store, found
+        snapshots.append(stored_checkpoint(store))
+    return settings, store, snapshots
 
 
-def test_what_came_under_the_old_kernel_fades_with_the_first_day_that_did_not_see_it(upgraded):
+def test_old_kernel_data_is_discounted_on_the_first_day_without_it(upgraded):
     _, _, (before, after) = upgraded
-    # The second step is the correction of the full fit.
-    assert [step.running for step in before.steps] == [("6.1.0", "6.8.0"), ()]
-    assert [step.running for step in after.steps] == [("6.1.0", "6.8.0"), (), ("6.8.0",)]
-    unfaded = apply_partitions(
-        {}, [PartitionStats(step.since, step.until, step.rows, step.blocks) for step in after.steps], DEFAULT_MEMORY
+    # The second partition is the correction to the full fit.
+    assert [partition.running for partition in before.steps] == [("6.1.0", "6.8.0"), ()]
+    assert [partition.running for partition in after.steps] == [("6.1.0", "6.8.0"), (), ("6.8.0",)]
+    undiscounted = apply_partitions(
+        {},
+        [
+            PartitionStats(partition.since, partition.until, partition.rows, partition.blocks)
+            for partition in after.steps
+        ],
+        DEFAULT_MEMORY,
     )
-    assert all(block.os_kernels == ("6.1.0", "6.8.0") for block in before.current.values())
-    assert any(0.3 < block.kernel_information[0] / block.information < 0.7 for block in before.current.values())
-    for victim, block in after.current.items():
-        was = unfaded[victim]
-        old = was.kernel_information[0] / was.information
-        kinds = len(block.types)
-        # Independently: the marginal of all but the bases, by inverting the whole, over that without fading.
+    assert all(victim_stats.os_kernels == ("6.1.0", "6.8.0") for victim_stats in before.current.values())
+    assert any(
+        0.3 < victim_stats.kernel_information[0] / victim_stats.information < 0.7 for victim_stats in before.current.values()
+    )
+    for victim, victim_stats in after.current.items():
+        undiscounted_stats = undiscounted[victim]
+        old = undiscounted_stats.kernel_information[0] / undiscounted_stats.information
+        kinds = len(victim_stats.types)
+        # Independent calculation: marginalize the baselines by matrix inversion, with and without the discount.
         now, then = (
-            np.linalg.inv(np.linalg.inv(each.gram + 1e-9 * np.eye(len(each.gram)))[kinds:, kinds:])
-            for each in (block, was)
+            np.linalg.inv(np.linalg.inv(item.gram + 1e-9 * np.eye(len(item.gram)))[kinds:, kinds:])
+            for item in (victim_stats, undiscounted_stats)
         )
-        assert block.os_kernels == ("6.8.0",)
+        assert victim_stats.os_kernels == ("6.8.0",)
         assert np.trace(now) / np.trace(then) == pytest.approx(1 - old + old * STALE_WEIGHT, rel=1e-6)
 
 
-def test_the_stored_days_folded_again_are_the_state_with_kernels(upgraded):
+def test_checkpoint_with_kernels_verifies(upgraded):
     settings, store, _ = upgraded
     assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
 
 
-def test_a_full_fit_over_the_change_leaves_it_to_the_fold(upgraded):
-    """No fit that pools both kernels corrects the fold; the state is that of the days alone."""
+def test_full_fit_across_the_upgrade_stores_no_correction(upgraded):
+    """The full fit pools both kernels, so it must not correct the discounted statistics."""
     settings, store, (_, after) = upgraded
     trainer.run_training(settings, "c1", now=lambda: BEGIN + 51 * HOUR, store=store, full=True)
-    state = whole(store)
-    assert state.head.model != after.head.model
-    assert [step.running for step in state.steps] == [("6.1.0", "6.8.0"), ("6.8.0",)]
-    assert all(block.os_kernels == ("6.8.0",) for block in state.current.values())
+    stored = stored_checkpoint(store)
+    assert stored.head.model != after.head.model
+    assert [partition.running for partition in stored.steps] == [("6.1.0", "6.8.0"), ("6.8.0",)]
+    assert all(victim_stats.os_kernels == ("6.8.0",) for victim_stats in stored.current.values())
     assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9

@@ -1,4 +1,4 @@
-"""A new model that is worse on what was set aside is saved and does not answer, and everybody is told."""
+"""A model that is worse on the hold-out is saved and reported, but not promoted."""
 
 import datetime as dt
 import json
@@ -22,11 +22,11 @@ from tests.support.history import BEGIN_US, simulate_history
 HOURS = 48
 
 
-def told(given, nodes, prefix, renamed=None):
-    """The activations of a history, each with the node that it ran on, under the names *nodes*."""
-    where = {(row["function"], row["started"]): row["node"] for row in given.placements.to_pylist()}
+def with_nodes(simulated, nodes, prefix, renamed=None):
+    """Return a history's activations with their nodes filled in and renamed to `nodes`."""
+    where = {(row["function"], row["started"]): row["node"] for row in simulated.placements.to_pylist()}
     rows = []
-    for row in given.activations.to_pylist():
+    for row in simulated.activations.to_pylist():
         at = row["start"].replace(minute=0, second=0, microsecond=0)
         node = nodes[int(where[row["function"], at].removeprefix("n"))]
         function = (renamed or {}).get(row["function"], row["function"])
@@ -34,25 +34,27 @@ def told(given, nodes, prefix, renamed=None):
     return pa.Table.from_pylist(rows, schema=TABLES["activations"])
 
 
-def names(count, hours, many):
-    """Names of nodes of which in the first *hours* nothing is set aside, or with *many* as much as can be found."""
+def pick_node_names(count, hours, most_held_out):
+    """Return node names with as few, or as many, hold-out hours as possible."""
     at = BEGIN_US + np.arange(hours + 1) * HOLDOUT_BLOCK_US
-    known = [f"x{number}" for number in range(300)]
-    apart = {name: is_holdout(np.repeat(hash_nodes([name]), len(at)), at).sum() for name in known}
-    return sorted(known, key=lambda name: apart[name], reverse=many)[:count]
+    candidates = [f"x{number}" for number in range(300)]
+    held_out = {name: is_holdout(np.repeat(hash_nodes([name]), len(at)), at).sum() for name in candidates}
+    return sorted(candidates, key=lambda name: held_out[name], reverse=most_held_out)[:count]
 
 
 @pytest.fixture(scope="module")
 def good():
-    return told(simulate_history(slowdown=0.8, functions=3, hours=HOURS, an_hour=60), names(3, HOURS, True), "a")
+    return with_nodes(
+        simulate_history(slowdown=0.8, functions=3, hours=HOURS, an_hour=60), pick_node_names(3, HOURS, True), "a"
+    )
 
 
 @pytest.fixture(scope="module")
 def foreign():
-    """Of another cluster, where f2 disturbs f0 and f1 does not, under this one's name; nothing of it is set aside."""
+    """Data from a different cluster, in which f2 slows down f0 and f1 does not. None of it is held out."""
     other = simulate_history(slowdown=2.0, functions=3, hours=10, an_hour=350, nodes=2, seed=2)
     exchanged = {"guest/f1": "guest/f2", "guest/f2": "guest/f1"}
-    return told(other, names(2, 10, False), "b", exchanged)
+    return with_nodes(other, pick_node_names(2, 10, False), "b", exchanged)
 
 
 @pytest.fixture
@@ -64,33 +66,33 @@ def home(tmp_path):
 
 
 def put(home, rows):
-    collected = dt.datetime.now(dt.UTC)  # an imported history is kept for a while, however old it is
+    collected = dt.datetime.now(dt.UTC)  # retention counts from the import, not from the activation
     ingest(Store(home / "history.duckdb"), "c1", Batch("activations", rows=rows), collected=collected,
            overlap=dt.timedelta(0))  # fmt: skip
 
 
 def learn(home, capsys, *more):
     code = main(["--config", str(home / "colocate.toml"), "learn", "--cluster", "c1", "-o", "json", *more])
-    said = capsys.readouterr()
-    return code, json.loads(said.out)[0], said.err
+    printed = capsys.readouterr()
+    return code, json.loads(printed.out)[0], printed.err
 
 
 def read(home, work):
     return Store(home / "history.duckdb").read(work)
 
 
-def test_a_worse_model_is_saved_and_does_not_answer(home, good, foreign, capsys):
+def test_worse_model_is_saved_but_not_promoted(home, good, foreign, capsys):
     put(home, good)
     code, first, _ = learn(home, capsys)
     assert code == 0
     place = StoreSettings(path=home / "history.duckdb", snapshot=home / "snapshot")
-    again = verify.verify_checkpoint(Settings(store=place), Store(place.path), "c1")
-    assert again <= 1e-9, "the stored days folded again are the state, without what was set aside"
+    difference = verify.verify_checkpoint(Settings(store=place), Store(place.path), "c1")
+    assert difference <= 1e-9, "verification should exclude the hold-out too"
     put(home, foreign)
     code, second, error = learn(home, capsys)
     assert code == 3
-    [said] = [line for line in error.splitlines() if line.startswith("colocate:")]  # beside what a busy machine logs
-    assert "the new model is saved but does not answer" in said
+    [printed] = [line for line in error.splitlines() if line.startswith("colocate:")]  # ignore log lines
+    assert "the new model was saved but not promoted" in printed
     assert second["held_back"] == "worse"
     snapshot = snapshot_file.load_snapshot(home / "snapshot")
     assert snapshot.models == {"c1": first["model"]}
@@ -108,42 +110,46 @@ def test_a_worse_model_is_saved_and_does_not_answer(home, good, foreign, capsys)
     assert record["candidate"] < record["before"]
     assert record["constant"] < record["before"]
 
-    # A person may overrule it, and what is learned without news goes on from there.
+    # A user can promote the model anyway, and the next run succeeds.
     assert main(["--config", str(home / "colocate.toml"), "learn", "--use", "newest", "--cluster", "c1"]) == 0
     capsys.readouterr()
     assert snapshot_file.load_snapshot(home / "snapshot").models == {"c1": second["model"]}
     assert learn(home, capsys)[0] == 0
 
 
-def test_what_is_set_aside_is_seen_by_no_fit(home, good, capsys):
-    """Runs of the blocks that are set aside could say anything: what is learned stays the same."""
+def test_holdout_does_not_influence_the_fit(home, good, capsys):
+    """Multiplying the hold-out durations by seven leaves the pair table unchanged."""
     put(home, good)
     _, outcome, _ = learn(home, capsys)
     end = np.array([at.timestamp() for at in good["end"].to_pylist()]) * 1e6
-    apart = is_holdout(hash_nodes(good["node"].to_pylist()), end.astype(np.int64))
-    assert outcome["evidence"] == good.num_rows - apart.sum()
-    assert 0.05 < apart.mean() < 0.25
-    learned = snapshot_file.load_snapshot(home / "snapshot")["pairs"]
+    held_out = is_holdout(hash_nodes(good["node"].to_pylist()), end.astype(np.int64))
+    assert outcome["evidence"] == good.num_rows - held_out.sum()
+    assert 0.05 < held_out.mean() < 0.25
+    original_pairs = snapshot_file.load_snapshot(home / "snapshot")["pairs"]
 
     other = home / "other"
     other.mkdir()
     (other / "colocate.toml").write_text(
         f'[store]\npath = "{other}/history.duckdb"\nsnapshot = "{other}/snapshot"\n', encoding="utf-8"
     )
-    duration = good["duration_ms"].to_numpy() * np.where(apart, 7.0, 1.0)
+    duration = good["duration_ms"].to_numpy() * np.where(held_out, 7.0, 1.0)
     place = good.schema.get_field_index("duration_ms")
     put(other, good.set_column(place, "duration_ms", pa.array(duration)))
     learn(other, capsys)
     columns = ["victim", "aggressor", "status", "slowdown", "low", "high"]
-    assert snapshot_file.load_snapshot(other / "snapshot")["pairs"].select(columns).equals(learned.select(columns))
+    assert (
+        snapshot_file.load_snapshot(other / "snapshot")["pairs"]
+        .select(columns)
+        .equals(original_pairs.select(columns))
+    )
 
 
-def test_a_short_history_is_seen_whole_and_says_so(home, capsys):
-    put(home, told(simulate_history(hours=3, functions=3), ["n0", "n1", "n2"], "a"))
+def test_short_history_has_no_holdout(home, capsys):
+    put(home, with_nodes(simulate_history(hours=3, functions=3), ["n0", "n1", "n2"], "a"))
     learn(home, capsys)
     learn(home, capsys, "--full")
     newest, _ = read(home, lambda con: models.list_models(con, "c1"))
     assert newest.metrics["evidence"] == newest.metrics["placed"]
     assert newest.metrics["holdout"]["verdict"] == "none"
-    assert newest.metrics["holdout"]["why"] == "too little history to set a part of it aside"
+    assert newest.metrics["holdout"]["why"] == "the history is too short for a hold-out"
     assert newest.promoted

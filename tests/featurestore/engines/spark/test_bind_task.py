@@ -1,4 +1,4 @@
-"""What a step does to the process of a worker, in a process of its own."""
+"""How a bound task changes garbage collection in the worker process. Runs in a subprocess."""
 
 import subprocess
 import sys
@@ -11,17 +11,17 @@ class Cycle:
     pass
 
 loaded = [[] for _ in range(50_000)]
-step = bound(lambda given, more: given + more, more=2)
+step = bound(lambda value, offset: value + offset, offset=2)
 print(step(1), len(gc.get_objects()) < 1_000)
-of_a_task = Cycle()
-of_a_task.itself, gone = of_a_task, weakref.ref(of_a_task)
+garbage = Cycle()
+garbage.itself, gone = garbage, weakref.ref(garbage)
 step(1)
-del of_a_task
+del garbage
 gc.collect()
 print(gone() is None)
 """
 
 
-def test_what_was_loaded_is_not_searched_again_and_what_a_task_leaves_is_still_freed():
-    ran = subprocess.run([sys.executable, "-c", WORKER], capture_output=True, text=True, check=True)
-    assert ran.stdout.split() == ["3", "True", "True"]
+def test_freezes_loaded_objects_but_still_collects_task_garbage():
+    process = subprocess.run([sys.executable, "-c", WORKER], capture_output=True, text=True, check=True)
+    assert process.stdout.split() == ["3", "True", "True"]

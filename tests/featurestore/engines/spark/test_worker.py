@@ -1,4 +1,4 @@
-"""What the Spark engine adds to the kernels, without Spark: which blocks a run is near, what travels, who works."""
+"""The parts of the Spark engine that run without Spark: routing, serialization and merging."""
 
 import datetime as dt
 import pickle
@@ -22,8 +22,8 @@ from featurestore.schemas import EXPORT_TABLES
 from tests.support.activation_arrays import NAMES, NODES, TYPES, make_activations
 
 
-def history(seed):
-    """Runs of up to three days over five days, and edges of blocks at full hours; the last block has no end."""
+def random_intervals(seed):
+    """Activations of up to three days within five days, and partition edges. The last partition is open-ended."""
     rng = np.random.default_rng(seed)
     start = rng.integers(0, 5 * DAY, 200)
     until = start + (rng.exponential(0.2, 200) * rng.choice([0.01, 1, 5], 200) * DAY).astype(np.int64)
@@ -34,35 +34,35 @@ def history(seed):
     return start, until, fitted, edges
 
 
-def test_a_run_goes_to_every_block_that_would_look_at_it_and_to_no_other():
+def test_routes_activations_to_exactly_the_partitions_that_need_them():
     for seed in range(20):
-        start, until, fitted, edges = history(seed)
+        start, until, fitted, edges = random_intervals(seed)
         firsts = np.full(len(edges) - 1, OPEN_END)
-        wanted = set()
-        for block in range(len(edges) - 1):
-            own = fitted & (until >= edges[block]) & (until < edges[block + 1])
-            if not own.any():
+        expected = set()
+        for partition in range(len(edges) - 1):
+            selected = fitted & (until >= edges[partition]) & (until < edges[partition + 1])
+            if not selected.any():
                 continue
-            firsts[block] = start[own].min()
+            firsts[partition] = start[selected].min()
             for row in range(len(start)):
-                before = start[row] - 1_000 < edges[block + 1]  # runs count for a millisecond at least
-                if start[row] >= edges[block] - DAY and before and until[row] >= firsts[block]:
-                    wanted.add((row, block))
-        found = list(
-            zip(*(each.tolist() for each in worker.match_partitions(start, until, edges, firsts)), strict=True)
+                before = start[row] - 1_000 < edges[partition + 1]  # the minimum duration is 1 ms
+                if start[row] >= edges[partition] - DAY and before and until[row] >= firsts[partition]:
+                    expected.add((row, partition))
+        actual = list(
+            zip(*(item.tolist() for item in worker.match_partitions(start, until, edges, firsts)), strict=True)
         )
-        assert len(found) == len(set(found))
-        assert set(found) == wanted
-        assert wanted
+        assert len(actual) == len(set(actual))
+        assert set(actual) == expected
+        assert expected
         assert firsts[2] == OPEN_END
 
 
-def test_runs_travel_with_their_exposures_whatever_their_order():
-    given = make_activations(
+def test_activations_and_exposure_round_trip_in_any_batch_order():
+    source = make_activations(
         [10, 20, 20, 30, 40], [40, 25, 50, 60, 41], [3, 1, 3, 3, 1], [2, -1, 5, 2, 5], ("b", "a")
     )
     row, fitted = np.array([0, 0, 1, 2, 1], np.int32), np.array([True, False, True, False, True])
-    exposure = Exposure(  # of the runs whose node is known, in some order
+    exposure = Exposure(  # only activations with a known node, in arbitrary order
         np.array([3, 4, 0, 2], np.int32),
         np.array([0, 1, 1, 3, 4]),
         np.array([7, 8, 9, 6], np.int32),
@@ -70,80 +70,80 @@ def test_runs_travel_with_their_exposures_whatever_their_order():
         np.array([1, 0, 2, 3], np.uint16),
     )
     to = np.array([4, 4, 4, 4, -1])
-    pieces = [
+    payloads = [
         body
-        for own in (given.node == 2, given.node != 2)  # as if two workers sent them
-        for key, body in shuffle.pack_activations(np.where(own, to, -1), given, row, fitted, exposure)
+        for selected in (source.node == 2, source.node != 2)  # as if two workers sent them
+        for key, body in shuffle.pack_activations(np.where(selected, to, -1), source, row, fitted, exposure)
         if key == 4
     ]
-    assert len(pieces) == 2
-    for bodies in (pieces, pieces[::-1]):
-        runs, rank, seen, back = shuffle.unpack_activations(bodies, NAMES, NODES, TYPES)
+    assert len(payloads) == 2
+    for bodies in (payloads, payloads[::-1]):
+        runs, rank, seen, restored = shuffle.unpack_activations(bodies, NAMES, NODES, TYPES)
         assert runs.start.tolist() == [10, 20, 20, 30]
         assert list(zip(runs.function.tolist(), rank.tolist(), strict=True)) == [(3, 0), (1, 0), (3, 1), (3, 2)]
         assert seen.tolist() == [True, False, True, False]
         assert runs.execution.tolist() == [0, 1 / 7, 2 / 7, 3 / 7]
         assert [runs.versions[code] for code in runs.version] == ["b", "a", "b", "a"]
-        found = {
+        actual = {
             int(runs.start[at]): dict(
                 zip(
-                    back.indices[low:high].tolist(),
-                    zip(back.values[low:high].tolist(), back.ending[low:high].tolist(), strict=True),
+                    restored.indices[low:high].tolist(),
+                    zip(restored.values[low:high].tolist(), restored.ending[low:high].tolist(), strict=True),
                     strict=True,
                 )
             )
-            for at, low, high in zip(back.rows, back.indptr[:-1], back.indptr[1:], strict=True)
+            for at, low, high in zip(restored.rows, restored.indptr[:-1], restored.indptr[1:], strict=True)
         }
-        assert found == {
+        assert actual == {
             10: {8: (1.0, 0), 9: (2.0, 2)},
             20: {6: (3.0, 3)},
             30: {7: (0.5, 1)},
-        }  # that on no known node is not there
+        }  # the activation without a node has no exposure
 
 
-def test_large_groups_are_several_parcels(monkeypatch):
+def test_large_groups_are_split_into_batches(monkeypatch):
     monkeypatch.setattr(shuffle, "MAX_BATCH_ROWS", 3)
-    given = make_activations(np.arange(8), np.arange(8) + 5, [2] * 8, [0] * 8)
-    row, all_of_them = np.arange(8, dtype=np.int32), np.ones(8, bool)
-    sent = list(shuffle.pack_activations(np.zeros(8, np.int64), given, row, all_of_them))
-    assert [key for key, _ in sent] == [0, 0, 0]
-    runs, rank, _, exposure = shuffle.unpack_activations([body for _, body in reversed(sent)], NAMES, NODES, TYPES)
+    source = make_activations(np.arange(8), np.arange(8) + 5, [2] * 8, [0] * 8)
+    row, all_rows = np.arange(8, dtype=np.int32), np.ones(8, bool)
+    packed = list(shuffle.pack_activations(np.zeros(8, np.int64), source, row, all_rows))
+    assert [key for key, _ in packed] == [0, 0, 0]
+    runs, rank, _, exposure = shuffle.unpack_activations([body for _, body in reversed(packed)], NAMES, NODES, TYPES)
     assert runs.start.tolist() == rank.tolist() == list(range(8))
     assert exposure is None
 
 
-def test_a_series_is_unknown_for_the_parcels_that_lack_it_and_absent_where_all_do():
+def test_optional_column_is_nan_where_missing_and_none_if_always_missing():
     early, late = make_activations([1, 2], [3, 4], [2, 2], [0, 0]), make_activations([5], [6], [3], [0])
-    sent = [
+    packed = [
         body
-        for given in (replace(early, throttled=np.array([0.25, 0.5])), late)
-        for n in [len(given)]
+        for source in (replace(early, throttled=np.array([0.25, 0.5])), late)
+        for n in [len(source)]
         for _, body in shuffle.pack_activations(
-            np.zeros(n, np.int64), given, np.arange(n, dtype=np.int32), np.ones(n, bool)
+            np.zeros(n, np.int64), source, np.arange(n, dtype=np.int32), np.ones(n, bool)
         )
     ]
-    runs, *_ = shuffle.unpack_activations(sent, NAMES, NODES, TYPES)
+    runs, *_ = shuffle.unpack_activations(packed, NAMES, NODES, TYPES)
     np.testing.assert_array_equal(runs.throttled, [0.25, 0.5, np.nan])
     assert runs.pressure is None
 
 
-def test_records_travel_by_their_keys(monkeypatch):
+def test_records_are_packed_by_key(monkeypatch):
     monkeypatch.setattr(worker, "_RECORDS_PER_BATCH", 4)
     usage = pa.Table.from_pylist(
         [{"key": number % 3, "name": f"p{number}", "value": float(number)} for number in range(10)],
         schema=pa.schema([("key", pa.int32()), *EXPORT_TABLES["usage"]]),
     )
-    sent = pa.Table.from_batches(list(worker.pack_table(iter(usage.to_batches(max_chunksize=2)), "usage")))
+    packed = pa.Table.from_batches(list(worker.pack_table(iter(usage.to_batches(max_chunksize=2)), "usage")))
     for key in range(3):
-        own = sent.filter(pa.compute.equal(sent["key"], key))
-        back = shuffle.unpack_records(shuffle.iter_payloads(own, "usage"), EXPORT_TABLES["usage"])
-        assert back.schema == EXPORT_TABLES["usage"]
-        assert back["name"].to_pylist() == [f"p{number}" for number in range(10) if number % 3 == key]
+        selected = packed.filter(pa.compute.equal(packed["key"], key))
+        restored = shuffle.unpack_records(shuffle.iter_payloads(selected, "usage"), EXPORT_TABLES["usage"])
+        assert restored.schema == EXPORT_TABLES["usage"]
+        assert restored["name"].to_pylist() == [f"p{number}" for number in range(10) if number % 3 == key]
     assert shuffle.unpack_records([], EXPORT_TABLES["usage"]).num_rows == 0
 
 
-def test_activations_tell_whom_they_name_and_composites_stay_behind():
-    given = [
+def test_packing_activations_reports_names_and_drops_composites():
+    source = [
         {
             "key": 1,
             "activation_id": str(number),
@@ -154,21 +154,23 @@ def test_activations_tell_whom_they_name_and_composites_stay_behind():
         for number in range(6)
     ]
     schema = pa.schema([("key", pa.int32()), *EXPORT_TABLES["activations"]])
-    for kept, names in ((given, ["f0", "f1"]), (given[2:3], [])):
-        table = pa.Table.from_pylist(kept, schema=schema)
-        sent = pa.Table.from_batches(list(worker.pack_table(iter(table.to_batches()), "activations")))
-        [told] = [pickle.loads(body) for body in shuffle.iter_payloads(sent, worker.SUMMARY_PART)]
-        composites = sum(each["composite"] for each in kept)
-        assert (told["count"], told["composites"]) == (len(kept), composites)
-        assert told["function"].to_pylist() == names
-        assert told["node"].to_pylist() == []
-        back = shuffle.unpack_records(shuffle.iter_payloads(sent, "activations"), EXPORT_TABLES["activations"])
-        assert back["activation_id"].to_pylist() == [each["activation_id"] for each in kept if not each["composite"]]
+    for subset, names in ((source, ["f0", "f1"]), (source[2:3], [])):
+        table = pa.Table.from_pylist(subset, schema=schema)
+        packed = pa.Table.from_batches(list(worker.pack_table(iter(table.to_batches()), "activations")))
+        [summary] = [pickle.loads(body) for body in shuffle.iter_payloads(packed, worker.SUMMARY_PART)]
+        composites = sum(item["composite"] for item in subset)
+        assert (summary["count"], summary["composites"]) == (len(subset), composites)
+        assert summary["function"].to_pylist() == names
+        assert summary["node"].to_pylist() == []
+        restored = shuffle.unpack_records(shuffle.iter_payloads(packed, "activations"), EXPORT_TABLES["activations"])
+        assert restored["activation_id"].to_pylist() == [
+            item["activation_id"] for item in subset if not item["composite"]
+        ]
 
 
-def test_files_are_read_where_they_are_worked_on_each_row_under_its_function(tmp_path: Path):
+def test_activation_files_are_filtered_by_time_and_keyed_by_function(tmp_path: Path):
     names = ("guest/a", "guest/ä", "guest/b")
-    given = [
+    source = [
         {
             "activation_id": f"{number:02}",
             "function": names[number % 3],
@@ -178,92 +180,94 @@ def test_files_are_read_where_they_are_worked_on_each_row_under_its_function(tmp
         }
         for number in range(12)
     ]
-    kept = pa.schema(
+    subset = pa.schema(
         [field for field in EXPORT_TABLES["activations"] if field.name not in ("node", "pod")]
-    )  # of long ago
-    pq.write_table(pa.Table.from_pylist(given[:8], schema=kept), tmp_path / "one")
-    pq.write_table(pa.Table.from_pylist(given[8:], schema=kept), tmp_path / "two")
+    )  # an older export schema
+    pq.write_table(pa.Table.from_pylist(source[:8], schema=subset), tmp_path / "one")
+    pq.write_table(pa.Table.from_pylist(source[8:], schema=subset), tmp_path / "two")
     rows_of = [
         {"node": node, "path": str(tmp_path / name), "content": (tmp_path / name).read_bytes()}
         for node, name in (("n1", "one"), (None, "two"))
     ]
-    sent = pa.Table.from_batches(
+    packed = pa.Table.from_batches(
         list(reader.pack_activation_files(iter(pa.Table.from_pylist(rows_of).to_batches()), 2_000_000, 11_000_000, 7))
     )
-    told = [pickle.loads(body) for body in shuffle.iter_payloads(sent, worker.SUMMARY_PART)]
-    assert (sum(each["count"] for each in told), sum(each["composites"] for each in told)) == (9, 1)
-    found = set()
-    for key in set(sent["key"].to_pylist()) - {-1}:
-        own = shuffle.unpack_records(
-            shuffle.iter_payloads(sent.filter(pa.compute.equal(sent["key"], key)), "activations"),
+    summary = [pickle.loads(body) for body in shuffle.iter_payloads(packed, worker.SUMMARY_PART)]
+    assert (sum(item["count"] for item in summary), sum(item["composites"] for item in summary)) == (9, 1)
+    actual = set()
+    for key in set(packed["key"].to_pylist()) - {-1}:
+        selected = shuffle.unpack_records(
+            shuffle.iter_payloads(packed.filter(pa.compute.equal(packed["key"], key)), "activations"),
             EXPORT_TABLES["activations"],
         )
-        assert own["pod"].null_count == len(own)
-        for each in own.to_pylist():
-            assert zlib.crc32(each["function"].encode()) % 7 == key
-            found.add((each["activation_id"], each["function"], each["node"], each["start"], each["memory_mb"]))
-    assert found == {
-        (f"{number:02}", names[number % 3], "n1" if number < 8 else None, given[number]["start"], 256)
+        assert selected["pod"].null_count == len(selected)
+        for item in selected.to_pylist():
+            assert zlib.crc32(item["function"].encode()) % 7 == key
+            actual.add((item["activation_id"], item["function"], item["node"], item["start"], item["memory_mb"]))
+    assert actual == {
+        (f"{number:02}", names[number % 3], "n1" if number < 8 else None, source[number]["start"], 256)
         for number in (2, 3, 5, 6, 7, 8, 9, 10)
     }
 
 
-def test_a_file_that_is_no_parquet_is_named():
+def test_invalid_parquet_error_names_the_file():
     row = {"node": "n1", "path": "file:/tables/one.parquet", "content": b"no table at all"}
     with pytest.raises(ValueError, match=r"^file:/tables/one\.parquet: "):
         list(reader.pack_activation_files(iter(pa.Table.from_pylist([row]).to_batches()), 0, 1, 7))
 
 
-def test_a_share_of_the_victims_knows_the_whole_cluster(tmp_path: Path):
+def test_victim_group_sees_the_concurrency_of_the_whole_cluster(tmp_path: Path):
     rng = np.random.default_rng(3)
     n = 300
     start = np.sort(rng.integers(0, 100_000_000, n))
     whole = make_activations(
         start, start + rng.integers(0, 9_000_000, n), rng.integers(0, 4, n), rng.integers(0, 2, n)
     )
-    wanted = {
-        each.victim: each.around for each, _ in iter_designs(whole, compute_exposure(whole), 0.1, include_empty=False)
+    expected = {
+        item.victim: item.around for item, _ in iter_designs(whole, compute_exposure(whole), 0.1, include_empty=False)
     }
 
-    order = np.argsort(whole.function, kind="stable")  # function by function, as the driver has them
+    order = np.argsort(whole.function, kind="stable")  # the driver orders activations by function
     counts = np.bincount(whole.function, minlength=len(NAMES))
-    known = build_events(whole.function[order], whole.start[order], whole.end[order], len(NAMES))
-    shuffle.write_events(known, np.cumsum(counts) - counts, tmp_path / "file")
-    back, offsets = shuffle.map_events(tmp_path / "file")
-    assert back.functions == known.functions
+    cluster_events = build_events(whole.function[order], whole.start[order], whole.end[order], len(NAMES))
+    shuffle.write_events(cluster_events, np.cumsum(counts) - counts, tmp_path / "file")
+    restored, offsets = shuffle.map_events(tmp_path / "file")
+    assert restored.functions == cluster_events.functions
     for name in ClusterEvents._fields[1:]:
-        assert np.array_equal(getattr(back, name), getattr(known, name))
+        assert np.array_equal(getattr(restored, name), getattr(cluster_events, name))
 
     row = np.empty(n, np.int64)
     row[order] = np.arange(n) - offsets[whole.function[order]]
-    mine = np.flatnonzero(np.isin(whole.function, (1, 3)))
+    group_rows = np.flatnonzero(np.isin(whole.function, (1, 3)))
     exposure = compute_exposure(whole)
-    kept = np.isin(exposure.rows, mine)
+    subset = np.isin(exposure.rows, group_rows)
     widths = np.diff(exposure.indptr)
-    entries = np.repeat(kept, widths)
-    own = Exposure(
-        np.searchsorted(mine, exposure.rows[kept]).astype(np.int32),
-        np.concatenate([[0], np.cumsum(widths[kept])]),
+    entries = np.repeat(subset, widths)
+    selected = Exposure(
+        np.searchsorted(group_rows, exposure.rows[subset]).astype(np.int32),
+        np.concatenate([[0], np.cumsum(widths[subset])]),
         exposure.indices[entries],
         exposure.values[entries],
         exposure.ending[entries],
     )
-    some = whole.take(mine)
-    found = [
-        each
-        for each, _ in iter_designs(
-            some, own, 0.1, include_empty=False, cluster=(back, offsets[some.function] + row[mine])
+    some = whole.take(group_rows)
+    actual = [
+        item
+        for item, _ in iter_designs(
+            some, selected, 0.1, include_empty=False, cluster=(restored, offsets[some.function] + row[group_rows])
         )
     ]
-    assert [each.victim for each in found] == [1, 3]
-    for each in found:
-        assert np.array_equal(each.around.columns, wanted[each.victim].columns)
-        np.testing.assert_allclose(each.around.total, wanted[each.victim].total, rtol=1e-12)
-        np.testing.assert_allclose(each.around.per_function, wanted[each.victim].per_function, rtol=1e-12, atol=1e-12)
+    assert [item.victim for item in actual] == [1, 3]
+    for item in actual:
+        assert np.array_equal(item.around.columns, expected[item.victim].columns)
+        np.testing.assert_allclose(item.around.total, expected[item.victim].total, rtol=1e-12)
+        np.testing.assert_allclose(
+            item.around.per_function, expected[item.victim].per_function, rtol=1e-12, atol=1e-12
+        )
 
 
-def test_what_groups_of_functions_say_is_put_together_function_by_function():
-    said = [
+def test_task_summaries_are_merged_in_function_order():
+    summaries = [
         SimpleNamespace(
             functions=np.array([2, 0]), runs=np.array([2, 1]), start=np.array([20, 21, 1]), end=np.array([30, 31, 2]),
             hours=np.array([4, 6]), ended=np.array([2, 1]), begun=np.array([20, 7]),
@@ -273,22 +277,22 @@ def test_what_groups_of_functions_say_is_put_together_function_by_function():
             hours=np.array([6]), ended=np.array([5]), begun=np.array([3]),
         ),
     ]  # fmt: skip
-    counts, start, end = results.merge_intervals(said, 5)
+    counts, start, end = results.merge_intervals(summaries, 5)
     assert counts.tolist() == [1, 0, 2, 1, 0]
     assert start.tolist() == [1, 20, 21, 40]
     assert end.tolist() == [2, 30, 31, 50]
-    assert [each.tolist() for each in results.merge_hourly_counts(said)] == [[4, 6], [2, 6], [20, 3]]
+    assert [item.tolist() for item in results.merge_hourly_counts(summaries)] == [[4, 6], [2, 6], [20, 3]]
 
 
-def test_groups_of_victims_have_about_as_many_runs_each():
+def test_victim_groups_are_balanced():
     counts = np.array([90_000, 10, 40_000, 0, 50_000, 41_000, 49_000, 85_000])
-    found = results.balance_groups(counts, 4)
-    held = np.bincount(found, weights=counts, minlength=4)
-    assert sorted(set(found.tolist())) == [0, 1, 2, 3]
-    assert held.max() <= 95_000  # no group could do with less than 90,000, all come to 355,010
+    actual = results.balance_groups(counts, 4)
+    loads = np.bincount(actual, weights=counts, minlength=4)
+    assert sorted(set(actual.tolist())) == [0, 1, 2, 3]
+    assert loads.max() <= 95_000  # the largest function has 90,000 of the 355,010 rows
 
 
-def test_a_file_with_values_of_another_kind_names_itself_and_the_column():
+def test_wrong_column_type_error_names_the_file_and_column():
     sink = pa.BufferOutputStream()
     pq.write_table(pa.table({"function": ["a"], "start": ["noon"]}), sink)
     row = {"node": "n1", "path": "file:/tables/one.parquet", "content": sink.getvalue().to_pybytes()}
