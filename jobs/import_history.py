@@ -13,10 +13,12 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.registry.checkpoints import delete_orphan_files
+from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
+from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store import activations, queries
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
-from featurestore.training.saving import publish_snapshot
 from jobs.config import Settings, wiring
 from pipeline.collectors import nodes
 from pipeline.collectors.base import rows_to_table
@@ -274,6 +276,8 @@ def forget_cluster(
     if cluster not in stored:
         raise BadInput(f"cluster {cluster!r}: not found in the store; stored clusters: {', '.join(stored) or 'none'}")
     with store.session() as session:
+        migrate_legacy_checkpoints(session)
         deleted = queries.purge_cluster(session, cluster, progress)
-        publish_snapshot(settings, session, now())
+        delete_orphan_files(session)
+        publish_snapshot(session, settings.store.snapshot, now())
     return [PurgedTable(table, rows, cluster) for table, rows in deleted.items()]

@@ -1,26 +1,56 @@
-"""``colocate learn --engine spark``: a full fit on a Spark cluster out of exported tables, saved like any other."""
+"""The ``learn`` job: train a cluster locally or on Spark, then join decision outcomes and apply retention."""
 
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import replace
-from datetime import UTC, datetime
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from functools import cache
+from importlib.metadata import PackageNotFoundError, version
 
-from featurestore.engines.spark import driver
-from featurestore.engines.spark.session import open_session
-from featurestore.engines.spark.window import ExportWindow
-from featurestore.registry import checkpoints
-from featurestore.registry.checkpoints import CheckpointConflict
-from featurestore.store import queries, windows
+from featurestore.engines.base import Engine, Progress, no_progress
+from featurestore.engines.local import LocalEngine
+from featurestore.registry.checkpoints import delete_orphan_files
+from featurestore.store import decisions, queries, windows
 from featurestore.store.database import Store
-from featurestore.training import beside, trainer
-from featurestore.training import plan as training_plan
-from featurestore.training.plan import from_micros, to_micros
-from featurestore.training.saving import code_version
-from featurestore.training.trainer import TrainingReport
+from featurestore.training.allocator import configure_allocator
+from featurestore.training.config import TrainingConfig
+from featurestore.training.report import TrainingReport
+from featurestore.training.trainer import Trainer
 from jobs.config import Settings
-from pipeline.records import Window
+from jobs.runtime import tracing
+
+
+def run_training(
+    settings: Settings,
+    cluster: str,
+    *,
+    now: Callable[[], datetime],
+    full: bool = False,
+    store: Store | None = None,
+    progress: Progress = no_progress,
+    engine: Engine | None = None,
+) -> TrainingReport:
+    """Train on a cluster's new data, save the model and publish the snapshot.
+
+    Args:
+        settings: The product's settings.
+        cluster: The cluster to train.
+        now: Returns the current time.
+        full: Fit the whole window even if an increment would do.
+        store: The store to use. Defaults to the configured one.
+        progress: Called with the completed and total work of a full fit.
+        engine: Computes full fits. Defaults to the local engine.
+
+    Raises:
+        BadInput: If the store, the checkpoint directory or the snapshot cannot be written.
+    """
+    if engine is None:
+        configure_allocator(settings.learn.activations)
+        engine = LocalEngine()
+    store = store or Store(settings.store.path, settings.store.deadline)
+    with store.session() as session, tracing.span("learn", {"cluster": cluster, "full": full}) as set_attributes:
+        report = Trainer(session, training_config(settings), cluster, now, engine, progress).train(full=full)
+        traced_fields = ("model", "activations", "evidence", "functions", "snapshot", "held_back")
+        set_attributes({name: getattr(report, name) for name in traced_fields})
+        return report
 
 
 def run_spark_training(
@@ -31,81 +61,67 @@ def run_spark_training(
     tables: str,
     now: Callable[[], datetime],
     store: Store | None = None,
-    progress: Callable[[int, int], None] = lambda done, of: None,
+    progress: Progress = no_progress,
 ) -> TrainingReport:
-    """Learn *cluster* at the Spark *master* from the export *tables*, a path or URL, save the model and publish.
+    """Run a full fit on the Spark cluster `master` from the Parquet export `tables`, a path or URL.
 
-    A state begins anew with it, from which increments on this machine go on. What single activations used is left to
-    those. Raises `BadInput` where pyspark or Java is not installed or *tables* hold nothing of the cluster,
-    `Permanent` where Spark fails.
+    The model is saved like any other, and later local runs continue from its checkpoint. They also compute the
+    resource usage of single activations, which Spark skips.
+
+    Raises:
+        BadInput: If pyspark or Java is missing, or the export has no data for the cluster.
+        PermanentError: If Spark fails.
     """
-    held = store or Store(settings.store.path, settings.store.deadline)
+    from featurestore.engines.spark.driver import SparkEngine
+    from featurestore.engines.spark.session import open_session
+
     with open_session(master) as spark:
-        return train_in_session(spark, settings, cluster, tables=tables, now=now, store=held, progress=progress)
+        engine = SparkEngine(spark, tables)
+        return run_training(settings, cluster, now=now, full=True, store=store, progress=progress, engine=engine)
 
 
-def train_in_session(
-    spark: Any,
-    settings: Settings,
-    cluster: str,
-    *,
-    tables: str,
-    now: Callable[[], datetime],
-    store: Store,
-    progress: Callable[[int, int], None] = lambda done, of: None,
-) -> TrainingReport:
-    """Do what `run` does in a session that is open.
-
-    The fit rests on no state: it takes the place of one that a service has learned meanwhile, too.
-    """
-    started = now()
-    plan = store.read(
-        lambda con: training_plan.plan_training(con, cluster, started, settings, code_version(), full=True)
-    )
-    plan = replace(plan, state=None)  # another one is begun
-    name = f"{started.astimezone(UTC):%Y%m%dT%H%M%S}{started.microsecond // 1000:03d}Z"
-
-    def stored(since: int, until: int) -> int:
-        span = Window(from_micros(since), from_micros(max(since, until)))
-        return int(store.read(lambda con: windows.count_by_hour(con, cluster, "start", span))[1].sum())
-
-    asked = ExportWindow(
-        tables,
-        cluster,
-        window=round(settings.learn.window.total_seconds() * 1e6),
-        until=to_micros(started),
-        lag=to_micros(plan.span.until) - to_micros(plan.settled),
-        min_start=to_micros(windows.EARLIEST_TIME),
-        collected=store.read(lambda con: queries.oldest_watermark(con, cluster, "activations")) is not None,
-        count_stored=stored,
+def training_config(settings: Settings) -> TrainingConfig:
+    """Extract the settings that training depends on."""
+    return TrainingConfig(
+        snapshot_path=settings.store.snapshot,
+        code_version=code_version(),
+        window=settings.learn.window,
+        max_activations=settings.learn.activations,
+        full_fit_interval=settings.learn.full_every,
+        clock_skew=settings.learn.skew,
+        usage_step=settings.schedule.step,
+        collection_overlap=settings.schedule.overlap,
+        min_overlaps=settings.learn.min_overlaps,
+        min_effect=settings.learn.min_effect,
     )
 
-    def told(step: str) -> None:
-        progress(driver.STEPS.index(step) + 1, len(driver.STEPS))
 
-    unchanged = partial(checkpoints.unchanged, cluster=cluster, serial=plan.serial)
-    claim = None
-    with beside.Bodies(store, cluster, name, plan.state, unchanged) as ahead:
-        learned, inputs = driver.fit_on_spark(
-            spark, asked, trainer.run_options(settings, name, plan), told, ahead.begin
-        )
-        with suppress(CheckpointConflict):
-            claim = ahead.claim()
-    metrics = {} if plan.newest is None else plan.newest.metrics
-    made = replace(
-        plan,
-        reason=f"asked for on Spark, from {tables}",
-        span=Window(from_micros(inputs.since), from_micros(inputs.until)),
-        use_settled=from_micros(metrics[training_plan.USE_SETTLED])
-        if training_plan.USE_SETTLED in metrics
-        else plan.use_settled,
+@cache
+def code_version() -> str:
+    """Return the version of the installed product."""
+    try:
+        return version("colocation-advisor")
+    except PackageNotFoundError:
+        return "unknown"
+
+
+def list_clusters(settings: Settings, store: Store) -> list[str]:
+    """Return the configured clusters, followed by the other clusters that have stored history."""
+    configured = [cluster.name for cluster in settings.clusters]
+    return configured + [name for name in store.read(windows.list_clusters) if name not in configured]
+
+
+def join_decision_outcomes(store: Store, at: datetime) -> int:
+    """Match recorded decisions with their pods' nodes and latencies. Return how many decisions have a pod."""
+    return store.write(lambda con: decisions.update_outcomes(con, at))
+
+
+def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
+    """Delete expired rows and orphaned checkpoint files. Return the number of deleted rows by table."""
+    limits = settings.store
+    retention = queries.Retention(
+        limits.retain_usage, limits.retain_activations, limits.retain_placements, limits.retain_decisions
     )
-    with suppress(CheckpointConflict):
-        return trainer.conclude(store, settings, cluster, made, learned, name, (started, now()), claim)
-
-    def in_its_place() -> TrainingReport:
-        head = store.read(lambda con: checkpoints.read_header(con, cluster))
-        newer = replace(made, serial=0 if head is None else head.serial)
-        return trainer.conclude(store, settings, cluster, newer, learned, name, (started, now()))
-
-    return trainer.until_saved(in_its_place)
+    deleted = store.write(lambda con: queries.apply_retention(con, at, retention))
+    delete_orphan_files(store)
+    return deleted

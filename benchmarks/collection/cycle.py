@@ -22,8 +22,8 @@ from benchmarks.collection.cluster_reading import served as cluster
 from benchmarks.collection.fake_sources import served
 from benchmarks.collection.ingestion import alone, peak
 from benchmarks.reporting import Figure
+from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.database import MAX_LOCK_TIME, Store
-from featurestore.training import saving
 from jobs import collect
 from jobs.config import (
     ClusterSettings,
@@ -157,7 +157,7 @@ def _one(settings: Settings, store: Store, at: datetime) -> Taken:
     for step in STEPS:
         began, busy = time.perf_counter(), time.process_time()
         if step == "publish":
-            saving.publish_snapshot(settings, store, at)
+            publish_snapshot(store, settings.store.snapshot, at)
         else:
             for outcome in collect.run(settings, now=lambda: at, only=[step], store=store):
                 if outcome.outcome != "ok":

@@ -18,7 +18,7 @@ from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import trainer
+from jobs import learn
 from jobs.config import Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import METRICS, TABLES
@@ -93,8 +93,8 @@ def growth_of_the_file(scale: float = 1.0, told: Callable[[int, int], None] = la
                 ingest(store, "bench", batch, collected=until, overlap=timedelta(minutes=10), started=until)
             now = first + _DAY
             if number % LEARNED == 0:
-                trainer.run_training(settings, "bench", now=lambda at=now: at, store=store)  # type: ignore[misc]
-            trainer.apply_retention(settings, store, now)
+                learn.run_training(settings, "bench", now=lambda at=now: at, store=store)  # type: ignore[misc]
+            learn.apply_retention(settings, store, now)
             sizes.append(settings.store.path.stat().st_size)
             told(number + 1, sizes[-1])
     return sizes

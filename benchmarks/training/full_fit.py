@@ -6,8 +6,8 @@ inside another are told apart only where both are named here. The processor's ti
 needs none of them, and what activations used, is worked on and written beside them.
 """
 
-import importlib
 import os
+import pkgutil
 import shutil
 import tempfile
 import time
@@ -24,7 +24,7 @@ from benchmarks.reporting import Figure, timing
 from benchmarks.simulation import histories
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import trainer
+from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Batch
 
@@ -38,16 +38,15 @@ _HELD = "longest transaction"
 _END = datetime(2024, 6, 3, 12, tzinfo=UTC)
 #: The steps in their order, by the module that calls them and the name that it calls.
 _STEPS: Mapping[str, tuple[str, str]] = {
-    "copied out of the file": ("featurestore.training.trainer", "_inputs"),
-    "attributed and read as runs": ("featurestore.engines.local", "prepare"),
-    "profiles": ("featurestore.features.profiles", "amounts"),
-    "exposures": ("featurestore.engines.local", "expose"),
-    "fits, and blocks of days reduced": ("featurestore.engines.local", "_fitted"),
-    "blocks folded": ("featurestore.engines.finalize", "begin"),
-    "predictions": ("featurestore.model.pairs.classify", "predictions"),
-    "how well probabilities are kept": ("featurestore.model.pairs.classify", "reliability"),
-    "decision": ("featurestore.engines.base", "decide"),
-    "saved and published": ("featurestore.training.trainer", "saved"),
+    "load": ("featurestore.training.trainer:Trainer", "_load_data"),
+    "attribution": ("featurestore.engines.local", "prepare_data"),
+    "profiles": ("featurestore.features.profiles", "measure_profiles"),
+    "exposure": ("featurestore.engines.local", "compute_exposure"),
+    "victim fits and partition statistics": ("featurestore.engines.local", "_fit_all_victims"),
+    "checkpoint, predictions and classification": ("featurestore.engines.local", "finalize_full_fit"),
+    "save resource usage": ("featurestore.training.trainer:Trainer", "_save_resource_usage"),
+    "save model and checkpoint": ("featurestore.training.trainer:Trainer", "_save"),
+    "publish": ("featurestore.training.trainer", "publish_snapshot"),
 }
 
 P = ParamSpec("P")
@@ -138,13 +137,13 @@ def _learn(place: Path, count: int) -> tuple[Taken, float]:
     """Return the seconds of the clock and of the processor, in all ("") and by step, and the peak of memory."""
     taken: Taken = dict.fromkeys(("", *_STEPS), (0.0, 0.0))
     for name, (module, attribute) in _STEPS.items():
-        caller = importlib.import_module(module)
+        caller = pkgutil.resolve_name(module)
         setattr(caller, attribute, _timed(getattr(caller, attribute), name, taken))
     taken[_HELD] = (0.0, 0.0)
     for name in ("read", "write"):
         setattr(Store, name, _longest(getattr(Store, name), taken))
     settings = _settings(place, 2 * count)
-    _timed(trainer.run_training, "", taken)(settings, "bench", now=lambda: _END)
+    _timed(learn.run_training, "", taken)(settings, "bench", now=lambda: _END)
     return taken, peak()
 
 

@@ -17,8 +17,10 @@ from benchmarks.simulation import cluster
 from featurestore.registry import models
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import trainer, verify
+from featurestore.training import verify
+from jobs import learn
 from jobs.config import Settings, StoreSettings
+from jobs.learn import training_config
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
 
@@ -71,7 +73,7 @@ def run(scale: float = 1.0) -> list[Figure]:
 def _distance(settings: Settings, store: Store) -> list[Figure]:
     """Return how far the folded days lay from the one-shot fit before they were corrected to it, in its standard
     errors; how far the closed days alone lie from a full fit of all; and the stored days folded again."""
-    again = verify.verify_checkpoint(settings, store, "bench")
+    again = verify.verify_checkpoint(store, "bench", training_config(settings))
     first = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]
     _timed(settings, store, END + timedelta(seconds=1), full=True)
     strayed = store.read(lambda con: models.list_models(con, "bench"))[0].metrics["distance"]["before"]
@@ -118,7 +120,7 @@ def _peak(count: int) -> float:
 
 
 def _learn_once(place: Path) -> None:
-    trainer.run_training(_settings(place), "bench", now=lambda: END)
+    learn.run_training(_settings(place), "bench", now=lambda: END)
 
 
 def _settings(place: Path) -> Settings:
@@ -127,7 +129,7 @@ def _settings(place: Path) -> Settings:
 
 def _timed(settings: Settings, store: Store, at: datetime, *, full: bool = False) -> float:
     began = datetime.now(UTC)
-    trainer.run_training(settings, "bench", now=lambda: at, store=store, full=full)
+    learn.run_training(settings, "bench", now=lambda: at, store=store, full=full)
     return (datetime.now(UTC) - began).total_seconds()
 
 

@@ -15,8 +15,7 @@ import pyarrow.parquet as pq
 from benchmarks.collection.ingestion import alone, peak
 from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
-from featurestore.training import trainer
-from jobs import import_history
+from jobs import import_history, learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 
 #: Activations a day, days of the soak, and days at which the peak is measured.
@@ -93,7 +92,7 @@ def _learn(place: Path, scale: float, ends: list[datetime]) -> tuple[float, floa
     settings = _settings(place, scale)
     for end in ends:
         began = time.process_time()
-        found = trainer.run_training(settings, "bench", now=lambda at=end: at)  # type: ignore[misc]
+        found = learn.run_training(settings, "bench", now=lambda at=end: at)  # type: ignore[misc]
         print(
             f"{end:%m-%d}: {found.activations:,} activations, {time.process_time() - began:.0f} s, {peak():,.0f} MB",
             flush=True,

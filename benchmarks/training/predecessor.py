@@ -8,9 +8,10 @@ from pathlib import Path
 from benchmarks.collection.cluster_reading import served
 from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
+from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import saving, trainer
+from jobs import learn
 from jobs.config import Settings, StoreSettings
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import nodes, placements
@@ -45,9 +46,9 @@ def _learned(count: int) -> float:
         for rows in histories.generate_history(count, _END, functions=40, nodes=1):
             batch = Batch("activations", rows=rows, watermark=_END)
             ingest(store, "bench", batch, collected=_END, overlap=timedelta(minutes=10))
-        trainer.run_training(settings, "bench", now=lambda: _END, store=store)  # kernels are compiled once
+        learn.run_training(settings, "bench", now=lambda: _END, store=store)  # kernels are compiled once
         began = time.process_time()
-        trainer.run_training(settings, "bench", now=lambda: _END + timedelta(seconds=1), store=store, full=True)
+        learn.run_training(settings, "bench", now=lambda: _END + timedelta(seconds=1), store=store, full=True)
         return time.process_time() - began
 
 
@@ -62,7 +63,7 @@ def _cycle(count: int) -> float:
         for collector in (nodes, placements):
             batch = collector.collect(client.list, _END)
             ingest(store, "bench", batch, collected=_END, overlap=timedelta(minutes=10))
-        saving.publish_snapshot(settings, store, _END)
+        publish_snapshot(store, settings.store.snapshot, _END)
         return time.process_time() - began
 
 

@@ -34,11 +34,11 @@ from benchmarks.collection.ingestion import peak
 from benchmarks.reporting import Figure, timing
 from benchmarks.simulation import histories
 from benchmarks.training.full_fit import ACTIVATIONS, DAYS, ROUNDS
+from featurestore.engines.spark.driver import SparkEngine
 from featurestore.engines.spark.session import open_session
 from featurestore.registry import models
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import trainer
 from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from jobs.export.parquet import export_parquet
@@ -239,13 +239,13 @@ def _answer(there: Any, work: Callable[..., Fit], *arguments: object) -> None:
 
 def _locally(place: Path, name: str = "", bound: float = 0.0) -> Fit:
     """Learn the small history with the local engine, then that of *name*, if any, in *bound* MB of data, if any."""
-    trainer.run_training(_settings(place / "small"), "bench", now=lambda: END, full=True)
+    learn.run_training(_settings(place / "small"), "bench", now=lambda: END, full=True)
     if not name:
         return Fit()
     if bound:
         resource.setrlimit(resource.RLIMIT_DATA, (round(bound * 1024**2), resource.RLIM_INFINITY))
     began = time.perf_counter()
-    trainer.run_training(_settings(place / name), "bench", now=lambda: END, full=True)
+    learn.run_training(_settings(place / name), "bench", now=lambda: END, full=True)
     return Fit(time.perf_counter() - began, peak=peak(), pid=os.getpid())
 
 
@@ -259,11 +259,10 @@ def _on_spark(place: Path, *names: str) -> Fit:
         start = time.perf_counter() - began
         for each in (place / name for name in ("small", *names)):
             began, settings = time.perf_counter(), _settings(each)
-            learn.train_in_session(
-                spark,
+            learn.run_training(
                 settings,
                 "bench",
-                tables=str(each / "tables"),
+                engine=SparkEngine(spark, str(each / "tables")),
                 now=lambda: END + timedelta(seconds=1),  # a model is named by its moment
                 store=Store(settings.store.path),
             )

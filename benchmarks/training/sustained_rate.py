@@ -17,7 +17,8 @@ from benchmarks.simulation import cluster, histories
 from featurestore.registry import checkpoints
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import trainer
+from featurestore.training.report import TrainingReport
+from jobs import learn
 from jobs.config import Settings, StoreSettings
 from pipeline.records import Batch
 
@@ -60,8 +61,8 @@ def _measured(size: float, after: Sequence[int]) -> Iterator[Figure]:
             ingest(store, "bench", batch, collected=end, overlap=schedule.overlap, started=end)
             if number in after:
                 found, seconds, busy, most = alone(_learn, settings, end)
-                head = store.read(lambda con: checkpoints.read_header(con, "bench"))
-                known = (found.evidence + (head.past if head else 0)) / (number * rows.num_rows)
+                manifest = store.read(lambda con: checkpoints.read_manifest(con, "bench"))
+                known = (found.evidence + (manifest.header.past if manifest else 0)) / (number * rows.num_rows)
                 yield Figure(
                     f"learning after {end:%H:%M} h, {number * rows.num_rows:,} activations in the store",
                     seconds,
@@ -74,8 +75,8 @@ def _measured(size: float, after: Sequence[int]) -> Iterator[Figure]:
                 yield Figure(f"share learned after {end:%H:%M} h", known, "", goal=f">= {KNOWN}", met=known >= KNOWN)
 
 
-def _learn(settings: Settings, at: datetime) -> tuple[trainer.TrainingReport, float, float, float]:
+def _learn(settings: Settings, at: datetime) -> tuple[TrainingReport, float, float, float]:
     """Return what was found, the seconds of the clock and of the processor, and the peak of memory in MB."""
     clock, busy = time.perf_counter(), time.process_time()
-    found = trainer.run_training(settings, "bench", now=lambda: at)
+    found = learn.run_training(settings, "bench", now=lambda: at)
     return found, time.perf_counter() - clock, time.process_time() - busy, peak()

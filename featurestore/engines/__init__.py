@@ -1,1 +1,1 @@
-"""Engines feed the kernels: the same plain functions from DuckDB here, on Spark elsewhere."""
+"""Compute engines, which run the features and the estimator over a history, in this process or on Spark."""

@@ -1,4 +1,4 @@
-"""Inputs, options and results of training, and the steps that full and incremental fits share."""
+"""The `Engine` protocol, its inputs and results, and the steps that full and incremental fits share."""
 
 import hashlib
 import os
@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import pyarrow as pa
@@ -21,12 +21,19 @@ from featurestore.features import resource_usage
 from featurestore.features.activations import Activations, build_activations, sort_by_start
 from featurestore.features.attribution import DEFAULT_STEP_US, attribute_activations, summarize_attribution
 from featurestore.features.design_matrix import add_pressure_covariates
-from featurestore.model.incremental.checkpoint import Checkpoint
+from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader
 from featurestore.model.incremental.update import DEFAULT_MEMORY
 from featurestore.model.pairs import calibration
 from featurestore.model.pairs.classify import OBSERVED, classify_pairs
 from featurestore.model.pairs.posterior import Posterior
 from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFit
+
+#: Receives the completed and the total amount of work.
+Progress = Callable[[int, int], None]
+
+
+def no_progress(done: int, total: int) -> None:
+    """Ignore a progress report."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +104,7 @@ class TrainingResult:
         checkpoint: The new checkpoint, or None if the stored one is still current.
         changed: Whether the model differs from the previous one.
         details: The diagnostic tables (`DETAIL_TABLES`) that this run recomputed.
+        window: Start and end of the training window in epoch microseconds, if the engine chose it.
     """
 
     tables: Mapping[str, pa.Table]
@@ -106,6 +114,80 @@ class TrainingResult:
     checkpoint: Checkpoint | None = None
     changed: bool = True
     details: Mapping[str, pa.Table] = field(default_factory=dict)
+    window: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WindowSpec:
+    """How an engine that reads an export chooses the training window. Times are microseconds.
+
+    Attributes:
+        cluster: The cluster to train.
+        length: Length of the window.
+        now: The current time. The window ends here unless the whole history is older than the window.
+        lag: Partitions that end this long before the end of the data are complete.
+        min_start: Activations that started earlier come from a wrong clock and are ignored.
+        collected: Whether a collector delivers the activations. If not, the window counts back from the newest one.
+        count_stored: Counts the store's activations that started in an interval, to detect an outdated export.
+    """
+
+    cluster: str
+    length: int
+    now: int
+    lag: int
+    min_start: int
+    collected: bool
+    count_stored: Callable[[int, int], int]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FitRequest:
+    """What the trainer passes to an engine for a full fit.
+
+    Attributes:
+        options: Training options.
+        previous: The checkpoint from which older data is carried over, if any.
+        load_data: Copies the training window from the store.
+        describe_window: Describes the window, for an engine that reads an export instead.
+        progress: Receives progress reports.
+    """
+
+    options: TrainingOptions
+    previous: Checkpoint | None
+    load_data: Callable[[], TrainingData]
+    describe_window: Callable[[], WindowSpec]
+    progress: Progress
+
+
+class Engine(Protocol):
+    """Computes a full fit. An engine writes nothing; the trainer validates, saves and publishes the result."""
+
+    @property
+    def export(self) -> str | None:
+        """Location of the Parquet export that the engine reads, or None if it reads the store.
+
+        A fit from an export covers the whole window at once and does not build on the stored checkpoint.
+        """
+
+    def fit(self, request: FitRequest) -> TrainingResult:
+        """Fit the training window and return the model with a new checkpoint."""
+
+
+@dataclass(frozen=True, slots=True)
+class Coverage:
+    """The number of training rows that a model has seen, and when the last one ended (epoch microseconds, or 0)."""
+
+    rows: int
+    last_end: int
+
+    @classmethod
+    def from_metrics(cls, metrics: Mapping[str, Any]) -> "Coverage":
+        """Read the coverage from a model's metrics."""
+        return cls(*metrics.get("seen", (0, 0)))
+
+    def to_metrics(self) -> dict[str, Any]:
+        """Return the entries that record the coverage in a model's metrics."""
+        return {"seen": [self.rows, self.last_end], "evidence": self.rows}
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +225,6 @@ def prepare_data(
     options: TrainingOptions,
     functions: Sequence[str] = (),
     node_types: Sequence[str] = (),
-    keep: Callable[[pa.Table], pa.Table] = lambda used: used,
 ) -> PreparedData:
     """Attribute activations to nodes, measure their resource usage and convert them to arrays.
 
@@ -157,7 +238,7 @@ def prepare_data(
     )
     with ThreadPoolExecutor(1) as pool:  # most of this work releases the GIL
         measure = partial(resource_usage.measure_usage, step_us=options.step_us, since_us=options.use_since_us)
-        usage_future = pool.submit(lambda: keep(measure(activations, attributed, data.placements, usage)))
+        usage_future = pool.submit(measure, activations, attributed, data.placements, usage)
         runs = build_activations(
             activations, attributed, data.nodes, data.placements, data.until, functions, node_types
         )
@@ -255,6 +336,11 @@ def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
         **fingerprint,
         **{option.name: f"{getattr(options.estimation, option.name)}" for option in fields(options.estimation)},
     }
+
+
+def uses_holdout(header: CheckpointHeader) -> bool:
+    """Return whether a checkpoint was trained without the hold-out split, according to its fingerprint."""
+    return header.basis.get("holdout") == "True"
 
 
 def declarations_digest(data: TrainingData) -> str:

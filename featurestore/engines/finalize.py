@@ -13,6 +13,7 @@ from featurestore.array_types import Floats, Mask
 from featurestore.arrow import to_codes
 from featurestore.engines import output_tables
 from featurestore.engines.base import (
+    Coverage,
     Estimates,
     PreparedData,
     TrainingData,
@@ -71,7 +72,6 @@ def finalize_full_fit(
     options: TrainingOptions,
     carried: CarriedPrior,
     previous: Checkpoint | None,
-    told: Callable[[Checkpoint], None] = lambda state: None,
 ) -> TrainingResult:
     """Build the checkpoint, predict unseen pairs, and classify pairs and functions.
 
@@ -83,7 +83,6 @@ def finalize_full_fit(
         output.fits, output.partitions, output.multi_version, carried, data.settled, options
     )
     state = _build_checkpoint(initial, output, prepared, data, options, carried, previous)
-    told(state)
     profile = _profile_matrix(names, output.profiles, data.declared)
     prior = classify.fit_pair_prior(initial.fits, profile, options.estimation)
     prior = (
@@ -106,8 +105,7 @@ def finalize_full_fit(
     state = replace(state, predictions=prior)
     metrics = {
         "functions": output.n_functions,
-        "evidence": initial.rows,
-        "seen": [initial.rows, output.last_end or 0],
+        **Coverage(initial.rows, output.last_end or 0).to_metrics(),
         "exposures": output.n_exposures,
         "class_limits": {name: [float(limit) for limit in limits[r]] for r, name in enumerate(profiles.RESOURCES)},
         "classes": {name: dict(score) for name, score in classification.scores.items()},
@@ -136,9 +134,7 @@ def _predictable_functions(
         [function_stats[name, ""][0] if (name, "") in function_stats else 0 for name in names], np.int64
     )
     fitted = np.array([fit.rows for fit in fits])
-    mask: Mask = np.isfinite(profile).any(axis=1) | (
-        np.maximum(n_activations, fitted) >= options.estimation.min_rows
-    )
+    mask: Mask = np.isfinite(profile).any(axis=1) | (np.maximum(n_activations, fitted) >= options.estimation.min_rows)
     return mask
 
 

@@ -1,9 +1,11 @@
-"""What is new is folded into the state, and all pairs are decided again; nothing is fitted from the beginning.
+"""Incremental training: add new activations to a checkpoint and classify all pairs again.
 
-Days that can no longer change are folded for good; what came since is reduced at each run anew and folded on top for
-this run alone. Profiles, latencies, and the predictions of pairs seen little are those of the last full fit, with
-functions added that are new since; an increment that finds that the full fit no longer holds says why. Where that is
-so of few victims, days to come are reduced at the points to which these moved: of a thousand there is always one.
+Complete partitions are committed to the checkpoint. The open partitions after them are recomputed by every increment
+and only affect that increment's model. Profiles, latencies and predictions stay those of the last full fit, with rows
+added for new functions and nodes.
+
+The update is only accurate near each victim's linearization point. A few victims that have moved away get new points.
+If many have, or if much of the new data cannot be used, the increment raises `FullFitRequired`.
 """
 
 import math
@@ -20,8 +22,8 @@ from featurestore.array_types import OPEN_END, Ids, Ints
 from featurestore.arrow import to_codes
 from featurestore.engines import output_tables
 from featurestore.engines.base import (
+    Coverage,
     Estimates,
-    PreparedData,
     TrainingData,
     TrainingOptions,
     TrainingResult,
@@ -42,267 +44,313 @@ from featurestore.engines.partitions import (
 from featurestore.features import profiles
 from featurestore.features.activations import Activations
 from featurestore.model.incremental import solve
-from featurestore.model.incremental.checkpoint import (
-    Checkpoint,
-    PackedStats,
-    PartitionStats,
-    StatsByVictim,
-    apply_partitions,
-)
+from featurestore.model.incremental.checkpoint import Checkpoint, PackedStats, StatsByVictim, apply_partitions
 from featurestore.model.types import SparseFit
 from featurestore.numeric.linalg import single_threaded_blas
 
-#: A victim has left its point when the log of some stretched time moved so far from it, beyond chance.
+#: A victim has moved if a log slowdown factor differs from its linearization point by this much, beyond noise.
 _MAX_POINT_SHIFT = 0.25
-#: Or when so many standard deviations of a usual day's level lie between now and then.
+#: A victim has also moved if its baseline drifted by this many standard deviations of the daily level.
 _MAX_DRIFT = 4.0
-#: A full fit is made when victims of so large a share of all evidence have.
+#: A full fit is needed if the moved victims have this share of all training rows.
 _MAX_SHIFTED_SHARE = 0.05
-#: And when there is so many times the evidence that it had.
+#: A full fit is needed if the number of training rows has grown by this factor since the last one.
 _MAX_GROWTH = 1.5
-#: And when so large a share of the new runs cannot take part, of at least so many.
+#: A full fit is needed if the unusable new rows reach both this share and this count.
 _MAX_UNUSABLE_SHARE, _MIN_UNUSABLE_ROWS = 0.05, 50
-#: What a model's metrics say of profiles and of the full fit, which increments take over.
-_INHERITED_METRICS = ("class_limits", "classes", "disagreements", "distance")
-#: But for such reasons not within so long (microseconds) of the last one.
+#: The conditions above are ignored for this long after a full fit, except for unusable rows in a backfill.
 _MIN_REFIT_INTERVAL = HOUR
+#: Metrics that only a full fit computes. Increments copy them.
+_INHERITED_METRICS = ("class_limits", "classes", "disagreements", "distance")
+
+
+class FullFitRequired(Exception):
+    """The checkpoint cannot be updated incrementally. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class PreviousModel:
-    """What the newest model says: its *tables*, and its *metrics*."""
+    """The tables and metrics of the model that an increment builds on."""
 
     tables: Mapping[str, pa.Table]
     metrics: Mapping[str, Any]
 
+    @property
+    def coverage(self) -> Coverage:
+        """The training rows that the model has seen."""
+        return Coverage.from_metrics(self.metrics)
+
 
 def fit_increment(
-    inputs: TrainingData,
-    options: TrainingOptions,
-    state: Checkpoint,
-    carried: PreviousModel,
-    *,
-    passing: bool = False,
-) -> TrainingResult | str:
-    """Fold what ended at ``state.head.closed`` (``inputs.since``) or later into *state*; or return, in words, why a
-    full fit is needed.
+    data: TrainingData, options: TrainingOptions, checkpoint: Checkpoint, previous: PreviousModel
+) -> TrainingResult:
+    """Update a checkpoint with new activations and return the resulting model.
 
-    *inputs* hold all runs that ended then or later, those that ran beside them, and at least the last hour. The state
-    of the answer is None where no further day could be folded for good. *passing* folds what is settled alone and
-    decides nothing, also not whether the full fit holds, unless runs cannot take part: more is to come.
+    Args:
+        data: The activations that ended since the checkpoint, their co-runners, and at least the last hour.
+        options: Training options.
+        checkpoint: The checkpoint to continue from.
+        previous: The newest model.
+
+    Returns:
+        The result, whose checkpoint is None if no partition was committed.
+
+    Raises:
+        FullFitRequired: If an incremental update would be inaccurate.
     """
-    if declarations_digest(inputs) != state.header.outside:
-        return "declared profiles or workflows changed"
-    whole = prepare_data(inputs, options, state.header.names, state.header.node_types)
-    ready = whole.without_holdout
-    runs = ready.runs
-    own = partition_mask(runs, inputs.since, OPEN_END)
-    most = options.max_partition_rows if passing else MAX_INCREMENT_ROWS
-    cuts = list(pairwise(partition_edges(runs.end[own], inputs.since, inputs.until, most)))
-    closing = [cut for cut in cuts if cut[1] <= inputs.settled]
-    if passing and not closing and inputs.since < inputs.settled:  # parts are cut by what is stored, evidence or not
-        closing = [(inputs.since, inputs.settled)]
-    seen = [round(state.header.rows) + int(own.sum()), int(runs.end[own].max(initial=carried.metrics["seen"][1]))]
-    news = seen != carried.metrics["seen"]
-    may_refit = news and not passing and inputs.until - state.header.made >= _MIN_REFIT_INTERVAL
-    if may_refit and (reason := _grown(seen[0], state)):  # a count tells it: no day is reduced for nothing
-        return reason
+    header = checkpoint.header
+    _check_declarations(data, checkpoint)
+    with_holdout = prepare_data(data, options, header.names, header.node_types)
+    prepared = with_holdout.without_holdout
+    runs = prepared.runs
+    new_ends = runs.end[partition_mask(runs, data.since, OPEN_END)]
+    complete, incomplete = _split_partitions(new_ends, data, MAX_INCREMENT_ROWS)
+
+    last_end = int(new_ends.max(initial=previous.coverage.last_end))
+    coverage = Coverage(rows=round(header.rows) + len(new_ends), last_end=last_end)
+    has_new_rows = coverage != previous.coverage
+    may_refit = has_new_rows and data.until - header.made >= _MIN_REFIT_INTERVAL
+    if may_refit:
+        _check_growth(coverage.rows, checkpoint)
+
     with single_threaded_blas():
-        days, current = list[PartitionSummary](), state.current
-        for day in _days(ready, closing, inputs, options, state):
-            current = apply_partitions(current, [day.stats], options.memory)
-            days.append(day)
-        done = [day.stats for day in days]
-        if news and not passing:
-            days += _days(ready, cuts[len(closing) :], inputs, options, state)
-        if passing:
-            if reason := _left_out(days, state):
-                return reason
-            metrics = {**carried.metrics, **count_metrics(ready, carried.tables["pairs"])}
-            passed = _advanced(state, done, current, runs, options) if done else None
-            return TrainingResult(
-                carried.tables, ready.resource_usage, ready.attribution, metrics, passed, changed=False
-            )
-        tables = _tables(whole, inputs, carried)
-        if news:
-            final = apply_partitions(current, [day.stats for day in days[len(closing) :]], options.memory)
-            fits = _fits(range(len(runs.functions)), final, state, len(runs.functions), options)
-            if may_refit and (reason := _left_out(days, state) or _moved(fits, runs, state)):
-                return reason
-            known = Estimates(
-                fits,
-                state.predictions,  # of functions that are new nothing is predicted
-                state.header.since if seen[0] else None,
-                seen[1],
-                carried.metrics.get("calibration", {}),
-            )
-            same = {name: carried.metrics[name] for name in _INHERITED_METRICS if name in carried.metrics}
-            more = {**same, "seen": seen, "evidence": seen[0]}
-            found = build_result(ready, known, options, tables, {**more, "functions": len(_names(tables))})
+        committed, current = _commit(runs, complete, data, options, checkpoint)
+        tables = _extend_tables(with_holdout.runs, data, previous)
+        if has_new_rows:
+            uncommitted = list(_summarize(runs, incomplete, data, options, checkpoint))
+            total = apply_partitions(current, [summary.stats for summary in uncommitted], options.memory)
+            fits = _solve(range(len(runs.functions)), total, checkpoint, len(runs.functions), options)
+            if may_refit:
+                _check_unusable_rows([*committed, *uncommitted], checkpoint)
+                _check_moved_victims(fits, runs, checkpoint)
+            first_start = header.since if coverage.rows else None
+            calibration = previous.metrics.get("calibration", {})
+            estimates = Estimates(fits, checkpoint.predictions, first_start, coverage.last_end, calibration)
+            metrics = {
+                **{name: previous.metrics[name] for name in _INHERITED_METRICS if name in previous.metrics},
+                **coverage.to_metrics(),
+                "functions": len(pc.unique(tables["functions"]["function"].cast(pa.string()))),
+            }
+            result = build_result(prepared, estimates, options, tables, metrics)
         else:
-            pairs = carried.tables["pairs"]
-            metrics = {**carried.metrics, **count_metrics(ready, pairs)}
-            found = TrainingResult({"pairs": pairs, **tables}, ready.resource_usage, ready.attribution, metrics)
-        advanced = _advanced(state, done, current, runs, options) if done else None
-    changed = news or bool(done) or _rows(found.tables["busyness"]) != _rows(carried.tables["busyness"])
-    return replace(found, changed=changed, checkpoint=advanced)
+            pairs = previous.tables["pairs"]
+            metrics = {**previous.metrics, **count_metrics(prepared, pairs)}
+            result = TrainingResult(
+                {"pairs": pairs, **tables}, prepared.resource_usage, prepared.attribution, metrics
+            )
+        new_checkpoint = _advance(checkpoint, committed, current, runs, options)
+
+    concurrency_changed = _concurrency_rows(tables["busyness"]) != _concurrency_rows(previous.tables["busyness"])
+    return replace(result, changed=has_new_rows or bool(committed) or concurrency_changed, checkpoint=new_checkpoint)
 
 
-def _days(
-    ready: PreparedData,
-    cuts: Sequence[tuple[int, int]],
-    inputs: TrainingData,
+def commit_chunk(
+    data: TrainingData, options: TrainingOptions, checkpoint: Checkpoint, previous: PreviousModel
+) -> TrainingResult:
+    """Commit the complete partitions of a backfill chunk, without producing a new model.
+
+    The arguments are those of `fit_increment`.
+
+    Raises:
+        FullFitRequired: If the declarations changed or too many rows cannot be used.
+    """
+    _check_declarations(data, checkpoint)
+    prepared = prepare_data(data, options, checkpoint.header.names, checkpoint.header.node_types).without_holdout
+    runs = prepared.runs
+    new_ends = runs.end[partition_mask(runs, data.since, OPEN_END)]
+    complete, _ = _split_partitions(new_ends, data, options.max_partition_rows)
+    if not complete and data.since < data.settled:  # too few training rows for a boundary, but a chunk must advance
+        complete = [(data.since, data.settled)]
+    with single_threaded_blas():
+        committed, current = _commit(runs, complete, data, options, checkpoint)
+        _check_unusable_rows(committed, checkpoint)
+        new_checkpoint = _advance(checkpoint, committed, current, runs, options)
+    metrics = {**previous.metrics, **count_metrics(prepared, previous.tables["pairs"])}
+    return TrainingResult(
+        previous.tables, prepared.resource_usage, prepared.attribution, metrics, new_checkpoint, changed=False
+    )
+
+
+def _split_partitions(
+    ends: Ints, data: TrainingData, max_rows: int
+) -> tuple[list[tuple[int, int]], list[tuple[int, int]]]:
+    """Return the intervals of the complete partitions and of the incomplete ones."""
+    intervals = list(pairwise(partition_edges(ends, data.since, data.until, max_rows)))
+    n_complete = sum(until <= data.settled for _, until in intervals)
+    return intervals[:n_complete], intervals[n_complete:]
+
+
+def _summarize(
+    runs: Activations,
+    intervals: Sequence[tuple[int, int]],
+    data: TrainingData,
     options: TrainingOptions,
-    state: Checkpoint,
+    checkpoint: Checkpoint,
 ) -> Iterator[PartitionSummary]:
-    open_ended = [(since, until if until < inputs.until else OPEN_END) for since, until in cuts]
-    return summarize_partitions(ready.runs, open_ended, state.points, options)
+    open_ended = [(since, until if until < data.until else OPEN_END) for since, until in intervals]
+    return summarize_partitions(runs, open_ended, checkpoint.points, options)
 
 
-def _fits(
-    victims: Iterable[int], states: StatsByVictim, state: Checkpoint, functions: int, options: TrainingOptions
+def _commit(
+    runs: Activations,
+    intervals: Sequence[tuple[int, int]],
+    data: TrainingData,
+    options: TrainingOptions,
+    checkpoint: Checkpoint,
+) -> tuple[list[PartitionSummary], StatsByVictim]:
+    """Summarize partitions and add them to the checkpoint's statistics. Return the summaries and the new total."""
+    summaries, current = list[PartitionSummary](), checkpoint.current
+    for summary in _summarize(runs, intervals, data, options, checkpoint):
+        current = apply_partitions(current, [summary.stats], options.memory)
+        summaries.append(summary)
+    return summaries, current
+
+
+def _solve(
+    victims: Iterable[int], stats: StatsByVictim, checkpoint: Checkpoint, n_functions: int, options: TrainingOptions
 ) -> list[SparseFit]:
-    """Return what *states* say of *victims*, in order."""
+    """Return the fit that the statistics imply for each victim."""
 
-    def told(victim: int) -> SparseFit:
-        if victim in states and victim in state.points:
-            return solve.solve_stats(states[victim], state.points[victim], functions, options.estimation)
-        return solve.empty_fit(victim, functions)
+    def solve_one(victim: int) -> SparseFit:
+        if victim in stats and victim in checkpoint.points:
+            return solve.solve_stats(stats[victim], checkpoint.points[victim], n_functions, options.estimation)
+        return solve.empty_fit(victim, n_functions)
 
-    return list(map_ordered(told, iter(victims), options.threads))
+    return list(map_ordered(solve_one, iter(victims), options.threads))
 
 
-def _advanced(
-    state: Checkpoint,
-    done: Sequence[PartitionStats],
+def _advance(
+    checkpoint: Checkpoint,
+    committed: Sequence[PartitionSummary],
     current: StatsByVictim,
     runs: Activations,
     options: TrainingOptions,
-) -> Checkpoint:
-    """Return the state *current* after the steps *done*. Victims that left their points have new ones from there on,
-    and a level that they drifted to is the one from which they may drift."""
-    fits = _fits(current, current, state, len(runs.functions), options)
-    left = _left(fits, runs, state)
-    known = {fit.victim: fit for fit in fits if fit.victim in left}
-    points = {each: solve.move_point(known[each], state.points[each]) for each in left}
-    drift = {runs.functions[each].as_py(): known[each].drift for each in left if np.isfinite(known[each].drift)}
-    head = replace(
-        state.header,
-        drift={**state.header.drift, **drift},
-        closed=done[-1].until,
-        rows=state.header.rows + sum(step.rows for step in done),
+) -> Checkpoint | None:
+    """Return the checkpoint after committing partitions, or None if there are none.
+
+    Victims that have moved get a new linearization point and a new reference level for drift.
+    """
+    if not committed:
+        return None
+    partitions = [summary.stats for summary in committed]
+    fits = _solve(current, current, checkpoint, len(runs.functions), options)
+    reasons = _find_moved_victims(fits, runs, checkpoint)
+    moved = [fit for fit in fits if fit.victim in reasons]
+    old_points = {fit.victim: checkpoint.points[fit.victim] for fit in moved}
+    new_points = {fit.victim: solve.move_point(fit, old_points[fit.victim]) for fit in moved}
+    new_drift = {runs.functions[fit.victim].as_py(): fit.drift for fit in moved if np.isfinite(fit.drift)}
+    header = replace(
+        checkpoint.header,
+        drift={**checkpoint.header.drift, **new_drift},
+        closed=partitions[-1].until,
+        rows=checkpoint.header.rows + sum(partition.rows for partition in partitions),
         names=tuple(runs.functions.to_pylist()),
         node_types=tuple(runs.node_types.to_pylist()),
     )
-    former = {head.closed: {each: state.points[each] for each in left}} if left else {}
-    points = {**state.points, **points}
     return replace(
-        state, header=head, points=points, current=PackedStats.pack(current), partitions=done, previous_points=former
+        checkpoint,
+        header=header,
+        points={**checkpoint.points, **new_points},
+        current=PackedStats.pack(current),
+        partitions=partitions,
+        previous_points={header.closed: old_points} if moved else {},
     )
 
 
-def _grown(rows: int, state: Checkpoint) -> str:
-    """Return why so many *rows* of evidence ask for a full fit, "" where they do not."""
-    fitted, known = state.header.fitted + state.header.past, rows + state.header.past
-    if known >= _MAX_GROWTH * max(fitted, 1):
-        return f"evidence grew from {fitted:,.0f} to {known:,.0f} activations"
-    return ""
+def _check_declarations(data: TrainingData, checkpoint: Checkpoint) -> None:
+    if declarations_digest(data) != checkpoint.header.outside:
+        raise FullFitRequired("declared profiles or workflows changed")
 
 
-def _moved(fits: Sequence[SparseFit], runs: Activations, state: Checkpoint) -> str:
-    """Return why victims that left their points ask for a full fit, "" where they are too few."""
-    left = _left(fits, runs, state)
-    if left and sum(fit.rows for fit in fits if fit.victim in left) >= _MAX_SHIFTED_SHARE * sum(
-        fit.rows for fit in fits
-    ):
-        return next(iter(left.values()))
-    return ""
+def _check_growth(n_rows: int, checkpoint: Checkpoint) -> None:
+    header = checkpoint.header
+    at_full_fit, now = header.fitted + header.past, n_rows + header.past
+    if now >= _MAX_GROWTH * max(at_full_fit, 1):
+        raise FullFitRequired(f"training data grew from {at_full_fit:,.0f} to {now:,.0f} activations")
 
 
-def _left_out(days: Sequence[PartitionSummary], state: Checkpoint) -> str:
-    """Return why too many runs of *days* cannot take part, "" where they can."""
-    recent = sum(day.stats.rows for day in days)
-    least = max(_MIN_UNUSABLE_ROWS, _MAX_UNUSABLE_SHARE * recent)
-    if sum(day.unknown_type_rows for day in days) >= least:
-        return "a node type that the last full fit did not know"
-    # A known function that has its nodes to itself would get no point from another fit, however often it is made.
-    alone = sum(
-        runs for day in days for victim, runs in day.isolated_rows.items() if victim < len(state.header.names)
+def _check_unusable_rows(summaries: Sequence[PartitionSummary], checkpoint: Checkpoint) -> None:
+    limit = max(_MIN_UNUSABLE_ROWS, _MAX_UNUSABLE_SHARE * sum(summary.stats.rows for summary in summaries))
+    if sum(summary.unknown_type_rows for summary in summaries) >= limit:
+        raise FullFitRequired("many new activations ran on a node type that the last full fit did not cover")
+    # Another full fit would not help a function that was already there and still has its nodes to itself.
+    n_old_functions = len(checkpoint.header.names)
+    isolated = sum(
+        rows for summary in summaries for victim, rows in summary.isolated_rows.items() if victim < n_old_functions
     )
-    if sum(day.unfitted_rows for day in days) - alone >= least:
-        return "functions that the last full fit did not know run often"
-    return ""
+    if sum(summary.unfitted_rows for summary in summaries) - isolated >= limit:
+        raise FullFitRequired("many new activations belong to functions that the last full fit did not cover")
 
 
-def _left(fits: Sequence[SparseFit], runs: Activations, state: Checkpoint) -> dict[int, str]:
-    """Return the victims that have left their points, each with how far in words."""
-    found = {}
+def _check_moved_victims(fits: Sequence[SparseFit], runs: Activations, checkpoint: Checkpoint) -> None:
+    reasons = _find_moved_victims(fits, runs, checkpoint)
+    moved_rows = sum(fit.rows for fit in fits if fit.victim in reasons)
+    if reasons and moved_rows >= _MAX_SHIFTED_SHARE * sum(fit.rows for fit in fits):
+        raise FullFitRequired(next(iter(reasons.values())))
+
+
+def _find_moved_victims(fits: Sequence[SparseFit], runs: Activations, checkpoint: Checkpoint) -> dict[int, str]:
+    """Return the victims that have moved away from their linearization point, each with a description."""
+    reasons = {}
     for fit in fits:
-        if fit.victim not in state.points:
+        if fit.victim not in checkpoint.points:
             continue
-        name, by = runs.functions[fit.victim].as_py(), solve.distance_from_point(fit, state.points[fit.victim])
-        if by > _MAX_POINT_SHIFT:
-            found[fit.victim] = f"{name}: a slowdown moved by {math.expm1(by):.0%} from where it was linearised"
-        elif abs(drift := fit.drift - state.header.drift.get(name, 0.0)) > _MAX_DRIFT:
-            found[fit.victim] = f"{name}: drifted by {drift:.1f} standard deviations of a usual day's level"
-    return found
+        name = runs.functions[fit.victim].as_py()
+        shift = solve.distance_from_point(fit, checkpoint.points[fit.victim])
+        drift = fit.drift - checkpoint.header.drift.get(name, 0.0)
+        if shift > _MAX_POINT_SHIFT:
+            percent = 100 * math.expm1(shift)
+            reasons[fit.victim] = f"{name}: a slowdown moved by {percent:.0f} % from its linearization point"
+        elif abs(drift) > _MAX_DRIFT:
+            reasons[fit.victim] = f"{name}: the baseline duration drifted by {drift:.1f} standard deviations"
+    return reasons
 
 
-def _tables(ready: PreparedData, inputs: TrainingData, carried: PreviousModel) -> dict[str, pa.Table]:
-    """Return the tables beside the pairs: as they were, with what is new by function, node type and node."""
-    runs = ready.runs
-    untold = select_new_placements(runs, carried.tables["latencies"])
-    latencies = output_tables.build_latency_table(untold)
+def _extend_tables(runs: Activations, data: TrainingData, previous: PreviousModel) -> dict[str, pa.Table]:
+    """Return the previous model's descriptive tables, with rows for new functions and nodes and fresh concurrency."""
+    new_runs = select_new_placements(runs, previous.tables["latencies"])
+    latencies = output_tables.build_latency_table(new_runs)
     functions, _ = output_tables.build_function_table(
         runs.functions.to_pylist(),
         runs.node_types.to_pylist(),
-        output_tables.compute_function_stats(untold),
+        output_tables.compute_function_stats(new_runs),
         profiles.empty_profiles(),
-        inputs.declared.slice(0, 0),
+        data.declared.slice(0, 0),
         {},
     )
     return {
-        "functions": _joined(carried.tables["functions"], functions, ("function", "node_type")),
-        "latencies": _joined(carried.tables["latencies"], latencies, ("function", "node_type", "node")),
-        "company": carried.tables["company"],
-        "busyness": output_tables.build_concurrency_table(runs, inputs.until, inputs.placements),
+        "functions": _append_new_rows(previous.tables["functions"], functions, ("function", "node_type")),
+        "latencies": _append_new_rows(previous.tables["latencies"], latencies, ("function", "node_type", "node")),
+        "company": previous.tables["company"],
+        "busyness": output_tables.build_concurrency_table(runs, data.until, data.placements),
     }
 
 
-def select_new_placements(runs: Activations, known: pa.Table) -> Activations:
-    """Return the runs of those functions, by node type and node, that the *known* latencies do not tell of: all that
-    rows which are new are made of."""
+def select_new_placements(runs: Activations, latencies: pa.Table) -> Activations:
+    """Return the activations whose (function, node type, node) has no row in a latency table."""
 
-    def key(function: Ids, kind: Ids, node: Ids) -> Ints:
-        type_of = function.astype(np.int64) * (len(runs.node_types) + 1) + kind + 1
-        found: Ints = type_of * (len(runs.nodes) + 1) + node + 1
-        return found
+    def combine(function: Ids, node_type: Ids, node: Ids) -> Ints:
+        function_and_type = function.astype(np.int64) * (len(runs.node_types) + 1) + node_type + 1
+        keys: Ints = function_and_type * (len(runs.nodes) + 1) + node + 1
+        return keys
 
-    function, node = to_codes(known["function"], runs.functions), to_codes(known["node"], runs.nodes)
-    kind = to_codes(known["node_type"], runs.node_types)
-    unnamed = pc.equal(known["node_type"].cast(pa.string()), "").to_numpy(zero_copy_only=False)
-    told = key(function, kind, node)[(function >= 0) & ((kind >= 0) | unnamed)]
-    return runs.take(np.flatnonzero(~np.isin(key(runs.function, runs.node_type, runs.node), told)))
-
-
-def _joined(known: pa.Table, found: pa.Table, by: Sequence[str]) -> pa.Table:
-    """Return the rows *known*, and those *found* whose key is not among them."""
-    plain = [pa.field(name, pa.string()) for name in by]
-    keys = known.select(list(by)).cast(pa.schema(plain))
-    fresh = found.append_column("row", pa.array(np.arange(found.num_rows)))
-    for field in plain:
-        fresh = fresh.set_column(fresh.schema.get_field_index(field.name), field, fresh[field.name].cast(pa.string()))
-    new = fresh.join(keys, list(by), join_type="left anti")["row"]
-    if len(new) == 0:
-        return known.cast(found.schema)
-    return pa.concat_tables([known.cast(found.schema), found.take(new.sort())]).unify_dictionaries()
+    function, node = to_codes(latencies["function"], runs.functions), to_codes(latencies["node"], runs.nodes)
+    node_type = to_codes(latencies["node_type"], runs.node_types)
+    untyped = pc.equal(latencies["node_type"].cast(pa.string()), "").to_numpy(zero_copy_only=False)
+    existing = combine(function, node_type, node)[(function >= 0) & ((node_type >= 0) | untyped)]
+    return runs.take(np.flatnonzero(~np.isin(combine(runs.function, runs.node_type, runs.node), existing)))
 
 
-def _rows(busyness: pa.Table) -> set[tuple[str, str, float]]:
-    columns = (busyness[name].to_pylist() for name in ("node", "function", "running"))
-    return set(zip(*columns, strict=True))
+def _append_new_rows(old: pa.Table, new: pa.Table, key_columns: Sequence[str]) -> pa.Table:
+    """Return the old table followed by the new rows whose key it does not have."""
+    key_schema = pa.schema([(name, pa.string()) for name in key_columns])
+    old_keys, new_keys = (table.select(key_schema.names).cast(key_schema) for table in (old, new))
+    new_keys = new_keys.append_column("row", pa.array(np.arange(new.num_rows)))
+    added = new_keys.join(old_keys, key_schema.names, join_type="left anti")["row"]
+    if len(added) == 0:
+        return old.cast(new.schema)
+    return pa.concat_tables([old.cast(new.schema), new.take(added.sort())]).unify_dictionaries()
 
 
-def _names(tables: Mapping[str, pa.Table]) -> list[str]:
-    names: list[str] = pc.unique(tables["functions"]["function"].cast(pa.string())).to_pylist()
-    return names
+def _concurrency_rows(table: pa.Table) -> set[tuple[str, str, float]]:
+    return set(zip(*(table[name].to_pylist() for name in ("node", "function", "running")), strict=True))

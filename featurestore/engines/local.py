@@ -1,20 +1,26 @@
-"""A full fit in this process, over Arrow tables: no database, no clock, nothing written.
+"""The local engine, which runs a full fit on Arrow tables in this process.
 
-Attribution, then the sweep of each node, then one joint fit a victim, then the decision over all pairs. The fits are
-the points of a new state, into which the days of the window are folded: these are reduced victim by victim, each
-after its fit. Activations are only ever handled as columns; the evidence of few victims at a time is copied.
+The stages are attribution, exposure per node, one regression per victim, and the classification of all pairs. The
+result is deterministic and independent of the order of the input rows.
 """
 
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import replace
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 
 import numpy as np
-import pyarrow as pa
 
 from featurestore.array_types import OPEN_END
 from featurestore.engines import output_tables
-from featurestore.engines.base import TrainingData, TrainingOptions, TrainingResult, prepare_data
+from featurestore.engines.base import (
+    FitRequest,
+    Progress,
+    TrainingData,
+    TrainingOptions,
+    TrainingResult,
+    no_progress,
+    prepare_data,
+)
 from featurestore.engines.carry_over import (
     CarriedPrior,
     carry_over_prior,
@@ -45,100 +51,103 @@ from featurestore.model.types import SparseFit
 from featurestore.numeric.linalg import single_threaded_blas
 
 
-def fit_full(
-    inputs: TrainingData,
-    options: TrainingOptions,
-    progress: Callable[[int, int], None] = lambda done, of: None,
-    previous: Checkpoint | None = None,
-    keep: Callable[[pa.Table], pa.Table] = lambda used: used,
-    told: Callable[[Checkpoint], None] = lambda state: None,
-) -> TrainingResult:
-    """Learn from *inputs* in full; where nothing can be said the tables say unknown or are empty, never an error.
+@dataclass(frozen=True, slots=True)
+class LocalEngine:
+    """An `Engine` that fits a copy of the store's data in this process."""
 
-    *before* is the state so far with all its steps: what it knows from before the window, or of activations that are
-    gone, stays known. *progress* is told after each victim how many of how many are done; *keep* is given what
-    activations used as soon as that is known, and returns what of it the candidate still has to have; *told* the
-    state, before anything is predicted.
-    Deterministic, independent of the rows' order. Where the caller keeps no name for *inputs*, their activations are
-    freed before the fits: a fifth of the peak.
+    @property
+    def export(self) -> None:
+        """None, because this engine reads the store."""
+        return None
+
+    def fit(self, request: FitRequest) -> TrainingResult:
+        """Load the training window and fit it."""
+        return fit_full(request.load_data(), request.options, request.progress, request.previous)
+
+
+def fit_full(
+    data: TrainingData,
+    options: TrainingOptions,
+    progress: Progress = no_progress,
+    previous: Checkpoint | None = None,
+) -> TrainingResult:
+    """Fit all of the data. Insufficient data gives empty tables or unknown pairs, not an error.
+
+    Args:
+        data: The history. If the caller keeps no reference to it, the activation table is freed before the victims
+            are fitted, which lowers peak memory by about a fifth.
+        options: Training options.
+        progress: Called after each victim with the number of fitted victims and their total.
+        previous: The previous checkpoint with its history, from which older data is carried over.
     """
-    ready = prepare_data(inputs, options, keep=keep)
-    past, runs = carry_over_prior(previous, ready.runs, inputs.since, options.memory)
-    ready = replace(ready, runs=replace(runs, evidence=runs.evidence & (runs.end >= past.since)))
-    runs, ready = ready.runs, ready.without_holdout
-    with single_threaded_blas(), ThreadPoolExecutor(1) as beside:  # what no fit decides; most of each holds no lock
-        known = beside.submit(classifier.build_function_features, runs, inputs.activations)
-        inputs = replace(inputs, activations=inputs.activations.schema.empty_table())
-        measured = profiles.measure_profiles(runs, inputs.placements, ready.usage, inputs.nodes, options.step_us)
+    prepared = prepare_data(data, options)
+    prior, runs = carry_over_prior(previous, prepared.runs, data.since, options.memory)
+    runs = replace(runs, evidence=runs.evidence & (runs.end >= prior.since))
+    prepared = replace(prepared, runs=runs).without_holdout
+    training = prepared.runs
+
+    # The descriptive tables include the hold-out. A second thread computes them, since they do not need the fits.
+    with single_threaded_blas(), ThreadPoolExecutor(1) as pool:
+        class_features = pool.submit(classifier.build_function_features, runs, data.activations)
+        data = replace(data, activations=data.activations.schema.empty_table())
+        measured = profiles.measure_profiles(runs, data.placements, prepared.usage, data.nodes, options.step_us)
         exposure = compute_exposure(runs, options.threads)
-        exposures = len(exposure.values)
-        counted = beside.submit(output_tables.compute_function_stats, runs)
-        fits, compared, days = _fit_all_victims(ready.runs, exposure, past, inputs.until, options, progress)
-        # Folding leaves a core idle at times, and so does what follows it: each has something beside it.
-        company, tables = (
-            beside.submit(output_tables.build_co_runner_table, runs, exposure),
-            list[Future[dict[str, pa.Table]]](),
-        )
+        n_exposures = len(exposure.values)
+        function_stats = pool.submit(output_tables.compute_function_stats, runs)
+        fits, comparisons, partitions = _fit_all_victims(training, exposure, prior, data.until, options, progress)
+        tables = {
+            "company": pool.submit(output_tables.build_co_runner_table, runs, exposure),
+            "latencies": pool.submit(output_tables.build_latency_table, runs),
+            "busyness": pool.submit(output_tables.build_concurrency_table, runs, data.until, data.placements),
+        }
         del exposure
 
-        def folded(state: Checkpoint) -> None:
-            tables.append(beside.submit(_build_tables, runs, company, inputs))
-            told(state)
-
-        seen = ready.runs.evidence
-        found = FullFitOutput(
+        has_rows = training.evidence.any()
+        output = FullFitOutput(
             fits=fits,
-            partitions=days,
-            multi_version=find_multi_version_functions(ready.runs),
+            partitions=partitions,
+            multi_version=find_multi_version_functions(training),
             profiles=measured,
-            class_features=known.result(),
-            function_stats=counted.result(),
-            get_tables=lambda: tables[0].result(),
-            comparisons=diagnostics.build_comparison_tables(runs.functions, fits, compared),
+            class_features=class_features.result(),
+            function_stats=function_stats.result(),
+            get_tables=lambda: {name: table.result() for name, table in tables.items()},
+            comparisons=diagnostics.build_comparison_tables(runs.functions, fits, comparisons),
             n_functions=int(np.count_nonzero(np.bincount(runs.function))),
-            n_exposures=exposures,
-            first_start=int(runs.start.min(where=seen, initial=OPEN_END)) if seen.any() else None,
-            last_end=int(runs.end.max(where=seen, initial=-OPEN_END)) if seen.any() else None,
+            n_exposures=n_exposures,
+            first_start=int(runs.start.min(where=training.evidence, initial=OPEN_END)) if has_rows else None,
+            last_end=int(runs.end.max(where=training.evidence, initial=-OPEN_END)) if has_rows else None,
         )
-        return finalize_full_fit(found, ready, inputs, options, past, previous, folded)
-
-
-def _build_tables(runs: Activations, company: Future[pa.Table], inputs: TrainingData) -> dict[str, pa.Table]:
-    return {
-        "latencies": output_tables.build_latency_table(runs),
-        "company": company.result(),
-        "busyness": output_tables.build_concurrency_table(runs, inputs.until, inputs.placements),
-    }
+        return finalize_full_fit(output, prepared, data, options, prior, previous)
 
 
 def _fit_all_victims(
     runs: Activations,
     exposure: Exposure,
-    past: CarriedPrior,
+    prior: CarriedPrior,
     until: int,
     options: TrainingOptions,
-    progress: Callable[[int, int], None],
+    progress: Progress,
 ) -> tuple[list[SparseFit], list[NaiveComparison], ShardedPartitions]:
-    """Return the fits and comparisons of all victims in order, and the days of their *runs*, reduced; the last has no
-    end."""
+    """Return every victim's fit and naive comparison, and the statistics of all partitions."""
     start, end = runs.start[runs.evidence], runs.end[runs.evidence]
-    cuts = np.array([*partition_edges(end, past.since, until, options.max_partition_rows)[:-1], OPEN_END])
-    left = find_separate_partitions(runs.start, runs.end, cuts, first_starts(start, end, cuts))
+    edges = np.array([*partition_edges(end, prior.since, until, options.max_partition_rows)[:-1], OPEN_END])
+    separate = find_separate_partitions(runs.start, runs.end, edges, first_starts(start, end, edges))
 
-    def counted() -> Iterator[VictimResult]:
-        for done, each in enumerate(fit_victims(runs, exposure, cuts, left, past.points, options), 1):
-            progress(done, len(runs.functions))
-            yield each
+    def fit_with_progress() -> Iterator[VictimResult]:
+        for n_done, result in enumerate(fit_victims(runs, exposure, edges, separate, prior.points, options), 1):
+            progress(n_done, len(runs.functions))
+            yield result
 
-    fits, compared, shares = list[SparseFit](), list[NaiveComparison](), list[Shard]()
-    for own, comparisons, share in group_into_shards(counted()):
-        fits += own
-        compared += comparisons
-        shares.append(share)
-    counts = np.bincount(assign_partitions(end, cuts), minlength=len(cuts) - 1)
-    days = ShardedPartitions(describe_partitions(counts, cuts, runs.os_kernels, shares), shares)
-    if len(left):
-        asked = [(int(cuts[day]), int(cuts[day + 1])) for day in left]
-        others = summarize_partitions(runs, asked, linearization_points(fits, past), options)
-        days = days.with_partitions({day: found.stats for day, found in zip(left.tolist(), others, strict=True)})
-    return fits, compared, days
+    fits, comparisons, shards = list[SparseFit](), list[NaiveComparison](), list[Shard]()
+    for shard_fits, shard_comparisons, shard in group_into_shards(fit_with_progress()):
+        fits += shard_fits
+        comparisons += shard_comparisons
+        shards.append(shard)
+    counts = np.bincount(assign_partitions(end, edges), minlength=len(edges) - 1)
+    partitions = ShardedPartitions(describe_partitions(counts, edges, runs.os_kernels, shards), shards)
+    if len(separate):
+        intervals = [(int(edges[index]), int(edges[index + 1])) for index in separate]
+        summaries = summarize_partitions(runs, intervals, linearization_points(fits, prior), options)
+        extra = {index: summary.stats for index, summary in zip(separate.tolist(), summaries, strict=True)}
+        partitions = partitions.with_partitions(extra)
+    return fits, comparisons, partitions

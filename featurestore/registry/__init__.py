@@ -1,1 +1,1 @@
-"""The registry package."""
+"""Storage for trained models, training checkpoints and the published snapshot."""

@@ -102,7 +102,7 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
             model.chosen and activate,
         ],
     )
-    insert_tables(con, model.cluster, model.model, tables)
+    _insert_tables(con, model.cluster, model.model, tables)
     expired = con.execute(
         "SELECT model FROM models WHERE cluster = ? AND NOT promoted ORDER BY number DESC OFFSET ?",
         [model.cluster, max(0, keep - 1)],
@@ -110,29 +110,18 @@ def save_model(con: DuckDBPyConnection, model: Model, tables: Mapping[str, pa.Ta
     _delete_models(con, model.cluster, [name for (name,) in expired])
 
 
-def insert_tables(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str, pa.Table]) -> None:
+def _insert_tables(con: DuckDBPyConnection, cluster: str, model: str, tables: Mapping[str, pa.Table]) -> None:
     """Insert the rows of a model's tables."""
     for name, rows in tables.items():
         columns = [column for column in rows.column_names if column != "cluster"]
         column_list = ", ".join(f'"{column}"' for column in columns)
         con.register("learned", rows.select(columns))
         con.execute(
-            f"INSERT INTO {_MODEL_TABLES[name]} (model, cluster, {column_list}) SELECT ?, ?, {column_list} FROM learned",
+            f"INSERT INTO {_MODEL_TABLES[name]} (model, cluster, {column_list})"
+            f" SELECT ?, ?, {column_list} FROM learned",
             [model, cluster],
         )
         con.unregister("learned")
-
-
-def sweep(con: DuckDBPyConnection, cluster: str) -> None:
-    """Delete the rows of models of *cluster* that were never saved."""
-    for place in _MODEL_TABLES.values():
-        con.execute(
-            f"""
-            DELETE FROM {place} WHERE cluster = $cluster
-                AND model NOT IN (SELECT model FROM models WHERE cluster = $cluster)
-            """,
-            {"cluster": cluster},
-        )
 
 
 def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:
@@ -166,6 +155,11 @@ def list_models(con: DuckDBPyConnection, cluster: str) -> list[Model]:
 def get_active_model(con: DuckDBPyConnection, cluster: str) -> Model | None:
     """Return the cluster's active model, or None if it has no model yet."""
     return next((model for model in list_models(con, cluster) if model.promoted), None)
+
+
+def get_newest_model(con: DuckDBPyConnection, cluster: str) -> Model | None:
+    """Return the cluster's most recently saved model, or None if it has no model yet."""
+    return next(iter(list_models(con, cluster)), None)
 
 
 def find_model(con: DuckDBPyConnection, cluster: str, name_or_number: str) -> Model:

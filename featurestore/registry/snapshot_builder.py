@@ -1,17 +1,21 @@
-"""Build a snapshot from the store in a single read transaction."""
+"""Build a snapshot from the store in a single read transaction, and publish it."""
 
 import hashlib
 import json
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 from duckdb import DuckDBPyConnection
 
 from featurestore.registry.models import SNAPSHOT_TABLES
+from featurestore.registry.snapshot_file import write_snapshot
 from featurestore.snapshot import TABLES, Snapshot
 from featurestore.store import queries, regions
+from featurestore.store.database import Store
+from pipeline.errors import BadInput
 
 #: Older usage samples do not count as a node's current load.
 MAX_USAGE_AGE = timedelta(hours=1)
@@ -53,6 +57,25 @@ SELECT cluster FROM node_specs UNION SELECT cluster FROM placements UNION SELECT
 UNION SELECT cluster FROM runs UNION SELECT cluster FROM models UNION SELECT cluster FROM declared_profiles
 UNION SELECT cluster FROM disks ORDER BY 1
 """
+
+
+def publish_snapshot(store: Store, path: Path, at: datetime) -> Snapshot:
+    """Build the snapshot of all clusters and write it to the path that the service reads.
+
+    Raises:
+        BadInput: If the file cannot be written.
+    """
+    snapshot = store.read(lambda con: build_snapshot(con, at))
+    write_snapshot_file(snapshot, path)
+    return snapshot
+
+
+def write_snapshot_file(snapshot: Snapshot, path: Path) -> None:
+    """Write a snapshot like `write_snapshot`, but report a failure as `BadInput`."""
+    try:
+        write_snapshot(snapshot, path)
+    except OSError as error:
+        raise BadInput(f"{path}: cannot be written: {error.strerror}") from error
 
 
 def build_snapshot(con: DuckDBPyConnection, at: datetime) -> Snapshot:

@@ -211,7 +211,6 @@ class Store:
         self.path = Path(path)
         self.deadline = deadline
         self._con: DuckDBPyConnection | None = None
-        self._keeping = False
 
     @property
     def spill_directory(self) -> Path:
@@ -258,13 +257,6 @@ class Store:
             clone = copy.copy(self)
             clone._con = con
             yield clone
-
-    def keeping(self) -> "Store":
-        """Return the same store, which gives no memory back to the system after each call: the heap is that of all
-        threads, and those that work beside it would have to get each page anew."""
-        clone = copy.copy(self)
-        clone._keeping = True
-        return clone
 
     def _connection(self) -> AbstractContextManager[DuckDBPyConnection]:
         return staging_connection(self.spill_directory) if self._con is None else nullcontext(self._con)
@@ -334,8 +326,7 @@ class Store:
         con.execute("USE memory")
         con.execute("DETACH store")
         seconds = time.monotonic() - opened
-        if not self._keeping:
-            con.execute(_SET_MEMORY_LIMIT)
+        con.execute(_SET_MEMORY_LIMIT)
         if seconds > MAX_LOCK_TIME.total_seconds():
             _log.warning("slow store transaction", path=str(self.path), seconds=round(seconds, 2))
 

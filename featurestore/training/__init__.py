@@ -1,1 +1,1 @@
-"""The training package."""
+"""The trainer: plan, load, fit, validate, save and publish a model. Start with `trainer`."""

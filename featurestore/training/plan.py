@@ -1,354 +1,325 @@
-"""What a learning run is to do: fold what is new into the state, or fit the window in full, and why.
+"""Decide whether a training run updates the checkpoint incrementally or fits the window in full, and what it reads.
 
-A history of more activations than are learned from together: learned in parts, oldest first, in bounded memory.
-
-Each part ends an hour after a block of days does, and is learned as if it were then: the first in full, the others
-fold the blocks that they close and decide nothing. What is left over after the last part is learned as usual.
+An increment can add data to the checkpoint but cannot revise it. A full fit is therefore planned when the settings or
+the code changed, when data arrived for a period that is already committed, and at regular intervals.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
 
-import pyarrow as pa
-import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.array_types import Ints
-from featurestore.engines.base import TrainingOptions, hyperparameter_fingerprint
-from featurestore.engines.partitions import HOUR, MAX_INCREMENT_ROWS, edges_from_hourly_counts
-from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader, apply_partitions
-from featurestore.model.types import EstimatorOptions
+from featurestore.engines.base import Coverage, hyperparameter_fingerprint, uses_holdout
+from featurestore.engines.incremental import PreviousModel
+from featurestore.model.incremental.checkpoint import CheckpointHeader
 from featurestore.registry import checkpoints, models
-from featurestore.store import activations, queries, windows
-from featurestore.store.database import Store
-from jobs.config import Settings
+from featurestore.registry.checkpoints import Manifest
+from featurestore.registry.models import Model
+from featurestore.store import arrivals, queries, windows
+from featurestore.store.activations import earliest_end_collected_since
+from featurestore.training.config import TrainingConfig, from_micros, to_micros
 from pipeline.records import Window
 from pipeline.timestamps import format_minute
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+#: Key of `RunContext.usage_final_until` in a model's metrics, in epoch microseconds.
+USAGE_FINAL_METRIC = "use_settled_us"
 
-#: Where a model's metrics say since when the use of activations may still change (microseconds).
-USE_SETTLED = "use_settled_us"
-
-#: Records come when runs have ended; what a day's runs met is known for good when those have ended too.
-_LASTING = timedelta(hours=1)
-#: A source that is down holds up the closing of days for so long.
-_MOST_LAG = timedelta(days=1)
-#: Activations of days that are closed, of which so many ask for a full fit: a share of the evidence, and a number.
-_LATE_SHARE, _LATE = 0.01, 50
+#: A source that is down delays the commit of partitions by at most this long.
+_MAX_SOURCE_LAG = timedelta(days=1)
+#: Late activations trigger a full fit once they reach both this share of the training rows and this count.
+_MIN_LATE_SHARE, _MIN_LATE_ROWS = 0.01, 50
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """*reason* says why the window is fitted in full ("": it is not); *state* and *newest* model are those so far,
-    *tables* the model's, for an increment.
+class Chunk:
+    """One step of a backfill, which is trained as if the current time were `until`.
 
-    Runs that ended at *since* or later are evidence, those that ended before *settled* for good; what started at
-    *first* or later is to be read, within *span*, the learn window. *use_since* and *use_settled*: from when the use
-    of activations may have changed (None: all of it) and from when it may change yet. *serial* is the state's;
-    *holdout* says whether the history is long enough to set a part of it aside. *passing*: more is to come at once
-    (`featurestore.training.plan`). *retold* says how what was learned was told anew since.
+    Attributes:
+        until: End of the data to read.
+        commit_until: End of the partitions that this chunk is expected to commit.
+        since: Start of the data to read, or None to continue from the checkpoint.
     """
 
-    reason: str
-    span: Window
-    first: datetime
-    since: datetime
-    settled: datetime
-    use_since: datetime | None
-    use_settled: datetime
-    serial: int
-    newest: models.Model | None
-    state: Checkpoint | None
+    until: datetime
+    commit_until: datetime
+    since: datetime | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunContext:
+    """The state of the store when a run was planned, for both kinds of plan.
+
+    Attributes:
+        cluster: The cluster to train.
+        window: The training window.
+        complete_until: No more data is expected for activations that ended before this time.
+        usage_since: Resource usage must be recomputed from this time on. None means all of it.
+        usage_final_until: After this run, resource usage before this time will not change.
+        holdout: Whether the history is long enough for a hold-out split.
+        newest_model: The most recently saved model, whether or not it is active.
+        manifest: The stored checkpoint. The run can only be saved if this has not changed.
+    """
+
+    cluster: str
+    window: Window
+    complete_until: datetime
+    usage_since: datetime | None
+    usage_final_until: datetime
     holdout: bool
-    tables: Mapping[str, pa.Table] = field(default_factory=dict)
-    passing: bool = False
-    retold: str = ""
+    newest_model: Model | None
+    manifest: Manifest | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FullFitPlan:
+    """Fit the whole window and start a new checkpoint.
+
+    Attributes:
+        context: The state of the store.
+        since: Activations that ended at or after this time are training rows.
+        read_from: Activations that started at or after this time must be read.
+        reason: Why a full fit is needed.
+        previous: The checkpoint from which older data is carried over, if any.
+        late_data: A description of any data that arrived for periods that were already trained.
+    """
+
+    context: RunContext
+    since: datetime
+    read_from: datetime
+    reason: str
+    previous: Manifest | None
+    late_data: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IncrementalPlan:
+    """Add the new activations to the checkpoint.
+
+    Attributes:
+        context: The state of the store.
+        since: Activations that ended at or after this time are new training rows.
+        read_from: Activations that started at or after this time must be read.
+        base: The checkpoint to continue from.
+        previous_model: The tables and metrics of the newest model.
+        commit_only: Commit complete partitions without producing a model, because more chunks follow.
+    """
+
+    context: RunContext
+    since: datetime
+    read_from: datetime
+    base: Manifest
+    previous_model: PreviousModel
+    commit_only: bool
+
+
+Plan = FullFitPlan | IncrementalPlan
 
 
 def plan_training(
     con: DuckDBPyConnection,
     cluster: str,
     now: datetime,
-    settings: Settings,
-    code_version: str,
+    config: TrainingConfig,
     *,
-    full: bool,
-    come: datetime | None = None,
-    begins: datetime | None = None,
+    full: bool = False,
+    chunk: Chunk | None = None,
 ) -> Plan:
-    """Return what a run at *now* is to do; *full* says that a person asked for a full fit.
+    """Plan one training run.
 
-    The use of a run is known for good when its pod's series have come and an overlap has passed, in which
-    placements and records still change. Of what was collected since the last model nothing is known. Of all this
-    nothing is looked at that is older than as many activations as are learned from together.
-
-    *come* is for parts of a long history, up to a *now* that is gone by: all that happened up to then has come.
-    All from where one *begins* is read, however many activations that are.
+    Args:
+        con: Connection to the store.
+        cluster: The cluster to train.
+        now: The current time.
+        config: Training settings.
+        full: Whether the user requested a full fit.
+        chunk: The backfill chunk to train, or None to train up to the current time.
     """
-    whole = windows.choose_window(con, cluster, now, settings.learn.window)
-    span = windows.choose_window(con, cluster, now, settings.learn.window, settings.learn.activations)
-    crowded = span.since > whole.since  # the window holds more than is learned from together
-    span = span if begins is None else Window(min(begins, span.since), span.until)
-    overlap, step = settings.schedule.overlap, settings.schedule.step
-    newest = next(iter(models.list_models(con, cluster)), None)
-    series = queries.read_watermark(con, cluster, "usage", "pod")
-    margin = overlap + 2 * step
-    use_settled = min(span.until, span.until if series is None else series) - margin
-    known = [from_micros(newest.metrics[USE_SETTLED])] if newest is not None and USE_SETTLED in newest.metrics else []
-    if (
-        known
-        and newest is not None
-        and (touched := activations.earliest_end_collected_since(con, cluster, newest.created - overlap)) is not None
-    ):
-        known.append(max(touched, windows.EARLIEST_TIME))
-    if crowded:
-        known = [max(each, span.since) for each in known]
-    came = min(
-        [span.until, *(mark for mark in (series, queries.oldest_watermark(con, cluster, "activations")) if mark)]
-    )
-    settled = max(came, span.until - _MOST_LAG, *([min(come, span.until)] if come else [])) - completion_delay(
-        settings
-    )
-    head, damaged = checkpoints.read_header(con, cluster), ""
-    try:
-        state = checkpoints.load_checkpoint(con, cluster)
-    except checkpoints.CheckpointDamaged as error:
-        state, damaged = None, lost(error)
-    since = span.since if state is None else _closed(state.header, whole, span)
-    aside = state is not None and state.header.basis.get("holdout") == "True"
-    made = Plan(
-        reason=damaged or ("asked for in full" if full else ""),
-        span=span,
-        first=span.since,
-        since=since,
-        settled=settled,
-        use_since=min(known, default=None),
-        use_settled=use_settled,
-        serial=0 if head is None else head.serial,
-        newest=newest,
-        state=state,
-        holdout=windows.can_hold_out(
-            con, cluster, Window(min(since, span.since), span.until), already_held_out=aside
-        ),
-        passing=come is not None,
-    )
-    retold = _retold(con, cluster, made)
-    reason = made.reason or _reason(made, settings, code_version, retold)
-    if reason or state is None or newest is None:
-        made = replace(made, use_since=None if full else made.use_since, retold="" if full else retold)
-        return plan_full_fit(con, cluster, made, reason, settings)
-    first = (
-        min(
-            checkpoints.earliest_start_needed(con, cluster, min([made.since, *known])),
-            span.until - timedelta(hours=1),
-        )
-        - 2 * step
-    )
+    context, since = _read_context(con, cluster, now, config, chunk)
+    if full:
+        return plan_full_fit(con, replace(context, usage_since=None), config, "full fit requested")
+    newest, manifest = context.newest_model, context.manifest
+    if newest is None:
+        return plan_full_fit(con, context, config, "first model")
+    if manifest is None:
+        return plan_full_fit(con, context, config, "there is no checkpoint to continue from")
+
+    header = manifest.header
+    late_data = _describe_late_data(con, cluster, since, header, newest)
+    reason = _describe_incompatibility(context, since, header, config) or late_data
+    last_full_fit = from_micros(header.made)
+    if not reason and chunk is None and context.window.until - last_full_fit >= config.full_fit_interval:
+        reason = f"scheduled; the last full fit was at {format_minute(last_full_fit)}"
+    if reason:
+        return replace(plan_full_fit(con, context, config, reason), late_data=late_data)
+
+    earliest_end = since if context.usage_since is None else min(since, context.usage_since)
+    last_hour = context.window.until - timedelta(hours=1)  # always needed for the concurrency table
     tables = {name: models.read_table(con, newest, name) for name in models.SNAPSHOT_TABLES}
-    return replace(made, first=first, tables=tables)
-
-
-def plan_full_fit(con: DuckDBPyConnection, cluster: str, found: Plan, reason: str, settings: Settings) -> Plan:
-    """Return the plan of a full fit for *reason*: of the window, of what is left of the block that it cuts, and of
-    what was not folded when it left the window. The steps of its state are yet to be read (`states.filled`)."""
-    try:
-        state = checkpoints.outlined(con, cluster)
-    except checkpoints.CheckpointDamaged as error:
-        state, reason = None, lost(error)
-    since = to_micros(found.span.since)
-    if state is not None:
-        cut = [step.since for step in state.partitions if step.since < since < step.until]
-        since = min([since, state.header.closed, *cut])
-    first = checkpoints.earliest_start_needed(con, cluster, from_micros(since)) - 2 * settings.schedule.step
-    return replace(found, reason=reason, state=state, since=from_micros(since), first=first, tables={})
-
-
-def lost(error: checkpoints.CheckpointDamaged) -> str:
-    """Return why a state that cannot be read is begun anew."""
-    return f"{error}; what it knew from before the window is lost"
-
-
-def _reason(made: Plan, settings: Settings, code_version: str, retold: str) -> str:
-    """Return why increments cannot go on, "" where they can."""
-    if made.newest is None:
-        return "first model"
-    if made.state is None:
-        return "no state that increments could go on from"
-    head = made.state.header
-    if head.code_version != code_version:
-        return f"made by version {head.code_version}, this is {code_version}"
-    wanted = hyperparameter_fingerprint(training_options(settings, holdout=made.holdout))
-    if changed := [name for name in wanted if head.basis.get(name) != wanted[name]]:
-        name = changed[0]
-        return f"setting {name} changed from {head.basis.get(name, 'none')} to {wanted[name]}"
-    if min(made.span.since, made.span.until - settings.learn.window) > made.since or made.span.until < made.since:
-        return "the history does not go on from where the state ends"
-    if retold:
-        return retold
-    if not made.passing and made.span.until - from_micros(head.made) >= settings.learn.full_every:
-        return f"the last full fit is of {format_minute(from_micros(head.made))}"
-    return ""
-
-
-def _retold(con: DuckDBPyConnection, cluster: str, made: Plan) -> str:
-    """Return how what was learned was told anew since, "" where not, or by so little that a day's full fit will do:
-    evidence that was folded cannot be taken back."""
-    if made.newest is None or made.state is None:
-        return ""
-    # The first part of a long history counts those that came with it: what parts close is known by then.
-    head, known = made.state.header, max(made.newest.created, from_micros(made.state.header.read))
-    late = checkpoints.count_late_activations(con, cluster, made.since, known)
-    if late >= max(_LATE, _LATE_SHARE * head.rows):
-        return f"{late:,} activations came late, for days that were closed"
-    # What follows from nothing cannot be folded: there is no point to fold it at.
-    if not (head.fitted or head.rows or head.aged) and (
-        first := checkpoints.count_placed_activations(con, cluster, known)
-    ):
-        return f"{first:,} activations are the first whose node is known"
-    return imported(con, cluster, head, made.newest)
-
-
-def imported(con: DuckDBPyConnection, cluster: str, head: CheckpointHeader, newest: models.Model) -> str:
-    """Return what files told since of what was learned out of files, "" where nothing that increments do not see: no
-    clock moves such a history to a day with a full fit that would see it. Where activations are collected, one comes.
-
-    What is not closed is read again by each increment, and where nothing is newer there is none.
-    """
-    if queries.oldest_watermark(con, cluster, "activations") is not None:
-        return ""
-    last = newest.metrics.get("seen", [0, 0])[1]
-    learned = from_micros(last) if last else newest.window_end or newest.created
-    known = max(newest.created, from_micros(head.read))
-    late = checkpoints.count_late_activations(con, cluster, from_micros(head.closed), known)
-    if late or not checkpoints.has_newer_activations(con, cluster, learned, known):
-        late = checkpoints.count_late_activations(con, cluster, max(from_micros(head.closed), learned), known)
-    if late:
-        return f"{late:,} activations, or where they ran, were imported for times that were learned"
-    if nodes := queries.count_newly_typed_nodes(con, cluster, known):
-        return f"the type of {nodes} node{'' if nodes == 1 else 's'} was imported, on which runs were learned"
-    return ""
-
-
-def _closed(head: CheckpointHeader, whole: Window, span: Window) -> datetime:
-    """Return up to when a state is folded for good.
-
-    One that has closed nothing yet keeps its place within the *whole* window: of a busy cluster *span*, which is
-    learned from together, moves on before a block in it is settled. One without any evidence goes on from there.
-    """
-    closed = from_micros(head.closed)
-    return closed if head.rows or head.aged else max(closed, (whole if head.fitted else span).since)
-
-
-def completion_delay(settings: Settings) -> timedelta:
-    """Return how long after a block's end all of it, and all that it ran beside, is known."""
-    return max(settings.schedule.overlap + 2 * settings.schedule.step, _LASTING)
-
-
-def training_options(settings: Settings, *, holdout: bool = False) -> TrainingOptions:
-    """Return how learning is set up; *holdout* sets a part of the evidence aside, for the models that answer."""
-    return TrainingOptions(
-        skew_us=round(settings.learn.skew.total_seconds() * 1e6),
-        step_us=round(settings.schedule.step.total_seconds() * 1e6),
-        holdout=holdout,
-        max_partition_rows=min(
-            TrainingOptions().max_partition_rows, max(MAX_INCREMENT_ROWS, settings.learn.activations // 2)
-        ),
-        estimation=EstimatorOptions(min_overlaps=settings.learn.min_overlaps, min_effect=settings.learn.min_effect),
+    return IncrementalPlan(
+        context=context,
+        since=since,
+        read_from=min(arrivals.earliest_start_needed(con, cluster, earliest_end), last_hour) - 2 * config.usage_step,
+        base=manifest,
+        previous_model=PreviousModel(tables, newest.metrics),
+        commit_only=chunk is not None,
     )
 
 
-def to_micros(at: datetime) -> int:
-    """Return microseconds since the epoch."""
-    gone = at - _EPOCH
-    return (gone.days * 86_400 + gone.seconds) * 1_000_000 + gone.microseconds
+def plan_full_fit(
+    con: DuckDBPyConnection, context: RunContext, config: TrainingConfig, reason: str, *, carry_over: bool = True
+) -> FullFitPlan:
+    """Plan a full fit, by default with older data carried over from the stored checkpoint.
 
-
-def from_micros(us: int) -> datetime:
-    """Return the time of microseconds since the epoch."""
-    return _EPOCH + timedelta(microseconds=us)
-
-
-_log = structlog.get_logger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class Chunk:
-    """Learn up to *until*: then what ended before *closed* is folded for good. All from *since* on is read;
-    None after a part that closed nothing: the state says where it goes on."""
-
-    until: datetime
-    closed: datetime
-    since: datetime | None = None
-
-
-def next_chunk(
-    con: DuckDBPyConnection, cluster: str, now: datetime, settings: Settings, beyond: datetime | None = None
-) -> Chunk | None:
-    """Return the next part of what is not folded by *now*, or None where all the rest can be learned together.
-
-    It reads as many activations as are learned from together at most, but always whole hours, and a block; one
-    that ends *beyond* a time, where up to then nothing could be closed.
+    The fit starts before the window if the window begins inside a stored partition, or if the checkpoint ends before
+    the window. Otherwise that data would be lost.
     """
-    most = settings.learn.activations
-    span = windows.choose_window(con, cluster, now, settings.learn.window)
-    head = checkpoints.read_header(con, cluster)
-    since = span.since
-    if head is not None and not _anew(con, cluster, head):
-        closed = min(from_micros(head.closed), span.until)
-        since = closed if head.rows or head.aged else max(since, closed)  # what left the window unfolded is read too
-    hours, counts = windows.count_by_hour(con, cluster, "end", Window(since, span.until))
-    if counts.sum() <= most:
+    previous = context.manifest if carry_over else None
+    since_us = to_micros(context.window.since)
+    if previous is not None:
+        straddling = [
+            partition.since for partition in previous.partitions if partition.since < since_us < partition.until
+        ]
+        since_us = min([since_us, previous.header.closed, *straddling])
+    since = from_micros(since_us)
+    read_from = arrivals.earliest_start_needed(con, context.cluster, since) - 2 * config.usage_step
+    return FullFitPlan(context=context, since=since, read_from=read_from, reason=reason, previous=previous)
+
+
+def stored_usage_final_until(model: Model | None) -> datetime | None:
+    """Return the time before which resource usage was final when a model was saved."""
+    if model is None or USAGE_FINAL_METRIC not in model.metrics:
         return None
-    wait = completion_delay(settings)
-    edges = edges_from_hourly_counts(
-        hours, counts, to_micros(since), to_micros(span.until), training_options(settings).max_partition_rows
+    return from_micros(model.metrics[USAGE_FINAL_METRIC])
+
+
+def describe_late_imports(con: DuckDBPyConnection, cluster: str, header: CheckpointHeader, newest: Model) -> str:
+    """Describe imports that changed an already trained period, or return "" if there are none.
+
+    This only applies to clusters without a collector. Their window does not advance with the clock, so no scheduled
+    full fit would ever pick up such a change.
+    """
+    if is_collected(con, cluster):
+        return ""
+    last_end = Coverage.from_metrics(newest.metrics).last_end
+    trained_until = from_micros(last_end) if last_end else newest.window_end or newest.created
+    committed_until, last_read = from_micros(header.closed), _last_read(header, newest)
+    n_late = arrivals.count_late_activations(con, cluster, committed_until, last_read)
+    # An increment rereads the uncommitted period anyway, but only runs if there are newer activations.
+    if n_late or not arrivals.has_newer_activations(con, cluster, trained_until, last_read):
+        n_late = arrivals.count_late_activations(con, cluster, max(committed_until, trained_until), last_read)
+    if n_late:
+        return f"{n_late:,} activations or their nodes were imported for periods that were already trained"
+    if n_nodes := queries.count_newly_typed_nodes(con, cluster, last_read):
+        return f"the node type was imported for {n_nodes} node{'' if n_nodes == 1 else 's'} used in earlier training"
+    return ""
+
+
+def is_collected(con: DuckDBPyConnection, cluster: str) -> bool:
+    """Return whether a collector delivers the cluster's activations, as opposed to imports alone."""
+    return queries.oldest_watermark(con, cluster, "activations") is not None
+
+
+def has_committed_data(header: CheckpointHeader) -> bool:
+    """Return whether a checkpoint holds any training rows, in partitions or in its carried-over prior."""
+    return bool(header.rows or header.aged)
+
+
+def _read_context(
+    con: DuckDBPyConnection, cluster: str, now: datetime, config: TrainingConfig, chunk: Chunk | None
+) -> tuple[RunContext, datetime]:
+    """Return the context of a run and the time from which an increment would continue."""
+    manifest = checkpoints.read_manifest(con, cluster)
+    newest = models.get_newest_model(con, cluster)
+    until = now if chunk is None else chunk.until
+    unlimited = windows.choose_window(con, cluster, until, config.window)
+    window = windows.choose_window(con, cluster, until, config.window, config.max_activations)
+    is_limited = window.since > unlimited.since
+    if chunk is not None and chunk.since is not None:
+        window = Window(min(chunk.since, window.since), window.until)
+    elif chunk is None and manifest is None:  # without a checkpoint, nothing would remember the part that was cut off
+        window = Window(min(unlimited.since, window.since), window.until)
+
+    usage_since = _first_unfinished_usage(con, cluster, newest, config)
+    if usage_since is not None and is_limited:
+        usage_since = max(usage_since, window.since)
+
+    usage_until = min(window.until, queries.read_watermark(con, cluster, "usage", "pod") or window.until)
+    collected_until = min(usage_until, queries.oldest_watermark(con, cluster, "activations") or window.until)
+    collected_until = max(collected_until, window.until - _MAX_SOURCE_LAG)
+    if chunk is not None:  # a chunk lies in the past, so all its data has arrived
+        collected_until = max(collected_until, min(now, window.until))
+
+    since = window.since if manifest is None else _resume_time(manifest.header, unlimited, window)
+    holdout = windows.can_hold_out(
+        con,
+        cluster,
+        Window(min(since, window.since), window.until),
+        already_held_out=manifest is not None and uses_holdout(manifest.header),
     )
-    ends = [from_micros(edge) for edge in edges[1:-1]]
-    ends = [end for end in ends if end + wait < span.until and _before(hours, counts, end) > 0]
-    ends = [end for end in ends if beyond is None or end > beyond]
-    small = [end for end in ends if _before(hours, counts, end + wait) <= most]
-    chosen = small[-1:] or ends[:1]
-    return Chunk(chosen[0] + wait, chosen[0], since if beyond is None else None) if chosen else None
-
-
-def begins(con: DuckDBPyConnection, cluster: str, now: datetime, settings: Settings) -> datetime | None:
-    """Return from when on all is read where no `part` is left: the whole window for a first model, since no state
-    keeps what it left out; else None."""
-    return (
-        None
-        if checkpoints.read_header(con, cluster)
-        else windows.choose_window(con, cluster, now, settings.learn.window).since
+    context = RunContext(
+        cluster=cluster,
+        window=window,
+        complete_until=collected_until - config.completion_delay,
+        usage_since=usage_since,
+        usage_final_until=usage_until - config.usage_delay,
+        holdout=holdout,
+        newest_model=newest,
+        manifest=manifest,
     )
+    return context, since
 
 
-def _anew(con: DuckDBPyConnection, cluster: str, head: CheckpointHeader) -> bool:
-    """Whether the first evidence may have come since for what is folded: a state without any begins anew then."""
-    newest = next(iter(models.list_models(con, cluster)), None)
-    return not head.rows and not head.aged and newest is not None and bool(imported(con, cluster, head, newest))
+def _first_unfinished_usage(
+    con: DuckDBPyConnection, cluster: str, newest: Model | None, config: TrainingConfig
+) -> datetime | None:
+    """Return the earliest end of an activation whose resource usage may have changed since the newest model."""
+    final_until = stored_usage_final_until(newest)
+    if newest is None or final_until is None:
+        return None
+    earliest_new = earliest_end_collected_since(con, cluster, newest.created - config.collection_overlap)
+    return final_until if earliest_new is None else min(final_until, max(earliest_new, windows.EARLIEST_TIME))
 
 
-def _before(hours: Ints, counts: Ints, at: datetime) -> int:
-    """Return how many of *counts* by hour are of hours before a time."""
-    return int(counts[: hours.searchsorted(to_micros(at) // HOUR)].sum())
+def _resume_time(header: CheckpointHeader, unlimited: Window, window: Window) -> datetime:
+    """Return the time from which an increment continues a checkpoint."""
+    committed_until = from_micros(header.closed)
+    if has_committed_data(header):
+        return committed_until
+    # In a busy cluster, the size-limited window can move on before any partition in it is complete. Rows that were
+    # fitted but not committed yet must stay in range.
+    return max(committed_until, (unlimited if header.fitted else window).since)
 
 
-def compact_checkpoint(store: Store, cluster: str, settings: Settings, memory: float) -> None:
-    """Fold the oldest steps of the state of *cluster* into what is known from before, until the others hold no more
-    evidence than is fitted together: they are never fitted again."""
-    try:
-        old = store.read(lambda con: checkpoints.older(con, cluster, settings.learn.activations))
-    except checkpoints.CheckpointDamaged as error:  # the next full fit begins it anew
-        _log.warning("steps not folded", cluster=cluster, error=str(error))
-        return
-    if old is not None:
-        rows = checkpoints.aged_rows(apply_partitions(old.aged, old.steps, memory))
-        claim = checkpoints.in_parts(store, cluster, "", checkpoints.long(rows), {}, lambda con: None)
+def _describe_incompatibility(
+    context: RunContext, since: datetime, header: CheckpointHeader, config: TrainingConfig
+) -> str:
+    """Describe why the checkpoint cannot be continued, or return "" if it can."""
+    if header.code_version != config.code_version:
+        return f"the version changed from {header.code_version} to {config.code_version}"
+    for name, value in hyperparameter_fingerprint(config.engine_options(holdout=context.holdout)).items():
+        if header.basis.get(name) != value:
+            return f"setting {name} changed from {header.basis.get(name, 'none')} to {value}"
+    window = context.window
+    if not min(window.since, window.until - config.window) <= since <= window.until:
+        return "the checkpoint ends outside the training window"
+    return ""
 
-        def forget(con: DuckDBPyConnection) -> None:
-            checkpoints.check_claim(con, claim)
-            checkpoints.replace_old_partitions(con, cluster, old, rows, claim.entries)
-            checkpoints.end_claim(con, cluster)
 
-        store.write(forget)
+def _describe_late_data(
+    con: DuckDBPyConnection, cluster: str, since: datetime, header: CheckpointHeader, newest: Model
+) -> str:
+    """Describe late data that cannot wait for the next scheduled full fit, or return "" if there is none."""
+    last_read = _last_read(header, newest)
+    n_late = arrivals.count_late_activations(con, cluster, since, last_read)
+    if n_late >= max(_MIN_LATE_ROWS, _MIN_LATE_SHARE * header.rows):
+        return f"{n_late:,} activations arrived late for periods that were already committed"
+    # An empty checkpoint has no linearization points, so an increment could not use the first training rows.
+    is_empty = not header.fitted and not has_committed_data(header)
+    if is_empty and (n_placed := arrivals.count_placed_activations(con, cluster, last_read)):
+        return f"the first {n_placed:,} activations with a known node arrived"
+    return describe_late_imports(con, cluster, header, newest)
+
+
+def _last_read(header: CheckpointHeader, newest: Model) -> datetime:
+    """Return when training last read the store. Backfill chunks update the checkpoint without saving a model."""
+    return max(newest.created, from_micros(header.read))

@@ -1,322 +1,307 @@
-"""One learning run of a cluster: what is new copied out of the store, learned from, saved, and published.
+"""The training sequence: plan, load, fit, validate, save, publish.
 
-`featurestore.training.plan` says whether what is new is folded into the state or the window fitted in full. The store's file is
-held for the copy and for the saving only, slice by slice; learning itself runs on the copy.
-What activations used is kept along with the model, of those of which more is known than the last time; of a full fit
-it is written while victims are fitted, and a large state while pairs are predicted (`featurestore.training.beside`).
+The database is only open for short transactions. Fitting works on a copy of the data, so collectors and other
+training runs can use the store in the meantime. If another run saves a checkpoint first, this run starts again.
 """
 
-import contextlib
-import random
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
 from duckdb import DuckDBPyConnection
 
-from featurestore.engines.base import TrainingData, TrainingOptions, TrainingResult
-from featurestore.engines.incremental import PreviousModel, fit_increment
-from featurestore.engines.local import fit_full
+from featurestore.engines.base import (
+    Coverage,
+    Engine,
+    FitRequest,
+    Progress,
+    TrainingData,
+    TrainingOptions,
+    TrainingResult,
+    WindowSpec,
+    no_progress,
+)
+from featurestore.engines.incremental import FullFitRequired, commit_chunk, fit_increment
 from featurestore.registry import checkpoints, models
-from featurestore.registry.checkpoints import Claim
-from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
-from featurestore.snapshot import Snapshot
-from featurestore.store import decisions, queries, windows
+from featurestore.registry.checkpoints import CheckpointConflict, CheckpointDamaged, Manifest
+from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
+from featurestore.registry.models import Model
+from featurestore.registry.snapshot_builder import publish_snapshot
+from featurestore.schemas import DETAIL_TABLES
+from featurestore.store import queries, windows
+from featurestore.store.activations import split_resource_usage, write_resource_usage
 from featurestore.store.database import Store
-from featurestore.training import allocator, beside
-from featurestore.training import plan as training_plan
-from featurestore.training.plan import Plan, to_micros
-from featurestore.training.saving import code_version, save_result
-from jobs.config import Settings
-from jobs.runtime import tracing
+from featurestore.training.allocator import release_memory
+from featurestore.training.backfill import compact_checkpoint, next_chunk
+from featurestore.training.config import MICROSECOND, TrainingConfig, from_micros, to_micros
+from featurestore.training.plan import (
+    USAGE_FINAL_METRIC,
+    Chunk,
+    FullFitPlan,
+    IncrementalPlan,
+    Plan,
+    RunContext,
+    is_collected,
+    plan_full_fit,
+    plan_training,
+    stored_usage_final_until,
+)
+from featurestore.training.promotion import Promotion, current_promotion, decide_promotion, load_incumbent
+from featurestore.training.report import TrainingReport, build_report
 from pipeline.records import Window
-from pipeline.timestamps import format_minute
 
 
 @dataclass(frozen=True, slots=True)
-class TrainingReport:
-    """What a learning run found: counts of *activations*, of those that are *evidence*, of functions and pairs by
-    status, of activations by method of *attribution*; *message* says in words what is missing, "" when nothing is.
+class Trainer:
+    """Trains the model of one cluster.
 
-    The window is that of the *model*, which is the one before where nothing is *changed*: then there was nothing new.
-    *held_back* is why the model does not answer: chosen (another was, by hand), worse (on what was set aside), or "".
+    Attributes:
+        store: The store that holds the history, the models and the checkpoint.
+        config: Training settings.
+        cluster: The cluster to train.
+        now: Returns the current time.
+        engine: Computes full fits. Increments are small and always run in this process.
+        progress: Called with the completed and total work of a full fit.
     """
 
+    store: Store
+    config: TrainingConfig
     cluster: str
-    model: str
-    snapshot: str
-    window_start: datetime
-    window_end: datetime
-    activations: int
-    evidence: int
-    functions: int
-    pairs: Mapping[str, int]
-    attribution: Mapping[str, float]
-    message: str
-    seconds: float
-    held_back: str = ""
-    changed: bool = True
+    now: Callable[[], datetime]
+    engine: Engine
+    progress: Progress = no_progress
 
+    def train(self, *, full: bool = False) -> TrainingReport:
+        """Train on the cluster's new data, save the model and publish the snapshot.
 
-def run_training(
-    settings: Settings,
-    cluster: str,
-    *,
-    now: Callable[[], datetime],
-    full: bool = False,
-    store: Store | None = None,
-    progress: Callable[[int, int], None] = lambda done, of: None,
-) -> TrainingReport:
-    """Learn what is new of *cluster* in the store, save and promote the model, and publish the snapshot.
+        No model is saved if nothing changed.
 
-    A full fit is made where *full* says that a person asked for it, or where increments cannot go on; the model's
-    reason says which. *progress* is told how many of how many functions are fitted. Without news there is no new
-    model. Raises `BadInput` where the store or the snapshot cannot be written.
-    """
-    allocator.configure_allocator(settings.learn.activations)
-    opened = store or Store(settings.store.path, settings.store.deadline)
-    with opened.session() as held, tracing.span("learn", {"cluster": cluster, "full": full}) as tell:
+        Args:
+            full: Fit the whole window even if an increment would do. An engine that reads an export always does.
 
-        def left() -> TrainingReport:
-            parts = _pass(held, settings, cluster, now, progress)
-            last = _once(held, settings, cluster, now, full, progress)
-            said = f"learned in {parts + 1} parts (learn.activations); counts and seconds may be of the last alone"
-            return replace(last, message="; ".join(filter(None, (last.message, said)))) if parts else last
+        Raises:
+            BadInput: If the store, the checkpoint directory or the snapshot cannot be written.
+        """
+        migrate_legacy_checkpoints(self.store)
+        if self._reads_export:
+            return self._run(full=True)
+        while True:
+            try:
+                n_chunks = self._backfill()
+                report = self._run(full=full)
+            except CheckpointConflict:
+                continue  # the other run succeeded, so concurrent runs cannot block each other forever
+            return report.after_backfill(n_chunks) if n_chunks else report
 
-        found = until_saved(left)
-        tell({"model": found.model, "activations": found.activations, "evidence": found.evidence})
-        tell({"functions": found.functions, "snapshot": found.snapshot, "held_back": found.held_back})
-        return found
+    @property
+    def _reads_export(self) -> bool:
+        return self.engine.export is not None
 
+    def _backfill(self) -> int:
+        """Train chunks until the remaining history fits into one run. Return the number of chunks."""
+        n_chunks, stalled_at = 0, None
+        while chunk := self.store.read(
+            partial(next_chunk, cluster=self.cluster, now=self.now(), config=self.config, stalled_at=stalled_at)
+        ):
+            committed_before = self._committed_until()
+            self._run(chunk=chunk)
+            release_memory(collect_cycles=True)
+            compact_checkpoint(self.store, self.cluster, self.config)
+            # Chunks are sized by stored rows but partitions by training rows, so a chunk may commit nothing.
+            stalled_at = chunk.commit_until if self._committed_until() <= committed_before else None
+            n_chunks += 1
+        return n_chunks
 
-def until_saved(work: Callable[[], TrainingReport]) -> TrainingReport:
-    """Return what *work* does, which is begun again as often as another run saved before it (`claims.Outdated`)."""
-    attempt = 0
-    while True:
-        attempt, began = attempt + 1, time.monotonic()
-        with contextlib.suppress(checkpoints.CheckpointConflict):
-            return work()
-        # Two that begin again at once would take the claim from each other for ever.
-        time.sleep(random.uniform(0.0, attempt * (time.monotonic() - began)))
+    def _committed_until(self) -> int:
+        manifest = self.store.read(lambda con: checkpoints.read_manifest(con, self.cluster))
+        return 0 if manifest is None else manifest.header.closed
 
+    def _run(self, *, full: bool = False, chunk: Chunk | None = None) -> TrainingReport:
+        """Run the training sequence once."""
+        started = self.now()
+        name = _model_name(started if chunk is None else chunk.until)
+        plan = self.store.read(lambda con: self._plan(con, started, full, chunk))
+        plan, result = self._fit(plan, name, started)
+        finished = self.now()
 
-def _pass(
-    held: Store,
-    settings: Settings,
-    cluster: str,
-    now: Callable[[], datetime],
-    progress: Callable[[int, int], None],
-) -> int:
-    """Learn, part by part, what is too much to learn from together, until the rest is not; count the parts."""
-    known = held.read(lambda con: checkpoints.read_header(con, cluster))
-    closed, beyond = 0 if known is None else known.closed, None
-    parts = 0
+        self._save_resource_usage(result)  # validation reads the hold-out from these rows
+        promotion = self._validate(plan, result)
+        model = self._describe_model(name, started, plan, result, promotion)
+        self._save(plan, result, model, promotion, finished)
+        snapshot = publish_snapshot(self.store, self.config.snapshot_path, finished)
 
-    def following(con: DuckDBPyConnection) -> training_plan.Chunk | None:
-        return training_plan.next_chunk(con, cluster, now(), settings, beyond)
+        current_model = model if result.changed else plan.context.newest_model or model
+        return build_report(plan, result, current_model, promotion, snapshot.version, finished - started)
 
-    while (next_part := held.read(following)) is not None:
-        _once(held, settings, cluster, now, False, progress, next_part)
-        allocator.release_memory(cycles=True)
-        training_plan.compact_checkpoint(held, cluster, settings, training_plan.training_options(settings).memory)
-        known = held.read(lambda con: checkpoints.read_header(con, cluster))
-        # A full fit cuts blocks by evidence, of which there is less than was counted: one may end an hour later.
-        beyond = next_part.closed if known is None or known.closed <= closed else None
-        closed = closed if known is None else known.closed
-        parts += 1
-    return parts
-
-
-def _once(
-    held: Store,
-    settings: Settings,
-    cluster: str,
-    now: Callable[[], datetime],
-    full: bool,
-    progress: Callable[[int, int], None],
-    part: training_plan.Chunk | None = None,
-) -> TrainingReport:
-    started = now()
-    at, come = (started, None) if part is None else (part.until, started)
-
-    def prepare(con: DuckDBPyConnection) -> tuple[Plan, windows.PartialWindow]:
-        begins = training_plan.begins(con, cluster, at, settings) if part is None else part.since
-        made = training_plan.plan_training(
-            con, cluster, at, settings, code_version(), full=full, come=come, begins=begins
+    def _plan(self, con: DuckDBPyConnection, now: datetime, full: bool, chunk: Chunk | None) -> Plan:
+        plan = plan_training(con, self.cluster, now, self.config, full=full, chunk=chunk)
+        if not self._reads_export:
+            return plan
+        # Such a fit measures no resource usage, so the next local run must resume where the last one stopped.
+        context = plan.context
+        final_until = stored_usage_final_until(context.newest_model) or context.usage_final_until
+        reason = f"full fit requested from the export {self.engine.export}"
+        return plan_full_fit(
+            con, replace(context, usage_final_until=final_until), self.config, reason, carry_over=False
         )
-        return made, _begun(con, cluster, made)
 
-    plan, begun = held.read(prepare)
-    name = f"{at.astimezone(UTC):%Y%m%dT%H%M%S}{at.microsecond // 1000:03d}Z"
-    plan, learned, claim = _learned(held, settings, cluster, plan, begun, name, progress)
-    del begun
-    return conclude(held, settings, cluster, plan, learned, name, (started, now()), claim)
+    def _fit(self, plan: Plan, name: str, now: datetime) -> tuple[Plan, TrainingResult]:
+        """Execute a plan, falling back to a full fit if necessary. Return the plan that was used, and its result."""
+        options = self._engine_options(plan.context, name)
+        while True:
+            try:
+                if isinstance(plan, IncrementalPlan):
+                    return plan, self._fit_increment(plan, options)
+                return plan, self._fit_full(plan, options, now)
+            except FullFitRequired as error:
+                reason, carry_over = str(error), True
+            except CheckpointDamaged as error:
+                reason, carry_over = f"{error}; data from before the training window is lost", False
+            plan = self.store.read(
+                partial(plan_full_fit, context=plan.context, config=self.config, reason=reason, carry_over=carry_over)
+            )
 
+    def _fit_increment(self, plan: IncrementalPlan, options: TrainingOptions) -> TrainingResult:
+        checkpoint = checkpoints.load_checkpoint(self.store, self.cluster, plan.base)
+        update = commit_chunk if plan.commit_only else fit_increment
+        return update(self._load_data(plan), options, checkpoint, plan.previous_model)
 
-def conclude(
-    held: Store,
-    settings: Settings,
-    cluster: str,
-    plan: Plan,
-    learned: TrainingResult,
-    name: str,
-    times: tuple[datetime, datetime],
-    claim: Claim | None = None,
-) -> TrainingReport:
-    """Save and publish what any engine learned from one time to the other; return what is said of it. *claim*: see
-    `saving.saved`."""
-    model, promotion, snapshot = save_result(held, settings, cluster, plan, learned, name, times, claim)
-    outcome = _outcome(cluster, model, plan.span, learned, snapshot, (times[1] - times[0]).total_seconds())
-    again = f"learned in full: {plan.retold}" if plan.retold else ""
-    message = "; ".join(filter(None, (_stays(model, learned), again, outcome.message, promotion.message)))
-    return replace(outcome, message=message, held_back=promotion.reason)
-
-
-def _learned(
-    held: Store,
-    settings: Settings,
-    cluster: str,
-    plan: Plan,
-    begun: windows.PartialWindow,
-    name: str,
-    progress: Callable[[int, int], None],
-) -> tuple[Plan, TrainingResult, Claim | None]:
-    """Return the candidate, the plan with the reason that turned out, and under which claim bodies of its state are
-    written already: the one place where a model is made."""
-    chosen = run_options(settings, name, plan)
-    if plan.state is not None and plan.newest is not None and not plan.reason:
-        carried = PreviousModel(plan.tables, plan.newest.metrics)
-        inputs = _inputs(held, cluster, plan, begun)
-        found = fit_increment(inputs, chosen, plan.state, carried, passing=plan.passing)
-        if isinstance(found, TrainingResult):
-            reason = f"newer history: {_news(found, plan.newest)}"
-            return replace(plan, reason=reason, state=plan.state.header_only()), found, None
-        reason = found
-        del inputs, carried
-
-        def prepare(con: DuckDBPyConnection) -> tuple[Plan, windows.PartialWindow]:
-            made = training_plan.plan_full_fit(con, cluster, plan, reason, settings)
-            return made, _begun(con, cluster, made)
-
-        plan, begun = held.read(prepare)
-    before = None
-    try:
-        before = None if plan.state is None else checkpoints.filled(held, cluster, plan.state)
-    except checkpoints.CheckpointDamaged as error:
-        plan = replace(plan, reason=training_plan.lost(error))
-    plan = replace(plan, state=None if before is None else before.header_only())
-    unchanged = partial(checkpoints.unchanged, cluster=cluster, serial=plan.serial)
-    with (
-        allocator.roomy(held, begun.estimated_activations) as meanwhile,
-        beside.writing(meanwhile, cluster) as keep,
-        beside.Bodies(meanwhile, cluster, name, plan.state, unchanged) as ahead,
-    ):
-        chosen = run_options(settings, name, plan)
-        learned = fit_full(_inputs(meanwhile, cluster, plan, begun), chosen, progress, before, keep, ahead.begin)
-        return plan, learned, ahead.claim()
-
-
-def _begun(con: DuckDBPyConnection, cluster: str, plan: Plan) -> windows.PartialWindow:
-    return windows.begin_window_read(con, cluster, Window(plan.first, plan.span.until))
-
-
-def _inputs(held: Store, cluster: str, plan: Plan, begun: windows.PartialWindow) -> TrainingData:
-    tables = windows.finish_window_read(held, cluster, begun)
-    allocator.release_memory(
-        cycles=bool(plan.reason)
-    )  # what DuckDB needed to look through a long history, or an increment
-    return TrainingData(
-        **tables, since=to_micros(plan.since), until=to_micros(plan.span.until), settled=to_micros(plan.settled)
-    )
-
-
-def _news(learned: TrainingResult, newest: models.Model) -> str:
-    if (more := learned.metrics["evidence"] - newest.metrics["evidence"]) > 0:
-        return f"{more:,} activations more"
-    return "days were closed" if learned.checkpoint is not None else "how busy functions were in the last hour"
-
-
-def join_decision_outcomes(store: Store, at: datetime) -> int:
-    """Join decisions with the nodes that their pods got and how these fared; returns how many have a pod."""
-    return store.write(lambda con: decisions.update_outcomes(con, at))
-
-
-def apply_retention(settings: Settings, store: Store, at: datetime) -> Mapping[str, int]:
-    """Delete what is older than the settings keep; returns the number of rows by table."""
-    kept = settings.store
-    spans = queries.Retention(
-        kept.retain_usage, kept.retain_activations, kept.retain_placements, kept.retain_decisions
-    )
-    return store.write(lambda con: queries.apply_retention(con, at, spans))
-
-
-def list_clusters(settings: Settings, store: Store) -> list[str]:
-    """Return the clusters to learn from: those configured, and those of which there is imported history."""
-    configured = [cluster.name for cluster in settings.clusters]
-    known = store.read(windows.list_clusters)
-    return configured + [name for name in known if name not in configured]
-
-
-def run_options(settings: Settings, name: str, plan: Plan) -> TrainingOptions:
-    return replace(
-        training_plan.training_options(settings, holdout=plan.holdout),
-        model=name,
-        code_version=code_version(),
-        use_since_us=None if plan.use_since is None else to_micros(plan.use_since),
-    )
-
-
-def _outcome(
-    cluster: str, model: models.Model, span: Window, learned: TrainingResult, snapshot: Snapshot, seconds: float
-) -> TrainingReport:
-    metrics = learned.metrics
-    return TrainingReport(
-        cluster=cluster,
-        model=model.model,
-        snapshot=snapshot.version,
-        window_start=model.window_start or span.since,
-        window_end=model.window_end or span.until,
-        activations=metrics["activations"],
-        evidence=metrics["evidence"],
-        functions=metrics["functions"],
-        pairs=metrics["pairs"],
-        attribution=learned.attribution,
-        message=_missing(learned),
-        seconds=seconds,
-        changed=learned.changed,
-    )
-
-
-def _stays(model: models.Model, learned: TrainingResult) -> str:
-    """Say that no model was made, "" where one was."""
-    at = model.created.astimezone(UTC)
-    return "" if learned.changed else f"nothing new since model {model.number} was learned, {format_minute(at)} UTC"
-
-
-def _missing(learned: TrainingResult) -> str:
-    """Say why nothing, or little, is known."""
-    metrics = learned.metrics
-    if not metrics["activations"]:
-        return "no activations in the window: nothing is known"
-    if not metrics["evidence"]:
-        if without := describe_unattributed(learned.attribution):
-            return f"{without}: {UNATTRIBUTED_HINT}"
-        return "no successful activation could be placed on a node: nothing is known of interference"
-    if metrics["functions"] < 2:
-        return "only one function ran: what can be known is of its runs beside each other alone"
-    unfitted = metrics.get("unfitted", {})
-    if not metrics["pairs"].get("observed") and sum(unfitted.values()) >= metrics["functions"]:
-        reasons = ", ".join(f"{count} {reason}" for reason, count in sorted(unfitted.items()))
-        return f"no function can be estimated (functions by reason: {reasons}): every pair is unknown"
-    if not metrics["pairs"].get("observed"):
-        return "no pair has been seen together long enough: every pair is unknown"
-    differ = metrics.get("disagreements", [])
-    if differ:
-        first, more = differ[0], f" and {len(differ) - 1} more" if len(differ) > 1 else ""
-        return (
-            f"{first['function']}: its workflow declares {first['resource']} {first['declared']}, "
-            f"measured is {first['measured']}{more}: the measured class is used"
+    def _fit_full(self, plan: FullFitPlan, options: TrainingOptions, now: datetime) -> TrainingResult:
+        previous = None
+        if plan.previous is not None:
+            previous = checkpoints.load_checkpoint(self.store, self.cluster, plan.previous, with_history=True)
+        request = FitRequest(
+            options=options,
+            previous=previous,
+            load_data=partial(self._load_data, plan),
+            describe_window=partial(self._describe_window, plan.context, now),
+            progress=self.progress,
         )
-    return ""
+        return self.engine.fit(request)
+
+    def _engine_options(self, context: RunContext, name: str) -> TrainingOptions:
+        usage_since = None if context.usage_since is None else to_micros(context.usage_since)
+        return replace(self.config.engine_options(holdout=context.holdout), model=name, use_since_us=usage_since)
+
+    def _load_data(self, plan: Plan) -> TrainingData:
+        until = plan.context.window.until
+        tables = windows.read_window(self.store, self.cluster, Window(plan.read_from, until))
+        release_memory(collect_cycles=isinstance(plan, FullFitPlan))
+        return TrainingData(
+            **tables,
+            since=to_micros(plan.since),
+            until=to_micros(until),
+            settled=to_micros(plan.context.complete_until),
+        )
+
+    def _describe_window(self, context: RunContext, now: datetime) -> WindowSpec:
+        def count_stored(since: int, until: int) -> int:
+            interval = Window(from_micros(since), from_micros(max(since, until)))
+            _, counts = self.store.read(lambda con: windows.count_by_hour(con, self.cluster, "start", interval))
+            return int(counts.sum())
+
+        return WindowSpec(
+            cluster=self.cluster,
+            length=self.config.window // MICROSECOND,
+            now=to_micros(now),
+            lag=(context.window.until - context.complete_until) // MICROSECOND,
+            min_start=to_micros(windows.EARLIEST_TIME),
+            collected=self.store.read(lambda con: is_collected(con, self.cluster)),
+            count_stored=count_stored,
+        )
+
+    def _save_resource_usage(self, result: TrainingResult) -> None:
+        """Write usage rows in short transactions. This is idempotent, so it need not be atomic with the model."""
+        if result.resource_usage.num_rows:
+            *parts, last = split_resource_usage(result.resource_usage)
+            self.store.write_each(partial(write_resource_usage, cluster=self.cluster, rows=part) for part in parts)
+            self.store.write(partial(write_resource_usage, cluster=self.cluster, rows=last))
+
+    def _validate(self, plan: Plan, result: TrainingResult) -> Promotion:
+        if not result.changed:
+            return self.store.read(lambda con: current_promotion(con, self.cluster))
+        window, holdout = _trained_window(plan, result), plan.context.holdout
+        incumbent = self.store.read(lambda con: load_incumbent(con, self.cluster, window, holdout=holdout))
+        return decide_promotion(incumbent, result.tables["pairs"], holdout=holdout)
+
+    def _describe_model(
+        self, name: str, started: datetime, plan: Plan, result: TrainingResult, promotion: Promotion
+    ) -> Model:
+        window = _trained_window(plan, result)
+        return Model(
+            model=name,
+            cluster=self.cluster,
+            created=started,
+            window_start=window.since,
+            window_end=window.until,
+            code_version=self.config.code_version,
+            reason=plan.reason if isinstance(plan, FullFitPlan) else _describe_increment(plan, result),
+            promoted=promotion.promoted,
+            metrics={
+                **result.metrics,
+                USAGE_FINAL_METRIC: to_micros(plan.context.usage_final_until),
+                "holdout": dict(promotion.holdout),
+            },
+        )
+
+    def _save(
+        self, plan: Plan, result: TrainingResult, model: Model, promotion: Promotion, finished: datetime
+    ) -> None:
+        """Write the checkpoint files, then commit the model, the manifest and the run record in one transaction."""
+        job_run = queries.JobRun(
+            self.cluster,
+            "learn",
+            model.created,
+            finished,
+            int(result.metrics["activations"]),
+            outcome=promotion.outcome,
+            reason=promotion.reason,
+            message=promotion.message,
+        )
+
+        def commit(con: DuckDBPyConnection) -> None:
+            if (
+                not self._reads_export
+            ):  # a fit from an export does not build on the checkpoint, so it just replaces it
+                checkpoints.check_unchanged(con, self.cluster, plan.context.manifest)
+            if result.changed:
+                models.save_model(con, model, {**result.tables, **result.details})
+                inherited = [table for table in DETAIL_TABLES if table not in result.details]
+                models.copy_from_previous(con, self.cluster, model.model, inherited)
+            if manifest is not None:
+                checkpoints.commit_manifest(con, self.cluster, manifest)
+            queries.record_run(con, job_run)
+
+        with nullcontext() if result.checkpoint is None else checkpoints.write_lock(self.store):
+            manifest = self._write_checkpoint(plan, result, read_at=model.created)
+            self.store.write(commit)
+
+    def _write_checkpoint(self, plan: Plan, result: TrainingResult, read_at: datetime) -> Manifest | None:
+        if result.checkpoint is None:
+            return None
+        checkpoint = replace(result.checkpoint, header=replace(result.checkpoint.header, read=to_micros(read_at)))
+        if isinstance(plan, IncrementalPlan):
+            return checkpoints.write_increment(self.store, checkpoint, plan.base)
+        return checkpoints.write_checkpoint(self.store, checkpoint)
+
+
+def _model_name(at: datetime) -> str:
+    return f"{at.astimezone(UTC):%Y%m%dT%H%M%S}{at.microsecond // 1000:03d}Z"
+
+
+def _trained_window(plan: Plan, result: TrainingResult) -> Window:
+    if result.window is None:
+        return plan.context.window
+    since, until = result.window
+    return Window(from_micros(since), from_micros(until))
+
+
+def _describe_increment(plan: IncrementalPlan, result: TrainingResult) -> str:
+    n_new = Coverage.from_metrics(result.metrics).rows - plan.previous_model.coverage.rows
+    if n_new > 0:
+        return f"newer history: {n_new:,} more activations"
+    if result.checkpoint is not None:
+        return "newer history: completed periods were committed"
+    return "newer history: concurrency in the last hour changed"

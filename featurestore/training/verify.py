@@ -1,71 +1,97 @@
-"""The stored days folded again: what is in the store, reduced and folded from the beginning, beside the state."""
+"""Verify a checkpoint by recomputing its partitions from the stored activations (``colocate learn --refold``)."""
 
+import math
 from dataclasses import replace
 
 import numpy as np
 
-from featurestore.engines.base import TrainingData, prepare_data
+from featurestore.engines.base import TrainingData, TrainingOptions, prepare_data, uses_holdout
 from featurestore.engines.partitions import summarize_partition
-from featurestore.model.incremental.checkpoint import PartitionStats, StatsByVictim, apply_partitions
+from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats, StatsByVictim, apply_partitions
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.registry import checkpoints
-from featurestore.store import windows
+from featurestore.registry.checkpoints import CheckpointConflict
+from featurestore.registry.legacy_checkpoints import migrate_legacy_checkpoints
+from featurestore.store import arrivals, windows
 from featurestore.store.database import Store
-from featurestore.training.plan import from_micros, to_micros, training_options
-from jobs.config import Settings
+from featurestore.training.config import TrainingConfig, from_micros, to_micros
 from pipeline.records import Window
 
-#: Days that are folded again give the same but for rounding: no larger a difference than this.
+#: The largest relative difference that rounding can explain.
 TOLERANCE = 1e-9
 
 
-def verify_checkpoint(settings: Settings, store: Store, cluster: str) -> float:
-    """Return the largest difference between the state of *cluster* and its stored days folded again, in order.
+def verify_checkpoint(store: Store, cluster: str, config: TrainingConfig) -> float:
+    """Return the largest relative difference between a checkpoint and a recomputation of it.
 
-    Relative to the largest number of each victim's sums; 0 where there is no state, infinite where a victim lacks.
-    What is older than the window is taken as it is stored, and so is the correction to the full fit.
+    The carried-over prior and the correction to the full fit cannot be recomputed and are taken as stored.
+
+    Returns:
+        The difference, relative to the largest value of each statistic. It is 0 without a checkpoint, and infinite if
+        the victims or their columns differ.
+
+    Raises:
+        CheckpointDamaged: If a checkpoint file is missing or corrupt.
     """
-    state = store.read(lambda con: checkpoints.load_full_checkpoint(con, cluster))
-    if state is None:
+    migrate_legacy_checkpoints(store)
+    checkpoint = _load_latest(store, cluster)
+    if checkpoint is None:
         return 0.0
-    given = training_options(settings, holdout=state.header.basis.get("holdout") == "True")
-    steps: list[PartitionStats] = []
-    for step in state.partitions:
-        if step.since == step.until:
-            steps.append(step)
+    options = config.engine_options(holdout=uses_holdout(checkpoint.header))
+    partitions = [
+        partition
+        if partition.since == partition.until
+        else _recompute(store, cluster, config, options, checkpoint, partition)
+        for partition in checkpoint.partitions
+    ]
+    recomputed = apply_partitions(checkpoint.carried_over, partitions, options.memory)
+    return _max_relative_difference(recomputed, dict(checkpoint.current.items()))
+
+
+def _load_latest(store: Store, cluster: str) -> Checkpoint | None:
+    while manifest := store.read(lambda con: checkpoints.read_manifest(con, cluster)):
+        try:
+            return checkpoints.load_checkpoint(store, cluster, manifest, with_history=True)
+        except CheckpointConflict:
             continue
-        since, until = from_micros(step.since), from_micros(step.until)
-        first = (
-            store.read(lambda con, since=since: checkpoints.earliest_start_needed(con, cluster, since))  # type: ignore[misc]
-            - 2 * settings.schedule.step
-        )
-        last = until + 2 * settings.schedule.step
-        tables = windows.read_window(store, cluster, Window(first, last))
-        inputs = TrainingData(**tables, since=step.since, until=to_micros(last))
-        whole = prepare_data(
-            inputs, replace(given, use_since_us=step.until), state.header.names, state.header.node_types
-        )
-        ready = whole.without_holdout
-        with single_threaded_blas():
-            found = summarize_partition(ready.runs, step.since, step.until, state.points_at(step.since), given)
-        steps.append(found.stats)
-    return _max_relative_difference(
-        apply_partitions(state.carried_over, steps, given.memory), dict(state.current.items())
-    )
+    return None
 
 
-def _max_relative_difference(one: StatsByVictim, other: StatsByVictim) -> float:
-    if one.keys() != other.keys():
-        return float("inf")
-    found = 0.0
-    for victim, own in one.items():
-        known = other[victim]
-        if not (np.array_equal(own.types, known.types) and np.array_equal(own.columns, known.columns)):
-            return float("inf")
-        if own.os_kernels != known.os_kernels:
-            return float("inf")
+def _recompute(
+    store: Store,
+    cluster: str,
+    config: TrainingConfig,
+    options: TrainingOptions,
+    checkpoint: Checkpoint,
+    partition: PartitionStats,
+) -> PartitionStats:
+    margin = 2 * config.usage_step
+    first_start = store.read(lambda con: arrivals.earliest_start_needed(con, cluster, from_micros(partition.since)))
+    window = Window(first_start - margin, from_micros(partition.until) + margin)
+    tables = windows.read_window(store, cluster, window)
+    data = TrainingData(**tables, since=partition.since, until=to_micros(window.until))
+    header = checkpoint.header
+    prepared = prepare_data(data, replace(options, use_since_us=partition.until), header.names, header.node_types)
+    points = checkpoint.points_at(partition.since)
+    with single_threaded_blas():
+        return summarize_partition(
+            prepared.without_holdout.runs, partition.since, partition.until, points, options
+        ).stats
+
+
+def _max_relative_difference(recomputed: StatsByVictim, stored: StatsByVictim) -> float:
+    if recomputed.keys() != stored.keys():
+        return math.inf
+    largest = 0.0
+    for victim, actual in recomputed.items():
+        expected = stored[victim]
+        same_columns = np.array_equal(actual.types, expected.types) and np.array_equal(
+            actual.columns, expected.columns
+        )
+        if not same_columns or actual.os_kernels != expected.os_kernels:
+            return math.inf
         for name in ("gram", "rhs", "overlaps", "kernel_information"):
-            mine, stored = getattr(own, name), getattr(known, name)
-            size = max(float(np.abs(stored).max(initial=0.0)), 1e-300)
-            found = max(found, float(np.abs(mine - stored).max(initial=0.0)) / size)
-    return found
+            values, reference = getattr(actual, name), getattr(expected, name)
+            scale = max(float(np.abs(reference).max(initial=0.0)), 1e-300)
+            largest = max(largest, float(np.abs(values - reference).max(initial=0.0)) / scale)
+    return largest

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from typing import Any
 
-from featurestore.training import trainer
+from featurestore.training.report import TrainingReport
 from jobs import collect as collection
 from jobs import import_history, models
 from jobs.cli import export, learn
@@ -120,7 +120,7 @@ UNTOLD: Mapping[str, str] = {
 FIELDS: Mapping[str, Mapping[str, tuple[str, ...] | str]] = {
     "collect": {"": _of(collection.CollectionResult)},
     "learn": {
-        "": _of(trainer.TrainingReport),
+        "": _of(TrainingReport),
         "--list": models.COLUMNS,
         "--use": _of(models.ModelSelection),
         "--refold": learn.REFOLDED,

@@ -32,6 +32,7 @@ from jobs.cli.common import (
 )
 from jobs.cli.output import Format, document, rows
 from jobs.config import Settings
+from jobs.learn import training_config
 from jobs.runtime.json import escape_unprintable
 from pipeline.errors import BadInput
 
@@ -62,7 +63,7 @@ def use_models(settings: Settings, store: Store, clusters: Sequence[str], which:
 def refold_models(settings: Settings, store: Store, clusters: Sequence[str], output: Format) -> bool:
     """Print how far the stored days of *clusters*, folded again in order, lie from their states; return whether all
     agree."""
-    found = {name: verify.verify_checkpoint(settings, store, name) for name in clusters}
+    found = {name: verify.verify_checkpoint(store, name, training_config(settings)) for name in clusters}
     shown = [
         {"difference": f"{by:.1e}", "agrees": "yes" if by <= verify.TOLERANCE else "no", "cluster": name}
         for name, by in found.items()
@@ -73,7 +74,7 @@ def refold_models(settings: Settings, store: Store, clusters: Sequence[str], out
 
 if TYPE_CHECKING:
     from featurestore.store.database import Store
-    from featurestore.training.trainer import TrainingReport
+    from featurestore.training.report import TrainingReport
     from jobs.config import Settings
 
 
@@ -131,7 +132,7 @@ def learn(
     here.
     """
     from featurestore.store.database import Store
-    from featurestore.training import trainer
+    from jobs import learn as learn_job
     from jobs.config import wiring
     from jobs.runtime import tracing
 
@@ -150,7 +151,7 @@ def learn(
     held = settings(context)
     tracing.check_settings(held.trace)
     store = Store(held.store.path, held.store.deadline)
-    known = trainer.list_clusters(held, store) if held.clusters or held.store.path.exists() else []
+    known = learn_job.list_clusters(held, store) if held.clusters or held.store.path.exists() else []
     for name in cluster or ():
         wiring.require_known_cluster(name, known, ())
     if not known:
@@ -171,9 +172,11 @@ def learn(
                 outcomes.append(_on_spark(held, store, name, master or _MASTER, tables, steps))
                 continue
             progress = advance(bar, f"learning {name}", "functions")
-            outcomes.append(trainer.run_training(held, name, now=utc_now, full=full, store=store, progress=progress))
-    trainer.join_decision_outcomes(store, utc_now())
-    trainer.apply_retention(held, store, utc_now())
+            outcomes.append(
+                learn_job.run_training(held, name, now=utc_now, full=full, store=store, progress=progress)
+            )
+    learn_job.join_decision_outcomes(store, utc_now())
+    learn_job.apply_retention(held, store, utc_now())
     for outcome in outcomes:
         if outcome.message:
             as_before = not outcome.changed and not outcome.held_back

@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from featurestore.registry import snapshot_file
-from featurestore.training import trainer
-from jobs import collect, config
+from jobs import collect, config, learn
 from jobs.config import wiring
 from jobs.demo import output, regions
 from jobs.demo import recording as demo_recording
@@ -60,7 +59,7 @@ def run(
     outcomes = collect.run(settings, now=lambda: at)
     told("Learning which functions disturb which")
     # What was collected counts from then on, so that learning comes after it.
-    trainer.run_training(settings, CLUSTER, now=lambda: at + timedelta(seconds=1))
+    learn.run_training(settings, CLUSTER, now=lambda: at + timedelta(seconds=1))
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
     policy = wiring.build_policy(settings, CLUSTER, mode="prefer")
     found = findings(snapshot, CLUSTER, recording.measured, policy)

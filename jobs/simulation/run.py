@@ -14,9 +14,9 @@ from featurestore.engines.base import TrainingData
 from featurestore.engines.local import fit_full
 from featurestore.store import windows
 from featurestore.store.database import Store
-from featurestore.training.plan import to_micros, training_options
-from featurestore.training.trainer import list_clusters
+from featurestore.training.config import to_micros
 from jobs.config import Settings, wiring
+from jobs.learn import list_clusters, training_config
 from jobs.simulation.history import Period, build_scenario
 from jobs.simulation.policies import POLICIES, REQUIRES_TRUTH
 from jobs.simulation.replay import ReplayResult, replay_scenario
@@ -237,4 +237,4 @@ def _select_policies(policies: Sequence[str], truth: Path | None) -> list[str]:
 def _load_period(settings: Settings, store: Store, cluster: str, window: Window) -> Period:
     tables = windows.read_window(store, cluster, window)
     inputs = TrainingData(**tables, since=to_micros(window.since), until=to_micros(window.until))
-    return Period(window, tables, fit_full(inputs, training_options(settings)))
+    return Period(window, tables, fit_full(inputs, training_config(settings).engine_options()))

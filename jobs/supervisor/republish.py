@@ -14,8 +14,8 @@ from threading import Thread
 import structlog
 
 from featurestore.registry import snapshot_builder, snapshot_file
+from featurestore.registry.snapshot_builder import write_snapshot_file
 from featurestore.store.database import Store
-from featurestore.training.saving import write_snapshot_file
 from jobs.config import Settings, load_settings
 from jobs.runtime import logs
 from jobs.supervisor.processes import JobRunner
@@ -68,7 +68,7 @@ def republish_snapshot(settings: Settings, now: datetime) -> bool:
     snapshot = store.read(lambda con: snapshot_builder.build_snapshot(con, now))
     if _is_readable(settings.store.snapshot):
         return False
-    write_snapshot_file(settings, snapshot)
+    write_snapshot_file(snapshot, settings.store.snapshot)
     _log.info("rebuilt the unreadable snapshot from the store", version=snapshot.version)
     return True
 

@@ -8,8 +8,7 @@ import pytest
 from featurestore.registry import snapshot_file
 from featurestore.store.database import Store
 from featurestore.store.queries import list_stored_clusters
-from featurestore.training import trainer
-from jobs import import_history
+from jobs import import_history, learn
 from jobs.config import ClusterSettings, Settings
 from pipeline.errors import BadInput
 from tests.support.history import ingest_history, simulate_history
@@ -26,7 +25,7 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Settings:
     store = Store(defaults.store.path)
     for cluster in ("edge", "trial"):
         ingest_history(store, simulate_history(hours=24, an_hour=8), cluster)
-        trainer.run_training(defaults, cluster, now=lambda: NOW)
+        learn.run_training(defaults, cluster, now=lambda: NOW)
     return defaults
 
 

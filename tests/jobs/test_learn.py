@@ -2,7 +2,6 @@
 
 import datetime as dt
 import json
-import shutil
 from dataclasses import replace
 
 import pyarrow as pa
@@ -15,8 +14,7 @@ from featurestore.snapshot import empty_snapshot
 from featurestore.store import queries, regions, windows
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import saving, trainer
-from jobs import import_history
+from jobs import import_history, learn
 from jobs import models as jobs_models
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
@@ -56,7 +54,7 @@ def pair(snapshot, victim="guest/f0", aggressor="guest/f1"):
 def test_training_publishes_a_snapshot(settings, store):
     simulated = simulate_history(slowdown=0.6)
     ingest_history(store, simulated)
-    outcome = trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    outcome = learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     assert outcome.message == ""
     assert outcome.attribution["exact"] == simulated.activations.num_rows == outcome.activations
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
@@ -75,7 +73,7 @@ def test_new_function_has_history_after_training(settings, store):
     before = load_view(empty_snapshot(NOW), "c1", NOW)
     assert "guest/f0" not in before.functions.index
     ingest_history(store, simulate_history(slowdown=0.6))
-    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     after = load_view(snapshot_file.load_snapshot(settings.store.snapshot), "c1", NOW)
     function = after.functions.index["guest/f0"]
     assert has_history(function, after)
@@ -85,13 +83,13 @@ def test_new_function_has_history_after_training(settings, store):
 
 def test_model_records_its_reason_and_window(settings, store):
     ingest_history(store, simulate_history(slowdown=0.6))
-    first = trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    first = learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     later = NOW + dt.timedelta(minutes=15)
-    second = trainer.run_training(settings, "c1", now=lambda: later, full=True, store=store)
+    second = learn.run_training(settings, "c1", now=lambda: later, full=True, store=store)
     newest, older = store.read(lambda con: models.list_models(con, "c1"))
     assert (newest.model, older.model) == (second.model, first.model)
     assert (newest.promoted, older.promoted) == (True, False)
-    assert (newest.reason, older.reason) == ("asked for in full", "first model")
+    assert (newest.reason, older.reason) == ("full fit requested", "first model")
     assert newest.window_end == later
     [[last]] = store.read(lambda con: con.execute('SELECT max("start") FROM activations').fetchall())
     assert newest.window_start == last + dt.timedelta(seconds=1) - settings.learn.window
@@ -102,8 +100,8 @@ def test_model_records_its_reason_and_window(settings, store):
 def test_run_without_new_data_reports_the_existing_model(settings, store):
     ingest_history(store, simulate_history(slowdown=0.6))
     at = NOW + dt.timedelta(days=2)  # all partitions are complete by then
-    first = trainer.run_training(settings, "c1", now=lambda: at, store=store)
-    again = trainer.run_training(settings, "c1", now=lambda: at + dt.timedelta(minutes=1), store=store)
+    first = learn.run_training(settings, "c1", now=lambda: at, store=store)
+    again = learn.run_training(settings, "c1", now=lambda: at + dt.timedelta(minutes=1), store=store)
     news = "nothing new since model 1 was learned, 2024-05-04 12:00 UTC"
     assert (first.changed, again.changed) == (True, False)
     assert news not in first.message
@@ -112,19 +110,6 @@ def test_run_without_new_data_reports_the_existing_model(settings, store):
     for item in (first, again):
         assert (item.model, item.window_start, item.window_end) == (stored["model"], stored["window_start"], at)
     assert stored["window_end"] == at
-
-
-def test_a_large_model_is_judged_while_the_file_is_free_and_is_the_same(settings, store, tmp_path, monkeypatch):
-    ingest_history(store, simulate_history(slowdown=0.6))
-    large = Settings(store=StoreSettings(path=tmp_path / "large", snapshot=tmp_path / "shown"))
-    shutil.copy(settings.store.path, large.store.path)
-    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
-    monkeypatch.setattr(saving, "_AT_ONCE", 0)
-    trainer.run_training(large, "c1", now=lambda: NOW)
-    explanation, other = (snapshot_file.load_snapshot(item.store.snapshot) for item in (settings, large))
-    assert explanation.models == other.models
-    assert explanation["pairs"].equals(other["pairs"])
-    assert stored_usage(Store(large.store.path)).equals(stored_usage(store))
 
 
 def test_learns_from_imported_files_alone(settings, store, tmp_path):
@@ -142,8 +127,8 @@ def test_learns_from_imported_files_alone(settings, store, tmp_path):
     pa.csv.write_csv(table.append_column("node", pa.array(node)), file)
     now = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
     import_history.import_files(settings, "activations", [file], cluster="c1", now=lambda: now, store=store)
-    assert trainer.list_clusters(settings, store) == ["c1"]
-    outcome = trainer.run_training(settings, "c1", now=lambda: now, store=store)
+    assert learn.list_clusters(settings, store) == ["c1"]
+    outcome = learn.run_training(settings, "c1", now=lambda: now, store=store)
     assert outcome.attribution["given"] == simulated.activations.num_rows
     actual = pair(snapshot_file.load_snapshot(settings.store.snapshot))
     assert actual["status"] == "observed"
@@ -163,7 +148,7 @@ def set_usage_watermark(store, at):
 def test_resource_usage_is_stored_once(settings, store):
     simulated = simulate_history(hours=4)
     ingest_history(store, simulated)
-    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     stored = stored_usage(store)
     assert stored.num_rows == simulated.activations.num_rows
     selected = stored.to_pandas()
@@ -179,9 +164,9 @@ def test_resource_usage_is_stored_once(settings, store):
     assert selected.memory_bytes.to_numpy() == pytest.approx(1e8)
     assert set(selected.method) == {"exact"}
     assert selected.disk_bytes.isna().all()
-    trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
+    learn.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
     assert stored_usage(store).equals(stored)
-    trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), store=store, full=True)
+    learn.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), store=store, full=True)
     assert stored_usage(store).equals(stored)
 
 
@@ -191,14 +176,14 @@ def test_late_usage_samples_fill_in_missing_values(settings, store):
     early = pa.compute.less_equal(simulated.usage["at"], pa.scalar(late, TIME))
     ingest_history(store, replace(simulated, usage=simulated.usage.filter(early)))
     set_usage_watermark(store, late)
-    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     before = stored_usage(store).to_pandas()
     missing = before.cpu_seconds.isna()
     assert (missing == (before.end > late)).all()
     assert missing.any()
     ingest_history(store, simulated)
     set_usage_watermark(store, NOW)
-    trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
+    learn.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), store=store)
     after = stored_usage(store).to_pandas()
     assert not after.cpu_seconds.isna().any()
     assert after[~missing].equals(before[~missing])
@@ -210,9 +195,9 @@ def test_late_activations_share_usage_with_stored_ones(settings, store):
     even = pa.array([i % 2 == 0 for i in range(simulated.activations.num_rows)])
     ingest_history(store, replace(simulated, activations=simulated.activations.filter(even)))
     set_usage_watermark(store, NOW)
-    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     ingest_history(store, simulated)
-    trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=5), store=store)
+    learn.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=5), store=store)
     actual = stored_usage(store)
     assert actual["activation_id"].equals(whole["activation_id"])
     assert actual["cpu_seconds"].to_numpy() == pytest.approx(whole["cpu_seconds"].to_numpy())
@@ -223,7 +208,7 @@ def usage_from_single_run(settings, simulated):
     path = settings.store.path.with_name("other.duckdb")
     other = Store(path)
     ingest_history(other, simulated)
-    trainer.run_training(settings, "c1", now=lambda: NOW, store=other)
+    learn.run_training(settings, "c1", now=lambda: NOW, store=other)
     return stored_usage(other)
 
 
@@ -240,7 +225,7 @@ def test_sliced_window_read_equals_a_single_read(settings, store):
 
 
 def test_empty_history_is_reported_without_an_error(settings, store):
-    outcome = trainer.run_training(settings, "nowhere", now=lambda: NOW, store=store)
+    outcome = learn.run_training(settings, "nowhere", now=lambda: NOW, store=store)
     assert "no activations" in outcome.message
     assert snapshot_file.load_snapshot(settings.store.snapshot)["pairs"].num_rows == 0
 
@@ -249,11 +234,11 @@ def test_reports_activations_without_placements(settings, store):
     simulated = simulate_history(hours=2)
     batch = Batch("activations", rows=simulated.activations.cast(TABLES["activations"]))
     ingest(store, "c1", batch, collected=NOW, overlap=dt.timedelta(minutes=10))
-    outcome = trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    outcome = learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     assert "have no certain node: collect pod placements" in outcome.message
     assert outcome.attribution["none"] == outcome.activations
     later = NOW + dt.timedelta(minutes=15)
-    again = trainer.run_training(settings, "c1", now=lambda: later, store=store)
+    again = learn.run_training(settings, "c1", now=lambda: later, store=store)
     assert (again.changed, again.model) == (False, outcome.model)
     [finding] = [item for item in checks.run_checks(settings, later) if item.check == "attribution"]
     assert (finding.verdict, finding.cluster) == ("warning", "c1")
@@ -267,17 +252,17 @@ def test_unwritable_snapshot_error_names_the_path(settings, store, tmp_path):
     nowhere = tmp_path / "missing" / "snapshot"
     changed_settings = settings.model_copy(update={"store": settings.store.model_copy(update={"snapshot": nowhere})})
     with pytest.raises(BadInput, match="missing"):
-        trainer.run_training(changed_settings, "c1", now=lambda: NOW, store=store)
+        learn.run_training(changed_settings, "c1", now=lambda: NOW, store=store)
 
 
 def test_pinned_model_stays_active(settings, store):
     simulated = simulate_history(hours=4)
     ingest_history(store, simulated)
-    first = trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
-    second = trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), full=True, store=store)
+    first = learn.run_training(settings, "c1", now=lambda: NOW, store=store)
+    second = learn.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=15), full=True, store=store)
     jobs_models.select_model(settings, store, "c1", "1", lambda: NOW)
-    third = trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), full=True, store=store)
-    assert "model 1 was chosen by hand and goes on answering" in third.message
+    third = learn.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=30), full=True, store=store)
+    assert "model 1 is pinned and stays active" in third.message
     assert snapshot_file.load_snapshot(settings.store.snapshot).models == {"c1": first.model}
     [health] = [
         r
@@ -290,7 +275,7 @@ def test_pinned_model_stays_active(settings, store):
         (third.model, False), (second.model, False), (first.model, True),
     ]  # fmt: skip
     jobs_models.select_model(settings, store, "c1", jobs_models.NEWEST, lambda: NOW)
-    fourth = trainer.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=45), full=True, store=store)
+    fourth = learn.run_training(settings, "c1", now=lambda: NOW + dt.timedelta(minutes=45), full=True, store=store)
     assert fourth.message == ""
     assert snapshot_file.load_snapshot(settings.store.snapshot).models == {"c1": fourth.model}
 
@@ -341,7 +326,7 @@ def ingest_with_drains(store, simulated, nodes_of_pe="guest/f0", few=3):
 
 def test_region_that_drains_slower_next_to_a_function_is_its_victim(settings, store, tmp_path, capsys):
     count = ingest_with_drains(store, simulate_history(slowdown=0.6, hours=24))
-    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
     actual = pair(snapshot, victim="regions:streams/j/0")
     assert actual["status"] == "observed"

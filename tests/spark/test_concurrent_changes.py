@@ -9,14 +9,15 @@ import pyarrow as pa
 import pytest
 
 from featurestore.engines.spark import shuffle, tasks
+from featurestore.engines.spark.driver import SparkEngine
 from featurestore.engines.spark.session import open_session
-from featurestore.registry import checkpoints, models
+from featurestore.registry import models
 from featurestore.store.database import Store
-from featurestore.training import beside, trainer
 from jobs import learn
 from jobs.config import Settings, StoreSettings
 from jobs.export.parquet import export_parquet
 from pipeline.errors import BadInput
+from tests.support.checkpoints import stored_checkpoint, stored_header
 from tests.support.history import (
     BEGIN,
     activations_ended_between,
@@ -57,16 +58,18 @@ def hour(number: int) -> datetime:
 
 def test_next_increment_picks_up_data_newer_than_the_export(spark: Any, tmp_path: Path) -> None:
     settings, store, count = store_with_stale_export(tmp_path, (0, 44), (44, 52))
-    learn.train_in_session(spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(53), store=store)
-    assert store.read(lambda con: checkpoints.read_header(con, "c1")).closed == hour(24).timestamp() * 1e6
-    assert trainer.run_training(settings, "c1", now=lambda: hour(54)).evidence == count
+    learn.run_training(
+        settings, "c1", engine=SparkEngine(spark, str(tmp_path / "tables")), now=lambda: hour(53), store=store
+    )
+    assert stored_header(store).closed == hour(24).timestamp() * 1e6
+    assert learn.run_training(settings, "c1", now=lambda: hour(54)).evidence == count
 
 
 def test_rejects_an_export_that_lacks_earlier_days(spark: Any, tmp_path: Path) -> None:
     settings, store, _ = store_with_stale_export(tmp_path, (30, 52), (0, 30))
     with pytest.raises(BadInput, match=r"tables: at least 3,600 of .* export again"):  # 30 hours of 8 x 15
-        learn.train_in_session(
-            spark, settings, "c1", tables=str(tmp_path / "tables"), now=lambda: hour(60), store=store
+        learn.run_training(
+            settings, "c1", engine=SparkEngine(spark, str(tmp_path / "tables")), now=lambda: hour(60), store=store
         )
     assert store.read(lambda con: models.list_models(con, "c1")) == []
 
@@ -75,14 +78,13 @@ def test_reports_a_history_without_nodes(spark: Any, tmp_path: Path) -> None:
     settings, store = make_store(tmp_path)
     ingest_rows(store, "activations", simulate_history(hours=1, an_hour=15).activations, hour(1))
     export_parquet(store, tmp_path / "tables")
-    result = learn.train_in_session(spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store)
+    result = learn.run_training(
+        settings, "c1", engine=SparkEngine(spark, str(tmp_path / "tables")), now=now, store=store
+    )
     assert "120 of 120 activations have no certain node" in result.message
 
 
-def test_fit_is_saved_even_if_another_run_saved_first(
-    spark: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(beside, "BYTES_AT_ONCE", -1)  # as of a large state, which is begun to be written early
+def test_fit_is_saved_even_if_another_run_saved_first(spark: Any, tmp_path: Path) -> None:
     settings, store = make_store(tmp_path)
     ingest_history(store, simulate_history(slowdown=0.6, hours=12, an_hour=40))
     export_parquet(store, tmp_path / "tables")
@@ -90,14 +92,19 @@ def test_fit_is_saved_even_if_another_run_saved_first(
 
     def train_locally(done: int, of: int) -> None:
         if done == 1:
-            others.append(trainer.run_training(settings, "c1", now=now).model)
+            others.append(learn.run_training(settings, "c1", now=now).model)
 
-    result = learn.train_in_session(
-        spark, settings, "c1", tables=str(tmp_path / "tables"), now=now, store=store, progress=train_locally
+    result = learn.run_training(
+        settings,
+        "c1",
+        engine=SparkEngine(spark, str(tmp_path / "tables")),
+        now=now,
+        store=store,
+        progress=train_locally,
     )
     saved = store.read(lambda con: models.list_models(con, "c1"))
     assert [(item.model, item.promoted) for item in saved] == [(result.model, True), (others[0], False)]
-    stored = store.read(lambda con: checkpoints.load_checkpoint(con, "c1"))
+    stored = stored_checkpoint(store)
     assert (stored.header.model, stored.header.serial) == (result.model, 2)
 
 

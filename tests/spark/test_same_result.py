@@ -12,15 +12,15 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.registry import models, snapshot_file
 from featurestore.schemas import DETAIL_TABLES
 from featurestore.store.database import Store
-from featurestore.training import trainer
 from jobs import learn
 from jobs.config import Settings, StoreSettings
 from jobs.export.parquet import export_parquet
 from tests.spark.conftest import Cluster
 from tests.spark.worker_killer import Part, WorkerKiller
+from tests.support.checkpoints import stored_checkpoint
 from tests.support.history import BEGIN, ingest_history, simulate_history
 
 HOUR = dt.timedelta(hours=1)
@@ -45,7 +45,7 @@ def test_spark_matches_local_after_losing_a_worker(tmp_path: Path, cluster: Clus
     ingest_history(local, simulated)
     export_parquet(local, tmp_path / "tables")
     shutil.copy(local_settings.store.path, spark_settings.store.path)
-    trainer.run_training(local_settings, "c1", now=lambda: NOW, full=True, store=local)
+    learn.run_training(local_settings, "c1", now=lambda: NOW, full=True, store=local)
 
     killer, outcomes = WorkerKiller(cluster), list[set[Part]]()
 
@@ -107,19 +107,19 @@ def test_spark_matches_local_after_losing_a_worker(tmp_path: Path, cluster: Clus
     assert steps["attribution"]["retried"] == 0
     assert steps["fit"]["retried"] >= len(killer.interrupted)
 
-    actual, expected = (
-        store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1")) for store in (spark, local)
-    )
+    actual, expected = (stored_checkpoint(store) for store in (spark, local))
     assert [(step.since, step.until, step.rows, step.running_kernels) for step in actual.partitions] == [
         (step.since, step.until, step.rows, step.running_kernels) for step in expected.partitions
     ]
     assert actual.current.keys() == expected.current.keys()
     for victim, victim_stats in expected.current.items():
         assert actual.current[victim].os_kernels == victim_stats.os_kernels
-        np.testing.assert_allclose(actual.current[victim].kernel_information, victim_stats.kernel_information, rtol=1e-7)
+        np.testing.assert_allclose(
+            actual.current[victim].kernel_information, victim_stats.kernel_information, rtol=1e-7
+        )
         np.testing.assert_allclose(actual.current[victim].gram, victim_stats.gram, rtol=1e-7, atol=1e-6)
     # resumes from Spark's checkpoint and finds no new data
-    trainer.run_training(spark_settings, "c1", now=lambda: NOW, store=spark)
+    learn.run_training(spark_settings, "c1", now=lambda: NOW, store=spark)
     assert spark.read(lambda con: models.list_models(con, "c1")) == [spark_model]
 
 

@@ -1,6 +1,4 @@
-"""A full fit on Apache Spark, out of the Parquet tables of `featurestore.schemas`.
+"""The Spark engine, which runs a full fit on a Parquet export. Start with `driver`.
 
-The same plain functions as in `engines.local`, each where its rows are: attribution and profiles by function,
-exposure by node, fits by victim, days of the fold by block. `work` is what runs in the workers, `learn` leads them
-from the driver. pyspark is imported only where a session is opened, asked or worked in.
+It calls the same functions as the local engine. pyspark is optional, so it is only imported inside functions.
 """

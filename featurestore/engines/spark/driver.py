@@ -1,123 +1,151 @@
-"""A full fit on Spark: which step runs where, and what the driver makes of the answers.
+"""The Spark driver: runs the stages of a full fit and merges their results.
 
-By some functions: attribution, and what needs one function's runs and its pods' samples. By some nodes: exposure. By
-some victims: the fits, and their days; by block the days beside which something ran that is older. The driver holds
-names, one row a function, node or pair, what the days say, packed, and some 150 bytes a run for the concurrency of
-the whole cluster.
+Attribution and profiles are computed per group of functions, exposure per group of nodes, and fits and partition
+statistics per group of victims. The driver holds one row per function, node or pair, the serialized statistics, and
+about 150 bytes per activation for the concurrency of the whole cluster.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from featurestore.engines import output_tables
-from featurestore.engines.base import PreparedData, TrainingData, TrainingOptions, TrainingResult
+from featurestore.engines.base import FitRequest, PreparedData, TrainingResult
 from featurestore.engines.carry_over import CarriedPrior, linearization_points
 from featurestore.engines.finalize import FullFitOutput, finalize_full_fit
-from featurestore.engines.spark import fit, results, tasks, worker
+from featurestore.engines.spark import results, tasks, worker
+from featurestore.engines.spark.fit import (
+    VictimResults,
+    empty_activations,
+    fit_all_victims,
+    summarize_separate_partitions,
+)
 from featurestore.engines.spark.reader import ExportReader
 from featurestore.engines.spark.session import RetryTracker
-from featurestore.engines.spark.window import (
-    ROWS_PER_FUNCTION_GROUP,
-    ExportWindow,
-    count_groups,
-    group_by_function,
-    load_window,
-)
+from featurestore.engines.spark.window import ROWS_PER_FUNCTION_GROUP, count_groups, group_by_function, load_window
+from featurestore.engines.spark.worker import AttributionSummary, TaskContext
 from featurestore.evaluation import diagnostics
 from featurestore.features import profiles
-from featurestore.model.incremental.checkpoint import Checkpoint
 from featurestore.numeric.linalg import single_threaded_blas
 from featurestore.schemas import ATTRIBUTION_METHODS, CERTAIN_METHODS, RESOURCE_USAGE
 
-#: What `learn` tells that it has done.
-STEPS = ("attribution", "fit", "fold")
+#: Number of steps that progress is reported for.
+_N_STEPS = 3
 
 
-def fit_on_spark(
-    spark: Any,
-    asked: ExportWindow,
-    options: TrainingOptions,
-    progress: Callable[[str], None] = lambda step: None,
-    told: Callable[[Checkpoint], None] = lambda state: None,
-) -> tuple[TrainingResult, TrainingData]:
-    """Learn from the export in full, as `engines.local.learn` does without a state from before; also return the
-    window and what is declared. *progress* is told the steps that are done, *told* the state, before anything is
-    predicted.
+@dataclass(frozen=True, slots=True)
+class SparkEngine:
+    """An `Engine` that fits a Parquet export on a Spark cluster.
 
-    What single activations used is not in the answer. Raises `BadInput` where the export has no activations.
+    Attributes:
+        session: An open `SparkSession`.
+        export: Path or URL of the export, reachable from the driver and all workers.
     """
-    export, tries = ExportReader(spark, asked.location, asked.cluster), RetryTracker(spark)
-    cores = spark.sparkContext.defaultParallelism
-    tries.start_step("attribution")
-    given, inputs, activations, counted = load_window(export, asked, options, cores)
-    number = count_groups(counted[0], ROWS_PER_FUNCTION_GROUP, cores)
-    parcels = group_by_function(export, activations, given, number, cores)
-    placed = tasks.persist_on_disk(tasks.apply_per_group(parcels, number, worker.attribute_group, given=given))
-    try:
-        said = tasks.read_summaries(placed.filter(f"part = '{worker.SUMMARY_PART}'").toArrow())
-        activations.unpersist()
-        progress("attribution")
-        tries.start_step("fit")
-        found = fit.fit_all_victims(spark, placed, said, given, cores)
-        progress("fit")
-        tries.start_step("fold")
-        fits, past = found.fits, CarriedPrior(inputs.since)
-        days, folds = fit.summarize_separate_partitions(placed, given, found, linearization_points(fits, past))
-        tries.start_step("rest")
-        spark.range(1).count()
-        again = tries.count_retries()
-        progress("fold")
-    finally:
-        placed.unpersist()
-    everything = FullFitOutput(
-        fits=fits,
-        partitions=days,
-        multi_version=set().union(*(each.multi_version for each in said)),
-        profiles=profiles.add_node_shares(*results.merge_profiles(said), given.specs, given.node_types),
-        class_features=results.merge_class_features(said, len(given.functions)),
-        function_stats={key: value for each in said for key, value in each.function_stats.items()},
-        get_tables=lambda: {
-            "latencies": results.concat_sorted([each.latencies for each in said], ("node", "function", "node_type")),
-            "company": output_tables.keep_most_frequent(
-                results.concat_sorted(found.co_runner_tables, ("node", "function"))
-            ),
-            "busyness": results.concat_sorted([each.concurrency for each in said], ("node", "function")),
-        },
+
+    session: Any
+    export: str
+
+    def fit(self, request: FitRequest) -> TrainingResult:
+        """Fit the training window of the export. The result has no resource usage of single activations.
+
+        Raises:
+            BadInput: If the export has no activations in the window, too many, or far fewer than the store.
+        """
+        spark, spec = self.session, request.describe_window()
+        reader, retries = ExportReader(spark, self.export, spec.cluster), RetryTracker(spark)
+        cores = spark.sparkContext.defaultParallelism
+
+        retries.start_step("attribution")
+        context, data, activations, (n_activations, n_composites) = load_window(reader, spec, request.options, cores)
+        n_groups = count_groups(n_activations, ROWS_PER_FUNCTION_GROUP, cores)
+        batches = group_by_function(reader, activations, context, n_groups, cores)
+        attributed = tasks.persist_on_disk(
+            tasks.apply_per_group(batches, n_groups, worker.attribute_group, context=context)
+        )
+        try:
+            summaries = tasks.read_summaries(attributed.filter(f"part = '{worker.SUMMARY_PART}'").toArrow())
+            activations.unpersist()
+            request.progress(1, _N_STEPS)
+
+            retries.start_step("fit")
+            victims = fit_all_victims(spark, attributed, summaries, context, cores)
+            request.progress(2, _N_STEPS)
+
+            retries.start_step("fold")
+            prior = CarriedPrior(data.since)
+            points = linearization_points(victims.fits, prior)
+            partitions, partition_tasks = summarize_separate_partitions(attributed, context, victims, points)
+
+            retries.start_step("rest")  # `count_retries` needs a final job to wait for
+            spark.range(1).count()
+            retry_counts = retries.count_retries()
+            request.progress(3, _N_STEPS)
+        finally:
+            attributed.unpersist()
+
+        attribution = results.merge_attribution_counts(summaries)
+        prepared = PreparedData(
+            runs=empty_activations(context),
+            usage=data.usage,
+            resource_usage=RESOURCE_USAGE.empty_table(),
+            attribution=attribution,
+            activations=n_activations,
+            composites=n_composites,
+            placed=round(sum(attribution[ATTRIBUTION_METHODS[code]] for code in CERTAIN_METHODS)),
+            holdout_mask=np.zeros(0, bool),
+        )
+        output = _merge_output(summaries, replace(victims, partitions=partitions), context)
+        with single_threaded_blas():
+            result = finalize_full_fit(output, prepared, data, request.options, prior, None)
+        task_info = [*(summary.task_info for summary in summaries), *victims.task_info, *partition_tasks]
+        metrics = {**result.metrics, "engine": _engine_metrics(spark, task_info, retry_counts)}
+        return replace(result, metrics=metrics, window=(data.since, data.until))
+
+
+def _merge_output(
+    summaries: Sequence[AttributionSummary], victims: VictimResults, context: TaskContext
+) -> FullFitOutput:
+    """Merge the results of all tasks into what the local engine would have computed."""
+    tables = {
+        "latencies": results.concat_sorted([task.latencies for task in summaries], ("node", "function", "node_type")),
+        "company": output_tables.keep_most_frequent(
+            results.concat_sorted(victims.co_runner_tables, ("node", "function"))
+        ),
+        "busyness": results.concat_sorted([task.concurrency for task in summaries], ("node", "function")),
+    }
+    return FullFitOutput(
+        fits=victims.fits,
+        partitions=victims.partitions,
+        multi_version=set().union(*(task.multi_version for task in summaries)),
+        profiles=profiles.add_node_shares(*results.merge_profiles(summaries), context.specs, context.node_types),
+        class_features=results.merge_class_features(summaries, len(context.functions)),
+        function_stats={key: value for task in summaries for key, value in task.function_stats.items()},
+        get_tables=lambda: tables,
         comparisons={
-            name: pa.concat_tables([each[name] for each in found.comparisons]).unify_dictionaries()
+            name: pa.concat_tables([task_tables[name] for task_tables in victims.comparisons]).unify_dictionaries()
             for name in diagnostics.FULL_FIT_TABLES
         },
-        n_functions=sum(len(each.functions) for each in said),
-        n_exposures=found.n_exposures,
-        first_start=min((each.first_start for each in said if each.first_start is not None), default=None),
-        last_end=max((each.last_end for each in said if each.last_end is not None), default=None),
+        n_functions=sum(len(task.functions) for task in summaries),
+        n_exposures=victims.n_exposures,
+        first_start=min((task.first_start for task in summaries if task.first_start is not None), default=None),
+        last_end=max((task.last_end for task in summaries if task.last_end is not None), default=None),
     )
-    methods = results.merge_attribution_counts(said)
-    on_nodes = round(sum(methods[ATTRIBUTION_METHODS[code]] for code in CERTAIN_METHODS))
-    nowhere = fit.empty_activations(given)
-    ready = PreparedData(
-        nowhere, inputs.usage, RESOURCE_USAGE.empty_table(), methods, *counted, on_nodes, np.zeros(0, bool)
-    )
-    with single_threaded_blas():
-        learned = finalize_full_fit(everything, ready, inputs, options, past, None, told)
-    where = [*(each.task_info for each in said), *found.task_info, *folds]
-    return replace(learned, metrics={**learned.metrics, "engine": _engine_metrics(spark, where, again)}), inputs
 
 
-def _engine_metrics(spark: Any, where: Sequence[Mapping[str, Any]], again: Mapping[str, int]) -> dict[str, Any]:
-    """Return for the model's record who ran each step: processes, the largest peak of their memory so far (MB), and
-    how many tasks were tried again."""
+def _engine_metrics(
+    spark: Any, task_info: Sequence[Mapping[str, Any]], retry_counts: Mapping[str, int]
+) -> dict[str, Any]:
+    """Return the worker processes, their peak memory and the number of retried tasks for each step."""
     steps: dict[str, Any] = {
-        name: {"parts": 0, "retried": number, "processes": [], "peak_mb": 0.0} for name, number in again.items()
+        name: {"parts": 0, "retried": count, "processes": [], "peak_mb": 0.0} for name, count in retry_counts.items()
     }
-    for each in where:
-        step = steps[each["step"]]
-        step["parts"] += each["parts"]
-        step["peak_mb"] = max(step["peak_mb"], each["peak_mb"])
-        if (process := f"{each['host']}:{each['pid']}") not in step["processes"]:
+    for task in task_info:
+        step = steps[task["step"]]
+        step["parts"] += task["parts"]
+        step["peak_mb"] = max(step["peak_mb"], task["peak_mb"])
+        if (process := f"{task['host']}:{task['pid']}") not in step["processes"]:
             step["processes"].append(process)
     return {"name": "spark", "version": spark.version, "steps": steps}

@@ -94,14 +94,20 @@ def fit_all_victims(
         runs.filter(f"part = '{worker.ACTIVATIONS_PART}' AND key < {context.n_node_groups}"),
         context.n_node_groups,
         worker.compute_group_exposure,
-        given=context,
-        chunks=results.balance_groups(counts, n_groups),
+        context=context,
+        victim_groups=results.balance_groups(counts, n_groups),
     )
     with tempfile.TemporaryDirectory(prefix="colocate-") as scratch:
         path = Path(scratch) / f"events-{uuid.uuid4().hex}"
         load_events = partial(shuffle.load_broadcast_events, path.name)
         fitting = tasks.apply_per_group(
-            with_exposure, n_groups, worker.fit_group, given=context, events=load_events, edges=edges, left=separate
+            with_exposure,
+            n_groups,
+            worker.fit_group,
+            context=context,
+            events=load_events,
+            edges=edges,
+            separate=separate,
         )
         with ThreadPoolExecutor(1) as pool:
             writing = pool.submit(_write_cluster_events, counts, start, end, path)
@@ -162,10 +168,10 @@ def summarize_separate_partitions(
     first = np.full(len(fit_output.first_starts), OPEN_END)
     first[fit_output.separate] = fit_output.first_starts[fit_output.separate]
     routed = runs.filter(f"part = '{worker.ACTIVATIONS_PART}'").mapInArrow(
-        bind_task(worker.route_to_partitions, given=context, edges=fit_output.edges, firsts=first), DDL
+        bind_task(worker.route_to_partitions, context=context, edges=fit_output.edges, firsts=first), DDL
     )
     output = tasks.apply_per_group(
-        routed, len(first), worker.summarize_group, given=context, edges=fit_output.edges, points=points
+        routed, len(first), worker.summarize_group, context=context, edges=fit_output.edges, points=points
     ).toArrow()
     summaries = {index: pickle.loads(body) for index, body in tasks.read_payloads(output, worker.SUMMARY_PART)}
     payloads: dict[int, list[bytes]] = {index: [] for index in summaries}

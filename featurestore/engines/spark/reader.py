@@ -91,7 +91,7 @@ class ExportReader:
     """Reads one cluster's tables from a path or URL that the driver and all workers can reach."""
 
     def __init__(self, spark: Any, location: str, cluster: str) -> None:
-        self._spark, self._location, self._cluster = spark, location.rstrip("/"), cluster
+        self._spark, self.location, self._cluster = spark, location.rstrip("/"), cluster
         self._frames: dict[str, Any] = {}
 
     def read_table(self, name: str, since: str | None = None, until: str | None = None) -> Any:
@@ -108,7 +108,7 @@ class ExportReader:
         self.read_table(name)
         all_files = (
             self._spark.read.format("binaryFile")
-            .option("basePath", f"{self._location}/{name}")
+            .option("basePath", f"{self.location}/{name}")
             .load(self._file_pattern(name))
         )
         small = _filter_days(all_files, since).filter(f"length <= {MAX_WHOLE_FILE_BYTES}").select(*FILE_COLUMNS)
@@ -118,7 +118,7 @@ class ExportReader:
     def _file_pattern(self, name: str) -> str:
         """Return a glob for a table's directories, so that Spark lists all levels at once."""
         days = "/day=*/node=*" if _is_partitioned_by_day(name) else ""
-        return f"{self._location}/{name}/{format_partition('cluster', self._cluster)}{days}"
+        return f"{self.location}/{name}/{format_partition('cluster', self._cluster)}{days}"
 
     def _open_table(self, name: str) -> Any:
         from pyspark.errors import AnalysisException
@@ -129,12 +129,12 @@ class ExportReader:
         try:
             return (
                 self._spark.read.schema(schema)
-                .option("basePath", f"{self._location}/{name}")
+                .option("basePath", f"{self.location}/{name}")
                 .parquet(self._file_pattern(name))
             )
         except AnalysisException as error:
             if "PATH_NOT_FOUND" not in str(error):
-                raise BadInput(f"{self._location}/{name}: {str(error).splitlines()[0]}") from error
+                raise BadInput(f"{self.location}/{name}: {str(error).splitlines()[0]}") from error
             empty = self._spark.range(0)  # the planner knows that this is empty and runs no task
             return empty.selectExpr(*(f"CAST(NULL AS {kind}) AS `{column}`" for column, kind in kinds.items()))
 

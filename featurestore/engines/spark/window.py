@@ -1,15 +1,13 @@
 """Choose the training window in a Parquet export, load its activations and group them by function."""
 
 import pickle
-from collections.abc import Callable
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pyarrow as pa
 
 from featurestore.arrow import unique_strings
-from featurestore.engines.base import TrainingData, TrainingOptions
+from featurestore.engines.base import TrainingData, TrainingOptions, WindowSpec
 from featurestore.engines.partitions import DAY
 from featurestore.engines.spark import reader, tasks, worker
 from featurestore.engines.spark.reader import ExportReader
@@ -30,37 +28,19 @@ _MAX_MISSING_SHARE = 0.01
 MAX_ACTIVATIONS = 2**31 - 1
 
 
-@dataclass(frozen=True, slots=True)
-class ExportWindow:
-    """Which *cluster* of the export at *place* is learned from: the last *window* (microseconds) up to *until*, None:
-    up to its newest activation; where nothing is *collected* the last that is there. Days that end *lag* before that
-    are folded for good. What started before *first* is of a clock that was centuries behind. *stored* counts
-    the activations, composites apart, that the store has of starts from one time to another: exports grow old."""
-
-    location: str
-    cluster: str
-    window: int
-    until: int | None
-    lag: int
-    min_start: int
-    collected: bool = True
-    count_stored: Callable[[int, int], int] = lambda since, until: 0
-
-
 def count_groups(n_rows: int, rows_per_group: int, cores: int) -> int:
     """Return the number of groups needed for about `rows_per_group` rows each."""
     return max(_MIN_GROUPS_PER_CORE * cores, -(-n_rows // rows_per_group))
 
 
 def load_window(
-    export: ExportReader, spec: ExportWindow, options: TrainingOptions, cores: int
+    export: ExportReader, spec: WindowSpec, options: TrainingOptions, cores: int
 ) -> tuple[worker.TaskContext, TrainingData, Any, tuple[int, int]]:
     """Load the activations of the training window.
 
     Returns:
-        The task context, the training data without its large tables, the activations as cached batches (the caller
-        must
-        `unpersist` them), and the number of activations and of composites among them.
+        The task context, the training data without its large tables, the activations as cached batches (to be
+        released with `unpersist`), and the number of activations and of composites among them.
 
     Raises:
         BadInput: If the export has no activations, too many, or far fewer than the store.
@@ -98,10 +78,10 @@ def load_window(
     ]
     count, composites = (sum(summary[name] for summary in summaries) for name in ("count", "composites"))
     if count == composites:
-        raise BadInput(f"{spec.location}: cluster {spec.cluster!r} has only composite activations")
+        raise BadInput(f"{export.location}: cluster {spec.cluster!r} has only composite activations")
     if count - composites > MAX_ACTIVATIONS:
         raise BadInput(
-            f"{spec.location}: {count - composites:,} activations exceed the limit of {MAX_ACTIVATIONS:,} per fit;"
+            f"{export.location}: {count - composites:,} activations exceed the limit of {MAX_ACTIVATIONS:,} per fit;"
             " shorten learn.window"
         )
     names = {name: pa.chunked_array([summary[name] for summary in summaries]) for name in worker.CODED_COLUMNS}
@@ -127,12 +107,12 @@ def load_window(
         workflows=export.collect_table("workflows"),
         since=since,
         until=until,
-        settled=_complete_until(spec, (low, until, export_end), count - composites),
+        settled=_complete_until(export, spec, (low, until, export_end), count - composites),
     )
     return context, data, activations, (count, composites)
 
 
-def _complete_until(spec: ExportWindow, times: tuple[int, int, int], count: int) -> int:
+def _complete_until(export: ExportReader, spec: WindowSpec, times: tuple[int, int, int], count: int) -> int:
     """Return the time up to which partitions can be committed.
 
     A period for which the store has newer data than the export stays open, so that the next increment picks it up.
@@ -142,31 +122,30 @@ def _complete_until(spec: ExportWindow, times: tuple[int, int, int], count: int)
     complete_until = (export_end if spec.count_stored(export_end, until) else until) - spec.lag
     if (n_missing := spec.count_stored(low, complete_until) - count) > _MAX_MISSING_SHARE * count:
         raise BadInput(
-            f"{spec.location}: at least {n_missing:,} of the window's stored activations are missing;"
+            f"{export.location}: at least {n_missing:,} of the window's stored activations are missing;"
             " export again (colocate export parquet)"
         )
     return complete_until
 
 
-def _window_bounds(export: ExportReader, spec: ExportWindow) -> tuple[int, int, int]:
+def _window_bounds(export: ExportReader, spec: WindowSpec) -> tuple[int, int, int]:
     """Return the start and end of the window, chosen like `choose_window`, and the end of the export.
 
     The last day is searched first to avoid a full scan. Activations that start in the future come from a wrong clock
     and are ignored.
     """
-    condition = f"start >= timestamp_micros({spec.min_start})"
-    condition += "" if spec.until is None else f" AND start <= timestamp_micros({spec.until})"
-    for days in [None] if spec.until is None else [_format_day(spec.until - DAY), None]:
+    condition = f"start >= timestamp_micros({spec.min_start}) AND start <= timestamp_micros({spec.now})"
+    for days in (_format_day(spec.now - DAY), None):
         [newest] = (
             export.read_table("activations", days).filter(condition).selectExpr("unix_micros(max(start))").first()
         )
         if newest is not None:
             break
     if newest is None:
-        raise BadInput(f"{spec.location}: no activations of cluster {spec.cluster!r}; run colocate export parquet")
+        raise BadInput(f"{export.location}: no activations of cluster {spec.cluster!r}; run colocate export parquet")
     export_end = int(newest) + 1_000_000
-    until = export_end if spec.until is None or newest < spec.until - spec.window else spec.until
-    return (until if spec.collected else min(export_end, until)) - spec.window, until, export_end
+    until = export_end if newest < spec.now - spec.length else spec.now
+    return (until if spec.collected else min(export_end, until)) - spec.length, until, export_end
 
 
 def group_by_function(
@@ -206,10 +185,8 @@ def group_by_function(
 
 
 def _usage_metrics() -> set[str]:
-    return {metric for resource_metrics in profiles.AMOUNT_METRICS.values() for metric in resource_metrics} | {
-        "cpu_throttled",
-        "memory_pressure",
-    }
+    profile_metrics = {metric for metrics in profiles.AMOUNT_METRICS.values() for metric in metrics}
+    return profile_metrics | {"cpu_throttled", "memory_pressure"}
 
 
 def _format_day(us: int) -> str:

@@ -56,16 +56,16 @@ def assert_same_summaries(actual, expected):
             reference.unknown_type_rows,
             reference.unfitted_rows,
         )
-        assert (summary.step.since, summary.step.until, summary.step.rows) == (
-            reference.step.since,
-            reference.step.until,
-            reference.step.rows,
+        assert (summary.stats.since, summary.stats.until, summary.stats.rows) == (
+            reference.stats.since,
+            reference.stats.until,
+            reference.stats.rows,
         )
-        assert summary.step.blocks.keys() == reference.step.blocks.keys()
-        for victim, victim_stats in summary.step.blocks.items():
+        assert summary.stats.stats.keys() == reference.stats.stats.keys()
+        for victim, victim_stats in summary.stats.stats.items():
             for item in fields(victim_stats):
                 np.testing.assert_array_equal(
-                    getattr(victim_stats, item.name), getattr(reference.step.blocks[victim], item.name)
+                    getattr(victim_stats, item.name), getattr(reference.stats.stats[victim], item.name)
                 )
 
 
@@ -90,7 +90,9 @@ def summarize_by_victim(runs, cuts, points, threads=1):
         runs, design_matrix.compute_exposure(runs), boundaries, separate, {}, options
     )
     shards = [shard for *_, shard in victims.group_into_shards(fitted_history, 3)]
-    sharded = victims.ShardedPartitions(victims.describe_partitions(counts, boundaries, runs.kernels, shards), shards)
+    sharded = victims.ShardedPartitions(
+        victims.describe_partitions(counts, boundaries, runs.os_kernels, shards), shards
+    )
     others = summarize_partitions(
         runs, [(int(boundaries[index]), int(boundaries[index + 1])) for index in separate], points, options
     )
@@ -103,15 +105,15 @@ def summarize_by_victim(runs, cuts, points, threads=1):
 def assert_same_partitions(actual, expected):
     for partition, reference in zip(actual, expected, strict=True):
         assert (partition.since, partition.until, partition.rows) == (
-            reference.step.since,
-            reference.step.until,
-            reference.step.rows,
+            reference.stats.since,
+            reference.stats.until,
+            reference.stats.rows,
         )
-        assert dict(partition.blocks).keys() == reference.step.blocks.keys()
-        for victim, victim_stats in partition.blocks.items():
+        assert dict(partition.stats).keys() == reference.stats.stats.keys()
+        for victim, victim_stats in partition.stats.items():
             for item in fields(victim_stats):
                 np.testing.assert_array_equal(
-                    getattr(victim_stats, item.name), getattr(reference.step.blocks[victim], item.name)
+                    getattr(victim_stats, item.name), getattr(reference.stats.stats[victim], item.name)
                 )
 
 
@@ -121,7 +123,7 @@ def test_summaries_by_victim_equal_summaries_by_partition(fitted_history, thread
     open_ended = [*cuts[:-1], (cuts[-1][0], OPEN_END)]
     left, steps = summarize_by_victim(runs, cuts, points, threads)
     assert len(left) == 0
-    assert len(steps[0].blocks) > 3  # enough victims for several shards
+    assert len(steps[0].stats) > 3  # enough victims for several shards
     assert_same_partitions(steps, summarize_partitions(runs, open_ended, points, TrainingOptions()))
 
 

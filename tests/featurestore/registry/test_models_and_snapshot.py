@@ -70,7 +70,7 @@ def test_promoted_model_replaces_the_active_one(store: Store) -> None:
     assert names(store) == [("m3", False), ("m2", True), ("m1", False)]
     store.write(lambda con: models.activate_model(con, "east", "m1"))
     assert names(store) == [("m3", False), ("m2", False), ("m1", True)]
-    with pytest.raises(BadInput, match="model 'm9': no such model of cluster east"):
+    with pytest.raises(BadInput, match="model 'm9': not found in cluster east"):
         store.write(lambda con: models.activate_model(con, "east", "m9"))
 
 

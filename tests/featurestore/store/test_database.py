@@ -375,10 +375,10 @@ def test_write_each_pauses_between_transactions(tmp_path: Path, monkeypatch: pyt
 
     monkeypatch.setattr(Store, "write", timed)
     store.write_each(
-        lambda con, number=number: con.execute("INSERT INTO saving VALUES ('c', 'm', ?, ?)", [number, number])
+        lambda con, number=number: con.execute("INSERT INTO checkpoints VALUES ('c', ?, '')", [number])
         for number in range(3)
     )
-    assert select(store, "SELECT first FROM saving ORDER BY 1") == [(0,), (1,), (2,)]
+    assert select(store, "SELECT format_version FROM checkpoints ORDER BY 1") == [(0,), (1,), (2,)]
     assert (
         min(after - before for before, after in zip(times[1::2], times[2::2], strict=False)) >= database.YIELD_DELAY_S
     )

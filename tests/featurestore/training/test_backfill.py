@@ -4,12 +4,14 @@ import datetime as dt
 
 import pytest
 
-from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.registry import models, snapshot_file
 from featurestore.store import windows
 from featurestore.store.database import Store
-from featurestore.training import plan, trainer, verify
+from featurestore.training.backfill import next_chunk
+from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Window
+from tests.support.checkpoints import recomputation_error, stored_checkpoint, stored_header
 from tests.support.history import BEGIN, ingest_history, simulate_history
 
 HOUR = dt.timedelta(hours=1)
@@ -33,7 +35,7 @@ def simulated():
 def ingest_and_train(settings, simulated):
     store = Store(settings.store.path)
     ingest_history(store, simulated)
-    return store, trainer.run_training(settings, "c1", now=lambda: UNTIL, store=store)
+    return store, learn.run_training(settings, "c1", now=lambda: UNTIL, store=store)
 
 
 @pytest.fixture(scope="module")
@@ -53,10 +55,6 @@ def single_fit(tmp_path_factory, simulated):
 def pairs(settings):
     table = snapshot_file.load_snapshot(settings.store.snapshot)["pairs"]
     return {(row["victim"], row["aggressor"]): row for row in table.to_pylist()}
-
-
-def stored_header(store):
-    return store.read(lambda con: checkpoints.read_header(con, "c1"))
 
 
 def reasons(store):
@@ -89,22 +87,22 @@ def test_chunked_estimates_match_a_single_fit(chunked, single_fit):
 
 def test_old_partitions_are_compacted(chunked, single_fit):
     settings, store, _ = chunked
-    state = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
-    assert PER_DAY <= sum(partition.rows for partition in state.steps) <= MAX_ACTIVATIONS + PER_DAY
-    first = next(partition for partition in state.steps if partition.rows)
-    assert state.head.aged == first.since == int((UNTIL - 48 * HOUR).timestamp()) * 1_000_000
-    assert state.aged
-    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
-    everything = single_fit[1].read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
-    assert everything.head.aged == 0
-    assert not everything.aged
+    state = stored_checkpoint(store)
+    assert PER_DAY <= sum(partition.rows for partition in state.partitions) <= MAX_ACTIVATIONS + PER_DAY
+    first = next(partition for partition in state.partitions if partition.rows)
+    assert state.header.aged == first.since == int((UNTIL - 48 * HOUR).timestamp()) * 1_000_000
+    assert state.carried_over
+    assert recomputation_error(settings, store) <= 1e-9
+    everything = stored_checkpoint(single_fit[1])
+    assert everything.header.aged == 0
+    assert not everything.carried_over
 
 
 def test_later_full_fit_counts_nothing_twice(chunked, simulated, tmp_path):
     """The fit covers the newest hours and carries the older ones over."""
     settings, store, _ = chunked
     before = pairs(settings)
-    outcome = trainer.run_training(settings, "c1", now=lambda: UNTIL + HOUR, store=store, full=True)
+    outcome = learn.run_training(settings, "c1", now=lambda: UNTIL + HOUR, store=store, full=True)
     assert outcome.activations <= MAX_ACTIVATIONS + PER_DAY
     assert outcome.evidence + stored_header(store).past == simulated.activations.num_rows
     for pair, row in pairs(settings).items():
@@ -127,4 +125,4 @@ def test_window_is_limited_to_max_activations(single_fit, simulated):
 
 def test_short_history_needs_no_chunks(single_fit):
     settings, store, _ = single_fit
-    assert store.read(lambda con: plan.next_chunk(con, "c1", UNTIL, settings)) is None
+    assert store.read(lambda con: next_chunk(con, "c1", UNTIL, learn.training_config(settings))) is None

@@ -8,13 +8,15 @@ import pytest
 
 from benchmarks.simulation import cluster, histories
 from featurestore.engines import incremental
-from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.registry import models, snapshot_file
 from featurestore.store import windows
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import plan, trainer
+from featurestore.training import config
+from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Batch
+from tests.support.checkpoints import stored_header
 from tests.support.history import BEGIN
 
 HOUR = dt.timedelta(hours=1)
@@ -24,8 +26,8 @@ HOURS, PER_HOUR = 6, 2_000
 @pytest.fixture(autouse=True)
 def small_partitions(monkeypatch):
     """End partitions after 100 rows instead of 50,000."""
-    for module in (incremental, plan):
-        monkeypatch.setattr(module, "MOST", 100)
+    for module in (incremental, config):
+        monkeypatch.setattr(module, "MAX_INCREMENT_ROWS", 100)
 
 
 @pytest.fixture(scope="module")
@@ -51,10 +53,10 @@ def train_at_hours(directory, activation_table, max_activations, after, **learni
         arrived = (pc.field("end") >= BEGIN + since * HOUR) & (pc.field("end") < at)
         batch = Batch("activations", rows=activation_table.filter(arrived), watermark=at)
         ingest(store, "c1", batch, collected=at, overlap=settings.schedule.overlap)
-        trainer.run_training(settings, "c1", now=lambda at=at: at, store=store)
+        learn.run_training(settings, "c1", now=lambda at=at: at, store=store)
     pairs = snapshot_file.load_snapshot(paths.snapshot)["pairs"].to_pylist()
     overlaps = {(row["victim"], row["aggressor"]): row["activations"] for row in pairs if row["activations"]}
-    closed = plan.from_micros(store.read(lambda con: checkpoints.read_header(con, "c1")).closed)
+    closed = config.from_micros(stored_header(store).closed)
     [(max_read,)] = store.read(
         lambda con: con.execute("SELECT max(rows) FROM runs WHERE source = 'learn'").fetchall()
     )

@@ -9,7 +9,7 @@ import pytest
 from featurestore.engines import incremental
 from featurestore.registry import models
 from featurestore.store.database import Store
-from featurestore.training import trainer
+from jobs import learn
 from jobs.config import Settings, StoreSettings
 from tests.support.history import BEGIN, activations_ended_between, ingest_placements, ingest_rows, simulate_history
 
@@ -28,7 +28,7 @@ def reason_of_second_model(directory, simulated, first, then, hours):
     ingest_placements(store, simulated)
     for rows, at in ((first, BEGIN + 5 * HOUR), (then, BEGIN + hours * HOUR)):
         ingest_rows(store, "activations", rows, at)
-        trainer.run_training(settings, "c1", now=lambda at=at: at, store=store)
+        learn.run_training(settings, "c1", now=lambda at=at: at, store=store)
     return store.read(lambda con: models.list_models(con, "c1"))[0].reason
 
 
@@ -71,7 +71,7 @@ def test_new_function_triggers(tmp_path, simulated):
 )
 def test_growth_by_half_triggers_before_any_partition_is_summarized(tmp_path, simulated, hours, reason, summarized):
     """Every hour has the same number of rows, so the growth is 7 / 5 = 1.4 or 8 / 5 = 1.6."""
-    with patch.object(incremental, "blocks", wraps=incremental.blocks) as summarize:
+    with patch.object(incremental, "summarize_partitions", wraps=incremental.summarize_partitions) as summarize:
         assert reason_of_second_model(
             tmp_path,
             simulated,

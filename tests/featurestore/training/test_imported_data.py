@@ -8,14 +8,15 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from featurestore.registry import checkpoints, models, snapshot_file
+from featurestore.registry import models, snapshot_file
 from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import IMPORT_SOURCE, ingest
-from featurestore.training import trainer
+from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
+from tests.support.checkpoints import stored_header
 from tests.support.history import BEGIN, simulate_history
 
 HOURS = 78
@@ -56,7 +57,7 @@ class Offline:
 
     def learn(self):
         self.at += MINUTE
-        return trainer.run_training(self.settings, "c1", now=lambda: self.at, store=self.store)
+        return learn.run_training(self.settings, "c1", now=lambda: self.at, store=self.store)
 
     def reason(self):
         return self.store.read(lambda con: models.list_models(con, "c1"))[0].reason
@@ -91,7 +92,7 @@ def test_nodes_imported_later_trigger_a_full_fit(example, offline):
     outcome = offline.learn()
     assert outcome.attribution["given"] == len(rows)
     assert outcome.pairs["observed"] > 0
-    assert outcome.message.startswith("learned in full: ")
+    assert outcome.message.startswith("ran a full fit because ")
 
 
 @pytest.mark.parametrize("places", [range(10, 13), range(-13, -10)])
@@ -102,7 +103,7 @@ def test_a_few_imported_nodes_are_picked_up_in_committed_and_open_days(example, 
     assert offline.learn().attribution["given"] == len(rows) - 3
     offline.put(rows)
     assert offline.learn().attribution["given"] == len(rows)
-    assert offline.reason() == "3 activations, or where they ran, were imported for times that were learned"
+    assert offline.reason() == "3 activations or their nodes were imported for periods that were already trained"
     assert offline.learn().message.startswith("nothing new since model 2 was learned")
 
 
@@ -131,7 +132,7 @@ def test_imported_node_types_are_picked_up(example, offline):
     offline.put(node_rows(nodes, offline.at + MINUTE), "nodes")
     offline.learn()
     assert offline.types() == {"t1"}
-    assert offline.reason() == "the type of 3 nodes was imported, on which runs were learned"
+    assert offline.reason() == "the node type was imported for 3 nodes used in earlier training"
     assert offline.learn().message.startswith("nothing new since model 2 was learned")
 
 
@@ -209,7 +210,7 @@ def chunked(offline):
 
 def rows_in_checkpoint(offline):
     """Return the number of training rows that the checkpoint summarizes."""
-    head = offline.store.read(lambda con: checkpoints.read_header(con, "c1"))
+    head = stored_header(offline.store)
     return head.rows + head.past
 
 
@@ -228,7 +229,7 @@ def test_full_fit_keeps_the_chunked_prior_of_untyped_nodes(example, chunked):
     chunked.put(rows)
     chunked.learn()
     before = snapshot_file.load_snapshot(chunked.settings.store.snapshot)["pairs"]
-    trainer.run_training(chunked.settings, "c1", now=lambda: chunked.at + MINUTE, store=chunked.store, full=True)
+    learn.run_training(chunked.settings, "c1", now=lambda: chunked.at + MINUTE, store=chunked.store, full=True)
     assert rows_in_checkpoint(chunked) == rows_in_first_three_days(rows)
     again = snapshot_file.load_snapshot(chunked.settings.store.snapshot)["pairs"]
     assert again["slowdown"].to_pylist() == pytest.approx(before["slowdown"].to_pylist(), abs=0.1, nan_ok=True)
@@ -249,7 +250,7 @@ def test_first_imported_nodes_trigger_a_full_fit_of_collected_data(example, offl
     outcome = offline.learn()
     assert outcome.attribution["given"] == len(day)
     assert outcome.pairs["observed"] > 0
-    assert "are the first whose node is known" in outcome.message
+    assert "activations with a known node arrived" in outcome.message
     assert offline.learn().message.startswith("nothing new since model 2 was learned")
 
 

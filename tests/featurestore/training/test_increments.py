@@ -14,9 +14,10 @@ import pytest
 from featurestore.registry import models, snapshot_file
 from featurestore.store import queries
 from featurestore.store.database import Store
-from featurestore.training import trainer, verify
+from jobs import learn
 from jobs.cli import main
 from jobs.config import LearnSettings, Settings, StoreSettings
+from tests.support.checkpoints import recomputation_error, stored_checkpoint, stored_manifest
 from tests.support.history import (
     BEGIN,
     TIME,
@@ -45,7 +46,7 @@ def collect_and_train(settings, store, simulated, since, until, *, full=False):
     ingest_rows(
         store, "activations", activations_ended_between(simulated, since, until), at - dt.timedelta(seconds=1)
     )
-    return trainer.run_training(settings, "c1", now=lambda: at, store=store, full=full)
+    return learn.run_training(settings, "c1", now=lambda: at, store=store, full=full)
 
 
 def pairs(settings):
@@ -57,7 +58,7 @@ def reasons(store):
     return [model.reason for model in reversed(store.read(lambda con: models.list_models(con, "c1")))]
 
 
-def stored(store, table="folded"):
+def stored(store, table="checkpoints"):
     return store.read(lambda con: queries.query_arrow(con, f"SELECT * FROM {table} ORDER BY ALL"))
 
 
@@ -67,7 +68,7 @@ def test_nodes_collected_after_the_history_provide_node_types(simulated, tmp_pat
     ingest_placements(store, simulated)
     store.write(lambda con: con.execute("UPDATE node_specs SET valid_from = ?", [BEGIN + 38 * HOUR]))
     ingest_rows(store, "activations", simulated.activations, BEGIN + 38 * HOUR)
-    trainer.run_training(settings, "c1", now=lambda: BEGIN + 300 * 24 * HOUR, store=store)
+    learn.run_training(settings, "c1", now=lambda: BEGIN + 300 * 24 * HOUR, store=store)
     table = snapshot_file.load_snapshot(settings.store.snapshot)["latencies"]
     assert {kind for kind in table["node_type"].to_pylist() if kind} == {"t1"}
 
@@ -112,15 +113,16 @@ def test_increments_follow_the_first_full_fit(incremental):
 
 def test_checkpoint_verifies_after_increments(incremental):
     settings, store, _ = incremental
-    steps = stored(store).filter(pc.equal(stored(store)["kind"], "step"))
-    assert len(steps) == 1  # one day committed by an increment; the full fit had none to correct
-    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
+    assert (
+        len(stored_manifest(store).partitions) == 1
+    )  # one day committed by an increment; the full fit had none to correct
+    assert recomputation_error(settings, store) <= 1e-9
 
 
 @pytest.mark.parametrize("lost", [False, True])
 def test_refold_command_detects_deleted_activations(incremental, tmp_path, capsys, lost):
     settings, _, _ = incremental
-    shutil.copy(settings.store.path, tmp_path / "history.duckdb")
+    shutil.copytree(settings.store.path.parent, tmp_path, dirs_exist_ok=True)
     config = tmp_path / "colocate.toml"
     config.write_text(f'[store]\npath = "{tmp_path}/history.duckdb"\nsnapshot = "{tmp_path}/snapshot"\n', "utf-8")
     if lost:
@@ -170,9 +172,8 @@ def test_distance_to_the_full_fit_is_recorded(simulated, tmp_path):
     [model] = store.read(lambda con: models.list_models(con, "c1"))
     assert 0 < model.metrics["distance"]["typical"] < 1
     assert model.metrics["distance"]["largest"] < 3
-    steps = stored(store).filter(pc.equal(stored(store)["kind"], "step"))
-    assert len(steps) == 2  # the committed day and its correction
-    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
+    assert len(stored_manifest(store).partitions) == 2  # the committed day and its correction
+    assert recomputation_error(settings, store) <= 1e-9
 
 
 @pytest.mark.filterwarnings("error")
@@ -181,20 +182,20 @@ def test_refit_without_committed_days_is_identical(simulated, tmp_path):
     ingest_placements(store, simulated)
     collect_and_train(settings, store, simulated, 0, 23)
     first = pairs(settings)
-    assert stored(store).filter(pc.equal(stored(store)["kind"], "step")).num_rows == 0
-    trainer.run_training(settings, "c1", now=lambda: BEGIN + 23.1 * HOUR, store=store, full=True)
+    assert stored_manifest(store).partitions == ()
+    learn.run_training(settings, "c1", now=lambda: BEGIN + 23.1 * HOUR, store=store, full=True)
     assert pairs(settings) == first
-    assert verify.verify_checkpoint(settings, store, "c1") == 0
+    assert recomputation_error(settings, store) == 0
 
 
 def test_training_without_new_data_changes_nothing(incremental):
     settings, store, _ = incremental
-    last = trainer.run_training(
+    last = learn.run_training(
         settings, "c1", now=lambda: BEGIN + 35.5 * HOUR, store=store
     )  # no activations in the last hour
     before = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
-    again = trainer.run_training(settings, "c1", now=lambda: BEGIN + 35.6 * HOUR, store=store)
+    again = learn.run_training(settings, "c1", now=lambda: BEGIN + 35.6 * HOUR, store=store)
     assert again.model == last.model
     after = stored(store), stored(store, "models"), stored(store, "pairs"), stored(store, "activation_use")
     assert all(old.equals(new) for old, new in zip(before, after, strict=True))
@@ -206,8 +207,11 @@ class InterruptedStore(Store):
 
     def write(self, work, prepared=None):
         def last(con):
-            work(con)
-            raise KeyboardInterrupt
+            n_models = len(models.list_models(con, "c1"))
+            result = work(con)
+            if len(models.list_models(con, "c1")) > n_models:
+                raise KeyboardInterrupt
+            return result
 
         return super().write(last, prepared)
 
@@ -220,10 +224,10 @@ def test_interrupted_increment_changes_nothing(simulated, tmp_path):
     at = BEGIN + 26 * HOUR
     ingest_rows(store, "activations", activations_ended_between(simulated, 23, 26), at)
     with pytest.raises(KeyboardInterrupt):
-        trainer.run_training(settings, "c1", now=lambda: at, store=InterruptedStore(store.path))
+        learn.run_training(settings, "c1", now=lambda: at, store=InterruptedStore(store.path))
     assert all(old.equals(new) for old, new in zip(before, (stored(store), stored(store, "models")), strict=True))
-    trainer.run_training(settings, "c1", now=lambda: at, store=store)
-    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
+    learn.run_training(settings, "c1", now=lambda: at, store=store)
+    assert recomputation_error(settings, store) <= 1e-9
     assert reasons(store)[-1].startswith("newer history")
 
 
@@ -241,7 +245,7 @@ def test_separated_pair_is_remembered_beyond_window_and_retention(simulated, tmp
     collect_and_train(settings, store, later, 36, 60)
     store.write(lambda con: con.execute('DELETE FROM activations WHERE "start" < ?', [BEGIN + 36 * HOUR]))
     collect_and_train(settings, store, later, 60, 72)
-    trainer.run_training(settings, "c1", now=lambda: BEGIN + 73 * HOUR, store=store, full=True)
+    learn.run_training(settings, "c1", now=lambda: BEGIN + 73 * HOUR, store=store, full=True)
     assert reasons(store)[-1] == "full fit requested"
     after = pairs(settings)["guest/f0", "guest/f1"]
     assert after["status"] == "observed"
@@ -291,11 +295,10 @@ def test_new_version_discounts_old_data(simulated, tmp_path, version, upper_boun
 
 def test_checkpoint_is_sparse_and_keyed_by_name(incremental):
     """A victim's statistics have columns only for its own co-runners."""
-    from featurestore.registry import checkpoints
 
     _, store, _ = incremental
-    state = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
-    assert state.head.names == tuple(f"guest/f{f}" for f in range(5))
+    state = stored_checkpoint(store)
+    assert state.header.names == tuple(f"guest/f{f}" for f in range(5))
     for victim_stats in state.current.values():
         assert len(victim_stats.columns) <= 5
         assert victim_stats.gram.shape == (len(victim_stats.types) + 2 * len(victim_stats.columns),) * 2
@@ -307,5 +310,5 @@ def test_reason_explains_a_model_without_new_activations(simulated, tmp_path):
     ingest_placements(store, simulated)
     collect_and_train(settings, store, simulated, 0, 23)
     for hours, change in ((23.5, "concurrency in the last hour changed"), (50, "completed periods were committed")):
-        trainer.run_training(settings, "c1", now=lambda at=BEGIN + hours * HOUR: at, store=store)
+        learn.run_training(settings, "c1", now=lambda at=BEGIN + hours * HOUR: at, store=store)
         assert reasons(store)[-1] == f"newer history: {change}"

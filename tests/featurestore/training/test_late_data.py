@@ -7,7 +7,7 @@ import pytest
 
 from featurestore.registry import models
 from featurestore.store.database import Store
-from featurestore.training import trainer
+from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from tests.support.history import BEGIN, activations_ended_between, ingest_placements, ingest_rows, simulate_history
 
@@ -31,7 +31,7 @@ def trained(tmp_path, simulated):
     settings, store = Settings(store=place, learn=learning), Store(place.path)
     ingest_placements(store, simulated)
     ingest_rows(store, "activations", activations_ended_between(simulated, 0, 36), FIRST)
-    trainer.run_training(settings, "c1", now=lambda: FIRST, store=store)
+    learn.run_training(settings, "c1", now=lambda: FIRST, store=store)
     return settings, store
 
 
@@ -40,7 +40,7 @@ def backfilled(trained, simulated):
     """The remaining days arrive at once, as after an outage, and are trained in chunks."""
     settings, store = trained
     ingest_rows(store, "activations", activations_ended_between(simulated, 36, DAYS * 24), UNTIL)
-    trainer.run_training(settings, "c1", now=lambda: UNTIL, store=store)
+    learn.run_training(settings, "c1", now=lambda: UNTIL, store=store)
     return trained
 
 
@@ -65,7 +65,7 @@ def test_data_for_backfilled_days_is_late(backfilled, simulated):
     """200 of 15,360 activations exceed both thresholds: 50 rows and 1 %."""
     settings, store = backfilled
     ingest_rows(store, "activations", late_rows(simulated, 40, 60), UNTIL + HOUR)
-    trainer.run_training(settings, "c1", now=lambda: UNTIL + HOUR, store=store)
+    learn.run_training(settings, "c1", now=lambda: UNTIL + HOUR, store=store)
     assert reasons(store)[-1] == "200 activations arrived late for periods that were already committed"
 
 
@@ -78,5 +78,5 @@ def test_late_data_is_detected_within_a_backfill(trained, simulated):
         pa.concat_tables([activations_ended_between(simulated, 36, DAYS * 24), late_rows(simulated, 4, 20)]),
         UNTIL,
     )
-    trainer.run_training(settings, "c1", now=lambda: UNTIL, store=store)
+    learn.run_training(settings, "c1", now=lambda: UNTIL, store=store)
     assert "200 activations arrived late for periods that were already committed" in reasons(store)

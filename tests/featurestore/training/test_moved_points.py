@@ -8,12 +8,18 @@ import pyarrow.compute as pc
 import pytest
 
 from featurestore.engines import incremental
-from featurestore.model.incremental.update import DEFAULT_MEMORY
-from featurestore.registry import checkpoints
 from featurestore.store import windows
-from featurestore.training import plan, verify
+from featurestore.training.backfill import compact_checkpoint
 from jobs.config import LearnSettings
-from tests.featurestore.training.test_increments import ingest_placements, made, pairs, reasons, step
+from jobs.learn import training_config
+from tests.featurestore.training.test_increments import (
+    collect_and_train,
+    ingest_placements,
+    make_store,
+    pairs,
+    reasons,
+)
+from tests.support.checkpoints import recomputation_error, stored_checkpoint
 from tests.support.history import BEGIN, TIME, simulate_history
 
 #: Hour ranges: a full fit of the first day, then increments that commit one day each.
@@ -39,7 +45,7 @@ def train_in_steps(tmp_path, simulated, monkeypatch, share):
     """Train step by step. Only moved victims with the given share of all rows trigger a full fit."""
     monkeypatch.setattr(incremental, "_MAX_SHIFTED_SHARE", share)
     monkeypatch.setattr(incremental, "_MAX_GROWTH", 9.0)
-    monkeypatch.setattr(windows, "can_hold_out", lambda con, cluster, span, *, aside: False)
+    monkeypatch.setattr(windows, "can_hold_out", lambda con, cluster, window, *, already_held_out: False)
     settings, store = make_store(tmp_path, full_every=dt.timedelta(days=9))
     ingest_placements(store, simulated)
     for since, until in STEPS:
@@ -50,11 +56,11 @@ def train_in_steps(tmp_path, simulated, monkeypatch, share):
 def test_a_few_moved_victims_get_new_points(tmp_path, changed, monkeypatch):
     settings, store = train_in_steps(tmp_path, changed, monkeypatch, 0.2)
     assert [reason.split(":")[0] for reason in reasons(store)] == ["first model", *["newer history"] * 4]
-    stored = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
-    f0, f1 = (stored.head.names.index(f"guest/{name}") for name in ("f0", "f1"))
-    [(until, old_points)] = stored.former.items()
+    stored = stored_checkpoint(store)
+    f0, f1 = (stored.header.names.index(f"guest/{name}") for name in ("f0", "f1"))
+    [(until, old_points)] = stored.previous_points.items()
     assert list(old_points) == [f0]
-    days = [item.until for item in stored.steps if item.since < item.until]
+    days = [item.until for item in stored.partitions if item.since < item.until]
     assert days[0] < until < days[-1], "both the old and the new point should have been used"
     old, new = (
         dict(zip(point.columns.tolist(), point.slowdown.tolist(), strict=True))
@@ -64,18 +70,18 @@ def test_a_few_moved_victims_get_new_points(tmp_path, changed, monkeypatch):
     assert new[f1] > 0.25
     assert stored.points_at(until)[f0] is stored.points[f0]
     assert stored.points_at(until - 1)[f0] is old_points[f0]
-    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
+    assert recomputation_error(settings, store) <= 1e-9
     assert pairs(settings)["guest/f0", "guest/f1"]["slowdown"] > 0.25
     small_limit = settings.model_copy(update={"learn": LearnSettings(activations=1000)})
-    plan.compact_checkpoint(store, "c1", small_limit, DEFAULT_MEMORY)
-    compacted = store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
-    assert [item.until for item in compacted.steps] == [days[-1]]
-    assert compacted.former == {}, "no remaining partition uses the old point"
+    compact_checkpoint(store, "c1", training_config(small_limit))
+    compacted = stored_checkpoint(store)
+    assert [item.until for item in compacted.partitions] == [days[-1]]
+    assert compacted.previous_points == {}, "no remaining partition uses the old point"
     assert compacted.points[f0].slowdown.tolist() == stored.points[f0].slowdown.tolist()
-    assert verify.verify_checkpoint(small_limit, store, "c1") <= 1e-9
+    assert recomputation_error(small_limit, store) <= 1e-9
 
 
 def test_many_moved_victims_trigger_a_full_fit(tmp_path, changed, monkeypatch):
     _, store = train_in_steps(tmp_path, changed, monkeypatch, 0.05)
     assert any(reason.startswith("guest/f0: a slowdown moved by ") for reason in reasons(store))
-    assert store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1")).former == {}
+    assert stored_checkpoint(store).previous_points == {}

@@ -8,13 +8,13 @@ import pytest
 
 from featurestore.model.incremental.checkpoint import PartitionStats, apply_partitions
 from featurestore.model.incremental.update import DEFAULT_MEMORY, STALE_WEIGHT
-from featurestore.registry import checkpoints
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import trainer, verify
+from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
+from tests.support.checkpoints import recomputation_error, stored_checkpoint
 from tests.support.history import BEGIN, simulate_history
 
 HOUR = dt.timedelta(hours=1)
@@ -34,10 +34,6 @@ def ingest_nodes(store, nodes, kernel, at):
     put(store, "nodes", rows, at)
 
 
-def stored_checkpoint(store):
-    return store.read(lambda con: checkpoints.load_full_checkpoint(con, "c1"))
-
-
 @pytest.fixture(scope="module")
 def upgraded(tmp_path_factory):
     """30 hours of history, the first 12 on kernel 6.1. A full fit runs at hour 26 and an increment at hour 50."""
@@ -54,7 +50,7 @@ def upgraded(tmp_path_factory):
         now = BEGIN + hour * HOUR
         ended = np.array([item < BEGIN + end * HOUR for item in simulated.activations["end"].to_pylist()])
         put(store, "activations", simulated.activations.filter(pa.array(ended)), now - dt.timedelta(seconds=1))
-        trainer.run_training(settings, "c1", now=lambda now=now: now, store=store)
+        learn.run_training(settings, "c1", now=lambda now=now: now, store=store)
         snapshots.append(stored_checkpoint(store))
     return settings, store, snapshots
 
@@ -62,19 +58,20 @@ def upgraded(tmp_path_factory):
 def test_old_kernel_data_is_discounted_on_the_first_day_without_it(upgraded):
     _, _, (before, after) = upgraded
     # The second partition is the correction to the full fit.
-    assert [partition.running for partition in before.steps] == [("6.1.0", "6.8.0"), ()]
-    assert [partition.running for partition in after.steps] == [("6.1.0", "6.8.0"), (), ("6.8.0",)]
+    assert [partition.running_kernels for partition in before.partitions] == [("6.1.0", "6.8.0"), ()]
+    assert [partition.running_kernels for partition in after.partitions] == [("6.1.0", "6.8.0"), (), ("6.8.0",)]
     undiscounted = apply_partitions(
         {},
         [
-            PartitionStats(partition.since, partition.until, partition.rows, partition.blocks)
-            for partition in after.steps
+            PartitionStats(partition.since, partition.until, partition.rows, partition.stats)
+            for partition in after.partitions
         ],
         DEFAULT_MEMORY,
     )
     assert all(victim_stats.os_kernels == ("6.1.0", "6.8.0") for victim_stats in before.current.values())
     assert any(
-        0.3 < victim_stats.kernel_information[0] / victim_stats.information < 0.7 for victim_stats in before.current.values()
+        0.3 < victim_stats.kernel_information[0] / victim_stats.information < 0.7
+        for victim_stats in before.current.values()
     )
     for victim, victim_stats in after.current.items():
         undiscounted_stats = undiscounted[victim]
@@ -91,15 +88,15 @@ def test_old_kernel_data_is_discounted_on_the_first_day_without_it(upgraded):
 
 def test_checkpoint_with_kernels_verifies(upgraded):
     settings, store, _ = upgraded
-    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
+    assert recomputation_error(settings, store) <= 1e-9
 
 
 def test_full_fit_across_the_upgrade_stores_no_correction(upgraded):
     """The full fit pools both kernels, so it must not correct the discounted statistics."""
     settings, store, (_, after) = upgraded
-    trainer.run_training(settings, "c1", now=lambda: BEGIN + 51 * HOUR, store=store, full=True)
+    learn.run_training(settings, "c1", now=lambda: BEGIN + 51 * HOUR, store=store, full=True)
     stored = stored_checkpoint(store)
-    assert stored.head.model != after.head.model
-    assert [partition.running for partition in stored.steps] == [("6.1.0", "6.8.0"), ("6.8.0",)]
+    assert stored.header.model != after.header.model
+    assert [partition.running_kernels for partition in stored.partitions] == [("6.1.0", "6.8.0"), ("6.8.0",)]
     assert all(victim_stats.os_kernels == ("6.8.0",) for victim_stats in stored.current.values())
-    assert verify.verify_checkpoint(settings, store, "c1") <= 1e-9
+    assert recomputation_error(settings, store) <= 1e-9

@@ -12,11 +12,11 @@ from featurestore.splits import HOLDOUT_BLOCK_US, hash_nodes, is_holdout
 from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import verify
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import TABLES
+from tests.support.checkpoints import recomputation_error
 from tests.support.history import BEGIN_US, simulate_history
 
 HOURS = 48
@@ -86,7 +86,7 @@ def test_worse_model_is_saved_but_not_promoted(home, good, foreign, capsys):
     code, first, _ = learn(home, capsys)
     assert code == 0
     place = StoreSettings(path=home / "history.duckdb", snapshot=home / "snapshot")
-    difference = verify.verify_checkpoint(Settings(store=place), Store(place.path), "c1")
+    difference = recomputation_error(Settings(store=place), Store(place.path))
     assert difference <= 1e-9, "verification should exclude the hold-out too"
     put(home, foreign)
     code, second, error = learn(home, capsys)

@@ -128,10 +128,10 @@ def _is_rare(victim: str, aggressor: str) -> bool:
     return "rare" in victim or "rare" in aggressor
 
 
-_CONSTANT = "constant duration): every pair is unknown"
+_CONSTANT = "constant duration), so every pair is unknown"
 
 KINDS: Mapping[str, Kind] = {
-    "one function": Kind(lambda: _history(functions=1), _nothing, said="only one function ran"),
+    "one function": Kind(lambda: _history(functions=1), _nothing, said="only one function"),
     "one node": Kind(lambda: _history(nodes=1), _nothing, missing="the cluster has one node"),
     "no run of f0 alone": Kind(
         lambda: [
@@ -159,7 +159,7 @@ KINDS: Mapping[str, Kind] = {
         lambda: _lasting(_history(), 1000, "ns/f0"), _victim("ns/f0"), missing="constant duration"
     ),
     "all take always as long": Kind(
-        lambda: _lasting(_history(), 1000), said="constant duration): every pair is unknown"
+        lambda: _lasting(_history(), 1000), said="constant duration), so every pair is unknown"
     ),
     "f0 takes 0 ms": Kind(lambda: _lasting(_history(), 0, "ns/f0"), _victim("ns/f0"), missing="constant duration"),
     "all take 0 ms": Kind(lambda: _lasting(_history(), 0), said=_CONSTANT),
@@ -167,7 +167,7 @@ KINDS: Mapping[str, Kind] = {
     "identical pairs": Kind(_identical, _nothing),
     "a thousand functions, nine hundred ran once": Kind(_rare, _is_rare),
     "a clock decades ahead": Kind(lambda: [*_history(), _run_in_2099()], _nothing),
-    "a run": Kind(lambda: _history(functions=1, runs=1), said="only one function ran"),
+    "a run": Kind(lambda: _history(functions=1, runs=1), said="only one function"),
 }
 
 
@@ -228,7 +228,7 @@ def test_a_window_without_a_run_is_said(home: Path, capsys: pytest.CaptureFixtur
     (home / "profiles.csv").write_text("function,cpu_cores\nns/f0,1\nns/f1,\n", encoding="utf-8")
     _run(capsys, "import", "profiles", "profiles.csv", "--cluster", "c")
     _, err = _run(capsys, "learn")
-    assert err == "colocate: c: no activations in the window: nothing is known\n"
+    assert err == "colocate: c: no activations in the window; collect or import some first\n"
     assert _all(capsys, "interference") == []
 
 
@@ -237,7 +237,7 @@ def test_a_clock_that_is_centuries_behind_is_of_no_history(home: Path, capsys: p
     rows = [row | {"start": -62_135_596_800_000, "end": -62_135_596_799_000} for row in _history(runs=2)]
     _run(capsys, "import", "activations", _written(rows, home / "runs.csv"), "--cluster", "c")
     _, err = _run(capsys, "learn")
-    assert err == "colocate: c: no activations in the window: nothing is known\n"
+    assert err == "colocate: c: no activations in the window; collect or import some first\n"
     assert _all(capsys, "interference") == []
 
 

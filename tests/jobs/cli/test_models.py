@@ -100,7 +100,7 @@ def test_a_chosen_model_answers_by_number_and_by_name(home, store, capsys, which
     saved(store, 1, slowdown=0.25)
     saved(store, 2, slowdown=0.75)
     assert run(home, "--use", which) == 0
-    assert "model 1 (m1) of cluster c1 answers from now on" in capsys.readouterr().out
+    assert "model 1 (m1) of cluster c1 is now active" in capsys.readouterr().out
     assert answering(home) == ({"c1": "m1"}, [0.25])
     assert run(home, "--list", "-o", "json") == 0
     assert [row["answers"] for row in json.loads(capsys.readouterr().out)] == ["", "chosen"]
@@ -126,8 +126,8 @@ def test_numbers_are_never_used_again(store):
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["--use", "9"], "model '9': no such model of cluster c1; there are 2, 1"),
-        (["--use", "m9"], "model 'm9': no such model of cluster c1"),
+        (["--use", "9"], "model '9': not found in cluster c1; available models: 2, 1"),
+        (["--use", "m9"], "model 'm9': not found in cluster c1"),
         (["--use", "1", "--list"], "--use: not together with"),
         (["--full", "--list"], "--list: not together with"),
         (["--engine", "spark"], "--engine spark: name the tables with --from"),
@@ -171,6 +171,6 @@ def test_nothing_learned_yet_is_said(home, store, capsys):
     saved(store, 1)
     store.write(lambda con: con.execute("DELETE FROM models"))
     assert run(home, "--use", "newest") == 2
-    assert "nothing has been learned of cluster c1 yet" in capsys.readouterr().err
+    assert "cluster c1 has no model yet" in capsys.readouterr().err
     assert run(home, "--list") == 0
     assert "models: none" in capsys.readouterr().out

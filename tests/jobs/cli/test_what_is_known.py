@@ -19,7 +19,7 @@ from featurestore.splits import hash_nodes, is_holdout
 from featurestore.store import windows
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training import trainer
+from jobs import learn
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
 from pipeline.records import Batch
@@ -53,7 +53,7 @@ def learned(given, home, nodes="", kind=None):
     table = TABLES["activations"].empty_table().from_pylist(rows, schema=TABLES["activations"])
     store = Store(settings.store.path)
     ingest(store, "c1", Batch("activations", rows=table), collected=NOW, overlap=dt.timedelta(minutes=10))
-    trainer.run_training(settings, "c1", now=lambda: NOW, store=store)
+    learn.run_training(settings, "c1", now=lambda: NOW, store=store)
     file = home / "colocate.toml"
     file.write_text(f'[store]\npath = "{home}/history.duckdb"\nsnapshot = "{home}/snapshot"\n', encoding="utf-8")
     return file, rows

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 import yaml
 
+from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.snapshot import TABLES as SNAPSHOT_TABLES
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
-from featurestore.training.saving import publish_snapshot
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings
 from jobs.disks.inputs import inventory_from_snapshot, read_pods, with_objects
@@ -243,7 +243,7 @@ def test_plan_uses_collected_objects(cluster, tmp_path, capsys):
     busy = dict(zip(columns.names, ("drive", "worker-1", "sdc", "busy_ratio", NOON, 0.9), strict=True))
     usage = Batch("usage", rows=columns.empty_table().from_pylist([busy], schema=columns), scope="drive")
     ingest(store, "c1", usage, collected=NOON, overlap=OVERLAP)
-    publish_snapshot(settings, store, NOON)
+    publish_snapshot(store, settings.store.snapshot, NOON)
     config = tmp_path / "colocate.toml"
     config.write_text(f"[store]\npath = '{settings.store.path}'\nsnapshot = '{settings.store.snapshot}'\n")
     file = tmp_path / "pod.yaml"
@@ -253,7 +253,7 @@ def test_plan_uses_collected_objects(cluster, tmp_path, capsys):
     # An idle drive is preferred to a busy one of the same size.
     cluster.put(PATHS["AvailableCapacity"], [capacity("ac-d3", "HDD", 200), capacity("ac-d4", "HDD", 200)])
     collected(cluster, tmp_path, settings)
-    publish_snapshot(settings, store, NOON)
+    publish_snapshot(store, settings.store.snapshot, NOON)
     code, out, _ = run(capsys, "--config", config, "disks", "plan", "-f", file, "-o", "json")
     assert code == 0 and json.loads(out)["plan"] == {"worker-1": {"a": "ac-d4"}}
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from featurestore.training import trainer
+from jobs import learn
 from jobs.cli import main
 from jobs.config import Settings, StoreSettings, TraceSettings
 from jobs.runtime import tracing
@@ -77,7 +77,7 @@ def test_ratio_zero_exports_nothing(receiver: Receiver) -> None:
 def test_training_and_snapshot_reload_are_traced(receiver: Receiver, tmp_path: Path) -> None:
     settings = Settings(store=StoreSettings(path=tmp_path / "h.duckdb", snapshot=tmp_path / "snapshot"))
     with tracing.session(TraceSettings(endpoint=receiver.url), "learn"):
-        result = trainer.run_training(settings, "c1", now=lambda: NOW)
+        result = learn.run_training(settings, "c1", now=lambda: NOW)
     attributes = find_span(receiver, "learn").attributes
     assert (attributes["cluster"], attributes["full"], attributes["activations"], attributes["model"]) == (
         "c1",

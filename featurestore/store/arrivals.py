@@ -1,0 +1,58 @@
+"""Queries that training uses to find out which activations to read and which arrived since the last run.
+
+Every function takes the connection that `Store.read` or `Store.write` provides. Composite activations are ignored.
+"""
+
+from datetime import UTC, datetime, timedelta
+
+from duckdb import DuckDBPyConnection
+
+
+def earliest_start_needed(con: DuckDBPyConnection, cluster: str, since: datetime) -> datetime:
+    """Return the earliest start of the activations that ended at or after `since`, and of their co-runners.
+
+    An activation without an end is assumed to last until its timeout. The search goes back at most one day.
+    """
+    first = since
+    for _ in range(2):  # first the activations, then their co-runners
+        [[earliest]] = con.execute(
+            """
+            SELECT min("start") FROM activations WHERE cluster = ? AND NOT composite AND "start" >= ? AND "start" < ?
+                AND coalesce("end", "start" + to_milliseconds(coalesce(timeout_ms, 0))) >= ?
+            """,
+            [cluster, since - timedelta(days=1), first, first],
+        ).fetchall()
+        if earliest is not None:
+            first = min(first, earliest.astimezone(UTC))
+    return first
+
+
+def count_late_activations(
+    con: DuckDBPyConnection, cluster: str, ended_before: datetime, collected_after: datetime
+) -> int:
+    """Count the activations that ended before one time and were collected after another."""
+    [[count]] = con.execute(
+        'SELECT count(*) FROM activations WHERE cluster = ? AND "end" < ? AND collected > ? AND NOT composite',
+        [cluster, ended_before, collected_after],
+    ).fetchall()
+    return int(count)
+
+
+def has_newer_activations(
+    con: DuckDBPyConnection, cluster: str, ended_after: datetime, collected_after: datetime
+) -> bool:
+    """Return whether any activation ended after one time and was collected after another."""
+    row = con.execute(
+        'SELECT 1 FROM activations WHERE cluster = ? AND "end" > ? AND collected > ? AND NOT composite LIMIT 1',
+        [cluster, ended_after, collected_after],
+    ).fetchone()
+    return row is not None
+
+
+def count_placed_activations(con: DuckDBPyConnection, cluster: str, collected_after: datetime) -> int:
+    """Count the activations that name their node and were collected after the given time."""
+    [[count]] = con.execute(
+        "SELECT count(*) FROM activations WHERE cluster = ? AND collected > ? AND node IS NOT NULL AND NOT composite",
+        [cluster, collected_after],
+    ).fetchall()
+    return int(count)

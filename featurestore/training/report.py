@@ -1,0 +1,116 @@
+"""The summary of a training run that is shown to the user."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+
+from featurestore.engines.base import TrainingResult
+from featurestore.registry.models import Model
+from featurestore.schemas import UNATTRIBUTED_HINT, describe_unattributed
+from featurestore.training.plan import FullFitPlan, Plan
+from featurestore.training.promotion import Promotion
+from pipeline.timestamps import format_minute
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingReport:
+    """The outcome of a training run. The field names are those of ``colocate learn -o json``.
+
+    Attributes:
+        cluster: The cluster that was trained.
+        model: Name of the new model, or of the previous one if nothing changed.
+        snapshot: Version of the published snapshot.
+        window_start: Start of the model's training window.
+        window_end: End of the model's training window.
+        activations: Number of activations read.
+        evidence: Number of training rows.
+        functions: Number of functions.
+        pairs: Number of pairs by status.
+        attribution: Number of activations by attribution method.
+        message: Warnings for the user, or "".
+        seconds: Duration of the fit.
+        held_back: Why the model is not active: "chosen" (another is pinned) or "worse" (on the hold-out), else "".
+        changed: Whether a new model was saved.
+    """
+
+    cluster: str
+    model: str
+    snapshot: str
+    window_start: datetime
+    window_end: datetime
+    activations: int
+    evidence: int
+    functions: int
+    pairs: Mapping[str, int]
+    attribution: Mapping[str, float]
+    message: str
+    seconds: float
+    held_back: str = ""
+    changed: bool = True
+
+    def after_backfill(self, n_chunks: int) -> "TrainingReport":
+        """Return the report with a note that backfill chunks preceded this run."""
+        note = (
+            f"trained in {n_chunks + 1} chunks (see learn.activations); counts and time may cover only the last one"
+        )
+        return replace(self, message=_join(self.message, note))
+
+
+def build_report(
+    plan: Plan, result: TrainingResult, model: Model, promotion: Promotion, snapshot_version: str, duration: timedelta
+) -> TrainingReport:
+    """Summarize a run. `model` is the new model, or the previous one if nothing changed."""
+    unchanged = refitted = ""
+    if not result.changed:
+        unchanged = (
+            f"nothing new since model {model.number} was learned, {format_minute(model.created.astimezone(UTC))} UTC"
+        )
+    if isinstance(plan, FullFitPlan) and plan.late_data:
+        refitted = f"ran a full fit because {plan.late_data}"
+    return TrainingReport(
+        cluster=plan.context.cluster,
+        model=model.model,
+        snapshot=snapshot_version,
+        window_start=model.window_start or plan.context.window.since,
+        window_end=model.window_end or plan.context.window.until,
+        activations=result.metrics["activations"],
+        evidence=result.metrics["evidence"],
+        functions=result.metrics["functions"],
+        pairs=result.metrics["pairs"],
+        attribution=result.attribution,
+        message=_join(unchanged, refitted, _describe_data_problem(result), promotion.message),
+        seconds=duration.total_seconds(),
+        held_back=promotion.reason,
+        changed=result.changed,
+    )
+
+
+def _join(*messages: str) -> str:
+    return "; ".join(filter(None, messages))
+
+
+def _describe_data_problem(result: TrainingResult) -> str:
+    """Describe the most important limitation of the training data, or return "" if there is none."""
+    metrics = result.metrics
+    if not metrics["activations"]:
+        return "no activations in the window; collect or import some first"
+    if not metrics["evidence"]:
+        if unattributed := describe_unattributed(result.attribution):
+            return f"{unattributed}: {UNATTRIBUTED_HINT}"
+        return "no successful activation could be placed on a node, so interference cannot be estimated"
+    if metrics["functions"] < 2:
+        return "the window contains only one function, so only self-interference can be estimated"
+    if not metrics["pairs"].get("observed"):
+        unfitted = metrics.get("unfitted", {})
+        if sum(unfitted.values()) >= metrics["functions"]:
+            reasons = ", ".join(f"{count} {reason}" for reason, count in sorted(unfitted.items()))
+            return f"no function can be estimated (functions by reason: {reasons}), so every pair is unknown"
+        return "no pair has overlapped often enough, so every pair is unknown"
+    if mismatches := metrics.get("disagreements", []):
+        first = mismatches[0]
+        others = f" (and {len(mismatches) - 1} more)" if len(mismatches) > 1 else ""
+        return (
+            f"{first['function']}: its workflow declares {first['resource']} {first['declared']}, "
+            f"but {first['measured']} was measured{others}; the measured class is used"
+        )
+    return ""

@@ -1,0 +1,23 @@
+"""Read and verify the stored checkpoint of cluster c1."""
+
+from featurestore.registry import checkpoints
+from featurestore.training.verify import verify_checkpoint
+from jobs.learn import training_config
+
+
+def stored_manifest(store):
+    return store.read(lambda con: checkpoints.read_manifest(con, "c1"))
+
+
+def stored_header(store):
+    return stored_manifest(store).header
+
+
+def stored_checkpoint(store):
+    """Load the checkpoint with its history."""
+    return checkpoints.load_checkpoint(store, "c1", stored_manifest(store), with_history=True)
+
+
+def recomputation_error(settings, store):
+    """Return the relative difference between the checkpoint and its recomputation from the stored activations."""
+    return verify_checkpoint(store, "c1", training_config(settings))
