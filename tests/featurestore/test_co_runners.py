@@ -1,4 +1,4 @@
-"""Who ran beside a run, as one number, and medians by it."""
+"""Test the hashes of co-runner sets."""
 
 import numpy as np
 from hypothesis import given
@@ -8,7 +8,7 @@ from featurestore import co_runners
 from featurestore.engines import output_tables
 
 NAMES = ("guest/a", "guest/b", "other/a", "")
-NUMBERS = co_runners.hash_functions(NAMES)
+HASHES = co_runners.hash_functions(NAMES)
 ROWS = st.lists(st.dictionaries(st.integers(0, 3), st.sampled_from((0.1, 0.49, 0.5, 2.0)), max_size=4), max_size=8)
 
 
@@ -20,28 +20,28 @@ def sparse(rows):
 
 
 @given(ROWS)
-def test_runs_have_the_same_number_if_the_same_functions_were_there_half_of_the_time(rows):
-    found = output_tables.hash_co_runner_sets(*sparse(rows), NUMBERS, co_runners.MIN_CONCURRENCY).tolist()
+def test_hashes_are_equal_exactly_if_the_sets_are(rows):
+    hashes = output_tables.hash_co_runner_sets(*sparse(rows), HASHES, co_runners.MIN_CONCURRENCY).tolist()
     sets = [frozenset(code for code, value in row.items() if value >= 0.5) for row in rows]
-    for one, mine in zip(found, sets, strict=True):
-        assert (one == co_runners.NO_CO_RUNNERS) == (not mine)
-        for other, theirs in zip(found, sets, strict=True):
-            assert (one == other) == (mine == theirs)
+    for first_hash, first_set in zip(hashes, sets, strict=True):
+        assert (first_hash == co_runners.NO_CO_RUNNERS) == (not first_set)
+        for second_hash, second_set in zip(hashes, sets, strict=True):
+            assert (first_hash == second_hash) == (first_set == second_set)
 
 
 @given(ROWS)
-def test_the_company_on_a_node_has_the_number_of_a_run_beside_it(rows):
+def test_node_hash_matches_the_hash_of_an_activation_there(rows):
     node = np.array([at for at, row in enumerate(rows) for _ in row], dtype=np.int32)
     _, indices, values = sparse(rows)
-    found = co_runners.hash_node_co_runners(node, indices.astype(np.int64), values, NUMBERS, len(rows))
+    hashes = co_runners.hash_node_co_runners(node, indices.astype(np.int64), values, HASHES, len(rows))
     assert (
-        found.tolist()
-        == output_tables.hash_co_runner_sets(*sparse(rows), NUMBERS, co_runners.MIN_CONCURRENCY).tolist()
+        hashes.tolist()
+        == output_tables.hash_co_runner_sets(*sparse(rows), HASHES, co_runners.MIN_CONCURRENCY).tolist()
     )
 
 
-def test_a_functions_number_is_the_same_in_every_process():
-    """Learned in one process, looked up in another: the published test vector of BLAKE2b's digest of 8 bytes."""
+def test_function_hash_is_the_same_in_every_process():
+    """The hash is BLAKE2b, which is checked against its published test vector."""
     import hashlib
 
     assert co_runners.hash_function("abc") == int.from_bytes(

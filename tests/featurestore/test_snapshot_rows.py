@@ -1,4 +1,4 @@
-"""Rows of a snapshot's table as Python values."""
+"""Test the conversion of snapshot tables to Python rows."""
 
 import pyarrow as pa
 
@@ -16,13 +16,13 @@ TABLE = pa.table(
 )
 
 
-def test_all_rows_come_in_order_with_texts_for_codes() -> None:
+def test_rows_are_decoded_in_order() -> None:
     assert list(iter_rows(TABLE)) == [
         {"name": name, "count": number, "unused": None} for number, name in enumerate(NAMES)
     ]
 
 
-def test_only_the_columns_that_are_asked_for() -> None:
+def test_columns_can_be_selected() -> None:
     assert list(iter_rows(TABLE, ["count"])) == [{"count": number} for number in range(600)]
 
 

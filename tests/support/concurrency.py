@@ -1,4 +1,4 @@
-"""How many activations ran in the whole cluster at once, looked up moment by moment: a reference for the sweep."""
+"""Reference implementation of cluster-wide concurrency, which looks up each interval separately."""
 
 from dataclasses import replace
 
@@ -12,38 +12,38 @@ from featurestore.model.types import ClusterConcurrency, VictimDesign
 MIN_DURATION_US = 1_000
 
 
-def mean_concurrency(whole: ConcurrencyIntegrals, functions: Ints, start: Floats, end: Floats) -> Floats:
-    """Return the time-averaged number running in the cluster [n, len(functions)] over each [start, end], seconds.
+def mean_concurrency(integrals: ConcurrencyIntegrals, functions: Ints, start: Floats, end: Floats) -> Floats:
+    """Return each function's mean concurrency over each interval (seconds), shape (n_intervals, n_functions).
 
-    Function index ``whole.functions`` stands for all functions together. The activation itself counts.
+    The index ``integrals.functions`` stands for all functions together.
     """
-    begin, stop = (np.rint(1e6 * np.asarray(each)).astype(np.int64) for each in (start, end))
+    begin, stop = (np.rint(1e6 * np.asarray(seconds)).astype(np.int64) for seconds in (start, end))
     stop = np.maximum(stop, begin + MIN_DURATION_US)
-    found = np.zeros((len(begin), len(functions)))
+    means = np.zeros((len(begin), len(functions)))
     for column, function in enumerate(functions):
-        low, high = whole.offsets[function], whole.offsets[function + 1]
-        times, integral = whole.times[low:high], whole.integral[low:high]
+        low, high = integrals.offsets[function], integrals.offsets[function + 1]
+        times, integral = integrals.times[low:high], integrals.integral[low:high]
         if len(times):
-            found[:, column] = (_integral_at(times, integral, stop) - _integral_at(times, integral, begin)) / (
+            means[:, column] = (_integral_at(times, integral, stop) - _integral_at(times, integral, begin)) / (
                 stop - begin
             )
-    return found
+    return means
 
 
-def add_cluster_concurrency(design: VictimDesign, whole: ConcurrencyIntegrals) -> VictimDesign:
-    """Return the design with what ran in the cluster around each run, of all functions that any of them met."""
+def add_cluster_concurrency(design: VictimDesign, integrals: ConcurrencyIntegrals) -> VictimDesign:
+    """Add the cluster-wide concurrency of all co-runners to a design."""
     columns = np.unique(design.indices)
-    everywhere = mean_concurrency(whole, np.array([whole.functions]), design.start, design.end)[:, 0]
-    beside = mean_concurrency(whole, columns, design.start, design.end).astype(np.float32)
-    return replace(design, around=ClusterConcurrency(everywhere, columns, beside))
+    total = mean_concurrency(integrals, np.array([integrals.functions]), design.start, design.end)[:, 0]
+    per_function = mean_concurrency(integrals, columns, design.start, design.end).astype(np.float32)
+    return replace(design, around=ClusterConcurrency(total, columns, per_function))
 
 
-def _integral_at(times: Ints, integral: Ints, moment: Ints) -> Ints:
-    """Return the integral at each moment: linear between events, by how many ran, and constant outside of them."""
-    after = np.searchsorted(times, moment, side="right")
+def _integral_at(times: Ints, integral: Ints, time: Ints) -> Ints:
+    """Interpolate the integral in integer arithmetic. It is constant before the first and after the last event."""
+    after = np.searchsorted(times, time, side="right")
     last = np.maximum(after - 1, 0)
     following = np.minimum(after, len(times) - 1)
     gap = np.maximum(times[following] - times[last], 1)
     running = (integral[following] - integral[last]) // gap
-    found: Ints = integral[last] + np.where(after > 0, running * (moment - times[last]), 0)
-    return found
+    values: Ints = integral[last] + np.where(after > 0, running * (time - times[last]), 0)
+    return values

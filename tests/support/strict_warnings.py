@@ -1,4 +1,4 @@
-"""Work that may not warn."""
+"""A context manager for code that must not emit warnings."""
 
 import warnings
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def warnings_as_errors() -> Iterator[None]:
-    """A warning is an error, but of sockets and files that other tests left: the garbage collector may run here."""
+    """Raise on any warning except ResourceWarning, which other tests' garbage can trigger at any time."""
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         warnings.simplefilter("ignore", ResourceWarning)

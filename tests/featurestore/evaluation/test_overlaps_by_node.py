@@ -1,4 +1,4 @@
-"""Where two functions ran at once: by hand, and the same as comparing every run with every other."""
+"""Test the overlap counts by node against hand calculations and a brute-force search."""
 
 import datetime as dt
 
@@ -11,45 +11,48 @@ from featurestore.evaluation.explain import OVERLAP_SCHEMA, count_overlaps_by_no
 TIME = pa.timestamp("us", tz="UTC")
 
 
-def when(seconds):
+def timestamp(seconds):
     return dt.datetime(2024, 5, 1, tzinfo=dt.UTC) + dt.timedelta(seconds=seconds)
 
 
-def runs(*rows):
-    """(node, start, end)"""
+def make_activations(*rows):
+    """Build a table from (node, start, end) rows."""
     return pa.table(
         {
             "node": pa.array([row[0] for row in rows], pa.string()),
-            "start": pa.array([when(row[1]) for row in rows], TIME),
-            "end": pa.array([when(row[2]) for row in rows], TIME),
+            "start": pa.array([timestamp(row[1]) for row in rows], TIME),
+            "end": pa.array([timestamp(row[2]) for row in rows], TIME),
         }
     )
 
 
-def found(victim, aggressor, same=False):
-    table = count_overlaps_by_node(runs(*victim), runs(*aggressor), same=same)
+def count_overlaps(victim, aggressor, same=False):
+    table = count_overlaps_by_node(make_activations(*victim), make_activations(*aggressor), same=same)
     assert table.schema.equals(OVERLAP_SCHEMA)
     return [tuple(row.values()) for row in table.to_pylist()]
 
 
-def test_runs_that_met_are_counted_by_node():
+def test_overlaps_are_counted_by_node():
     victim = [("n1", 0, 10), ("n1", 20, 30), ("n2", 0, 10), ("n2", 12, 13), ("n2", 40, 50), ("n3", 0, 10)]
     aggressor = [("n1", 5, 6), ("n1", 7, 8), ("n1", 30, 40), ("n2", 9, 45), ("n4", 0, 100)]
-    assert found(victim, aggressor) == [("n2", when(0), when(40), 3), ("n1", when(0), when(0), 1)]
+    assert count_overlaps(victim, aggressor) == [
+        ("n2", timestamp(0), timestamp(40), 3),
+        ("n1", timestamp(0), timestamp(0), 1),
+    ]
 
 
-def test_a_run_does_not_meet_itself():
-    assert found([("n1", 0, 10)], [("n1", 0, 10)], same=True) == []
+def test_activation_does_not_overlap_with_itself():
+    assert count_overlaps([("n1", 0, 10)], [("n1", 0, 10)], same=True) == []
     two = [("n1", 0, 10), ("n1", 5, 7)]
-    assert found(two, two, same=True) == [("n1", when(0), when(5), 2)]
+    assert count_overlaps(two, two, same=True) == [("n1", timestamp(0), timestamp(5), 2)]
 
 
-def test_nothing_meets_nothing():
-    assert found([], []) == []
-    assert found([("n1", 0, 1)], []) == []
+def test_empty_input():
+    assert count_overlaps([], []) == []
+    assert count_overlaps([("n1", 0, 1)], []) == []
 
 
-RUNS = st.lists(
+ACTIVATIONS = st.lists(
     st.tuples(st.sampled_from(["a", "b"]), st.integers(0, 20), st.integers(0, 6)).map(
         lambda run: (run[0], run[1], run[1] + run[2])
     ),
@@ -57,8 +60,8 @@ RUNS = st.lists(
 )
 
 
-@given(victim=RUNS, aggressor=RUNS, same=st.booleans())
-def test_the_same_as_comparing_every_run_with_every_other(victim, aggressor, same):
+@given(victim=ACTIVATIONS, aggressor=ACTIVATIONS, same=st.booleans())
+def test_matches_brute_force(victim, aggressor, same):
     aggressor = victim if same else aggressor
     expected = {}
     for i, (node, start, end) in enumerate(victim):
@@ -67,5 +70,5 @@ def test_the_same_as_comparing_every_run_with_every_other(victim, aggressor, sam
             for j, (where, begin, until) in enumerate(aggressor)
         ):
             expected.setdefault(node, []).append(start)
-    rows = [(node, when(min(met)), when(max(met)), len(met)) for node, met in expected.items()]
-    assert found(victim, aggressor, same) == sorted(rows, key=lambda row: (-row[3], row[0]))
+    rows = [(node, timestamp(min(starts)), timestamp(max(starts)), len(starts)) for node, starts in expected.items()]
+    assert count_overlaps(victim, aggressor, same) == sorted(rows, key=lambda row: (-row[3], row[0]))

@@ -1,4 +1,4 @@
-"""What is missing to know more of a pair, sentence by sentence."""
+"""Test the sentences that explain a pair."""
 
 import datetime as dt
 
@@ -25,53 +25,57 @@ PAIR = {
 UNKNOWN = PAIR | {"status": "unknown"} | dict.fromkeys(("slowdown", "low", "high", "probability"))
 
 
-def place(node, kind, days=3.0):
+def node_row(node, kind, days=3.0):
     return {"node": node, "node_type": kind, "from": BEGIN, "to": BEGIN + dt.timedelta(days=days), "runs": 45}
 
 
-SEEN = (place("n1", "t1"), place("n2", "t2"))
+OVERLAPS = (node_row("n1", "t1"), node_row("n2", "t2"))
 
 
-def said(pair=PAIR, **facts):
-    given = {
-        "overlaps_by_node": SEEN,
+def missing_data(pair=PAIR, **facts):
+    arguments = {
+        "overlaps_by_node": OVERLAPS,
         "nodes": 2,
         "node_types": ("t1", "t2"),
         "base_ms": {"t1": 9.0, "t2": 9.5},
     } | facts
-    return list(describe_missing_data(PairFacts(pair, {}, 30.0, 0.05, **given)))
+    return list(describe_missing_data(PairFacts(pair, {}, 30.0, 0.05, **arguments)))
 
 
-def test_halving_an_interval_takes_four_times_the_evidence_where_nothing_but_chance_is_in_it():
+def test_halving_a_wide_interval_takes_four_times_the_data():
     wide = PAIR | {
         "slowdown": 2.0,
         "low": 0.5,
         "high": 5.0,
-    }  # in logs 1.39 = 3.29 x .421; the floor of .016 is next to none
-    [found] = said(wide)
-    assert found == "about 121 more effective overlaps would halve the interval (12 days at the current rate)"
+    }  # On the log scale the width is 1.39 = 3.29 x 0.421, so the systematic error of 0.016 is negligible.
+    [sentence] = missing_data(wide)
+    assert sentence == "about 121 more effective overlaps would halve the interval (12 days at the current rate)"
 
 
-def test_what_more_overlaps_cannot_narrow_counts_against_them():
+def test_systematic_error_limits_how_far_an_interval_narrows():
     # log(1.5 / 1.3) / 3.29 = .0435; .0435^2 - .016^2 = .001636, to become .0435^2 / 4 - .016^2 = .000217: 7.5 times
-    assert said() == ["about 262 more effective overlaps would halve the interval (26 days at the current rate)"]
-    # log(1.44 / 1.36) / 3.29 = .0174 is .016 but for a little
-    assert said(PAIR | {"low": 0.36, "high": 0.44}) == [
+    assert missing_data() == [
+        "about 262 more effective overlaps would halve the interval (26 days at the current rate)"
+    ]
+    # log(1.44 / 1.36) / 3.29 = 0.0174, which is barely above the systematic error
+    assert missing_data(PAIR | {"low": 0.36, "high": 0.44}) == [
         "more data cannot halve the interval: partial overlaps and clock skew leave an error of ± 2.7 %"
     ]
 
 
-def test_too_few_overlaps_say_how_many_more_decide():
+def test_too_few_overlaps_report_how_many_are_needed():
     few = UNKNOWN | {"effective_overlaps": 24.0}
-    assert said(few) == [
+    assert missing_data(few) == [
         "about 6 more effective overlaps are needed for a direct estimate (24 hours at the current rate)"
     ]
     soon = UNKNOWN | {"effective_overlaps": 29.0, "window_end": BEGIN + dt.timedelta(hours=29)}
-    assert said(soon) == [  # one an hour
+    assert missing_data(soon) == [  # one an hour
         "about 1 more effective overlaps are needed for a direct estimate (60 minutes at the current rate)"
     ]
     never = UNKNOWN | {"effective_overlaps": 0.0}
-    assert said(never, overlaps_by_node=()) == ["about 30 more effective overlaps are needed for a direct estimate"]
+    assert missing_data(never, overlaps_by_node=()) == [
+        "about 30 more effective overlaps are needed for a direct estimate"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -83,59 +87,64 @@ def test_too_few_overlaps_say_how_many_more_decide():
         ({"fit": {"reason": "", "runs": 90}}, "a never ran without b, so the estimate relies on"),
         ({"nodes": 1}, "the cluster has one node"),
         ({"fit": {"reason": "", "runs": 50}, "base_ms": {"t1": 9.0}}, "a never ran on node type t2"),
-        ({"overlaps_by_node": SEEN[:1]}, "the two never ran together on node type t2"),
-        ({"overlaps_by_node": SEEN[:1]}, "all overlaps were on one node, n1"),
-        ({"overlaps_by_node": (place("n1", "t1", 0.5), place("n2", "t2", 0.9))}, "all overlaps were within one day"),
+        ({"overlaps_by_node": OVERLAPS[:1]}, "the two never ran together on node type t2"),
+        ({"overlaps_by_node": OVERLAPS[:1]}, "all overlaps were on one node, n1"),
+        (
+            {"overlaps_by_node": (node_row("n1", "t1", 0.5), node_row("n2", "t2", 0.9))},
+            "all overlaps were within one day",
+        ),
         ({"has_details": False}, "the store has no details for this model"),
     ],
 )
-def test_each_gap_is_said(facts, sentence):
-    assert [each for each in said(**facts) if each.startswith(sentence)]
-    assert not [each for each in said() if each.startswith(sentence)]
+def test_each_kind_of_missing_data_is_reported(facts, sentence):
+    assert [line for line in missing_data(**facts) if line.startswith(sentence)]
+    assert not [line for line in missing_data() if line.startswith(sentence)]
 
 
-def test_neither_less_nor_more_is_undecided():
-    assert any("undecided" in each for each in said(PAIR | {"probability": 0.5, "low": 0.01}))
+def test_middling_probability_is_undecided():
+    assert any("undecided" in line for line in missing_data(PAIR | {"probability": 0.5, "low": 0.01}))
 
 
-def test_an_estimate_that_no_neighbour_brings_about_is_not_told_as_one_that_others_hide():
-    [sentence] = said(UNKNOWN, fit={"reason": "", "runs": 200}, evidence={"estimate": -0.34, "error": 0.013})
+def test_implausible_speedup_is_explained():
+    [sentence] = missing_data(UNKNOWN, fit={"reason": "", "runs": 200}, evidence={"estimate": -0.34, "error": 0.013})
     assert sentence.startswith("a appears much faster when co-located with b, which interference cannot cause: ")
 
 
 @pytest.mark.parametrize(
-    ("pair", "estimate", "judged"),
+    ("pair", "estimate", "expected"),
     [
         (PAIR, 0.4, True),
-        (PAIR, -0.02, True),  # a little below nothing is chance
+        (PAIR, -0.02, True),  # not significantly negative
         (PAIR, -0.21, None),
         (UNKNOWN, -0.6, None),
         (PAIR | {"effective_overlaps": 29.0}, 0.4, None),
     ],
 )
-def test_chance_is_judged_of_slowdowns_that_their_own_evidence_decides(pair, estimate, judged):
-    known = {"estimate": estimate, "error": 0.1, "discovered": True}
-    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05, evidence=known))["estimate"]["beyond_chance"] is judged
+def test_significance_is_reported_only_for_directly_estimated_slowdowns(pair, estimate, expected):
+    evidence = {"estimate": estimate, "error": 0.1, "discovered": True}
+    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05, evidence=evidence))["estimate"]["beyond_chance"] is expected
 
 
-@pytest.mark.parametrize(("runs", "alone", "told"), [(90, 0, 90), (120, 30, 120), (89, None, None), (119, 30, None)])
-def test_a_number_of_runs_that_the_others_contradict_is_none_and_concludes_nothing(runs, alone, told):
-    # 90 met it; of a function with several versions the older runs count less than they are
+@pytest.mark.parametrize(
+    ("runs", "alone", "expected"), [(90, 0, 90), (120, 30, 120), (89, None, None), (119, 30, None)]
+)
+def test_inconsistent_activation_count_is_omitted(runs, alone, expected):
+    # 90 activations overlapped. The total can be lower, because it discounts older versions.
     facts = {"fit": {"reason": "", "runs": runs}, "comparison": {"alone": alone}}
-    assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, **facts))["evidence"]["runs"] == told
-    assert any("never ran without" in each for each in said(**facts)) is (told == 90)
+    assert explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, **facts))["evidence"]["runs"] == expected
+    assert any("never ran without" in line for line in missing_data(**facts)) is (expected == 90)
 
 
-def test_enough_overlaps_that_nothing_tells_apart_ask_for_runs_alone():
+def test_inseparable_aggressor_needs_overlaps_without_others():
     fit = {"reason": "", "runs": 200}
-    assert said(UNKNOWN, fit=fit) == [
+    assert missing_data(UNKNOWN, fit=fit) == [
         "a overlapped with b only when other functions also ran;"
         " overlaps with b alone are needed to separate their effects"
     ]
 
 
 @pytest.mark.parametrize(
-    ("status", "probability", "told"),
+    ("status", "probability", "expected"),
     [
         ("observed", 0.9, "b slows down a by more than 5 %"),
         ("observed", 0.1, "b does not slow down a by more than 5 %"),
@@ -146,14 +155,14 @@ def test_enough_overlaps_that_nothing_tells_apart_ask_for_runs_alone():
         ("unknown", None, "it is not known whether b slows down a"),
     ],
 )
-def test_the_verdict_says_what_a_status_does_not(status, probability, told):
+def test_verdict_depends_on_status_and_probability(status, probability, expected):
     pair = PAIR | {"status": status, "probability": probability}
     if status == "unknown":
         pair = UNKNOWN
-    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05))["verdict"] == told
+    assert explain_pair(PairFacts(pair, {}, 30.0, 0.05))["verdict"] == expected
 
 
-def test_a_placebo_that_shows_something_and_one_that_does_not():
+def test_significant_and_insignificant_placebo():
     def placebo(effect):
         evidence = {"placebo": effect, "placebo_error": 0.01}
         return explain_pair(PairFacts(PAIR, {}, 30.0, 0.05, evidence=evidence))["placebo"]["meaning"]
@@ -167,7 +176,7 @@ def test_a_placebo_that_shows_something_and_one_that_does_not():
 
 
 @pytest.mark.parametrize(("share", "text"), [(0.05, "5 %"), (0.1234, "12.3 %"), (-0.0001, "0 %"), (12.5, "1250 %")])
-def test_shares_are_written_as_people_read_them(share, text):
+def test_percent_format(share, text):
     assert format_percent(share) == text
 
 

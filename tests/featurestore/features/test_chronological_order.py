@@ -1,4 +1,4 @@
-"""Activations in order of start and id: the same as sorting rows by both."""
+"""Test sorting activations by start time and ID."""
 
 from itertools import pairwise
 
@@ -12,23 +12,23 @@ TIME = pa.timestamp("us", tz="UTC")
 
 
 def table(start, ids, chunks=1):
-    made = pa.table({"activation_id": ids, "start": pa.array(start, pa.int64()).cast(TIME), "row": range(len(start))})
+    rows = pa.table({"activation_id": ids, "start": pa.array(start, pa.int64()).cast(TIME), "row": range(len(start))})
     cuts = np.linspace(0, len(start), chunks + 1).astype(int)
-    return pa.concat_tables([made.slice(a, b - a) for a, b in pairwise(cuts)])
+    return pa.concat_tables([rows.slice(a, b - a) for a, b in pairwise(cuts)])
 
 
 @pytest.mark.parametrize("chunks", [1, 3])
-@pytest.mark.parametrize("moments", [3, 200, 10**15])
-def test_rows_are_sorted_by_start_then_id(moments, chunks):
-    draw = np.random.default_rng(moments)
-    start = draw.integers(0, moments, 400)
-    ids = [f"{value:08x}" for value in draw.integers(0, 300, 400)]  # some twice: these stay as they were
-    found = activations.sort_by_start(table(start, ids, chunks))
-    assert found["row"].to_pylist() == sorted(range(400), key=lambda row: (start[row], ids[row], row))
+@pytest.mark.parametrize("n_times", [3, 200, 10**15])
+def test_rows_are_sorted_by_start_then_id(n_times, chunks):
+    rng = np.random.default_rng(n_times)
+    start = rng.integers(0, n_times, 400)
+    ids = [f"{value:08x}" for value in rng.integers(0, 300, 400)]  # duplicate IDs keep their order
+    ordered = activations.sort_by_start(table(start, ids, chunks))
+    assert ordered["row"].to_pylist() == sorted(range(400), key=lambda row: (start[row], ids[row], row))
 
 
 @pytest.mark.parametrize(("start", "ids"), [([], []), ([5], ["a"]), ([1, 2, 2, 9], ["z", "a", "b", "a"])])
 def test_rows_in_order_are_not_copied(start, ids):
-    given = table(start, ids)
-    assert activations.chronological_order(given) is None
-    assert activations.sort_by_start(given) is given
+    records = table(start, ids)
+    assert activations.chronological_order(records) is None
+    assert activations.sort_by_start(records) is records

@@ -1,4 +1,4 @@
-"""Declared against measured classes, by hand."""
+"""Test the comparison of declared and measured resource levels."""
 
 import json
 
@@ -8,7 +8,7 @@ import pyarrow as pa
 from featurestore.features.profiles import Profiles, describe_declared_mismatches, find_declared_mismatches
 
 
-def test_a_declared_class_that_is_not_the_measured_one_is_told():
+def test_declared_levels_that_differ_are_reported():
     share = np.array([[0.5, 0.05, np.nan, 0.2], [0.05, 0.05, 0.05, 0.05]])
     nothing = np.full((2, 4), np.nan)
     measured = Profiles(np.array([1, 0]), np.array([-1, -1]), nothing, nothing, nothing, share)
@@ -20,8 +20,8 @@ def test_a_declared_class_that_is_not_the_measured_one_is_told():
     ]
 
 
-def test_what_a_workflow_declares_otherwise_stands_beside_the_measured_class():
-    """Only measured rows, of the workflow's own cluster, and only the resources that differ."""
+def test_mismatches_are_described_for_each_function_row():
+    """Only measured rows in the workflow's cluster count, and only the resources that differ are listed."""
     columns = ("cluster", "function", "source", "cpu", "memory", "network", "disk")
     rows = [
         ("c1", "guest/a", "measured", "high", "low", "", "medium"),

@@ -1,4 +1,4 @@
-"""Exposure: the worked cases, and the same numbers as counting by hand on random small inputs."""
+"""Test the exposure sweep against worked cases and pairwise overlaps."""
 
 import numpy as np
 import pytest
@@ -12,7 +12,7 @@ SECOND = 1_000_000
 A, B = 0, 1
 
 
-def swept(runs, *, functions=2, horizon=None):
+def sweep_rows(runs, *, functions=2, horizon=None):
     """Sweep (node, start, end, function) with times in seconds; an end of None is open."""
     node, start, end, function = zip(*runs, strict=True) if runs else ((), (), (), ())
     ends = [OPEN_END if at is None else round(at * SECOND) for at in end]
@@ -31,13 +31,13 @@ def dense(exposure: Exposure, functions=2):
     table = np.zeros((len(exposure.rows), functions))
     for row, activation in enumerate(exposure.rows):
         for k in range(exposure.indptr[row], exposure.indptr[row + 1]):
-            assert table[activation, exposure.indices[k]] == 0, "a function stands twice in a row"
+            assert table[activation, exposure.indices[k]] == 0, "duplicate function in a row"
             table[activation, exposure.indices[k]] = exposure.values[k]
     return table
 
 
-def by_hand(runs, functions, horizon):
-    """Sum the overlaps of every pair: the definition, without any cleverness."""
+def brute_force(runs, functions, horizon):
+    """Sum the overlaps of every pair of activations."""
     closed = [(n, s, max(s, horizon) if e is None else max(s, e), f) for n, s, e, f in runs]
     table = np.zeros((len(runs), functions))
     for i, (node, start, end, _) in enumerate(closed):
@@ -51,48 +51,48 @@ def by_hand(runs, functions, horizon):
     return table
 
 
-def test_half_of_each_run_is_spent_together():  # E1
-    assert dense(swept([(0, 0, 10, A), (0, 5, 15, B)])).tolist() == [[0, 0.5], [0.5, 0]]
+def test_half_overlap_gives_an_exposure_of_one_half():  # E1
+    assert dense(sweep_rows([(0, 0, 10, A), (0, 5, 15, B)])).tolist() == [[0, 0.5], [0.5, 0]]
 
 
-def test_another_node_is_no_company():  # E1
-    assert len(swept([(0, 0, 10, A), (1, 5, 15, B)]).values) == 0
+def test_other_nodes_do_not_count():  # E1
+    assert len(sweep_rows([(0, 0, 10, A), (1, 5, 15, B)]).values) == 0
 
 
-def test_several_runs_of_one_function_add_up():  # E2
-    exposure = swept([(0, 0, 10, A), (0, 2, 4, B), (0, 3, 8, B)])
+def test_activations_of_one_function_add_up():  # E2
+    exposure = sweep_rows([(0, 0, 10, A), (0, 2, 4, B), (0, 3, 8, B)])
     assert dense(exposure).tolist() == [[0, 0.7], [1, 0.5], [1, 0.2]]
 
 
 def test_touching_is_no_overlap():  # E3
-    assert len(swept([(0, 0, 5, A), (0, 5, 9, B)]).values) == 0
+    assert len(sweep_rows([(0, 0, 5, A), (0, 5, 9, B)]).values) == 0
 
 
-def test_a_run_without_length_counts_its_instant_and_adds_nothing():  # E4
-    assert dense(swept([(0, 3, 3, A), (0, 0, 10, B)])).tolist() == [[0, 1], [0, 0]]
+def test_zero_length_activation_counts_its_instant_and_affects_no_other():  # E4
+    assert dense(sweep_rows([(0, 3, 3, A), (0, 0, 10, B)])).tolist() == [[0, 1], [0, 0]]
 
 
 @pytest.mark.parametrize(("instant", "count"), [(0, 1), (9.999999, 1), (10, 0), (-1, 0)])
-def test_the_instant_belongs_to_the_run_that_starts_at_it(instant, count):
-    assert dense(swept([(0, instant, instant, A), (0, 0, 10, B)]))[0, B] == count
+def test_intervals_are_half_open(instant, count):
+    assert dense(sweep_rows([(0, instant, instant, A), (0, 0, 10, B)]))[0, B] == count
 
 
-def test_an_open_run_is_a_co_runner_to_the_horizon():
-    exposure = swept([(0, 10, 20, A), (0, 15, None, B), (0, 30, 40, A)], horizon=40)
+def test_open_activation_lasts_until_the_horizon():
+    exposure = sweep_rows([(0, 10, 20, A), (0, 15, None, B), (0, 30, 40, A)], horizon=40)
     assert dense(exposure).tolist() == [[0, 0.5], [0.6, 0], [0, 1]]
 
 
 def test_an_end_before_the_start_is_an_instant():
-    assert dense(swept([(0, 5, 4, A), (0, 0, 10, B)])).tolist() == [[0, 1], [0, 0]]
+    assert dense(sweep_rows([(0, 5, 4, A), (0, 0, 10, B)])).tolist() == [[0, 1], [0, 0]]
 
 
-def test_nothing_in_nothing_out():
-    exposure = swept([])
+def test_empty_input():
+    exposure = sweep_rows([])
     assert (len(exposure.rows), exposure.indptr.tolist(), len(exposure.values)) == (0, [0], 0)
 
 
-def test_one_long_run_beside_many_short_ones():
-    """The long run meets 20,000 runs that fill half of its time; each of them meets it wholly."""
+def test_one_long_activation_with_many_short_ones():
+    """The 20,000 short activations fill half of the long one."""
     short = 20_000
     start = np.arange(short, dtype=np.int64) * 10
     exposure = sweep_exposure(
@@ -108,20 +108,20 @@ def test_one_long_run_beside_many_short_ones():
 
 
 @pytest.mark.parametrize("longest", [300, 3_000, 30_000])
-def test_runs_beside_thousands_of_starts_and_ends_have_the_sum_of_their_overlaps(longest):
-    """Starts are sought near the end, far from it, and both; many runs start or end at the same moment."""
-    draw, n = np.random.default_rng(longest), 3_000
-    start, function = draw.integers(0, 4_000, n), draw.integers(0, 2, n).astype(np.int32)
-    end = start + draw.integers(1, longest, n)
+def test_thousands_of_overlaps_are_summed_exactly(longest):
+    """Starts lie both near and far from the ends, and many events have the same time."""
+    rng, n = np.random.default_rng(longest), 3_000
+    start, function = rng.integers(0, 4_000, n), rng.integers(0, 2, n).astype(np.int32)
+    end = start + rng.integers(1, longest, n)
     together = np.maximum(np.minimum.outer(end, end) - np.maximum.outer(start, start), 0)
     np.fill_diagonal(together, 0)
 
-    found = dense(sweep_exposure(np.zeros(n, np.int32), start, end, function, functions=2))
+    matrix = dense(sweep_exposure(np.zeros(n, np.int32), start, end, function, functions=2))
 
-    np.testing.assert_array_equal(found, together @ np.eye(2)[function] / (end - start)[:, None])
+    np.testing.assert_array_equal(matrix, together @ np.eye(2)[function] / (end - start)[:, None])
 
 
-def test_arrays_that_do_not_fit_are_refused():
+def test_inconsistent_arrays_are_rejected():
     one = np.zeros(1, np.int32)
     with pytest.raises(ValueError, match="length"):
         sweep_exposure(one, np.zeros(2, np.int64), np.zeros(1, np.int64), one, functions=1)
@@ -130,29 +130,30 @@ def test_arrays_that_do_not_fit_are_refused():
 
 
 TIMES = st.integers(0, 30)
-RUNS = st.lists(
+ACTIVATIONS = st.lists(
     st.tuples(st.integers(0, 2), TIMES, st.one_of(st.none(), st.integers(0, 45)), st.integers(0, 4)), max_size=60
 )
 
 
 @settings(max_examples=300, deadline=None)
-@given(runs=RUNS, horizon=st.integers(0, 50))
-def test_the_same_numbers_as_by_hand(runs, horizon):
-    found = dense(swept(runs, functions=5, horizon=horizon), 5)
-    assert found == pytest.approx(by_hand(runs, 5, horizon), abs=1e-12)
+@given(runs=ACTIVATIONS, horizon=st.integers(0, 50))
+def test_matches_brute_force(runs, horizon):
+    matrix = dense(sweep_rows(runs, functions=5, horizon=horizon), 5)
+    assert matrix == pytest.approx(brute_force(runs, 5, horizon), abs=1e-12)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
-@given(runs=RUNS, data=st.data())
-def test_the_order_of_the_input_changes_nothing(runs, data):
+@given(runs=ACTIVATIONS, data=st.data())
+def test_input_order_does_not_matter(runs, data):
     order = data.draw(st.permutations(range(len(runs))))
-    first = dense(swept(runs, functions=5, horizon=40), 5)
-    second = dense(swept([runs[i] for i in order], functions=5, horizon=40), 5)
+    first = dense(sweep_rows(runs, functions=5, horizon=40), 5)
+    second = dense(sweep_rows([runs[i] for i in order], functions=5, horizon=40), 5)
     assert (second == first[order]).all()
 
 
-def test_output_that_outgrows_its_room_goes_on_where_it_stopped():
-    """200 functions always together: 199 non-zeros a row, far more than the first guess."""
+def test_output_buffer_grows():
+    """With 200 functions that always overlap, rows are much longer than the initial capacity."""
     n, functions = 2_000, 200
     rng = np.random.default_rng(5)
     start = rng.integers(0, 50, n)
@@ -166,26 +167,26 @@ def test_output_that_outgrows_its_room_goes_on_where_it_stopped():
 
 
 @pytest.mark.parametrize("threads", [2, 3, 16])
-def test_nodes_in_several_threads_give_the_same_rows(threads):
-    draw = np.random.default_rng(threads)
+def test_threads_do_not_change_the_result(threads):
+    rng = np.random.default_rng(threads)
     n = 3000
-    node = draw.choice(9, n, p=[0.5, 0, 0.2, 0.1, 0.05, 0.05, 0.05, 0.05, 0]).astype(np.int32)
-    start = draw.integers(0, 1000, n) * SECOND
-    end = start + draw.integers(0, 20, n) * SECOND
-    function = draw.integers(0, 12, n).astype(np.int32)
-    alone = sweep_exposure(node, start, end, function, functions=12)
-    found = sweep_exposure(node, start, end, function, functions=12, threads=threads)
+    node = rng.choice(9, n, p=[0.5, 0, 0.2, 0.1, 0.05, 0.05, 0.05, 0.05, 0]).astype(np.int32)
+    start = rng.integers(0, 1000, n) * SECOND
+    end = start + rng.integers(0, 20, n) * SECOND
+    function = rng.integers(0, 12, n).astype(np.int32)
+    single_threaded = sweep_exposure(node, start, end, function, functions=12)
+    exposure = sweep_exposure(node, start, end, function, functions=12, threads=threads)
     for name in ("rows", "indptr", "indices", "values", "ending"):
-        np.testing.assert_array_equal(getattr(found, name), getattr(alone, name))
-    some = draw.integers(0, n, 50)
-    place = {row: at for at, row in enumerate(found.rows.tolist())}
-    for i in some.tolist():
+        np.testing.assert_array_equal(getattr(exposure, name), getattr(single_threaded, name))
+    sample = rng.integers(0, n, 50)
+    place = {row: at for at, row in enumerate(exposure.rows.tolist())}
+    for i in sample.tolist():
         others = (node == node[i]) & (np.arange(n) != i)
-        met = np.minimum(end[others], end[i]) - np.maximum(start[others], start[i])
+        overlap = np.minimum(end[others], end[i]) - np.maximum(start[others], start[i])
         if end[i] > start[i]:
-            expected = np.bincount(function[others], np.maximum(met, 0), 12) / (end[i] - start[i])
-            own = slice(found.indptr[place[i]], found.indptr[place[i] + 1])
-            row = np.bincount(found.indices[own], found.values[own], 12)
+            expected = np.bincount(function[others], np.maximum(overlap, 0), 12) / (end[i] - start[i])
+            entries = slice(exposure.indptr[place[i]], exposure.indptr[place[i] + 1])
+            row = np.bincount(exposure.indices[entries], exposure.values[entries], 12)
             np.testing.assert_allclose(row, expected, atol=1e-12)
 
 
@@ -197,26 +198,30 @@ def test_nodes_in_several_threads_give_the_same_rows(threads):
         max_size=25,
     )
 )
-def test_who_runs_right_before_an_end_is_counted(runs):
-    """Many begin and end at the same moments: those that end together were there for each other."""
+def test_co_runners_at_the_end_are_counted(runs):
+    """Activations that end at the same time count for each other."""
     runs = [(node, start, start + took, function) for node, start, took, function in runs]
-    found = swept(runs, functions=3)
-    for row, i in enumerate(found.rows.tolist()):
+    exposure = sweep_rows(runs, functions=3)
+    for row, i in enumerate(exposure.rows.tolist()):
         node, start, end, _ = runs[i]
         others = [other for j, other in enumerate(runs) if j != i and other[0] == node]
         if end > start:
-            there = [f for _, begun, ended, f in others if begun < end <= ended]
+            running = [f for _, begun, ended, f in others if begun < end <= ended]
         else:
-            there = [f for _, begun, ended, f in others if begun <= start < ended]
-        own = slice(found.indptr[row], found.indptr[row + 1])
+            running = [f for _, begun, ended, f in others if begun <= start < ended]
+        entries = slice(exposure.indptr[row], exposure.indptr[row + 1])
         assert (
-            np.bincount(found.indices[own], found.ending[own], 3).tolist() == np.bincount(there, minlength=3).tolist()
+            np.bincount(exposure.indices[entries], exposure.ending[entries], 3).tolist()
+            == np.bincount(running, minlength=3).tolist()
         )
 
 
 @pytest.mark.parametrize(("functions", "size"), [(65_536, 2), (65_537, 4)])
-def test_the_codes_of_many_functions_are_whole(functions, size):
+def test_index_type_fits_the_number_of_functions(functions, size):
     first, last = 3, functions - 1
-    found = swept([(0, 0, 10, first), (0, 5, 15, last)], functions=functions)
-    assert found.indices.itemsize == size
-    assert sorted(zip(found.indices.tolist(), found.values.tolist(), strict=True)) == [(first, 0.5), (last, 0.5)]
+    exposure = sweep_rows([(0, 0, 10, first), (0, 5, 15, last)], functions=functions)
+    assert exposure.indices.itemsize == size
+    assert sorted(zip(exposure.indices.tolist(), exposure.values.tolist(), strict=True)) == [
+        (first, 0.5),
+        (last, 0.5),
+    ]

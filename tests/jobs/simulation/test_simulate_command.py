@@ -1,4 +1,4 @@
-"""``colocate simulate`` on a real store, whose history is worked out by hand."""
+"""Test ``colocate simulate`` on a real store with a hand-made history."""
 
 import csv
 import io
@@ -17,7 +17,7 @@ BEGIN = datetime(2026, 1, 5, tzinfo=UTC)
 
 
 def activations() -> str:
-    """Every minute of an hour: b runs 10 s on n0, a beside it 2 s and alone 1 s, c alone 1 s on n1."""
+    """Return an hour of CSV. Each minute, a takes 2 s with b (10 s) and 1 s alone on n0, and c runs on n1."""
     out = io.StringIO()
     writer = csv.writer(out)
     writer.writerow(("activation_id", "function", "start", "end", "node", "node_type"))
@@ -45,41 +45,41 @@ def simulate(home: Path, *arguments: str) -> int:
     return main(["--config", str(home / "colocate.toml"), "simulate", *arguments])
 
 
-def test_nothing_need_be_asked_for(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_runs_without_options(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert simulate(home) == 0
-    said = capsys.readouterr().out
-    assert "as-happened" in said and "advised" in said
+    output = capsys.readouterr().out
+    assert "as-happened" in output and "advised" in output
 
 
-def test_a_hand_made_history_with_its_truth(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_outcomes_with_true_slowdowns(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     policies = ("as-happened", "least-loaded", "predecessor", "advised", "oracle")
-    asked = [word for name in policies for word in ("--policy", name)]
-    assert simulate(home, *asked, "--truth", str(home / "truth.csv"), "-o", "json") == 0
-    found = json.loads(capsys.readouterr().out)
-    by_policy = {each["policy"]: each for each in found["outcomes"]}
+    options = [argument for name in policies for argument in ("--policy", name)]
+    assert simulate(home, *options, "--truth", str(home / "truth.csv"), "-o", "json") == 0
+    result = json.loads(capsys.readouterr().out)
+    by_policy = {outcome["policy"]: outcome for outcome in result["outcomes"]}
     assert list(by_policy) == list(policies)
-    # As it happened a takes twice as long once a minute, of four runs: 5 / 4. Apart, all take what they take alone.
+    # As recorded, one of four activations takes twice as long, so the mean is 5 / 4. When separated, it is 1.
     assert by_policy["as-happened"]["mean"] == pytest.approx(1.25, abs=1e-6)
     assert by_policy["as-happened"]["slowed"] == pytest.approx(0.25)
     for name in ("predecessor", "oracle"):
         assert by_policy[name]["mean"] == pytest.approx(1.0, abs=1e-6)
         assert by_policy[name]["pending"] == 0
-    assert {(each["pods"], each["unserved"]) for each in by_policy.values()} == {(3, 0)}
-    assert {each["runs"] for each in by_policy.values()} == {by_policy["oracle"]["runs"]}
+    assert {(outcome["pods"], outcome["unserved"]) for outcome in by_policy.values()} == {(3, 0)}
+    assert {outcome["runs"] for outcome in by_policy.values()} == {by_policy["oracle"]["runs"]}
     half = (BEGIN + timedelta(minutes=30)).replace(tzinfo=UTC)
-    assert abs(datetime.fromisoformat(found["split"]) - half) < timedelta(minutes=1)
+    assert abs(datetime.fromisoformat(result["split"]) - half) < timedelta(minutes=1)
 
 
-def test_a_history_that_ended_a_moment_ago_is_replayed_up_to_its_last_run(home: Path) -> None:
-    """The window reaches to now, three days later; the last run starts half a minute before the hour ends."""
-    found = run_simulation(
+def test_window_ends_after_the_last_activation(home: Path) -> None:
+    """The command runs three days later. The last activation starts 30 seconds before the end of the hour."""
+    result = run_simulation(
         load_settings(home / "colocate.toml"), "hand", now=BEGIN + timedelta(days=3), policies=("as-happened",)
     )
-    assert found.until == BEGIN + timedelta(minutes=59, seconds=31)
-    assert abs(found.split - (BEGIN + timedelta(minutes=29, seconds=48))) < timedelta(seconds=1)
+    assert result.until == BEGIN + timedelta(minutes=59, seconds=31)
+    assert abs(result.split - (BEGIN + timedelta(minutes=29, seconds=48))) < timedelta(seconds=1)
 
 
-def test_csv_and_a_window_of_ones_own(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_csv_output_with_an_explicit_window(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     window = ("--since", "2026-01-05T00:00:00Z", "--split", "2026-01-05T00:40:00Z", "--until", "2026-01-05T00:50:00Z")
     truth = ("--truth", str(home / "truth.csv"))
     assert simulate(home, "--policy", "as-happened", *window, *truth, "-o", "csv") == 0
@@ -88,7 +88,7 @@ def test_csv_and_a_window_of_ones_own(home: Path, capsys: pytest.CaptureFixture[
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (("--policy", "best"), "--policy: unknown policy 'best'; choose from as-happened, least-loaded"),
         (("--policy", "informed"), "--policy: 'informed' needs the true slowdowns (--truth FILE)"),
@@ -110,23 +110,23 @@ def test_csv_and_a_window_of_ones_own(home: Path, capsys: pytest.CaptureFixture[
     ],
 )
 def test_bad_input_is_one_line(
-    home: Path, capsys: pytest.CaptureFixture[str], arguments: tuple[str, str], said: str
+    home: Path, capsys: pytest.CaptureFixture[str], arguments: tuple[str, str], message: str
 ) -> None:
     (home / "strange.csv").write_text("victim,aggressor,slowdown\nx/y,x/z,0.5\n")
     option, value = arguments
-    given = str(home / value) if option == "--truth" else value
-    assert simulate(home, option, given) == 2
+    argument = str(home / value) if option == "--truth" else value
+    assert simulate(home, option, argument) == 2
     error = capsys.readouterr().err
-    assert said in error
+    assert message in error
     assert error.count("\n") == 1
 
 
-def test_without_any_history(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_store_is_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "colocate.toml").write_text(f"[store]\npath = '{tmp_path / 'db'}'\n")
     assert simulate(tmp_path) == 2
     assert "no such file" in capsys.readouterr().err
 
 
-def test_what_each_policy_knows_is_documented() -> None:
+def test_every_policy_is_documented() -> None:
     text = (Path(__file__).parents[3] / "docs/how-to/simulate.md").read_text()
     assert [name for name in POLICIES if f"\n| `{name}` |" not in text] == []
