@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from featurestore.array_types import Counts, Floats, Ints, Mask
 
-#: Placeholder for unknown end counts, for kernels that cannot take None.
+#: An empty array of end counts.
 NO_END_COUNTS: Counts = np.zeros(0, np.uint16)
 
 #: An estimate mostly reflects the prior if its standard error exceeds this fraction of the prior's. For two

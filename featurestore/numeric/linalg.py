@@ -41,12 +41,12 @@ class Cholesky:
         """Factorise a symmetric matrix of shape (p, p) after adding a scalar or a vector to its diagonal."""
         total = matrix.diagonal() + diagonal
         size = np.maximum(total, _MIN_DIAGONAL)
-        regularized = np.array(matrix, np.float64)
         for fraction in _RIDGES:
+            regularized = np.array(matrix.T, np.float64, order="F")  # LAPACK needs this order to work in place.
             self.ridge: Floats = fraction * size
             np.fill_diagonal(regularized, total + self.ridge)
             try:
-                self.lower: Floats = linalg.cholesky(regularized, lower=True, check_finite=False)
+                self.lower: Floats = linalg.cholesky(regularized, lower=True, overwrite_a=True, check_finite=False)
             except linalg.LinAlgError:
                 continue
             if np.all(self.lower.diagonal() > 0):  # LAPACK does not report NaN as a failure.

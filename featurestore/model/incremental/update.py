@@ -46,10 +46,9 @@ def update_stats(state: SufficientStats, new: SufficientStats, memory: float = D
     retention[new_index] = 1.0 / (1.0 + np.maximum(new.gram.diagonal(), 0.0) / memory)
     old = _forget(state, retention[old_index])
 
-    gram, rhs = np.zeros((size, size)), np.zeros(size)
-    for stats, index in ((old, old_index), (new, new_index)):
-        gram[np.ix_(index, index)] += stats.gram
-        rhs[index] += stats.rhs
+    rhs = np.zeros(size)
+    rhs[old_index] = old.rhs
+    rhs[new_index] += new.rhs
 
     co_runners = np.union1d(old.co_runners, new.co_runners)
     overlaps, activations = np.zeros(len(co_runners)), np.zeros(len(co_runners))
@@ -67,7 +66,7 @@ def update_stats(state: SufficientStats, new: SufficientStats, memory: float = D
     return SufficientStats(
         types=types,
         columns=columns,
-        gram=gram,
+        gram=_embed(old.gram, old_index, size) + _embed(new.gram, new_index, size),
         rhs=rhs,
         rows=state.rows + new.rows,
         co_runners=co_runners,
@@ -130,6 +129,15 @@ def _indices_in(stats: SufficientStats, types: Ints, columns: Ints) -> Ints:
     """Return the positions of the parameters in statistics over a superset of their node types and aggressors."""
     type_indices, column_indices = np.searchsorted(types, stats.types), np.searchsorted(columns, stats.columns)
     return parameter_indices(type_indices, column_indices, len(types), len(columns))
+
+
+def _embed(gram: Floats, index: Ints, size: int) -> Floats:
+    """Place a Gram matrix at the given rows and columns of a larger matrix of zeros."""
+    if len(gram) == size:
+        return gram
+    embedded = np.zeros((size, size))
+    embedded[np.ix_(index, index)] = gram
+    return embedded
 
 
 def _forget(state: SufficientStats, retention: Floats) -> SufficientStats:

@@ -8,7 +8,6 @@ References:
 from dataclasses import dataclass, replace
 
 import numpy as np
-from scipy.sparse import csr_array
 
 from featurestore.array_types import Floats, Ints
 from featurestore.model.regression.irls import (
@@ -18,7 +17,7 @@ from featurestore.model.regression.irls import (
     run_irls,
     shrunk_scale,
 )
-from featurestore.model.regression.normal_equations import compute_gram, compute_group_scores
+from featurestore.model.regression.normal_equations import compute_gram, compute_group_scores, indicator_matrix
 from featurestore.model.types import EstimatorOptions
 from featurestore.numeric.linalg import Cholesky
 
@@ -84,7 +83,7 @@ def _estimate_uncertainty(
     problem: RegressionProblem, result: SolverResult, error_cluster: Ints, half: Ints, options: EstimatorOptions
 ) -> RegressionEstimate | None:
     """Build the estimate from the solver's result, or return None if the end-of-run correction is rejected."""
-    n, q = len(half), problem.covariates.n_columns
+    q = problem.covariates.n_columns
     threshold = options.huber * result.scale
     inlier = np.abs(result.residual) <= threshold
     psi = np.clip(result.residual, -threshold, threshold)
@@ -97,15 +96,14 @@ def _estimate_uncertainty(
     jacobian = result.terms.jacobian
     half_masks = [(inlier & (half == index)).astype(np.float64) for index in (0, 1)]
     grams = [compute_gram(problem.covariates, jacobian, mask / result.relative_noise**2) for mask in half_masks]
-    group, n_groups = 2 * error_cluster + half, 2 * (int(error_cluster.max()) + 1)
-    membership = csr_array((np.ones(n), group, np.arange(n + 1)), shape=(n, n_groups))
-    scores = compute_group_scores(problem.covariates, jacobian, psi / result.relative_noise, membership)
+    groups = indicator_matrix(2 * error_cluster + half, 2 * (int(error_cluster.max()) + 1))
+    scores = compute_group_scores(problem.covariates, jacobian, psi / result.relative_noise, groups)
 
     if problem.end_correction is not None and result.correction_weight > 0.0:
         uncorrected = Cholesky(grams[0] + grams[1], penalty)
         if _rejects_end_correction(uncorrected, scores.sum(axis=0) + prior_score, dispersion, q):
             return None
-        scores += result.correction_weight * problem.end_correction.group_scores(result.terms, group, n_groups)
+        scores += result.correction_weight * problem.end_correction.group_scores(result.terms, groups)
         for gram, mask in zip(grams, half_masks, strict=True):
             gram[q:, q:] += result.correction_weight * problem.end_correction.gram(result.terms, mask)
 

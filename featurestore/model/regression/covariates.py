@@ -7,6 +7,7 @@ estimated from the data, so it shrinks to zero if it explains nothing.
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
 from featurestore.array_types import Floats, Ints
@@ -123,7 +124,10 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
     if n_periods > 1:
         sparse[NODE_PERIOD] = _indicators(rank_codes(node_index * n_periods + time_block * n_periods // n_blocks)[1])
 
-    dense = _pressure_columns(design, rows) | _node_columns(design, rows, node_index, 2 * type_index + cold)
+    dense: dict[str, NDArray[np.floating]] = {
+        **_pressure_columns(design, rows),
+        **_node_columns(design, rows, node_index, 2 * type_index + cold),
+    }
     if np.ptp(start) > 1.5 * _DAY_S:
         angle = 2 * np.pi * (start % _DAY_S) / _DAY_S
         dense[TIME_OF_DAY] = np.column_stack([np.sin(angle), np.cos(angle), np.sin(2 * angle), np.cos(2 * angle)])
@@ -134,7 +138,7 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
             cluster_load
         )
         placebo_columns = np.searchsorted(concurrency.columns, aggressors)
-        dense[PLACEBO] = concurrency.per_function.take(rows, axis=0).take(placebo_columns, axis=1).astype(np.float64)
+        dense[PLACEBO] = concurrency.per_function.take(rows, axis=0).take(placebo_columns, axis=1)
 
     matrix = CovariateMatrix(_stack_sparse(list(sparse.values())), _stack_centered(list(dense.values()), len(rows)))
     widths = [group.width for group in sparse.values()] + [columns.shape[1] for columns in dense.values()]
@@ -228,8 +232,8 @@ def _stack_sparse(groups: list[_SparseColumns]) -> csr_array:
     return csr_array((values.ravel(), indices.ravel(), np.arange(n + 1) * entries_per_row), shape=(n, offsets[-1]))
 
 
-def _stack_centered(groups: list[Floats], n: int) -> Floats:
-    columns = np.ascontiguousarray(np.hstack([np.zeros((n, 0)), *groups]))
+def _stack_centered(groups: list[NDArray[np.floating]], n: int) -> Floats:
+    columns = np.ascontiguousarray(np.hstack([np.zeros((n, 0)), *groups]), np.float64)
     columns -= columns.mean(axis=0)
     return columns
 

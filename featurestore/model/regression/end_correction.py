@@ -23,17 +23,19 @@ References:
 """
 
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
+from scipy.sparse import csr_array
 
 from featurestore.array_types import Floats, Ints
 from featurestore.model.regression.covariates import CLUSTER_LOAD, PLACEBO, Covariates, cluster_load_scales
-from featurestore.model.regression.normal_equations import weighted_product
+from featurestore.model.regression.normal_equations import indicator_matrix, weighted_product
 from featurestore.model.regression.slowdown_model import MIN_FACTOR, Exposures, SlowdownTerms, sum_design_rows
 from featurestore.model.types import VictimDesign
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class EndCorrection:
     """The terms that the end-of-run correction adds to the normal equations, for a correction weight of 1.
 
@@ -61,35 +63,35 @@ class EndCorrection:
 
     def score(self, terms: SlowdownTerms) -> Floats:
         """Return the addition to the score, shape (q + m,)."""
-        score: Floats = self.group_scores(terms, np.zeros(len(terms.factor), np.int64), 1)[0]
+        score: Floats = self.group_scores(terms, self._single_group)[0]
         return score
 
-    def group_scores(self, terms: SlowdownTerms, group: Ints, n_groups: int) -> Floats:
-        """Return the addition to the score of each group of rows, shape (n_groups, q + m), given group codes (n,)."""
-        rows, exposure = self.exposures.entry_rows, self.exposures.matrix.data
-        m = self.exposures.matrix.shape[1]
+    def group_scores(self, terms: SlowdownTerms, groups: csr_array) -> Floats:
+        """Return the addition to the score of each group of rows, shape (n_groups, q + m).
+
+        Args:
+            terms: The slowdown model at the current estimate.
+            groups: Indicator matrix of the groups, shape (n, n_groups).
+        """
+        exposures, exposure = self.exposures, self.exposures.matrix.data
         # Derivatives with respect to log time.
         d_exposure = self.end_counts - exposure
-        scaled = terms.correction**2 * d_exposure / terms.factor[rows]
-        d_log_factor = self.exposures.sum_rows(terms.slowdown * (1.0 + terms.corrected_slowdown) * scaled)
+        scaled = terms.correction**2 * d_exposure / terms.factor[exposures.entry_rows]
+        d_log_factor = exposures.sum_rows(terms.slowdown * (1.0 + terms.corrected_slowdown) * scaled)
         d_jacobian = (1.0 + 2.0 * terms.corrected_slowdown * exposure * terms.correction) * scaled
-        d_jacobian -= terms.jacobian.data * d_log_factor[rows]
+        d_jacobian -= terms.jacobian.data * d_log_factor[exposures.entry_rows]
 
-        time_per_work = self._end_factor(terms) / terms.factor
-        entry_time_per_work = time_per_work[rows]
-        cell = group[rows] * m + self.exposures.matrix.indices
+        weight = -self._end_factor(terms) / terms.factor
+        scores = np.zeros((groups.shape[1], self.n_covariates + exposures.matrix.shape[1]))
+        scores[:, self.n_covariates :] = weighted_product(groups, exposures.with_entries(d_jacobian), weight)
+        scores[:, self.load_columns] = weighted_product(groups, self.load_change, weight)
+        placebos = scores[:, self.placebo_columns]
+        placebos += weighted_product(groups, exposures.with_entries(d_exposure), weight)[:, : placebos.shape[1]]
+        return scores
 
-        def sum_by_aggressor(derivative: Floats) -> Floats:
-            sums = np.bincount(cell, entry_time_per_work * derivative, n_groups * m)
-            return sums.astype(np.float64, copy=False).reshape(n_groups, m)
-
-        derivatives = np.zeros((n_groups, self.n_covariates + m))
-        derivatives[:, self.n_covariates :] = sum_by_aggressor(d_jacobian)
-        placebos = derivatives[:, self.placebo_columns]
-        placebos += sum_by_aggressor(d_exposure)[:, : placebos.shape[1]]
-        for column, change in enumerate(self.load_change.T, self.load_columns.start):
-            derivatives[:, column] = np.bincount(group, time_per_work * change, n_groups)
-        return -derivatives
+    @cached_property
+    def _single_group(self) -> csr_array:
+        return indicator_matrix(np.zeros(len(self.load_change), np.int64), 1)
 
     def _end_factor(self, terms: SlowdownTerms) -> Floats:
         return np.maximum(1.0 + self.exposures.sum_rows(terms.slowdown * self.end_counts), MIN_FACTOR)

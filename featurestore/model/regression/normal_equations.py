@@ -10,7 +10,7 @@ from functools import cached_property
 import numpy as np
 from scipy.sparse import csr_array
 
-from featurestore.array_types import Floats
+from featurestore.array_types import Floats, Ints
 from featurestore.model.regression.normal_equations_jit import Indices, add_dense_product, add_sparse_product
 
 #: Number of dense rows that are copied at a time. It bounds the temporary memory.
@@ -46,9 +46,7 @@ class CovariateMatrix:
 
     def cross(self, other: csr_array, weight: Floats) -> Floats:
         """Return ``other.T @ diag(weight) @ X`` for a sparse matrix with n rows."""
-        dense_part = np.zeros((other.shape[1], self.dense.shape[1]))
-        add_dense_product(*_csr_arrays(other), self.dense, weight, dense_part)
-        return np.hstack([weighted_product(other, self.sparse, weight), dense_part])
+        return np.hstack([weighted_product(other, part, weight) for part in (self.sparse, self.dense)])
 
     def gram(self, weight: Floats) -> Floats:
         """Return ``X.T @ diag(weight) @ X`` for non-negative weights of shape (n,)."""
@@ -77,11 +75,19 @@ class CovariateMatrix:
         return gram
 
 
-def weighted_product(left: csr_array, right: csr_array, weight: Floats) -> Floats:
+def weighted_product(left: csr_array, right: csr_array | Floats, weight: Floats) -> Floats:
     """Return ``left.T @ diag(weight) @ right`` as a dense matrix."""
     product = np.zeros((left.shape[1], right.shape[1]))
-    add_sparse_product(*_csr_arrays(left), *_csr_arrays(right), weight, product)
+    if isinstance(right, np.ndarray):
+        add_dense_product(*_csr_arrays(left), right, weight, product)
+    else:
+        add_sparse_product(*_csr_arrays(left), *_csr_arrays(right), weight, product)
     return product
+
+
+def indicator_matrix(group: Ints, n_groups: int) -> csr_array:
+    """Return a matrix of shape (n, n_groups) with a 1 in the column of each row's group."""
+    return csr_array((np.ones(len(group)), group, np.arange(len(group) + 1)), shape=(len(group), n_groups))
 
 
 def compute_gram(covariates: CovariateMatrix, jacobian: csr_array, weight: Floats) -> Floats:

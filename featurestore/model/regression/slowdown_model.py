@@ -10,6 +10,7 @@ denominator is the exposure correction. It is needed because a slowdown lengthen
 is averaged. g equals S E at E = 1, and to first order in S.
 """
 
+from copy import copy
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -49,7 +50,9 @@ class Exposures:
 
     def with_entries(self, entries: Floats) -> csr_array:
         """Return a matrix with the same sparsity pattern and the given entries."""
-        return csr_array((entries, self.matrix.indices, self.matrix.indptr), shape=self.matrix.shape)
+        matrix = copy(self.matrix)  # A shallow copy skips the slow validation in the constructor.
+        matrix.data = entries
+        return matrix
 
 
 @dataclass(frozen=True, slots=True)

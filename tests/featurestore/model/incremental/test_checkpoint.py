@@ -1,6 +1,7 @@
 """Serialised statistics behave like the mapping from which they were packed."""
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 from featurestore.model.incremental.checkpoint import VICTIMS_PER_PART, PackedStats, PartitionStats, apply_partitions
@@ -67,3 +68,26 @@ def test_packed_and_unpacked_statistics_update_identically(packed, original):
     assert all(are_equal(first[victim], second[victim]) for victim in first)
     assert are_equal(first[VICTIMS[0]], original[VICTIMS[0]])
     assert first[VICTIMS[1]].rows == 2 * VICTIMS[1]
+
+
+def test_stored_columns_keep_their_names_and_layout():
+    """Checkpoints in existing stores use these columns, with the Gram matrix as its lower triangle, row by row."""
+    [part] = PackedStats.pack({7: make_stats(7)}).parts
+    assert pa.ipc.open_stream(part).read_all().to_pylist() == [
+        {
+            "victim": 7,
+            "types": [0],
+            "columns": [7],
+            "gram": [6.0, 14.0, 51.0, 23.0, 86.0, 150.0],
+            "pull": [7.0, 7.0, 7.0],
+            "met": [7],
+            "overlaps": [14.0],
+            "activations": [1.0],
+            "under": [],
+            "rows": 7.0,
+            "version": "",
+            "gap": 0.0,
+            "weight": 0.0,
+            "kernels": [],
+        }
+    ]

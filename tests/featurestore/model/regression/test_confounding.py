@@ -10,6 +10,7 @@ from featurestore.model.regression.victim import fit_victim
 from tests.support.exact_histories import NODES, SPAN_S, build_designs, sequential_activations, slowed_durations
 
 
+@pytest.mark.slow
 def test_variable_duration_is_not_blamed_on_co_runners():
     """The victim takes 4 to 12 s regardless of its eight short co-runners."""
     rng, series = np.random.default_rng(7), []
@@ -34,18 +35,18 @@ def test_aggressor_that_causes_all_the_node_load_is_found():
     """An 8 s aggressor runs a tenth of the time and slows a 0.4 s victim by 60 %. Little else runs."""
     rng, series = np.random.default_rng(8), []
     for node in range(NODES):
-        other_start, other_end = sequential_activations(rng, lambda n: rng.normal(8, 0.4, n), (20, 120))
+        aggressor_start, aggressor_end = sequential_activations(rng, lambda n: rng.normal(8, 0.4, n), (20, 120))
         start, _ = sequential_activations(rng, lambda n: np.full(n, 0.4), (5, 30))
         work = rng.normal(0.4, 0.03, len(start))
-        durations = slowed_durations(start, work, other_start, other_end, 1.6)
-        series += [(0, node, start, start + durations), (1, node, other_start, other_end)]
+        durations = slowed_durations(start, work, aggressor_start, aggressor_end, 1.6)
+        series += [(0, node, start, start + durations), (1, node, aggressor_start, aggressor_end)]
         series.append((2, node, *sequential_activations(rng, lambda n: rng.normal(0.2, 0.02, n), (30, 90))))
 
-    result = fit_victim(build_designs(series)[0])
+    fit = fit_victim(build_designs(series)[0])
 
-    assert result.slowdown[1] == pytest.approx(0.6, abs=0.02)
-    assert result.se[1] < 0.01
-    assert abs(result.slowdown[2]) < 4 * result.se[2]
+    assert fit.slowdown[1] == pytest.approx(0.6, abs=0.02)
+    assert fit.se[1] < 0.01
+    assert abs(fit.slowdown[2]) < 4 * fit.se[2]
 
 
 @pytest.mark.parametrize("has_end_counts", [True, False])
@@ -56,9 +57,9 @@ def test_synchronized_partner_does_not_implicate_other_functions(has_end_counts)
     """
     rng, series = np.random.default_rng(9), []
     for node in range(NODES):
-        other_start, other_end = sequential_activations(rng, lambda n: 3 * np.exp(rng.normal(0, 0.25, n)), (10, 60))
-        series.append((0, node, other_start, other_end))
-        series.append((1, node, other_start, other_start + 2 * np.exp(rng.normal(0, 0.25, len(other_start)))))
+        start, end = sequential_activations(rng, lambda n: 3 * np.exp(rng.normal(0, 0.25, n)), (10, 60))
+        series.append((0, node, start, end))
+        series.append((1, node, start, start + 2 * np.exp(rng.normal(0, 0.25, len(start)))))
         series += [
             (f, node, *sequential_activations(rng, lambda n: rng.normal(2, 0.2, n), (5, 40))) for f in (2, 3, 4)
         ]
@@ -115,38 +116,47 @@ def self_interfering_durations(start, work, slowdown):
     return end - start
 
 
-@pytest.mark.parametrize(("share", "slows"), [(1.0, 0.0), (0.95, 0.0), (1.0, 0.5)])
-def test_partner_that_starts_with_almost_every_activation_is_estimated(share, slows):
+@pytest.mark.parametrize(("partner_fraction", "partner_slowdown"), [(1.0, 0.0), (0.95, 0.0), (1.0, 0.5)])
+def test_partner_that_starts_with_almost_every_activation_is_estimated(partner_fraction, partner_slowdown):
     """The victim overlaps with itself, with the partner, and with an aggressor that slows it by 30 %."""
     rng, series = np.random.default_rng(11), []
     for node in range(NODES):
         start = np.sort(rng.uniform(0, SPAN_S, 4_000))
-        has_partner = rng.random(4_000) < share
-        other_start = start + rng.uniform(0, 0.03, 4_000)
-        other_end = np.where(has_partner, other_start + 2.5 * np.exp(rng.normal(0, 0.1, 4_000)), other_start)
-        other, until = sequential_activations(rng, lambda n: 4 * np.exp(rng.normal(0, 0.15, n)), (5, 60))
+        has_partner = rng.random(4_000) < partner_fraction
+        partner_start = start + rng.uniform(0, 0.03, 4_000)
+        partner_end = np.where(has_partner, partner_start + 2.5 * np.exp(rng.normal(0, 0.1, 4_000)), partner_start)
+        aggressor_start, aggressor_end = sequential_activations(
+            rng, lambda n: 4 * np.exp(rng.normal(0, 0.15, n)), (5, 60)
+        )
         work = 2.5 * np.exp(rng.normal(0, 0.15, 4_000))
         end = start + durations_with_aggressors(
-            start, work, [(other_start[has_partner], other_end[has_partner], slows), (other, until, 0.3)]
+            start,
+            work,
+            [
+                (partner_start[has_partner], partner_end[has_partner], partner_slowdown),
+                (aggressor_start, aggressor_end, 0.3),
+            ],
         )
         series += [
             (0, node, start, end),
-            (1, node, other_start[has_partner], other_end[has_partner]),
-            (2, node, other, until),
+            (1, node, partner_start[has_partner], partner_end[has_partner]),
+            (2, node, aggressor_start, aggressor_end),
         ]
 
     fits = [fit_victim(design) for design in build_designs(series)]
     table = estimate_pairs(fits)
 
-    assert fits[0].base[0] == pytest.approx(2.5, rel=0.03 + 0.05 * slows)  # The prior shrinks the slowdown slightly.
+    assert fits[0].base[0] == pytest.approx(
+        2.5, rel=0.03 + 0.05 * partner_slowdown
+    )  # The prior shrinks the slowdown slightly.
     row_of = {aggressor: k for k, aggressor in enumerate(table.aggressor) if table.victim[k] == 0}
     assert {table.status[k] for k in row_of.values()} == {"observed"}
     assert table.slowdown[row_of[0]] == pytest.approx(0.0, abs=0.05)
-    assert table.slowdown[row_of[1]] == pytest.approx(slows, abs=0.05)
+    assert table.slowdown[row_of[1]] == pytest.approx(partner_slowdown, abs=0.05)
     # The mean exposure only approximates intermittent overlaps, so the tolerance grows with the slowdown.
-    assert table.slowdown[row_of[2]] == pytest.approx(0.3, abs=0.04 + 0.05 * slows)
+    assert table.slowdown[row_of[2]] == pytest.approx(0.3, abs=0.04 + 0.05 * partner_slowdown)
     assert table.probability[row_of[0]] < 0.5 < table.probability[row_of[2]]
-    assert (table.probability[row_of[1]] > 0.5) == (slows > 0)
+    assert (table.probability[row_of[1]] > 0.5) == (partner_slowdown > 0)
 
 
 def durations_with_aggressors(start, work, aggressors):

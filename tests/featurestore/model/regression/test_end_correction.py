@@ -23,7 +23,7 @@ def fit_history(seed, spread, median, aggressor_s, slowdown, count=1_500):
     return fit_victim(build_designs(series)[0])
 
 
-@pytest.mark.parametrize("slowdown", [0.0, 0.5, 1.5])
+@pytest.mark.parametrize("slowdown", [*(pytest.param(value, marks=pytest.mark.slow) for value in (0.0, 0.5)), 1.5])
 @pytest.mark.parametrize(
     ("spread", "median", "aggressor_s"), [(0.25, 5, 1), (0.8, 5, 1), (0.8, 1, 5), (0.8, 5, 5), (1.3, 2, 1)]
 )
@@ -40,6 +40,7 @@ def test_slowdowns_are_unbiased(spread, median, aggressor_s, slowdown):
     assert mean == pytest.approx(slowdown, abs=3 * error + 0.05 * slowdown)
 
 
+@pytest.mark.slow
 def test_standard_errors_match_the_spread_over_histories():
     """With 24 histories, the observed standard deviation is accurate to about 15 %."""
     fits = [fit_history(seed, 0.8, 5, 1, 0.5, count=300) for seed in range(100, 124)]
