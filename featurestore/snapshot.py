@@ -6,9 +6,8 @@ This module does no input or output. `featurestore.registry.snapshot_file` reads
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-import numpy.typing as npt
 import pyarrow as pa
 
 from pipeline.schemas import TIME, make_schema
@@ -16,8 +15,6 @@ from pipeline.schemas import TIME, make_schema
 #: Rows that are converted to Python values at once. This holds the GIL for a millisecond or two.
 _ROWS_PER_BATCH: Final = 250
 
-#: Numbers in one piece, one dimension.
-Column: TypeAlias = npt.NDArray[Any]
 #: Creation time of a snapshot that could not be read. It is old enough to count as stale.
 NEVER: Final = datetime.fromtimestamp(0, UTC)
 _TEXT = pa.dictionary(pa.int32(), pa.string())
@@ -198,7 +195,6 @@ class Snapshot:
     attribution: Mapping[str, Mapping[str, float]]
     tables: Mapping[str, pa.Table]
     learning: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
-    laid: Mapping[str, Mapping[str, Column]] = field(default_factory=dict)
 
     def __getitem__(self, table: str) -> pa.Table:
         return self.tables[table]

@@ -4,7 +4,7 @@ What was decided, in sentences for people, and the rows of the table of nodes.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 from uuid import uuid4
 
@@ -15,10 +15,10 @@ from jobs.runtime.deadlines import ThreadedRunner
 from jobs.runtime.manifests import Manifest
 from pipeline import objects
 from rules.disks.requests import PodVolumes
-from rules.framework.request import build_request
 from rules.framework.scoring import format_score
-from rules.hosts.pod_rules import HostRules
+from rules.hosts.pod_rules import HostRules, StreamJobRules
 from rules.recommend import Recommendation, recommend
+from rules.request_builder import build_request
 from rules.view.policy import Policy
 from rules.view.view import load_view
 
@@ -59,7 +59,7 @@ def answer(
     view = load_view(
         snapshot, cluster, at, function_labels=labels, label_prefix=prefix, overwritten=policy.overwrites_labels
     )
-    view = replace(view, hosts=hosts or {})
+    view = view.with_input(StreamJobRules(hosts or {}))
     where = namespace or manifest.namespace
     request = build_request(manifest.pod, record, view, namespace=where, cluster=cluster, policy=policy)
     if len(snapshot["disks"]):
@@ -68,7 +68,7 @@ def answer(
             disks = inputs.inventory_from_snapshot(
                 snapshot, cluster, given.extra_objects if isinstance(given, PodInput) else ()
             )
-            request = replace(request, disks=PodVolumes(volumes, disks, symmetric))
+            request = request.with_input(PodVolumes(volumes, disks, symmetric))
     return Answer(manifest, recommend(request, view, policy, decision=str(uuid4()), at=at, runner=ThreadedRunner()))
 
 

@@ -1,18 +1,13 @@
-"""Which function a pod's name speaks of: OpenWhisk names its pods after the action, but not reversibly.
+"""Maps OpenWhisk pod names and labels to function names.
 
-The name is ``{prefix}-{invoker}-{n}-{namespace}-{action}``; of namespace and action only letters and digits are
-kept, in lower case, and the whole is cut at 63 (openwhisk: KubernetesContainer, ContainerProxy.containerName). Two
-actions may come out alike; then the name tells nothing. Pure.
+OpenWhisk names a pod ``{prefix}-{invoker}-{n}-{namespace}-{action}``. It keeps only the letters and digits of the
+namespace and the action, in lower case, and truncates the name to 63 characters (see ``KubernetesContainer`` and
+``ContainerProxy.containerName`` in OpenWhisk). Different functions can therefore have the same pod name.
 """
 
 import re
-from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
-
-import numpy as np
-
-from pipeline.lookup import Lookup, Numbered, Share
+from collections.abc import Iterable, Iterator
 
 MAX_POD_NAME_LENGTH = 63
 _NON_ALPHANUMERIC = re.compile(r"[^a-z0-9]+")
@@ -23,120 +18,83 @@ _PREWARM = "prewarm"
 
 
 def mangle(name: str) -> str:
-    """What is left of a namespace or an action in a pod's name."""
+    """Return a namespace or an action as it appears in a pod name."""
     return _NON_ALPHANUMERIC.sub("", name.lower())
 
 
 def normalize_key(key: object) -> str:
-    """What is left of a key that people write: letters and digits in lower case, without its prefix."""
+    """Reduce a user-written key to lower-case letters and digits, without its ``prefix/``."""
     return mangle(str(key).rpartition("/")[2])
 
 
 class FunctionIndex:
-    """Known functions (``namespace/action`` or ``namespace/package/action``) by what pods of theirs are called.
+    """Finds functions (``namespace/[package/]action``) by the names and labels of their pods."""
 
-    *former* is one that these functions are added to. What is called how is worked out again where it is asked. Where
-    the functions are numbered already, and there is no former one, their numbers and names are not kept twice.
-    """
-
-    def __init__(self, functions: Iterable[str] = (), former: "FunctionIndex | None" = None) -> None:
-        if former is not None and former._former is not None:  # never more than two that are to be asked
-            functions, former = (*former._names, *functions), former._former
-        self._former: FunctionIndex | None = former
-        if isinstance(functions, Numbered) and former is None:
-            self._known = functions
-        else:
-            fresh = dict.fromkeys(functions)
-            self._known = Numbered(tuple(each for each in fresh if former is None or each not in former._known))
-        self._names: Sequence[str] = self._known.names
-        names = self._names
-        said = sorted((text, place) for place, text in _mangled_names(names))
-        self._by_name = Lookup(said, lambda place, text: _mangled_name(names, place) == text)
-        self._sorted = memoryview(array("i", (place for _, place in said)))
-        bare = ((short, number) for number, name in enumerate(names) if (short := _without_package(name)) != name)
-        self._by_label = Lookup(bare, lambda number, text: _without_package(names[number]) == text)
-
-    def shared(self, share: Share, name: str) -> "FunctionIndex":
-        """Return this with its columns, called after *name*, as *share* has them."""
-        self._by_name.shared(share, f"{name}.names")
-        self._by_label.shared(share, f"{name}.labels")
-        self._sorted = share(f"{name}.sorted", np.asarray(self._sorted)).data
-        return self
+    def __init__(self, functions: Iterable[str] = ()) -> None:
+        self._functions: set[str] = set()
+        self._by_mangled_name: dict[str, tuple[str, ...]] = {}
+        self._by_label: dict[str, tuple[str, ...]] = {}
+        self._sorted_names: list[str] = []
+        self._add(functions)
 
     def extended(self, functions: Iterable[str]) -> "FunctionIndex":
-        """Return an index of these functions too; this one stays as it is."""
-        return FunctionIndex(functions, self)
+        """Return a copy of the index that also contains the given functions."""
+        index = FunctionIndex()
+        index._functions = set(self._functions)
+        index._by_mangled_name = dict(self._by_mangled_name)
+        index._by_label = dict(self._by_label)
+        index._add(functions)
+        return index
 
     def candidates(self, pod: str) -> frozenset[str]:
-        """Return every known function that a pod of this name may belong to."""
-        whole = _FULL_NAME.fullmatch(pod)
-        if whole and whole[1] == _PREWARM:
+        """Return every function that a pod with this name could belong to."""
+        full = _FULL_NAME.fullmatch(pod)
+        if full and full[1] == _PREWARM:
             return frozenset()
-        found: set[str] = set()
-        if whole:
-            found.update(self._find_by_mangled_name(f"{whole[1]}-{whole[2]}"))
-        if len(pod) >= MAX_POD_NAME_LENGTH - 1:  # one less where the cut fell behind a dash, which cannot end a name
+        functions = set(self._by_mangled_name.get(f"{full[1]}-{full[2]}", ()) if full else ())
+        # A truncated name is one character shorter if it would have ended in a dash.
+        if len(pod) >= MAX_POD_NAME_LENGTH - 1:
             for pattern in (_TRUNCATED_IN_ACTION, _TRUNCATED_IN_NAMESPACE):
-                tail = pattern.fullmatch(pod)
-                if tail:
-                    found.update(self._find_by_prefix(tail[1]))
-        return frozenset(found)
+                if truncated := pattern.fullmatch(pod):
+                    functions.update(self._find_by_prefix(truncated[1]))
+        return frozenset(functions)
 
     def function_for_pod(self, pod: str) -> str | None:
-        """Return the one known function that a pod of this name belongs to; None where none or several may."""
-        found = self.candidates(pod)
-        return next(iter(found)) if len(found) == 1 else None
+        """Return the function of a pod name, or None if no function or several functions match."""
+        functions = self.candidates(pod)
+        return next(iter(functions)) if len(functions) == 1 else None
 
     def function_for_labels(self, namespace: str, action: str) -> str:
-        """Return the function of a labelled pod; a label without the package names the one action it fits."""
+        """Return the function for OpenWhisk's labels, which omit the package.
+
+        The result is ``namespace/action``, unless that function is unknown and exactly one package has the action.
+        """
         function = f"{namespace}/{action}"
-        if self._contains(function):
+        if function in self._functions:
             return function
-        found = self._find_by_label(function)
-        return found[0] if len(found) == 1 else function
+        packaged = self._by_label.get(function, ())
+        return packaged[0] if len(packaged) == 1 else function
 
-    def _contains(self, function: str) -> bool:
-        return function in self._known or (self._former is not None and self._former._contains(function))
+    def _add(self, functions: Iterable[str]) -> None:
+        for function in functions:
+            if function in self._functions:
+                continue
+            self._functions.add(function)
+            namespace, _, path = function.partition("/")
+            if not path:
+                continue
+            action = path.rpartition("/")[2]
+            # Some invokers include the package in the pod name and some do not.
+            for name in {f"{mangle(namespace)}-{mangle(part)}" for part in {path, action}}:
+                self._by_mangled_name[name] = (*self._by_mangled_name.get(name, ()), function)
+            if action != path:
+                label = f"{namespace}/{action}"
+                self._by_label[label] = (*self._by_label.get(label, ()), function)
+        self._sorted_names = sorted(self._by_mangled_name)
 
-    def _find_by_mangled_name(self, text: str) -> list[str]:
-        former = self._former._find_by_mangled_name(text) if self._former is not None else []
-        return former + [self._names[place // 2] for place in self._by_name.of(text)]
-
-    def _find_by_label(self, text: str) -> list[str]:
-        former = self._former._find_by_label(text) if self._former is not None else []
-        return former + [self._names[number] for number in self._by_label.of(text)]
-
-    def _find_by_prefix(self, start: str) -> Iterator[str]:
-        if self._former is not None:
-            yield from self._former._find_by_prefix(start)
-        names, places = self._names, self._sorted
-        for at in range(bisect_left(places, start, key=lambda place: _mangled_name(names, place)), len(places)):
-            if not _mangled_name(names, places[at]).startswith(start):
+    def _find_by_prefix(self, prefix: str) -> Iterator[str]:
+        for position in range(bisect_left(self._sorted_names, prefix), len(self._sorted_names)):
+            name = self._sorted_names[position]
+            if not name.startswith(prefix):
                 return
-            yield names[places[at] // 2]
-
-
-def _without_package(function: str) -> str:
-    """Return *function* without its package, which labels do not tell."""
-    namespace, slash, action = function.partition("/")
-    return f"{namespace}{slash}{action.rpartition('/')[2]}"
-
-
-def _mangled_names(names: Sequence[str]) -> Iterator[tuple[int, str]]:
-    """Yield what pods of *names* are called, each at twice the function's number, or one behind without its package.
-
-    With the package or without it: invokers of either kind are met.
-    """
-    for number, name in enumerate(names):
-        if not name.partition("/")[2]:
-            continue
-        whole = _mangled_name(names, 2 * number)
-        yield 2 * number, whole
-        if _without_package(name) != name and (short := _mangled_name(names, 2 * number + 1)) != whole:
-            yield 2 * number + 1, short
-
-
-def _mangled_name(names: Sequence[str], place: int) -> str:
-    name = _without_package(names[place // 2]) if place % 2 else names[place // 2]
-    namespace, _, action = name.partition("/")
-    return f"{mangle(namespace)}-{mangle(action)}"
+            yield from self._by_mangled_name[name]

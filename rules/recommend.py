@@ -1,5 +1,9 @@
-"""The one answer: run the rules on a request, combine what they say, and write it into the pod."""
+"""Runs the rules on a request, combines their advice and builds the pod's patch.
 
+`evaluate` computes only what the webhook needs. `recommend` adds the ranked nodes and the explanations.
+"""
+
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -29,30 +33,55 @@ from rules.framework.advice import (
 from rules.framework.candidates import Combined, combine, combine_shared
 from rules.framework.request import Request
 from rules.framework.scoring import to_display_score
-from rules.plugins.pod_affinity import NAME as POD_RULES
+from rules.hosts.pod_rules import PodRules
+from rules.hpa.plugin import IntentInput
+from rules.plugins.pod_affinity import NAME as POD_AFFINITY_RULE
 from rules.registry import RULES
 from rules.runner import RuleRunner, SkipCause, run_sequentially
 from rules.view.policy import Mode, Policy
 from rules.view.view import View
 
+#: Number of best nodes listed in the pod's ``expected`` annotation, which other replicas read.
+MAX_EXPECTED_NODES: Final = 5
+
+#: Rules whose advice is the same for all pods with equal resources and selectors. Their combination is memoised.
+_SHARED_RULES: Final = ("usable", "capacity", "own", "least_loaded", "most_free")
+
+_PLAIN_JSON_DECODER: Final = msgspec.json.Decoder(tuple[dict[str, Any], tuple[dict[str, Any], ...]])
+_NO_NODES: Final = np.zeros(0, dtype=np.intp)
+
 
 class RankedNode(msgspec.Struct, frozen=True, gc=False):
-    """A candidate node; the higher *score* comes first, *reasons* say what it is made of."""
+    """A candidate node, its score (higher is better) and the reasons for that score."""
 
     name: str
     score: float
     reasons: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Recommendation:
-    """The answer for one pod.
+    """The recommendation for one pod.
 
-    *affinity* is the whole merged affinity of the pod (in mode observe: what it would have become), *patch* the JSON
-    Patch (RFC 6902) that makes it so, empty in mode observe. *outcome* is ``patched``, ``unchanged`` or
-    ``left_alone``; *cause* is a short word where less than everything was advised: why the pod was left alone,
-    ``stale``, ``other_cluster``, ``unsatisfiable``, ``hpa_conflict``, ``unknown_value``. *left_out* names the
-    rules that missed their deadline or failed.
+    Attributes:
+        decision: The decision ID.
+        snapshot: Version of the snapshot that was used.
+        mode: The pod's mode.
+        satisfiable: Whether some node can run the pod now.
+        affinity: The pod's complete affinity after the patch. In mode observe, the affinity that it would get.
+        patch: The JSON Patch (RFC 6902) for the pod. Empty in mode observe.
+        nodes: The best nodes, best first.
+        reasons: Explanations of the recommendation.
+        hpa: Summary of the HPA intents that match the pod.
+        hosts: Node and labels of a stream job's pod.
+        disks: Summary of the disk plan.
+        left_out: Rules that were skipped because they missed their deadline or failed.
+        outcome: One of patched, unchanged and left_alone.
+        cause: Why the recommendation is limited: the reason for skipping the pod, or one of stale, other_cluster,
+            unsatisfiable, hpa_conflict and unknown_value. Empty otherwise.
+        function: The pod's function, or empty if it is unknown.
+        namespace: The pod's namespace.
+        pod: The pod's name.
     """
 
     decision: str
@@ -74,39 +103,47 @@ class Recommendation:
     pod: str = ""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Evaluation:
-    """What `answer` found for *request* in *view*: all that the pod waits for; `recommendation` tells the rest.
+    """The result of running the rules, before explanations are rendered.
 
-    *outcome*, *cause*, *patch* and *affinity* are as in `Recommendation`, but that terms may be JSON text. *top* are
-    the numbers of the nodes on one of which the pod is expected, the best first. *left_out* says why rules are
-    missing.
+    Attributes:
+        request: The evaluated request.
+        view: The view that the rules read.
+        policy: The policy that the rules read.
+        outcome: As in `Recommendation`.
+        cause: As in `Recommendation`.
+        affinity: As in `Recommendation`, but terms may be pre-encoded JSON.
+        patch: As in `Recommendation`, but terms may be pre-encoded JSON.
+        satisfiable: As in `Recommendation`.
+        advices: Each rule's advice, by rule name.
+        combined: The combined filters and scores, or None if no rule ran.
+        stale: Whether the snapshot was too old to use.
+        requirements_unmet: Whether a user-specified requirement excludes every remaining node.
+        top_nodes: Indices of the nodes on which the pod is expected, best first.
+        skipped_rules: The cause for each rule that was skipped.
     """
 
     request: Request
     view: View
     policy: Policy
-    advices: Mapping[str, Advice]
-    combined: Combined | None
-    satisfiable: bool
-    stale: bool
-    requirements_unmet: bool
-    affinity: Mapping[str, Any]
-    patch: tuple[Mapping[str, Any], ...]
-    top_nodes: npt.NDArray[np.intp]
     outcome: str
     cause: str
+    affinity: Mapping[str, Any]
+    patch: tuple[Mapping[str, Any], ...] = ()
+    satisfiable: bool = True
+    advices: Mapping[str, Advice] = field(default_factory=dict)
+    combined: Combined | None = None
+    stale: bool = False
+    requirements_unmet: bool = False
+    top_nodes: npt.NDArray[np.intp] = field(default_factory=lambda: _NO_NODES)
     skipped_rules: Mapping[str, SkipCause] = field(default_factory=dict)
 
-    def to_recommendation(self, decision: str, *, raw: bool = False) -> Recommendation:
-        """Return the whole answer, with its reasons and the ranked nodes; *decision* is the one that `answer` got.
-
-        With *raw* affinity and patch are good for encoding alone, and it names neither pod nor namespace.
-        """
-        affinity, patch = self.affinity, self.patch
-        if not raw:
-            affinity, patch = _PLAIN_JSON_DECODER.decode(msgspec.json.encode((affinity, patch)))
+    def to_recommendation(self, decision: str) -> Recommendation:
+        """Render the ranked nodes and the explanations. Pass the same decision ID as to `evaluate`."""
+        affinity, patch = _PLAIN_JSON_DECODER.decode(msgspec.json.encode((self.affinity, self.patch)))
         request = self.request
+        intents, stream_job = request.inputs.get(IntentInput), request.inputs.get(PodRules)
         return Recommendation(
             decision=decision,
             snapshot=self.view.version,
@@ -114,40 +151,54 @@ class Evaluation:
             satisfiable=self.satisfiable,
             affinity=affinity,
             patch=patch,
-            nodes=()
-            if self.combined is None
-            else _rank_nodes(self.view, self.advices.values(), self.combined, self.policy),
+            nodes=self._rank_nodes(),
             reasons=tuple(self._reasons()),
-            hpa=request.hpa.summary if request.hpa is not None else None,
-            left_out=tuple(self.skipped_rules),
+            hpa=None if intents is None else intents.summary,
+            hosts=None if stream_job is None else {"node": stream_job.node, "labels": stream_job.labels},
             disks=self.advices["disks"].details() if "disks" in self.advices else None,
-            hosts=None if request.hosts is None else {"node": request.hosts.node, "labels": request.hosts.labels},
+            left_out=tuple(self.skipped_rules),
             outcome=self.outcome,
             cause=self.cause,
-            function=request.function_name,
-            namespace="" if raw else request.namespace,
-            pod="" if raw else request.name,
+            function=request.identity.name,
+            namespace=request.pod.namespace,
+            pod=request.pod.name,
         )
 
     def _reasons(self) -> Iterator[Reason]:
         if self.combined is None:
-            asked = self.request.hpa
-            if asked is not None and asked.conflict:
-                yield Reason("hpa", f"left unchanged: {asked.conflict}")
+            intents = self.request.inputs.get(IntentInput)
+            if intents is not None and intents.conflict:
+                yield Reason("hpa", f"left unchanged: {intents.conflict}")
             else:
                 yield Reason("left_alone", self.request.skip_message())
             return
         yield from general_reasons(self.request, self.view, self.combined, self.stale)
         yield from skipped_rule_reasons(self.skipped_rules)
-        yield from _rule_reasons(self.advices.values(), self.requirements_unmet)
+        for advice in self.advices.values():
+            if not self.requirements_unmet or RULES[advice.rule][0] != "learned":
+                yield from advice.reasons()
+
+    def _rank_nodes(self) -> tuple[RankedNode, ...]:
+        if self.combined is None:
+            return ()
+        best = self.combined.ranked(self.policy.max_ranked_nodes)
+        reasons: list[list[str]] = [[] for _ in range(len(best))]
+        for advice in self.advices.values():
+            for metric in advice.node_metrics(best):
+                notes = metric.notes or [""] * len(best)
+                for sentences, value, note in zip(reasons, metric.values.tolist(), notes, strict=True):
+                    if not math.isnan(value):
+                        sentences.append(f"{metric.describe(value)}{note}")
+        scores = to_display_score(self.combined.sorted_scores[: len(best)]).tolist()
+        return tuple(
+            RankedNode(self.view.nodes.names[node], score, tuple(sentences))
+            for node, score, sentences in zip(best.tolist(), scores, reasons, strict=True)
+        )
 
 
-#: So many of the best nodes a pod says it is expected on, one of them, to other replicas of the service.
-MAX_EXPECTED_NODES: Final = 5
-_PLAIN_JSON_DECODER: Final = msgspec.json.Decoder(tuple[dict[str, Any], tuple[dict[str, Any], ...]])
-_NO_NODES: Final = np.zeros(0, dtype=np.intp)
-#: Rules that say the same for every pod that asks for the same: what they come to is worked out once.
-_SHARED_RULES: Final = ("usable", "capacity", "own", "least_loaded", "most_free")
+def is_stale(view: View, policy: Policy, at: datetime) -> bool:
+    """Return whether the view's snapshot is too old to use at the given time."""
+    return at - view.created > policy.stale_after
 
 
 def recommend(
@@ -159,16 +210,8 @@ def recommend(
     at: datetime | None = None,
     runner: RuleRunner = run_sequentially,
 ) -> Recommendation:
-    """Answer *request*; *decision* names the answer, *at* is the time it is given (default: the view's).
-
-    *ask* lets the rules run. A snapshot older than ``policy.stale_after`` answers with stated needs only.
-    """
+    """Return the full recommendation for a pod. The arguments are those of `evaluate`."""
     return evaluate(request, view, policy, decision=decision, at=at, runner=runner).to_recommendation(decision)
-
-
-def is_stale(view: View, policy: Policy, at: datetime) -> bool:
-    """Whether what *view* knows is too old at *at* to be acted upon."""
-    return at - view.created > policy.stale_after
 
 
 def evaluate(
@@ -180,79 +223,104 @@ def evaluate(
     at: datetime | None = None,
     runner: RuleRunner = run_sequentially,
 ) -> Evaluation:
-    """Answer *request* as `recommend` does, but without what only people read."""
-    if request.skip_reason:
+    """Run the rules and build the pod's patch.
+
+    With a stale snapshot, only user-specified requirements are applied.
+
+    Args:
+        request: The pod and its constraints.
+        view: The cluster's view.
+        policy: Limits of the rules.
+        decision: The decision ID, which the patch adds as an annotation.
+        at: The time at which staleness is checked. The default is the view's time.
+        runner: Runs the rules, possibly with a deadline.
+    """
+    intents = request.inputs.get(IntentInput)
+    if request.skip_reason or (intents is not None and intents.conflict):
         return Evaluation(
-            request, view, policy, {}, None, True, False, False, request.affinity, (), _NO_NODES,
-            "left_alone", request.skip_reason,
-        )  # fmt: skip
-    if request.hpa is not None and request.hpa.conflict:
-        return Evaluation(
-            request, view, policy, {}, None, True, False, False, request.affinity, (), _NO_NODES,
-            "unchanged", "hpa_conflict",
-        )  # fmt: skip
-    old = is_stale(view, policy, at or view.at)
-    asked = runner(
+            request=request,
+            view=view,
+            policy=policy,
+            outcome="left_alone" if request.skip_reason else "unchanged",
+            cause=request.skip_reason or "hpa_conflict",
+            affinity=request.pod.affinity,
+        )
+
+    stale = is_stale(view, policy, at or view.at)
+    disabled = ("learned", "load") if stale else ("learned",) if request.constraints.other_cluster else ()
+    results = runner(
         {
             name: partial(rule, request, view, policy)
-            for name, (ground, rule) in RULES.items()
-            if ground in ("fact", "stated") or not (old or (request.other_cluster and ground == "learned"))
+            for name, (category, rule) in RULES.items()
+            if category not in disabled
         }
     )
-    advices = asked.advices
+    advices = results.advices
     combined = _combine_advice(advices, view, policy)
     satisfiable = bool(combined.order.size) or not len(view.nodes)
-    if POD_RULES in combined.emptied_by and request.add_labels and not any(each.required for each in request.groups):
-        # Pods that run may shun one's own labels: a pod that only these would keep out goes without them.
-        bare = replace(request, add_labels=False)
-        unlabelled = evaluate(bare, view, policy, decision=decision, at=at, runner=runner)
+
+    labels_optional = request.add_labels and not any(group.required for group in request.constraints.groups)
+    if POD_AFFINITY_RULE in combined.emptied_by and labels_optional:
+        # The anti-affinity of running pods may match the labels that we add. Try again without them.
+        unlabelled = evaluate(
+            replace(request, add_labels=False), view, policy, decision=decision, at=at, runner=runner
+        )
         if unlabelled.satisfiable:
             return unlabelled
-    hopeless = any(RULES[name][0] == "stated" for name in combined.emptied_by)
+
+    requirements_unmet = any(RULES[name][0] == "stated" for name in combined.emptied_by)
     terms = [
         term
         for name, advice in advices.items()
-        if not hopeless or RULES[name][0] == "stated"
+        if not requirements_unmet or RULES[name][0] == "stated"
         for term in (advice.fallback_terms if name in combined.relaxed else advice.terms)
-        if not old or _is_required(term)
+        if not stale or _is_required(term)
     ]
-    settled = list(_resolve_terms(terms, request, advices, combined, view, policy))
-    top = _NO_NODES
-    if satisfiable and not old:
-        ranked = encode_ranking(view.nodes, combined, policy)
-        settled += ranked.terms
-        top = ranked.top
-    before = _mutable_fields(request.pod)
-    added = collect_additions(settled, request.advisor_labels(policy))
-    expected = ",".join(view.nodes.names[node] for node in top[:MAX_EXPECTED_NODES].tolist())
-    merged = merge_into_pod(before, added, prefix=policy.label_prefix, decision=decision, expected=expected, raw=True)
-    action = request.hpa.operations if request.hpa is not None else ()
-    patch = () if request.mode == "observe" else (*action, *json_patch(before, merged))
+    resolved = list(_resolve_terms(terms, request, advices, combined, view, policy))
+    top_nodes = _NO_NODES
+    if satisfiable and not stale:
+        ranking = encode_ranking(view.nodes, combined, policy)
+        resolved += ranking.terms
+        top_nodes = ranking.top
+
+    original = _mutable_fields(request.pod.manifest)
+    merged = merge_into_pod(
+        original,
+        collect_additions(resolved, request.advisor_labels(policy)),
+        prefix=policy.label_prefix,
+        decision=decision,
+        expected=",".join(view.nodes.names[node] for node in top_nodes[:MAX_EXPECTED_NODES].tolist()),
+        raw=True,
+    )
+    intent_patch = () if intents is None else intents.operations
+    patch = () if request.mode == "observe" else (*intent_patch, *json_patch(original, merged))
     return Evaluation(
         request=request,
         view=view,
         policy=policy,
-        advices=advices,
-        combined=combined,
-        satisfiable=satisfiable,
-        stale=old,
-        requirements_unmet=hopeless,
+        outcome="patched" if patch else "unchanged",
+        cause=_cause(request, satisfiable=satisfiable, stale=stale),
         affinity=(merged.get("spec") or {}).get("affinity") or {},
         patch=patch,
-        top_nodes=top,
-        outcome="patched" if patch else "unchanged",
-        cause=_cause(request, satisfiable=satisfiable, old=old),
-        skipped_rules=asked.skipped,
+        satisfiable=satisfiable,
+        advices=advices,
+        combined=combined,
+        stale=stale,
+        requirements_unmet=requirements_unmet,
+        top_nodes=top_nodes,
+        skipped_rules=results.skipped,
     )
 
 
-def _cause(request: Request, *, satisfiable: bool, old: bool) -> str:
-    """Return in a word why less than everything was advised, "" where all was."""
-    if old or request.other_cluster:
-        return "stale" if old else "other_cluster"
+def _cause(request: Request, *, satisfiable: bool, stale: bool) -> str:
+    """Return the most important reason why the recommendation is limited, or an empty string."""
+    if stale:
+        return "stale"
+    if request.constraints.other_cluster:
+        return "other_cluster"
     if not satisfiable:
         return "unsatisfiable"
-    return "unknown_value" if request.invalid_values or request.workflow_missing else ""
+    return "unknown_value" if request.invalid_values or request.identity.workflow_missing else ""
 
 
 def _resolve_terms(
@@ -263,67 +331,47 @@ def _resolve_terms(
     view: View,
     policy: Policy,
 ) -> Iterator[ResolvedTerm]:
-    """Name the best nodes where a need asks for it, those that all that is stated admits where there are none now."""
-    stated = {
+    """Replace each `RequiredNodeSet` with the names of its best nodes, and limit the number of required terms."""
+    user_filters = {
         name: advice.candidates
         for name, advice in advices.items()
         if RULES[name][0] == "stated" and advice.candidates is not None
     }
-    needs = []
+    node_affinity = request.pod.affinity.get("nodeAffinity") or {}
+    required = []
     for term in terms:
         if isinstance(term, RequiredNodeTerm):
-            needs.append(term)
+            required.append(term)
         elif not isinstance(term, RequiredNodeSet):
             yield term
-        elif not is_implied(term, view.nodes, stated.get("own"), request.affinity.get("nodeAffinity") or {}):
-            masks = (each.mask() for each in stated.values())
-            needs.append(name_best_nodes(term, view.nodes, combined.order, masks, policy.named))
-    yield from limit_required_terms(tuple(dict.fromkeys(needs)), view.nodes, combined.order, policy.named)
+        elif not is_implied(term, view.nodes, user_filters.get("own"), node_affinity):
+            masks = (candidates.mask() for candidates in user_filters.values())
+            required.append(name_best_nodes(term, view.nodes, combined.order, masks, policy.max_named_nodes))
+    unique = tuple(dict.fromkeys(required))
+    yield from limit_required_terms(unique, view.nodes, combined.order, policy.max_named_nodes)
 
 
 def _combine_advice(advices: Mapping[str, Advice], view: View, policy: Policy) -> Combined:
-    shared = tuple(advices[name] for name in _SHARED_RULES if name in advices)
-    # The advices are kept beside the result, so that no other one can have the same identity.
-    _, common = view.memo.get_or_compute(
-        tuple(map(id, shared)), lambda: (shared, combine_shared(shared, len(view.nodes)))
+    shared_advice = tuple(advices[name] for name in _SHARED_RULES if name in advices)
+    # The result keeps the advice objects alive, so their IDs cannot be reused.
+    shared = view.memo.get_or_compute(
+        tuple(map(id, shared_advice)), lambda: combine_shared(shared_advice, len(view.nodes))
     )
     others = [advice for name, advice in advices.items() if name not in _SHARED_RULES]
-    return combine(others, len(view.nodes), policy.remaining, common)
+    return combine(others, len(view.nodes), policy.min_remaining_nodes, shared)
 
 
 def _mutable_fields(pod: Mapping[str, Any]) -> dict[str, Any]:
-    """Return of *pod* what an answer may change, and no more."""
-    kept: dict[str, Any] = {}
+    """Return a copy of the pod that has only the fields that the patch may change."""
+    copy: dict[str, Any] = {}
     for part, fields in (("metadata", ("labels", "annotations")), ("spec", ("affinity", "tolerations", "nodeName"))):
         if part in pod:
-            given = pod[part]
-            kept[part] = given if given is None else {name: given[name] for name in fields if name in given}
-    return kept
+            values = pod[part]
+            copy[part] = None if values is None else {name: values[name] for name in fields if name in values}
+    return copy
 
 
 def _is_required(term: Term) -> bool:
     if isinstance(term, (RequiredNodeTerm, RequiredNodeSet, PreferredNodeTerm, PodFields)):
         return not isinstance(term, PreferredNodeTerm)
     return term.required if isinstance(term, EncodedTerm) else term.weight is None
-
-
-def _rule_reasons(advices: Iterable[Advice], hopeless: bool) -> Iterator[Reason]:
-    for advice in advices:
-        if not hopeless or RULES[advice.rule][0] != "learned":
-            yield from advice.reasons()
-
-
-def _rank_nodes(view: View, advices: Iterable[Advice], combined: Combined, policy: Policy) -> tuple[RankedNode, ...]:
-    best = combined.ranked(policy.ranked)
-    told: list[list[str]] = [[] for _ in range(len(best))]
-    for advice in advices:
-        for measure in advice.node_metrics(best):
-            said, notes = measure.describe, measure.notes or [""] * len(best)
-            for sentences, value, note in zip(told, measure.values.tolist(), notes, strict=True):
-                if value == value:
-                    sentences.append(f"{said(value)}{note}")
-    scores = to_display_score(combined.sorted_scores[: len(best)]).tolist()
-    return tuple(
-        RankedNode(view.nodes.names[node], score, tuple(sentences))
-        for node, score, sentences in zip(best.tolist(), scores, told, strict=True)
-    )

@@ -8,8 +8,9 @@ from benchmarks.reporting import Figure, interleaved
 from benchmarks.serving.scenario import CLUSTER, function, snapshot
 from pipeline.objects import pod_from_mapping
 from rules.framework.candidates import Candidates, Scores, combine
-from rules.framework.request import Request, build_request
+from rules.framework.request import Request
 from rules.recommend import recommend
+from rules.request_builder import build_request
 from rules.view.policy import Policy
 from rules.view.view import View, load_view
 

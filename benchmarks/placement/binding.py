@@ -33,6 +33,7 @@ from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.loader import StateLoader
 from jobs.server.webhook import review
 from jobs.server.webhook.advisor import Advisor
+from jobs.server.webhook.decider import Decider
 from pipeline.clients.kubeconfig import load_configuration
 from rules.view.labels import label_value
 from rules.view.policy import Policy
@@ -182,7 +183,7 @@ def _new(count: int, number: int, view: View | None, made_by: _Maker) -> Iterato
     desk = None
     if view is not None:
         state = cast(StateLoader[View], SimpleNamespace(current=SimpleNamespace(view=view), cluster=CLUSTER))
-        desk = Advisor(state, Policy(mode="prefer"), AssumedPods(), now=lambda: view.at)
+        desk = Decider(Advisor(state, Policy(mode="prefer"), now=lambda: view.at), AssumedPods())
     chosen = random.Random(number)
     for row in range(count):
         pod = made_by(f"{number * count + row}", function(chosen.randrange(_FUNCTIONS)))

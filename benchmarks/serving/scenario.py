@@ -13,7 +13,6 @@ import pyarrow as pa
 
 from featurestore.registry import snapshot_file
 from featurestore.snapshot import TABLES, Snapshot, empty_snapshot
-from rules.view.publishing import columns
 
 CLUSTER = "bench"
 #: Stands for the uid in a review that is asked under many.
@@ -105,7 +104,7 @@ def snapshot(nodes: int, pods: int, functions: int, pairs: int, seed: int = 0) -
 def publish(path: str, arguments: tuple[int, int, int, int, int]) -> None:
     """Write the snapshot of these *arguments* to *path*, under a version of its own."""
     made = snapshot(*arguments)
-    snapshot_file.write_snapshot(replace(made, version=f"bench-{arguments[-1] + 1}"), Path(path), columns)
+    snapshot_file.write_snapshot(replace(made, version=f"bench-{arguments[-1] + 1}"), Path(path))
 
 
 def configuration(directory: Path, name: str, more: str = "") -> Path:

@@ -28,13 +28,12 @@ from jobs.runtime import logs
 from jobs.runtime.http_limits import read_body
 from jobs.server import main
 from jobs.server.webhook import cache, review
-from jobs.server.webhook.ahead import Ahead
 from jobs.server.webhook.cache import CachedResponse
 from jobs.supervisor import main as supervisor_main
 from jobs.supervisor import processes
 from pipeline.objects import pod_from_mapping
-from rules.framework.request import build_request
 from rules.recommend import recommend
+from rules.request_builder import build_request
 from rules.view.memo import Memo
 from rules.view.view import View, build_view, index_snapshot
 
@@ -65,9 +64,9 @@ class Compared:
         self._numbers: dict[int, int] = {}
         self._prepared: list[CachedResponse] = []
         self._blank: dict[int, View] = {}
-        real = CachedResponse.encoded
+        real = CachedResponse.patch_for
 
-        def encoded(prepared: CachedResponse, uid: str) -> bytes:
+        def patch_for(prepared: CachedResponse, uid: str) -> bytes:
             if self._keeping:
                 number = self._numbers.get(id(prepared))
                 if number is None:
@@ -76,7 +75,7 @@ class Compared:
                 self._number[uid] = number
             return real(prepared, uid)
 
-        CachedResponse.encoded = encoded  # type: ignore[method-assign,assignment]
+        CachedResponse.patch_for = patch_for  # type: ignore[method-assign,assignment]
 
     async def keep(self, request: Request) -> JSONResponse:
         """Note each answer from now on where the body is ``true``, none where it is ``false``; forget the former."""
@@ -104,40 +103,14 @@ class Compared:
         return list(recommend(asking, view, self._policy, decision=asked["uid"]).patch)
 
 
-class Holding:
-    """Holds up what works answers out ahead, so that a pod that comes before it can be timed."""
-
-    def __init__(self, serving: main.Worker) -> None:
-        self._ahead, self._held = serving.ahead, False
-        take, work = Ahead.take, Ahead.work
-
-        def taken(ahead: Ahead, *asked: Any) -> CachedResponse | None:
-            return None if self._held else take(ahead, *asked)
-
-        def worked(ahead: Ahead, *given: Any) -> None:
-            if not self._held:
-                work(ahead, *given)
-
-        Ahead.take = taken  # type: ignore[method-assign,assignment]
-        Ahead.work = worked  # type: ignore[method-assign,assignment]
-
-    async def hold(self, request: Request) -> JSONResponse:
-        """Hold it where the body is ``true``, let it go on where it is ``false``; answer what was made so far, and
-        the seconds of CPU that this took.
-        """
-        asked = json.loads(await request.body())
-        self._held = self._held if asked is None else asked
-        return JSONResponse({"made": self._ahead.made, "seconds": self._ahead.spent.seconds})
-
-
 def _without_memory(view: View) -> View:
     """Return *view* with nothing worked out from it yet."""
     return replace(
         view,
         nodes=replace(view.nodes, memo=Memo()),
         pairs=replace(view.pairs, memo=Memo()),
-        latencies=replace(view.latencies, memo=Memo()),
-        running=replace(view.running, memo=Memo()),
+        latency=replace(view.latency, memo=Memo()),
+        pods=replace(view.pods, running=replace(view.pods.running, memo=Memo())),
         memo=Memo(),
     )
 
@@ -153,15 +126,13 @@ def noop(listening: socket.socket, config: Path) -> None:
 
 
 def webhook(listening: socket.socket, config: Path, directory: Path | None, slot: int) -> None:
-    """Serve the real process; ``POST /keep``, ``/groups`` and ``/reference`` are those of `Compared`, ``/hold`` is
-    that of `Holding`.
-    """
+    """Serve the real process; ``POST /keep``, ``/groups`` and ``/reference`` are those of `Compared`."""
     real, settings = main.Worker.create_server, load_settings(config)
 
     def server(serving: main.Worker) -> uvicorn.Server:
         compared = Compared(serving, settings)
         asked = {name: getattr(compared, name) for name in ("keep", "groups", "reference")}
-        for name, handler in {**asked, "hold": Holding(serving).hold}.items():
+        for name, handler in asked.items():
             serving.app.router.routes.append(Route(f"/{name}", handler, methods=["POST"]))
         return real(serving)
 

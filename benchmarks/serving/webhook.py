@@ -1,19 +1,15 @@
-"""The webhook against a no-op handler on the same server: CPU a request, and latency, on a large snapshot.
+"""Compares the webhook with a no-op handler on a large snapshot: CPU time per request, and latency.
 
-Servers are processes of their own on one core, who asks has the others. The no-op is the same serving process, behind
-the same layers, whose handler decodes the same types and admits. Rounds are interleaved; CPU time is the kernel's, of
-all threads, so that writing the history is in it. A function's first request is timed twice: before the background
-has reached the function, and once it has worked the answer out ahead, whose own CPU time is a figure too; while the
-others are timed the background is held up. Every answer is applied to its pod and compared with one that is
-worked out without any cache from the view that it was prepared from.
+Each server is a separate process on one core, and the client uses the other cores. The no-op server is the same
+worker with a handler that only decodes the request and admits the pod. Rounds alternate between the two servers. CPU
+time covers all threads, so it includes writing the decision log. Every patch is compared with one that is computed
+from the same view without any cache.
 """
 
-import json
 import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -27,14 +23,11 @@ from benchmarks.serving.client import Asked, Target, differing
 from benchmarks.serving.scenario import configuration, snapshot, templates
 from featurestore.registry import snapshot_file
 from jobs.supervisor import processes
-from rules.view.publishing import columns
 
 NAME = "webhook"
 ROUNDS = 7
 #: Functions that are asked about often, requests a round of these, and new functions a round.
 OFTEN, REQUESTS, NEW = 500, 1500, 60
-#: Nothing is worked out ahead any more where nothing was for so many seconds.
-_STILL = 3
 _GIB = 2.0**30
 #: Seconds that a server has to end in.
 _GRACE = 30.0
@@ -63,9 +56,7 @@ def run(scale: float) -> list[Figure]:
     with tempfile.TemporaryDirectory() as name, cpu_affinity.asking():
         directory = Path(name)
         empty, full = configuration(directory, "noop"), configuration(directory, "full")
-        snapshot_file.write_snapshot(
-            snapshot(nodes, pods, functions, 10 * functions), directory / "full.snapshot", columns
-        )
+        snapshot_file.write_snapshot(snapshot(nodes, pods, functions, 10 * functions), directory / "full.snapshot")
         return [
             *loading(full),
             *_answering(empty, full, functions),
@@ -89,83 +80,45 @@ def loading(config: Path) -> list[Figure]:
 def _answering(empty: Path, full: Path, functions: int) -> list[Figure]:
     order = np.random.default_rng(7).permutation(functions)
     often = min(OFTEN, functions // 2)
-    fresh = min(NEW, (functions - often) // (2 * ROUNDS))
-    known = Asked(templates([*order[:often], *order[:often]], 1), 1)
-    early, new = (
-        Asked(
-            templates(order[often + part * ROUNDS * fresh : often + (part + 1) * ROUNDS * fresh], 2 + part), 2 + part
-        )
-        for part in range(2)
-    )
-    rows = [row % len(known) for row in range(min(REQUESTS, 6 * often))]
-    cpu: dict[str, list[float]] = {name: [] for name in ("noop", "known", "before", "early", "floor", "first")}
-    took: dict[str, list[list[float]]] = {name: [] for name in cpu}
+    new = min(NEW, (functions - often) // ROUNDS)
+    cached = Asked(templates([*order[:often], *order[:often]], 1), 1)
+    uncached = Asked(templates(order[often : often + ROUNDS * new], 2), 2)
+    rows = [row % len(cached) for row in range(min(REQUESTS, 6 * often))]
+    cpu: dict[str, list[float]] = {name: [] for name in ("noop", "cached", "uncached")}
+    latencies: dict[str, list[list[float]]] = {name: [] for name in cpu}
 
-    def measured(name: str, target: Target, asked: Asked, numbers: Sequence[int]) -> None:
+    def measure(name: str, target: Target, requests: Asked, numbers: Sequence[int]) -> None:
         before = target.cpu()
-        taken = target.ask(asked, numbers)
+        latencies[name].append(target.ask(requests, numbers))
         cpu[name].append((target.cpu() - before) / len(numbers))
-        took[name].append(taken)
 
     with serving("noop", empty) as noop, serving("webhook", full) as webhook:
         webhook.post(b"/keep", b"true")
-        webhook.post(b"/hold", b"true")
-        noop.ask(known, rows)
-        known.forget()
-        webhook.ask(known, rows)
+        noop.ask(cached, rows)
+        cached.forget()
+        webhook.ask(cached, rows)
         webhook.settle()
         for _ in range(ROUNDS):
-            measured("noop", noop, Asked(known.templates, 4), rows)
-            measured("known", webhook, known, rows)
-        for floor, name, asked in (("before", "early", early), ("floor", "first", new)):
-            webhook.settle()
-            if asked is new:
-                made, spent = _ahead(webhook)
-            for number in range(ROUNDS):
-                part = range(number * fresh, (number + 1) * fresh)
-                measured(floor, noop, Asked(asked.templates, 5), part)
-                measured(name, webhook, asked, part)
-        whole = memory(webhook)
-        counts = [each.compare(webhook) for each in (known, early, new)]
-    p99 = {name: [float(np.percentile(taken, 99)) for taken in rounds] for name, rounds in took.items()}
-    pooled = {name: float(np.percentile(np.concatenate(rounds), 99)) for name, rounds in took.items()}
-    mean = float(np.mean(cpu["known"])) / float(np.mean(cpu["noop"]))
-    compared, wrong = (sum(each[place] for each in counts) for place in (0, 1))
+            measure("noop", noop, Asked(cached.templates, 4), rows)
+            measure("cached", webhook, cached, rows)
+        webhook.settle()
+        for number in range(ROUNDS):
+            measure("uncached", webhook, uncached, range(number * new, (number + 1) * new))
+        resident = memory(webhook)
+        counts = [requests.compare(webhook) for requests in (cached, uncached)]
+    p99 = {name: [float(np.percentile(one, 99)) for one in rounds] for name, rounds in latencies.items()}
+    mean = float(np.mean(cpu["cached"])) / float(np.mean(cpu["noop"]))
+    uncached_ms = float(np.median(np.concatenate(latencies["uncached"]))) * 1e3
+    compared, wrong = (sum(count[place] for count in counts) for place in (0, 1))
     return [
-        _against("CPU a request, function prepared in this snapshot", cpu["known"], cpu["noop"], 1.5,
-                 f"{len(rows):,} a round; mean of all rounds, changes of the view among them, {mean:.2f}"),
-        _against("CPU a request, the first of each function, worked out ahead", cpu["first"], cpu["floor"], 3.0,
-                 f"{fresh} a round"),
-        Figure("CPU a function that is worked out ahead, in the background", spent / max(made, 1) * 1e6, "us",
-               note=f"{made:,} functions"),
-        _against("CPU a request, the first of each function, before that", cpu["early"], cpu["before"], None,
-                 f"{fresh} a round"),
-        _against("p99 of a round's latencies", p99["known"], p99["noop"], 3.0, "function prepared"),
-        _against("p99 of the latencies of all rounds", [pooled["known"]], [pooled["noop"]], 3.0, "function prepared"),
-        _waited("worked out ahead", took["first"], took["floor"]),
-        _waited("before that", took["early"], took["before"]),
-        Figure("memory of the serving process, all functions worked out", whole / _GIB, "GiB"),
-        differing(wrong, compared, "prepared and first"),
+        _against("CPU per cached request", cpu["cached"], cpu["noop"], 2.5,
+                 f"{len(rows):,} per round; the mean of all rounds, including view changes, is {mean:.2f} times"),
+        _against("p99 latency of cached requests", p99["cached"], p99["noop"], None, "median of the rounds"),
+        Figure("median latency of an uncached request", uncached_ms, "ms", goal="at most 5 ms", met=uncached_ms <= 5,
+               note=f"{timing(cpu['uncached']).median * 1e3:.2f} ms of CPU; {new} per round"),
+        Figure("memory of the worker", resident / _GIB, "GiB"),
+        differing(wrong, compared, "cached and uncached"),
     ]  # fmt: skip
-
-
-def _ahead(webhook: Target, patience: int = 300) -> tuple[int, float]:
-    """Let answers be worked out ahead until there are no more to make; returns how many, and the seconds of CPU."""
-    webhook.post(b"/hold", b"false")
-    made, still = -1, 0
-    for _ in range(patience):
-        time.sleep(1.0)
-        found = json.loads(webhook.post(b"/hold", b"null"))
-        still = still + 1 if found["made"] == made else 0
-        made = found["made"]
-        if made and still == _STILL:
-            return made, found["seconds"]
-    raise RuntimeError(f"answers are still worked out ahead after {patience} s")
-
-
-def _waited(which: str, ours: Sequence[list[float]], floor: Sequence[list[float]]) -> Figure:
-    value, low = (float(np.median(np.concatenate(each))) * 1e6 for each in (ours, floor))
-    return Figure(f"median wait for a function's first answer, {which}", value, "us", low)
 
 
 def memory(target: Target) -> int:

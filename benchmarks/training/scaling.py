@@ -35,10 +35,9 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import placements
 from pipeline.objects import pod_from_mapping
 from pipeline.schemas import TABLES
-from rules.framework.request import build_request
 from rules.recommend import recommend
+from rules.request_builder import build_request
 from rules.view.policy import Policy
-from rules.view.publishing import columns
 from rules.view.view import load_view
 
 #: How far an exponent may lie above that of n log n: what rounds differ by, and caches that are outgrown.
@@ -183,7 +182,7 @@ def _snapshot(n: int) -> Iterator[Work]:
         path = Path(place) / "snapshot"
 
         def work() -> None:
-            snapshot_file.write_snapshot(made, path, columns)
+            snapshot_file.write_snapshot(made, path)
             snapshot_file.load_snapshot(path)
 
         yield work

@@ -1,7 +1,7 @@
 """The published snapshot file: written aside, renamed, and read by any number of readers from a copy that they share.
 
 File layout: 8 bytes magic, then as little-endian numbers of 8 bytes the header's length and its CRC-32, the header
-as JSON (`_Header`), then each table as an Arrow IPC file and each column that was laid out of them as its numbers,
+as JSON (`_Header`), then each table as an Arrow IPC file,
 aligned to 64 bytes, so that any number of processes can map the same pages. The header says how long all that follows
 it is, and its CRC-32.
 
@@ -14,9 +14,8 @@ import os
 import shutil
 import time
 import zlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from glob import escape
 from io import FileIO
@@ -24,13 +23,12 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
 
 from featurestore.arrow import from_codes, to_codes, unique_strings
-from featurestore.snapshot import FUNCTION_COLUMNS, TABLES, Column, Snapshot
+from featurestore.snapshot import FUNCTION_COLUMNS, TABLES, Snapshot
 from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.files import atomic_write
 
@@ -130,11 +128,6 @@ _MAGIC = b"COLOSNP2"
 #: Bytes before the header.
 _PREAMBLE_BYTES: Final = 24
 _ALIGN = 64
-#: What numbers of a column may be.
-_KINDS: Final = ("|b1", "|i1", "|u1", "<i4", "<u4", "<i8", "<u8", "<f8")
-
-#: Lays out columns of a snapshot whose tables lie as they will in the file: by cluster and name.
-Lay = Callable[[Snapshot], Mapping[str, Mapping[str, Column]]]
 
 
 class _Header(msgspec.Struct, frozen=True):
@@ -147,14 +140,10 @@ class _Header(msgspec.Struct, frozen=True):
     size: int
     checksum: int
     learning: dict[str, dict[str, dict[str, float]]] = {}
-    laid: dict[str, dict[str, tuple[int, int, str]]] = {}
 
 
-def write_snapshot(snapshot: Snapshot, path: Path, lay: Lay = lambda coded: {}) -> None:
-    """Publish *snapshot* at *path*: written aside, synced, then renamed, so that a reader never sees half of it.
-
-    Behind its tables are the columns that *lay* makes of them.
-    """
+def write_snapshot(snapshot: Snapshot, path: Path) -> None:
+    """Publish *snapshot* at *path*: written aside, synced, then renamed, so that a reader never sees half of it."""
     parts: list[tuple[int, pa.Buffer]] = []
     end = 0
 
@@ -165,17 +154,13 @@ def write_snapshot(snapshot: Snapshot, path: Path, lay: Lay = lambda coded: {}) 
         end += -(-buffer.size // _ALIGN) * _ALIGN
         return at, buffer.size
 
-    offsets, tables = {}, {}
+    offsets = {}
     for name, table in _encode_tables(snapshot).items():
         sink = pa.BufferOutputStream()
         with pa.ipc.new_file(sink, table.schema) as writer:
             writer.write_table(table)
         buffer = sink.getvalue()
-        offsets[name], tables[name] = place(buffer), pa.ipc.open_file(buffer).read_all()
-    laid = {
-        cluster: {name: (*place(pa.py_buffer(column)), column.dtype.str) for name, column in columns.items()}
-        for cluster, columns in lay(replace(snapshot, tables=tables)).items()
-    }
+        offsets[name] = place(buffer)
     header = msgspec.json.encode(
         _Header(
             snapshot.version,
@@ -187,7 +172,6 @@ def write_snapshot(snapshot: Snapshot, path: Path, lay: Lay = lambda coded: {}) 
             end,
             _checksum(parts),
             {cluster: {name: dict(one) for name, one in said.items()} for cluster, said in snapshot.learning.items()},
-            laid,
         )
     )
     start = _body_offset(len(header))
@@ -258,14 +242,6 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
         }
         for table in tables.values():  # whoever reads them relies on it, and Arrow itself would end the process
             table.validate(full=True)
-        laid = {
-            cluster: {
-                name: np.frombuffer(whole.slice(start + at, size), kind)
-                for name, (at, size, kind) in columns.items()
-                if kind in _KINDS and 0 <= at <= at + size <= whole.size - start and not size % int(kind[2:])
-            }
-            for cluster, columns in header.laid.items()
-        }
     except JSON_ERRORS:
         raise BadInput(f"{path}: cannot be read as a snapshot: its head is damaged") from None
     except OSError as error:
@@ -286,7 +262,6 @@ def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
         header.attribution,
         tables,
         header.learning,
-        laid,
     )
 
 

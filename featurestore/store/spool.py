@@ -24,7 +24,6 @@ import pyarrow as pa
 import structlog
 from duckdb import DuckDBPyConnection
 
-from featurestore.store.abridged import Abridging, whole
 from featurestore.store.database import Store, staging_connection
 from featurestore.store.decisions import Decision, RawDecision
 from featurestore.store.queries import query_arrow
@@ -41,9 +40,6 @@ _DECISIONS_WITH_OUTCOMES = """decisions LEFT JOIN (
     SELECT cluster, decision, node, followed, activations, p50_ms, usual_ms FROM decision_outcomes
 ) USING (cluster, decision)"""
 
-
-#: The decisions of a file may stand for so many times its size: whoever takes it up holds all of them.
-_WHOLE = 8
 
 _ENCODER = msgspec.json.Encoder()
 _DECODER = msgspec.json.Decoder(RawDecision)
@@ -67,18 +63,16 @@ class Spool:
         self._file: IO[bytes] | None = None
         self._path = directory
         self._opened = 0.0
-        self._abridge = Abridging()
 
     def append(self, decisions: Iterable[Decision]) -> None:
         """Append decisions in a single write. Raises `BadInput` if the directory is not writable."""
-        lines = b"".join(_ENCODER.encode(self._abridge(decision)) + b"\n" for decision in decisions)
+        lines = b"".join(_ENCODER.encode(decision) + b"\n" for decision in decisions)
         if lines:
             try:
                 file = self._file or self._open()
                 file.write(lines)
                 file.flush()
             except OSError as error:
-                self._abridge = Abridging()  # what was not written cannot be named
                 raise BadInput(f"{self._directory}: cannot be written: {error.strerror}") from error
         self.rotate(only_due=True)
 
@@ -86,13 +80,11 @@ class Spool:
         """Complete the current file so that it can be flushed. With `only_due`, only if it is old or large enough."""
         if self._file is None:
             return
-        large = self._file.tell() >= self._size or self._abridge.size >= _WHOLE * self._size
-        due = large or time.monotonic() - self._opened >= self._seconds
+        due = self._file.tell() >= self._size or time.monotonic() - self._opened >= self._seconds
         if due or not only_due:
             self._path.replace(self._path.with_suffix(".jsonl"))
             self._file.close()
             self._file = None
-            self._abridge = Abridging()
 
     def close(self) -> None:
         """Complete the current file."""
@@ -219,7 +211,7 @@ def _read_spool_file(path: Path) -> tuple[list[RawDecision], int]:
         content = path.read_bytes()
     except FileNotFoundError:  # a concurrent flush has deleted it
         return [], 0
-    for decision in whole(map(_decode_line, content.splitlines())):
+    for decision in _expand_references(map(_decode_line, content.splitlines())):
         if decision is None:
             refused += 1
         else:
@@ -227,10 +219,35 @@ def _read_spool_file(path: Path) -> tuple[list[RawDecision], int]:
     return decisions, refused
 
 
-def in_full(content: bytes) -> Iterator[bytes]:
-    """Yield the lines of a spool's file with the document in each; what is no decision stays as it is."""
+def _expand_references(decisions: Iterable[RawDecision | None]) -> Iterator[RawDecision | None]:
+    """Restore the documents in a spool file of an earlier version. Yield None for one that cannot be restored.
+
+    Earlier versions replaced a document with the ID of an earlier decision in the same file, if the two documents
+    differed only in the decision ID, the namespace and the pod.
+    """
+
+    def ending(decision: RawDecision) -> bytes:
+        return b"," + _ENCODER.encode({"namespace": decision.namespace, "pod": decision.pod})[1:]
+
+    complete: dict[str, RawDecision] = {}
+    for decision in decisions:
+        if decision is None:
+            yield None
+        elif not bytes(decision.document).startswith(b'"'):
+            complete[decision.decision] = decision
+            yield decision
+        elif (first := complete.get(msgspec.json.decode(decision.document, type=str))) is None:
+            yield None
+        else:
+            old_id, new_id = (_ENCODER.encode(one.decision)[1:-1] for one in (first, decision))
+            document = bytes(first.document).removesuffix(ending(first)).replace(old_id, new_id) + ending(decision)
+            yield msgspec.structs.replace(decision, document=msgspec.Raw(document))
+
+
+def _expanded_lines(content: bytes) -> Iterator[bytes]:
+    """Yield the lines of a spool file, each with its full document. Invalid lines are unchanged."""
     given = content.splitlines(keepends=True)
-    for line, decision in zip(given, whole(map(_decode_line, given)), strict=True):
+    for line, decision in zip(given, _expand_references(map(_decode_line, given)), strict=True):
         yield line if decision is None else _ENCODER.encode(decision) + b"\n"
 
 
@@ -309,7 +326,7 @@ def read_batches(path: Path, size: int) -> Iterator[bytes]:
     """Yield the lines of a spool file in batches of at most `size` bytes. A longer line is its own batch."""
     batch: list[bytes] = []
     batch_bytes = 0
-    for line in in_full(path.read_bytes()):
+    for line in _expanded_lines(path.read_bytes()):
         if batch and batch_bytes + len(line) > size:
             yield b"".join(batch)
             batch, batch_bytes = [], 0

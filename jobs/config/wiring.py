@@ -164,7 +164,7 @@ def build_policy(settings: Settings, cluster: str, mode: Mode | None = None) -> 
         function_labels=(api_settings or KubernetesSettings()).function_labels,
         stale_after=advice.stale_after,
         excluded_namespaces=advice.excluded_namespaces,
-        across=frozenset(advice.across_namespaces),
+        across_namespaces=frozenset(advice.across_namespaces),
     )
 
 

@@ -27,8 +27,8 @@ from jobs import collect
 from jobs.demo import recording as demo_recording
 from jobs.demo.environment import CLUSTER
 from jobs.recommend import Answer
-from rules.framework.advice import Evidence
 from rules.framework.scoring import format_score
+from rules.view.functions import Evidence
 from rules.view.policy import Policy
 
 

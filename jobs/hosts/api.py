@@ -4,7 +4,6 @@ What is posted about stream jobs, and what is answered.
 """
 
 from collections.abc import Callable
-from dataclasses import replace
 from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Any, Protocol
@@ -32,7 +31,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput, SourceError, TemporaryError
 from rules.hosts import parse
 from rules.hosts.model import Conflict, Job
-from rules.hosts.pod_rules import HostRules
+from rules.hosts.pod_rules import HostRules, StreamJobRules
 from rules.view.view import View
 
 
@@ -108,7 +107,7 @@ class HostJobs:
 
         def with_jobs(snapshot: Snapshot, cluster: str, at: datetime, /) -> View:
             view = prepare(snapshot, cluster, at)
-            return replace(view, hosts=self.rules) if self.rules and cluster == served(snapshot) else view
+            return view.with_input(StreamJobRules(self.rules)) if self.rules and cluster == served(snapshot) else view
 
         return with_jobs
 

@@ -14,7 +14,7 @@ from pipeline import files, objects
 from pipeline.errors import BadInput
 from pipeline.objects import yaml_io
 from pipeline.records import POD_TEMPLATE_PATHS, Node, Pod
-from rules.framework import request
+from rules.framework.pod_schema import validate_pod_schema
 from rules.hpa import model, validation
 from rules.hpa.model import Intents
 from rules.hpa.mutate import iter_objects
@@ -165,7 +165,7 @@ def _check_pod_template(file: Path, manifest: Mapping[str, Any]) -> None:
     name = str(metadata.get("name")) if isinstance(metadata, Mapping) else "without a name"
     try:
         objects.pod_from_mapping(to_builtins(pod))
-        request.validate_pod_schema(to_builtins(pod), name)
+        validate_pod_schema(to_builtins(pod), name)
     except BadInput as error:
         raise BadInput(f"{file}: {kind} {name}: {error}") from None
 

@@ -43,15 +43,11 @@ from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.state.cluster_cache import ClusterCache
 from jobs.server.state.loader import StateLoader
 from jobs.server.state.views import ViewUpdater
-from jobs.server.webhook import decision_log, memory
+from jobs.server.webhook import decision_log
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.ahead import Ahead
 from jobs.server.webhook.cache import CpuTimer
+from jobs.server.webhook.decider import Decider
 from jobs.server.webhook.decision_log import DecisionQueue
-from jobs.server.webhook.renewing import Renewing
-from jobs.server.webhook.retiring import Retiring
-from jobs.server.webhook.unwritten import Unwritten
-from jobs.server.webhook.warming import Warming
 from pipeline import objects
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
@@ -131,9 +127,6 @@ _HOUSEKEEPING = 1.0
 #: How long a thread may hold Python's lock while another waits for it, in seconds; an answer takes about as long.
 _SWITCH = 0.0002
 
-#: How often it is looked whether answers are to be worked out anew, in seconds.
-_RENEWING = 0.05
-_AHEAD = 0.25
 
 #: How long a replica waits for its first snapshot before it answers without, in seconds.
 _FIRST_SNAPSHOT = 20.0
@@ -142,12 +135,8 @@ _FIRST_SNAPSHOT = 20.0
 class Worker:
     """Everything of one serving process; `start` and `close` its threads, `run` the server."""
 
-    def __init__(
-        self, settings: Settings, directory: Path | None, slot: int, unwritten: Unwritten | None = None
-    ) -> None:
+    def __init__(self, settings: Settings, directory: Path | None, slot: int) -> None:
         """Put the parts together; raises `BadInput` for settings that cannot be served from."""
-        unwritten = unwritten or Unwritten()
-        memory.modest()
         serve = settings.serve
         served = wiring.ServedCluster.from_settings(settings)
         cluster = served.name
@@ -162,14 +151,12 @@ class Worker:
         )
         self.reservations = AssumedPods()
         others = PendingPodTracker(
-            self.reservations, policy, lambda pod: self.state.current.view.snapshot.owners.function_of(pod)
+            self.reservations, policy, lambda pod: self.state.current.view.snapshot.resolver.function_of(pod)
         )
         self.live = watch_cluster(settings, cluster, others)
         spent = CpuTimer()
         kubernetes = partial(wiring.connect_cluster, settings, cluster)
         self.hosts = HostJobs(ControlStore(settings.store.control), cluster, settings.hosts, kubernetes)
-        retiring = Retiring()
-        self.ahead = Ahead(retiring.answers, workers=serve.workers)
         views = ViewUpdater(served, policy, self.reservations, lambda: self.live)
         self.state: StateLoader[View] = StateLoader(
             settings.store.snapshot,
@@ -178,7 +165,6 @@ class Worker:
             self._changes,
             lambda: self.reservations.changes,
             lambda: spent.seconds,
-            retire=self._retired(retiring),
             served=served,
             directory=directory,
         )
@@ -199,17 +185,11 @@ class Worker:
                 self._reservations = create_disk_controller(settings, disks)
         kept = decision_log.DecisionLog(settings)
         self._history = kept
-        if lost := unwritten.inherit():
-            tally.record_dropped(lost)
-            _log.warning("decisions of a process that was killed are not recorded", at_most=lost)
-        self.spool = DecisionQueue(kept.append, tally.record_dropped, unwritten=unwritten)
+        self.spool = DecisionQueue(kept.append, tally.record_dropped)
         self._housekeeping = PeriodicTask(
             "housekeeping", _HOUSEKEEPING, self._keep_house(token, replicas), run_on_close=True
         )
-        warming = Warming(lambda: self.state.current.view, policy)
         self._jobs = PeriodicTask("stream jobs", _HOUSEKEEPING, self.hosts.refresh)
-        self._warming = PeriodicTask("warming", _HOUSEKEEPING, warming.work)
-        self._retiring = PeriodicTask("retiring", _HOUSEKEEPING, retiring.work)
         self.intents = IntentWatcher(settings.store.control, lambda: self.state.cluster)
         deadline = settings.advice.deadline.total_seconds()
         disk_desk = DiskPlanner(settings.disks, served, lambda: self.state.current.snapshot, disks)
@@ -218,23 +198,16 @@ class Worker:
         desk = Advisor(
             self.state,
             policy,
-            self.reservations,
-            spent,
-            tally.record_skipped_rule,
-            deadline,
-            lambda: self.intents.current,
+            intents=lambda: self.intents.current,
+            deadline=deadline,
+            on_rule_skipped=tally.record_skipped_rule,
             volumes=disk_desk.volumes if disks is not None else None,
-            retire=retiring.answers,
-            renewing=Renewing(spent),
-            ahead=self.ahead,
             served=served,
         )
-        self._renewing = PeriodicTask("renewing", _RENEWING, desk.renew)
-        self._ahead = PeriodicTask("ahead", _AHEAD, desk.prepare_ahead)
         self.app = create_app(
             Parts(
                 snapshot=lambda: self.state.current.snapshot,
-                decide=desk.decide,
+                decide=Decider(desk, self.reservations, spent).decide,
                 recommend=desk.recommend,
                 keep=self.spool,
                 recent=lambda: self.spool.recent,
@@ -276,8 +249,7 @@ class Worker:
     ]:
         """What runs beside the server; what writes last is closed last."""
         watching = (self._reservations, self._jobs, self.intents, self.disks, self.live)
-        working = (self._warming, self._renewing, self._ahead, self._retiring)
-        return (*watching, *working, self.state, self.spool, self._housekeeping)
+        return (*watching, self.state, self.spool, self._housekeeping)
 
     def start(self) -> None:
         """Start the threads."""
@@ -311,13 +283,6 @@ class Worker:
         )
         return BalancingServer(config, self._connections)
 
-    def _retired(self, retiring: Retiring) -> Callable[[View, View], None]:
-        def retire(former: View, view: View) -> None:
-            self.ahead.turn(former, view)
-            retiring.view(former, view)
-
-        return retire
-
     def _changes(self) -> int:
         return self.hosts.changes + (self.live.changes if self.live is not None else 0)
 
@@ -343,12 +308,10 @@ def _secret_value(secret: SecretStr | None) -> str | None:
     return None if secret is None else secret.get_secret_value()
 
 
-def run(
-    settings: Settings, sock: socket.socket, directory: Path | None, slot: int, unwritten: Unwritten | None = None
-) -> None:
+def run(settings: Settings, sock: socket.socket, directory: Path | None, slot: int) -> None:
     """Serve until told to end."""
     tracing.start(settings.trace, "serve")
-    process = Worker(settings, directory, slot, unwritten)
+    process = Worker(settings, directory, slot)
     # The server raises the signal that ended it once more when it is done: there is still something to close.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -369,14 +332,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--descriptor", type=int, required=True)
     parser.add_argument("--directory", type=Path)
     parser.add_argument("--slot", type=int, default=0)
-    parser.add_argument("--unwritten", type=int)
     given = parser.parse_args(arguments)
     logs.configure()
     try:
         settings = load_settings(given.config)
         logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
-        unwritten = Unwritten(given.unwritten, given.slot)
-        run(settings, socket.socket(fileno=given.descriptor), given.directory, given.slot, unwritten)
+        run(settings, socket.socket(fileno=given.descriptor), given.directory, given.slot)
     except ColocationError as error:
         _log.error("not served", error=str(error))
         return 2

@@ -18,8 +18,8 @@ from jobs.simulation.baselines import LeastLoaded
 from jobs.simulation.replay import Cluster, Measurement
 from jobs.simulation.scenario import Scenario
 from pipeline.records import Pod
-from rules.framework.request import build_request
 from rules.recommend import evaluate
+from rules.request_builder import build_request
 from rules.view.policy import Policy
 from rules.view.running_pods import Concurrency
 from rules.view.updates import Changes, apply_changes
@@ -153,11 +153,11 @@ class AdvisorPolicy(LeastLoaded):
         tables = {**self._indexed.tables, "nodes": nodes, "busyness": self._mean_concurrency(at)}
         indexed = replace(self._indexed, created=now, tables=tables)
         view = build_view(indexed, now, pods=list(self._running.values()))
-        if view.concurrency is None:
+        if view.pods.concurrency is None:
             empty = Concurrency(
                 np.zeros(len(view.snapshot.functions) + 1, np.int64), np.zeros(0, np.int32), np.zeros(0), np.zeros(0)
             )
-            view = replace(view, concurrency=empty)
+            view = replace(view, pods=replace(view.pods, concurrency=empty))
         return view
 
     def _mean_concurrency(self, at: float) -> pa.Table:

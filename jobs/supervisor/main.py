@@ -24,7 +24,6 @@ from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
 from jobs.runtime.status import health_from_table
 from jobs.runtime.tls import create_tls_context
-from jobs.server.webhook import unwritten
 from jobs.supervisor import processes
 from jobs.supervisor.processes import WorkerPool
 from jobs.supervisor.replica import Replica
@@ -87,7 +86,6 @@ class _Supervisor:
         self._descriptor = descriptor
         self._directory = directory
         self._workers = settings.serve.workers
-        self._unwritten = unwritten.shared(self._workers)
         self._stopping = ShutdownEvent()
         self._store = Store(settings.store.path, settings.store.deadline)
         self._spool = settings.store.spool
@@ -132,8 +130,6 @@ class _Supervisor:
         finally:
             _log.info("shutting down")
             self._close(servers)
-            if self._unwritten is not None:
-                os.close(self._unwritten)
         return code or 0
 
     def _close(self, servers: WorkerPool) -> None:
@@ -156,10 +152,7 @@ class _Supervisor:
     def _start_worker(self, slot: int) -> processes.Process:
         config = ("--config", str(self._config_path)) if self._config_path is not None else ()
         arguments = ("--descriptor", str(self._descriptor), "--directory", str(self._directory), "--slot", str(slot))
-        if (shared := self._unwritten) is None:
-            return processes.start_child("jobs.server.main", (*config, *arguments), (self._descriptor,))
-        more = ("--unwritten", str(shared))
-        return processes.start_child("jobs.server.main", (*config, *arguments, *more), (self._descriptor, shared))
+        return processes.start_child("jobs.server.main", (*config, *arguments), (self._descriptor,))
 
     def _report_source_health(self) -> None:
         """Publish source health right after a collection, without waiting for the next snapshot."""

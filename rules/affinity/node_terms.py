@@ -10,9 +10,10 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from featurestore.array_types import Ids, Mask
 from rules.affinity.selectors import expressions_mask
 from rules.framework.advice import Expression, Operator, RequiredNodeSet, RequiredNodeTerm
-from rules.framework.candidates import Candidates, Ids, Mask
+from rules.framework.candidates import Candidates
 from rules.view.nodes import LabelColumn, Nodes
 
 HOSTNAME: Final = "kubernetes.io/hostname"

@@ -52,7 +52,7 @@ class Ranking:
 def encode_ranking(nodes: Nodes, combined: Combined, policy: Policy) -> Ranking:
     """Return terms whose weights add up to more the better a node scores.
 
-    A set that no label describes is named, or what it lacks; with more than ``policy.named`` names on both sides, or
+    A set that no label describes is named, or what it lacks; with more than ``policy.max_named_nodes`` names on both sides, or
     than a large cluster's scheduler should look at, it gets no term. Of several sets those get terms that tell most.
     """
     best = combined.order
@@ -60,7 +60,7 @@ def encode_ranking(nodes: Nodes, combined: Combined, policy: Policy) -> Ranking:
         return Ranking((), best)
     scores = combined.sorted_scores
     looks = max(_COMPARISON_BUDGET // count_scored_nodes(len(nodes)), 1)
-    named = min(policy.named, max(looks - _LABEL_COST, min(looks, _MAX_TERMS)))
+    named = min(policy.max_named_nodes, max(looks - _LABEL_COST, min(looks, _MAX_TERMS)))
     described = [
         (size, _cheapest_form(nodes, best, size, expressions))
         for size, expressions in describe_prefixes(nodes, best, _tier_sizes(scores, named), named)

@@ -8,11 +8,13 @@ from typing import Any, Final
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from pipeline.errors import BadInput
 from rules.affinity.node_terms import describe_nodes
 from rules.disks.plan import Plan, plan_volumes
+from rules.disks.requests import PodVolumes
 from rules.framework.advice import Advice, PreferredNodeTerm, Reason, RequiredNodeTerm, Term, empty_advice
-from rules.framework.candidates import Candidates, Mask
+from rules.framework.candidates import Candidates
 from rules.framework.request import Request
 from rules.view.policy import Policy
 from rules.view.view import View
@@ -32,7 +34,7 @@ def disks(request: Request, view: View, policy: Policy) -> Advice:
     preferred, because a disk may become free while the pod is pending. Invalid annotations only produce an
     explanation.
     """
-    volumes = request.disks
+    volumes = request.inputs.get(PodVolumes)
     if volumes is None:
         return empty_advice("disks")
     if len(volumes.pod.claims) > _MAX_CLAIMS:
@@ -63,16 +65,16 @@ def disks(request: Request, view: View, policy: Policy) -> Advice:
         reasons=lambda: (Reason("disks", sentence),),
         hard=not enforce,
         fallback_terms=preferred,
-        details=_plan_details(plan, policy.ranked),
+        details=_plan_details(plan, policy.max_ranked_nodes),
     )
 
 
 def _node_terms(view: View, plan: Plan, mask: Mask, policy: Policy) -> tuple[tuple[Term, ...], tuple[Term, ...]]:
     """Return the preferred terms (nodes that fit, then those with fewest violations) and the required term."""
-    if not 0 < len(plan.plan) < len(mask) or len(plan.plan) > policy.named:
+    if not 0 < len(plan.plan) < len(mask) or len(plan.plan) > policy.max_named_nodes:
         return (), ()
     nodes = view.nodes
-    expressions = describe_nodes(nodes, mask, np.ones_like(mask), policy.named, deny=False)
+    expressions = describe_nodes(nodes, mask, np.ones_like(mask), policy.max_named_nodes, deny=False)
     if expressions is None:
         return (), ()
     preferred = [PreferredNodeTerm(_FITS_WEIGHT, expressions)]
@@ -80,7 +82,7 @@ def _node_terms(view: View, plan: Plan, mask: Mask, policy: Policy) -> tuple[tup
     fewest = min(violations.values())
     if fewest < max(violations.values()):
         best = np.fromiter((violations.get(name) == fewest for name in nodes.names), np.bool_, len(mask))
-        best_expressions = describe_nodes(nodes, best, np.ones_like(mask), policy.named, deny=False)
+        best_expressions = describe_nodes(nodes, best, np.ones_like(mask), policy.max_named_nodes, deny=False)
         preferred += (
             [PreferredNodeTerm(_FEWEST_VIOLATIONS_WEIGHT, best_expressions)] if best_expressions is not None else []
         )

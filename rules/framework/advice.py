@@ -3,7 +3,6 @@
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from functools import lru_cache
 from typing import Any, Literal
 
@@ -11,7 +10,9 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from rules.framework.candidates import Candidates, Mask, Scores, SparseScores
+from featurestore.array_types import Mask
+from rules.framework.candidates import Candidates, Scores, SparseScores
+from rules.view.functions import Evidence
 
 Operator = Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"]
 
@@ -160,22 +161,6 @@ def _digest(encoded: bytes) -> str:
 #: What is written into a pod, and what a rule may say: the answer settles the rest.
 ResolvedTerm = RequiredNodeTerm | PreferredNodeTerm | PodTerm | PodFields | EncodedTerm
 Term = ResolvedTerm | RequiredNodeSet
-
-
-class Evidence(msgspec.Struct, frozen=True, gc=False):
-    """What is known of one ordered pair; slowdown .25 = 25 % longer, *node_type* "" = all types together."""
-
-    victim: str
-    aggressor: str
-    status: str
-    slowdown: float
-    low: float
-    high: float
-    probability: float
-    effective_overlaps: float
-    node_type: str
-    window_start: datetime | None
-    window_end: datetime | None
 
 
 class Reason(msgspec.Struct, frozen=True, gc=False):

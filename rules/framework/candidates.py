@@ -12,11 +12,11 @@ from typing import Final, Protocol
 import numpy as np
 import numpy.typing as npt
 
+from featurestore.array_types import Ids, Mask
 from rules.view.memo import Memo
 
-Mask = npt.NDArray[np.bool_]
-Ids = npt.NDArray[np.int32]
 Scores = npt.NDArray[np.float64]
+Indices = npt.NDArray[np.intp]
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -1,26 +1,32 @@
-"""Which function a new pod is: by its workflow, its labels, its name, or its owner; never by a guess."""
+"""Identifies the function of a new pod from its workflow, labels, name or owner, in that order."""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pipeline.function_names import mangle
 from pipeline.records import Action, Pod, Workflow
-from rules.view.functions import action_of
+from rules.view.functions import Functions, action_of
 from rules.view.labels import MAX_FUNCTION_LENGTH, MAX_NAME_LENGTH, truncate
 from rules.view.policy import Policy
 from rules.view.view import View
 
-#: What a ReplicaSet's or a Job's name adds to the name of the Deployment or CronJob behind it.
+#: The suffix that a Deployment adds to its ReplicaSets, or a CronJob to its Jobs.
 _OWNER_SUFFIX = re.compile(r"-(?:[bcdfghjklmnpqrstvwxz2456789]{5,10}|[0-9]{6,})")
 _OPENWHISK_POD_NAME = re.compile(r".+-[0-9]+-[a-z0-9]+-([a-z0-9]+)")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """*function* is the number in the view, -1 without a record; *name* "" where it is not known.
+    """The function and the workflow that a pod belongs to.
 
-    *named_by* is ``workflow``, ``annotation``, ``labels``, ``name`` or ``owner``; *ambiguous* lists the functions
-    that it could be.
+    Attributes:
+        function: The function's index in the view, or -1 if the view does not contain it.
+        name: The function's name, or empty if it is unknown.
+        named_by: Source of the name: ``workflow``, ``annotation``, ``labels``, ``name`` or ``owner``.
+        ambiguous: The matching functions, if there are several. None of them is chosen.
+        workflow_name: Value of the pod's ``workflow`` annotation.
+        workflow: The workflow, if it exists.
+        action: The workflow's action that the pod runs.
     """
 
     function: int = -1
@@ -31,95 +37,101 @@ class Identity:
     workflow: Workflow | None = None
     action: Action | None = None
 
+    @property
+    def workflow_missing(self) -> bool:
+        """Whether the pod names a workflow that does not exist."""
+        return bool(self.workflow_name) and self.workflow is None
+
 
 def identify(pod: Pod, view: View, namespace: str, policy: Policy) -> Identity:
-    """Say which function *pod* is, and which action of which workflow."""
-    named = truncate(pod.annotations.get("workflow", ""), 2 * MAX_NAME_LENGTH)
-    workflow = _find_workflow(named, view, namespace)
-    functions = view.functions
-    label_namespace, label_action = (pod.labels.get(key, "") for key in policy.function_labels)
-    stated = pod.annotations.get(policy.key("action"), "")
-    action = _find_action(workflow, stated or label_action, pod.name) if workflow else None
-    spoken = action.name if action else stated
-    if spoken:
-        found = _filter_by_pod_name(functions.find_by_action(action_of(spoken), label_namespace), pod.name, view)
-        full = f"{label_namespace}/{spoken}" if label_namespace else spoken
-        return _build_identity(found, view, "workflow" if action else "annotation", full, named, workflow, action)
-    if label_action:
-        full = (
-            functions.name_index.function_for_labels(label_namespace, label_action)
-            if label_namespace
-            else label_action
+    """Return the function, workflow and action of a pod."""
+    workflow_name = truncate(pod.annotations.get("workflow", ""), 2 * MAX_NAME_LENGTH)
+    workflow = _find_workflow(workflow_name, view, namespace)
+    annotated_action = pod.annotations.get(policy.key("action"), "")
+    action = None
+    if workflow is not None:
+        action = _find_action(workflow, annotated_action or pod.labels.get(policy.function_labels[1], ""), pod.name)
+
+    if action_name := (action.name if action else annotated_action):
+        identity = _identify_by_action(pod, action_name, view.functions, policy)
+        identity = replace(identity, named_by="workflow" if action else "annotation")
+    else:
+        identity = (
+            _identify_by_labels(pod, view.functions, policy)
+            or _identify_by_pod_name(pod, view.functions)
+            or _identify_by_owner(pod, namespace, view.functions)
+            or Identity()
         )
-        number = functions.index.get(full, -1)
-        found = (number,) if number >= 0 else functions.find_by_action(label_action, label_namespace)
-        return _build_identity(found, view, "labels", full, named, workflow, None)
-    candidates = functions.name_index.candidates(pod.name)
-    if candidates:
-        return _build_identity(
-            tuple(sorted(functions.index[each] for each in candidates)), view, "name", "", named, workflow
-        )
-    tail = _OPENWHISK_POD_NAME.fullmatch(pod.name)
-    bare = functions.by_pod_suffix.of(tail[1]) if tail else ()
-    if bare:
-        return _build_identity(bare, view, "name", "", named, workflow)
-    return _identify_by_owner(pod, namespace, view, named, workflow)
+        action = None
+    if not workflow_name:
+        return identity
+    if workflow is not None and action is None and identity.name:
+        bare_name = action_of(identity.name)
+        action = next((other for other in workflow.actions if action_of(other.name) == bare_name), None)
+    return replace(identity, workflow_name=workflow_name, workflow=workflow, action=action)
 
 
-def _identify_by_owner(pod: Pod, namespace: str, view: View, named: str, workflow: Workflow | None) -> Identity:
-    if pod.owner_name and pod.owner_kind not in ("Node", "DaemonSet"):
-        plain = _OWNER_SUFFIX.sub("", pod.owner_name) if pod.owner_kind in ("ReplicaSet", "Job") else pod.owner_name
-        for name in (f"{namespace}/{pod.owner_name}", f"{namespace}/{plain}", pod.owner_name, plain):
-            if name in view.functions.index:
-                return _build_identity((view.functions.index[name],), view, "owner", name, named, workflow)
-    return Identity(workflow_name=named, workflow=workflow)
+def _identify_by_action(pod: Pod, action: str, functions: Functions, policy: Policy) -> Identity:
+    namespace = pod.labels.get(policy.function_labels[0], "")
+    matches = functions.find_by_action(action_of(action), namespace)
+    if len(matches) > 1:
+        by_pod_name = functions.name_index.candidates(pod.name)
+        matches = tuple(match for match in matches if functions.names[match] in by_pod_name) or matches
+    return _from_matches(matches, functions, "", fallback_name=f"{namespace}/{action}" if namespace else action)
 
 
-def _find_workflow(named: str, view: View, namespace: str) -> Workflow | None:
-    """Find the workflow in the pod's namespace, or by ``namespace/name``, or the only one of that name."""
-    if not named:
+def _identify_by_labels(pod: Pod, functions: Functions, policy: Policy) -> Identity | None:
+    namespace, action = (pod.labels.get(key, "") for key in policy.function_labels)
+    if not action:
         return None
-    there, slash, name = named.partition("/")
-    exact = view.workflows.get((there, name) if slash else (namespace, named))
+    name = functions.name_index.function_for_labels(namespace, action) if namespace else action
+    matches = (functions.index[name],) if name in functions.index else functions.find_by_action(action, namespace)
+    return _from_matches(matches, functions, "labels", fallback_name=name)
+
+
+def _identify_by_pod_name(pod: Pod, functions: Functions) -> Identity | None:
+    matches = tuple(sorted(functions.index[name] for name in functions.name_index.candidates(pod.name)))
+    if not matches and (parsed := _OPENWHISK_POD_NAME.fullmatch(pod.name)):
+        matches = functions.by_pod_suffix.get(parsed[1], ())
+    return _from_matches(matches, functions, "name") if matches else None
+
+
+def _identify_by_owner(pod: Pod, namespace: str, functions: Functions) -> Identity | None:
+    if not pod.owner_name or pod.owner_kind in ("Node", "DaemonSet"):
+        return None
+    parent = _OWNER_SUFFIX.sub("", pod.owner_name) if pod.owner_kind in ("ReplicaSet", "Job") else pod.owner_name
+    for name in (f"{namespace}/{pod.owner_name}", f"{namespace}/{parent}", pod.owner_name, parent):
+        if name in functions.index:
+            return Identity(function=functions.index[name], name=name, named_by="owner")
+    return None
+
+
+def _from_matches(matches: tuple[int, ...], functions: Functions, named_by: str, fallback_name: str = "") -> Identity:
+    """Return the only matching function. Otherwise, return an identity with the fallback name and no index."""
+    if len(matches) == 1:
+        return Identity(function=matches[0], name=functions.names[matches[0]], named_by=named_by)
+    ambiguous = tuple(functions.names[match] for match in matches)
+    return Identity(name=truncate(fallback_name, MAX_FUNCTION_LENGTH), named_by=named_by, ambiguous=ambiguous)
+
+
+def _find_workflow(reference: str, view: View, namespace: str) -> Workflow | None:
+    """Look up ``namespace/name``, or a plain name in the pod's namespace, or a name that is unique in the cluster."""
+    if not reference:
+        return None
+    prefix, slash, name = reference.partition("/")
+    exact = view.workflows.get((prefix, name) if slash else (namespace, reference))
     if exact or slash:
         return exact
-    found = [each for (_, name), each in view.workflows.items() if name == named]
-    return found[0] if len(found) == 1 else None
+    matches = [workflow for (_, name), workflow in view.workflows.items() if name == reference]
+    return matches[0] if len(matches) == 1 else None
 
 
-def _find_action(workflow: Workflow, spoken: str, pod: str) -> Action | None:
-    """Choose the action by name or id, else the one that the pod's name ends in, else the only one."""
-    if spoken:
-        return next((each for each in workflow.actions if spoken in (each.name, each.id, action_of(each.name))), None)
-    ending = [each for each in workflow.actions if pod.endswith(f"-{mangle(action_of(each.name))}")]
-    if len(ending) == 1:
-        return ending[0]
-    return workflow.actions[0] if len(workflow.actions) == 1 else None
-
-
-def _filter_by_pod_name(found: tuple[int, ...], pod: str, view: View) -> tuple[int, ...]:
-    """Of several functions with one action name keep those that the pod's name allows, if it allows any."""
-    if len(found) < 2:
-        return found
-    spoken = view.functions.name_index.candidates(pod)
-    return tuple(each for each in found if view.functions.names[each] in spoken) or found
-
-
-def _build_identity(
-    found: tuple[int, ...],
-    view: View,
-    named_by: str,
-    otherwise: str,
-    workflow_name: str,
-    workflow: Workflow | None,
-    action: Action | None = None,
-) -> Identity:
-    names = view.functions.names
-    if len(found) == 1:
-        name, number = names[found[0]], found[0]
-    else:
-        name, number = truncate(otherwise, MAX_FUNCTION_LENGTH), -1
-    if workflow is not None and action is None and name:
-        action = next((each for each in workflow.actions if action_of(each.name) == action_of(name)), None)
-    several = tuple(names[each] for each in found) if len(found) > 1 else ()
-    return Identity(number, name, named_by, several, workflow_name, workflow, action)
+def _find_action(workflow: Workflow, reference: str, pod_name: str) -> Action | None:
+    """Look up an action by name or ID. Without a reference, use the end of the pod's name, or the only action."""
+    actions = workflow.actions
+    if reference:
+        return next((a for a in actions if reference in (a.name, a.id, action_of(a.name))), None)
+    matches = [action for action in actions if pod_name.endswith(f"-{mangle(action_of(action.name))}")]
+    if len(matches) == 1:
+        return matches[0]
+    return actions[0] if len(actions) == 1 else None

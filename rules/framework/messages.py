@@ -1,56 +1,56 @@
-"""What was learned of a pair, in a sentence for people.
-
-Numbers as people read them: as many digits as tell something, and no exponents.
-
-Why rules are preferred where the mode would have required ones.
-"""
+"""Formats numbers and evidence for the explanations in a recommendation."""
 
 from collections.abc import Iterator
 from datetime import datetime
 from functools import lru_cache
 
 from pipeline.timestamps import format_minute
-from rules.framework.advice import Evidence, Reason
+from rules.framework.advice import Reason
 from rules.framework.request import Request
+from rules.view.functions import Evidence
+
+
+def format_number(value: float) -> str:
+    """Format a number with three significant digits, without rounding its integer part: 0.0123, 28.9, 1,536."""
+    return f"{value:.3g}" if abs(value) < 999.5 else f"{value:,.0f}"
+
+
+def format_slowdown(slowdown: float) -> str:
+    """Format a non-negative slowdown in whole percent, or in tenths below one percent: +571 %, +0.4 %."""
+    if slowdown < 0.0005:
+        return "less than 0.1 %"
+    percent = round(100 * slowdown, 1 if slowdown < 0.01 else 0)
+    return f"{percent:+.1f}".removesuffix(".0") + " %"
 
 
 def describe_evidence(evidence: Evidence) -> str:
-    """Return one sentence that names both functions and everything that the claim rests on."""
-    where = f"on node type {evidence.node_type}" if evidence.node_type else "on all node types"
-    window = _describe_window(evidence.window_start, evidence.window_end)
-    told = "predicted from similar functions" if evidence.status == "predicted" else "observed"
+    """Describe a pair's slowdown, and the data that supports it, in one sentence."""
+    node_types = f"node type {evidence.node_type}" if evidence.node_type else "all node types"
+    source = "predicted from similar functions" if evidence.status == "predicted" else "observed"
+    slowdown, low, high = (f"{100 * value:+.0f} %" for value in (evidence.slowdown, evidence.low, evidence.high))
     return (
-        f"{evidence.victim} runs {evidence.slowdown:.0%} longer beside one always running {evidence.aggressor} "
-        f"({told}; interval {evidence.low:.0%} to {evidence.high:.0%}, probability {evidence.probability:.2f}, "
-        f"{evidence.effective_overlaps:,.0f} effective overlaps, {where}{window})"
+        f"{evidence.aggressor} slows {evidence.victim} by {slowdown} per concurrent activation "
+        f"({source}; interval {low} to {high}, probability {evidence.probability:.2f}, "
+        f"{evidence.effective_overlaps:,.0f} effective overlaps, on {node_types}"
+        f"{_describe_window(evidence.window_start, evidence.window_end)})"
     )
 
 
 @lru_cache(maxsize=1024)
 def _describe_window(start: datetime | None, end: datetime | None) -> str:
-    """Say the window; one fit has few of them."""
     if start is None or end is None:
         return ""
     return f", from {format_minute(start)} to {format_minute(end)} UTC"
 
 
-def format_number(value: float) -> str:
-    """Return *value* in three digits, all of its whole ones where these are more: 0.0123, 28.9, 1,536."""
-    return f"{value:.3g}" if abs(value) < 999.5 else f"{value:,.0f}"
-
-
-def format_share(share: float) -> str:
-    """Return *share* in whole percent, below one in tenths."""
-    if share < 0.0005:
-        return "less than 0.1%"
-    return f"{100 * share:.{1 if share < 0.01 else 0}f}".removesuffix(".0") + "%"
-
-
-def explain_preferred_only(rule: str, request: Request, some: bool, required: bool) -> Iterator[Reason]:
-    """Say of a *rule* that keeps away from *some* why none of it is *required*, in mode ``require`` alone."""
-    if request.mode != "require" or required or not some:
+def explain_preferred_only(rule: str, request: Request, has_terms: bool, has_required: bool) -> Iterator[Reason]:
+    """Explain why a rule added only preferred terms to a pod in mode ``require``."""
+    if request.mode != "require" or has_required or not has_terms:
         return
-    why = "no pair was observed on all node types surely enough, with such a workflow on the side that would suffer"
-    if not request.strict:
-        why = "no workflow gives the function goal Performance and importance High"
-    yield Reason(rule, f"mode require, but preferred rules alone: {why}")
+    if request.constraints.strict:
+        cause = (
+            "no pair was confidently observed on all node types with a victim of goal Performance and importance High"
+        )
+    else:
+        cause = "no workflow gives the function goal Performance and importance High"
+    yield Reason(rule, f"the mode is require, but the terms are only preferred: {cause}")

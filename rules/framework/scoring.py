@@ -17,7 +17,7 @@ from rules.framework.candidates import Scores
 S = TypeVar("S", float, Scores)
 #: In the order in which they count: the company a pod keeps, what its designer would like, how fast its function
 #: answered there, how loaded the node is, and how much is free on it.
-Criterion = Literal["company", "wishes", "speed", "load", "free"]
+Criterion = Literal["interference", "preferences", "speed", "load", "free"]
 CRITERIA: tuple[Criterion, ...] = get_args(Criterion)
 #: So many steps has a percent of the first criterion. In whole percents a pod that is slowed by a tenth anyway counts
 #: nodes as equal that differ by a hundredth in company, and a full cluster is made of many such choices.

@@ -10,10 +10,10 @@ import msgspec
 import numpy as np
 from msgspec import structs
 
+from featurestore.array_types import Mask
 from pipeline.records import Node, PodSelection
 from rules.affinity.selectors import expressions_mask, required_mask, selector_mask
 from rules.framework.advice import Expression
-from rules.framework.candidates import Mask
 from rules.hosts import labels
 from rules.plugins.schedulable import CORDONED, Tolerations, tolerated_nodes, untolerated_taints
 from rules.view.nodes import Nodes, index_nodes

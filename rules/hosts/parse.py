@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from pipeline.errors import BadInput
-from rules.framework import request
+from rules.framework.pod_schema import validate_pod_schema
 from rules.hosts import labels, spl_clauses, spl_program
 from rules.hosts.model import Job, Operator, Pe, PeId, Pool
 from rules.view.labels import is_valid_label_value
@@ -144,7 +144,7 @@ def _check_pes(source: str, job: str, pes: tuple[Pe, ...], pools: Mapping[str, P
         ids.add(str(pe.id))
         if not is_valid_label_value(f"{job}-{pe.id}"):
             raise BadInput(f"{location}.id: {pe.id!r}: {job}-{pe.id} exceeds the 63 characters of a label value")
-        request.validate_pod_schema(pe.template, f"{location}.template")
+        validate_pod_schema(pe.template, f"{location}.template")
         if pe.template.get("kind") not in (None, "Pod"):
             raise BadInput(f"{location}.template.kind: {pe.template['kind']!r}: must be Pod")
         pod = (pe.template.get("metadata") or {}).get("name") or labels.pod_name(job, pe.id)

@@ -4,11 +4,13 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from rules.affinity.selectors import expressions_mask
 from rules.framework.advice import Advice, Reason, RequiredNodeTerm, empty_advice
-from rules.framework.candidates import Candidates, Mask
+from rules.framework.candidates import Candidates
 from rules.framework.request import Request
 from rules.hosts import labels
+from rules.hosts.pod_rules import PodRules
 from rules.view.nodes import Nodes
 from rules.view.policy import Policy
 from rules.view.view import View
@@ -16,7 +18,7 @@ from rules.view.view import View
 
 def hosts(request: Request, view: View, policy: Policy) -> Advice:
     """Filter nodes and add the terms that were planned when the pod's job was submitted."""
-    rules = request.hosts
+    rules = request.inputs.get(PodRules)
     if rules is None:
         return empty_advice("hosts")
     mask = _matching_nodes(view.nodes, rules.needs)

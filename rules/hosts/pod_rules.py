@@ -60,6 +60,13 @@ class PodRules:
 HostRules = Mapping[tuple[str, str], Mapping[str, PodRules]]
 
 
+@dataclass(frozen=True, slots=True)
+class StreamJobRules:
+    """The pod rules of all stored jobs, as a plugin input of the view."""
+
+    by_job: HostRules
+
+
 def rules_for_pod(host_rules: HostRules, namespace: str, labels: Labels) -> PodRules | None:
     """Look up a pod's rules by its job and PE labels. The PE label may be `JOB-PE` or `PE`."""
     job = labels.get(JOB_LABEL)

@@ -14,9 +14,9 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from featurestore.array_types import Mask
 from featurestore.snapshot import Snapshot
 from pipeline.records import Node, Pod, Taint
-from rules.framework.candidates import Mask
 from rules.view.builder import read_other_requests
 from rules.view.running_pods import to_scheduler_units
 

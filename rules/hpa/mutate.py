@@ -13,6 +13,7 @@ from rules.hpa import amounts
 from rules.hpa.amounts import Contradiction
 from rules.hpa.model import Consumer
 from rules.hpa.requirements import ConsumerRequirement, PodRequirements, Workload, build_workload, merge_requirements
+from rules.view.labels import matches_label
 
 _REQUESTS: Final = "requests"
 _LIMITS: Final = "limits"
@@ -118,24 +119,17 @@ def _affinity_allows(spec: Mapping[str, Any], key: str, value: str) -> bool:
     if not required:
         return True
     terms = required.get("nodeSelectorTerms") or []
-    return any(all(_holds(expression, value) for expression in _expressions_for_key(term, key)) for term in terms)
+    return any(
+        all(
+            matches_label(str(expression.get("operator")), expression.get("values") or [], value)
+            for expression in _expressions_for_key(term, key)
+        )
+        for term in terms
+    )
 
 
 def _expressions_for_key(term: Mapping[str, Any] | None, key: str) -> Iterator[Mapping[str, Any]]:
     return (expression for expression in (term or {}).get("matchExpressions") or [] if expression.get("key") == key)
-
-
-def _holds(expression: Mapping[str, Any], value: str) -> bool:
-    values = expression.get("values") or []
-    match expression.get("operator"):
-        case "In":
-            return value in values
-        case "NotIn":
-            return value not in values
-        case "DoesNotExist":
-            return False
-        case _:
-            return True
 
 
 def pod_warnings(spec: Mapping[str, Any], requirements: PodRequirements, owner: str) -> Iterator[str]:

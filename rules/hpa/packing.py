@@ -16,7 +16,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from rules.framework.candidates import Mask
+from featurestore.array_types import Mask
 from rules.hpa.fleet import Fleet, Index, Int64s, select_clusters
 
 #: Largest problem that is solved exactly: the product of (replicas + 1) over all items.

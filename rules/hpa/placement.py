@@ -4,8 +4,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from featurestore.array_types import Mask
 from rules.framework.advice import Advice
-from rules.framework.candidates import Candidates, Mask, RuleResult, combine
+from rules.framework.candidates import Candidates, RuleResult, combine
 from rules.hpa import sharing
 from rules.hpa.fleet import Fleet
 from rules.hpa.model import Group, Intents

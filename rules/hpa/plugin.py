@@ -8,11 +8,12 @@ from typing import Any, Final
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from rules.affinity.json_patch import json_patch
 from rules.affinity.selectors import selector_mask
 from rules.framework.advice import Advice, Reason, empty_advice
-from rules.framework.candidates import Candidates, Mask
-from rules.framework.request import IntentInput, Request
+from rules.framework.candidates import Candidates
+from rules.framework.request import Request
 from rules.hpa import mutate
 from rules.hpa.amounts import Contradiction
 from rules.hpa.model import DEFAULT_NAMESPACE, Consumer, Intents
@@ -97,6 +98,37 @@ def candidate_owners(owner: tuple[str, str], name: str, labels: Mapping[str, str
         yield {"ReplicaSet": "Deployment", "Job": "CronJob"}[kind], match[1]
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class IntentInput:
+    """The effect of the stored intents on one pod.
+
+    Attributes:
+        consumers: Paths of the consumers that match the pod.
+        wanted: The requirements that apply.
+        amounts: The resources that a node needs, in millicores, bytes and items.
+        labels: The labels that a node needs.
+        withheld: The optional requirements that no node can meet.
+        warnings: Warnings about the changed pod.
+        operations: The JSON Patch for the pod's resources and nodeSelector.
+        conflict: Why the intents cannot be applied. If it is set, the pod is not changed.
+    """
+
+    consumers: tuple[str, ...]
+    wanted: tuple[str, ...] = ()
+    amounts: Mapping[str, int] = field(default_factory=dict)
+    labels: Mapping[str, str] = field(default_factory=dict)
+    withheld: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    operations: tuple[Mapping[str, Any], ...] = ()
+    conflict: str = ""
+
+    @property
+    def summary(self) -> dict[str, Any]:
+        """The non-empty fields that a recommendation shows."""
+        names = ("consumers", "wanted", "withheld", "warnings", "conflict")
+        return {name: value for name in names if (value := getattr(self, name))}
+
+
 def resolve_intents(
     request: Request, consumers: Sequence[Consumer], view: View, policy: Policy
 ) -> tuple[IntentInput, Mapping[str, Any]]:
@@ -110,14 +142,14 @@ def resolve_intents(
     workload = build_workload(apps, first.kind, first.namespace, first.object, consumers)
     names = tuple(sorted({f"{consumer.intent_path}/{consumer.name}" for consumer in consumers}))
     owner = f"{first.kind} {first.object}"
-    pod = copy.deepcopy(dict(request.pod))
+    pod = copy.deepcopy(dict(request.pod.manifest))
     try:
         granted = _grant_optional(request, workload.mandatory, workload.optional, view, policy)
         requirements = merge_requirements((*workload.mandatory, *granted))
         spec = pod.setdefault("spec", {})
         mutate.check_pod_spec(spec, requirements, owner)
     except Contradiction as error:
-        return IntentInput(names, conflict=str(error)), request.pod
+        return IntentInput(names, conflict=str(error)), request.pod.manifest
     mutate.mutate_pod_spec(spec, requirements)
     return (
         IntentInput(
@@ -127,7 +159,7 @@ def resolve_intents(
             labels=requirements.labels,
             withheld=tuple(str(pair[1]) for pair in workload.optional if pair not in granted),
             warnings=tuple(mutate.pod_warnings(spec, requirements, owner)),
-            operations=tuple(_patch_operations(request.pod.get("spec") or {}, spec)),
+            operations=tuple(_patch_operations(request.pod.manifest.get("spec") or {}, spec)),
         ),
         pod,
     )
@@ -164,7 +196,7 @@ def _grant_optional(
         chosen = [pair for position, pair in enumerate(optional) if bits >> position & 1]
         try:
             requirements = merge_requirements((*mandatory, *chosen))
-            mutate.check_pod_spec(request.spec, requirements, "")
+            mutate.check_pod_spec(request.pod.spec, requirements, "")
         except Contradiction:
             return False
         mask = eligible & selector_mask(nodes, requirements.labels)
@@ -186,8 +218,8 @@ def _grant_optional(
 
 def _effective_requests(request: Request, requirements: PodRequirements) -> dict[str, float]:
     """Return the pod's total requests after the requirements are applied."""
-    total = {name: to_scheduler_units(name, amount) for name, amount in request.requests.items()}
-    for container in mutate.iter_containers(request.spec):
+    total = {name: to_scheduler_units(name, amount) for name, amount in request.pod.requests.items()}
+    for container in mutate.iter_containers(request.pod.spec):
         current = {
             **mutate.container_resources(container, "limits"),
             **mutate.container_resources(container, "requests"),
@@ -203,7 +235,7 @@ def hpa(request: Request, view: View, policy: Policy) -> Advice:
     Free capacity is checked by the resources plugin. No affinity terms are needed, because the requirements are
     written into the pod's requests and node selector.
     """
-    intents = request.hpa
+    intents = request.inputs.get(IntentInput)
     if intents is None or intents.conflict:
         return empty_advice("hpa")
     nodes = view.nodes

@@ -6,7 +6,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from rules.framework.candidates import Combined, Mask
+from featurestore.array_types import Mask
+from rules.framework.candidates import Combined
 from rules.hpa.amounts import Contradiction
 from rules.hpa.fleet import Fleet
 from rules.hpa.model import Group, Label

@@ -11,7 +11,8 @@ from typing import Final
 
 import numpy as np
 
-from rules.framework.candidates import Mask, Scores
+from featurestore.array_types import Mask
+from rules.framework.candidates import Scores
 from rules.hpa.amounts import Contradiction
 from rules.hpa.fleet import Fleet
 from rules.hpa.packing import NO, YES, PackItem, Verdicts, pack

@@ -15,7 +15,7 @@ from typing import Final
 
 import numpy as np
 
-from rules.framework.candidates import Mask
+from featurestore.array_types import Mask
 from rules.hpa.fleet import Fleet, select_clusters
 from rules.hpa.packing import YES, BestFitPacker, PackItem, pack
 from rules.hpa.partitions import Partition, SharingRule

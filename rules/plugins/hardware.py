@@ -1,15 +1,17 @@
-"""Hardware that the function needs, and hardware that it would like.
+"""Rules ``hardware`` and ``preferred_hardware``: match a workflow's extra resources to nodes.
 
-What an extra resource of a workflow means: which nodes have it, and which rules hold a pod to them.
+A key matches a node label in any case, or an allocatable resource by the part after ``/``. The value decides what a
+node must have:
 
-A key is looked for among node labels whatever its case, and among allocatable resources as the part after ``/``.
-``true`` (or the word) is had by a label value yes, true, 1 or present, or by a positive amount; ``false`` by neither.
-A number or a quantity is had by an equal label value or at least that amount (bare memory in MB), none of it where
-that is 0 and no label says 0; any other text by an equal label value, whatever its case. What cannot be a label is
-asked for by the label that stands for it: `rules.view.labels.label_value`, under the product's prefix if it is the key.
+- ``true``: a label value of yes, true, 1 or present, or a positive amount.
+- ``false``: neither of those. 0 means the same, unless a node has the label value 0.
+- A number or a quantity: an equal label value, or at least that amount. Memory without a unit is in megabytes.
+- Any other string: an equal label value, in any case.
 
-Nodes that have an amount are told by a label, else by several, what is left by their names. Where these are too many
-for one pod, the best of them are named: fewer nodes than have it, but never one that has not.
+A key or a value that is not valid in a label is replaced by its hash (`rules.view.labels.label_value`).
+
+Node affinity cannot test an amount. The nodes that have it are therefore selected by one label, by several labels, or
+by name. If there are too many names, only the best nodes are named.
 """
 
 from collections.abc import Iterator, Mapping
@@ -19,6 +21,7 @@ from typing import Final
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from pipeline.errors import BadInput
 from rules.affinity.node_terms import HOSTNAME, cover_with_labels, describe_nodes
 from rules.framework.advice import (
@@ -31,29 +34,33 @@ from rules.framework.advice import (
     Term,
     empty_advice,
 )
-from rules.framework.candidates import Candidates, Mask
-from rules.framework.request import Request
+from rules.framework.candidates import Candidates
+from rules.framework.request import Request, Scalar
 from rules.framework.scoring import grades_to_scores
-from rules.hpa import amounts
+from rules.hpa.amounts import parse_manifest_quantity
 from rules.view.labels import is_valid_label_key, is_valid_label_value, label_value
 from rules.view.nodes import Nodes
 from rules.view.policy import Policy
 from rules.view.view import View
 
-Scalar = bool | int | float | str
-
-_YES = ("yes", "true", "1", "present")
-_NO = ("no", "false", "absent")
-#: A need that no label tells names at most so many nodes: a scheduler may read all of them for every node.
-_MAX_NAMED_NODES: Final = 200
+_PREFERRED_WEIGHT: Final = 50
+_YES: Final = ("yes", "true", "1", "present")
+_NO: Final = ("no", "false", "absent")
 _MEGABYTE: Final = 2**20
+
+#: Maximum number of names in a term that lists all matching nodes. The scheduler may read each name for every node.
+_MAX_NAMED_NODES: Final = 200
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ResourceMatch:
-    """One extra resource on the nodes: *have* says where it is, *needs* how a pod demands it, all of them.
+    """The nodes that have one extra resource.
 
-    *amounts* is what a pod may request instead, any one of it: the least by resource, where *needs* rest on names.
+    Attributes:
+        description: The resource and its value, for explanations.
+        mask: The nodes that have the resource.
+        terms: Terms that together require the resource.
+        amounts: If the terms name nodes, the resource requests that would make the terms unnecessary.
     """
 
     description: str
@@ -62,112 +69,153 @@ class ResourceMatch:
     amounts: Mapping[str, float]
 
     def is_requested(self, requests: Mapping[str, float]) -> bool:
-        """Whether a pod with *requests* is held by the scheduler itself to nodes with the amount."""
-        return any(requests.get(name, 0.0) >= least for name, least in self.amounts.items())
+        """Return whether the pod's requests already restrict it to nodes with the resource."""
+        return any(requests.get(name, 0.0) >= minimum for name, minimum in self.amounts.items())
 
 
-def match_resources(nodes: Nodes, extra: Mapping[str, Scalar], policy: Policy) -> Iterator[ResourceMatch]:
-    """Yield each resource of *extra* in order of its key."""
-    for key in sorted(extra):
-        label = _label_key(key, policy)
-        value = _normalize(extra[key])
-        yield nodes.memo.get_or_compute(
-            ("need", label, repr(value)), partial(_match_resource, nodes, key, label, value)
-        )
+def require_hardware(request: Request, view: View, policy: Policy) -> Advice:
+    """Require every one of the workflow's ``extraResources``."""
+    if not request.constraints.required_resources:
+        return empty_advice("hardware")
+    mask = np.ones(len(view.nodes), dtype=np.bool_)
+    terms: list[Term] = []
+    reasons = []
+    for match in match_resources(view.nodes, request.constraints.required_resources, policy):
+        mask &= match.mask
+        message = f"{request.identity.name or 'the pod'} needs {_describe_match(match)}"
+        if match.is_requested(request.pod.requests):
+            message += "; the pod requests it, so the scheduler enforces it"
+        else:
+            terms += match.terms
+            if any(isinstance(term, RequiredNodeSet) for term in match.terms):
+                message += f"; no label identifies them, so at most the best {policy.max_named_nodes} are named"
+        reasons.append(Reason("hardware", message))
+    return Advice("hardware", Candidates.from_mask(mask), terms=tuple(terms), reasons=lambda: reasons)
+
+
+def prefer_hardware(request: Request, view: View, policy: Policy) -> Advice:
+    """Prefer each of the workflow's ``preferredResources``."""
+    preferred = request.constraints.preferred_resources
+    if not preferred:
+        return empty_advice("preferred_hardware")
+    grades = np.zeros(len(view.nodes))
+    terms: list[Term] = []
+    reasons = []
+    for match in match_resources(view.nodes, preferred, policy):
+        grades += match.mask / len(preferred)
+        for term in match.terms:
+            terms += [PreferredNodeTerm(_PREFERRED_WEIGHT, expressions) for expressions in term.alternatives]
+        reasons.append(Reason("preferred_hardware", f"prefers {_describe_match(match)}"))
+    scores = grades_to_scores("preferences", grades, share=0.4)
+    return Advice("preferred_hardware", scores=scores, terms=tuple(terms), reasons=lambda: reasons)
+
+
+def match_resources(nodes: Nodes, resources: Mapping[str, Scalar], policy: Policy) -> Iterator[ResourceMatch]:
+    """Match each extra resource to the nodes, in the order of the keys."""
+    for key in sorted(resources):
+        label, value = _label_key(key, policy), _normalize(resources[key])
+        compute = partial(_match_resource, nodes, key, label, value)
+        yield nodes.memo.get_or_compute(("hardware", label, repr(value)), compute)
+
+
+def _describe_match(match: ResourceMatch) -> str:
+    return f"{match.description}: {np.count_nonzero(match.mask)} of {len(match.mask)} nodes have it"
 
 
 def _label_key(key: str, policy: Policy) -> str:
-    """Return the label that *key* means where no node has one; prefixes of labels are in lower case."""
+    """Return a valid label key for a resource key."""
     prefix, slash, name = key.rpartition("/")
-    spelled = f"{prefix.lower()}{slash}{name}"
-    return spelled if is_valid_label_key(spelled) else policy.key(label_value(key))
+    label = f"{prefix.lower()}{slash}{name}"
+    return label if is_valid_label_key(label) else policy.key(label_value(key))
 
 
 def _normalize(value: Scalar) -> Scalar:
-    word = value.strip().lower() if isinstance(value, str) else value
-    if word in ("true", "yes", "present") or value is True:
+    """Convert strings such as "yes" and "absent" to booleans."""
+    lowered = value.strip().lower() if isinstance(value, str) else value
+    if lowered in ("true", "yes", "present") or value is True:
         return True
-    if word in _NO or value is False:
+    if lowered in _NO or value is False:
         return False
     return value
 
 
 def _match_resource(nodes: Nodes, key: str, label: str, value: Scalar) -> ResourceMatch:
-    spelled = nodes.labels_lower.get(label.lower(), ())
-    if value is False:
-        return _match_absent(nodes, key, label, spelled)
-    if _to_string(value) == "0" and not any("0" in nodes.labels[each].index for each in spelled):
-        return _match_absent(nodes, key, label, spelled)
-    return _match_present(nodes, key, label, spelled, value)
+    spellings = nodes.labels_lower.get(label.lower(), ())
+    zero_means_none = _to_string(value) == "0" and not any("0" in nodes.labels[name].index for name in spellings)
+    if value is False or zero_means_none:
+        return _match_absent(nodes, key, label, spellings)
+    return _match_present(nodes, key, label, spellings, value)
 
 
-def _match_present(nodes: Nodes, key: str, label: str, spelled: tuple[str, ...], value: Scalar) -> ResourceMatch:
-    have = np.zeros(len(nodes), dtype=np.bool_)
+def _match_present(nodes: Nodes, key: str, label: str, spellings: tuple[str, ...], value: Scalar) -> ResourceMatch:
+    mask = np.zeros(len(nodes), dtype=np.bool_)
     alternatives: list[tuple[Expression, ...]] = []
-    for each in spelled:
-        column = nodes.labels[each]
-        values = tuple(sorted(said for said in column.values if _label_matches(said, value)))
+    for spelling in spellings:
+        column = nodes.labels[spelling]
+        values = tuple(sorted(candidate for candidate in column.values if _label_matches(candidate, value)))
         if values:
-            alternatives.append((Expression(each, "In", values),))
-            have |= column.isin(values)
-    least = _minimum_amounts(nodes, key, value)
-    counted = _nodes_with_amount(nodes, least) & ~have
-    have |= counted
-    named: list[RequiredNodeSet] = []
-    if counted.any():
-        told, left = _describe_nodes(nodes, counted, ~have)
-        alternatives += told
-        if left is not None:
-            named.append(RequiredNodeSet(left, tuple(alternatives)))
-    if not have.any():
-        asked = "true" if value is True else _to_string(value)
-        asked = asked if is_valid_label_value(asked) else label_value(asked)
-        alternatives.append((Expression(spelled[0] if spelled else label, "In", (asked,)),))
-    needs = tuple(named) or (RequiredNodeTerm(tuple(alternatives)),)
-    return ResourceMatch(
-        key if value is True else f"{key} {_to_string(value)}", have, needs, least if _uses_node_names(needs) else {}
-    )
+            alternatives.append((Expression(spelling, "In", values),))
+            mask |= column.isin(values)
+
+    minimums = _minimum_amounts(nodes, key, value)
+    by_amount_only = _nodes_with_amount(nodes, minimums) & ~mask
+    mask |= by_amount_only
+    undescribed = None
+    if by_amount_only.any():
+        descriptions, undescribed = _describe_nodes(nodes, by_amount_only, ~mask)
+        alternatives += descriptions
+    if not mask.any():
+        # Require the label anyway, so that the pod waits for a suitable node.
+        wanted = "true" if value is True else _to_string(value)
+        wanted = wanted if is_valid_label_value(wanted) else label_value(wanted)
+        alternatives.append((Expression(spellings[0] if spellings else label, "In", (wanted,)),))
+
+    options = tuple(alternatives)
+    term = RequiredNodeTerm(options) if undescribed is None else RequiredNodeSet(undescribed, options)
+    description = key if value is True else f"{key} {_to_string(value)}"
+    return ResourceMatch(description, mask, (term,), minimums if _uses_node_names(term) else {})
 
 
-def _describe_nodes(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tuple[Expression, ...]], Mask | None]:
-    """Return alternatives for *wanted*, none of which holds for *rest*, and what none of them tells."""
-    whole = describe_nodes(nodes, wanted, wanted | rest, 0, deny=False)
-    if whole is not None:
-        return [whole], None
-    told, left = cover_with_labels(nodes, wanted, rest)
-    if not left.any():
-        return told, None
-    names = describe_nodes(nodes, left, left | rest, _MAX_NAMED_NODES, deny=False)
-    return ([*told, names], None) if names is not None else (told, left)
+def _describe_nodes(nodes: Nodes, wanted: Mask, excluded: Mask) -> tuple[list[tuple[Expression, ...]], Mask | None]:
+    """Return alternatives that match wanted nodes and no excluded node, and any wanted nodes that none matches."""
+    by_one_label = describe_nodes(nodes, wanted, wanted | excluded, 0, deny=False)
+    if by_one_label is not None:
+        return [by_one_label], None
+    by_labels, remaining = cover_with_labels(nodes, wanted, excluded)
+    if not remaining.any():
+        return by_labels, None
+    by_name = describe_nodes(nodes, remaining, remaining | excluded, _MAX_NAMED_NODES, deny=False)
+    return (by_labels, remaining) if by_name is None else ([*by_labels, by_name], None)
 
 
-def _match_absent(nodes: Nodes, key: str, label: str, spelled: tuple[str, ...]) -> ResourceMatch:
-    """All of the expressions have to hold: none of the labels says yes, and no amount is there."""
+def _match_absent(nodes: Nodes, key: str, label: str, spellings: tuple[str, ...]) -> ResourceMatch:
+    """Match the nodes that have neither an affirmative label nor a positive amount."""
     expressions: list[Expression] = []
-    free = np.ones(len(nodes), dtype=np.bool_)
-    for each in spelled:
-        values = tuple(sorted(said for said in nodes.labels[each].values if said.lower() in _YES))
+    mask = np.ones(len(nodes), dtype=np.bool_)
+    for spelling in spellings:
+        column = nodes.labels[spelling]
+        values = tuple(sorted(value for value in column.values if value.lower() in _YES))
         if values:
-            expressions.append(Expression(each, "NotIn", values))
-            free &= ~nodes.labels[each].isin(values)
-    counted = _nodes_with_amount(nodes, _minimum_amounts(nodes, key, True)) & free
-    named: list[RequiredNodeSet] = []
-    if counted.any():
-        told = describe_nodes(nodes, free & ~counted, free, _MAX_NAMED_NODES)
-        expressions.extend(told or ())
-        free = free & ~counted
-        if told is None and free.any():
-            named.append(RequiredNodeSet(free))
+            expressions.append(Expression(spelling, "NotIn", values))
+            mask &= ~column.isin(values)
+    with_amount = _nodes_with_amount(nodes, _minimum_amounts(nodes, key, True)) & mask
+    node_sets: list[RequiredNodeSet] = []
+    if with_amount.any():
+        description = describe_nodes(nodes, mask & ~with_amount, mask, _MAX_NAMED_NODES)
+        expressions.extend(description or ())
+        mask = mask & ~with_amount
+        if description is None and mask.any():
+            node_sets.append(RequiredNodeSet(mask))
     if not expressions:
         expressions.append(Expression(label, "NotIn", ("true",)))
-    return ResourceMatch(f"no {key}", free, (RequiredNodeTerm((tuple(expressions),)), *named), {})
+    return ResourceMatch(f"no {key}", mask, (RequiredNodeTerm((tuple(expressions),)), *node_sets), {})
 
 
 def _label_matches(label: str, value: Scalar) -> bool:
     if value is True:
         return label.lower() in _YES
-    text = _to_string(value)
-    return label.lower() == text.lower() or (not is_valid_label_value(text) and label == label_value(text))
+    string = _to_string(value)
+    return label.lower() == string.lower() or (not is_valid_label_value(string) and label == label_value(string))
 
 
 def _to_string(value: Scalar) -> str:
@@ -175,80 +223,35 @@ def _to_string(value: Scalar) -> str:
 
 
 def _minimum_amounts(nodes: Nodes, key: str, value: Scalar) -> dict[str, float]:
-    """Return by allocatable resource that *key* may mean the amount of it that *value* asks for."""
-    found = {}
-    for name in nodes.allocatable:
-        if key.lower() in (name.lower(), name.rpartition("/")[2].lower()):
-            least = 1e-9 if value is True else _parse_amount(name, value)
-            if least is not None:
-                found[name] = least
-    return found
+    """Return the required amount of each allocatable resource that the key can refer to."""
+    minimums = {}
+    for resource in nodes.allocatable:
+        if key.lower() in (resource.lower(), resource.rpartition("/")[2].lower()):
+            minimum = 1e-9 if value is True else _parse_amount(resource, value)
+            if minimum is not None:
+                minimums[resource] = minimum
+    return minimums
 
 
 def _parse_amount(resource: str, value: Scalar) -> float | None:
-    """Return *value* of *resource* in cores, bytes or items; None where it is no amount."""
-    text = _to_string(value).strip()
+    """Return a value in cores, bytes or items, or None if it is not a quantity."""
+    string = _to_string(value).strip()
     try:
-        amount = amounts.parse_manifest_quantity(resource, text, resource) / (1000.0 if resource == "cpu" else 1.0)
+        amount = parse_manifest_quantity(resource, string, resource) / (1000.0 if resource == "cpu" else 1.0)
     except BadInput:
         return None
-    bare = resource == "memory" and text.replace(".", "", 1).isdecimal()
-    return amount * _MEGABYTE if bare else amount
+    in_megabytes = resource == "memory" and string.replace(".", "", 1).isdecimal()
+    return amount * _MEGABYTE if in_megabytes else amount
 
 
-def _nodes_with_amount(nodes: Nodes, least: Mapping[str, float]) -> Mask:
-    """Return which nodes have one of these amounts."""
+def _nodes_with_amount(nodes: Nodes, minimums: Mapping[str, float]) -> Mask:
     mask = np.zeros(len(nodes), dtype=np.bool_)
-    for name, amount in least.items():
-        mask |= (nodes.allocatable[name] >= amount) & (nodes.allocatable[name] > 0)
+    for resource, minimum in minimums.items():
+        mask |= (nodes.allocatable[resource] >= minimum) & (nodes.allocatable[resource] > 0)
     return mask
 
 
-def _uses_node_names(needs: tuple[RequiredNodeTerm | RequiredNodeSet, ...]) -> bool:
-    return any(
-        isinstance(need, RequiredNodeSet) or any(each.key == HOSTNAME for one in need.alternatives for each in one)
-        for need in needs
+def _uses_node_names(term: RequiredNodeTerm | RequiredNodeSet) -> bool:
+    return isinstance(term, RequiredNodeSet) or any(
+        expression.key == HOSTNAME for alternative in term.alternatives for expression in alternative
     )
-
-
-_PREFERRED_WEIGHT = 50
-
-
-def require_hardware(request: Request, view: View, policy: Policy) -> Advice:
-    """Require every one of the workflow's extraResources."""
-    if not request.required_resources:
-        return empty_advice("hardware")
-    mask = np.ones(len(view.nodes), dtype=np.bool_)
-    terms: list[Term] = []
-    reasons = []
-    for found in match_resources(view.nodes, request.required_resources, policy):
-        mask &= found.mask
-        have = int(np.count_nonzero(found.mask))
-        said = f"{request.function_name or 'the pod'} needs {found.description}: {have} of {len(view.nodes)} nodes have it"
-        if found.is_requested(request.requests):
-            said += "; the pod requests it, which the scheduler holds it to"
-        else:
-            terms += found.terms
-            if any(isinstance(need, RequiredNodeSet) for need in found.terms):
-                said += f"; no label tells which: the best {policy.named} are named at most"
-        reasons.append(Reason("hardware", said))
-    return Advice("hardware", Candidates.from_mask(mask), terms=tuple(terms), reasons=lambda: reasons)
-
-
-def prefer_hardware(request: Request, view: View, policy: Policy) -> Advice:
-    """Prefer each of the workflow's preferredResources."""
-    if not request.preferred_resources:
-        return empty_advice("preferred_hardware")
-    grades = np.zeros(len(view.nodes))
-    terms: list[Term] = []
-    reasons = []
-    for found in match_resources(view.nodes, request.preferred_resources, policy):
-        grades += found.mask / len(request.preferred_resources)
-        for need in found.terms:
-            terms += [PreferredNodeTerm(_PREFERRED_WEIGHT, expressions) for expressions in need.alternatives]
-        have = int(np.count_nonzero(found.mask))
-        reasons.append(
-            Reason("preferred_hardware", f"would like {found.description}: {have} of {len(view.nodes)} nodes have it")
-        )
-    scores = grades_to_scores("wishes", grades, share=0.4)
-    return Advice("preferred_hardware", scores=scores, terms=tuple(terms), reasons=lambda: reasons)

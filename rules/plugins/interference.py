@@ -1,323 +1,327 @@
-"""Interference with the functions that run on a node: what a pod would suffer from them, and do to them.
+"""Rule ``interference``: ranks nodes by the slowdown that the pod would suffer and cause, and adds anti-affinity.
 
-The cost of a node is the sum over its functions of learned slowdown, times how many of their activations run at once,
-times how important the one who suffers is (High 1.5, Medium 1, Low .5); a node is graded 1 / (h * (1 + cost)), h how
-many times longer the function takes on the node's type than on its fastest one. Company and hardware both lengthen
-runs: graded one behind the other, a hundredth less of company would outweigh a node of half the speed.
+A node's cost sums, over the functions on it, slowdown * concurrency * importance of the victim (High 1.5, Medium 1,
+Low 0.5). Its grade is ``1 / (h * (1 + cost))``, where h is the function's duration on the node's type relative to its
+fastest type. Interference and hardware share one grade because both lengthen an activation. With separate grades,
+one percent less interference would outweigh a node of half the speed.
 
-Every run counts alike, by the share that it takes longer: what a run does to a neighbour of shorter runs it does to
-many of these, one after the other, and to one of longer runs only to a part of one.
+Every activation counts equally, by its relative slowdown. One activation of the pod slows many short activations of
+a co-runner, or only part of a long one, so the cost of a victim is scaled by the ratio of their median durations.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
+from featurestore.array_types import Floats, Mask
 from pipeline.records import Labels
 from rules.affinity.pod_terms import anti_affinity_terms, bare_action_values
 from rules.framework.advice import Advice, EncodedTerm, NodeMetric, PodTerm, Reason, Term, empty_advice
-from rules.framework.candidates import Candidates, Mask, Scores, SparseScores
-from rules.framework.messages import describe_evidence, explain_preferred_only, format_number, format_share
+from rules.framework.candidates import Candidates, Indices, SparseScores
+from rules.framework.messages import describe_evidence, explain_preferred_only, format_number, format_slowdown
 from rules.framework.request import Request
 from rules.framework.scoring import grades_to_scores
 from rules.plugins.interference_cost import FunctionPairs, get_co_runners, get_pairs
 from rules.plugins.node_speed import get_node_type_factors
-from rules.view.functions import MEDIUM, Rows
+from rules.view.functions import MEDIUM
 from rules.view.labels import is_hashed
 from rules.view.pod_groups import Label
 from rules.view.policy import Policy
 from rules.view.view import View
 
 NAME = "interference"
-Numbers = npt.NDArray[np.intp]
-#: A kube-scheduler 1.20 takes some .6 us to compare one preferred term with one pod that runs, for its own terms as
-#: for those of other pods. A second weight is two terms: with so many pods .3 ms, a twentieth of what a pod takes.
-#: So many nodes will have as many pods before long.
+
+#: With more pods or nodes than this, the rule adds as few terms as possible. kube-scheduler compares every preferred
+#: term with every running pod, which takes about 0.6 microseconds per comparison.
 _LARGE_CLUSTER: Final = 250
-#: Half a tenth of a percent: a smaller loss changes no score.
+
+#: A smaller cost does not change a score.
 _NEGLIGIBLE: Final = 0.0005
-#: Share of a run that is lost, the cost that it counts with, and the function that it is due to, or that suffers it.
-_Loss = tuple[float, float, int]
-_NO_FUNCTIONS: Final[Rows] = np.zeros(0, dtype=np.int64)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+class ConfidentPair(NamedTuple):
+    """A pair that meets the policy's thresholds: its row, its importance-weighted cost and the other function."""
+
+    row: int
+    cost: float
+    other: int
+
+
+class _Contribution(NamedTuple):
+    """One co-runner's slowdown on a node, and the weighted cost of that slowdown."""
+
+    slowdown: float
+    cost: float
+    other: int
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class InterferenceProfile:
-    """What was learned of one function: the pairs of both *sides*, the cost of each *weighed* by who suffers, the
-    rows that are shown, and what they make one wish; *needs* are labels of which some pod has to carry one for each
-    wish to tell anything, none where that is not asked.
+    """The part of this rule's result that does not depend on where pods run.
+
+    Attributes:
+        pairs: The function's pairs.
+        weighted_cost: Each pair's cost, weighted by the victim's importance and the ratio of durations.
+        confident: The pairs that produce terms and explanations, most costly first.
+        terms: The preferred anti-affinity terms, each with the result of `_term_labels`.
     """
 
     pairs: FunctionPairs
-    weighted_cost: Scores
-    confident: tuple[tuple[int, float, int], ...]
-    terms: tuple[EncodedTerm, ...]
-    term_labels: tuple[frozenset[Label], ...]
+    weighted_cost: Floats
+    confident: tuple[ConfidentPair, ...]
+    terms: tuple[tuple[EncodedTerm, frozenset[Label]], ...]
 
 
 def score_interference(request: Request, view: View, policy: Policy) -> Advice:
-    """Rank nodes by what both sides would lose; keep clear of sure disturbers where that is strictly wanted."""
-    if request.function < 0:
+    """Score nodes by interference in both directions, and add anti-affinity to the interfering functions.
+
+    For a strict function in mode ``require``, the anti-affinity is required if enough nodes remain.
+    """
+    function = request.identity.function
+    if function < 0:
         return empty_advice(NAME)
-    known = get_profile(request, view, policy)
-    if not len(known.pairs.rows):
+    profile = get_profile(request, view, policy)
+    if not len(profile.pairs.rows):
         return empty_advice(NAME)
-    strict = _functions_to_exclude(request, view, known, policy)
-    across = request.namespace in policy.across
-    wishes: tuple[Term, ...] = tuple(
-        wish
-        for wish, needs in zip(known.terms, known.term_labels, strict=True)
-        if _is_worth_emitting(needs, view, policy)
-    )
-    terms, clear = wishes, None
-    if strict.size:
-        names = [view.functions.names[each] for each in strict.tolist()]
-        strictly = set(strict.tolist())
-        rest = [row for row in known.confident if row[2] not in strictly]
-        terms = (
-            *anti_affinity_terms(
-                names, policy, weight=None, all_namespaces=across, function_exists=view.functions.index.__contains__
-            ),
-            *(
-                wish
-                for wish, needs in _preferred_terms(request, view, rest, policy)
-                if _is_worth_emitting(needs, view, policy)
-            ),
+
+    preferred = _useful_terms(profile.terms, view, policy)
+    terms, candidates = preferred, None
+    if excluded := _functions_to_exclude(request, view, profile.pairs, policy):
+        required = anti_affinity_terms(
+            [view.functions.names[other] for other in excluded],
+            policy,
+            weight=None,
+            all_namespaces=request.pod.namespace in policy.across_namespaces,
+            function_exists=view.functions.index.__contains__,
         )
-        clear = Candidates.from_mask(~_domains_with(view, strict, policy.topology_key))
+        remaining = [pair for pair in profile.confident if pair.other not in excluded]
+        terms = (*required, *_useful_terms(_preferred_terms(request, view, remaining, policy), view, policy))
+        candidates = Candidates.from_mask(~_domains_with(view, excluded, policy.topology_key))
+
+    def reasons() -> Iterator[Reason]:
+        for pair in profile.confident:
+            evidence = view.pairs.evidence(pair.row)
+            yield Reason(NAME, describe_evidence(evidence), evidence)
+        yield from explain_preferred_only(NAME, request, bool(profile.confident), bool(excluded))
+
     return Advice(
         NAME,
-        candidates=clear,
-        scores=_scores(request, view, known),
+        candidates,
+        scores=_scores(function, view, profile),
         terms=terms,
-        reasons=lambda: (
-            *_reasons(view, known),
-            *explain_preferred_only(NAME, request, bool(known.confident), bool(strict.size)),
-        ),
-        node_metrics=lambda nodes: _node_metrics(request, view, known, nodes),
+        reasons=reasons,
+        node_metrics=lambda nodes: _node_metrics(function, view, profile, nodes),
         hard=False,
-        fallback_terms=wishes,
+        fallback_terms=preferred,
     )
 
 
 def get_profile(request: Request, view: View, policy: Policy) -> InterferenceProfile:
-    """Return what the pairs say of the pod's function; it holds for as long as the snapshot."""
+    """Return the interference profile of the pod's function. The result is memoised with the pair table."""
     key = (
-        request.function,
-        request.importance,
-        request.namespace in policy.across,
+        request.identity.function,
+        request.constraints.importance,
+        request.pod.namespace in policy.across_namespaces,
         policy.pair_terms_key,
         _is_large_cluster(view),
     )
     return view.pairs.memo.get_or_compute(key, lambda: _build_profile(request, view, policy))
 
 
-def _is_large_cluster(view: View) -> bool:
-    """Whether so many pods run, or will, that a scheduler should compare few terms with them."""
-    return view.memo.get_or_compute(
-        "crowded", lambda: len(view.nodes) > _LARGE_CLUSTER or bool(view.requested.pods.sum() > _LARGE_CLUSTER)
-    )
-
-
-def _is_worth_emitting(needs: frozenset[Label], view: View, policy: Policy) -> bool:
-    """Whether a term that *needs* one of these labels on some pod is worth its comparisons."""
-    return not needs or not _is_large_cluster(view) or not fallback_labels(view, policy).isdisjoint(needs)
-
-
 def fallback_labels(view: View, policy: Policy) -> frozenset[Label]:
-    """Return what tells of functions on pods whose own label does not name one in full.
+    """Return the labels that identify running pods whose function label does not hold a full function name.
 
-    OpenWhisk's labels do on pods without one's own, as pods started ahead of any function are, or those from before
-    one's own were written; one's own label of a bare action does on pods whose OpenWhisk namespace was not known. A
-    term on labels that no pod carries tells nothing, and a scheduler compares it with every pod.
+    These are OpenWhisk's action label on a pod without the advisor's label, such as a former prewarm pod, and the
+    advisor's label with a bare action, on a pod whose OpenWhisk namespace was unknown at admission.
     """
-    action, own = policy.function_labels[1], policy.key("function")
+    action_key, function_key = policy.function_labels[1], policy.key("function")
+
+    def extract(labels: Labels) -> Label | None:
+        value = labels.get(function_key)
+        if value is None:
+            return (action_key, labels[action_key]) if action_key in labels else None
+        return None if is_hashed(value) else (function_key, value)
+
+    key = ("fallback labels", action_key, function_key)
+    return view.memo.get_or_compute(key, lambda: view.pods.groups.extract_labels(key, extract))
+
+
+def _is_large_cluster(view: View) -> bool:
     return view.memo.get_or_compute(
-        ("carried", action, own),
-        lambda: view.pod_groups.extract_labels(
-            ("function", action, own), lambda labels: _fallback_label(labels, action, own)
-        ),
+        "large cluster",
+        lambda: len(view.nodes) > _LARGE_CLUSTER or bool(view.pods.requested.pods.sum() > _LARGE_CLUSTER),
     )
-
-
-def _fallback_label(labels: Labels, action: str, own: str) -> Label | None:
-    mine = labels.get(own)
-    if mine is None:
-        return (action, labels[action]) if action in labels else None
-    return None if is_hashed(mine) else (own, mine)
-
-
-def _reasons(view: View, known: InterferenceProfile) -> tuple[Reason, ...]:
-    found = (view.pairs.evidence(row) for row, _, _ in known.confident)
-    return tuple(Reason(NAME, describe_evidence(each), each) for each in found)
 
 
 def _build_profile(request: Request, view: View, policy: Policy) -> InterferenceProfile:
-    found = get_pairs(view, request.function)
-    suffers = slice(found.victim_count)
-    weight = view.functions.importance[found.other] / MEDIUM
-    weight[suffers] = request.importance / MEDIUM
-    sure = _confident_pairs(view, found, weight, slice(None), policy)
-    shown = sorted(sure, key=lambda row: (-row[1], row[0]))[: policy.pairs]
-    wished = _preferred_terms(request, view, shown, policy)
-    weighed = found.cost * weight * _duration_ratios(view, found, request.function)
-    weighed[suffers][found.other[suffers] == request.function] *= 2.0  # of two pods of one kind each slows the other
-    wishes, needs = tuple(each.encoded for each, _ in wished), tuple(needed for _, needed in wished)
-    return InterferenceProfile(found, weighed, tuple(shown), wishes, needs)
-
-
-def _term_labels(term: PodTerm, bare: tuple[str, ...], policy: Policy) -> frozenset[Label]:
-    """Return the labels by which *term* knows pods without a full name of one's own, *bare* names among them.
-
-    None where it goes by full names, or where a bare one stands hashed on pods, as full ones do.
-    """
-    action, own = policy.function_labels[1], policy.key("function")
-    for each in term.expressions:
-        if each.key == action or (each.key == own and each.values == bare and not any(map(is_hashed, bare))):
-            return frozenset((each.key, value) for value in each.values)
-    return frozenset()
-
-
-def _duration_ratios(view: View, found: FunctionPairs, function: int) -> Scores:
-    """Return for each pair how many runs of the victim, one after the other, take as long as one of *function*.
-
-    Where a time is not known they are taken to be alike; one's own runs are the measure.
-    """
-    ratio, causes = np.ones(len(found.rows)), slice(found.victim_count, None)
-    own, others = view.functions.p50[function], view.functions.p50[found.other[causes]]
-    if own > 0:
-        np.divide(own, others, out=ratio[causes], where=others > 0)
-    return ratio
-
-
-def _scores(request: Request, view: View, known: InterferenceProfile) -> SparseScores:
-    """Grade the nodes on which somebody would lose something; all others are as good as their hardware."""
-    beside = get_co_runners(view, request.function)
-    lost = beside.total_cost(known.weighted_cost, len(view.nodes))
-    # Where few of the nodes have somebody of interest, these are told one by one, some of them twice.
-    ids = beside.node if len(beside.node) < len(view.nodes) // 2 else np.flatnonzero(lost)
-    slower = get_node_type_factors(request.function, view)
-    every = np.concatenate((slower, slower.take(view.nodes.type_of.take(ids)) * (1.0 + lost.take(ids))))
-    grades = grades_to_scores("company", 1.0 / every)
-    alone, values = grades[: len(slower)], grades[len(slower) :]
-    if len(set(alone.tolist())) == 1:
-        return SparseScores(float(alone[0]), ids, values)
-    return SparseScores(alone, ids, values, view.nodes.type_of)
-
-
-def _node_metrics(request: Request, view: View, known: InterferenceProfile, nodes: Numbers) -> Iterator[NodeMetric]:
-    slower = get_node_type_factors(request.function, view).take(view.nodes.type_of.take(nodes))
-    yield NodeMetric(
-        lambda times: f"takes {format_number(times)} times as long on this node type as on its fastest",
-        np.where(slower > 1.0 + _NEGLIGIBLE, slower, np.nan),
+    function = request.identity.function
+    pairs = get_pairs(view, function)
+    as_victim = slice(pairs.victim_count)
+    importance = view.functions.importance[pairs.other] / MEDIUM
+    importance[as_victim] = request.constraints.importance / MEDIUM
+    cost = pairs.cost * importance
+    confident = [
+        ConfidentPair(int(pairs.rows[i]), float(cost[i]), int(pairs.other[i]))
+        for i in np.flatnonzero(_is_confident(view, pairs, policy))
+    ]
+    confident = sorted(confident, key=lambda pair: (-pair.cost, pair.row))[: policy.max_pairs]
+    weighted_cost = cost * _duration_ratios(view, pairs, function)
+    weighted_cost[as_victim][pairs.other[as_victim] == function] *= 2.0  # Two pods of one function slow each other.
+    return InterferenceProfile(
+        pairs=pairs,
+        weighted_cost=weighted_cost,
+        confident=tuple(confident),
+        terms=_preferred_terms(request, view, confident, policy),
     )
-    beside = get_co_runners(view, request.function)
-    place = np.full(len(view.nodes), -1)
-    place[nodes] = np.arange(len(nodes))
-    number = place.take(beside.node)
-    here = np.flatnonzero(number >= 0)  # few: plain numbers take less than passes over columns
-    pair = beside.pair.take(here)
-    busy, other = beside.concurrency.take(here), known.pairs.other.take(pair)
-    columns = (
-        here,
-        number.take(here),
-        busy * known.pairs.cost.take(pair),
-        busy * known.weighted_cost.take(pair),
-        other,
+
+
+def _is_confident(view: View, pairs: FunctionPairs, policy: Policy) -> Mask:
+    """Return a mask of the pairs that meet the policy's thresholds and apply to an existing node type."""
+    table, rows = view.pairs, pairs.rows
+    confident: Mask = (
+        (table.probability[rows] >= policy.probability)
+        & (table.slowdown[rows] >= policy.min_slowdown)
+        & (~table.observed[rows] | (table.overlaps[rows] >= policy.min_overlaps))
+        & (table.type_of[rows] >= -1)
     )
-    # By place, the share lost of a run, the cost that it counts with, and the function: suffered and caused.
-    lost: tuple[dict[int, list[_Loss]], ...] = (defaultdict(list), defaultdict(list))
-    for entry, at, *loss in zip(*(column.tolist() for column in columns), strict=True):
-        lost[entry >= beside.victim_count][at].append(tuple(loss))
-    for side, sentence in (
-        (lost[0], lambda share: f"would run {format_share(share)} longer beside its neighbours"),
-        (lost[1], lambda share: f"would slow its neighbours by {format_share(share)} together"),
-    ):
-        shares, notes = np.full(len(nodes), np.nan), [""] * len(nodes)
-        for at, losses in side.items():
-            if _is_significant(losses):
-                shares[at], notes[at] = sum(share for share, _, _ in losses), _name_main_contributor(losses, view)
-        yield NodeMetric(sentence, shares, notes)
+    return confident
 
 
-def _is_significant(losses: Sequence[_Loss]) -> bool:
-    """Whether *losses* are more than a person would call nothing, or move the score."""
-    return max(sum(share for share, _, _ in losses), sum(cost for _, cost, _ in losses)) >= _NEGLIGIBLE
+def _duration_ratios(view: View, pairs: FunctionPairs, function: int) -> Floats:
+    """Return, for each pair, the function's median duration divided by the victim's. It is 1 if one is unknown."""
+    ratios, as_aggressor = np.ones(len(pairs.rows)), slice(pairs.victim_count, None)
+    duration, victim_durations = view.functions.p50[function], view.functions.p50[pairs.other[as_aggressor]]
+    if duration > 0:
+        np.divide(duration, victim_durations, out=ratios[as_aggressor], where=victim_durations > 0)
+    return ratios
 
 
-def _name_main_contributor(losses: Sequence[_Loss], view: View) -> str:
-    """Name the function that counts most in *losses*."""
-    name = view.functions.names[max(losses, key=lambda loss: loss[1])[2]]
-    return f" ({name})" if len({other for _, _, other in losses}) == 1 else f" (mostly {name})"
+def _functions_to_exclude(request: Request, view: View, pairs: FunctionPairs, policy: Policy) -> list[int]:
+    """Return the functions that get required anti-affinity.
 
-
-def _confident_pairs(
-    view: View, known: FunctionPairs, weight: Scores, side: slice, policy: Policy
-) -> list[tuple[int, float, int]]:
-    """Return row, weighed cost and the other function of each pair of *side* that is sure enough to be acted upon."""
-    pairs, rows = view.pairs, known.rows[side]
-    sure = (
-        (pairs.probability[rows] >= policy.probability)
-        & (pairs.slowdown[rows] >= policy.min_slowdown)
-        & (~pairs.observed[rows] | (pairs.overlaps[rows] >= policy.min_overlaps))
-        & (pairs.type_of[rows] >= -1)
-    )
-    cost, other = weight[side] * known.cost[side], known.other[side]
-    return [(int(rows[i]), float(cost[i]), int(other[i])) for i in np.flatnonzero(sure)]
-
-
-def _functions_to_exclude(request: Request, view: View, known: InterferenceProfile, policy: Policy) -> Rows:
-    """Return the functions to keep away from by a required rule, if such is wanted at all.
-
-    Only what was observed, on all node types that there are: it has to be true wherever the rule reaches.
+    A required term applies on every node, so the pair must be observed for all node types. Its victim must be strict.
     """
-    if request.mode != "require" or not request.strict:
-        return _NO_FUNCTIONS
-    pairs = view.pairs
-    found = set()
-    count, every = known.pairs.victim_count, np.ones(len(known.pairs.rows))
-    for side, concerned in ((slice(count), None), (slice(count, None), view.functions.strict)):
-        for row, _, other in _confident_pairs(view, known.pairs, every, side, policy):
-            general = pairs.type_of[row] == -1 or len(view.nodes.types) == 1
-            if pairs.observed[row] and general and (concerned is None or concerned[other]):
-                found.add(other)
-    return np.array(sorted(found), dtype=np.int64)
+    if request.mode != "require" or not request.constraints.strict:
+        return []
+    all_types = (view.pairs.type_of[pairs.rows] == -1) | (len(view.nodes.types) == 1)
+    strict_victim = (np.arange(len(pairs.rows)) < pairs.victim_count) | view.functions.strict[pairs.other]
+    selected = _is_confident(view, pairs, policy) & view.pairs.observed[pairs.rows] & all_types & strict_victim
+    return sorted(set(pairs.other[selected].tolist()))
 
 
-def _domains_with(view: View, functions: Rows, topology_key: str) -> Mask:
-    """Return the nodes whose topology domain holds a pod of one of *functions*."""
-    there = np.zeros(len(view.nodes), dtype=np.bool_)
-    for function in functions.tolist():
-        there[view.running.for_function(function).node] = True
-    return view.nodes.expand_to_domains(topology_key, there)
+def _domains_with(view: View, functions: Iterable[int], topology_key: str) -> Mask:
+    """Return a mask of the nodes whose topology domain has a pod of one of the functions."""
+    occupied = np.zeros(len(view.nodes), dtype=np.bool_)
+    for function in functions:
+        occupied[view.pods.running.for_function(function).node] = True
+    return view.nodes.expand_to_domains(topology_key, occupied)
 
 
 def _preferred_terms(
-    request: Request, view: View, sure: Sequence[tuple[int, float, int]], policy: Policy
-) -> tuple[tuple[PodTerm, frozenset[Label]], ...]:
-    """Prefer to stay away from each function by the cost of both directions, in steps of 50 of 100; with `_needs`.
+    request: Request, view: View, pairs: Sequence[ConfidentPair], policy: Policy
+) -> tuple[tuple[EncodedTerm, frozenset[Label]], ...]:
+    """Build preferred anti-affinity with the weight 50 or 100, by each function's cost in both directions.
 
-    Finer steps are more terms, each of which a scheduler compares with every pod that runs; where many run, the mean
-    cost is the weight of all.
+    Every further weight would need more terms. In a large cluster, all functions get one weight, by their mean cost.
     """
-    crowded = _is_large_cluster(view)
-    cost: dict[int, float] = {}
-    for _, each, other in sure:
-        cost[other] = cost.get(other, 0.0) + each
-    if cost and crowded:
-        cost = dict.fromkeys(cost, sum(cost.values()) / len(cost))
-    steps: dict[int, list[str]] = {}
-    for other, each in cost.items():
-        steps.setdefault(int(min(max(np.ceil(each * 2.0), 1.0), 2.0)) * 50, []).append(view.functions.names[other])
-    across, known = request.namespace in policy.across, view.functions.index.__contains__
+    large = _is_large_cluster(view)
+    costs: dict[int, float] = {}
+    for pair in pairs:
+        costs[pair.other] = costs.get(pair.other, 0.0) + pair.cost
+    if costs and large:
+        costs = dict.fromkeys(costs, sum(costs.values()) / len(costs))
+    by_weight: dict[int, list[str]] = {}
+    for other, cost in costs.items():
+        by_weight.setdefault(100 if cost > 0.5 else 50, []).append(view.functions.names[other])
     return tuple(
-        (term, _term_labels(term, bare_action_values(names), policy))
-        for weight, names in sorted(steps.items(), reverse=True)
+        (term.encoded, _term_labels(term, bare_action_values(names), policy))
+        for weight, names in sorted(by_weight.items(), reverse=True)
         for term in anti_affinity_terms(
-            names, policy, weight=weight, all_namespaces=across, function_exists=known, split_bare=crowded
+            names,
+            policy,
+            weight=weight,
+            all_namespaces=request.pod.namespace in policy.across_namespaces,
+            function_exists=view.functions.index.__contains__,
+            split_bare=large,
         )
     )
+
+
+def _term_labels(term: PodTerm, bare_actions: tuple[str, ...], policy: Policy) -> frozenset[Label]:
+    """Return the fallback labels that a term selects.
+
+    The result is empty if the term selects full names, or hashed bare actions, which look like full names.
+    """
+    action_key, function_key = policy.function_labels[1], policy.key("function")
+    for expression in term.expressions:
+        selects_bare = expression.key == function_key and expression.values == bare_actions
+        if expression.key == action_key or (selects_bare and not any(map(is_hashed, bare_actions))):
+            return frozenset((expression.key, value) for value in expression.values)
+    return frozenset()
+
+
+def _useful_terms(
+    terms: Iterable[tuple[EncodedTerm, frozenset[Label]]], view: View, policy: Policy
+) -> tuple[Term, ...]:
+    """In a large cluster, drop the terms on fallback labels that no running pod has."""
+    return tuple(
+        term
+        for term, labels in terms
+        if not labels or not _is_large_cluster(view) or not fallback_labels(view, policy).isdisjoint(labels)
+    )
+
+
+def _scores(function: int, view: View, profile: InterferenceProfile) -> SparseScores:
+    """Score the nodes that have a co-runner individually, and all other nodes by their type."""
+    co_runners = get_co_runners(view, function)
+    cost = co_runners.total_cost(profile.weighted_cost, len(view.nodes))
+    # A short list with duplicates is cheaper than a scan of all nodes.
+    nodes = co_runners.node if len(co_runners.node) < len(view.nodes) // 2 else np.flatnonzero(cost)
+    by_type = get_node_type_factors(function, view)
+    by_node = by_type.take(view.nodes.type_of.take(nodes)) * (1.0 + cost.take(nodes))
+    scores = grades_to_scores("interference", 1.0 / np.concatenate((by_type, by_node)))
+    type_scores, node_scores = scores[: len(by_type)], scores[len(by_type) :]
+    if len(set(type_scores.tolist())) == 1:
+        return SparseScores(float(type_scores[0]), nodes, node_scores)
+    return SparseScores(type_scores, nodes, node_scores, view.nodes.type_of)
+
+
+def _node_metrics(function: int, view: View, profile: InterferenceProfile, nodes: Indices) -> Iterator[NodeMetric]:
+    factors = get_node_type_factors(function, view).take(view.nodes.type_of.take(nodes))
+    yield NodeMetric(
+        lambda factor: f"takes {format_number(factor)} times as long on this node type as on its fastest",
+        np.where(factors > 1.0 + _NEGLIGIBLE, factors, np.nan),
+    )
+
+    co_runners = get_co_runners(view, function)
+    positions = {node: position for position, node in enumerate(nodes.tolist())}
+    suffered: dict[int, list[_Contribution]] = defaultdict(list)
+    caused: dict[int, list[_Contribution]] = defaultdict(list)
+    for entry in np.flatnonzero(np.isin(co_runners.node, nodes)).tolist():
+        pair, concurrency = co_runners.pair[entry], co_runners.concurrency[entry]
+        contribution = _Contribution(
+            slowdown=float(concurrency * profile.pairs.cost[pair]),
+            cost=float(concurrency * profile.weighted_cost[pair]),
+            other=int(profile.pairs.other[pair]),
+        )
+        direction = suffered if entry < co_runners.victim_count else caused
+        direction[positions[int(co_runners.node[entry])]].append(contribution)
+
+    for direction, describe in (
+        (suffered, lambda slowdown: f"co-runners would slow it by {format_slowdown(slowdown)}"),
+        (caused, lambda slowdown: f"would slow its co-runners by {format_slowdown(slowdown)} in total"),
+    ):
+        totals, notes = np.full(len(nodes), np.nan), [""] * len(nodes)
+        for position, contributions in direction.items():
+            total = sum(part.slowdown for part in contributions)
+            if max(total, sum(part.cost for part in contributions)) >= _NEGLIGIBLE:
+                totals[position], notes[position] = total, _name_main_contributor(contributions, view)
+        yield NodeMetric(describe, totals, notes)
+
+
+def _name_main_contributor(contributions: Sequence[_Contribution], view: View) -> str:
+    name = view.functions.names[max(contributions, key=lambda part: part.cost).other]
+    return f" ({name})" if len({part.other for part in contributions}) == 1 else f" (mostly {name})"

@@ -1,98 +1,113 @@
-"""What functions that run beside each other lose by it on each node, weighed by how busy they are."""
+"""Finds a function's interference pairs and the nodes on which the other functions of those pairs run."""
 
 from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 
-from rules.framework.candidates import Ids, Scores
-from rules.view.functions import Rows
+from featurestore.array_types import Floats, Ints, Mask
 from rules.view.view import View
 
-_EMPTY: Final[Rows] = np.zeros(0, dtype=np.int64)
+_EMPTY: Final[Ints] = np.zeros(0, dtype=np.int64)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class FunctionPairs:
-    """The known pairs of one function: the first *suffered* rows are those that it suffers by, its own kind among
-    them, the others those by which others suffer from it. Each with the function on the other side, and what one of
-    the aggressor's activations costs. *general* where all are of all node types together.
+    """The usable pairs of one function: first those in which it is the victim, then those in which it is not.
+
+    Attributes:
+        rows: Rows of the pair table.
+        other: The other function of each pair. For self-interference, this is the function itself.
+        cost: The expected slowdown per concurrent activation of the aggressor.
+        victim_count: Number of pairs in which the function is the victim.
+        all_types: Whether no pair is specific to a node type.
     """
 
-    rows: Rows
-    other: Rows
-    cost: Scores
+    rows: Ints
+    other: Ints
+    cost: Floats
     victim_count: int
     all_types: bool
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class CoRunners:
-    """Who of some `Sides` runs where now: *pair* numbers the rows, *busy* says how many activations run at once.
+    """One entry for each pair of a function and each node on which the pair's other function runs.
 
-    The first *suffered* entries are of the rows that the function suffers by.
+    Attributes:
+        node: The node's index.
+        concurrency: The other function's concurrency on the node.
+        pair: The pair's position in `FunctionPairs`.
+        victim_count: Number of leading entries in which the function is the victim.
     """
 
-    node: Rows
-    concurrency: Scores
-    pair: Rows
+    node: Ints
+    concurrency: Floats
+    pair: Ints
     victim_count: int
 
-    def total_cost(self, cost: Scores, nodes: int) -> Scores:
-        """Return the sum over each of so many *nodes*, with the *cost* of each pair."""
-        return np.bincount(self.node, self.concurrency * cost.take(self.pair), nodes).astype(np.float64, copy=False)
+    def total_cost(self, cost: Floats, n_nodes: int) -> Floats:
+        """Return each node's sum of concurrency times the pair's cost."""
+        return self._sum(slice(None), cost, n_nodes)
 
-    def victim_cost(self, cost: Scores, nodes: int) -> Scores:
-        """Return the same of the rows that the function suffers by."""
-        first = slice(self.victim_count)
-        found = np.bincount(self.node[first], self.concurrency[first] * cost.take(self.pair[first]), nodes)
-        return found.astype(np.float64, copy=False)
+    def victim_cost(self, cost: Floats, n_nodes: int) -> Floats:
+        """Return the same sum for only the pairs in which the function is the victim."""
+        return self._sum(slice(self.victim_count), cost, n_nodes)
+
+    def _sum(self, entries: slice, cost: Floats, n_nodes: int) -> Floats:
+        weights = self.concurrency[entries] * cost.take(self.pair[entries])
+        return np.bincount(self.node[entries], weights, n_nodes).astype(np.float64, copy=False)
 
 
 def get_pairs(view: View, function: int) -> FunctionPairs:
-    """Return what is known of *function*; it holds for as long as the snapshot."""
-    return view.pairs.memo.get_or_compute(("sides", function), lambda: _collect_pairs(view, function))
+    """Return a function's pairs. The result is memoised with the pair table."""
+    return view.pairs.memo.get_or_compute(("pairs", function), lambda: _collect_pairs(view, function))
 
 
 def _collect_pairs(view: View, function: int) -> FunctionPairs:
     pairs = view.pairs
-    suffers, causes = pairs.rows_as_victim(function), pairs.rows_as_aggressor(function)
-    suffers = suffers[pairs.usable[suffers]]
-    causes = causes[(pairs.victim[causes] != function) & pairs.usable[causes]]
-    rows = np.concatenate((suffers, causes))
-    other = np.concatenate((pairs.aggressor[suffers], pairs.victim[causes])).astype(np.int64)
+    as_victim, as_aggressor = pairs.rows_as_victim(function), pairs.rows_as_aggressor(function)
+    as_victim = as_victim[pairs.usable[as_victim]]
+    as_aggressor = as_aggressor[(pairs.victim[as_aggressor] != function) & pairs.usable[as_aggressor]]
+    rows = np.concatenate((as_victim, as_aggressor))
     return FunctionPairs(
-        rows, other, pairs.expected_slowdown(rows), len(suffers), bool((pairs.type_of[rows] == -1).all())
+        rows=rows,
+        other=np.concatenate((pairs.aggressor[as_victim], pairs.victim[as_aggressor])).astype(np.int64),
+        cost=pairs.expected_slowdown(rows),
+        victim_count=len(as_victim),
+        all_types=bool((pairs.type_of[rows] == -1).all()),
     )
 
 
 def get_co_runners(view: View, function: int) -> CoRunners:
-    """Return who of the pairs of *function* runs where in *view*.
+    """Return where the other functions of a function's pairs run.
 
-    A row for the node's own type takes the place of the row for all types.
+    On each node, a pair for that node's type replaces the pair for all types.
     """
-    return view.memo.get_or_compute(("met", function), lambda: _find_co_runners(view, get_pairs(view, function)))
+    return view.memo.get_or_compute(
+        ("co-runners", function), lambda: _find_co_runners(view, get_pairs(view, function))
+    )
 
 
-def _find_co_runners(view: View, known: FunctionPairs) -> CoRunners:
-    if not len(known.rows):
-        return CoRunners(_EMPTY, np.zeros(0), _EMPTY, 0)
-    counts, at, busy = view.running.for_functions(known.other)
+def _find_co_runners(view: View, pairs: FunctionPairs) -> CoRunners:
+    if not len(pairs.rows):
+        return CoRunners(node=_EMPTY, concurrency=np.zeros(0), pair=_EMPTY, victim_count=0)
+    counts, node, concurrency = view.pods.running.for_functions(pairs.other)
     pair = np.repeat(np.arange(len(counts)), counts)
-    suffered = sum(counts[: known.victim_count])
-    if not known.all_types:
-        keep = _matches_node_type(view, known, view.pairs.type_of[known.rows], pair, at)
-        at, busy, pair, suffered = at[keep], busy[keep], pair[keep], int(np.count_nonzero(keep[:suffered]))
-    return CoRunners(at, busy, pair, suffered)
+    victim_count = sum(counts[: pairs.victim_count])
+    if not pairs.all_types:
+        applies = _matches_node_type(view, pairs, pair, node)
+        node, concurrency, pair = node[applies], concurrency[applies], pair[applies]
+        victim_count = int(np.count_nonzero(applies[:victim_count]))
+    return CoRunners(node=node, concurrency=concurrency, pair=pair, victim_count=victim_count)
 
 
-def _matches_node_type(view: View, known: FunctionPairs, kind: Ids, pair: Rows, at: Rows) -> npt.NDArray[np.bool_]:
-    """Return which entries count: their pair's row is the one for the type of their node."""
-    here, types = view.nodes.type_of[at], len(view.nodes.types)
-    # Each direction by itself: the same other function may stand on either side.
-    cell = (2 * known.other + (np.arange(len(kind)) < known.victim_count)) * types
-    special = kind >= 0
-    replaced = np.isin(cell[pair] + here, cell[special] + kind[special])
-    keep: npt.NDArray[np.bool_] = (kind[pair] == here) | ((kind[pair] == -1) & ~replaced)
-    return keep
+def _matches_node_type(view: View, pairs: FunctionPairs, pair: Ints, node: Ints) -> Mask:
+    """Return a mask of the entries whose pair is the most specific one for their node's type."""
+    pair_type, node_type = view.pairs.type_of[pairs.rows], view.nodes.type_of[node]
+    # The other function can be both victim and aggressor, so the key includes the direction.
+    key = (2 * pairs.other + (np.arange(len(pair_type)) < pairs.victim_count)) * len(view.nodes.types)
+    specific = pair_type >= 0
+    overridden = np.isin(key[pair] + node_type, key[specific] + pair_type[specific])
+    applies: Mask = (pair_type[pair] == node_type) | ((pair_type[pair] == -1) & ~overridden)
+    return applies

@@ -1,292 +1,292 @@
-"""Where the function answered fastest so far, in the company that it would have there now.
+"""Rule ``fastest``: prefers the nodes on which the function is fastest, given the functions that run there now.
 
-For each node the first of these that is known:
+A node's estimate is the first of these that exists:
 
-1. the median of its runs on that node beside the very functions that run there now,
-2. the same on nodes of that type,
-3. the prediction: its base there, times one plus the slowdowns by what runs there now. The base is its median alone
-   on the node or the type; where it was never alone, its median on the node (of enough runs), on the type, or at all.
+1. The function's median on that node with the same co-runners.
+2. Its median on that node type with the same co-runners.
+3. Its baseline, times one plus the slowdown by the current co-runners. The baseline is the median without co-runners
+   on the node or its type, or else the median of all activations on the node, on its type, or anywhere.
 """
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
+from featurestore.array_types import Floats, Ids, Ints
 from featurestore.co_runners import NO_CO_RUNNERS
 from rules.framework.advice import Advice, NodeMetric, Reason, empty_advice
-from rules.framework.candidates import Ids, Scores, SparseScores
-from rules.framework.messages import format_number, format_share
+from rules.framework.candidates import Indices, SparseScores
+from rules.framework.messages import format_number, format_slowdown
 from rules.framework.request import Request
 from rules.framework.scoring import grades_to_scores
 from rules.plugins.interference_cost import get_co_runners, get_pairs
-from rules.view.functions import Rows
-from rules.view.nodes import Floats
 from rules.view.policy import Policy
 from rules.view.view import View
 
 NAME = "fastest"
-#: Fewer runs on one node say less of the node than the runs on all of its type.
-_MIN_NODE_ACTIVATIONS = 10
-#: Less than this no person would call a slowdown.
+
+#: With fewer activations on a node, the median of its node type is more reliable.
+_MIN_NODE_ACTIVATIONS: Final = 10
+
+#: Smaller slowdowns are ignored.
 _NEGLIGIBLE: Final = 0.005
 
-Numbers = npt.NDArray[np.intp]
-Sources = npt.NDArray[np.int8]
-
-#: How each time is known, by its number, and how that is said of a node.
+#: The source of an estimate, as an index into `_DESCRIPTIONS`.
 _CO_RUNNERS_ON_NODE, _CO_RUNNERS_ON_TYPE, _ALONE_ON_NODE, _ALONE_ON_TYPE, _ON_NODE, _ON_TYPE, _PREDICTED = range(7)
-_DESCRIPTIONS: Final[tuple[Callable[[float], str], ...]] = (
-    lambda ms: f"median {format_number(ms)} ms on this node beside what runs there now",
-    lambda ms: f"median {format_number(ms)} ms on this node type beside what runs there now",
-    lambda ms: f"median {format_number(ms)} ms alone on this node",
-    lambda ms: f"median {format_number(ms)} ms alone on this node type",
-    lambda ms: f"median {format_number(ms)} ms on this node",
-    lambda ms: f"median {format_number(ms)} ms on this node type",
-    lambda ms: f"{format_number(ms)} ms predicted beside what runs there now",
+_DESCRIPTIONS: Final = (
+    "median {} ms on this node with its current co-runners",
+    "median {} ms on this node type with the same co-runners",
+    "median {} ms alone on this node",
+    "median {} ms alone on this node type",
+    "median {} ms on this node",
+    "median {} ms on this node type",
+    "predicted {} ms with the current co-runners",
 )
-
+Sources = npt.NDArray[np.int8]
 
 _NO_MATCHES: Final[tuple[Ids, Floats, Sources]] = (np.zeros(0, np.int32), np.zeros(0), np.zeros(0, np.int8))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LatencyEstimates:
-    """Times in ms, NaN where nothing is known, and how they are known: by number of node type, and on the nodes *at*
-    of their own, in any order, some of them twice."""
+    """A function's estimated duration in milliseconds on every node, with NaN where there is none.
+
+    Attributes:
+        by_type: The estimate for each node type.
+        type_source: The source of each of those estimates.
+        nodes: The nodes that have their own estimate, in any order and possibly repeated.
+        by_node: The estimate for each of those nodes.
+        node_source: The source of each of those estimates.
+    """
 
     by_type: Floats
     type_source: Sources
-    nodes: Numbers
+    nodes: Indices
     by_node: Floats
     node_source: Sources
 
-    def for_nodes(self, nodes: Numbers, view: View) -> Iterator[tuple[float, int]]:
-        """Yield the time on each of *nodes*, and how it is known."""
-        place = np.full(len(view.nodes), -1)
-        place[self.nodes] = np.arange(len(self.nodes))
-        rows, of = place.take(nodes), view.nodes.type_of.take(nodes)
-        for row, kind in zip(rows.tolist(), of.tolist(), strict=True):
+    def for_nodes(self, nodes: Indices, view: View) -> Iterator[tuple[float, int]]:
+        """Yield the estimate and its source for each of the nodes."""
+        row_of = np.full(len(view.nodes), -1)
+        row_of[self.nodes] = np.arange(len(self.nodes))
+        for row, node_type in zip(row_of.take(nodes).tolist(), view.nodes.type_of.take(nodes).tolist(), strict=True):
             if row < 0:
-                yield float(self.by_type[kind]), int(self.type_source[kind])
+                yield float(self.by_type[node_type]), int(self.type_source[node_type])
             else:
                 yield float(self.by_node[row]), int(self.node_source[row])
 
 
-_NO_TIMES: Final = np.zeros(0)
-#: Of a function that never ran.
-_UNKNOWN: Final = LatencyEstimates(
-    _NO_TIMES, np.zeros(0, np.int8), np.zeros(0, np.intp), _NO_TIMES, np.zeros(0, np.int8)
+_NO_ESTIMATES: Final = LatencyEstimates(
+    np.zeros(0), np.zeros(0, np.int8), np.zeros(0, np.intp), np.zeros(0), np.zeros(0, np.int8)
 )
 
 
 def score_latency(request: Request, view: View, policy: Policy) -> Advice:
-    """Grade a node by the best time over its own; one of a type never run on counts with the overall median."""
-    if request.function < 0:
+    """Grade each node by the lowest estimate divided by its own. A node without one uses the overall median."""
+    function = request.identity.function
+    if function < 0 or (baseline := get_baseline(function, view)) is _NO_ESTIMATES:
         return empty_advice(NAME)
-    function, name = request.function, request.function_name
-    base = get_baseline(function, view)
-    if base is _UNKNOWN:
-        return empty_advice(NAME)
-    times = _estimate_current(function, base, view)
-    found = np.concatenate((times.by_type, times.by_node))
-    best = float(np.fmin.reduce(found))
+    current = _estimate_current(function, baseline, view)
+    estimates = np.concatenate((current.by_type, current.by_node))
+    lowest = float(np.fmin.reduce(estimates))
     overall = view.functions.p50[function]
-    usual = float(overall) if overall > 0 else float(np.nanmedian(found))
-    grades, types = _grades(found, best, usual), len(times.by_type)
+    default = float(overall) if overall > 0 else float(np.nanmedian(estimates))
+    scores = grades_to_scores("speed", lowest / np.maximum(np.where(np.isnan(estimates), default, estimates), lowest))
+    n_types = len(current.by_type)
     return Advice(
         NAME,
-        scores=SparseScores(grades[:types], times.nodes, grades[types:], view.nodes.type_of),
-        reasons=lambda: (Reason(NAME, _describe_fastest(name, times, view)),),
+        scores=SparseScores(scores[:n_types], current.nodes, scores[n_types:], view.nodes.type_of),
+        reasons=lambda: (Reason(NAME, _describe_fastest(request.identity.name, current, view)),),
         node_metrics=lambda nodes: _node_metrics(
-            list(times.for_nodes(nodes, view)), list(base.for_nodes(nodes, view)), usual
+            list(current.for_nodes(nodes, view)), list(baseline.for_nodes(nodes, view)), default
         ),
     )
 
 
 def get_baseline(function: int, view: View) -> LatencyEstimates:
-    """Return the times of *function* without company, as `_base` finds them."""
-    return view.latencies.memo.get_or_compute(function, lambda: _compute_baseline(function, view))
+    """Return a function's duration without co-runners. The result is memoised with the latency tables."""
+    return view.latency.memo.get_or_compute(function, lambda: _compute_baseline(function, view))
 
 
 def _compute_baseline(function: int, view: View) -> LatencyEstimates:
-    """Return the times without company: a median alone comes before any, one on a node before that of its type."""
-    lived, medians = view.latencies, view.co_runner_latencies
-    by_type = [np.nan] * max(len(view.nodes.types), 1)
-    type_kind = [_ON_TYPE] * len(by_type)
-    own: dict[int, tuple[float, int]] = {}
-    rows = lived.rows_of(function)  # few: plain numbers take less than passes over columns
-    columns = (each[rows].tolist() for each in (lived.node, lived.type_of, lived.activations, lived.p50))
-    for where, of, runs, median in zip(*columns, strict=True):
-        if median > 0 and where >= 0 and runs >= _MIN_NODE_ACTIVATIONS:
-            own[where] = (median, _ON_NODE)
-        elif median > 0 and where < 0 <= of:
-            by_type[of] = median
+    """Prefer a median without co-runners to a general one, and then a node's median to that of its type."""
+    by_type = [math.nan] * max(len(view.nodes.types), 1)
+    type_source = [_ON_TYPE] * len(by_type)
+    by_node: dict[int, tuple[float, int]] = {}
+
+    # A function has few rows, so Python loops are faster than NumPy here.
+    medians = view.latency.medians
     rows = medians.rows_of(function)
-    columns = (each[rows].tolist() for each in (medians.node, medians.type_of, medians.co_runner_set, medians.p50))
-    for where, of, company, median in zip(*columns, strict=True):
-        if company == NO_CO_RUNNERS and median > 0 and where >= 0:
-            own[where] = (median, _ALONE_ON_NODE)
-        elif company == NO_CO_RUNNERS and median > 0:
-            by_type[of], type_kind[of] = median, _ALONE_ON_TYPE
-    for where in [where for where, (_, known) in own.items() if known == _ON_NODE]:
-        if type_kind[view.nodes.type_of[where]] == _ALONE_ON_TYPE:
-            del own[where]
-    if not any(time == time for time in (*by_type, *(median for median, _ in own.values()))):
-        return _UNKNOWN
-    at = sorted(own)
+    columns = (column[rows].tolist() for column in (medians.node, medians.type_of, medians.activations, medians.p50))
+    for node, node_type, activations, median in zip(*columns, strict=True):
+        if median > 0 and node >= 0 and activations >= _MIN_NODE_ACTIVATIONS:
+            by_node[node] = (median, _ON_NODE)
+        elif median > 0 and node < 0 <= node_type:
+            by_type[node_type] = median
+
+    table = view.latency.by_co_runners
+    rows = table.rows_of(function)
+    columns = (column[rows].tolist() for column in (table.node, table.type_of, table.co_runner_set, table.p50))
+    for node, node_type, co_runner_set, median in zip(*columns, strict=True):
+        if co_runner_set == NO_CO_RUNNERS and median > 0:
+            if node >= 0:
+                by_node[node] = (median, _ALONE_ON_NODE)
+            else:
+                by_type[node_type], type_source[node_type] = median, _ALONE_ON_TYPE
+
+    nodes = sorted(
+        node
+        for node, (_, source) in by_node.items()
+        if source != _ON_NODE or type_source[view.nodes.type_of[node]] != _ALONE_ON_TYPE
+    )
+    if not nodes and all(map(math.isnan, by_type)):
+        return _NO_ESTIMATES
     return LatencyEstimates(
         np.array(by_type),
-        np.array(type_kind, dtype=np.int8),
-        np.array(at, dtype=np.intp),
-        np.array([own[each][0] for each in at], dtype=np.float64),
-        np.array([own[each][1] for each in at], dtype=np.int8),
+        np.array(type_source, dtype=np.int8),
+        np.array(nodes, dtype=np.intp),
+        np.array([by_node[node][0] for node in nodes], dtype=np.float64),
+        np.array([by_node[node][1] for node in nodes], dtype=np.int8),
     )
 
 
-def _estimate_current(function: int, base: LatencyEstimates, view: View) -> LatencyEstimates:
-    """Return the times beside what runs on each node now."""
-    slowed, lost = _predicted_slowdowns(function, view)
-    rows = view.co_runner_latencies.rows_of(function)
-    met_at, seen, met_kind = _NO_MATCHES if rows.start == rows.stop else _match_co_runner_sets(rows, view)
-    if not slowed.size and not met_at.size:
-        return base
-    at = slowed
-    if base.nodes.size or met_at.size:
-        at = np.unique(np.concatenate((base.nodes, slowed, met_at)))
-    of = view.nodes.type_of[at]
-    own, kinds = base.by_type[of], base.type_source[of]
-    if base.nodes.size:
-        mine = np.searchsorted(at, base.nodes)
-        own[mine], kinds[mine] = base.by_node, base.node_source
-    if slowed.size:
-        mine = np.arange(len(slowed)) if at is slowed else np.searchsorted(at, slowed)
-        overall = view.functions.p50[function]
-        if overall > 0 and np.isnan(own).any():
-            own[mine] = np.where(np.isnan(own[mine]), overall, own[mine])
-        own[mine] *= 1.0 + lost
-        kinds[mine] = _PREDICTED
-    if met_at.size:
-        mine = np.searchsorted(at, met_at)
-        own[mine], kinds[mine] = seen, met_kind
-    return LatencyEstimates(base.by_type, base.type_source, at, own, kinds)
+def _estimate_current(function: int, baseline: LatencyEstimates, view: View) -> LatencyEstimates:
+    """Return the function's duration with each node's current co-runners."""
+    slowed, slowdowns = _predicted_slowdowns(function, view)
+    rows = view.latency.by_co_runners.rows_of(function)
+    matched, medians, median_sources = _NO_MATCHES if rows.start == rows.stop else _match_co_runner_sets(rows, view)
+    if not slowed.size and not matched.size:
+        return baseline
+    nodes = np.unique(np.concatenate((baseline.nodes, slowed, matched.astype(np.intp))))
+    node_types = view.nodes.type_of[nodes]
+    estimates, sources = baseline.by_type[node_types], baseline.type_source[node_types]
+
+    positions = np.searchsorted(nodes, baseline.nodes)
+    estimates[positions], sources[positions] = baseline.by_node, baseline.node_source
+
+    positions = np.searchsorted(nodes, slowed)
+    unslowed = estimates[positions]
+    if (overall := view.functions.p50[function]) > 0:
+        unslowed[np.isnan(unslowed)] = overall
+    estimates[positions], sources[positions] = unslowed * (1.0 + slowdowns), _PREDICTED
+
+    positions = np.searchsorted(nodes, matched)
+    estimates[positions], sources[positions] = medians, median_sources
+    return LatencyEstimates(baseline.by_type, baseline.type_source, nodes, estimates, sources)
 
 
-def _predicted_slowdowns(function: int, view: View) -> tuple[Numbers, Floats]:
-    """Return the nodes, some of them twice, on which the function would be slowed, and by how much."""
-    beside = get_co_runners(view, function)
-    nodes = beside.node[: beside.victim_count]
+def _predicted_slowdowns(function: int, view: View) -> tuple[Indices, Floats]:
+    """Return the nodes on which co-runners would slow the function, possibly repeated, and the slowdown on each."""
+    co_runners = get_co_runners(view, function)
+    nodes = co_runners.node[: co_runners.victim_count]
     if not len(nodes):
-        return nodes, _NO_TIMES
-    lost = beside.victim_cost(get_pairs(view, function).cost, len(view.nodes)).take(nodes)
-    if lost.min() <= _NEGLIGIBLE:
-        nodes, lost = nodes[lost > _NEGLIGIBLE], lost[lost > _NEGLIGIBLE]
-    return nodes, lost
+        return nodes, np.zeros(0)
+    slowdowns = co_runners.victim_cost(get_pairs(view, function).cost, len(view.nodes)).take(nodes)
+    significant = slowdowns > _NEGLIGIBLE
+    return nodes[significant], slowdowns[significant]
 
 
 def _match_co_runner_sets(rows: slice, view: View) -> tuple[Ids, Floats, Sources]:
-    """Return the nodes whose company of now a function had before by its *rows*, on the node or else on its type."""
-    medians = view.co_runner_latencies
-    node, kind, company, p50 = (
-        medians.node[rows],
-        medians.type_of[rows],
-        medians.co_runner_set[rows],
-        medians.p50[rows],
+    """Return the nodes whose current co-runners match one of the rows, with that row's median and its source."""
+    table = view.latency.by_co_runners
+    node, node_type, co_runner_set, p50 = (
+        table.node[rows],
+        table.type_of[rows],
+        table.co_runner_set[rows],
+        table.p50[rows],
     )
-    told = (company != NO_CO_RUNNERS) & (p50 > 0)
-    ids, times, kinds = [np.zeros(0, dtype=np.int32)], [np.zeros(0)], [np.zeros(0, dtype=np.int8)]
-    general = np.flatnonzero(told & (node < 0))
-    if general.size:
-        order, ordered = view.memo.get_or_compute("companies", lambda: _sort_co_runner_sets(view.co_runner_sets))
-        first = np.searchsorted(ordered, company[general], side="left")
-        last = np.searchsorted(ordered, company[general], side="right")
-        for row, start, end in zip(general.tolist(), first.tolist(), last.tolist(), strict=True):
-            here = order[start:end]
-            here = here[view.nodes.type_of[here] == kind[row]]
-            ids.append(here.astype(np.int32))
-            times.append(np.full(len(here), p50[row]))
-            kinds.append(np.full(len(here), _CO_RUNNERS_ON_TYPE, dtype=np.int8))
-    own = np.flatnonzero(told & (node >= 0))
-    own = own[view.co_runner_sets[node[own]] == company[own]]
-    ids.append(node[own])
-    times.append(p50[own])
-    kinds.append(np.full(len(own), _CO_RUNNERS_ON_NODE, dtype=np.int8))
-    # What stands last of a node counts: its own median comes behind that of its type.
-    every = np.concatenate(ids)[::-1]
-    nodes, place = np.unique(every, return_index=True)
-    return nodes, np.concatenate(times)[::-1][place], np.concatenate(kinds)[::-1][place]
+    usable = (co_runner_set != NO_CO_RUNNERS) & (p50 > 0)
+
+    per_node = np.flatnonzero(usable & (node >= 0))
+    per_node = per_node[view.pods.co_runner_sets[node[per_node]] == co_runner_set[per_node]]
+    nodes, medians = [node[per_node]], [p50[per_node]]
+    sources = [np.full(len(per_node), _CO_RUNNERS_ON_NODE, dtype=np.int8)]
+
+    per_type = np.flatnonzero(usable & (node < 0))
+    if per_type.size:
+        order, sorted_sets = view.memo.get_or_compute("co-runner sets", lambda: _sort(view.pods.co_runner_sets))
+        first = np.searchsorted(sorted_sets, co_runner_set[per_type], side="left")
+        last = np.searchsorted(sorted_sets, co_runner_set[per_type], side="right")
+        for row, start, end in zip(per_type.tolist(), first.tolist(), last.tolist(), strict=True):
+            matches = order[start:end]
+            matches = matches[view.nodes.type_of[matches] == node_type[row]]
+            nodes.append(matches.astype(np.int32))
+            medians.append(np.full(len(matches), p50[row]))
+            sources.append(np.full(len(matches), _CO_RUNNERS_ON_TYPE, dtype=np.int8))
+    # np.unique returns the first occurrence, so a node's own median wins over that of its type.
+    unique, first_index = np.unique(np.concatenate(nodes), return_index=True)
+    return unique, np.concatenate(medians)[first_index], np.concatenate(sources)[first_index]
 
 
-def _sort_co_runner_sets(company: Rows) -> tuple[Numbers, Rows]:
-    order = np.argsort(company, kind="stable")
-    return order, company[order]
+def _sort(values: Ints) -> tuple[Indices, Ints]:
+    order = np.argsort(values, kind="stable")
+    return order, values[order]
 
 
-def _grades(times: Floats, best: float, usual: float) -> Scores:
-    return grades_to_scores("speed", best / np.maximum(np.where(np.isnan(times), usual, times), best))
+def _describe(source: int, milliseconds: float) -> str:
+    return _DESCRIPTIONS[source].format(format_number(milliseconds))
 
 
-def _describe_fastest(name: str, times: LatencyEstimates, view: View) -> str:
-    known = [*_fastest_node(times)]
-    for time, kind, first in zip(
-        times.by_type.tolist(), times.type_source.tolist(), _first_remaining_by_type(times.nodes, view), strict=False
+def _describe_fastest(function: str, estimates: LatencyEstimates, view: View) -> str:
+    # Each option is an estimate, the first node that has it, and its source.
+    options = list(_fastest_node(estimates))
+    first_nodes = _first_remaining_by_type(estimates.nodes, view)
+    for estimate, node, source in zip(
+        estimates.by_type.tolist(), first_nodes, estimates.type_source.tolist(), strict=False
     ):
-        if first >= 0:
-            known.append((time, first, kind))
-    known = [each for each in known if each[0] == each[0]]
-    if not known:
-        return f"{name} never ran on a node of these types"
-    best, first, kind = min(known)
-    told = _DESCRIPTIONS[kind](best)
+        if node >= 0 and not math.isnan(estimate):
+            options.append((estimate, node, source))
+    if not options:
+        return f"{function} has never run on any of the current node types"
+    estimate, node, source = min(options)
     return (
-        f"{name} answers fastest on node {view.nodes.names[first]} by what is known so far: {told};"
-        " it orders nodes whose company is level, so that others may come first"
+        f"{function} is fastest on node {view.nodes.names[node]}: {_describe(source, estimate)};"
+        " latency only breaks ties in interference, so another node may rank first"
     )
 
 
-def _fastest_node(times: LatencyEstimates) -> Iterator[tuple[float, int, int]]:
-    """Yield the best time on a node of its own, the first such node, and how that is known; nothing where none is."""
-    if times.by_node.size and (best := float(np.fmin.reduce(times.by_node))) == best:
-        rows = np.flatnonzero(times.by_node == best)
-        row = int(rows[times.nodes[rows].argmin()])
-        yield best, int(times.nodes[row]), int(times.node_source[row])
+def _fastest_node(estimates: LatencyEstimates) -> Iterator[tuple[float, int, int]]:
+    """Yield the lowest of the per-node estimates, its first node and its source, if there is one."""
+    if estimates.by_node.size and not math.isnan(lowest := float(np.fmin.reduce(estimates.by_node))):
+        rows = np.flatnonzero(estimates.by_node == lowest)
+        row = int(rows[estimates.nodes[rows].argmin()])
+        yield lowest, int(estimates.nodes[row]), int(estimates.node_source[row])
 
 
-def _first_remaining_by_type(at: Numbers, view: View) -> list[int]:
-    """Return the first node of each type that is none of *at*, -1 where there is none."""
-    of_types = view.nodes.memo.get_or_compute("by type", lambda: _nodes_by_type(view.nodes.type_of))
-    taken = np.zeros(len(view.nodes), dtype=np.bool_)
-    taken[at] = True
-    return [next((node for node in nodes if not taken[node]), -1) for nodes in of_types]
+def _first_remaining_by_type(excluded: Indices, view: View) -> list[int]:
+    """Return the first node of each type that is not excluded, or -1."""
+    by_type = view.nodes.memo.get_or_compute("nodes by type", lambda: _nodes_by_type(view.nodes.type_of))
+    is_excluded = np.zeros(len(view.nodes), dtype=np.bool_)
+    is_excluded[excluded] = True
+    return [next((node for node in nodes if not is_excluded[node]), -1) for nodes in by_type]
 
 
 def _nodes_by_type(type_of: Ids) -> list[list[int]]:
-    """Return the nodes of each type, in order."""
     order = np.argsort(type_of, kind="stable")
     start = np.searchsorted(type_of[order], np.arange(int(type_of.max(initial=-1)) + 2)).tolist()
     return [order[first:last].tolist() for first, last in itertools.pairwise(start)]
 
 
 def _node_metrics(
-    found: Sequence[tuple[float, int]], base: Sequence[tuple[float, int]], usual: float
+    current: Sequence[tuple[float, int]], baseline: Sequence[tuple[float, int]], default: float
 ) -> Iterator[NodeMetric]:
-    """Yield the times that were *found*, of the predicted ones with those without company that they rest on."""
-    for kind in sorted({each for _, each in found}):
-        notes = [
-            _describe_increase(now, before if before == before else usual)
-            if each == _PREDICTED and now == now
-            else ""
-            for (now, each), (before, _) in zip(found, base, strict=True)
-        ]
-        yield NodeMetric(
-            _DESCRIPTIONS[kind],
-            np.array([time if each == kind else np.nan for time, each in found]),
-            notes if kind == _PREDICTED else (),
-        )
+    """Yield one metric per source. A prediction also shows the baseline that it is based on."""
+    for source in sorted({source for _, source in current}):
+        values = [estimate if other == source else math.nan for estimate, other in current]
+        notes = []
+        if source == _PREDICTED:
+            notes = [
+                "" if math.isnan(value) else _describe_increase(value, default if math.isnan(alone) else alone)
+                for value, (alone, _) in zip(values, baseline, strict=True)
+            ]
+        yield NodeMetric(partial(_describe, source), np.array(values), notes)
 
 
-def _describe_increase(now: float, before: float) -> str:
-    return f": {format_share(now / before - 1.0)} more than the {format_number(before)} ms without"
+def _describe_increase(estimate: float, baseline: float) -> str:
+    return f" ({format_slowdown(estimate / baseline - 1.0)} over the baseline of {format_number(baseline)} ms)"

@@ -1,34 +1,33 @@
-"""How many times longer a function takes on each node type, company apart: by the fits, else by its medians."""
+"""Estimates how a function's duration without interference depends on the node type."""
 
 import numpy as np
 
+from featurestore.array_types import Floats
 from rules.plugins.latency import get_baseline
-from rules.view.nodes import Floats
 from rules.view.view import View
 
 
 def get_node_type_factors(function: int, view: View) -> Floats:
-    """Return by number of node type how many times longer *function* takes there than on its fastest type.
+    """Return a function's duration on each node type, relative to its fastest type.
 
-    Where no fit knows the function its medians tell, a type that it never ran on being taken for its usual one; where
-    nothing is known, all are alike.
+    The factors come from the fitted baselines, or else from the function's medians. In that case, a type on which
+    it never ran gets its overall median. Without any data, every factor is 1.
     """
-    return view.latencies.memo.get_or_compute(("hardware", function), lambda: _compute_factors(function, view))
+    return view.latency.memo.get_or_compute(("type factors", function), lambda: _compute_factors(function, view))
 
 
 def _compute_factors(function: int, view: View) -> Floats:
-    bases, rows = view.baselines, view.baselines.rows_of(function)
+    baselines = view.latency.baselines
+    rows = baselines.rows_of(function)
     if rows.start < rows.stop:
-        longer = bases.type_log_factor.copy()
-        longer[bases.type_of[rows]] += bases.log_offset[rows]
-        slower: Floats = np.exp(longer - longer.min())
-        return slower
-    times = get_baseline(function, view).by_type
-    if not len(found := times[times == times]):
+        log_factors = baselines.type_log_factor.copy()
+        log_factors[baselines.type_of[rows]] += baselines.log_offset[rows]
+        factors: Floats = np.exp(log_factors - log_factors.min())
+        return factors
+    medians = get_baseline(function, view).by_type
+    measured = medians[~np.isnan(medians)]
+    if not len(measured):
         return np.ones(max(len(view.nodes.types), 1))
-    best, overall = float(found.min()), float(view.functions.p50[function])
-    usual = overall if overall > 0 else float(np.median(found))
-    slower = np.where(np.isnan(times), usual, times)
-    np.maximum(slower, best, out=slower)
-    slower /= best
-    return slower
+    lowest, overall = float(measured.min()), float(view.functions.p50[function])
+    default = overall if overall > 0 else float(np.median(measured))
+    return np.maximum(np.where(np.isnan(medians), default, medians), lowest) / lowest

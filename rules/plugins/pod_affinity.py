@@ -1,22 +1,28 @@
-"""Where the scheduler would let the pod go by rules about other pods: its own, and those of pods that run.
+"""Rule ``pod_rules``: keeps the nodes that satisfy required pod affinity, anti-affinity and topology spread.
 
-As kube-scheduler reads them: of required affinity a running pod counts only if it meets all of the terms at once; a
-pod that meets its own terms may be the first of its kind; required anti-affinity holds in both directions; topology
-spread compares a domain with the emptiest one. Nothing is written into the pod, the scheduler knows.
+It follows kube-scheduler:
+
+- A running pod satisfies required affinity only if it matches all terms at once.
+- A pod that matches its own affinity terms may be the first of its group.
+- Required anti-affinity applies in both directions.
+- Topology spread compares each domain with the one that has the fewest matching pods.
+
+No term is added, because the scheduler checks all of this itself.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from pipeline.records import Labels, PodSelection, SpreadConstraint
 from rules.framework.advice import Advice, Reason, empty_advice
-from rules.framework.candidates import Candidates, Mask
-from rules.framework.request import Request
+from rules.framework.candidates import Candidates
+from rules.framework.request import PendingPod, Request
 from rules.plugins.hardware import require_hardware
 from rules.plugins.node_affinity import filter_node_affinity
 from rules.plugins.schedulable import tolerated_nodes
-from rules.view.pod_groups import matches_pod
+from rules.view.pod_groups import GroupIndex, matches_pod
 from rules.view.policy import Policy
 from rules.view.view import View
 
@@ -24,118 +30,113 @@ NAME = "pod_rules"
 
 
 def filter_pod_affinity(request: Request, view: View, policy: Policy) -> Advice:
-    """Allow the nodes on which no required rule about other pods is broken."""
-    if not (
-        request.pod_affinity
-        or request.pod_anti_affinity
-        or request.spread
-        or view.pod_groups.groups.anti_affinity_keys
-    ):
+    """Allow the nodes on which the pod violates no required constraint between pods."""
+    pod = request.pod
+    if not (pod.pod_affinity or pod.pod_anti_affinity or pod.spread or view.pods.groups.index.anti_affinity_keys):
         return empty_advice(NAME)
     labels = labels_at_scheduling(request, policy)
-    mask = np.ones(len(view.nodes), dtype=np.bool_)
-    reasons = []
-    checks: tuple[tuple[str, Callable[[], Mask]], ...] = (
-        ("the pod's own affinity to other pods", lambda: _affinity_mask(request, labels, view)),
-        ("the pod's own anti-affinity", lambda: _anti_affinity_mask(request, view)),
-        ("anti-affinity of pods that run", lambda: _existing_anti_affinity_mask(request, labels, view)),
-        ("the pod's own topology spread", lambda: _spread_mask(request, labels, view, policy)),
-    )
-    for name, check in checks:
-        allowed = check()
-        if not allowed.all():
-            said = f"{name} admits {np.count_nonzero(allowed)} of {len(view.nodes)} nodes"
-            reasons.append(Reason(NAME, said))
-            mask &= allowed
-    return Advice(NAME, Candidates.from_mask(mask), reasons=lambda: reasons) if reasons else empty_advice(NAME)
+    checks = {
+        "the pod's affinity to other pods": _affinity_mask(pod, labels, view),
+        "the pod's anti-affinity": _anti_affinity_mask(pod, view),
+        "the anti-affinity of running pods": _existing_anti_affinity_mask(pod, labels, view),
+        "the pod's topology spread": _spread_mask(request, labels, view, policy),
+    }
+    reasons = [
+        Reason(NAME, f"{constraint} allows {np.count_nonzero(allowed)} of {len(view.nodes)} nodes")
+        for constraint, allowed in checks.items()
+        if not allowed.all()
+    ]
+    if not reasons:
+        return empty_advice(NAME)
+    return Advice(NAME, Candidates.from_mask(np.logical_and.reduce(list(checks.values()))), reasons=lambda: reasons)
 
 
 def labels_at_scheduling(request: Request, policy: Policy) -> Labels:
-    """Return the labels that the pod will have when it is scheduled."""
-    ours = {policy.key("function"), policy.key("workflow")}
-    kept = {key: value for key, value in request.labels.items() if key not in ours}
-    return {**kept, **{key: value for key, value in request.advisor_labels(policy).items() if value is not None}}
+    """Return the labels that the pod will have after the patch."""
+    labels = {**request.pod.labels, **request.advisor_labels(policy)}
+    return {key: value for key, value in labels.items() if value is not None}
 
 
-def _affinity_mask(request: Request, labels: Labels, view: View) -> Mask:
+def _affinity_mask(pod: PendingPod, labels: Labels, view: View) -> Mask:
     allowed = np.ones(len(view.nodes), dtype=np.bool_)
-    if not request.pod_affinity:
+    if not pod.pod_affinity:
         return allowed
-    kinds = np.logical_and.reduce([view.pod_groups.groups.select(term) for term in request.pod_affinity])
-    there = view.pod_groups.count_by_node(kinds, len(view.nodes))
-    scopes = view.pod_groups.groups.namespace_labels
-    first = not there.any() and all(
-        matches_pod(term, request.namespace, labels, scopes) for term in request.pod_affinity
+    groups = view.pods.groups
+    matching = np.logical_and.reduce([groups.index.select(term) for term in pod.pod_affinity])
+    counts = groups.count_by_node(matching, len(view.nodes))
+    is_first = not counts.any() and all(
+        matches_pod(term, pod.namespace, labels, groups.index.namespace_labels) for term in pod.pod_affinity
     )
-    for term in request.pod_affinity:
+    for term in pod.pod_affinity:
         key = term.topology_key
-        allowed &= view.nodes.domains(key) >= 0 if first else view.nodes.expand_to_domains(key, there > 0)
+        allowed &= view.nodes.domains(key) >= 0 if is_first else view.nodes.expand_to_domains(key, counts > 0)
     return allowed
 
 
-def _anti_affinity_mask(request: Request, view: View) -> Mask:
+def _anti_affinity_mask(pod: PendingPod, view: View) -> Mask:
     allowed = np.ones(len(view.nodes), dtype=np.bool_)
-    for term in request.pod_anti_affinity:
-        there = view.pod_groups.count_by_node(view.pod_groups.groups.select(term), len(view.nodes))
-        allowed &= ~view.nodes.expand_to_domains(term.topology_key, there > 0)
+    groups = view.pods.groups
+    for term in pod.pod_anti_affinity:
+        counts = groups.count_by_node(groups.index.select(term), len(view.nodes))
+        allowed &= ~view.nodes.expand_to_domains(term.topology_key, counts > 0)
     return allowed
 
 
-def _existing_anti_affinity_mask(request: Request, labels: Labels, view: View) -> Mask:
+def _existing_anti_affinity_mask(pod: PendingPod, labels: Labels, view: View) -> Mask:
     allowed = np.ones(len(view.nodes), dtype=np.bool_)
-    kinds = view.pod_groups.groups
-    seen = tuple(sorted((key, labels[key]) for key in kinds.anti_affinity_keys if key in labels))
-    by_domain = kinds.memo.get_or_compute(
-        ("against", request.namespace, seen), lambda: _groups_rejecting(request.namespace, labels, view)
+    groups = view.pods.groups
+    relevant_labels = tuple(sorted((key, labels[key]) for key in groups.index.anti_affinity_keys if key in labels))
+    by_topology_key = groups.index.memo.get_or_compute(
+        ("rejecting", pod.namespace, relevant_labels), lambda: _groups_rejecting(pod.namespace, labels, groups.index)
     )
-    for topology_key, averse in by_domain.items():
-        there = view.pod_groups.count_by_node(averse, len(view.nodes))
-        allowed &= ~view.nodes.expand_to_domains(topology_key, there > 0)
+    for topology_key, rejecting in by_topology_key.items():
+        counts = groups.count_by_node(rejecting, len(view.nodes))
+        allowed &= ~view.nodes.expand_to_domains(topology_key, counts > 0)
     return allowed
 
 
-def _groups_rejecting(namespace: str, labels: Labels, view: View) -> dict[str, Mask]:
-    """Return by topology key the kinds that will not have a pod of *namespace* with *labels* in their domain."""
-    kinds = view.pod_groups.groups
-    verdicts: dict[PodSelection, bool] = {}
-    found: dict[str, Mask] = {}
-    for number in kinds.with_anti_affinity():
-        for term in kinds.anti_affinity[number]:
-            verdict = verdicts.get(term)
-            if verdict is None:
-                verdict = verdicts[term] = matches_pod(term, namespace, labels, kinds.namespace_labels)
-            if verdict:
-                mask = found.setdefault(term.topology_key, np.zeros(len(kinds), dtype=np.bool_))
-                mask[number] = True
-    return found
+def _groups_rejecting(namespace: str, labels: Labels, index: GroupIndex) -> dict[str, Mask]:
+    """Return, for each topology key, a mask of the groups whose anti-affinity matches the pod."""
+    matches: dict[PodSelection, bool] = {}
+    masks: dict[str, Mask] = {}
+    for group in index.with_anti_affinity():
+        for term in index.anti_affinity[group]:
+            if term not in matches:
+                matches[term] = matches_pod(term, namespace, labels, index.namespace_labels)
+            if matches[term]:
+                masks.setdefault(term.topology_key, np.zeros(len(index), dtype=np.bool_))[group] = True
+    return masks
 
 
 def _spread_mask(request: Request, labels: Labels, view: View, policy: Policy) -> Mask:
-    allowed = np.ones(len(view.nodes), dtype=np.bool_)
-    if not request.spread:
+    pod, nodes, groups = request.pod, view.nodes, view.pods.groups
+    allowed = np.ones(len(nodes), dtype=np.bool_)
+    if not pod.spread:
         return allowed
-    keyed = np.logical_and.reduce([view.nodes.domains(each.topology_key) >= 0 for each in request.spread])
-    for each in request.spread:
-        eligible = keyed & np.logical_and.reduce([*_spread_eligibility(each, request, view, policy), keyed])
-        kinds = view.pod_groups.groups.select_in_namespace(each.requirements, request.namespace)
-        there = np.where(eligible, view.pod_groups.count_by_node(kinds, len(view.nodes)), 0)
-        domains = view.nodes.domains(each.topology_key)
-        size = int(domains.max(initial=-1)) + 1
-        pods = np.bincount(domains[eligible], there[eligible], size)
-        open_ = np.bincount(domains[eligible], minlength=size) > 0
-        fewest = pods[open_].min(initial=np.inf) if np.count_nonzero(open_) >= each.min_domains else 0.0
-        itself = matches_pod(PodSelection(each.requirements, "", (request.namespace,)), request.namespace, labels)
-        fits = pods + itself - (fewest if np.isfinite(fewest) else 0.0) <= each.max_skew
-        allowed &= (domains >= 0) & fits[domains] if size else np.zeros(len(view.nodes), dtype=np.bool_)
+    has_keys = np.logical_and.reduce([nodes.domains(spread.topology_key) >= 0 for spread in pod.spread])
+    for spread in pod.spread:
+        eligible = np.logical_and.reduce([has_keys, *_spread_eligibility(spread, request, view, policy)])
+        counts = groups.count_by_node(
+            groups.index.select_in_namespace(spread.requirements, pod.namespace), len(nodes)
+        )
+        domains = nodes.domains(spread.topology_key)
+        n_domains = int(domains.max(initial=-1)) + 1
+        pods = np.bincount(domains[eligible], counts[eligible], n_domains)
+        eligible_domains = np.bincount(domains[eligible], minlength=n_domains) > 0
+        enough_domains = np.count_nonzero(eligible_domains) >= max(spread.min_domains, 1)
+        minimum = pods[eligible_domains].min() if enough_domains else 0.0
+        counts_itself = matches_pod(PodSelection(spread.requirements, "", (pod.namespace,)), pod.namespace, labels)
+        within_skew = pods + counts_itself - minimum <= spread.max_skew
+        allowed &= (domains >= 0) & within_skew[domains] if n_domains else np.zeros(len(nodes), dtype=np.bool_)
     return allowed
 
 
 def _spread_eligibility(spread: SpreadConstraint, request: Request, view: View, policy: Policy) -> Iterator[Mask]:
-    """Yield what keeps nodes from counting as places for the pod; what it needs of hardware is node affinity too."""
+    """Yield masks of the nodes that count for a constraint. Required hardware becomes node affinity, so it counts."""
     if spread.honors_affinity:
         for rule in (filter_node_affinity, require_hardware):
             candidates = rule(request, view, policy).candidates
             if candidates is not None:
                 yield candidates.mask()
     if spread.honors_taints:
-        yield tolerated_nodes(view.nodes, request.tolerations)
+        yield tolerated_nodes(view.nodes, request.pod.tolerations)

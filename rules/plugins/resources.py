@@ -1,4 +1,4 @@
-"""Nodes with room: what is allocatable and not requested yet holds the pod."""
+"""Rule ``capacity``: keeps the nodes that have enough free resources for the pod's requests."""
 
 import numpy as np
 
@@ -9,27 +9,30 @@ from rules.view.nodes import Nodes
 from rules.view.policy import Policy
 from rules.view.view import View
 
-_EPSILON = 1e-6  # sums of tenths of cores do not come out even
+NAME = "capacity"
+
+#: Tolerance for rounding errors in sums of fractional cores.
+_EPSILON = 1e-6
 
 
 def filter_resources(request: Request, view: View, policy: Policy) -> Advice:
-    """Allow the nodes whose free amounts hold every request; nothing is written into the pod, the scheduler knows."""
-    asked = tuple(sorted(request.requests.items()))
-    return view.memo.get_or_compute(("capacity", asked), lambda: _evaluate(asked, view.nodes))
+    """Allow the nodes on which the pod fits. No term is added, because the scheduler checks this itself."""
+    requests = tuple(sorted(request.pod.requests.items()))
+    return view.memo.get_or_compute((NAME, requests), lambda: _evaluate(requests, view.nodes))
 
 
-def _evaluate(asked: tuple[tuple[str, float], ...], nodes: Nodes) -> Advice:
+def _evaluate(requests: tuple[tuple[str, float], ...], nodes: Nodes) -> Advice:
     fits = np.ones(len(nodes), dtype=np.bool_)
-    lacking = []
-    for resource, amount in asked:
+    scarce = []
+    for resource, amount in requests:
         free = nodes.free.get(resource)
         if free is None and resource == "pods":
             continue
-        holds = np.zeros(len(nodes), dtype=np.bool_) if free is None else free >= amount - _EPSILON
-        if not holds.all():
-            lacking.append(resource)
-        fits &= holds
-    if not lacking:
-        return empty_advice("capacity")
-    said = f"{np.count_nonzero(~fits)} of {len(nodes)} nodes lack free {', '.join(lacking)} for the pod"
-    return Advice("capacity", Candidates.from_mask(fits), reasons=lambda: (Reason("capacity", said),))
+        enough = np.zeros(len(nodes), dtype=np.bool_) if free is None else free >= amount - _EPSILON
+        if not enough.all():
+            scarce.append(resource)
+        fits &= enough
+    if not scarce:
+        return empty_advice(NAME)
+    message = f"{np.count_nonzero(~fits)} of {len(nodes)} nodes lack free {', '.join(scarce)} for the pod"
+    return Advice(NAME, Candidates.from_mask(fits), reasons=lambda: (Reason(NAME, message),))

@@ -1,12 +1,12 @@
-"""Near the services that the function uses: preferred affinity to the pods that their selectors choose."""
+"""Rule ``service``: prefers nodes near the pods of the Services that a function uses."""
 
 from collections.abc import Mapping
 
 import numpy as np
 
-from pipeline.records import PodSelection, Requirement
+from featurestore.array_types import Mask
+from pipeline.records import Requirement
 from rules.framework.advice import Advice, Expression, PodTerm, Reason, Term, empty_advice
-from rules.framework.candidates import Mask
 from rules.framework.request import Request
 from rules.framework.scoring import grades_to_scores
 from rules.view.policy import Policy
@@ -17,40 +17,41 @@ _WEIGHT = 50
 
 
 def prefer_service_locality(request: Request, view: View, policy: Policy) -> Advice:
-    """Prefer the nodes of each used Service's pods; one that is not known, or selects nothing, gives no rule.
+    """Add preferred affinity to the pods of each Service that the function uses.
 
-    Nor does one of another namespace, unless the pod's own opted in to rules that reach others.
+    A Service is ignored if it is unknown, has no selector, or is in a namespace that the pod's terms may not match.
     """
-    if not request.services:
+    services, pod_namespace = request.constraints.services, request.pod.namespace
+    if not services:
         return empty_advice(NAME)
     grades = np.zeros(len(view.nodes))
     terms: list[Term] = []
-    reasons = []
-    for name in request.services:
-        there, _, short = name.rpartition("/")
-        there = there or request.namespace
-        selector = view.services.get((there, short))
-        elsewhere = there if there != request.namespace else ""
-        if elsewhere and request.namespace not in policy.across:
-            said = f"uses service {name} of another namespace, which rules of {request.namespace} may not reach"
-            reasons.append(Reason(NAME, f"{said}: no rule"))
-            continue
-        if not selector:
-            reasons.append(Reason(NAME, f"uses service {name}, of which no selector is known: no rule"))
-            continue
-        expressions = tuple(Expression(key, "In", (value,)) for key, value in sorted(selector.items()))
-        near = _nodes_near_service(there, selector, view, policy)
-        grades += near / len(request.services)
-        terms.append(PodTerm(False, expressions, policy.topology_key, _WEIGHT, namespace=elsewhere))
-        reasons.append(Reason(NAME, f"uses service {name}: near its pods, on {np.count_nonzero(near)} nodes now"))
-    scores = grades_to_scores("wishes", grades, share=0.2) if grades.any() else None
-    return Advice(NAME, scores=scores, terms=tuple(terms), reasons=lambda: reasons)
+    messages = []
+    for service in services:
+        namespace, _, name = service.rpartition("/")
+        namespace = namespace or pod_namespace
+        selector = view.services.get((namespace, name))
+        other_namespace = namespace if namespace != pod_namespace else ""
+        if other_namespace and pod_namespace not in policy.across_namespaces:
+            messages.append(
+                f"service {service} is ignored, because it is in another namespace; "
+                f"add {pod_namespace} to advice.across_namespaces to use it"
+            )
+        elif not selector:
+            messages.append(f"service {service} is ignored, because it was not found or has no selector")
+        else:
+            near = _nodes_near_service(namespace, selector, view, policy)
+            grades += near / len(services)
+            expressions = tuple(Expression(key, "In", (value,)) for key, value in sorted(selector.items()))
+            terms.append(PodTerm(False, expressions, policy.topology_key, _WEIGHT, namespace=other_namespace))
+            messages.append(f"uses service {service}: prefers the {np.count_nonzero(near)} nodes near its pods")
+    scores = grades_to_scores("preferences", grades, share=0.2) if grades.any() else None
+    return Advice(NAME, scores=scores, terms=tuple(terms), reasons=lambda: [Reason(NAME, m) for m in messages])
 
 
 def _nodes_near_service(namespace: str, selector: Mapping[str, str], view: View, policy: Policy) -> Mask:
-    """Return the nodes in whose topology domain pods of the service run."""
+    """Return a mask of the nodes whose topology domain has a pod of the Service."""
     requirements = tuple(Requirement(key, "In", (value,)) for key, value in sorted(selector.items()))
-    kinds = view.pod_groups.groups.select(PodSelection(requirements, "", (namespace,)))
-    return view.nodes.expand_to_domains(
-        policy.topology_key, view.pod_groups.count_by_node(kinds, len(view.nodes)) > 0
-    )
+    groups = view.pods.groups
+    counts = groups.count_by_node(groups.index.select_in_namespace(requirements, namespace), len(view.nodes))
+    return view.nodes.expand_to_domains(policy.topology_key, counts > 0)

@@ -1,40 +1,29 @@
-"""From the snapshot's tables of the cluster to the view's columns, one cluster's rows of each.
-
-From the snapshot's tables of what was learned to the view's columns: functions, pairs, latencies.
-
-Arrow's columns as NumPy's arrays, read where they lie where that is possible: in the snapshot's file, which all
-processes that answer map.
-"""
+"""Converts the Arrow tables of a snapshot to the NumPy arrays of a view."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from featurestore.arrow import to_codes
+from featurestore.array_types import Floats, Ids, Ints, Mask
+from featurestore.arrow import to_codes, to_floats, to_ints, unique_strings
 from featurestore.snapshot import FUNCTION_COLUMNS, Snapshot, iter_rows
 from pipeline.function_names import FunctionIndex
-from pipeline.lookup import Numbered, Share, alone
 from pipeline.records import Node, Taint, Workflow
-from pipeline.texts import Texts
-from pipeline.texts import column as column_of
-from rules.framework.candidates import Ids
 from rules.view.functions import (
     LEVELS,
     MISSING_TIME,
     RESOURCES,
     Baselines,
     CoRunnerLatencies,
-    Floats,
     Functions,
     Latencies,
+    LatencyTables,
     Pairs,
-    Rows,
     index_functions,
     shrink_baselines,
 )
@@ -43,135 +32,40 @@ from rules.view.nodes import Nodes
 from rules.view.pod_groups import PodGroups, group_pod_rows
 from rules.view.running_pods import Concurrency, PodColumns, to_scheduler_units
 
-_V = TypeVar("_V", bound=np.generic)
-
-
-def _row_order(order: Rows, table: pa.Table) -> Rows | slice:
-    """Return what puts columns of *table* in *order*: none where they stand so already, as published.
-
-    What lies in the snapshot's file is then not copied.
-    """
-    return slice(None) if np.array_equal(order, np.arange(len(table))) else order
-
-
-def _take_by_code(values: npt.NDArray[_V], codes: Ids) -> npt.NDArray[_V]:
-    """Return the value of each row by its code; 0 for all where there are no values."""
-    if len(values) == 1:  # as of pairs that speak for all node types: one value takes no room
-        return np.broadcast_to(values[0], codes.shape)
-    return values[codes] if len(values) else np.zeros(len(codes), dtype=values.dtype)
-
-
-def dictionary_codes(column: pa.ChunkedArray) -> tuple[list[str], Ids]:
-    """Return the texts of *column*, each once, and the code of each row; null is "".
-
-    The codes of a dictionary column without nulls are read where they lie; some of its texts may then have no row.
-    """
-    whole = to_dictionary(column)
-    return whole.dictionary.to_pylist(), whole.indices.to_numpy(zero_copy_only=False)
-
-
-def interned(column: pa.ChunkedArray) -> tuple[tuple[str, ...], Ids]:
-    """Return what `encoded` does, the texts as they are kept in values that are frozen."""
-    names, codes = dictionary_codes(column)
-    return tuple(names), codes
-
-
-def lookup_codes(column: pa.ChunkedArray, index: Mapping[str, int]) -> Ids:
-    """Return for each row the number that *index*, which counts its texts from 0, gives to its text, -1 for none.
-
-    Where the dictionary of *column* begins with just these texts, as functions are published, the codes are read
-    where they lie.
-    """
-    whole = to_dictionary(column)
-    texts = column_of(index.names if isinstance(index, Numbered) else index)
-    found = pc.fill_null(pc.index_in(whole.dictionary, value_set=texts), -1)
-    numbers: Ids = found.to_numpy(zero_copy_only=False)
-    codes: Ids = whole.indices.to_numpy(zero_copy_only=False)
-    first = np.count_nonzero(numbers >= 0)
-    same = np.array_equal(numbers[:first], np.arange(first)) and codes.max(initial=-1) < first
-    return codes if same else numbers[codes]
-
-
-def to_dictionary(column: pa.ChunkedArray) -> pa.DictionaryArray:
-    """Return the texts of *column*, null as "", each once, with the code of each row; as it lies where it does."""
-    found = single_chunk(column)
-    if pa.types.is_dictionary(found.type) and not found.null_count:
-        return found
-    return pc.fill_null(found.cast(pa.string()), "").dictionary_encode()
-
-
-def single_chunk(column: pa.ChunkedArray) -> pa.Array:
-    """Return *column* in one piece, as it lies where it does."""
-    if column.num_chunks == 1:
-        return column.chunk(0)
-    found = column.combine_chunks()
-    if isinstance(found, pa.ChunkedArray):
-        found = pa.concat_arrays(found.unify_dictionaries().chunks) if found.num_chunks else pa.array([], column.type)
-    return found
-
-
-def view_floats(column: pa.ChunkedArray) -> Floats:
-    """Return *column* as floats; null is NaN."""
-    numbers: Floats = _plain(column.cast(pa.float64()))
-    return numbers
-
-
-def view_integers(column: pa.ChunkedArray, missing: int = 0) -> Rows:
-    """Return *column* (integers or times) as integers; null is *missing*."""
-    whole = column.cast(pa.int64())
-    counts: Rows = _plain(pc.fill_null(whole, missing) if whole.null_count else whole)
-    return counts
-
-
-def _plain(column: pa.ChunkedArray) -> npt.NDArray[Any]:
-    """Return the numbers of *column*, read only; where they lie in one piece without nulls, as they lie there."""
-    whole = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
-    numbers: npt.NDArray[Any] = whole.to_numpy(zero_copy_only=False)
-    return numbers
-
-
 _LABELS = msgspec.json.Decoder(dict[str, str])
 _AMOUNTS = msgspec.json.Decoder(dict[str, float])
 _TAINTS = msgspec.json.Decoder(tuple[Taint, ...])
+_WORKFLOW = msgspec.json.Decoder(Workflow)
+
 _NODE_COLUMNS: Final = (
     *("node", "node_type", "labels", "taints", "allocatable", "schedulable", "ready"),
     *("gpu_count", "gpu_model", "disk_type", "network_bytes_per_s"),
 )
 _TERMINAL_PHASES: Final = ("Succeeded", "Failed")
+_USABLE_STATUSES: Final = ("observed", "predicted")
 
 
 def select_cluster(snapshot: Snapshot, cluster: str) -> dict[str, pa.Table]:
-    """Return every table's rows of *cluster*, without copying them where they stand together, as they are published.
-
-    What is not copied stays in the snapshot's file, which all processes that answer map.
-    """
-    wanted = pa.array([cluster])
-    return {
-        name: _select_rows(table, to_codes(table["cluster"], wanted) == 0) for name, table in snapshot.tables.items()
-    }
-
-
-def _select_rows(table: pa.Table, mine: npt.NDArray[np.bool_]) -> pa.Table:
-    count = int(np.count_nonzero(mine))
-    first = int(np.argmax(mine)) if count else 0
-    together = bool(mine[first : first + count].all())
-    return table.slice(first, count) if together else table.filter(pa.array(mine))
+    """Return one cluster's rows of every table. Contiguous rows are not copied out of the mapped file."""
+    tables = {}
+    for name, table in snapshot.tables.items():
+        selected = _lookup(table["cluster"], [cluster]) == 0
+        count = int(np.count_nonzero(selected))
+        first = int(np.argmax(selected)) if count else 0
+        contiguous = bool(selected[first : first + count].all())
+        tables[name] = table.slice(first, count) if contiguous else table.filter(pa.array(selected))
+    return tables
 
 
-def node_names(table: pa.Table) -> Texts | None:
-    """Return the names of the nodes as they lie in a published table, None where they are not in order there."""
-    if table["node"].num_chunks != 1 or table["node"].null_count:
-        return None
-    names = table["node"].chunk(0)
-    return Texts(names) if pc.all(pc.less(names[:-1], names[1:]), min_count=0).as_py() else None
+def read_workflows(table: pa.Table) -> dict[tuple[str, str], Workflow]:
+    """Return the workflows by namespace and name."""
+    workflows = map(_WORKFLOW.decode, table["document"].to_pylist())
+    return {(workflow.namespace, workflow.name): workflow for workflow in workflows}
 
 
 def read_nodes(table: pa.Table) -> Iterator[Node]:
-    """Yield nodes as the snapshot saw them, by name; addresses, conditions and capacity are not kept there."""
-    # In the order of code points, as Python sorts texts; published tables are in it already.
-    order = pc.sort_indices(table["node"]).to_numpy()
-    ordered = table if np.array_equal(order, np.arange(len(table))) else table.take(order)
-    return map(_decode_node, iter_rows(ordered, _NODE_COLUMNS))
+    """Yield the snapshot's nodes, sorted by name. The snapshot has no addresses, conditions or capacity."""
+    return map(_decode_node, iter_rows(table.take(pc.sort_indices(table["node"])), _NODE_COLUMNS))
 
 
 def _decode_node(row: Mapping[str, Any]) -> Node:
@@ -196,265 +90,243 @@ def _decode_node(row: Mapping[str, Any]) -> Node:
 
 
 def read_node_usage(table: pa.Table) -> dict[str, tuple[float, float]]:
-    """Return the cores and bytes in use by node name, NaN where not known."""
-    cores, memory = (view_floats(table[name]).tolist() for name in ("cpu_used_cores", "memory_used_bytes"))
+    """Return the cores and bytes in use by node name, with NaN for missing measurements."""
+    cores, memory = (to_floats(table[name]).tolist() for name in ("cpu_used_cores", "memory_used_bytes"))
     return dict(zip(table["node"].to_pylist(), zip(cores, memory, strict=True), strict=True))
 
 
-def fill_placement_functions(table: pa.Table, labelled: Callable[[Mapping[str, str], str], str | None]) -> pa.Table:
-    """Return placements, those without a function with the one that their labels say, in their namespace.
+def fill_placement_functions(
+    table: pa.Table, function_from_labels: Callable[[Mapping[str, str], str], str | None]
+) -> pa.Table:
+    """Fill in missing functions of placements from their labels and namespace.
 
-    The history knows pods by OpenWhisk's labels and by name; one's own label may be all that a pod carries yet.
+    The collector identifies pods by OpenWhisk's labels and by name. A new pod may have only the advisor's label.
     """
-    nameless = pc.equal(pc.fill_null(table["function"].cast(pa.string()), ""), "")
-    if not pc.any(nameless).as_py():
+    missing = np.flatnonzero(_is_empty(table["function"]))
+    if not missing.size:
         return table
-    said, codes = dictionary_codes(table["labels"])
-    namespaces, where = dictionary_codes(table["namespace"])
-    row = np.flatnonzero(nameless.to_numpy())
-    carried, cell = np.unique(codes[row].astype(np.int64) * len(namespaces) + where[row], return_inverse=True)
-    names = np.array(
-        [
-            labelled(_LABELS.decode(said[label] or "{}"), namespaces[namespace] or "") or ""
-            for label, namespace in zip(*(each.tolist() for each in np.divmod(carried, len(namespaces))), strict=True)
-        ],
-        dtype=np.object_,
-    )
-    if not names.any():  # as of pods of no function at all: what is published stays as it lies
+    label_sets, label_codes = _factorize(table["labels"])
+    namespaces, namespace_codes = _factorize(table["namespace"])
+    keys = label_codes[missing].astype(np.int64) * len(namespaces) + namespace_codes[missing]
+    distinct, inverse = np.unique(keys, return_inverse=True)
+    resolved = [
+        function_from_labels(_LABELS.decode(label_sets[labels] or "{}"), namespaces[namespace]) or ""
+        for labels, namespace in (divmod(key, len(namespaces)) for key in distinct.tolist())
+    ]
+    if not any(resolved):
         return table
-    found = np.full(len(table), "", dtype=np.object_)
-    found[row] = names[cell]
-    functions = pc.if_else(nameless, pa.array(found, pa.string()), table["function"].cast(pa.string()))
-    return table.set_column(table.column_names.index("function"), "function", functions)
+    functions = table["function"].cast(pa.string()).to_numpy()
+    functions[missing] = np.array(resolved, dtype=np.object_)[inverse]
+    return table.set_column(table.column_names.index("function"), "function", pa.array(functions, pa.string()))
 
 
-def read_pod_columns(table: pa.Table, nodes: Mapping[str, int], functions: Mapping[str, int]) -> PodColumns:
-    """Return the pods that the snapshot saw holding a node."""
-    table = _drop_terminal_pods(table)
-    everyone = np.arange(len(table))
+def find_unlearned_functions(placements: pa.Table, functions: Mapping[str, int]) -> list[str]:
+    """Return the distinct functions of the placements that are not among the given functions."""
+    return [name for name in unique_strings(placements["function"]).to_pylist() if name and name not in functions]
+
+
+def read_pod_columns(placements: pa.Table, nodes: Sequence[str], functions: Sequence[str]) -> PodColumns:
+    """Return the node, function and requests of each pod in the snapshot that has not terminated."""
+    table = _drop_terminal_pods(placements)
+    all_rows = np.arange(len(table))
     requests = {
-        "cpu": np.ceil(np.nan_to_num(view_floats(table["cpu_request_cores"])) * 1000.0 - 1e-6),
-        "memory": np.ceil(np.nan_to_num(view_floats(table["memory_request_bytes"])) - 1e-6),
+        "cpu": (all_rows, np.ceil(np.nan_to_num(to_floats(table["cpu_request_cores"])) * 1000.0 - 1e-6)),
+        "memory": (all_rows, np.ceil(np.nan_to_num(to_floats(table["memory_request_bytes"])) - 1e-6)),
     }
-    each = {name: (everyone, counted) for name, counted in requests.items()}
     return PodColumns(
-        lookup_codes(table["node"], nodes),
-        lookup_codes(table["function"], functions),
-        each | read_other_requests(table["other_requests"]),
-        np.zeros(len(table), dtype=np.bool_),
+        node=_lookup(table["node"], nodes),
+        function=_lookup(table["function"], functions),
+        requests=requests | read_other_requests(table["other_requests"]),
+        is_new=np.zeros(len(table), dtype=np.bool_),
     )
 
 
-def read_other_requests(column: pa.ChunkedArray) -> dict[str, tuple[Rows, Floats]]:
-    """Return by resource which rows request it beside cpu and memory, and how much, in `units`."""
-    encoded = pc.fill_null(column, "").combine_chunks().dictionary_encode()
-    of = encoded.indices.to_numpy(zero_copy_only=False)
-    stated = [_AMOUNTS.decode(each or "{}") for each in encoded.dictionary.to_pylist()]
-    found = {}
-    for name in sorted({name for each in stated for name in each}):
-        asked = np.array([to_scheduler_units(name, each.get(name, 0.0)) for each in stated])[of]
-        rows = np.flatnonzero(asked)
-        found[name] = (rows, asked[rows])
-    return found
+def read_other_requests(column: pa.ChunkedArray) -> dict[str, tuple[Ints, Floats]]:
+    """Return the requesting rows and their amounts, in scheduler units, for each resource besides CPU and memory."""
+    documents, codes = _factorize(column)
+    decoded = [_AMOUNTS.decode(document or "{}") for document in documents]
+    requests = {}
+    for resource in sorted({resource for amounts in decoded for resource in amounts}):
+        units = np.array([to_scheduler_units(resource, amounts.get(resource, 0.0)) for amounts in decoded])[codes]
+        rows = np.flatnonzero(units)
+        requests[resource] = (rows, units[rows])
+    return requests
 
 
-def _drop_terminal_pods(table: pa.Table) -> pa.Table:
-    phases, codes = dictionary_codes(table["phase"])
-    over = np.array([phase in _TERMINAL_PHASES for phase in phases], dtype=np.bool_)[codes]
-    return table.filter(pa.array(~over)) if over.any() else table  # what is not filtered is not copied
+def read_pod_groups(placements: pa.Table, nodes: Sequence[str]) -> PodGroups:
+    """Group the snapshot's pods by namespace and labels. The snapshot does not record their anti-affinity."""
+    table = _drop_terminal_pods(placements)
+    documents, codes = _factorize(table["labels"])
+    label_sets = [_LABELS.decode(document or "{}") for document in documents]
+    return group_pod_rows(_factorize(table["namespace"]), (label_sets, codes), _lookup(table["node"], nodes))
 
 
-def read_pod_groups(table: pa.Table, nodes: Mapping[str, int]) -> PodGroups:
-    """Return what selectors see of the pods that `placed` counts; whom these shun themselves is not kept there."""
-    table = _drop_terminal_pods(table)
-    said, codes = dictionary_codes(table["labels"])
-    labels = [_LABELS.decode(each or "{}") for each in said]
-    return group_pod_rows(dictionary_codes(table["namespace"]), (labels, codes), lookup_codes(table["node"], nodes))
+def _drop_terminal_pods(placements: pa.Table) -> pa.Table:
+    terminal = _lookup(placements["phase"], _TERMINAL_PHASES) >= 0
+    return placements.filter(pa.array(~terminal)) if terminal.any() else placements
 
 
-def read_concurrency(table: pa.Table, nodes: Mapping[str, int], functions: Mapping[str, int]) -> Concurrency | None:
-    """Sort the mean numbers of running activations by function and node, None where nothing was measured."""
+def read_concurrency(table: pa.Table, nodes: Sequence[str], functions: Sequence[str]) -> Concurrency | None:
+    """Return the measured concurrency by function and node, or None if the snapshot has no measurements."""
     if not len(table):
         return None
-    node, function = lookup_codes(table["node"], nodes), lookup_codes(table["function"], functions)
-    known = np.flatnonzero((node >= 0) & (function >= 0))
-    order = _row_order(known[np.lexsort((node[known], function[known]))], table)
-    start = np.searchsorted(function[order], np.arange(len(functions) + 1))
-    return Concurrency(start, node[order], view_floats(table["running"])[order], view_floats(table["pods"])[order])
+    node, function = _lookup(table["node"], nodes), _lookup(table["function"], functions)
+    rows = np.flatnonzero((node >= 0) & (function >= 0))
+    order = rows[np.lexsort((node[rows], function[rows]))]
+    start = _first_rows(function[order], len(functions))
+    return Concurrency(start, node[order], to_floats(table["running"])[order], to_floats(table["pods"])[order])
 
 
-def find_unlearned_functions(table: pa.Table, functions: Numbered) -> list[str]:
-    """Return the functions of placements that are not among *functions*, each once."""
-    placed = to_dictionary(table["function"])
-    known = pc.is_in(placed.dictionary, value_set=column_of(functions.names)).to_numpy(zero_copy_only=False)
-    there = np.zeros(len(known), dtype=np.bool_)
-    there[placed.indices.to_numpy(zero_copy_only=False)] = True
-    return [name for name in placed.dictionary.filter(pa.array(there & ~known)).to_pylist() if name]
+def read_functions(tables: Mapping[str, pa.Table], workflows: Iterable[Workflow]) -> Functions:
+    """Index every function that occurs in the tables.
 
+    A function's profile comes from its row for all node types, or else from the row of its first node type.
+    """
+    occurring = unique_strings(*(tables[table][column] for table, column in FUNCTION_COLUMNS))
+    names = tuple(name for name in occurring.to_pylist() if name)
+    table = tables["functions"]
+    function = _lookup(table["function"], names)
+    order = np.lexsort((_factorize(table["node_type"])[1], function))
+    rows = order[np.flatnonzero(np.diff(function[order], prepend=-2))]
+    rows = rows[function[rows] >= 0]
+    profiled = function[rows]
 
-_USABLE_STATUSES: Final = ("observed", "predicted")
-_PART: Final = 250
-
-
-def read_function_names(tables: Mapping[str, pa.Table]) -> Sequence[str]:
-    """Return every function that any table speaks of, in order; as they lie there where they are published so."""
-    if (published := _published(tables)) is not None:
-        return published
-    every = pa.chunked_array(
-        [pc.unique(tables[table][column].cast(pa.string())) for table, column in FUNCTION_COLUMNS]
-    )
-    names = pc.unique(every)
-    parts = (names.slice(first, _PART) for first in range(0, len(names), _PART))
-    return sorted(name for part in parts for name in part.to_pylist() if name)
-
-
-def _published(tables: Mapping[str, pa.Table]) -> Texts | None:
-    """Return the one dictionary of all columns of functions, "" apart, where it has no others and is in order."""
-    columns = [single_chunk(tables[table][column]) for table, column in FUNCTION_COLUMNS if len(tables[table])]
-    coded = [column for column in columns if pa.types.is_dictionary(column.type)]
-    if not coded or not all(column.dictionary.equals(coded[0].dictionary) for column in coded):
-        return None
-    texts = coded[0].dictionary
-    if len(texts) and texts[-1].as_py() == "":
-        texts = texts.slice(0, len(texts) - 1)
-    if texts.null_count or not pc.all(pc.less(texts[:-1], texts[1:]), min_count=0).as_py():
-        return None
-    there = np.zeros(len(texts) + 1, dtype=np.bool_)  # the last for ""
-    for column in columns:
-        if pa.types.is_dictionary(column.type):
-            there[pc.unique(column.indices).drop_null().to_numpy()] = True
-        else:
-            found = pc.index_in(column, value_set=texts)
-            if found.null_count and not pc.all(pc.equal(column.filter(found.is_null()), "")).as_py():
-                return None
-            there[pc.unique(found).drop_null().to_numpy()] = True
-    return Texts(texts) if there[:-1].all() else None
-
-
-def read_functions(
-    table: pa.Table, names: Sequence[str], workflows: Iterable[Workflow], share: Share = alone
-) -> Functions:
-    """Lay out all *names*; where a function has rows by node type, the row for all types counts, else the first."""
-    index = Numbered(names).shared(share, "functions")
-    size = len(index)
-    function, kind = lookup_codes(table["function"], index), _string_ranks(table["node_type"])
-    order = np.lexsort((kind, function))
-    first = order[np.flatnonzero(np.diff(function[order], prepend=-2))]
-    first = first[function[first] >= 0]
-    at = function[first]
-    levels = np.full((size, len(RESOURCES)), -1, dtype=np.int8)
+    levels = np.full((len(names), len(RESOURCES)), -1, dtype=np.int8)
     for column, resource in enumerate(RESOURCES):
-        said = {name: number for number, name in enumerate(LEVELS)}
-        levels[at, column] = lookup_codes(table[resource], said)[first]
-    dominant = np.full(size, -1, dtype=np.int8)
-    dominant[at] = lookup_codes(table["dominant"], {name: number for number, name in enumerate(RESOURCES)})[first]
-    runs, p50 = np.zeros(size, dtype=np.int64), np.full(size, np.nan)
-    runs[at], p50[at] = view_integers(table["activations"])[first], view_floats(table["p50_ms"])[first]
-    mangled = FunctionIndex(index).shared(share, "mangled")
-    return index_functions(index, mangled, levels, dominant, runs, p50, workflows, share)
+        levels[profiled, column] = _lookup(table[resource], LEVELS)[rows]
+    dominant = np.full(len(names), -1, dtype=np.int8)
+    dominant[profiled] = _lookup(table["dominant"], RESOURCES)[rows]
+    activations, p50 = np.zeros(len(names), dtype=np.int64), np.full(len(names), np.nan)
+    activations[profiled], p50[profiled] = to_ints(table["activations"], 0)[rows], to_floats(table["p50_ms"])[rows]
+    return index_functions(
+        names,
+        name_index=FunctionIndex(names),
+        levels=levels,
+        dominant=dominant,
+        activations=activations,
+        p50=p50,
+        workflows=workflows,
+    )
 
 
-def _string_ranks(column: pa.ChunkedArray) -> Ids:
-    """Return a number for each text of *column* that sorts as the texts do; null is ""."""
-    words, codes = dictionary_codes(column)
-    rank = np.empty(len(words), dtype=np.int32)
-    rank[sorted(range(len(words)), key=words.__getitem__)] = np.arange(len(words), dtype=np.int32)
-    return _take_by_code(rank, codes)
+def read_latency_tables(tables: Mapping[str, pa.Table], functions: Sequence[str], nodes: Nodes) -> LatencyTables:
+    """Index the past durations by function, dropping the rows of nodes that no longer exist."""
+    medians = _read_medians(tables["latencies"], functions, nodes)
+    return LatencyTables(
+        medians=medians,
+        by_co_runners=_read_co_runner_medians(tables["company"], functions, nodes),
+        baselines=_read_baselines(tables["base_times"], medians, functions, nodes),
+    )
 
 
-def read_latencies(table: pa.Table, functions: Mapping[str, int], nodes: Nodes) -> Latencies:
-    """Sort the past medians by function; a node that is gone has no row."""
-    function = lookup_codes(table["function"], functions)
-    named = pc.not_equal(pc.fill_null(table["node"].cast(pa.string()), ""), "").to_numpy(zero_copy_only=False)
-    node = lookup_codes(table["node"], nodes.index)
-    types = {name: number for number, name in enumerate(nodes.types)}
-    keep = np.flatnonzero(~named.astype(np.bool_) | (node >= 0))
-    order = _row_order(keep[np.argsort(function[keep], kind="stable")], table)
+def _read_medians(table: pa.Table, functions: Sequence[str], nodes: Nodes) -> Latencies:
+    function, node = _lookup(table["function"], functions), _lookup(table["node"], nodes.names)
+    order = _sort_by_function(function, _is_empty(table["node"]) | (node >= 0))
     return Latencies(
-        start=np.searchsorted(function[order], np.arange(len(functions) + 1)),
+        start=_first_rows(function[order], len(functions)),
         node=node[order],
-        type_of=lookup_codes(table["node_type"], types)[order],
-        activations=view_integers(table["activations"])[order],
-        p50=view_floats(table["p50_ms"])[order],
+        type_of=_lookup(table["node_type"], nodes.types)[order],
+        activations=to_ints(table["activations"], 0)[order],
+        p50=to_floats(table["p50_ms"])[order],
     )
 
 
-def read_baselines(table: pa.Table, lived: Latencies, functions: Mapping[str, int], nodes: Nodes) -> Baselines:
-    """Lay out the times alone, weighed by the runs that *lived* counts on each type; one that is gone has no row."""
-    kinds = len(nodes.types)
-    function = lookup_codes(table["function"], functions)
-    kind = lookup_codes(table["node_type"], {name: number for number, name in enumerate(nodes.types)})
-    alone = view_floats(table["base_ms"])
-    keep = np.flatnonzero((function >= 0) & (kind >= 0) & (alone > 0))
-    order = keep[np.argsort(function[keep], kind="stable")]
-    function, kind = function[order], kind[order]
-    of = np.repeat(np.arange(len(lived.start) - 1), np.diff(lived.start))
-    whole = np.flatnonzero((lived.node < 0) & (lived.type_of >= 0))
-    cells, row = np.unique(of[whole] * kinds + lived.type_of[whole], return_inverse=True)
-    counts = np.append(np.bincount(row, lived.activations[whole], len(cells)), 0.0)
-    wanted = function.astype(np.int64) * kinds + kind
-    found = np.searchsorted(cells, wanted)
-    runs = np.where(np.append(cells, -1)[found] == wanted, counts[found], 0.0)
-    return shrink_baselines(function, kind, alone[order], runs, len(functions), kinds)
-
-
-def read_co_runner_latencies(table: pa.Table, functions: Mapping[str, int], nodes: Nodes) -> CoRunnerLatencies:
-    """Sort the medians by company by function; a node or node type that is gone has no row."""
-    function = lookup_codes(table["function"], functions)
-    named = pc.not_equal(pc.fill_null(table["node"].cast(pa.string()), ""), "").to_numpy(zero_copy_only=False)
-    node = lookup_codes(table["node"], nodes.index)
-    kind = lookup_codes(table["node_type"], {name: number for number, name in enumerate(nodes.types)})
-    keep = np.flatnonzero(np.where(named.astype(np.bool_), node >= 0, kind >= 0) & (function >= 0))
-    order = _row_order(keep[np.argsort(function[keep], kind="stable")], table)
+def _read_co_runner_medians(table: pa.Table, functions: Sequence[str], nodes: Nodes) -> CoRunnerLatencies:
+    function, node = _lookup(table["function"], functions), _lookup(table["node"], nodes.names)
+    node_type = _lookup(table["node_type"], nodes.types)
+    order = _sort_by_function(function, np.where(_is_empty(table["node"]), node_type >= 0, node >= 0))
     return CoRunnerLatencies(
-        start=np.searchsorted(function[order], np.arange(len(functions) + 1)),
+        start=_first_rows(function[order], len(functions)),
         node=node[order],
-        type_of=kind[order],
-        co_runner_set=view_integers(table["company"])[order],
-        p50=view_floats(table["p50_ms"])[order],
+        type_of=node_type[order],
+        co_runner_set=to_ints(table["company"], 0)[order],
+        p50=to_floats(table["p50_ms"])[order],
     )
 
 
-def read_pairs(table: pa.Table, functions: Numbered) -> Pairs:
-    """Sort the learned pairs by victim, and index them by aggressor; no node's type is known yet."""
-    victim, aggressor = lookup_codes(table["victim"], functions), lookup_codes(table["aggressor"], functions)
-    order = _row_order(np.lexsort((aggressor, victim)), table)
+def _read_baselines(table: pa.Table, medians: Latencies, functions: Sequence[str], nodes: Nodes) -> Baselines:
+    n_types = len(nodes.types)
+    function, node_type = _lookup(table["function"], functions), _lookup(table["node_type"], nodes.types)
+    baseline_ms = to_floats(table["base_ms"])
+    order = _sort_by_function(function, (node_type >= 0) & (baseline_ms > 0))
+    function, node_type = function[order], node_type[order]
+
+    # Weight each baseline by the activations of its function on its node type.
+    median_function = np.repeat(np.arange(len(functions)), np.diff(medians.start))
+    per_type = np.flatnonzero((medians.node < 0) & (medians.type_of >= 0))
+    keys, inverse = np.unique(median_function[per_type] * n_types + medians.type_of[per_type], return_inverse=True)
+    counts = np.append(np.bincount(inverse, medians.activations[per_type], len(keys)), 0.0)
+    wanted = function.astype(np.int64) * n_types + node_type
+    position = np.searchsorted(keys, wanted)
+    activations = np.where(np.append(keys, -1)[position] == wanted, counts[position], 0.0)
+    return shrink_baselines(function, node_type, baseline_ms[order], activations, len(functions), n_types)
+
+
+def read_pairs(table: pa.Table, functions: Sequence[str]) -> Pairs:
+    """Index the pair table by victim and by aggressor. Call `with_node_types` before using the node types."""
+    victim, aggressor = _lookup(table["victim"], functions), _lookup(table["aggressor"], functions)
+    order = np.lexsort((aggressor, victim))
     victim, aggressor = victim[order], aggressor[order]
-    type_names, type_name = interned(table["node_type"])
-    statuses, status_of = interned(table["status"])
-    slowdown = view_floats(table["slowdown"])[order]
-    probability = view_floats(table["probability"])[order]
-    usable = np.array([status in _USABLE_STATUSES for status in statuses], dtype=np.bool_)
-    observed = np.array([status == "observed" for status in statuses], dtype=np.bool_)
-    status_of, type_name = status_of[order], type_name[order]
+    type_names, type_name = _factorize(table["node_type"])
+    statuses, status_of = _factorize(table["status"])
+    status_of = status_of[order]
+    slowdown, probability = to_floats(table["slowdown"])[order], to_floats(table["probability"])[order]
+    usable_status = np.array([status in _USABLE_STATUSES for status in statuses])[status_of]
     by_aggressor = np.argsort(aggressor, kind="stable")
-    every = np.arange(len(functions) + 1)
     return Pairs(
-        names=functions.names,
+        names=functions,
         type_names=type_names,
         victim=victim,
         aggressor=aggressor,
         type_of=np.broadcast_to(np.int32(-2), victim.shape),
-        type_name=type_name,
+        type_name=type_name[order],
         status=statuses,
         status_of=status_of,
         slowdown=slowdown,
-        low=view_floats(table["low"])[order],
-        high=view_floats(table["high"])[order],
+        low=to_floats(table["low"])[order],
+        high=to_floats(table["high"])[order],
         probability=probability,
-        overlaps=view_floats(table["effective_overlaps"])[order],
-        window_start=view_integers(table["window_start"], MISSING_TIME)[order],
-        window_end=view_integers(table["window_end"], MISSING_TIME)[order],
-        usable=_take_by_code(usable, status_of) & np.isfinite(slowdown) & np.isfinite(probability),
-        observed=_take_by_code(observed, status_of),
-        victim_start=np.searchsorted(victim, every),
-        aggressor_start=np.searchsorted(aggressor[by_aggressor], every),
+        overlaps=to_floats(table["effective_overlaps"])[order],
+        window_start=to_ints(table["window_start"], MISSING_TIME)[order],
+        window_end=to_ints(table["window_end"], MISSING_TIME)[order],
+        usable=usable_status & np.isfinite(slowdown) & np.isfinite(probability),
+        observed=np.array([status == "observed" for status in statuses])[status_of],
+        victim_start=_first_rows(victim, len(functions)),
+        aggressor_start=_first_rows(aggressor[by_aggressor], len(functions)),
         by_aggressor=by_aggressor.astype(np.int32),
     )
 
 
 def with_node_types(pairs: Pairs, types: Sequence[str]) -> Pairs:
-    """Return *pairs* with the numbers that their node types have among *types*."""
-    number = {name: code for code, name in enumerate(types)}
-    codes = np.array([-1 if name == "" else number.get(name, -2) for name in pairs.type_names], dtype=np.int32)
-    return replace(pairs, type_of=_take_by_code(codes, pairs.type_name), memo=Memo())
+    """Return a copy of the pairs whose `type_of` indexes the given node types."""
+    index = {name: code for code, name in enumerate(types)} | {"": -1}
+    codes = np.array([index.get(name, -2) for name in pairs.type_names], dtype=np.int32)
+    return replace(pairs, type_of=codes[pairs.type_name], memo=Memo())
+
+
+def _lookup(column: pa.ChunkedArray, names: Sequence[str]) -> Ids:
+    """Return the position of each row's string among the names, or -1."""
+    return to_codes(column, pa.array(names, pa.string()))
+
+
+def _factorize(column: pa.ChunkedArray) -> tuple[tuple[str, ...], Ids]:
+    """Return the sorted distinct strings and each row's position among them. Position 0 is for null and ""."""
+    strings = ("", *(string for string in unique_strings(column).to_pylist() if string))
+    return strings, np.maximum(_lookup(column, strings), 0)
+
+
+def _is_empty(column: pa.ChunkedArray) -> Mask:
+    """Return a mask of the rows that are null or the empty string."""
+    mask: Mask = (_lookup(column, [""]) == 0) | column.is_null().to_numpy()
+    return mask
+
+
+def _sort_by_function(function: Ids, selected: Mask) -> Ints:
+    """Return the selected rows that have a function, in a stable order by function."""
+    rows = np.flatnonzero(selected & (function >= 0))
+    return rows[np.argsort(function[rows], kind="stable")]
+
+
+def _first_rows(sorted_function: Ids, n_functions: int) -> Ints:
+    """Return the first row of each function, followed by the number of rows."""
+    return np.searchsorted(sorted_function, np.arange(n_functions + 1))

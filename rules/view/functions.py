@@ -1,167 +1,346 @@
-"""The functions of a view as columns: their names, profiles, past latencies, and which pairs disturb each other.
+"""The functions of a view, stored as arrays: names, profiles, importance, latencies and interference pairs."""
 
-How much longer each function takes on each node type, company apart.
-
-A median tells little of it: where a function's neighbours differ by type, so do its medians. The fits have taken
-company and load out, so what a run takes alone comes from them. What the types usually differ by stands in for a type
-on which a function never ran, and counts for as much as `RUNS` runs there beside what its own say.
-
-What a workflow states of one of its actions: with the action itself, else in its own annotations for all.
-"""
-
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Final
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from featurestore import co_runners
-from featurestore.array_types import Hashes
+from featurestore.array_types import Floats, Hashes, Ids, Ints, Mask
+from featurestore.co_runners import hash_functions
 from pipeline.function_names import FunctionIndex, mangle, normalize_key
-from pipeline.lookup import Lookup, Numbered, Share, alone
 from pipeline.records import Action, Workflow
-from pipeline.texts import behind
-from rules.framework.advice import Evidence
-from rules.framework.candidates import Ids
 from rules.view.memo import Memo
-
-
-def workflow_annotation_values(workflow: Workflow, key: str) -> list[object]:
-    """Return what annotations of *workflow* say under *key*: in any case, with ``-`` or ``_`` in it, or a prefix."""
-    word = normalize_key(key)
-    return [value for each, value in workflow.annotations.items() if normalize_key(each) == word]
-
-
-def declared_goal(workflow: Workflow, action: Action) -> str:
-    """Return the optimization goal of *action* in lower case, "" where nothing says it."""
-    return action.optimization_goal or _first_annotation_value(workflow, "optimizationGoal")
-
-
-def declared_importance(workflow: Workflow, action: Action) -> str:
-    """Return how important *action* is said to be in lower case, "" where nothing says it."""
-    return action.importance or _first_annotation_value(workflow, "importance")
-
-
-def _first_annotation_value(workflow: Workflow, key: str) -> str:
-    return next(
-        (word for each in workflow_annotation_values(workflow, key) if (word := str(each or "").strip().lower())), ""
-    )
-
-
-Floats = npt.NDArray[np.float64]
-Rows = npt.NDArray[np.int64]
 
 RESOURCES: Final = ("cpu", "memory", "network", "disk")
 LEVELS: Final = ("low", "medium", "high")
+
 HIGH, MEDIUM, LOW = 3, 2, 1
-#: The goal for which interference is to be small.
+IMPORTANCE: Final = {"high": HIGH, "medium": MEDIUM, "low": LOW}
+
+#: The optimization goal that asks for low interference.
 PERFORMANCE: Final = "performance"
+
+#: The slowdown that is assumed for an interfering pair if the snapshot contains none.
+DEFAULT_SLOWDOWN: Final = 0.25
+
+#: Marks a missing timestamp in an array of epoch microseconds.
+MISSING_TIME: Final = int(np.iinfo(np.int64).min)
+
+#: Weight of the typical node type factor, in activations. On a log scale, the factors of different functions have a
+#: standard deviation of about 0.13 and single activations one of about 0.45. A difference between two node types has
+#: two such errors, which gives 2 * (0.45 / 0.13)^2 = 24, rounded up for unequal weights.
+PRIOR_ACTIVATIONS: Final = 30.0
+
+#: From this probability, a pair's estimated slowdown is the one given that the pair interferes.
+_INTERFERENCE_PROBABILITY: Final = 0.5
+
+_NO_ROWS: Final[Ints] = np.zeros(0, dtype=np.int64)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def action_of(function: str) -> str:
-    """Return the action's own name out of ``namespace/[package/]action``."""
+    """Return the action of ``namespace/[package/]action``."""
     return function.rpartition("/")[2]
 
 
 def namespace_of(function: str) -> str:
-    """Return the OpenWhisk namespace out of ``namespace/[package/]action``, "" of a bare name."""
+    """Return the OpenWhisk namespace of ``namespace/[package/]action``, or an empty string for a bare action."""
     return function.partition("/")[0] if "/" in function else ""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Functions:
-    """Columns over all functions known or running, of length m and in the order of *names*: first those that
-    something was learned of, then those that are only seen running.
+def group_indices(keys: Iterable[str | None]) -> dict[str, tuple[int, ...]]:
+    """Map each key to the positions at which it occurs, ignoring None."""
+    positions: dict[str, list[int]] = {}
+    for position, key in enumerate(keys):
+        if key is not None:
+            positions.setdefault(key, []).append(position)
+    return {key: tuple(group) for key, group in positions.items()}
 
-    *levels* is int8[m, 4] over `RESOURCES`: 0 low, 1 medium, 2 high, -1 not known. *dominant* is the number of a
-    resource, -1 where none is. *runs* counts the activations that were learned from. *p50* is the median in ms over
-    all node types, NaN unknown. *importance* is 3, 2 or 1; *strict* marks goal Performance with importance High.
-    *mangled* finds functions by a pod's name, *actions* by the bare name of their action, *bare* those without a
-    namespace by what a pod's name makes of their action. *number* is what each adds to a company's
-    (`featurestore.co_runners`).
+
+def workflow_annotation_values(workflow: Workflow, key: str) -> list[object]:
+    """Return the values of a workflow's annotations with this key, ignoring case, punctuation and any prefix."""
+    normalized = normalize_key(key)
+    return [value for name, value in workflow.annotations.items() if normalize_key(name) == normalized]
+
+
+def declared_goal(workflow: Workflow, action: Action) -> str:
+    """Return the optimization goal of an action, or else of its workflow, in lower case. It may be empty."""
+    return action.optimization_goal or _first_annotation_value(workflow, "optimizationGoal")
+
+
+def declared_importance(workflow: Workflow, action: Action) -> str:
+    """Return the importance of an action, or else of its workflow, in lower case. It may be empty."""
+    return action.importance or _first_annotation_value(workflow, "importance")
+
+
+def parse_importance(level: str) -> int:
+    """Convert a level in any case to `HIGH`, `MEDIUM` or `LOW`. An unknown level is `MEDIUM`."""
+    return IMPORTANCE.get(level.lower(), MEDIUM)
+
+
+def _first_annotation_value(workflow: Workflow, key: str) -> str:
+    values = (str(value or "").strip().lower() for value in workflow_annotation_values(workflow, key))
+    return next(filter(None, values), "")
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class Functions:
+    """The functions of one cluster. Every array has one entry per function, in the order of `names`.
+
+    Attributes:
+        names: The functions in the snapshot, followed by functions that only have running pods.
+        index: Maps each name to its position.
+        name_index: Finds functions by pod name or by OpenWhisk's labels.
+        by_action: Maps an action name to its functions.
+        by_pod_suffix: Maps the last part of a pod name to functions that have no namespace.
+        levels: Usage level for each of `RESOURCES`, from 0 (low) to 2 (high) or -1 (unknown), shape (n, 4).
+        dominant: Position of the dominant resource in `RESOURCES`, or -1.
+        activations: Number of activations that the model was trained on.
+        p50: Median duration over all node types in milliseconds, or NaN.
+        importance: `HIGH`, `MEDIUM` or `LOW`.
+        strict: Whether the function has goal Performance and importance High.
+        hashes: The function's contribution to the hash of a co-runner set.
     """
 
     names: Sequence[str]
-    index: Numbered
+    index: Mapping[str, int]
     name_index: FunctionIndex
-    by_action: Lookup
-    by_pod_suffix: Lookup
+    by_action: Mapping[str, tuple[int, ...]]
+    by_pod_suffix: Mapping[str, tuple[int, ...]]
     levels: npt.NDArray[np.int8]
     dominant: npt.NDArray[np.int8]
-    activations: Rows
+    activations: Ints
     p50: Floats
     importance: npt.NDArray[np.int8]
-    strict: npt.NDArray[np.bool_]
+    strict: Mask
     hashes: Hashes
 
     def __len__(self) -> int:
         return len(self.names)
 
     def find_by_action(self, action: str, namespace: str = "") -> tuple[int, ...]:
-        """Return the functions with this action name, of *namespace* alone where it is given."""
-        found = self.by_action.of(action)
+        """Return the functions with this action name. If a namespace is given, exclude those of other namespaces."""
+        matches = self.by_action.get(action, ())
         if not namespace:
-            return found
-        return tuple(number for number in found if namespace_of(self.names[number]) in (namespace, ""))
+            return matches
+        return tuple(match for match in matches if namespace_of(self.names[match]) in (namespace, ""))
 
 
-#: From this probability on a pair's slowdown is that of a pair that interferes.
-_INTERFERENCE_PROBABILITY: Final = 0.5
-#: What a pair that interferes is taken to come to before any is known.
-DEFAULT_SLOWDOWN: Final = 0.25
+def index_functions(
+    names: Sequence[str],
+    *,
+    name_index: FunctionIndex,
+    levels: npt.NDArray[np.int8],
+    dominant: npt.NDArray[np.int8],
+    activations: Ints,
+    p50: Floats,
+    workflows: Iterable[Workflow],
+) -> Functions:
+    """Build `Functions` from the profile arrays, adding the lookup tables and the importance from the workflows."""
+    by_action = group_indices(map(action_of, names))
+    importance, strict = _importance_columns(len(names), by_action, workflows)
+    return Functions(
+        names=names,
+        index={name: position for position, name in enumerate(names)},
+        name_index=name_index,
+        by_action=by_action,
+        by_pod_suffix=group_indices(None if "/" in name else mangle(name) for name in names),
+        levels=levels,
+        dominant=dominant,
+        activations=activations,
+        p50=p50,
+        importance=importance,
+        strict=strict,
+        hashes=hash_functions(names),
+    )
 
-_NO_ROWS: Final[Rows] = np.zeros(0, dtype=np.int64)
+
+def with_importance(functions: Functions, workflows: Iterable[Workflow]) -> Functions:
+    """Return a copy of the functions with the importance that the workflows declare."""
+    importance, strict = _importance_columns(len(functions), functions.by_action, workflows)
+    return replace(functions, importance=importance, strict=strict)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Latencies:
-    """Medians of past answers, sorted by function: rows *start*[f]..*start*[f+1] belong to function f.
+def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterable[Workflow]) -> Functions:
+    """Append the names that are not among the functions yet, with empty profiles."""
+    new = tuple(dict.fromkeys(name for name in names if name and name not in functions.index))
+    if not new:
+        return functions
+    return index_functions(
+        (*functions.names, *new),
+        name_index=functions.name_index.extended(new),
+        levels=np.concatenate((functions.levels, np.full((len(new), len(RESOURCES)), -1, dtype=np.int8))),
+        dominant=np.concatenate((functions.dominant, np.full(len(new), -1, dtype=np.int8))),
+        activations=np.concatenate((functions.activations, np.zeros(len(new), dtype=np.int64))),
+        p50=np.concatenate((functions.p50, np.full(len(new), np.nan))),
+        workflows=workflows,
+    )
 
-    *node* is -1 where the row is the median of a whole node type, then *type_of* says which (-1: a type that no node
-    has).
+
+def _importance_columns(
+    size: int, by_action: Mapping[str, tuple[int, ...]], workflows: Iterable[Workflow]
+) -> tuple[npt.NDArray[np.int8], Mask]:
+    """Return the arrays `Functions.importance` and `Functions.strict`."""
+    importance, strict = np.full(size, MEDIUM, dtype=np.int8), np.zeros(size, dtype=np.bool_)
+    for workflow in workflows:
+        for action in workflow.actions:
+            matches = by_action.get(action_of(action.name), ())
+            if len(matches) == 1:  # An ambiguous action name is ignored.
+                level = parse_importance(declared_importance(workflow, action))
+                importance[matches[0]] = level
+                strict[matches[0]] = level == HIGH and declared_goal(workflow, action) == PERFORMANCE
+    return importance, strict
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class _RowsByFunction:
+    """Base of tables that are sorted by function. Rows ``start[f]`` to ``start[f + 1]`` belong to function f."""
+
+    start: Ints
+
+    def rows_of(self, function: int) -> slice:
+        """Return the rows of a function, which are empty if the snapshot does not contain it."""
+        if function + 1 >= len(self.start):
+            return slice(0, 0)
+        return slice(int(self.start[function]), int(self.start[function + 1]))
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class Latencies(_RowsByFunction):
+    """Median durations per function and node, and per function and node type.
+
+    Attributes:
+        node: The node's index, or -1 if the row covers a whole node type.
+        type_of: The node type's index, or -1 if no current node has that type.
+        activations: Number of activations behind the median.
+        p50: The median in milliseconds.
     """
 
-    start: Rows
     node: Ids
     type_of: Ids
-    activations: Rows
+    activations: Ints
     p50: Floats
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class CoRunnerLatencies(_RowsByFunction):
+    """Median durations as in `Latencies`, separately for each set of co-runners, which is identified by its hash."""
+
+    node: Ids
+    type_of: Ids
+    co_runner_set: Ints
+    p50: Floats
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class Baselines(_RowsByFunction):
+    """How each function's duration without interference depends on the node type.
+
+    Attributes:
+        type_of: The node type's index.
+        log_offset: How much longer than a typical function this one takes on the node type, on a log scale.
+        type_log_factor: The log factor of each node type for a typical function, shape (n_types,).
+    """
+
+    type_of: Ids
+    log_offset: Floats
+    type_log_factor: Floats
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class LatencyTables:
+    """The three tables of past durations, and a memo for results that depend on them and on the nodes."""
+
+    medians: Latencies
+    by_co_runners: CoRunnerLatencies
+    baselines: Baselines
     memo: Memo = field(default_factory=Memo)
 
-    def rows_of(self, function: int) -> slice:
-        """Return the rows of *function*, none of one that was not learned from."""
-        if function + 1 >= len(self.start):
-            return slice(0, 0)
-        return slice(int(self.start[function]), int(self.start[function + 1]))
+
+def shrink_baselines(
+    function: Ids, type_of: Ids, baseline_ms: Floats, activations: Floats, n_functions: int, n_types: int
+) -> Baselines:
+    """Shrink each function's node type factors towards the median factors of all functions.
+
+    The fitted baselines are used in place of medians, because a median also reflects the co-runners on a node type.
+    The median factor has the weight of `PRIOR_ACTIVATIONS` activations.
+
+    Args:
+        function: Function index of each row, sorted.
+        type_of: Node type index of each row.
+        baseline_ms: The fitted duration without interference.
+        activations: Number of activations of the function on the node type.
+        n_functions: Number of functions.
+        n_types: Number of node types.
+    """
+    log_baseline = np.log(baseline_ms)
+    types_per_function = np.bincount(function, minlength=n_functions)
+    mean = np.bincount(function, log_baseline, n_functions) / np.maximum(types_per_function, 1)
+    typical = _median_by_type(type_of, log_baseline - mean[function], types_per_function[function] > 1, n_types)
+    residual, weight = log_baseline - typical[type_of], np.maximum(activations, 1.0)
+    total_weight = np.maximum(np.bincount(function, weight, n_functions), 1.0)
+    centre = np.bincount(function, residual * weight, n_functions) / total_weight
+    return Baselines(
+        start=np.searchsorted(function, np.arange(n_functions + 1)),
+        type_of=type_of,
+        log_offset=(residual - centre[function]) * weight / (weight + PRIOR_ACTIVATIONS),
+        type_log_factor=typical,
+    )
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class CoRunnerLatencies:
-    """Medians by the company that a function had, sorted by function as `Latencies` are; *company* is its number."""
-
-    start: Rows
-    node: Ids
-    type_of: Ids
-    co_runner_set: Rows
-    p50: Floats
-
-    def rows_of(self, function: int) -> slice:
-        """Return the rows of *function*, none of one that was not learned from."""
-        if function + 1 >= len(self.start):
-            return slice(0, 0)
-        return slice(int(self.start[function]), int(self.start[function + 1]))
+def _median_by_type(type_of: Ids, values: Floats, selected: Mask, n_types: int) -> Floats:
+    """Return the median of the selected values for each node type, or 0 for a type without any."""
+    order = np.lexsort((values, type_of))
+    order = order[selected[order]]
+    bounds = np.searchsorted(type_of[order], np.arange(n_types + 1))
+    first, count = bounds[:-1], np.diff(bounds)
+    medians = np.zeros(n_types)
+    present = count > 0
+    low, high = (order[first[present] + offset] for offset in ((count[present] - 1) // 2, count[present] // 2))
+    medians[present] = (values[low] + values[high]) / 2.0
+    return medians
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+class Evidence(msgspec.Struct, frozen=True, gc=False):
+    """The estimate for one victim and aggressor.
+
+    A slowdown of 0.25 means 25 % longer. An empty node type means all node types.
+    """
+
+    victim: str
+    aggressor: str
+    status: str
+    slowdown: float
+    low: float
+    high: float
+    probability: float
+    effective_overlaps: float
+    node_type: str
+    window_start: datetime | None
+    window_end: datetime | None
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Pairs:
-    """Learned pairs in columns, sorted by victim; *by_aggressor* orders the same rows by aggressor.
+    """The pair table, sorted by victim. Arrays that are not described here are columns of that table.
 
-    *type_of* is the number of the node type, -1 where the row speaks for all of them, -2 where no node has its type.
-    *window_start* and *window_end* are epoch microseconds, *NEVER* where missing. *known* marks rows that may be used
-    for weighing: observed or predicted, with a finite slowdown and probability.
+    Attributes:
+        names: The function names that `victim` and `aggressor` index.
+        type_names: The node type names that `type_name` indexes.
+        type_of: Index into the view's node types. -1 means all types, and -2 a type that no current node has.
+        status: The status names that `status_of` indexes.
+        window_start: Start of the training window in epoch microseconds, or `MISSING_TIME`.
+        window_end: End of the training window, likewise.
+        usable: Whether the pair is observed or predicted, with a finite slowdown and probability.
+        victim_start: The first row of each victim.
+        by_aggressor: The rows, ordered by aggressor.
+        aggressor_start: The first position of each aggressor in `by_aggressor`.
+        memo: Results that depend on the pairs and on the functions' importance.
     """
 
     names: Sequence[str]
@@ -177,54 +356,53 @@ class Pairs:
     high: Floats
     probability: Floats
     overlaps: Floats
-    window_start: Rows
-    window_end: Rows
-    usable: npt.NDArray[np.bool_]
-    observed: npt.NDArray[np.bool_]
-    victim_start: Rows
-    aggressor_start: Rows
+    window_start: Ints
+    window_end: Ints
+    usable: Mask
+    observed: Mask
+    victim_start: Ints
+    aggressor_start: Ints
     by_aggressor: Ids
     memo: Memo = field(default_factory=Memo)
 
     def __len__(self) -> int:
         return len(self.victim)
 
-    def rows_as_victim(self, function: int) -> Rows:
-        """Return the rows in which *function* is the victim."""
+    def rows_as_victim(self, function: int) -> Ints:
+        """Return the rows in which a function is the victim."""
         if function + 1 >= len(self.victim_start):
             return _NO_ROWS
         return np.arange(self.victim_start[function], self.victim_start[function + 1])
 
-    def rows_as_aggressor(self, function: int) -> Rows:
-        """Return the rows in which *function* is the aggressor."""
+    def rows_as_aggressor(self, function: int) -> Ints:
+        """Return the rows in which a function is the aggressor."""
         if function + 1 >= len(self.aggressor_start):
             return _NO_ROWS
-        found = self.by_aggressor[self.aggressor_start[function] : self.aggressor_start[function + 1]]
-        return found.astype(np.int64)
+        rows = self.by_aggressor[self.aggressor_start[function] : self.aggressor_start[function + 1]]
+        return rows.astype(np.int64)
 
-    def expected_slowdown(self, rows: Rows) -> Floats:
-        """Return the slowdown to count with, 0 or more: the mean of both that may be true, by their probabilities.
+    def expected_slowdown(self, rows: Ints) -> Floats:
+        """Return the non-negative slowdown of each pair, averaged over the cases that it interferes or not.
 
-        A pair that probably interferes slows by what was learned of it, or not at all. What was learned of another is
-        the slowdown of one that does not interfere, which is little but not nothing; what there is to fear of it is
-        what pairs that do interfere usually come to.
+        A pair that probably interferes has its estimated slowdown if it does, and none otherwise. Any other pair has
+        its estimated slowdown if it does not interfere, and at least `typical_slowdown` if it does.
         """
         slowdown, probability = np.maximum(self.slowdown[rows], 0.0), self.probability[rows]
-        probably = probability >= _INTERFERENCE_PROBABILITY
-        feared = np.where(probably, slowdown, np.maximum(slowdown, self.typical_slowdown))
-        return feared * probability + np.where(probably, 0.0, slowdown) * (1.0 - probability)
+        probable = probability >= _INTERFERENCE_PROBABILITY
+        if_interfering = np.where(probable, slowdown, np.maximum(slowdown, self.typical_slowdown))
+        return if_interfering * probability + np.where(probable, 0.0, slowdown) * (1.0 - probability)
 
     @property
     def typical_slowdown(self) -> float:
-        """Return the mean slowdown of the pairs that probably interfere, `USUAL` where there are none."""
-        return self.memo.get_or_compute("usual", self._compute_typical_slowdown)
+        """The mean slowdown of the pairs that probably interfere, or `DEFAULT_SLOWDOWN` if there are none."""
+        return self.memo.get_or_compute("typical slowdown", self._compute_typical_slowdown)
 
     def _compute_typical_slowdown(self) -> float:
-        likely = self.usable & (self.probability >= _INTERFERENCE_PROBABILITY)
-        return float(np.maximum(self.slowdown[likely], 0.0).mean()) if likely.any() else DEFAULT_SLOWDOWN
+        probable = self.usable & (self.probability >= _INTERFERENCE_PROBABILITY)
+        return float(np.maximum(self.slowdown[probable], 0.0).mean()) if probable.any() else DEFAULT_SLOWDOWN
 
     def evidence(self, row: int) -> Evidence:
-        """Return row number *row* as it is shown to people."""
+        """Return one row as a record."""
         return Evidence(
             victim=self.names[self.victim[row]],
             aggressor=self.names[self.aggressor[row]],
@@ -240,147 +418,6 @@ class Pairs:
         )
 
 
-def index_functions(
-    index: Numbered,
-    mangled: FunctionIndex,
-    levels: npt.NDArray[np.int8],
-    dominant: npt.NDArray[np.int8],
-    runs: Rows,
-    p50: Floats,
-    workflows: Iterable[Workflow],
-    share: Share = alone,
-) -> Functions:
-    """Complete the columns of the functions in *index*, and add what *workflows* say of their importance."""
-    names = index.names
-    actions = Lookup(
-        ((action_of(name), number) for number, name in enumerate(names)),
-        lambda number, action: action_of(names[number]) == action,
-    ).shared(share, "actions")
-    bare = Lookup(
-        ((mangle(name), number) for number, name in enumerate(names) if "/" not in name),
-        lambda number, said: mangle(names[number]) == said,
-    ).shared(share, "bare")
-    weight, strict = _importance_columns(len(names), actions, workflows)
-    return Functions(
-        names=names,
-        index=index,
-        name_index=mangled,
-        by_action=actions,
-        by_pod_suffix=bare,
-        levels=levels,
-        dominant=dominant,
-        activations=runs,
-        p50=p50,
-        importance=weight,
-        strict=strict,
-        hashes=co_runners.hash_functions(names),
-    )
-
-
-def with_importance(functions: Functions, workflows: Iterable[Workflow]) -> Functions:
-    """Return *functions* with what *workflows* say of their importance."""
-    weight, strict = _importance_columns(len(functions), functions.by_action, workflows)
-    return replace(functions, importance=weight, strict=strict)
-
-
-def _importance_columns(
-    size: int, actions: Lookup, workflows: Iterable[Workflow]
-) -> tuple[npt.NDArray[np.int8], npt.NDArray[np.bool_]]:
-    """Return the columns *importance* and *strict* of `Functions`."""
-    weight, strict = np.full(size, MEDIUM, dtype=np.int8), np.zeros(size, dtype=np.bool_)
-    for workflow in workflows:
-        for action in workflow.actions:
-            numbers = actions.of(action_of(action.name))
-            if len(numbers) == 1:  # two functions of one action name: which is meant is not guessed
-                level = parse_importance(declared_importance(workflow, action))
-                weight[numbers[0]] = level
-                strict[numbers[0]] = level == HIGH and declared_goal(workflow, action) == PERFORMANCE
-    return weight, strict
-
-
-def with_unlearned(functions: Functions, names: Iterable[str], workflows: Iterable[Workflow]) -> Functions:
-    """Return *functions* and behind them those of *names* that are not among them, of which nothing is known."""
-    fresh = tuple(dict.fromkeys(name for name in names if name and name not in functions.index))
-    if not fresh:
-        return functions
-    more = len(fresh)
-    return index_functions(
-        Numbered(behind(functions.names, fresh)),
-        functions.name_index.extended(fresh),
-        np.concatenate((functions.levels, np.full((more, len(RESOURCES)), -1, dtype=np.int8))),
-        np.concatenate((functions.dominant, np.full(more, -1, dtype=np.int8))),
-        np.concatenate((functions.activations, np.zeros(more, dtype=np.int64))),
-        np.concatenate((functions.p50, np.full(more, np.nan))),
-        workflows,
-    )
-
-
-#: What importance is said with.
-IMPORTANCE: Final = {"high": HIGH, "medium": MEDIUM, "low": LOW}
-
-
-def parse_importance(level: str) -> int:
-    """Return 3, 2 or 1 for high, medium or low in any case; absent or unknown is medium."""
-    return IMPORTANCE.get(level.lower(), MEDIUM)
-
-
-MISSING_TIME: Final = int(np.iinfo(np.int64).min)
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-
-
-@lru_cache(maxsize=1024)  # one fit has few windows
+@lru_cache(maxsize=1024)  # A model has few distinct windows.
 def _to_datetime(microseconds: int) -> datetime | None:
-    if microseconds == MISSING_TIME:
-        return None
-    return _EPOCH + timedelta(microseconds=microseconds)
-
-
-#: Functions differ in their factor by a standard deviation of some .13 of the log, single runs of one by some .45,
-#: and a difference has the errors of two types: 2 * (.45 / .13)^2, and somewhat more where weights are unequal.
-PRIOR_ACTIVATIONS: Final = 30.0
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Baselines:
-    """Rows *start*[f]..*start*[f+1] are function f's: the log of how much longer it takes on type *type_of* than the
-    types' *usual* (T,), itself the log of what they differ by."""
-
-    start: Rows
-    type_of: Ids
-    log_offset: Floats
-    type_log_factor: Floats
-
-    def rows_of(self, function: int) -> slice:
-        """Return the rows of *function*, none of one that was not learned from."""
-        if function + 1 >= len(self.start):
-            return slice(0, 0)
-        return slice(int(self.start[function]), int(self.start[function + 1]))
-
-
-def shrink_baselines(
-    function: Ids, type_of: Ids, alone: Floats, runs: Floats, functions: int, types: int
-) -> Baselines:
-    """Return what rows sorted by *function* say: *alone* (ms) is its time on that type, of so many *runs* there."""
-    level = np.log(alone)
-    several = np.bincount(function, minlength=functions)
-    mean = np.bincount(function, level, functions) / np.maximum(several, 1)
-    usual = _median_by_type(type_of, level - mean[function], several[function] > 1, types)
-    apart, weight = level - usual[type_of], np.maximum(runs, 1.0)
-    middle = np.bincount(function, apart * weight, functions) / np.maximum(
-        np.bincount(function, weight, functions), 1.0
-    )
-    longer = (apart - middle[function]) * weight / (weight + PRIOR_ACTIVATIONS)
-    return Baselines(np.searchsorted(function, np.arange(functions + 1)), type_of, longer, usual)
-
-
-def _median_by_type(type_of: Ids, values: Floats, kept: npt.NDArray[np.bool_], types: int) -> Floats:
-    """Return the median of the *kept* values of each type, 0 where it has none."""
-    order = np.lexsort((values, type_of))
-    order = order[kept[order]]
-    bound = np.searchsorted(type_of[order], np.arange(types + 1))
-    first, count = bound[:-1], np.diff(bound)
-    middle = np.zeros(types)
-    some = count > 0
-    low, high = (order[first[some] + at] for at in ((count[some] - 1) // 2, count[some] // 2))
-    middle[some] = (values[low] + values[high]) / 2.0
-    return middle
+    return None if microseconds == MISSING_TIME else _EPOCH + timedelta(microseconds=microseconds)

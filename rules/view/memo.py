@@ -1,38 +1,31 @@
-"""What follows from frozen values alone, worked out once and kept beside them."""
+"""Memoisation of results that are derived from an immutable object."""
 
 from collections.abc import Callable, Hashable
 from typing import Any, Final, TypeVar, cast
 
 T = TypeVar("T")
 
-#: Beyond so many results the newest gives way to the next: what is asked again is worked out again. Results that were
-#: worked out ahead are the oldest, two for each of 10,000 functions, and are never lost to what single pods ask.
+#: Enough for two results for each of 10,000 functions. When the memo is full, a new result replaces the newest one.
 _MAX_SIZE: Final = 24_000
 
 
 class Memo:
-    """Results by key. It belongs to one frozen value, and a key names everything else that the result depends on."""
+    """A bounded cache that belongs to one immutable object.
 
-    __slots__ = ("_kept",)
+    A key must contain everything else that the result depends on. A result must not refer back to the owner: views
+    are excluded from garbage collection, so a reference cycle would never be freed.
+    """
+
+    __slots__ = ("_results",)
 
     def __init__(self) -> None:
-        self._kept: dict[Hashable, Any] = {}
+        self._results: dict[Hashable, Any] = {}
 
-    def get_or_compute(self, key: Hashable, make: Callable[[], T]) -> T:
-        """Return what *make* returns for *key*, from the first call on the same object."""
-        found = self._kept.get(key)
-        if found is None:
-            if len(self._kept) >= _MAX_SIZE:
-                self._kept.popitem()
-            found = self._kept[key] = make()
-        return cast(T, found)
-
-    def get(self, key: Hashable) -> Any:
-        """Return what is kept of *key*, None where nothing is: for where not even a function is to be made."""
-        return self._kept.get(key)
-
-    def drop(self, count: int) -> bool:
-        """Forget *count* results, the newest first; returns whether any are left. Others may go on asking."""
-        for _ in range(min(count, len(self._kept))):
-            self._kept.popitem()
-        return bool(self._kept)
+    def get_or_compute(self, key: Hashable, compute: Callable[[], T]) -> T:
+        """Return the cached result for a key, computing it on first use."""
+        result = self._results.get(key)
+        if result is None:
+            if len(self._results) >= _MAX_SIZE:
+                self._results.popitem()
+            result = self._results[key] = compute()
+        return cast(T, result)

@@ -1,7 +1,7 @@
-"""The pods that hold a node, by what selectors see of them: namespace, labels, and whom they will not have beside.
+"""Running pods, grouped for the evaluation of pod selectors.
 
-Pods that are alike in these are of one kind, and rows count the pods of a kind on a node: a change of the cluster
-adds rows, and copies nothing but them.
+Pods with the same namespace, labels and required anti-affinity form a group, so a selector is evaluated once per
+group. `PodGroups` counts the pods of each group on each node. An update appends rows with a count of 1 or -1.
 """
 
 from array import array
@@ -11,40 +11,53 @@ from types import MappingProxyType
 from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 
+from featurestore.array_types import Ids, Ints, Mask
 from pipeline.records import Labels, Pod, PodSelection, Requirement
-from rules.framework.candidates import Ids, Mask
+from rules.view.labels import matches_label
 from rules.view.memo import Memo
 
+#: A label's key and value.
 Label = tuple[str, str]
-#: Makes of a pod's labels the one that tells what is asked, None where none does.
-LabelExtractor = Callable[[Labels], Label | None]
-GroupKey = tuple[str, frozenset[tuple[str, str]], tuple[PodSelection, ...]]
-Counts = npt.NDArray[np.int64]
 
-#: Kubernetes labels every namespace with its name.
-NAMESPACE_NAME_LABEL: Final = "kubernetes.io/metadata.name"
-#: The labels of namespaces, as far as they are known.
+#: Picks one label of interest from a pod's labels, or returns None.
+LabelExtractor = Callable[[Labels], Label | None]
+
+#: A group's namespace, labels and required anti-affinity terms.
+GroupKey = tuple[str, frozenset[Label], tuple[PodSelection, ...]]
+
+#: The labels of each namespace that has been listed.
 NamespaceLabels = Mapping[str, Labels]
+
+#: The label that Kubernetes sets to the name of every namespace.
+NAMESPACE_NAME_LABEL: Final = "kubernetes.io/metadata.name"
+
 _NO_NAMESPACES: Final[NamespaceLabels] = MappingProxyType({})
-#: Rows and kinds beyond twice as many as there need to be, and this, are laid out anew.
+
+#: The rows are compacted when they exceed twice the number of pods by this many.
 _COMPACTION_SLACK: Final = 1000
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class GroupIndex:
-    """The distinct kinds of pods, each with its number in *index*; *memo* keeps what follows from them alone.
+    """The distinct groups of pods. A group's ID is its position in the tuples.
 
-    *apart* are the pods that a kind will not have beside it, *shunned* the label keys by which all kinds say so, and
-    "" where some kind says it of any pod. *scopes* are the labels of namespaces. *telling* keeps what was `told_by`,
-    of which only new kinds are asked where some come: pods that are labelled with their own names are a kind each.
+    Attributes:
+        namespaces: Each group's namespace.
+        labels: Each group's labels.
+        anti_affinity: Each group's required anti-affinity terms.
+        ids: Maps a group's key to its ID.
+        anti_affinity_keys: The label keys in all anti-affinity terms. It contains "" if a term has no requirements.
+        namespace_labels: The labels of the namespaces.
+        memo: Results that depend only on this index.
+        extracted: Results of `extract_labels`, which are extended when groups are added. OpenWhisk labels each pod
+            with its own name, so there can be as many groups as pods.
     """
 
-    namespaces: tuple[str, ...]
-    labels: tuple[Labels, ...]
-    anti_affinity: tuple[tuple[PodSelection, ...], ...]
-    index: Mapping[GroupKey, int]
+    namespaces: tuple[str, ...] = ()
+    labels: tuple[Labels, ...] = ()
+    anti_affinity: tuple[tuple[PodSelection, ...], ...] = ()
+    ids: Mapping[GroupKey, int] = field(default_factory=dict)
     anti_affinity_keys: frozenset[str] = frozenset()
     namespace_labels: NamespaceLabels = field(default_factory=lambda: _NO_NAMESPACES)
     memo: Memo = field(default_factory=Memo)
@@ -54,236 +67,220 @@ class GroupIndex:
         return len(self.namespaces)
 
     def select(self, selection: PodSelection) -> Mask:
-        """Return which kinds *selection* speaks of."""
+        """Return a mask of the groups that a pod affinity term selects."""
         return self.memo.get_or_compute(selection, lambda: self._select(selection))
 
     def select_in_namespace(self, requirements: tuple[Requirement, ...] | None, namespace: str) -> Mask:
-        """Return which kinds of *namespace* meet *requirements*."""
+        """Return a mask of the groups in a namespace whose labels meet all requirements."""
         return self.select(PodSelection(requirements, "", (namespace,)))
 
-    def extract_labels(self, name: Hashable, told: LabelExtractor) -> tuple[tuple[Label, int], ...]:
-        """Return of each kind the label that *told* makes of its labels, where it does, and the kind's number.
-
-        It is kept under *name*.
-        """
-        kept = self.extracted.get(name)
-        if kept is None:
-            kept = self.extracted[name] = told, _extract_labels(told, self.labels, 0)
-        return kept[1]
+    def extract_labels(self, cache_key: Hashable, extract: LabelExtractor) -> tuple[tuple[Label, int], ...]:
+        """Return the extracted label and the ID of each group for which the extractor returns a label."""
+        cached = self.extracted.get(cache_key)
+        if cached is None:
+            cached = self.extracted[cache_key] = extract, _extract_labels(extract, self.labels, 0)
+        return cached[1]
 
     def with_anti_affinity(self) -> tuple[int, ...]:
-        """Return the kinds that will not have some pods beside them."""
+        """Return the IDs of the groups that have required anti-affinity."""
         return self.memo.get_or_compute(
-            "averse", lambda: tuple(number for number, terms in enumerate(self.anti_affinity) if terms)
+            "anti-affinity", lambda: tuple(group for group, terms in enumerate(self.anti_affinity) if terms)
         )
 
     def _select(self, selection: PodSelection) -> Mask:
-        mask: Mask = np.fromiter(
-            (matches_namespace(selection, each, self.namespace_labels) for each in self.namespaces),
-            dtype=np.bool_,
-            count=len(self),
-        )
         if selection.requirements is None:
             return np.zeros(len(self), dtype=np.bool_)
+        in_scope = (matches_namespace(selection, name, self.namespace_labels) for name in self.namespaces)
+        mask: Mask = np.fromiter(in_scope, dtype=np.bool_, count=len(self))
         for requirement in selection.requirements:
             mask &= self._match_requirement(requirement)
         return mask
 
     def _match_requirement(self, requirement: Requirement) -> Mask:
-        return self.memo.get_or_compute(
-            requirement,
-            lambda: np.fromiter(
-                (matches_requirement(requirement, each) for each in self.labels), dtype=np.bool_, count=len(self)
-            ),
-        )
+        matches = (matches_requirement(requirement, labels) for labels in self.labels)
+        return self.memo.get_or_compute(requirement, lambda: np.fromiter(matches, dtype=np.bool_, count=len(self)))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PodGroups:
-    """Rows: so many pods (*count*, of either sign) of the *kind* on the *node*, both by number.
+    """Pod counts by group and node. Several rows may refer to the same group and node.
 
-    *aversions* is another object once a pod that will not have some others beside it has come or gone.
+    Attributes:
+        index: The groups.
+        group: Each row's group ID.
+        node: Each row's node index.
+        count: Each row's number of pods, which is negative for removed pods.
     """
 
-    groups: GroupIndex
-    kind: Ids
+    index: GroupIndex
+    group: Ids
     node: Ids
     count: Ids
-    aversions: object = field(default_factory=object)
 
-    def count_by_node(self, kinds: Mask, nodes: int) -> Counts:
-        """Return how many pods of *kinds* each of so many *nodes* has."""
-        rows = kinds[self.kind]
-        return np.bincount(self.node[rows], self.count[rows], nodes).astype(np.int64)
+    def count_by_node(self, groups: Mask, n_nodes: int) -> Ints:
+        """Return the number of pods of the selected groups on each node."""
+        rows = groups[self.group]
+        return np.bincount(self.node[rows], self.count[rows], n_nodes).astype(np.int64)
 
-    def extract_labels(self, name: Hashable, told: LabelExtractor) -> frozenset[Label]:
-        """Return the labels that `Kinds.told_by` tells of the pods."""
-        listed = self.groups.extract_labels(name, told)
-        if not listed:
+    def extract_labels(self, cache_key: Hashable, extract: LabelExtractor) -> frozenset[Label]:
+        """Return the labels that the extractor picks from the current pods."""
+        extracted = self.index.extract_labels(cache_key, extract)
+        if not extracted:
             return frozenset()
-        there = np.bincount(self.kind, self.count, len(self.groups)) > 0
-        return frozenset(label for label, number in listed if there[number])
+        has_pods = np.bincount(self.group, self.count, len(self.index)) > 0
+        return frozenset(label for label, group in extracted if has_pods[group])
 
 
 def matches_requirement(requirement: Requirement, labels: Labels) -> bool:
-    """Whether *labels* meet one requirement; an unknown operator is met by none."""
-    value = labels.get(requirement.key)
-    match requirement.operator:
-        case "In":
-            return value is not None and value in requirement.values
-        case "NotIn":
-            return value is None or value not in requirement.values
-        case "Exists":
-            return value is not None
-        case "DoesNotExist":
-            return value is None
-    return False
+    """Return whether labels meet one requirement of a selector."""
+    return matches_label(requirement.operator, requirement.values, labels.get(requirement.key))
 
 
-def matches_namespace(selection: PodSelection, namespace: str, scopes: NamespaceLabels = _NO_NAMESPACES) -> bool:
-    """Whether *selection* speaks of the pods of *namespace*, by its labels in *scopes*.
+def matches_namespace(
+    selection: PodSelection, namespace: str, namespace_labels: NamespaceLabels = _NO_NAMESPACES
+) -> bool:
+    """Return whether a pod affinity term applies to the pods of a namespace.
 
-    Of a namespace whose labels are not known, all but the name is taken as met: passing over a node that nothing
-    forbids costs less than waiting for one that something does.
+    If the namespace's labels are unknown, only requirements on its name are checked. Avoiding a node unnecessarily
+    does less harm than sending a pod to a node that rejects it.
     """
     if namespace in selection.namespaces:
         return True
-    wanted = selection.namespace_requirements
-    if wanted is None:
+    if selection.namespace_requirements is None:
         return False
-    known = scopes.get(namespace)
-    labels = {NAMESPACE_NAME_LABEL: namespace, **(known or {})}
+    listed = namespace_labels.get(namespace)
+    labels = {NAMESPACE_NAME_LABEL: namespace, **(listed or {})}
     return all(
-        matches_requirement(each, labels) for each in wanted if known is not None or each.key == NAMESPACE_NAME_LABEL
+        matches_requirement(requirement, labels)
+        for requirement in selection.namespace_requirements
+        if listed is not None or requirement.key == NAMESPACE_NAME_LABEL
     )
 
 
 def matches_pod(
-    selection: PodSelection, namespace: str, labels: Labels, scopes: NamespaceLabels = _NO_NAMESPACES
+    selection: PodSelection, namespace: str, labels: Labels, namespace_labels: NamespaceLabels = _NO_NAMESPACES
 ) -> bool:
-    """Whether *selection* speaks of a pod with *labels* in *namespace*."""
+    """Return whether a pod affinity term selects a pod with this namespace and these labels."""
     return (
         selection.requirements is not None
-        and matches_namespace(selection, namespace, scopes)
-        and all(matches_requirement(each, labels) for each in selection.requirements)
+        and matches_namespace(selection, namespace, namespace_labels)
+        and all(matches_requirement(requirement, labels) for requirement in selection.requirements)
     )
 
 
-def with_namespace_labels(before: PodGroups, scopes: NamespaceLabels) -> PodGroups:
-    """Return *before* with the labels of namespaces as they are now."""
-    if scopes == before.groups.namespace_labels:
-        return before
-    return replace(before, groups=replace(before.groups, namespace_labels=scopes, memo=Memo()))
+def with_namespace_labels(groups: PodGroups, namespace_labels: NamespaceLabels) -> PodGroups:
+    """Return the groups with updated namespace labels."""
+    if namespace_labels == groups.index.namespace_labels:
+        return groups
+    return replace(groups, index=replace(groups.index, namespace_labels=namespace_labels, memo=Memo()))
 
 
 def group_pods(pods: Iterable[Pod], nodes: Mapping[str, int]) -> PodGroups:
-    """Lay out the *pods*, on known *nodes* alone."""
-    none = GroupIndex((), (), (), {})
+    """Group pods, ignoring those on unknown nodes."""
     empty = np.zeros(0, dtype=np.int32)
-    return apply_pod_changes(PodGroups(none, empty, empty, empty), ((1, pod) for pod in pods), nodes)
+    return apply_pod_changes(PodGroups(GroupIndex(), empty, empty, empty), ((1, pod) for pod in pods), nodes)
 
 
 def group_pod_rows(
-    namespace: tuple[Sequence[str], Ids], labels: tuple[Sequence[Labels], Ids], node: Ids
+    namespaces: tuple[Sequence[str], Ids], label_sets: tuple[Sequence[Labels], Ids], node: Ids
 ) -> PodGroups:
-    """Lay out a pod for each row: names and their codes, label sets and their codes, and nodes (-1: not known)."""
-    at = slice(None) if (node >= 0).all() else np.flatnonzero(node >= 0)
-    width = max(len(labels[0]), 1)
-    cells, kind = np.unique(namespace[1][at].astype(np.int64) * width + labels[1][at], return_inverse=True)
-    found = [(namespace[0][cell // width], labels[0][cell % width]) for cell in cells.tolist()]
-    kinds = GroupIndex(
-        tuple(name for name, _ in found),
-        tuple(carried for _, carried in found),
-        ((),) * len(found),
-        {(name, frozenset(carried.items()), ()): number for number, (name, carried) in enumerate(found)},
+    """Group pods that are given as columns and have no anti-affinity.
+
+    Args:
+        namespaces: The distinct namespaces, and each pod's position among them.
+        label_sets: The distinct sets of labels, and each pod's position among them.
+        node: Each pod's node index. Pods with -1 are ignored.
+    """
+    rows = np.flatnonzero(node >= 0)
+    width = max(len(label_sets[0]), 1)
+    keys, group = np.unique(namespaces[1][rows].astype(np.int64) * width + label_sets[1][rows], return_inverse=True)
+    groups = [(namespaces[0][key // width], label_sets[0][key % width]) for key in keys.tolist()]
+    index = GroupIndex(
+        namespaces=tuple(namespace for namespace, _ in groups),
+        labels=tuple(labels for _, labels in groups),
+        anti_affinity=((),) * len(groups),
+        ids={(namespace, frozenset(labels.items()), ()): i for i, (namespace, labels) in enumerate(groups)},
     )
-    return PodGroups(kinds, kind.astype(np.int32), node[at], np.broadcast_to(np.int32(1), kind.shape))
+    return PodGroups(index, group.astype(np.int32), node[rows], np.ones(len(rows), dtype=np.int32))
 
 
-def apply_pod_changes(before: PodGroups, steps: Iterable[tuple[int, Pod]], nodes: Mapping[str, int]) -> PodGroups:
-    """Return *before* with one pod more (1) or less (-1) for each of *steps*."""
-    kinds = before.groups
-    fresh: dict[GroupKey, int] = {}
-    found = array("i")  # a list of tuples takes long to become columns, and no other thread runs meanwhile
-    labels: list[Labels] = []
-    aversions = before.aversions
-    for sign, pod in steps:
+def apply_pod_changes(groups: PodGroups, changes: Iterable[tuple[int, Pod]], nodes: Mapping[str, int]) -> PodGroups:
+    """Return the groups after adding each pod with the sign 1 and removing each pod with the sign -1."""
+    index = groups.index
+    new_ids: dict[GroupKey, int] = {}
+    new_labels: list[Labels] = []
+    values = array("i")  # NumPy would hold the GIL for long while it converts a list of tuples.
+    for sign, pod in changes:
         node = nodes.get(pod.node, -1)
         if node < 0:
             continue
-        if pod.anti_affinity:
-            aversions = object()
-        kind = (pod.namespace, frozenset(pod.labels.items()), pod.anti_affinity)
-        number = kinds.index.get(kind, -1)
-        if number < 0:
-            number = fresh.get(kind, -1)
-        if number < 0:
-            number = fresh[kind] = len(kinds) + len(fresh)
-            labels.append(pod.labels)
-        found.extend((number, node, sign))
-    if not found:
-        return before
-    more = np.frombuffer(found, dtype=np.intc).astype(np.int32, copy=False).reshape(-1, 3)
-    if fresh:
-        kinds = _extend_index(kinds, fresh, labels)
-    columns = [
-        np.concatenate((getattr(before, name), more[:, column]))
-        for column, name in enumerate(("kind", "node", "count"))
-    ]
-    after = PodGroups(kinds, columns[0], columns[1], columns[2], aversions)
-    return _compact(after) if len(after.kind) > 2 * int(after.count.sum()) + _COMPACTION_SLACK else after
+        key = (pod.namespace, frozenset(pod.labels.items()), pod.anti_affinity)
+        group = index.ids.get(key, new_ids.get(key))
+        if group is None:
+            group = new_ids[key] = len(index) + len(new_ids)
+            new_labels.append(pod.labels)
+        values.extend((group, node, sign))
+    if not values:
+        return groups
+    rows = np.frombuffer(values, dtype=np.intc).astype(np.int32, copy=False).reshape(-1, 3)
+    updated = PodGroups(
+        _extend_index(index, new_ids, new_labels) if new_ids else index,
+        np.concatenate((groups.group, rows[:, 0])),
+        np.concatenate((groups.node, rows[:, 1])),
+        np.concatenate((groups.count, rows[:, 2])),
+    )
+    return _compact(updated) if len(updated.group) > 2 * int(updated.count.sum()) + _COMPACTION_SLACK else updated
 
 
-def _extend_index(kinds: GroupIndex, fresh: Mapping[GroupKey, int], labels: Sequence[Labels]) -> GroupIndex:
+def _extend_index(index: GroupIndex, new_ids: Mapping[GroupKey, int], new_labels: Sequence[Labels]) -> GroupIndex:
+    anti_affinity = tuple(terms for _, _, terms in new_ids)
     return GroupIndex(
-        (*kinds.namespaces, *(namespace for namespace, _, _ in fresh)),
-        (*kinds.labels, *labels),
-        (*kinds.anti_affinity, *(apart for _, _, apart in fresh)),
-        {**kinds.index, **fresh},
-        kinds.anti_affinity_keys | _anti_affinity_keys(apart for _, _, apart in fresh),
-        kinds.namespace_labels,
+        namespaces=(*index.namespaces, *(namespace for namespace, _, _ in new_ids)),
+        labels=(*index.labels, *new_labels),
+        anti_affinity=index.anti_affinity + anti_affinity,
+        ids={**index.ids, **new_ids},
+        anti_affinity_keys=index.anti_affinity_keys | _anti_affinity_keys(anti_affinity),
+        namespace_labels=index.namespace_labels,
         extracted={
-            name: (told, found + _extract_labels(told, labels, len(kinds)))
-            for name, (told, found) in list(kinds.extracted.items())
+            cache_key: (extract, labels + _extract_labels(extract, new_labels, len(index)))
+            for cache_key, (extract, labels) in list(index.extracted.items())
         },
     )
 
 
-def _extract_labels(told: LabelExtractor, labels: Iterable[Labels], first: int) -> tuple[tuple[Label, int], ...]:
-    """Return what *told* makes of the *labels* of each kind, of which the *first* has this number."""
-    return tuple((label, number) for number, each in enumerate(labels, first) if (label := told(each)) is not None)
+def _extract_labels(
+    extract: LabelExtractor, label_sets: Iterable[Labels], first_id: int
+) -> tuple[tuple[Label, int], ...]:
+    extracted = enumerate(map(extract, label_sets), first_id)
+    return tuple((label, group) for group, label in extracted if label is not None)
 
 
-def _anti_affinity_keys(apart: Iterable[tuple[PodSelection, ...]]) -> frozenset[str]:
+def _anti_affinity_keys(anti_affinity: Iterable[tuple[PodSelection, ...]]) -> frozenset[str]:
     keys = set()
-    for terms in apart:
+    for terms in anti_affinity:
         for term in terms:
-            keys.update([each.key for each in term.requirements or ()] or [""])
+            keys.update([requirement.key for requirement in term.requirements or ()] or [""])
     return frozenset(keys)
 
 
-def _compact(old: PodGroups) -> PodGroups:
-    """Add up rows of one kind and node, and forget kinds without a pod."""
-    size = int(old.node.max(initial=0)) + 1
-    cells, row = np.unique(old.kind.astype(np.int64) * size + old.node, return_inverse=True)
-    count = np.bincount(row, old.count, len(cells)).astype(np.int32)
-    there = count > 0
-    kind, node = np.divmod(cells[there], size)
-    left, renumbered = np.unique(kind, return_inverse=True)
-    numbers = left.tolist()
-    kinds = old.groups
-    by_number = {number: key for key, number in kinds.index.items()}
-    return PodGroups(
-        GroupIndex(
-            tuple(kinds.namespaces[each] for each in numbers),
-            tuple(kinds.labels[each] for each in numbers),
-            tuple(kinds.anti_affinity[each] for each in numbers),
-            {by_number[each]: number for number, each in enumerate(numbers)},
-            _anti_affinity_keys(kinds.anti_affinity[each] for each in numbers),
-            kinds.namespace_labels,
-        ),
-        renumbered.astype(np.int32),
-        node.astype(np.int32),
-        count[there],
-        old.aversions,
+def _compact(groups: PodGroups) -> PodGroups:
+    """Merge the rows of each group and node, and drop the groups that have no pods."""
+    width = int(groups.node.max(initial=0)) + 1
+    cells, inverse = np.unique(groups.group.astype(np.int64) * width + groups.node, return_inverse=True)
+    count = np.bincount(inverse, groups.count, len(cells)).astype(np.int32)
+    group, node = np.divmod(cells[count > 0], width)
+    remaining, renumbered = np.unique(group, return_inverse=True)
+    old, old_ids = groups.index, remaining.tolist()
+    anti_affinity = tuple(old.anti_affinity[old_id] for old_id in old_ids)
+    index = GroupIndex(
+        namespaces=tuple(old.namespaces[old_id] for old_id in old_ids),
+        labels=tuple(old.labels[old_id] for old_id in old_ids),
+        anti_affinity=anti_affinity,
+        ids={
+            (old.namespaces[old_id], frozenset(old.labels[old_id].items()), old.anti_affinity[old_id]): new_id
+            for new_id, old_id in enumerate(old_ids)
+        },
+        anti_affinity_keys=_anti_affinity_keys(anti_affinity),
+        namespace_labels=old.namespace_labels,
     )
+    return PodGroups(index, renumbered.astype(np.int32), node.astype(np.int32), count[count > 0])

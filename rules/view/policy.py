@@ -1,4 +1,4 @@
-"""How bold the advice may be: limits and names that an installation chooses; plain values."""
+"""The policy: modes, thresholds and label keys that an installation configures for the rules."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,14 +10,26 @@ Mode = Literal["observe", "prefer", "require"]
 MODES: tuple[Mode, ...] = get_args(Mode)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """Limits of the rules.
+    """Configuration of the rules.
 
-    *probability*, *min_overlaps* (effective overlaps) and *min_slowdown* (fraction) are what a pair must reach to be
-    acted upon; *remaining* is how many nodes a rule that is not a stated need must leave. *across* lists the
-    namespaces that opted in to pod terms reaching other namespaces. *ranked* bounds the nodes listed in an answer,
-    *pairs* the pairs that one pod's terms name, *named* the node names in one preferred term.
+    Attributes:
+        mode: The default mode.
+        namespaces: Modes by namespace.
+        probability: Minimum probability of interference for a pair to produce an anti-affinity term.
+        min_overlaps: Minimum effective overlaps for an observed pair to produce a term.
+        min_slowdown: Minimum slowdown, as a fraction, for a pair to produce a term.
+        topology_key: Topology key of the pod affinity terms.
+        label_prefix: Prefix of the advisor's labels and annotations.
+        function_labels: Keys of OpenWhisk's namespace and action labels.
+        stale_after: Age at which a snapshot is no longer used.
+        excluded_namespaces: Namespaces whose pods are never changed.
+        across_namespaces: Namespaces whose pod terms also match pods in other namespaces.
+        min_remaining_nodes: Number of nodes that a soft filter must leave.
+        max_ranked_nodes: Maximum number of nodes listed in a recommendation.
+        max_pairs: Maximum number of pairs in the terms of one pod.
+        max_named_nodes: Maximum number of node names in one term.
     """
 
     mode: Mode = "observe"
@@ -30,29 +42,29 @@ class Policy:
     function_labels: tuple[str, str] = ("openwhisk/namespace", "openwhisk/action")
     stale_after: timedelta = timedelta(hours=1)
     excluded_namespaces: tuple[str, ...] = ("kube-system", "colocation-system")
-    across: frozenset[str] = frozenset()
-    remaining: int = 1
-    ranked: int = 20
-    pairs: int = 20
-    named: int = 50
+    across_namespaces: frozenset[str] = frozenset()
+    min_remaining_nodes: int = 1
+    max_ranked_nodes: int = 20
+    max_pairs: int = 20
+    max_named_nodes: int = 50
 
     @property
     def pair_terms_key(self) -> tuple[object, ...]:
-        """Return what terms about learned pairs depend on."""
-        limits = (self.probability, self.min_overlaps, self.min_slowdown, self.pairs)
+        """The settings that determine the anti-affinity terms for pairs, for use in a memo key."""
+        limits = (self.probability, self.min_overlaps, self.min_slowdown, self.max_pairs)
         return (*limits, self.topology_key, self.label_prefix, *self.function_labels)
 
     def mode_of(self, namespace: str, annotation: str | None) -> Mode:
-        """Return the mode of a pod: its annotation's if that is a mode, else its namespace's, else the global one."""
+        """Return a pod's mode: its mode annotation if that is valid, else its namespace's mode, else the default."""
         for mode in MODES:
             if annotation == mode:
                 return mode
         return self.namespaces.get(namespace, self.mode)
 
     def overwrites_labels(self, namespace: str, annotation: str | None) -> bool:
-        """Whether own labels of new pods are overwritten there: not where pods are only observed, or left alone."""
+        """Return whether the webhook overwrites its labels on a pod with this namespace and mode annotation."""
         return namespace not in self.excluded_namespaces and self.mode_of(namespace, annotation) != "observe"
 
     def key(self, name: str) -> str:
-        """Return the product's own label or annotation key for *name*."""
+        """Return the full key of one of the advisor's labels or annotations."""
         return f"{self.label_prefix}/{name}"

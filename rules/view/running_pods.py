@@ -1,31 +1,36 @@
-"""Which functions have pods on which nodes now, how busy they are, and what all pods there have requested."""
+"""The pods on each node: their total requests, their number per function, and their estimated concurrency.
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+Concurrency is the mean number of activations that run at once. A pair's slowdown is per concurrent activation of the
+aggressor, so the rules weight co-located pods by their concurrency.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields
 from math import ceil
 from typing import Final
 from zlib import crc32
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 
-from rules.framework.candidates import Ids
+from featurestore.array_types import Floats, Ids, Ints, Mask
 from rules.view.memo import Memo
 
-Floats = npt.NDArray[np.float64]
-Rows = npt.NDArray[np.int64]
-
-#: A pod whose function was not called in the last hour, though calls are measured, may still be called any moment.
+#: Concurrency assumed for a pod whose function was not called in the last hour. It may be called at any time.
 IDLE_CONCURRENCY: Final = 0.1
-#: So much of a pod's hour is as good as what is known otherwise of how busy it is: a minute.
+
+#: Weight of the prior concurrency, as an observation time of one pod: one minute.
 _PRIOR_POD_HOURS: Final = 1.0 / 60.0
 
 
 class AssumedPod(msgspec.Struct, frozen=True, gc=False):
-    """A pod that was decided upon and is not seen on a node yet, counted where it is expected to go.
+    """An admitted pod that is not bound yet, and the node on which it is expected.
 
-    *decision* is the decision's name, which the pod carries as an annotation; *function* "" where none is known.
+    Attributes:
+        decision: The decision ID, which the pod carries as an annotation.
+        node: Name of the expected node.
+        function: The pod's function, or empty if it is unknown.
+        requests: The pod's resource requests.
     """
 
     decision: str
@@ -35,35 +40,47 @@ class AssumedPod(msgspec.Struct, frozen=True, gc=False):
 
 
 def pick_expected_node(decision: str, nodes: str) -> str:
-    """Return on which of *nodes* (names with commas between) the pod of *decision* is counted; "" where none is said.
+    """Pick one node from a comma-separated list by the hash of a decision ID, so that similar pods spread evenly.
 
-    Each decision has its own: pods that are alike spread evenly, as those of one's own decisions do in turn.
+    Return an empty string if the list is empty.
     """
-    listed = [name for name in nodes.split(",") if name]
-    return listed[crc32(decision.encode()) % len(listed)] if listed else ""
+    names = [name for name in nodes.split(",") if name]
+    return names[crc32(decision.encode()) % len(names)] if names else ""
 
 
 def to_scheduler_units(resource: str, amount: float) -> float:
-    """Return *amount* as the scheduler counts it: whole thousandths of a core, whole units of all else.
+    """Round an amount up to the scheduler's units: millicores for CPU, and whole units for everything else.
 
-    Whole numbers add up exactly, in whatever order pods come and go.
+    Sums of whole numbers are exact, whatever the order in which pods are added and removed.
     """
     return float(ceil((amount * 1000.0 if resource == "cpu" else amount) - 1e-6))
 
 
-def scale_to_units(resource: str, amount: Floats) -> Floats:
-    """Return *amount* in the measure of `units`, not rounded."""
-    return amount * 1000.0 if resource == "cpu" else amount
+def scale_to_units(resource: str, amounts: Floats) -> Floats:
+    """Convert amounts to the scheduler's units, without rounding."""
+    return amounts * 1000.0 if resource == "cpu" else amounts
 
 
-def scale_from_units(resource: str, counted: Floats) -> Floats:
-    """Return what `units` counted, in cores or units."""
-    return counted / 1000.0 if resource == "cpu" else counted
+def scale_from_units(resource: str, units: Floats) -> Floats:
+    """Convert the scheduler's units back to cores, bytes or counts."""
+    return units / 1000.0 if resource == "cpu" else units
+
+
+def append_requests(
+    requests: dict[str, tuple[list[int], list[float]]], row: int, amounts: Iterable[tuple[str, float]]
+) -> None:
+    """Append one pod's row number and its amounts, in scheduler units, to the lists of each resource."""
+    for resource, amount in amounts:
+        column = requests.get(resource)
+        if column is None:
+            column = requests[resource] = ([], [])
+        column[0].append(row)
+        column[1].append(to_scheduler_units(resource, amount))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Requested:
-    """What all pods on each node have requested, in `units` by resource name, and the number of pods."""
+    """The total requests on each node, by resource and in scheduler units, and the number of pods on each node."""
 
     requests: Mapping[str, Floats]
     pods: Floats
@@ -71,203 +88,214 @@ class Requested:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FunctionPods:
-    """The nodes on which one function has pods, ascending.
+    """The pods of a function, with one entry per node that has any.
 
-    *pods* counts pods, of which *fresh* have come since it was measured how busy they are, or are only expected;
-    *busy* is the mean number of activations that run at once.
+    Attributes:
+        node: The node's index, ascending.
+        pods: Number of pods.
+        new_pods: How many of them are assumed, or were created after the snapshot and so have no measurements.
+        concurrency: Estimated concurrency of all these pods together.
     """
 
     node: Ids
     pods: Ids
-    fresh: Ids
-    busy: Floats
+    new_pods: Ids
+    concurrency: Floats
 
 
 _NO_PODS: Final = FunctionPods(np.zeros(0, np.int32), np.zeros(0, np.int32), np.zeros(0, np.int32), np.zeros(0))
-
-
-_NO_ROWS: Final[Rows] = np.zeros(0, np.int64)
+_NO_ROWS: Final[Ints] = np.zeros(0, np.int64)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Concurrency:
-    """Measured mean numbers of running activations, sorted by function and node, and of the *pods* that they ran in,
-    over the last hour; NaN where no pod is known.
+    """The concurrency measured during the last hour, sorted by function and node.
 
-    Rows *start*[f]..*start*[f+1] belong to function f.
+    Attributes:
+        start: Rows ``start[f]`` to ``start[f + 1]`` belong to function f.
+        node: The node's index.
+        running: Mean number of running activations.
+        pods: Mean number of pods, or NaN if no pod was recorded.
     """
 
-    start: Rows
+    start: Ints
     node: Ids
     running: Floats
     pods: Floats
 
     def for_function(self, function: int) -> "Concurrency":
-        """Return the rows of *function* alone, as those of number 0."""
+        """Return the rows of one function, renumbered as function 0."""
         first = last = 0
         if function + 1 < len(self.start):
             first, last = int(self.start[function]), int(self.start[function + 1])
-        bounds = np.array([0, last - first])
-        return Concurrency(bounds, self.node[first:last], self.running[first:last], self.pods[first:last])
+        start = np.array([0, last - first])
+        return Concurrency(start, self.node[first:last], self.running[first:last], self.pods[first:last])
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RunningPods:
-    """Which functions have pods on which nodes.
+    """The pods of every function.
 
-    Rows *start*[f]..*start*[f+1] of *entries* are function f's, but for the functions of *changed*, whose entries
-    stand there.
+    Attributes:
+        start: Rows ``start[f]`` to ``start[f + 1]`` of `entries` belong to function f.
+        entries: The entries of all functions, concatenated.
+        changed: Newer entries, which replace those of a function. They spare an update from copying `entries`.
+        memo: Caches the result of `flatten`.
     """
 
-    start: Rows
+    start: Ints
     entries: FunctionPods
     changed: Mapping[int, FunctionPods] = field(default_factory=dict)
     memo: Memo = field(default_factory=Memo)
 
     def for_function(self, function: int) -> FunctionPods:
-        """Return the entries of *function*, by node."""
-        changed = self.changed.get(function)
-        if changed is not None:
-            return changed
+        """Return the pods of one function."""
+        if function in self.changed:
+            return self.changed[function]
         if function + 1 >= len(self.start):
             return _NO_PODS
-        first, last = int(self.start[function]), int(self.start[function + 1])
-        if first == last:
-            return _NO_PODS
-        every = self.entries
-        return FunctionPods(
-            every.node[first:last], every.pods[first:last], every.fresh[first:last], every.busy[first:last]
-        )
+        rows, entries = slice(int(self.start[function]), int(self.start[function + 1])), self.entries
+        return FunctionPods(entries.node[rows], entries.pods[rows], entries.new_pods[rows], entries.concurrency[rows])
 
-    def for_functions(self, functions: Rows) -> tuple[list[int], Rows, Floats]:
-        """Return for each of *functions* the number of its entries, and of all these the nodes and busyness."""
+    def for_functions(self, functions: Ints) -> tuple[list[int], Ints, Floats]:
+        """Return the number of entries of each function, and the nodes and concurrency of all their entries."""
         if not len(functions):
-            return [], _NO_ROWS, _NO_PODS.busy
-        last, every, changed = len(self.start) - 1, self.entries, self.changed
-        first = self.start.take(np.minimum(functions, last)).tolist()  # one that came later has no entry
-        behind = self.start.take(np.minimum(functions + 1, last)).tolist()
-        counts, node, busy = [], [], []
-        # A few tens of slices take less than a dozen passes over their rows.
-        for function, start, end in zip(functions.tolist(), first, behind, strict=True):
-            fresh = changed.get(function) if changed else None
-            counts.append(end - start if fresh is None else len(fresh.node))
-            node.append(every.node[start:end] if fresh is None else fresh.node)
-            busy.append(every.busy[start:end] if fresh is None else fresh.busy)
-        # Whole machine words: who indexes by them need not make them so first.
-        return counts, np.concatenate(node).astype(np.int64), np.concatenate(busy)
+            return [], _NO_ROWS, _NO_PODS.concurrency
+        parts = [self.for_function(function) for function in functions.tolist()]
+        nodes = np.concatenate([part.node for part in parts]).astype(np.int64)
+        return [len(part.node) for part in parts], nodes, np.concatenate([part.concurrency for part in parts])
 
     def flatten(self) -> tuple[Ids, FunctionPods]:
-        """Return all entries, by function and node, and the function of each."""
-        return self.memo.get_or_compute("all", self._flatten)
+        """Return the function of each current entry, and those entries, sorted by function and node."""
+        return self.memo.get_or_compute("flatten", self._flatten)
 
     def _flatten(self) -> tuple[Ids, FunctionPods]:
         counts = np.diff(self.start)
         function = np.repeat(np.arange(len(counts), dtype=np.int32), counts)
         if not self.changed:
             return function, self.entries
-        kept = ~np.isin(function, list(self.changed))
-        fresh = sorted(self.changed.items())
-        functions = np.concatenate(
-            (function[kept], *(np.full(len(each.node), number, np.int32) for number, each in fresh))
-        )
+        unchanged = ~np.isin(function, list(self.changed))
+        changed_functions = (np.full(len(pods.node), index, np.int32) for index, pods in self.changed.items())
+        functions = np.concatenate((function[unchanged], *changed_functions))
         order = np.argsort(functions, kind="stable")
         columns = (
-            np.concatenate((getattr(self.entries, name)[kept], *(getattr(each, name) for _, each in fresh)))[order]
-            for name in ("node", "pods", "fresh", "busy")
+            np.concatenate(
+                (getattr(self.entries, name)[unchanged], *(getattr(pods, name) for pods in self.changed.values()))
+            )[order]
+            for name in (column.name for column in fields(FunctionPods))
         )
         return functions[order], FunctionPods(*columns)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class PodColumns:
-    """Pods that hold a node's resources: the number of each one's node (-1 unknown) and function (-1 none).
+    """A list of pods, stored as arrays with one row per pod.
 
-    *requests* holds by resource name what pod number *rows* asks for, in `units`. *fresh* says which pods came since
-    it was measured how busy they are, or are only expected.
+    Attributes:
+        node: The node's index, or -1 for an unknown node.
+        function: The function's index, or -1 for a pod without a function.
+        requests: For each resource, the rows that request it and their amounts in scheduler units.
+        is_new: Whether the pod is assumed, or was created after the snapshot.
     """
 
     node: Ids
     function: Ids
-    requests: Mapping[str, tuple[Sequence[int] | Rows, Sequence[float] | Floats]]
-    fresh: npt.NDArray[np.bool_]
+    requests: Mapping[str, tuple[Ints, Floats]]
+    is_new: Mask
 
-    def sum_requests(self, nodes: int) -> Requested:
-        """Return the sums over each of so many *nodes*."""
-        number = np.where(self.node < 0, nodes, self.node)
-        requests = {}
-        for name, (rows, asked) in self.requests.items():
-            at, counted = number[np.asarray(rows, np.int64)], np.asarray(asked, np.float64)
-            requests[name] = np.bincount(at, counted, nodes + 1)[:nodes].astype(np.float64)
-        return Requested(requests, np.bincount(number, minlength=nodes + 1)[:nodes].astype(np.float64))
+    def concat(self, other: "PodColumns") -> "PodColumns":
+        """Return these pods followed by the other ones."""
+        requests = dict(self.requests)
+        for resource, (rows, amounts) in other.requests.items():
+            old_rows, old_amounts = requests.get(resource, (_NO_ROWS, np.zeros(0)))
+            requests[resource] = np.append(old_rows, rows + len(self.node)), np.append(old_amounts, amounts)
+        return PodColumns(
+            node=np.append(self.node, other.node),
+            function=np.append(self.function, other.function),
+            requests=requests,
+            is_new=np.append(self.is_new, other.is_new),
+        )
 
-    def count_running(self, nodes: int, functions: int, busyness: Concurrency | None) -> RunningPods:
-        """Count the pods of each of so many *functions* on each node, and say how busy they are.
+    def sum_requests(self, n_nodes: int) -> Requested:
+        """Sum the requests and count the pods on each node."""
+        node = np.where(self.node < 0, n_nodes, self.node)  # Unknown nodes go to an extra bin, which is dropped.
+        requests = {
+            resource: np.bincount(node[rows], amounts, n_nodes + 1)[:n_nodes].astype(np.float64)
+            for resource, (rows, amounts) in self.requests.items()
+        }
+        return Requested(requests, np.bincount(node, minlength=n_nodes + 1)[:n_nodes].astype(np.float64))
 
-        A pod is as busy as the function's pods on its node were while they were there, else, or where it came since,
-        as the function's other pods; else, where it came since, as the function was on nodes that it has left; else
-        `IDLE`. Where nothing is measured at all (None), always busy.
+    def count_running(self, n_nodes: int, n_functions: int, measured: Concurrency | None) -> RunningPods:
+        """Count each function's pods on each node, and estimate their concurrency.
+
+        Without any measurements, every pod is assumed to run one activation at all times.
         """
-        placed = np.flatnonzero((self.node >= 0) & (self.function >= 0))
-        cell = self.function[placed].astype(np.int64) * max(nodes, 1) + self.node[placed]
-        keys, entry, counts = np.unique(cell, return_inverse=True, return_counts=True)
-        came = np.bincount(entry[self.fresh[placed]], minlength=len(keys))
-        function, node = np.divmod(keys, max(nodes, 1))
-        start = np.searchsorted(function, np.arange(functions + 1))
-        pods, fresh = counts.astype(np.int32), came.astype(np.int32)
-        if not came.any():
-            fresh = np.broadcast_to(np.int32(0), came.shape)
-        busy = pods.astype(np.float64)
-        if busyness is not None:
-            busy = _estimate_concurrency(function, node, pods, fresh, nodes, busyness)
-        return RunningPods(start, FunctionPods(node.astype(np.int32), pods, fresh, busy))
+        rows = np.flatnonzero((self.node >= 0) & (self.function >= 0))
+        width = max(n_nodes, 1)
+        keys, entry, counts = np.unique(
+            self.function[rows].astype(np.int64) * width + self.node[rows], return_inverse=True, return_counts=True
+        )
+        function, node = np.divmod(keys, width)
+        pods = counts.astype(np.int32)
+        new_pods = np.bincount(entry[self.is_new[rows]], minlength=len(keys)).astype(np.int32)
+        concurrency = pods.astype(np.float64)
+        if measured is not None:
+            concurrency = _estimate_concurrency(function, node, pods, new_pods, width, measured)
+        start = np.searchsorted(function, np.arange(n_functions + 1))
+        return RunningPods(start, FunctionPods(node.astype(np.int32), pods, new_pods, concurrency))
 
 
-def build_function_pods(node: Ids, pods: Ids, fresh: Ids, measured: Concurrency | None) -> FunctionPods:
-    """Return one function's entries, and how busy they are by what was *measured* of it, as `Seen.running` has it."""
+def build_function_pods(node: Ids, pods: Ids, new_pods: Ids, measured: Concurrency | None) -> FunctionPods:
+    """Estimate the concurrency of one function's pods, in the same way as `PodColumns.count_running`."""
     if measured is None:
-        return FunctionPods(node, pods, fresh, pods.astype(np.float64))
-    alone = np.zeros(len(node), dtype=np.int64)
-    nodes = int(max(node.max(initial=0), measured.node.max(initial=0))) + 1
-    return FunctionPods(
-        node, pods, fresh, _estimate_concurrency(alone, node.astype(np.int64), pods, fresh, nodes, measured)
-    )
+        return FunctionPods(node, pods, new_pods, pods.astype(np.float64))
+    function = np.zeros(len(node), dtype=np.int64)
+    n_nodes = int(max(node.max(initial=0), measured.node.max(initial=0))) + 1
+    concurrency = _estimate_concurrency(function, node.astype(np.int64), pods, new_pods, n_nodes, measured)
+    return FunctionPods(node, pods, new_pods, concurrency)
 
 
 def _estimate_concurrency(
-    function: Rows, node: Rows, pods: Ids, fresh: Ids, nodes: int, busyness: Concurrency
+    function: Ints, node: Ints, pods: Ids, new_pods: Ids, n_nodes: int, measured: Concurrency
 ) -> Floats:
-    old, size = pods - fresh, int(function.max(initial=-1)) + 1
-    of = np.repeat(np.arange(len(busyness.start) - 1), np.diff(busyness.start))
-    known = of * max(nodes, 1) + busyness.node
-    wanted = function * max(nodes, 1) + node
-    found = np.minimum(np.searchsorted(known, wanted), max(len(known) - 1, 0))
-    there = (known[found] == wanted if len(known) else np.zeros(len(wanted), dtype=np.bool_)) & (old > 0)
-    counted = busyness.pods.copy()  # where no pod is known of, those that stand there now were there all the time
-    timed = np.isfinite(counted)
-    at = found[there]
-    counted[at] = np.where(timed[at], counted[at], old[there])
-    # What a moment says is drawn to what is usual elsewhere, that of all of a function's pods to idleness.
-    brief, kept = np.where(timed, _PRIOR_POD_HOURS, 0.0), np.isfinite(counted)
-    apart = np.bincount(of[timed], minlength=size)[:size] > 0
-    lasted = np.bincount(of[kept], counted[kept], size)[:size] + apart * _PRIOR_POD_HOURS
-    ran = np.bincount(of[kept], busyness.running[kept], size)[:size] + apart * _PRIOR_POD_HOURS * IDLE_CONCURRENCY
-    left = np.bincount(of, busyness.running, size)[:size], np.bincount(of, minlength=size)[:size]
-    usual = np.divide(*left, out=np.full(size, IDLE_CONCURRENCY), where=left[1] > 0)
-    each = np.divide(ran, lasted, out=usual, where=lasted > 0)[function]
-    own = np.full(len(wanted), np.nan)
-    own[there] = (busyness.running[at] + brief[at] * each[there]) / (counted[at] + brief[at])
-    stayed = np.where(there, own, np.where(np.bincount(function, there, size)[function] > 0, each, IDLE_CONCURRENCY))
-    busy: Floats = stayed * old + each * fresh
-    return busy
+    """Estimate the total concurrency of each (function, node) entry.
 
+    An older pod gets the concurrency per pod that was measured on its node. Without such a measurement it gets its
+    function's mean, or `IDLE_CONCURRENCY` if none of the function's older pods was measured. A new pod gets its
+    function's mean over all nodes, including nodes that the function has left.
+    """
+    old_pods, n_functions = pods - new_pods, int(function.max(initial=-1)) + 1
+    measured_function = np.repeat(np.arange(len(measured.start) - 1), np.diff(measured.start))
 
-def append_requests(
-    requests: dict[str, tuple[list[int], list[float]]], row: int, asked: Iterable[tuple[str, float]]
-) -> None:
-    """Note that pod number *row* asks for these amounts by resource name."""
-    for name, amount in asked:
-        column = requests.get(name)
-        if column is None:
-            column = requests[name] = ([], [])
-        column[0].append(row)
-        column[1].append(to_scheduler_units(name, amount))
+    def sum_by_function(rows: Mask | slice, weights: Floats | None = None) -> Floats:
+        selected = None if weights is None else weights[rows]
+        return np.bincount(measured_function[rows], selected, n_functions)[:n_functions].astype(np.float64)
+
+    # Find the measurement of each entry that has older pods.
+    measured_keys, keys = measured_function * n_nodes + measured.node, function * n_nodes + node
+    position = np.minimum(np.searchsorted(measured_keys, keys), max(len(measured_keys) - 1, 0))
+    matched = measured_keys[position] == keys if len(measured_keys) else np.zeros(len(keys), dtype=np.bool_)
+    matched &= old_pods > 0
+    rows = position[matched]
+
+    # If a measurement recorded no pods, assume that the current pods existed for the whole hour.
+    pod_hours = measured.pods.copy()
+    has_recorded_pods = np.isfinite(pod_hours)
+    pod_hours[rows] = np.where(has_recorded_pods[rows], pod_hours[rows], old_pods[matched])
+    has_pod_hours = np.isfinite(pod_hours)
+
+    # Shrink each function's mean towards idle, so that a short observation has little weight.
+    function_prior = (sum_by_function(has_recorded_pods) > 0) * _PRIOR_POD_HOURS
+    total_hours = sum_by_function(has_pod_hours, pod_hours) + function_prior
+    total_running = sum_by_function(has_pod_hours, measured.running) + function_prior * IDLE_CONCURRENCY
+    node_count = sum_by_function(slice(None))
+    mean_per_node = np.full(n_functions, IDLE_CONCURRENCY)
+    np.divide(sum_by_function(slice(None), measured.running), node_count, out=mean_per_node, where=node_count > 0)
+    function_mean = np.divide(total_running, total_hours, out=mean_per_node, where=total_hours > 0)[function]
+
+    # Shrink each node's measurement towards the function's mean.
+    per_old_pod = np.where(np.bincount(function, matched, n_functions)[function] > 0, function_mean, IDLE_CONCURRENCY)
+    prior = np.where(has_recorded_pods[rows], _PRIOR_POD_HOURS, 0.0)
+    per_old_pod[matched] = (measured.running[rows] + prior * function_mean[matched]) / (pod_hours[rows] + prior)
+    concurrency: Floats = per_old_pod * old_pods + function_mean * new_pods
+    return concurrency

@@ -102,7 +102,7 @@ def test_order_does_not_matter_and_sets_mean_what_they_say(given_opinions, shuff
 
     expected = set(range(size))
     for opinion in opinions:
-        if opinion.firm or opinion.rule not in combined.relaxed:
+        if opinion.hard or opinion.rule not in combined.relaxed:
             expected &= members(opinion)
     assert set(allowed(combined)) == expected
     if not expected:

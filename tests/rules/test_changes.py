@@ -144,7 +144,7 @@ def test_a_pod_that_moved_by_event_is_gone_there_and_came_here():
     new = msgspec.structs.replace(old, node="n1")
     later = apply_changes(view, NOW, Changes(added=(new,), removed=(old,)))
     assert later.nodes.free["cpu"].tolist() == [4.0, 3.0, 4.0, 4.0]
-    assert later.running.for_function(later.functions.index["hello"]).node.tolist() == [1]
+    assert later.pods.running.for_function(later.functions.index["hello"]).node.tolist() == [1]
 
 
 def test_pods_on_nodes_that_are_not_known_and_pods_without_a_node_do_not_count():
@@ -154,7 +154,7 @@ def test_pods_on_nodes_that_are_not_known_and_pods_without_a_node_do_not_count()
     done = msgspec.structs.replace(running_pod("hello", "n0", cpu=1.0), phase="Succeeded")
     later = apply_changes(view, NOW, Changes(added=(*strays, done)))
     assert later.nodes.free["cpu"].tolist() == [4.0] * 4
-    assert not later.running.for_function(later.functions.index["hello"]).node.size
+    assert not later.pods.running.for_function(later.functions.index["hello"]).node.size
 
 
 @pytest.mark.parametrize("limit", [0, 2])

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from rules.framework.messages import format_number, format_share
+from rules.framework.messages import format_number, format_slowdown
 from rules.framework.scoring import CRITERIA, format_score, grades_to_scores, to_display_score
 
 
@@ -18,19 +18,19 @@ def test_three_digits_tell_and_whole_numbers_stay_whole(value, said):
 @pytest.mark.parametrize(
     ("share", "said"),
     [
-        (0.0, "less than 0.1%"),
-        (0.0005, "0.1%"),
-        (0.004, "0.4%"),
-        (0.0099, "1%"),
-        (0.01, "1%"),
-        (0.495, "50%"),
-        (5.426, "543%"),
-        (float("nan"), "nan%"),  # never an exception while a pod waits
-        (float("inf"), "inf%"),
+        (0.0, "less than 0.1 %"),
+        (0.0005, "+0.1 %"),
+        (0.004, "+0.4 %"),
+        (0.0099, "+1 %"),
+        (0.01, "+1 %"),
+        (0.495, "+50 %"),
+        (5.426, "+543 %"),
+        (float("nan"), "+nan %"),  # never an exception while a pod waits
+        (float("inf"), "+inf %"),
     ],
 )
 def test_below_one_percent_tenths_tell(share, said):
-    assert format_share(share) == said
+    assert format_slowdown(share) == said
 
 
 @pytest.mark.parametrize(("company", "said"), [(1.0, "100.0"), (0.9937, "99.4"), (0.0, "0.0"), (0.001, "0.1")])

@@ -20,8 +20,8 @@ def test_an_answer_is_a_headline_a_table_and_reasons():
     assert lines[0] == "pod ow/new gets rules (mode prefer, snapshot s1)"
     assert lines[1].split() == ["node", "score", "because"]
     assert [line.split()[:2] for line in lines[2:4]] == [["1", "B"], ["2", "A"]]
-    assert "would run 50% longer beside its neighbours" in lines[3]
-    assert any(line.startswith("- interference: hello runs 50% longer beside") for line in lines)
+    assert "co-runners would slow it by +50 %" in lines[3]
+    assert any(line.startswith("- interference: batch slows hello by +50 %") for line in lines)
 
 
 def test_an_answer_without_nodes_says_so():

@@ -18,7 +18,9 @@ def told(answer):
 @pytest.mark.parametrize("mode", ["requrie", "Require", " require", ""])
 def test_a_mode_that_is_none_is_told_with_the_annotation_and_the_modes(mode):
     answer = advised(pod("guest/hello", annotations={MODE: mode}))
-    assert told(answer) == [f"annotation {MODE}: {mode!r} is none of observe, prefer, require: it changes nothing"]
+    assert told(answer) == [
+        f"annotation {MODE}: unknown mode {mode!r} is ignored; use one of observe, prefer, require"
+    ]
     assert (answer.mode, answer.outcome, answer.cause) == ("prefer", "patched", "unknown_value")
 
 
@@ -37,7 +39,7 @@ def test_a_pod_that_is_only_observed_says_so_too():
 def test_the_key_has_the_prefix_that_is_configured():
     manifest = pod("guest/hello", annotations={MODE: "requrie", "example.org/mode": "x"})
     [sentence] = told(Scenario([node("A")]).advise(manifest, label_prefix="example.org"))
-    assert sentence.startswith("annotation example.org/mode: 'x' is none of")
+    assert sentence.startswith("annotation example.org/mode: unknown mode 'x' is ignored")
 
 
 def test_only_the_beginning_of_a_long_value_is_shown():
@@ -49,12 +51,14 @@ def test_only_the_beginning_of_a_long_value_is_shown():
 def test_an_importance_that_is_none_is_told_wherever_it_stands():
     action = {"name": "hello", "annotations": {"importance": "Hihg"}}
     answer = advised(workflow_pod("hello"), workflows=[make_workflow(action)])
-    assert told(answer) == ["workflow w: importance 'hihg' is none of high, medium, low: taken for medium"]
+    assert told(answer) == [
+        "workflow w: unknown importance 'hihg' is treated as medium; use one of high, medium, low"
+    ]
     assert answer.cause == "unknown_value"
     [sentence] = told(
         advised(workflow_pod("hello"), workflows=[make_workflow({"name": "hello"}, importance="urgent")])
     )
-    assert sentence.startswith("workflow w: importance 'urgent' is none of")
+    assert sentence.startswith("workflow w: unknown importance 'urgent'")
     # what its action says itself counts alone
     good = {"name": "hello", "annotations": {"importance": "HIGH"}}
     assert told(advised(workflow_pod("hello"), workflows=[make_workflow(good, importance="urgent")])) == []
@@ -64,8 +68,8 @@ def test_an_importance_that_is_none_is_told_wherever_it_stands():
 def test_a_goal_that_is_not_known_is_told_wherever_it_stands(goal):
     action = {"name": "hello", "annotations": {"optimizationGoal": goal}}
     answer = advised(workflow_pod("hello"), workflows=[make_workflow(action)])
-    said = f"workflow w: optimizationGoal {goal.lower()!r} is not performance, the only one that is known"
-    assert told(answer) == [f"{said}: it changes nothing"]
+    said = f"workflow w: optimizationGoal {goal.lower()!r} is ignored; only performance is supported"
+    assert told(answer) == [said]
     assert answer.cause == "unknown_value"
     in_all = make_workflow({"name": "hello"}, optimizationGoal=goal)
     assert told(advised(workflow_pod("hello"), workflows=[in_all])) == told(answer)
@@ -74,12 +78,12 @@ def test_a_goal_that_is_not_known_is_told_wherever_it_stands(goal):
 
 
 def test_a_mode_of_a_workflow_or_an_action_is_told_since_nobody_looks_for_it_there():
-    said = f"workflow w: annotation {MODE} counts on pods, and for whole namespaces as advice.namespaces"
+    said = f"workflow w: annotation {MODE} is ignored on a workflow; set it on the pod, or use advice.namespaces"
     in_all = make_workflow({"name": "hello"}, **{MODE: "require"})
     in_one = make_workflow({"name": "hello", "annotations": {MODE: "require"}})
     for workflow in (in_all, in_one):
         answer = advised(workflow_pod("hello"), workflows=[workflow])
-        assert told(answer) == [f"{said}: it changes nothing there"]
+        assert told(answer) == [said]
         assert (answer.mode, answer.cause) == ("prefer", "unknown_value")
 
 
@@ -96,7 +100,7 @@ HARD = {"extraResources": {"gpu": True}}
     ("manifest", "said"),
     [
         (workflow_pod("helo"), "has no action 'helo'"),
-        (pod(annotations={"workflow": "w"}), "has several actions, and none is named"),
+        (pod(annotations={"workflow": "w"}), "has several actions and the pod names none"),
         (pod("guest/other", annotations={"workflow": "w"}), "has no action 'other'"),
     ],
     ids=["mistyped", "not named", "by its labels another"],
@@ -105,7 +109,7 @@ def test_an_action_that_its_workflow_does_not_have_is_told_since_its_needs_do_no
     workflow = make_workflow({"name": "hello", **HARD}, {"name": "world", **HARD})
     answer = advised(manifest, workflows=[workflow])
     key = "colocation.internal/action"
-    assert told(answer) == [f"workflow w {said}: nothing that it states counts (annotation {key})"]
+    assert told(answer) == [f"workflow w {said}, so its constraints are ignored; set the annotation {key}"]
     assert (answer.satisfiable, answer.cause) == (True, "unknown_value")
     assert advised(workflow_pod("hello"), workflows=[workflow]).cause == "unsatisfiable"
 
@@ -119,4 +123,4 @@ def test_a_workflow_that_is_not_there_counts_as_well():
     answer = advised(workflow_pod("hello", workflow="wv"), workflows=[make_workflow({"name": "hello"})])
     assert answer.cause == "unknown_value"
     [said] = [reason.sentence for reason in answer.reasons if reason.sentence.startswith("workflow")]
-    assert said == "workflow wv is not known here: it is not there, or cannot be read (colocate doctor names those)"
+    assert said == "workflow wv was not found or cannot be read; run colocate doctor to list unreadable workflows"

@@ -229,7 +229,7 @@ def test_of_more_nodes_than_one_pod_names_the_best_that_have_it_are_required(mod
     assert answer.satisfiable
     assert named(answer) == [f"n{each}" for each in range(100, 150)]
     [told] = [reason.sentence for reason in answer.reasons if reason.rule == "hardware"]
-    assert told == "f needs gpu: 201 of 401 nodes have it; no label tells which: the best 50 are named at most"
+    assert told == "f needs gpu: 201 of 401 nodes have it; no label identifies them, so at most the best 50 are named"
     # A second run over the result leaves it, though the best may be others by then.
     result = jsonpatch.apply_patch(manifest, list(answer.patch))
     again = loaded(nodes, {"gpu": True}, light=range(50)).advise(result, mode)

@@ -71,7 +71,7 @@ def spread(key: str = "zone", skew: int = 1, **more: Any) -> dict[str, Any]:
 def test_the_pods_own_affinity_leaves_the_domain_of_what_it_wants():
     answer = advise(new(affinity(beside=[term("zone", app="db")])), there("A", app="db"))
     assert set(ranked_names(answer)) == {"A", "B"}
-    assert any("own affinity to other pods admits 2 of 4" in reason.sentence for reason in answer.reasons)
+    assert any("affinity to other pods allows 2 of 4" in reason.sentence for reason in answer.reasons)
 
 
 def test_two_terms_speak_of_the_same_pod():
@@ -144,16 +144,16 @@ def test_a_namespace_is_selected_by_any_label_of_it(selector, labels, left):
     """A pod that runs on A shuns pods of namespaces with such labels; the new one is in namespace ow."""
     loner = there("A", "team", affinity(apart=[by_label(**selector)]))
     scopes = {} if labels is None else {"ow": labels, "team": {"tier": "iron"}}
-    assert set(ranked_names(advise(new(app="web"), loner, scopes=scopes))) == set(left)
+    assert set(ranked_names(advise(new(app="web"), loner, namespace_labels=scopes))) == set(left)
 
 
 def test_the_pods_own_terms_select_namespaces_by_label_too():
     scopes = {"team": {"tier": "gold"}, "other": {"tier": "iron"}}
     running = [there("A", "team", app="web"), there("B", "other", app="web")]
     beside = new(affinity(beside=[by_label(**GOLD)]))
-    assert set(ranked_names(advise(beside, *running, scopes=scopes))) == {"A"}
+    assert set(ranked_names(advise(beside, *running, namespace_labels=scopes))) == {"A"}
     apart = new(affinity(apart=[by_label(**GOLD)]))
-    assert set(ranked_names(advise(apart, *running, scopes=scopes))) == {"B", "C", "D"}
+    assert set(ranked_names(advise(apart, *running, namespace_labels=scopes))) == {"B", "C", "D"}
 
 
 def test_strictness_does_not_take_the_last_node_that_a_namespace_s_rule_leaves():
@@ -249,10 +249,10 @@ def _strict(where: str) -> dict[str, Any]:
 
 def test_labels_of_ours_never_keep_a_pod_from_the_last_nodes():
     manifest = pod("batch")
-    some = advise(manifest, _strict("A"), known=("batch",))
+    some = advise(manifest, _strict("A"), functions=("batch",))
     assert set(ranked_names(some)) == {"B", "C", "D"}
     assert jsonpatch.apply_patch(manifest, list(some.patch))["metadata"]["labels"][f"{OWN}/function"] == "batch"
-    full = advise(manifest, *map(_strict, "ABCD"), known=("batch",))
+    full = advise(manifest, *map(_strict, "ABCD"), functions=("batch",))
     assert set(ranked_names(full)) == {"A", "B", "C", "D"}
     assert full.satisfiable
     assert f"{OWN}/function" not in jsonpatch.apply_patch(manifest, list(full.patch))["metadata"]["labels"]

@@ -80,7 +80,7 @@ def test_among_nodes_with_the_hardware_the_lowest_response_time_beside_the_same_
     )
     answer = world.advise(workflow_pod("hello"))
     assert ranked_names(answer) == ["B", "A"]
-    assert "median 60 ms on this node beside what runs there now" in answer.nodes[0].reasons
+    assert "median 60 ms on this node with its current co-runners" in answer.nodes[0].reasons
 
 
 def test_without_previous_information_the_less_loaded_node_is_selected():
@@ -111,14 +111,14 @@ def test_the_pod_itself_is_updated_with_the_rules():
 def test_the_annotation_workflow_of_the_pod_names_its_workflow():
     workflows = [make_workflow(critical_action("hello"), name="w"), make_workflow({"name": "hello"}, name="v")]
     world = Scenario([node("A")], workflows=workflows)
-    assert world.request(pod(annotations={"workflow": "w"}), POLICY).strict
-    assert not world.request(pod(annotations={"workflow": "v"}), POLICY).strict
+    assert world.request(pod(annotations={"workflow": "w"}), POLICY).constraints.strict
+    assert not world.request(pod(annotations={"workflow": "v"}), POLICY).constraints.strict
 
 
 def test_the_workflow_that_the_pod_belongs_to_is_read():
     named = pod(annotations={"workflow": "w"})
     assert Scenario([node("A")], workflows=[make_workflow({"name": "hello"})]).advise(named).function == "hello"
-    assert any("not known" in reason.sentence for reason in Scenario([node("A")]).advise(named).reasons)
+    assert any("was not found" in reason.sentence for reason in Scenario([node("A")]).advise(named).reasons)
 
 
 def test_the_workflow_stores_the_order_of_its_functions_and_annotations():

@@ -17,7 +17,7 @@ KNOWN = ("guest/video-processing", "guest/hello", "team/hello", "guest/pack/tool
 
 
 def asked(manifest, **given):
-    return Scenario([node("A")], **{"known": KNOWN, **given}).request(manifest, POLICY)
+    return Scenario([node("A")], **{"functions": KNOWN, **given}).request(manifest, POLICY)
 
 
 def named(name, **metadata):
@@ -32,21 +32,21 @@ def owned(kind, name):
 def test_the_name_of_a_pod_at_creation_names_its_function(real: Path):
     created, prewarm, initialised = yaml.safe_load_all((real / "ow_action_pod_reconstructed.yaml").read_text())
     request = asked(created)
-    assert (request.function_name, request.named_by) == ("guest/video-processing", "name")
+    assert (request.identity.name, request.identity.named_by) == ("guest/video-processing", "name")
     assert request.skip_reason == ""
     assert asked(prewarm).skip_reason == "prewarm"
     initialised["spec"].pop("nodeName")
     request = asked(initialised)
-    assert (request.function_name, request.named_by) == ("guest/video-processing", "labels")
+    assert (request.identity.name, request.identity.named_by) == ("guest/video-processing", "labels")
 
 
 def test_two_functions_that_look_alike_in_a_name_are_not_guessed():
     request = asked(named("ow-invoker-00-3-whisk-ab"))
-    assert request.function_name == ""
-    assert set(request.ambiguous) == {"whisk/a.b", "whisk/ab"}
+    assert request.identity.name == ""
+    assert set(request.identity.ambiguous) == {"whisk/a.b", "whisk/ab"}
     manifest = named("ow-invoker-00-3-whisk-ab")
     answer = Scenario([node("A")], functions=KNOWN).advise(manifest)
-    assert any("not guessed" in reason.sentence for reason in answer.reasons)
+    assert any("is ambiguous" in reason.sentence for reason in answer.reasons)
     assert (
         "colocation.internal/function"
         not in jsonpatch.apply_patch(manifest, list(answer.patch))["metadata"]["labels"]
@@ -72,31 +72,31 @@ def test_two_functions_that_look_alike_in_a_name_are_not_guessed():
 )  # fmt: skip
 def test_a_function_is_named_by(manifest, function, how):
     request = asked(manifest)
-    assert (request.function_name, request.named_by) == (function, how)
+    assert (request.identity.name, request.identity.named_by) == (function, how)
 
 
 def test_the_workflow_names_its_action():
     world = {"workflows": [make_workflow({"name": "video-processing"}, {"name": "hello"})]}
-    assert asked(workflow_pod("video-processing"), **world).function_name == "guest/video-processing"
+    assert asked(workflow_pod("video-processing"), **world).identity.name == "guest/video-processing"
     # two namespaces have a hello: the label or the name of the pod decides, else nothing
-    assert asked(workflow_pod("hello"), **world).ambiguous == ("guest/hello", "team/hello")
+    assert asked(workflow_pod("hello"), **world).identity.ambiguous == ("guest/hello", "team/hello")
     labelled = workflow_pod("hello", labels={"openwhisk/namespace": "team"})
-    assert asked(labelled, **world).function_name == "team/hello"
-    assert asked(workflow_pod("hello", name="x-inv-0-1-team-hello"), **world).function_name == "team/hello"
+    assert asked(labelled, **world).identity.name == "team/hello"
+    assert asked(workflow_pod("hello", name="x-inv-0-1-team-hello"), **world).identity.name == "team/hello"
     # without the annotation that names the action, the name of the pod tells which one it is
     by_name = pod(name="x-inv-0-1-team-hello", annotations={"workflow": "w"})
-    assert asked(by_name, **world).function_name == "team/hello"
+    assert asked(by_name, **world).identity.name == "team/hello"
     alone = {"workflows": [make_workflow({"name": "video-processing"})]}
-    assert asked(pod(annotations={"workflow": "w"}), **alone).function_name == "guest/video-processing"
+    assert asked(pod(annotations={"workflow": "w"}), **alone).identity.name == "guest/video-processing"
 
 
 def test_a_workflow_that_is_not_known_is_said():
     request = asked(workflow_pod("hello", workflow="gone"))
-    assert request.named_by == "annotation", "which names the action, whatever workflow it may be of"
-    assert asked(workflow_pod("hello"), workflows=[make_workflow({"name": "hello"})]).named_by == "workflow"
-    assert request.workflow_missing
+    assert request.identity.named_by == "annotation", "which names the action, whatever workflow it may be of"
+    assert asked(workflow_pod("hello"), workflows=[make_workflow({"name": "hello"})]).identity.named_by == "workflow"
+    assert request.identity.workflow_missing
     answer = Scenario([node("A")]).advise(workflow_pod("hello", workflow="gone"))
-    assert any("gone is not known" in reason.sentence for reason in answer.reasons)
+    assert any("gone was not found" in reason.sentence for reason in answer.reasons)
 
 
 def test_what_the_workflow_demands():
@@ -108,17 +108,21 @@ def test_what_the_workflow_demands():
         usesService="redis",
     )
     request = asked(workflow_pod("bare"), workflows=[make_workflow(action)])
-    assert (request.goal, request.importance, request.strict) == ("performance", 3, True)
+    assert (request.constraints.goal, request.constraints.importance, request.constraints.strict) == (
+        "performance",
+        3,
+        True,
+    )
     assert (request.needs, request.wishes) == ({"gpu": True}, {"diskType": "ssd"})
-    assert request.profile == {"cpu": 1, "memory": 0, "network": 2}
-    assert request.services == ("redis",)
+    assert request.constraints.profile == {"cpu": 1, "memory": 0, "network": 2}
+    assert request.constraints.services == ("redis",)
 
 
 @pytest.mark.parametrize(("given", "weight"), [("High", 3), ("MEDIUM", 2), ("low", 1), (None, 2)])
 def test_importance(given, weight):
     annotations = {"importance": given} if given else {}
     request = asked(workflow_pod("bare"), workflows=[make_workflow({"name": "bare", "annotations": annotations})])
-    assert request.importance == weight
+    assert request.constraints.importance == weight
 
 
 @pytest.mark.parametrize(
@@ -137,12 +141,12 @@ def test_spellings_of_what_an_action_states(goal, level, service, whole):
         make_workflow({"name": "hello"}, **said) if whole else make_workflow({"name": "hello", "annotations": said})
     )
     request = Scenario([node("A")], workflows=[workflow]).request(workflow_pod("hello"), Policy())
-    assert (request.strict, request.services) == (True, ("redis",))
+    assert (request.constraints.strict, request.constraints.services) == (True, ("redis",))
 
 
 def test_importance_and_goal_may_stand_on_the_whole_workflow():
     whole = make_workflow({"name": "bare"}, optimizationGoal="Performance", importance="High")
-    assert asked(workflow_pod("bare"), workflows=[whole]).strict
+    assert asked(workflow_pod("bare"), workflows=[whole]).constraints.strict
 
 
 @pytest.mark.parametrize(

@@ -66,8 +66,8 @@ def test_every_pair_that_is_acted_upon_shows_its_evidence():
     for said in (
         "hello",
         "batch",
-        "50%",
-        "40% to 60%",
+        "+50 %",
+        "+40 % to +60 %",
         "0.99",
         "250 effective overlaps",
         "all node types",
@@ -123,8 +123,8 @@ def test_strict_only_for_performance_of_high_importance(action):
     answer = replace(SURE, workflows=[make_workflow(action)]).advise(workflow_pod("hello"), "require")
     assert not anti(answer, REQUIRED)
     assert ranked_names(answer) == ["B", "A"]
-    why = "preferred rules alone: no workflow gives the function goal Performance and importance High"
-    assert f"mode require, but {why}" in sentences(answer)
+    why = "the terms are only preferred: no workflow gives the function goal Performance and importance High"
+    assert f"the mode is require, but {why}" in sentences(answer)
     strictly = SURE.advise(workflow_pod("hello"), "require")
     assert anti(strictly, REQUIRED)
     for without in (
@@ -132,7 +132,7 @@ def test_strict_only_for_performance_of_high_importance(action):
         SURE.advise(workflow_pod("hello"), "prefer"),
         Scenario([node("A")]).advise(pod(), "require"),
     ):
-        assert not [each for each in sentences(without) if "preferred rules alone" in each]
+        assert not [each for each in sentences(without) if "terms are only preferred" in each]
 
 
 def test_a_strict_victim_is_kept_clear_of_too():
@@ -187,7 +187,7 @@ def test_a_row_for_the_nodes_own_type_replaces_that_for_all():
     )
     told = strict.advise(workflow_pod("hello"), "require")
     assert not anti(told, REQUIRED)
-    assert [each for each in sentences(told) if each.endswith("on the side that would suffer")]
+    assert [each for each in sentences(told) if "no pair was confidently observed" in each]
     # a type that no node has is no reason for anything
     gone = replace(world, slowdowns={("hello", "batch"): {"slowdown": 0.6, "node_type": "t9"}}, functions=("hello",))
     assert not anti(gone.advise(pod("hello")), PREFERRED)
@@ -203,8 +203,8 @@ def test_busy_neighbours_weigh_more():
     answer = world.advise(pod("hello"))
     assert ranked_names(answer) == ["B", "A"]
     # slowdown .5, probability .99, and 2 running at once
-    assert "would run 99% longer beside its neighbours (batch)" in answer.nodes[1].reasons
-    assert "would run 10% longer beside its neighbours (batch)" in answer.nodes[0].reasons
+    assert "co-runners would slow it by +99 % (batch)" in answer.nodes[1].reasons
+    assert "co-runners would slow it by +10 % (batch)" in answer.nodes[0].reasons
 
 
 def test_what_a_score_has_is_told_however_small_and_by_whom_most_of_it_is():
@@ -220,9 +220,9 @@ def test_what_a_score_has_is_told_however_small_and_by_whom_most_of_it_is():
     answer = world.advise(pod("hello"))
     reasons = {each.name: each.reasons for each in answer.nodes}
     assert ranked_names(answer) == ["C", "B", "A"]
-    assert "would run 0.3% longer beside its neighbours (mostly other)" in reasons["B"]
-    assert "would run 10% longer beside its neighbours (batch)" in reasons["A"]
-    assert not any("neighbours" in said for said in reasons["C"])
+    assert "co-runners would slow it by +0.3 % (mostly other)" in reasons["B"]
+    assert "co-runners would slow it by +10 % (batch)" in reasons["A"]
+    assert not any("co-runners" in said for said in reasons["C"])
     assert [row[2] for row in recommend.rows(answer)] == ["100.0", "99.7", "90.9"]  # 100 / (1 + .003), / (1 + .1)
 
 
@@ -230,8 +230,8 @@ def test_a_pods_own_kind_is_told_once():
     world = Scenario([node("A"), node("B")], pods=[running_pod("hello", "A")], slowdowns={("hello", "hello"): 0.4})
     answer = world.advise(pod("hello"))
     assert ranked_names(answer) == ["B", "A"]
-    assert "would run 40% longer beside its neighbours (hello)" in answer.nodes[1].reasons
-    assert not any("would slow" in reason for reason in answer.nodes[1].reasons)
+    assert "co-runners would slow it by +40 % (hello)" in answer.nodes[1].reasons
+    assert not any("would slow its" in reason for reason in answer.nodes[1].reasons)
 
 
 def test_a_pods_own_kind_weighs_both_ways():
@@ -266,7 +266,7 @@ def test_a_namespace_opts_in_to_terms_across_namespaces():
     assert all(
         "namespaceSelector" not in term["podAffinityTerm"] for term in anti(TWO.advise(pod("hello")), PREFERRED)
     )
-    answer = TWO.advise(pod("hello"), across=frozenset({"ow"}))
+    answer = TWO.advise(pod("hello"), across_namespaces=frozenset({"ow"}))
     assert anti(answer, PREFERRED)
     assert all(term["podAffinityTerm"]["namespaceSelector"] == {} for term in anti(answer, PREFERRED))
 
@@ -275,7 +275,7 @@ def test_the_pairs_in_one_pod_are_bounded():
     world = Scenario(
         [node("A"), node("B")], slowdowns={("hello", f"f{each}"): 0.1 + each / 1000 for each in range(100)}
     )
-    answer = world.advise(pod("hello"), pairs=10)
+    answer = world.advise(pod("hello"), max_pairs=10)
     named = {
         value
         for term in anti(answer, PREFERRED)
@@ -302,7 +302,7 @@ def test_the_median_on_a_node_comes_before_that_of_its_type():
     assert "80 ms on this node" in told and "node A" in told
 
 
-HERE, ON_TYPE = "on this node beside what runs there now", "on this node type beside what runs there now"
+HERE, ON_TYPE = "on this node with its current co-runners", "on this node type with the same co-runners"
 
 
 def test_the_median_in_the_company_of_now_comes_first_then_that_of_the_type_then_the_prediction():
@@ -325,12 +325,12 @@ def test_the_median_in_the_company_of_now_comes_first_then_that_of_the_type_then
     assert f"median 170 ms {HERE}" in reasons["A"]
     assert f"median 120 ms {ON_TYPE}" in reasons["B"]
     # 110 * (1 + .5)
-    assert "165 ms predicted beside what runs there now: 50% more than the 110 ms without" in reasons["C"]
+    assert "predicted 165 ms with the current co-runners (+50 % over the baseline of 110 ms)" in reasons["C"]
     assert "takes 1.1 times as long on this node type as on its fastest" in reasons["C"]  # 110 / 100
     assert "median 110 ms on this node type" in reasons["D"]
     [told] = [each.sentence for each in answer.reasons if each.rule == "fastest"]
-    said = "median 110 ms on this node type; it orders nodes whose company is level, so that others may come first"
-    assert told.endswith(f"node D by what is known so far: {said}")
+    said = "median 110 ms on this node type; latency only breaks ties in interference, so another node may rank first"
+    assert told.endswith(f"node D: {said}")
     # Alike in company and hardware, B comes before A by its time; C's type is a tenth slower, alone, than theirs.
     assert ranked_names(answer) == ["D", "B", "A", "C"]
 
@@ -345,11 +345,11 @@ def test_alone_is_the_base_wherever_it_is_known():
         co_runner_medians={("f", "t1", ()): 100.0},
     )
     reasons = {each.name: each.reasons for each in world.advise(pod("f")).nodes}
-    assert "150 ms predicted beside what runs there now: 50% more than the 100 ms without" in reasons["A"]
+    assert "predicted 150 ms with the current co-runners (+50 % over the baseline of 100 ms)" in reasons["A"]
     assert "median 100 ms alone on this node type" in reasons["B"]
     there = replace(world, co_runner_medians={("f", "A", ()): 90.0, ("f", "t1", ()): 100.0})
     assert (
-        "135 ms predicted beside what runs there now: 50% more than the 90 ms without"
+        "predicted 135 ms with the current co-runners (+50 % over the baseline of 90 ms)"
         in {each.name: each.reasons for each in there.advise(pod("f")).nodes}["A"]
     )
 
@@ -586,8 +586,8 @@ def test_an_unknown_function_beside_the_least_of_others():
     )
     answer = world.advise(pod("newf"))
     assert ranked_names(answer) == ["B", "A"]
-    assert any("nothing is known yet of newf" in each.sentence for each in answer.reasons)
-    assert "1 pod of functions there" in answer.nodes[0].reasons
+    assert any("newf has no history yet" in each.sentence for each in answer.reasons)
+    assert "runs 1 function pod" in answer.nodes[0].reasons
 
 
 SELECTOR = {"app": "redis", "tier": "cache"}
@@ -609,7 +609,7 @@ def test_near_a_service_that_the_function_uses():
         {"key": "app", "operator": "In", "values": ["redis"]},
         {"key": "tier", "operator": "In", "values": ["cache"]},
     ]
-    assert any("gone" in each.sentence and "no rule" in each.sentence for each in answer.reasons)
+    assert any("gone" in each.sentence and "is ignored" in each.sentence for each in answer.reasons)
 
 
 def test_a_service_that_the_whole_workflow_uses():
@@ -624,9 +624,9 @@ def test_a_service_of_another_namespace_only_where_rules_may_reach_it():
     answer = world.advise(workflow_pod("f"))
     assert ranked_names(answer) == ["A", "B"]
     assert "podAffinity" not in answer.affinity
-    assert any("may not reach: no rule" in each.sentence for each in answer.reasons)
+    assert any("is in another namespace" in each.sentence for each in answer.reasons)
     there = msgspec.structs.replace(world.pods[0], namespace="else")
-    answer = replace(world, pods=[there]).advise(workflow_pod("f"), across=frozenset({"ow"}))
+    answer = replace(world, pods=[there]).advise(workflow_pod("f"), across_namespaces=frozenset({"ow"}))
     assert ranked_names(answer) == ["B", "A"]
     [term] = answer.affinity["podAffinity"][PREFERRED]
     assert (term["podAffinityTerm"]["namespaces"], "namespaceSelector" in term["podAffinityTerm"]) == (
@@ -639,7 +639,7 @@ def test_a_service_draws_to_its_own_pods_and_not_to_namesakes_of_other_namespace
     namesake = msgspec.structs.replace(SERVED.pods[0], namespace="else", node="A", uid="u2")
     world = replace(SERVED, pods=[*SERVED.pods, namesake])
     manifest = workflow_pod("f")
-    answer = world.advise(manifest, across=frozenset({"ow"}))
+    answer = world.advise(manifest, across_namespaces=frozenset({"ow"}))
     assert ranked_names(answer) == ["B", "A"]
     result = jsonpatch.apply_patch(manifest, list(answer.patch))
     alone = {"podAffinity": result["spec"]["affinity"]["podAffinity"]}
@@ -696,10 +696,10 @@ def test_two_groups_that_must_run_together_ask_for_a_pod_of_either(beside):
 @pytest.mark.parametrize(
     ("world", "told"),
     [
-        (Scenario([node("A", {"karpenter.sh/nodepool": "default"}), node("B")]), "Karpenter adds nodes here"),
+        (Scenario([node("A", {"karpenter.sh/nodepool": "default"}), node("B")]), "this cluster uses Karpenter"),
         (
             Scenario([node("A", taints=[Taint("DeletionCandidateOfClusterAutoscaler", "PreferNoSchedule")]), node("B")]),
-            "cluster-autoscaler adds nodes here",
+            "this cluster uses cluster-autoscaler",
         ),
         (
             Scenario(
@@ -710,7 +710,7 @@ def test_two_groups_that_must_run_together_ask_for_a_pod_of_either(beside):
                     )
                 ],
             ),
-            "Karpenter and cluster-autoscaler add nodes here",
+            "this cluster uses Karpenter and cluster-autoscaler",
         ),
         (Scenario([node("A", {"gpu": "yes"})], pods=[running_pod("f", "A")]), None),
     ],
@@ -756,5 +756,5 @@ def test_no_later_criteria_outweigh_a_step_of_an_earlier_one():
 def test_grades_within_a_step_are_equal_and_shares_keep_below_the_whole():
     near = grades_to_scores("load", np.array([0.80, 0.81]), step=0.05)
     assert near[0] == near[1]
-    shares = sum(grades_to_scores("wishes", np.array([1.0]), share=0.4)[0] for _ in range(2))
-    assert shares < grades_to_scores("wishes", np.array([1.0]))[0]
+    shares = sum(grades_to_scores("preferences", np.array([1.0]), share=0.4)[0] for _ in range(2))
+    assert shares < grades_to_scores("preferences", np.array([1.0]))[0]

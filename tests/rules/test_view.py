@@ -9,8 +9,8 @@ import pytest
 
 from featurestore.snapshot import empty_snapshot
 from pipeline.objects import pod_from_mapping
-from rules.framework.request import build_request
 from rules.recommend import recommend
+from rules.request_builder import build_request
 from rules.view.labels import label_value
 from rules.view.policy import Policy
 from rules.view.running_pods import IDLE_CONCURRENCY
@@ -19,10 +19,10 @@ from tests.support.scenarios import GIB, NOW, Scenario, node, pod, ranked_names,
 
 
 def busy(view):
-    functions, entries = view.running.all()
+    functions, entries = view.pods.running.flatten()
     return {
         (view.nodes.names[n], view.functions.names[f]): float(b)
-        for n, f, b in zip(entries.node, functions, entries.busy, strict=True)
+        for n, f, b in zip(entries.node, functions, entries.concurrency, strict=True)
     }
 
 
@@ -169,7 +169,7 @@ def test_an_empty_snapshot_answers():
     request = build_request(manifest, pod_from_mapping(manifest), view, namespace="ow", cluster="c1", policy=policy)
     answer = recommend(request, view, policy, decision="d")
     assert answer.satisfiable and not answer.nodes
-    assert any("no nodes are known" in each.sentence for each in answer.reasons)
+    assert any("no data about the cluster's nodes" in each.sentence for each in answer.reasons)
 
 
 def test_busyness_measured_on_the_node_then_of_the_functions_other_pods_then_idle():

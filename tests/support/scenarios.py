@@ -12,8 +12,9 @@ from featurestore.co_runners import hash_function
 from featurestore.snapshot import TABLES, Snapshot
 from pipeline.objects import pod_from_mapping, workflow_from_mapping
 from pipeline.records import Node, Pod, Taint
-from rules.framework.request import Request, build_request
+from rules.framework.request import Request
 from rules.recommend import Recommendation, recommend
+from rules.request_builder import build_request
 from rules.view.policy import Mode, Policy
 from rules.view.view import AssumedPod, View, load_view
 

@@ -1,7 +1,4 @@
-"""What recently decided pods will take before they are seen running: bounded, and forgotten after a while.
-
-Decisions of other replicas, as their pods tell them: counted where a pod is expected, until it has a node.
-"""
+"""Assumed pods: admitted pods that count on their expected node until the scheduler binds them."""
 
 import time
 from collections.abc import Callable
@@ -13,70 +10,77 @@ from rules.view.running_pods import AssumedPod, pick_expected_node
 
 
 class AssumedPods:
-    """Own recent decisions by name; each counts until its pod is seen on a node, or until it expires.
+    """A bounded set of assumed pods, by decision ID. An entry lasts until its pod is bound or its TTL ends.
 
-    The admission path only appends to a dict, which needs no lock; views are made from `current` elsewhere.
+    Adding an entry takes no lock, so it is safe on the admission path.
+
+    Attributes:
+        changes: A counter that increases whenever a pod is added or forgotten.
     """
 
     def __init__(
         self, ttl_s: float = 120.0, max_size: int = 20_000, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.changes = 0
-        self._seconds = ttl_s
-        self._room = max_size
+        self._ttl_s = ttl_s
+        self._max_size = max_size
         self._clock = clock
-        self._held: dict[str, tuple[float, AssumedPod]] = {}
-        self._pruning = Lock()
+        self._entries: dict[str, tuple[float, AssumedPod]] = {}
+        self._prune_lock = Lock()
 
-    def add(self, reservation: AssumedPod) -> bool:
-        """Remember one; returns False where there is no room, which only makes the next advice less exact."""
-        if len(self._held) >= self._room:
+    def add(self, pod: AssumedPod) -> bool:
+        """Add a pod. Return False if the set is full, which only makes later recommendations less exact."""
+        if len(self._entries) >= self._max_size:
             return False
-        self._held[reservation.decision] = (self._clock() + self._seconds, reservation)
+        self._entries[pod.decision] = (self._clock() + self._ttl_s, pod)
         self.changes += 1
         return True
 
-    def add_if_absent(self, reservation: AssumedPod) -> None:
-        """Remember one of another replica, unless it is known already."""
-        if reservation.decision not in self._held:
-            self.add(reservation)
+    def add_if_absent(self, pod: AssumedPod) -> None:
+        """Add a pod unless its decision is already in the set."""
+        if pod.decision not in self._entries:
+            self.add(pod)
 
     def forget(self, decision: str) -> None:
-        """Forget a decision whose pod has a node now."""
-        if self._held.pop(decision, None) is not None:
+        """Remove the pod of a decision, if it is in the set."""
+        if self._entries.pop(decision, None) is not None:
             self.changes += 1
 
     def current(self) -> list[AssumedPod]:
-        """Return those that still count; forgets the others."""
+        """Remove expired entries and return the remaining pods."""
         now = self._clock()
-        with self._pruning:
-            items = list(self._held.items())
-            for decision, (until, _) in items:
-                if until <= now:
-                    self._held.pop(decision, None)
-        return [reservation for _, (until, reservation) in items if until > now]
+        with self._prune_lock:
+            entries = list(self._entries.items())
+            for decision, (expiry, _) in entries:
+                if expiry <= now:
+                    self._entries.pop(decision, None)
+        return [pod for _, (expiry, pod) in entries if expiry > now]
 
 
 class PendingPodTracker:
-    """Is told of each pod of the live cluster; keeps *reservations* to the pods that wait for a node."""
+    """Updates the assumed pods from watch events.
 
-    def __init__(self, reservations: AssumedPods, policy: Policy, function_of: Callable[[Pod], str]) -> None:
-        self._reservations = reservations
-        self._decision, self._expected, self._mode = (policy.key(name) for name in ("decision", "expected", "mode"))
+    A pending pod carries its decision ID and its expected nodes as annotations. From these, each replica learns of
+    the decisions of the other replicas.
+    """
+
+    def __init__(self, assumed_pods: AssumedPods, policy: Policy, function_of: Callable[[Pod], str]) -> None:
+        self._assumed_pods = assumed_pods
+        self._decision_key, self._expected_key, self._mode_key = map(policy.key, ("decision", "expected", "mode"))
         self._function_of = function_of
 
     @property
     def annotations(self) -> tuple[str, ...]:
-        """Return the keys of the annotations of running pods that are looked at: also for whose a pod is."""
-        return self._decision, self._expected, self._mode
+        """The pod annotations that the cluster cache must keep, for this tracker and for `FunctionResolver`."""
+        return self._decision_key, self._expected_key, self._mode_key
 
-    def __call__(self, pod: Pod, there: bool) -> None:
-        """Take note of *pod*, which is still *there* or is gone."""
-        decision = pod.annotations.get(self._decision, "")
+    def __call__(self, pod: Pod, exists: bool) -> None:
+        """Handle a watch event. `exists` is False if the pod was deleted."""
+        decision = pod.annotations.get(self._decision_key, "")
         if not decision:
             return
-        if pod.node or pod.terminal or not there:
-            self._reservations.forget(decision)
-        elif node := pick_expected_node(decision, pod.annotations.get(self._expected, "")):
+        if pod.node or pod.terminal or not exists:
+            self._assumed_pods.forget(decision)
+        elif node := pick_expected_node(decision, pod.annotations.get(self._expected_key, "")):
             requests = {"pods": 1.0, **pod.requests}
-            self._reservations.add_if_absent(AssumedPod(decision, node, self._function_of(pod), requests))
+            self._assumed_pods.add_if_absent(AssumedPod(decision, node, self._function_of(pod), requests))

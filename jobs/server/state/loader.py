@@ -1,9 +1,7 @@
-"""What answers are given from at one moment: a snapshot and what was prepared from it and from the live cluster.
+"""The serving state (a snapshot and its view) and the thread that keeps it current.
 
-A watcher thread loads and prepares; readers take the one reference `State.current` and never wait. The admission path
-therefore sees no disk and no lock.
-
-Whether a process answers, and how its loads of snapshots went.
+The thread builds each new state completely and then replaces the single reference `StateLoader.current`. Requests
+read that reference, so they never wait for a disk or a lock.
 """
 
 import gc
@@ -24,27 +22,37 @@ from jobs.runtime import tracing
 from jobs.runtime.periodic import FileSignature, PeriodicTask, file_signature
 from jobs.server.bodies import Readiness
 from jobs.server.state.cluster_cache import ClusterCache
-from jobs.server.webhook import memory
-from jobs.server.webhook.turns import Turns
 from pipeline.errors import BadInput
 
 V = TypeVar("V")
 V_co = TypeVar("V_co", covariant=True)
+
 _log = structlog.get_logger(__name__)
 
-#: Answers where there is a snapshot that cannot be taken up, and no former one: too old for all but stated needs.
+#: Served if the snapshot file is unusable and there is no previous snapshot. It is always stale, so only
+#: user-specified requirements are applied.
 UNREADABLE: Final = empty_snapshot(NEVER, "unreadable")
 
 
 class ViewFactory(Protocol[V_co]):
-    """Prepare the view of one cluster from *snapshot* and, where it is watched, from the live cluster."""
+    """Builds the view of one cluster."""
 
-    def __call__(self, snapshot: Snapshot, cluster: str, at: datetime, /) -> V_co: ...
+    def __call__(self, snapshot: Snapshot, cluster: str, at: datetime, /) -> V_co:
+        """Build the view from the snapshot and, if the cluster is watched, from its current objects."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServingState(Generic[V]):
-    """One immutable moment; *view* is that of *cluster*, *others* of further ones, prepared when first asked for."""
+    """A snapshot and the view built from it.
+
+    Attributes:
+        snapshot: The snapshot in use.
+        view: The view of the served cluster.
+        loaded: When the snapshot was loaded.
+        generation: Increases by one with each new state.
+        other_views: Views of other clusters in the snapshot, built on first use.
+        cluster: Name of the served cluster.
+    """
 
     snapshot: Snapshot
     view: V
@@ -55,41 +63,52 @@ class ServingState(Generic[V]):
 
 
 class StateLoader(Generic[V]):
-    """Holds the current moment and replaces it when the snapshot file or the live cluster changed.
+    """Holds the serving state, and replaces it when the snapshot file or the cluster changes.
 
-    Changes of the live cluster are taken up every two seconds, and never so often that preparing views, and answers
-    from them, takes more than a twentieth of one core; but every ten seconds in any case. Own reservations alone
-    are no hurry: pods that are alike are spread over the best nodes without a new view.
+    A new snapshot is loaded at once. Cluster changes are applied after `MIN_INTERVAL_S` to `MAX_INTERVAL_S`, so that
+    building views and refilling the response cache use at most `CPU_SHARE` of one core. New assumed pods alone wait
+    for the maximum interval, because the response cache already spreads similar pods over the best nodes.
+
+    Attributes:
+        current: The current state.
+        loads: Number of snapshots loaded.
+        failures: Number of failures to load a snapshot or to build a view.
+        has_snapshot: Whether the state comes from a snapshot file.
+        unreadable: Whether the latest snapshot file is unusable.
     """
 
-    POLL = 0.25
-    SHARE = 0.05
-    SHORTEST = 2.0
-    RETRY = 5.0
-    LONGEST = 10.0
+    POLL_INTERVAL_S = 0.25
+    MIN_INTERVAL_S = 2.0
+    MAX_INTERVAL_S = 10.0
+    RETRY_DELAY_S = 5.0
+    CPU_SHARE = 0.05
 
     def __init__(
         self,
         path: Path,
         cluster: str,
-        prepare: ViewFactory[V],
-        changes: Callable[[], int] = lambda: 0,
-        reserved: Callable[[], int] = lambda: 0,
-        answering: Callable[[], float] = lambda: 0.0,
+        build_view: ViewFactory[V],
+        cluster_changes: Callable[[], int] = lambda: 0,
+        assumed_changes: Callable[[], int] = lambda: 0,
+        cache_miss_seconds: Callable[[], float] = lambda: 0.0,
+        *,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
-        retire: Callable[[V, V], None] = lambda former, view: None,
         served: Callable[[Snapshot], str] | None = None,
         directory: Path | None = None,
     ) -> None:
-        """Load what is there; an absent file is an empty snapshot, a damaged one `UNREADABLE`, until one is whole.
+        """Load the snapshot file. A missing file gives an empty snapshot, and a corrupt one gives `UNREADABLE`.
 
-        Processes with one *directory* share what they read there, and who takes the place of another begins with what
-        that one had where the file is gone or damaged.
-
-        *changes* returns a number that differs after any change of the live cluster, *reserved* one that differs
-        after any of own reservations, *answering* the seconds that were spent so far on answers that a new view makes
-        necessary. *retire* is told of each view that another took the place of, and of that one. *served* says which
-        cluster is served from a snapshot (None: always *cluster*).
+        Args:
+            path: The snapshot file.
+            cluster: The cluster to serve.
+            build_view: Builds a view.
+            cluster_changes: Returns a counter that changes whenever the cluster does.
+            assumed_changes: Returns a counter that changes whenever the assumed pods do.
+            cache_miss_seconds: Returns the total CPU time of the webhook's cache misses.
+            now: Returns the current time.
+            served: Selects the cluster to serve from each snapshot, in place of `cluster`.
+            directory: Directory in which all workers share one copy of the snapshot. A restarted worker uses
+                that copy if the snapshot file is missing or corrupt.
         """
         self.failures = 0
         self.loads = 0
@@ -97,190 +116,196 @@ class StateLoader(Generic[V]):
         self.unreadable = False
         self._path = path
         self._directory = directory
-        self._prepare = prepare
-        self._count = changes
-        self._reserved = reserved
-        self._reservations = 0
-        self._latest = 0.0
-        self._answering = answering
-        self._answered = 0.0
+        self._build_view = build_view
+        self._cluster_changes = cluster_changes
+        self._assumed_changes = assumed_changes
+        self._cache_miss_seconds = cache_miss_seconds
         self._now = now
-        self._retire = retire
         self._served = served or (lambda snapshot: cluster)
-        self._turns = Turns(path)
-        self._seen: FileSignature = ()
-        self._changes = 0
-        self._earliest = 0.0
-        self._again = 0.0
         self._lock = Lock()
         self._listeners: list[Callable[[Snapshot], None]] = []
+        # The inputs at the time of the last update.
+        self._last_signature: FileSignature = ()
+        self._last_cluster_changes = 0
+        self._last_assumed_changes = 0
+        self._last_cache_miss_seconds = 0.0
+        # Deadlines on the monotonic clock.
+        self._earliest_update = 0.0
+        self._latest_update = 0.0
+        self._earliest_reload = 0.0
+
         snapshot = empty_snapshot(now())
-        cluster = self._served(snapshot)
+        name = self._served(snapshot)
         self.current: ServingState[V] = ServingState(
-            snapshot, prepare(snapshot, cluster, now()), now(), 0, cluster=cluster
+            snapshot, build_view(snapshot, name, now()), now(), 0, cluster=name
         )
         self.refresh()
-        self._thread = PeriodicTask("snapshot", self.POLL, self.refresh)
+        self._thread = PeriodicTask("snapshot", self.POLL_INTERVAL_S, self.refresh)
 
     @property
     def cluster(self) -> str:
-        """The cluster that is served, of which the view is."""
+        """The name of the served cluster."""
         return self.current.cluster
 
     @property
     def created(self) -> datetime | None:
-        """When the snapshot that answers was made; None where there is one that cannot be read, and no former one."""
+        """The creation time of the snapshot in use, or None if it is `UNREADABLE`."""
         snapshot = self.current.snapshot
         return None if snapshot is UNREADABLE else snapshot.created
 
     def on_reload(self, listener: Callable[[Snapshot], None]) -> None:
-        """Call *listener* in the watcher's thread with each new snapshot, and now with the current one."""
+        """Call a listener now with the current snapshot, and in the background thread with each new one."""
         self._listeners.append(listener)
         listener(self.current.snapshot)
 
     def start(self) -> None:
-        """Begin to watch the file."""
+        """Start the background thread."""
         self._thread.start()
 
     def close(self) -> None:
-        """Stop watching; the current moment stays."""
+        """Stop the background thread. The current state remains available."""
         self._thread.close()
 
     def refresh(self) -> bool:
-        """Take up a changed file or cluster; returns whether there is a new moment.
-
-        The first file is taken up at once, another in turn with the processes beside this one.
-        """
-        if not self.loads or file_signature([self._path]) == self._seen:
-            return self._refreshed(reload=True)
-        if time.monotonic() < self._again:  # the cluster is followed from the former one meanwhile
-            return self._refreshed(reload=False)
-        with self._turns.turn() as mine:
-            return self._refreshed(reload=mine)
-
-    def _refreshed(self, *, reload: bool) -> bool:
+        """Update the state if the snapshot file or the cluster changed. Return whether the state was replaced."""
         with self._lock:
-            fresh = self._reload() if reload else None
-            other = fresh or self._nothing()
-            if not other and not self._due():
+            may_reload = time.monotonic() >= self._earliest_reload
+            from_file = self._reload() if may_reload else None
+            new_snapshot = from_file or self._placeholder()
+            if not new_snapshot and not self._is_update_due():
                 return False
-            began = time.monotonic()
-            snapshot = other or self.current.snapshot
-            cluster = self._served(snapshot)
-            # A collection in the midst of it would walk over all that is being built, and stop every thread.
-            gc.disable()
-            self._changes, self._reservations = self._count(), self._reserved()
-            now = self._now()
+            started = time.monotonic()
             try:
-                view = self._prepare(snapshot, cluster, now)
+                self._replace_state(new_snapshot)
             except Exception as error:
-                self.failures += 1
-                again = time.monotonic() + self.RETRY
-                self.unreadable = self.unreadable or fresh is not None
-                if fresh:  # it is taken up once its view can be prepared
-                    self._again, self._seen, self._changes = again, (), -1
-                else:
-                    self._earliest = again
-                _log.error(f"view not prepared, {self._stays()}", error=f"{type(error).__name__}: {error}")
-                gc.enable()
+                self._handle_view_error(error, new_file=from_file is not None)
                 return False
-            former, loaded = self.current.view, now if other else self.current.loaded
-            self.current = ServingState(snapshot, view, loaded, self.current.generation + 1, cluster=cluster)
-            self.has_snapshot = self.has_snapshot or fresh is not None
-            took = time.monotonic() - began
-            # What was built, and answered since, lives long and holds no cycles: no later collection is to walk over
-            # it, which would stop every thread. What dies is freed by its count all the same.
-            if not other:
-                gc.collect(1)
-            gc.freeze()
-            gc.enable()
-            self._earliest = time.monotonic() + max(self.SHORTEST, took / self.SHARE)
-            self._latest = max(self._earliest, time.monotonic() + self.LONGEST)
-            self._answered = self._answering()
-            self._retire(former, view)
-        if other:
-            self._settle(other, took)
+            self.has_snapshot = self.has_snapshot or from_file is not None
+            seconds = time.monotonic() - started
+            self._earliest_update = time.monotonic() + max(self.MIN_INTERVAL_S, seconds / self.CPU_SHARE)
+            self._latest_update = max(self._earliest_update, time.monotonic() + self.MAX_INTERVAL_S)
+            self._last_cache_miss_seconds = self._cache_miss_seconds()
+        if new_snapshot:
+            self._announce(new_snapshot, seconds)
         return True
 
     def view_of(self, cluster: str) -> V:
-        """The view of *cluster*, prepared when first asked for; not for the admission path."""
+        """Return the view of any cluster, building it on first use. Do not call this on the admission path."""
         current = self.current
         if cluster == current.cluster:
             return current.view
         with self._lock:
             if cluster not in current.other_views:
-                current.other_views[cluster] = self._prepare(current.snapshot, cluster, self._now())
+                current.other_views[cluster] = self._build_view(current.snapshot, cluster, self._now())
             return current.other_views[cluster]
 
+    def _replace_state(self, new_snapshot: Snapshot | None) -> None:
+        """Build a view of the new snapshot, or else of the current one, and publish it."""
+        snapshot = new_snapshot or self.current.snapshot
+        cluster = self._served(snapshot)
+        self._last_cluster_changes, self._last_assumed_changes = self._cluster_changes(), self._assumed_changes()
+        now = self._now()
+        # A garbage collection stops every thread while it traverses the view. So none may run during the build, and
+        # gc.freeze excludes the view from later ones. Views have no cycles, so reference counting still frees them.
+        gc.disable()
+        try:
+            view = self._build_view(snapshot, cluster, now)
+            loaded = now if new_snapshot else self.current.loaded
+            self.current = ServingState(snapshot, view, loaded, self.current.generation + 1, cluster=cluster)
+            if not new_snapshot:
+                gc.collect(1)
+            gc.freeze()
+        finally:
+            gc.enable()
+
+    def _handle_view_error(self, error: Exception, *, new_file: bool) -> None:
+        self.failures += 1
+        retry_at = time.monotonic() + self.RETRY_DELAY_S
+        if new_file:
+            # Load the file again later. Until then, cluster changes are applied to the previous snapshot.
+            self.unreadable = True
+            self._earliest_reload, self._last_signature, self._last_cluster_changes = retry_at, (), -1
+        else:
+            self._earliest_update = retry_at
+        _log.error(f"cannot build the view; {self._describe_fallback()}", error=f"{type(error).__name__}: {error}")
+
     def _reload(self) -> Snapshot | None:
-        seen = file_signature([self._path])
-        if seen == self._seen:
+        """Load the snapshot file if it changed."""
+        signature = file_signature([self._path])
+        if signature == self._last_signature:
             return None
-        self._seen = seen
-        if seen == (None,):
+        self._last_signature = signature
+        if signature == (None,):  # The file does not exist.
             self.unreadable = False
-            return self._former()
+            return self._load_shared_copy()
         try:
             snapshot: Snapshot | None = load_snapshot(self._path, self._directory)
             self.unreadable = False
         except BadInput as error:
             self.failures += 1
             self.unreadable = True
-            snapshot = self._former()
-            stays = "that of the process before this one answers" if snapshot else self._stays()
-            _log.error(f"snapshot not loaded, {stays}", error=str(error))
+            snapshot = self._load_shared_copy()
+            fallback = "using the copy that the previous worker loaded" if snapshot else self._describe_fallback()
+            _log.error(f"cannot load the snapshot; {fallback}", error=str(error))
         self.loads += snapshot is not None
         return snapshot
 
-    def _former(self) -> Snapshot | None:
-        """Return what the process had that this one took the place of, where this one has nothing."""
+    def _load_shared_copy(self) -> Snapshot | None:
+        """Load the copy that other workers left, unless this worker already has a snapshot."""
         return None if self.has_snapshot or self._directory is None else load_last_copy(self._directory)
 
-    def _nothing(self) -> Snapshot | None:
-        """Return the snapshot without anything in it that is to answer, where none is held and another does."""
-        if self.has_snapshot or time.monotonic() < self._earliest:
+    def _placeholder(self) -> Snapshot | None:
+        """Return the empty or `UNREADABLE` snapshot if a worker without a snapshot must switch between the two."""
+        if self.has_snapshot or time.monotonic() < self._earliest_update:
             return None
         if self.unreadable == (self.current.snapshot is UNREADABLE):
             return None
         return UNREADABLE if self.unreadable else empty_snapshot(self._now())
 
-    def _stays(self) -> str:
-        """Say what answers while there is a snapshot that cannot."""
-        return (
-            "the former one stays" if self.has_snapshot else "there is no former one: only stated needs are advised"
-        )
+    def _describe_fallback(self) -> str:
+        if self.has_snapshot:
+            return "keeping the previous snapshot"
+        return "there is no previous snapshot, so only user-specified requirements are applied"
 
-    def _due(self) -> bool:
-        changed, now = self._count() != self._changes, time.monotonic()
-        if now < self._earliest or not (changed or self._reserved() != self._reservations):
+    def _is_update_due(self) -> bool:
+        now = time.monotonic()
+        cluster_changed = self._cluster_changes() != self._last_cluster_changes
+        assumed_changed = self._assumed_changes() != self._last_assumed_changes
+        if now < self._earliest_update or not (cluster_changed or assumed_changed):
             return False
-        spent = self._answering() - self._answered
-        return now >= self._latest or (changed and now >= self._earliest - self.SHORTEST + spent / self.SHARE)
+        if now >= self._latest_update:
+            return True
+        miss_seconds = self._cache_miss_seconds() - self._last_cache_miss_seconds
+        return cluster_changed and now >= self._earliest_update - self.MIN_INTERVAL_S + miss_seconds / self.CPU_SHARE
 
-    def _settle(self, snapshot: Snapshot, took: float) -> None:
+    def _announce(self, snapshot: Snapshot, seconds: float) -> None:
         for listener in self._listeners:
             listener(snapshot)
-        memory.give_back()
-        if not self.has_snapshot:
-            return
-        tracing.record_finished_span("snapshot swap", took, {"snapshot": snapshot.version})
-        _log.info("snapshot loaded", version=snapshot.version, created=str(snapshot.created), seconds=round(took, 3))
+        if self.has_snapshot:
+            tracing.record_finished_span("snapshot swap", seconds, {"snapshot": snapshot.version})
+            _log.info(
+                "snapshot loaded", version=snapshot.version, created=str(snapshot.created), seconds=round(seconds, 3)
+            )
 
 
-def get_readiness(state: StateLoader[V], live: ClusterCache | None, patience: float) -> Readiness:
-    """Ready with whatever is known: a fresh installation, without snapshot, has to answer too.
+def get_readiness(state: StateLoader[V], cluster_cache: ClusterCache | None, wait_until: float) -> Readiness:
+    """Return the readiness of a worker.
 
-    Where a snapshot is there, and neither it nor a former one can be used, others answer better or nobody does. Until
-    *patience* (of the monotonic clock) a replica may fetch one first: beside it others answer that have theirs.
+    A fresh installation has no snapshot and is still ready. A worker whose only snapshot is unusable is not.
+
+    Args:
+        state: The worker's state.
+        cluster_cache: The watched cluster, if there is one.
+        wait_until: Monotonic time until which a replica reports ``starting`` while it waits for its first snapshot.
     """
     status: Literal["ready", "starting", "unreadable"] = "ready"
     if not state.has_snapshot and state.unreadable:
         status = "unreadable"
-    elif not state.loads and time.monotonic() < patience:
+    elif not state.loads and time.monotonic() < wait_until:
         status = "starting"
-    return Readiness(status, state.current.snapshot.version, live is not None and live.synced)
+    return Readiness(status, state.current.snapshot.version, cluster_cache is not None and cluster_cache.synced)
 
 
 def get_load_stats(state: StateLoader[V]) -> SnapshotLoadStatus:
-    """Return what the metrics tell of the snapshot."""
+    """Return the values of the snapshot metrics."""
     return SnapshotLoadStatus(state.created, state.loads, state.failures, state.unreadable)

@@ -1,6 +1,6 @@
-"""Views for the service: learned columns once a snapshot, the live cluster by what changed in it."""
+"""Keeps the served view current: indexes each snapshot once, then applies cluster changes incrementally."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import Final
 
@@ -8,115 +8,129 @@ from featurestore.snapshot import Snapshot
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.cluster_cache import ClusterCache
 from pipeline.records import Pod
-from rules.plugins import interference
+from rules.plugins.interference import fallback_labels
 from rules.view.policy import Policy
 from rules.view.running_pods import AssumedPod
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import SnapshotIndex, View, build_view, index_snapshot, with_workflows
 
-#: Where more pods changed at once, laying all of them out anew is quicker.
-_MANY: Final = 5000
+#: With more changed pods than this, rebuilding the view is faster than updating it.
+_MAX_INCREMENTAL_PODS: Final = 5000
 
 
 class ViewUpdater:
-    """Prepares the views of the cluster that is *served* from a snapshot, which it remembers to bring the next one up
-    to date; called by one thread."""
+    """Builds views for the `StateLoader`, reusing the previous view of the served cluster. Not thread-safe."""
 
     def __init__(
         self,
         served: Callable[[Snapshot], str],
         policy: Policy,
-        reservations: AssumedPods,
-        live: Callable[[], ClusterCache | None],
+        assumed_pods: AssumedPods,
+        cluster_cache: Callable[[], ClusterCache | None],
     ) -> None:
+        """Create an updater.
+
+        Args:
+            served: Selects the served cluster from a snapshot.
+            policy: Provides the label keys.
+            assumed_pods: Pods that count on a node before they are bound.
+            cluster_cache: Returns the watched cluster, or None to use the nodes and pods of the snapshot.
+        """
         self._served = served
-        self._reservations = reservations
-        self._live = live
         self._policy = policy
+        self._assumed_pods = assumed_pods
+        self._cluster_cache = cluster_cache
         self._snapshot: Snapshot | None = None
-        self._known: SnapshotIndex | None = None
-        self._learned: SnapshotIndex | None = None
-        self._stated = -1
+        self._snapshot_index: SnapshotIndex | None = None
+        # The previous view, and the inputs that it was built from.
         self._view: View | None = None
-        self._laid: tuple[int, bool] | None = None
+        self._index: SnapshotIndex | None = None
+        self._workflow_changes = -1
+        self._node_changes = -1
         self._pods: dict[str, Pod] = {}
-        self._reserved: dict[str, AssumedPod] = {}
+        self._assumed: dict[str, AssumedPod] = {}
 
     def __call__(self, snapshot: Snapshot, cluster: str, at: datetime, /) -> View:
-        """Return the view of *cluster* at *at*."""
+        """Return the view of a cluster at the given time."""
         if cluster != self._served(snapshot):
-            return build_view(self._learn(snapshot, cluster), at)
-        live = self._live()
-        live = live if live is not None and live.synced else None
-        former, self._view = self._view, None  # whatever fails below, the next view is made anew
-        laid = (live.node_changes if live is not None else -1, live is not None)
-        learned = self._stating(snapshot, cluster, live)
-        if learned is not self._learned:
-            self._learned, former = learned, None
-        touched = live.take_changed_pods() if live is not None else ()
-        reserved = {each.decision: each for each in self._reservations.current()}
-        if former is None or laid != self._laid or touched is None or len(touched) > _MANY:
-            view = self._anew(learned, live, reserved, at)
+            return build_view(self._index_snapshot(snapshot, cluster), at)
+        cache = self._cluster_cache()
+        if cache is not None and not cache.synced:
+            cache = None
+        previous, self._view = self._view, None  # After an error below, the next call rebuilds the view.
+        node_changes = cache.node_changes if cache is not None else -1
+        index = self._current_index(snapshot, cluster, cache)
+        if index is not self._index or node_changes != self._node_changes:
+            previous = None
+        self._index = index
+        changed = cache.take_changed_pods() if cache is not None else ()
+        assumed = {pod.decision: pod for pod in self._assumed_pods.current()}
+        if previous is None or changed is None or len(changed) > _MAX_INCREMENTAL_PODS:
+            view = self._rebuild(index, cache, assumed, at)
         else:
-            view = self._next(former, live, touched, reserved, at)
-        interference.fallback_labels(view, self._policy)  # each first answer asks for it
-        self._view, self._laid, self._reserved = view, laid, reserved
+            view = apply_changes(previous, at, self._collect_changes(cache, changed, assumed))
+        fallback_labels(view, self._policy)  # Memoise this scan of all pods here, so that no request waits for it.
+        self._view, self._node_changes, self._assumed = view, node_changes, assumed
         return view
 
-    def _stating(self, snapshot: Snapshot, cluster: str, live: ClusterCache | None) -> SnapshotIndex:
-        """Return what *snapshot* knows, with the workflows as they are now: those that it saw may be long changed."""
-        stated = live.workflow_changes if live is not None else -1
-        if self._known is None or snapshot is not self._snapshot:
-            self._known, self._snapshot = self._learn(snapshot, cluster), snapshot
-        elif self._learned is not None and stated == self._stated:
-            return self._learned
-        now = live.workflows() if live is not None else None
-        self._stated = stated
-        return self._known if now is None else with_workflows(self._known, now)
+    def _current_index(self, snapshot: Snapshot, cluster: str, cache: ClusterCache | None) -> SnapshotIndex:
+        """Return the snapshot's index, with the watched workflows in place of the snapshot's older ones."""
+        workflow_changes = cache.workflow_changes if cache is not None else -1
+        if self._snapshot_index is None or snapshot is not self._snapshot:
+            self._snapshot_index, self._snapshot = self._index_snapshot(snapshot, cluster), snapshot
+        elif self._index is not None and workflow_changes == self._workflow_changes:
+            return self._index
+        workflows = cache.workflows() if cache is not None else None
+        self._workflow_changes = workflow_changes
+        return self._snapshot_index if workflows is None else with_workflows(self._snapshot_index, workflows)
 
-    def _learn(self, snapshot: Snapshot, cluster: str) -> SnapshotIndex:
+    def _index_snapshot(self, snapshot: Snapshot, cluster: str) -> SnapshotIndex:
         policy = self._policy
-        labels, prefix = policy.function_labels, policy.label_prefix
         return index_snapshot(
-            snapshot, cluster, function_labels=labels, label_prefix=prefix, overwritten=policy.overwrites_labels
+            snapshot,
+            cluster,
+            function_labels=policy.function_labels,
+            label_prefix=policy.label_prefix,
+            overwritten=policy.overwrites_labels,
         )
 
-    def _anew(
-        self, learned: SnapshotIndex, live: ClusterCache | None, reserved: dict[str, AssumedPod], at: datetime
+    def _rebuild(
+        self, index: SnapshotIndex, cache: ClusterCache | None, assumed: dict[str, AssumedPod], at: datetime
     ) -> View:
-        self._pods = live.pods_by_uid() if live is not None else {}
+        if cache is None:
+            self._pods = {}
+            return build_view(index, at, assumed_pods=list(assumed.values()))
+        self._pods = cache.pods_by_uid()
         return build_view(
-            learned,
+            index,
             at,
-            nodes=live.nodes() if live is not None else None,
-            pods=list(self._pods.values()) if live is not None else None,
-            services=live.services() if live is not None else {},
-            namespace_labels=live.namespaces() if live is not None else {},
-            assumed_pods=list(reserved.values()),
+            nodes=cache.nodes(),
+            pods=list(self._pods.values()),
+            services=cache.services(),
+            namespace_labels=cache.namespaces(),
+            assumed_pods=list(assumed.values()),
         )
 
-    def _next(
-        self, former: View, live: ClusterCache | None, touched: set[str] | tuple[()], reserved: dict[str, AssumedPod],
-        at: datetime,
-    ) -> View:  # fmt: skip
-        came, gone = [], []
-        for uid in touched:
-            before, now = self._pods.get(uid), live.pod(uid) if live is not None else None
-            if before is now:
+    def _collect_changes(
+        self, cache: ClusterCache | None, changed_uids: Iterable[str], assumed: dict[str, AssumedPod]
+    ) -> Changes:
+        added, removed = [], []
+        for uid in changed_uids:
+            old, new = self._pods.get(uid), cache.pod(uid) if cache is not None else None
+            if old is new:
                 continue
-            if before is not None:
-                gone.append(before)
-            if now is not None:
-                came.append(now)
-                self._pods[uid] = now
+            if old is not None:
+                removed.append(old)
+            if new is not None:
+                added.append(new)
+                self._pods[uid] = new
             else:
                 del self._pods[uid]
-        changes = Changes(
-            added=tuple(came),
-            removed=tuple(gone),
-            assumed=tuple(each for name, each in reserved.items() if name not in self._reserved),
-            forgotten=tuple(each for name, each in self._reserved.items() if name not in reserved),
-            services=live.services() if live is not None else None,
-            namespace_labels=live.namespaces() if live is not None else None,
+        return Changes(
+            added=tuple(added),
+            removed=tuple(removed),
+            assumed=tuple(pod for decision, pod in assumed.items() if decision not in self._assumed),
+            forgotten=tuple(pod for decision, pod in self._assumed.items() if decision not in assumed),
+            services=cache.services() if cache is not None else None,
+            namespace_labels=cache.namespaces() if cache is not None else None,
         )
-        return apply_changes(former, at, changes)

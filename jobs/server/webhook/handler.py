@@ -1,7 +1,4 @@
-"""POST /mutate: every review is answered, and whatever goes wrong is answered with ``allowed: true``.
-
-What the admission handler is handed: one callable that decides about one pod.
-"""
+"""The handler of ``POST /mutate``. It fails open: after any error, the pod is admitted unchanged."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -17,95 +14,88 @@ from featurestore.store.decisions import Decision
 from jobs.metrics.counters import ServerCounters
 from jobs.runtime.http_limits import BodyTooLarge, read_body
 from jobs.runtime.problems import problem_response
+from jobs.server.webhook.cache import CachedResponse
 from jobs.server.webhook.review import AdmissionRequest, InvalidReview, decode_review, encode_allowed, extract_uid
 from rules.view.labels import truncate
 
+_log = structlog.get_logger(__name__)
 
-class Answering(Protocol):
-    """An answer that is prepared: `encoded` is the whole answer to a uid, `document` what the history keeps of it."""
+#: A request that was queued for longer is admitted unchanged at once. The API server's timeout is two seconds.
+_MAX_QUEUE_DELAY_S: Final = 0.5
 
-    def encoded(self, uid: str, /) -> bytes: ...
+#: Error messages can quote the pod, so their length in the log is limited.
+_MAX_LOGGED_ERROR_LENGTH: Final = 1000
 
-    def document(self, decision: str, namespace: str, pod: str, /) -> object: ...
+_JSON_HEADER: Final = (b"content-type", b"application/json")
 
 
 class AdmissionResult(msgspec.Struct, frozen=True, gc=False):
-    """One decision about a pod: what is *kept* of it, and what is answered.
+    """The decision about one pod, and the patch to return.
 
-    *patch* is a JSON Patch, empty for none. *reason* is a short stable word that it is counted under, beside its mode
-    and outcome (patched, unchanged, left_alone). *prepared* is the answer where many pods get it; it stands in *kept*
-    for the recommendation then: rendering it is left to whoever writes the history.
+    Attributes:
+        decision: The entry for the decision log. If `cached` is set, `to_record` fills in its document.
+        reason: Value of the ``reason`` label in the decision metrics.
+        patch: Encoded JSON patch, empty if the pod is not changed.
+        warnings: Messages that the API server shows to the pod's creator.
+        cached: The cached response that the decision came from.
     """
 
     decision: Decision
     reason: str
     patch: bytes = b""
     warnings: tuple[str, ...] = ()
-    prepared: Answering | None = None
+    cached: CachedResponse | None = None
 
     def encode_response(self, uid: str) -> bytes:
-        """Return the answer to the review *uid*."""
-        return (
-            self.prepared.encoded(uid)
-            if self.prepared is not None
-            else encode_allowed(uid, self.patch, self.warnings)
-        )
+        """Encode the AdmissionReview that responds to the request with this UID."""
+        return encode_allowed(uid, self.patch, self.warnings)
 
     def to_record(self) -> Decision:
-        """Return what is kept, with its document."""
-        if self.prepared is None:
-            return self.decision
-        kept = self.decision
-        return structs.replace(kept, document=self.prepared.document(kept.decision, kept.namespace, kept.pod))
+        """Return the decision with its document. Do not call this on the admission path."""
+        decision = self.decision
+        if self.cached is None:
+            return decision
+        document = self.cached.document_for(decision.decision, decision.namespace, decision.pod)
+        return structs.replace(decision, document=document)
 
 
 class Decide(Protocol):
-    """Decide about the pod of *request* at *at*; pure with respect to disk, locks and other processes.
+    """Decides how to patch a pod, without waiting for a disk, a lock or another process."""
 
-    Where *dry_run*, nothing may be remembered of it.
-    """
-
-    def __call__(self, request: AdmissionRequest, at: datetime, /, *, dry_run: bool) -> AdmissionResult: ...
+    def __call__(self, request: AdmissionRequest, at: datetime, /, *, dry_run: bool) -> AdmissionResult:
+        """Return the decision. A dry run must not influence later decisions."""
 
 
 class RecordDecision(Protocol):
-    """Hand a decision to the history without waiting; returns whether there was room."""
+    """Passes a decision to the decision log without blocking."""
 
-    def __call__(self, decided: AdmissionResult, /) -> bool: ...
-
-
-_log = structlog.get_logger(__name__)
-#: A review that waited longer than this for its turn (seconds) is answered at once: the API server waits for two
-#: seconds, and those behind it wait too.
-_MAX_QUEUE_DELAY_S: Final = 0.5
-#: So many characters of an error, which may name what stands in the pod, are logged.
-_MAX_LOGGED_ERROR_LENGTH: Final = 1000
-_JSON_HEADER = (b"content-type", b"application/json")
-
-
-def _now() -> datetime:
-    return datetime.now(UTC)
+    def __call__(self, result: AdmissionResult, /) -> bool:
+        """Return False if the decision was dropped because the queue is full."""
 
 
 class AdmissionHandler:
-    """The webhook as an ASGI application; one instance a process.
+    """The mutating admission webhook, as an ASGI application.
 
-    It is called by the API server while a pod waits to be created: no disk, no lock, no other process.
+    Pod creation waits for this handler, so it uses no disk, lock or other process.
     """
 
     def __init__(
-        self, decide: Decide, keep: RecordDecision, tally: ServerCounters, now: Callable[[], datetime] = _now
+        self,
+        decide: Decide,
+        record: RecordDecision,
+        counters: ServerCounters,
+        now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self._decide = decide
-        self._record = keep
-        self._counters = tally
+        self._record = record
+        self._counters = counters
         self._now = now
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Handle one HTTP request."""
         if scope["method"] != "POST":
             self._counters.record_rejection("method")
-            await problem_response(405, "post an AdmissionReview", {"Allow": "POST"})(scope, receive, send)
+            await problem_response(405, "send an AdmissionReview with POST", {"Allow": "POST"})(scope, receive, send)
             return
         try:
             body = await read_body(scope, receive)
@@ -114,59 +104,61 @@ class AdmissionHandler:
             await problem_response(413, str(error))(scope, receive, send)
             return
         started = perf_counter()
-        late = started - scope.get("state", {}).get("arrived", started) > _MAX_QUEUE_DELAY_S
+        overloaded = started - scope.get("state", {}).get("arrived", started) > _MAX_QUEUE_DELAY_S
         try:
-            answer = self._shed(body) if late else self.respond(body)
+            response = self._shed(body) if overloaded else self.respond(body)
         except InvalidReview as error:
             self._counters.record_rejection(error.cause)
             await problem_response(400, str(error))(scope, receive, send)
             return
         self._counters.record_latency(perf_counter() - started)
-        headers = [_JSON_HEADER, (b"content-length", b"%d" % len(answer))]
+        headers = [_JSON_HEADER, (b"content-length", b"%d" % len(response))]
         await send({"type": "http.response.start", "status": 200, "headers": headers})
-        await send({"type": "http.response.body", "body": answer})
+        await send({"type": "http.response.body", "body": response})
 
     def respond(self, body: bytes) -> bytes:
-        """Answer a posted review; raises `NotAReview` only where it has no uid to answer to."""
+        """Return the encoded response to an encoded AdmissionReview.
+
+        Raises:
+            InvalidReview: If the body has no UID to respond to.
+        """
         try:
             request = decode_review(body).request
         except InvalidReview:
             raise
-        except Exception as error:  # such as one field of an unknown form, or nesting that is too deep
-            uid = extract_uid(body)
-            self._fail_open("malformed_review", error, uid)
-            return encode_allowed(uid)
+        except Exception as error:  # For example, a field of the wrong type, or nesting that is too deep.
+            return self._fail_open("malformed_review", error, extract_uid(body))
         if not request.creates_pod:
             return encode_allowed(request.uid)
         try:
             return self._decide_and_record(request)
         except Exception as error:
-            self._fail_open(_error_label(error), error, request.uid)
-            return encode_allowed(request.uid)
+            return self._fail_open(_error_label(error), error, request.uid)
 
     def _shed(self, body: bytes) -> bytes:
-        """Admit unchanged what came too late to be looked at."""
-        answer = encode_allowed(extract_uid(body))
+        """Admit a pod unchanged because its request was queued for too long."""
+        response = encode_allowed(extract_uid(body))
         self._counters.record_error("overload")
-        return answer
+        return response
 
     def _decide_and_record(self, request: AdmissionRequest) -> bytes:
         dry_run = bool(request.dry_run)
-        decided = self._decide(request, self._now(), dry_run=dry_run)
-        answer = decided.encode_response(request.uid)
-        self._counters.record_decision(decided.decision.mode, decided.decision.outcome, decided.reason)
-        if not dry_run and not self._record(decided):
+        result = self._decide(request, self._now(), dry_run=dry_run)
+        response = result.encode_response(request.uid)
+        self._counters.record_decision(result.decision.mode, result.decision.outcome, result.reason)
+        if not dry_run and not self._record(result):
             self._counters.record_dropped(1)
-        return answer
+        return response
 
-    def _fail_open(self, cause: str, error: Exception, uid: str) -> None:
+    def _fail_open(self, cause: str, error: Exception, uid: str) -> bytes:
         self._counters.record_error(cause)
-        said = truncate(f"{type(error).__name__}: {error}", _MAX_LOGGED_ERROR_LENGTH)
-        _log.error("admitted unchanged after an error", request_id=uid, cause=cause, error=said)
+        message = truncate(f"{type(error).__name__}: {error}", _MAX_LOGGED_ERROR_LENGTH)
+        _log.error("pod admitted unchanged after an error", request_id=uid, cause=cause, error=message)
+        return encode_allowed(uid)
 
 
 def _error_label(error: Exception) -> str:
-    """A short stable word for the metric."""
+    """Return the metric label for an error, which is usually its class name in snake case."""
     if isinstance(error, msgspec.MsgspecError):
         return "malformed_object"
     name = type(error).__name__

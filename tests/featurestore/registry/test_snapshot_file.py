@@ -6,7 +6,6 @@ import sys
 import time
 from pathlib import Path
 
-import numpy as np
 import pytest
 from structlog.testing import capture_logs
 
@@ -21,7 +20,7 @@ NODES = [{"cluster": "a", "node": f"n{number}"} for number in range(2000)]
 
 def write_example(path: Path, version: str = "v1") -> bytes:
     example = snapshot(NOON, {"nodes": NODES}, version=version)
-    snapshot_file.write_snapshot(example, path, lambda _: {"a": {"numbers": np.arange(10_000, dtype=np.int32)}})
+    snapshot_file.write_snapshot(example, path)
     return path.read_bytes()
 
 
@@ -72,7 +71,7 @@ from featurestore.registry import snapshot_file
 path, *directory = map(Path, sys.argv[1:])
 known = snapshot_file.load_snapshot(path, *directory)
 os.truncate(path, 1000)
-print(known["nodes"]["node"].to_pylist()[-1], known.laid["a"]["numbers"].sum())
+print(known["nodes"]["node"].to_pylist()[-1])
 """
 
 
@@ -80,7 +79,7 @@ print(known["nodes"]["node"].to_pylist()[-1], known.laid["a"]["numbers"].sum())
 def test_truncating_the_file_does_not_crash_a_reader(file: Path, shared: Path, shares: bool) -> None:
     arguments = [str(file), *([str(shared)] if shares else [])]
     done = subprocess.run([sys.executable, "-c", _READ, *arguments], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout.split()) == (0, ["n1999", str(sum(range(10_000)))])
+    assert (done.returncode, done.stdout.split()) == (0, ["n1999"])
 
 
 @pytest.mark.parametrize("size", [0, 1000])

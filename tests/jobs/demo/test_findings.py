@@ -5,7 +5,7 @@ import pytest
 from scipy import stats
 
 from jobs.demo.output import Finding, consistent, covered
-from rules.framework.advice import Evidence
+from rules.view.functions import Evidence
 
 
 def finding(learned, measured):

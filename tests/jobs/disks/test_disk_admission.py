@@ -20,6 +20,7 @@ from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.loader import ServingState
 from jobs.server.webhook import review
 from jobs.server.webhook.advisor import Advisor
+from jobs.server.webhook.decider import Decider
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors.disks import PATHS
 from rules.view.policy import Policy
@@ -70,10 +71,10 @@ def until(condition: Callable[[], bool], seconds: float = 30.0) -> None:
         time.sleep(0.02)
 
 
-def make_advisor(live: DiskCache | None) -> Advisor:
+def make_advisor(live: DiskCache | None) -> Decider:
     disks = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: empty_snapshot(NOW), live)
     volumes = disks.volumes if live is not None else None
-    return Advisor(FixedState(), POLICY, AssumedPods(), deadline=60.0, now=lambda: NOW, volumes=volumes)
+    return Decider(Advisor(FixedState(), POLICY, deadline=60.0, now=lambda: NOW, volumes=volumes), AssumedPods())
 
 
 def mounting(*claims: str, **options):
@@ -85,7 +86,7 @@ def volume(name: str):
     return {"name": name, "persistentVolumeClaim": {"claimName": name}}
 
 
-def preferred(advisor: Advisor, manifest, number: int) -> list[list[str]]:
+def preferred(advisor: Decider, manifest, number: int) -> list[list[str]]:
     """Return the nodes named by each term of weight 100 in the admitted pod."""
     return [
         term["preference"]["matchExpressions"][0]["values"]
@@ -99,7 +100,7 @@ def heaviest_terms(manifest):
     return [term for term in terms if term["weight"] == 100]
 
 
-def admitted(advisor: Advisor, manifest, number: int):
+def admitted(advisor: Decider, manifest, number: int):
     uid = f"{number:08d}-0000-4000-8000-000000000000"
     body = msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))
     answer = json.loads(advisor.decide(review.decode_review(body).request, NOW, dry_run=True).encode_response(uid))[
@@ -143,16 +144,16 @@ def test_pods_without_claims_share_a_cached_response(api):
     plain = mounting(spec={"volumes": [token]})
     preferred(advisor, mounting("large"), 1)
     assert admitted(advisor, plain, 2) == admitted(off, plain, 2)
-    assert len(advisor._prepared) == 1
+    assert len(advisor.cache) == 1
     admitted(advisor, mounting(spec={"volumes": []}), 3)
-    assert len(advisor._prepared) == 1, "other volumes are not part of the cache key"
+    assert len(advisor.cache) == 1, "other volumes are not part of the cache key"
 
 
 def test_claims_are_ignored_if_disks_are_disabled(api):
     off = make_advisor(None)
     with_claim, without = admitted(off, mounting("large"), 1), admitted(off, mounting(), 1)
     assert with_claim["spec"].get("affinity") == without["spec"].get("affinity")
-    assert len(off._prepared) == 1
+    assert len(off.cache) == 1
 
 
 def test_unknown_claim_adds_no_terms(api):
@@ -193,7 +194,7 @@ def test_extender_priorities_include_interference_if_enabled():
     """A batch pod on A slows hello by 80 %, so A's interference score is 1 / 1.8 of B's."""
     slowed = {("guest/hello", "guest/batch"): 0.8}
     world = Scenario([node("A"), node("B")], pods=[running_pod("guest/batch", "A")], slowdowns=slowed)
-    advisor = Advisor(FixedState(world), POLICY, AssumedPods(), now=lambda: NOW)
+    advisor = Advisor(FixedState(world), POLICY, now=lambda: NOW)
     plans = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: empty_snapshot(NOW), None).plan
 
     def scores(manifest, names, interference=advisor.interference_scores):

@@ -17,6 +17,7 @@ from jobs.metrics.counters import ServerCounters
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.loader import ServingState
 from jobs.server.webhook.advisor import Advisor
+from jobs.server.webhook.decider import Decider
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from pipeline.records import Node
 from rules.hpa.plugin import candidate_owners
@@ -62,8 +63,10 @@ class Served:
         self.recorded: list[AdmissionResult] = []
         policy = replace(Policy(excluded_namespaces=("kube-system",)), mode=mode)  # type: ignore[arg-type]
         state: Any = Fixed(Scenario(list(nodes)))
-        self.advisor = Advisor(state, policy, AssumedPods(), intents=lambda: self.watched.current)
-        self.admission = AdmissionHandler(self.advisor.decide, self._keep, self.tally, lambda: NOW)
+        self.advisor = Advisor(state, policy, intents=lambda: self.watched.current)
+        self.admission = AdmissionHandler(
+            Decider(self.advisor, AssumedPods()).decide, self._keep, self.tally, lambda: NOW
+        )
         for name, body in (
             ("project", meta("p1")),
             ("composite_app", meta("ca1", compositeAppVersion="v1")),

@@ -10,8 +10,8 @@ from jobs.runtime.deadlines import SequentialRunner, ThreadedRunner
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from rules.framework.advice import Advice
-from rules.framework.request import build_request
 from rules.recommend import recommend
+from rules.request_builder import build_request
 from rules.runner import RuleCalls, RuleResults
 from rules.view.policy import Policy
 from tests.support.scenarios import Scenario, node, pod, running_pod

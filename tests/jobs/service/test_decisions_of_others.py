@@ -10,6 +10,7 @@ import pytest
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.webhook import review
 from jobs.server.webhook.advisor import Advisor
+from jobs.server.webhook.decider import Decider
 from pipeline.objects import pod_from_mapping
 from rules.view.policy import Policy
 from rules.view.running_pods import pick_expected_node
@@ -28,7 +29,7 @@ def admitted(number: int) -> dict:
     """The pod as it is after the first replica's patch, without a node yet."""
     manifest = pod("hello", requests={"cpu": "1"})
     uid = f"{number:08d}-0000-4000-8000-000000000000"
-    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
+    desk = Decider(Advisor(FixedState(WORLD), POLICY, now=lambda: NOW), AssumedPods())
     request = review.decode_review(msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))).request
     response = json.loads(desk.decide(request, NOW, dry_run=False).encode_response(uid))["response"]
     patched: dict = jsonpatch.apply_patch(manifest, json.loads(base64.b64decode(response["patch"])))
@@ -42,7 +43,7 @@ def book() -> AssumedPods:
 
 @pytest.fixture
 def others(book: AssumedPods) -> PendingPodTracker:
-    return PendingPodTracker(book, POLICY, WORLD.view().snapshot.owners.function_of)
+    return PendingPodTracker(book, POLICY, WORLD.view().snapshot.resolver.function_of)
 
 
 def test_a_pod_that_waits_for_a_node_counts_where_it_is_expected(
@@ -72,7 +73,7 @@ def test_it_counts_no_more_once_it_has_a_node_or_is_gone(others: PendingPodTrack
 
 def test_ones_own_decision_stays_where_it_was_expected(others: PendingPodTracker, book: AssumedPods) -> None:
     manifest = admitted(1)
-    desk = Advisor(FixedState(WORLD), POLICY, book, now=lambda: NOW)
+    desk = Decider(Advisor(FixedState(WORLD), POLICY, now=lambda: NOW), book)
     uid = manifest["metadata"]["annotations"]["colocation.internal/decision"]
     bare = pod("hello", requests={"cpu": "1"})
     request = review.decode_review(msgspec.json.encode(reviewed(bare, uid=uid, namespace="ow"))).request
@@ -108,7 +109,7 @@ def test_of_running_pods_is_kept_what_says_whether_their_own_label_is_ours(
 ) -> None:
     """Where the installation observes and a pod states another mode, that mode alone says that it was labelled."""
     policy = Policy(mode="observe")
-    owners = index_snapshot(WORLD.snapshot(), "c1", overwritten=policy.overwrites_labels).owners
+    owners = index_snapshot(WORLD.snapshot(), "c1", overwritten=policy.overwrites_labels).resolver
     others = PendingPodTracker(book, policy, owners.function_of)
     labelled = {
         "colocation.internal/mode": mode,

@@ -18,12 +18,12 @@ from jobs.server.bodies import RecommendationRequest
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook import review
 from jobs.server.webhook.advisor import Advisor
-from jobs.server.webhook.cache import DECISION_PLACEHOLDER
+from jobs.server.webhook.decider import Decider
 from pipeline.errors import BadInput
 from pipeline.objects import pod_from_mapping
 from pipeline.records import PodSelection, Requirement
-from rules.framework.request import build_request
 from rules.recommend import recommend
+from rules.request_builder import build_request
 from rules.view.labels import label_value
 from rules.view.policy import Policy
 from rules.view.updates import Changes, apply_changes
@@ -33,7 +33,7 @@ from tests.support.service import FixedState
 from tests.support.service import review as reviewed
 
 POLICY = Policy(
-    mode="prefer", namespaces={"quiet": "observe", "strict": "require"}, across=frozenset({"open"}),
+    mode="prefer", namespaces={"quiet": "observe", "strict": "require"}, across_namespaces=frozenset({"open"}),
     excluded_namespaces=("kube-system",),
 )  # fmt: skip
 #: Whose pod that runs will have no pod with the label app: batch beside it.
@@ -125,7 +125,7 @@ def given_patch(answer: bytes) -> list[Any]:
 @given(histories())
 def test_each_pod_gets_the_answer_that_is_worked_out_for_it_alone(steps):
     state = FixedState(WORLD)
-    desk = Advisor(state, POLICY, AssumedPods(), deadline=60.0, now=lambda: NOW)
+    desk = Decider(Advisor(state, POLICY, deadline=60.0, now=lambda: NOW), AssumedPods())
     for number, step in enumerate(steps):
         if step is None:
             came = (running_pod("guest/hello", f"n{number % 4}", number, cpu=1.0),)
@@ -158,7 +158,7 @@ def _hello() -> dict[str, Any]:
 )
 def test_null_and_not_there_are_not_alike(field):
     """A patch replaces what is null and adds what is missing: one prepared for the other would not apply."""
-    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
+    desk = Decider(Advisor(FixedState(WORLD), POLICY, now=lambda: NOW), AssumedPods())
     bare, null = _hello(), _hello()
     null["spec"][field] = None
     results = [
@@ -182,23 +182,23 @@ def test_a_person_is_answered_of_the_only_cluster_that_is_known():
 
     asked_for = RecommendationRequest(_hello())
     told = Advisor(
-        Unnamed(WORLD), POLICY, AssumedPods(), now=lambda: NOW, served=ServedCluster("default", explicit=False)
+        Unnamed(WORLD), POLICY, now=lambda: NOW, served=ServedCluster("default", explicit=False)
     ).recommend(asked_for)
     assert "guest/hello" in " ".join(reason.sentence for reason in told.reasons)
 
     several = Unnamed(WORLD)
     several.current = replace(several.current, snapshot=replace(WORLD.snapshot(), clusters=("c1", "c2")))
-    with pytest.raises(BadInput, match=r"^cluster: say which of c1, c2$"):
-        Advisor(
-            several, POLICY, AssumedPods(), now=lambda: NOW, served=ServedCluster("default", explicit=False)
-        ).recommend(asked_for)
+    with pytest.raises(BadInput, match=r"several clusters; specify one of c1, c2$"):
+        Advisor(several, POLICY, now=lambda: NOW, served=ServedCluster("default", explicit=False)).recommend(
+            asked_for
+        )
 
 
 def test_a_burst_of_fifty_pods_does_not_all_go_to_one_node():
     requests = {"requests": {"cpu": "250m"}}
     pod = _hello() | {"spec": {"containers": [{"name": "c", "resources": requests}]}}
     book = AssumedPods()
-    desk = Advisor(FixedState(replace(WORLD, load={})), POLICY, book, now=lambda: NOW)
+    desk = Decider(Advisor(FixedState(replace(WORLD, load={})), POLICY, now=lambda: NOW), book)
     for number in range(50):
         desk.decide(asked(pod, "ow", number), NOW, dry_run=False)
     by_node = dict.fromkeys(("n0", "n1", "n2", "n3"), 0)
@@ -210,7 +210,7 @@ def test_a_burst_of_fifty_pods_does_not_all_go_to_one_node():
 
 @pytest.mark.parametrize("uid", ["u-1", 'odd "uid"', "é" * 36, "00000000-0000-4000-8000-000000000000"])
 def test_whatever_the_uid_is_the_answer_and_the_annotation_bear_it(uid):
-    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
+    desk = Decider(Advisor(FixedState(WORLD), POLICY, now=lambda: NOW), AssumedPods())
     request = msgspec.structs.replace(asked(_hello(), "ow", 1), uid=uid)
     answer = desk.decide(request, NOW, dry_run=True).encode_response(uid)
     assert json.loads(answer)["response"]["uid"] == uid
@@ -227,7 +227,7 @@ def test_names_of_any_length_are_kept_up_to_what_they_may_have(again):
     if again:  # decided by itself then
         pod["metadata"]["annotations"] = {f"{OWN}/decision": "another"}
     pod["metadata"].setdefault("annotations", {})["workflow"] = "w" * 300_000
-    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
+    desk = Decider(Advisor(FixedState(WORLD), POLICY, now=lambda: NOW), AssumedPods())
     kept = desk.decide(asked(pod, "ow", 1), NOW, dry_run=False).to_record()
     assert (kept.pod, kept.function) == ("p" * 250 + "...", "f" * 1021 + "...")
     told = json.loads(msgspec.json.encode(kept.document))
@@ -240,11 +240,11 @@ def test_names_of_any_length_are_kept_up_to_what_they_may_have(again):
 )
 def test_pods_started_ahead_of_any_function_get_no_patch_and_are_counted(name, cause):
     pod = {"metadata": {"name": name, "labels": {"user-action-pod": "true"}}, "spec": {"containers": []}}
-    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
+    desk = Decider(Advisor(FixedState(WORLD), POLICY, now=lambda: NOW), AssumedPods())
     decided = desk.decide(asked(pod, "ow", 1), NOW, dry_run=False)
     assert decided.reason == cause
     assert (decided.decision.outcome == "left_alone") is (cause == "prewarm")
-    assert bool(given_patch(decided.encode_response("u"))) is not (cause == "prewarm")
+    assert bool(given_patch(decided.encode_response(decided.decision.decision))) is not (cause == "prewarm")
 
 
 def test_the_prefix_of_own_labels_and_annotations_is_configurable():
@@ -253,49 +253,49 @@ def test_the_prefix_of_own_labels_and_annotations_is_configurable():
     view = load_view(
         snapshot, "c1", NOW, nodes=WORLD.nodes, pods=WORLD.pods, label_prefix=policy.label_prefix,
     )  # fmt: skip
-    desk = Advisor(FixedState(WORLD, view), policy, AssumedPods(), now=lambda: NOW)
+    desk = Decider(Advisor(FixedState(WORLD, view), policy, now=lambda: NOW), AssumedPods())
     pod = _hello()
     pod["metadata"]["labels"]["advice.example.org/function"] = "forged"
     patched = jsonpatch.apply_patch(
         pod, given_patch(desk.decide(asked(pod, "ow", 1), NOW, dry_run=True).encode_response("u"))
     )
     assert patched["metadata"]["labels"]["advice.example.org/function"] == label_value("guest/hello")
-    assert patched["metadata"]["annotations"]["advice.example.org/decision"] == "u"
+    assert patched["metadata"]["annotations"]["advice.example.org/decision"] == asked(pod, "ow", 1).uid
     assert OWN not in json.dumps(patched)
     assert "advice.example.org/function" in json.dumps(patched["spec"]["affinity"]["podAntiAffinity"])
 
 
 def test_an_answer_without_all_rules_is_for_its_pod_alone_and_counted():
     tally = ServerCounters()
-    desk = Advisor(
-        FixedState(WORLD), POLICY, AssumedPods(), left_out=tally.record_skipped_rule, deadline=60.0, now=lambda: NOW
+    desk = Decider(
+        Advisor(
+            FixedState(WORLD),
+            POLICY,
+            on_rule_skipped=tally.record_skipped_rule,
+            deadline=60.0,
+            now=lambda: NOW,
+        ),
+        AssumedPods(),
     )
-    patient, desk._in_turn = desk._in_turn, SequentialRunner(tally.record_skipped_rule, seconds=0.0)
+    patient, desk._advisor._admission_runner = (
+        desk._advisor._admission_runner,
+        SequentialRunner(tally.record_skipped_rule, seconds=0.0),
+    )
     hurried = [desk.decide(asked(_hello(), "ow", number), NOW, dry_run=True) for number in range(2)]
     assert tally.left_out["interference", "deadline"] == 2
     for number, decided in enumerate(hurried):
         document = msgspec.json.decode(msgspec.json.encode(decided.to_record().document))
         assert "interference" in document["left_out"]
         assert "podAntiAffinity" not in str(given_patch(decided.encode_response(decided.decision.decision))), number
-    desk._in_turn = patient
+    desk._advisor._admission_runner = patient
     whole = desk.decide(asked(_hello(), "ow", 3), NOW, dry_run=True)
     assert "podAntiAffinity" in str(given_patch(whole.encode_response(whole.decision.decision)))
     assert tally.left_out["interference", "deadline"] == 2
 
 
-def test_a_pod_that_holds_the_placeholder_itself_is_decided_alone():
-    pod = _hello()
-    pod["metadata"]["annotations"] = {"workflow": DECISION_PLACEHOLDER}
-    desk = Advisor(FixedState(WORLD), POLICY, AssumedPods(), now=lambda: NOW)
-    decided = desk.decide(asked(pod, "ow", 1), NOW, dry_run=True)
-    metadata = jsonpatch.apply_patch(pod, given_patch(decided.encode_response("u")))["metadata"]
-    assert metadata["annotations"]["workflow"] == DECISION_PLACEHOLDER
-    assert DECISION_PLACEHOLDER not in metadata["annotations"][f"{OWN}/decision"]
-
-
 def burst(mode: str = "prefer") -> tuple[Advisor, list[dict[str, Any]]]:
     """A desk, and pods as they were after their first review, of a burst that fills node after node."""
-    desk = Advisor(FixedState(WORLD), replace(POLICY, mode=mode), AssumedPods(), now=lambda: NOW)
+    desk = Decider(Advisor(FixedState(WORLD), replace(POLICY, mode=mode), now=lambda: NOW), AssumedPods())
     pod = _hello() | {"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "500m"}}}]}}
     reviews = [asked(pod, "ow", number) for number in range(30)]
     answers = [given_patch(desk.decide(each, NOW, dry_run=False).encode_response(each.uid)) for each in reviews]
@@ -355,7 +355,7 @@ def test_a_label_and_an_annotation_of_one_name_are_two_things(first: str) -> Non
         anti_affinity=(PodSelection((Requirement(key, "In", ("x",)),), "kubernetes.io/hostname", ("ow",)),),
     )
     world = Scenario([node("n0"), node("n3")], pods=[averse], functions=("guest/hello", "guest/world"))
-    desk = Advisor(FixedState(world), Policy(mode="observe"), AssumedPods())  # type: ignore[arg-type]
+    desk = Decider(Advisor(FixedState(world), Policy(mode="observe")), AssumedPods())
     found = {}
     for place in (first, *({"labels", "annotations"} - {first})):
         metadata: dict[str, Any] = {"name": "p", "labels": {"app": "x"}, "annotations": {"note": "x"}}

@@ -83,7 +83,9 @@ def test_a_damaged_snapshot_without_a_former_one_is_told_and_nothing_is_known_ho
         1,
     )
     assert state.current.snapshot is UNREADABLE
-    assert _events(logs) == ["snapshot not loaded, there is no former one: only stated needs are advised"]
+    assert _events(logs) == [
+        "cannot load the snapshot; there is no previous snapshot, so only user-specified requirements are applied"
+    ]
     assert not any(line["event"] == "snapshot loaded" for line in logs)
     assert not state.refresh(), "it is looked at again when it changes"
     snapshot_file.write_snapshot(_snapshot("v1"), path)
@@ -97,7 +99,7 @@ def test_a_damaged_snapshot_that_goes_leaves_a_fresh_installation(tmp_path: Path
     path.write_bytes(b"no snapshot")
     state = StateLoader(path, "c1", _prepare)
     path.unlink()
-    state._earliest = 0.0
+    state._earliest_update = 0.0
     assert state.refresh()
     assert (state.current.view.version, state.unreadable, state.created is not None) == ("empty", False, True)
 
@@ -109,7 +111,7 @@ def test_a_former_snapshot_that_stays_grows_old_and_the_log_says_so(tmp_path: Pa
     os.truncate(path, 1000)
     with capture_logs() as logs:
         assert not state.refresh()
-    assert _events(logs) == ["snapshot not loaded, the former one stays"]
+    assert _events(logs) == ["cannot load the snapshot; keeping the previous snapshot"]
     assert (state.unreadable, state.has_snapshot, state.created) == (True, True, AT)
     assert state.current.snapshot["nodes"]["node"].to_pylist() == ["v1"]
 
@@ -125,7 +127,7 @@ def test_who_takes_the_place_of_another_process_begins_with_what_that_one_had(
     path.unlink() if left is None else os.truncate(path, left)
     with capture_logs() as logs:
         state = StateLoader(path, "c1", _prepare, directory=shared)
-    said = ["snapshot not loaded, that of the process before this one answers"]
+    said = ["cannot load the snapshot; using the copy that the previous worker loaded"]
     assert _events(logs) == ([] if left is None else said)
     assert (state.current.view.version, state.has_snapshot, state.created) == ("v1", True, AT)
     assert state.unreadable == (left is not None)
@@ -141,12 +143,14 @@ def test_a_first_snapshot_whose_view_cannot_be_prepared_is_no_fresh_installation
     snapshot_file.write_snapshot(_snapshot("bad"), path)
     with capture_logs() as logs:
         state = StateLoader(path, "c1", picky)
-    assert _events(logs) == ["view not prepared, there is no former one: only stated needs are advised"]
+    assert _events(logs) == [
+        "cannot build the view; there is no previous snapshot, so only user-specified requirements are applied"
+    ]
     assert (state.unreadable, state.has_snapshot) == (True, False)
     assert state.refresh()
     assert state.current.snapshot is UNREADABLE
     snapshot_file.write_snapshot(_snapshot("v2"), path)
-    state._again = 0.0
+    state._earliest_reload = 0.0
     assert state.refresh()
     assert (state.current.view.version, state.unreadable, state.has_snapshot) == ("v2", False, True)
 
@@ -166,7 +170,7 @@ def test_a_snapshot_that_goes_before_its_view_could_be_prepared_is_none_any_more
         assert not state.refresh()
     assert state.unreadable
     path.unlink()
-    state._again = state._earliest = 0.0
+    state._earliest_reload = state._earliest_update = 0.0
     state.refresh()
     assert (state.unreadable, state.current.view.version) == (False, "v1" if held else "empty")
 
@@ -195,8 +199,8 @@ def test_a_snapshot_whose_view_could_not_be_prepared_is_taken_up_once_it_can(tmp
 
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(empty_snapshot(AT, "v1"), path)
-    state = StateLoader(path, "c1", prepare, changes=lambda: changes[0])
-    state.SHORTEST, state.SHARE, state.RETRY = 0.0, 1000.0, 3600.0
+    state = StateLoader(path, "c1", prepare, cluster_changes=lambda: changes[0])
+    state.MIN_INTERVAL_S, state.CPU_SHARE, state.RETRY_DELAY_S = 0.0, 1000.0, 3600.0
     snapshot_file.write_snapshot(empty_snapshot(AT, "v2"), path)
     assert not state.refresh()
     assert (state.current.view, state.failures) == (("v1", 0), 1)
@@ -205,7 +209,7 @@ def test_a_snapshot_whose_view_could_not_be_prepared_is_taken_up_once_it_can(tmp
     assert state.current.view == ("v1", 1), "the cluster is followed meanwhile"
     assert state.failures == 1
     bad.clear()
-    state._again = 0.0
+    state._earliest_reload = 0.0
     wait_until(lambda: state.refresh() and state.current.view == ("v2", 1))
     assert not state.refresh()
 
@@ -214,7 +218,7 @@ def test_readers_see_whole_moments_while_snapshots_are_swapped(tmp_path: Path) -
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(_snapshot("v0"), path)
     state = StateLoader(path, "c1", _prepare)
-    state.POLL = 0.001
+    state.POLL_INTERVAL_S = 0.001
     versions: set[str] = set()
     torn: list[object] = []
     done = threading.Event()
@@ -267,7 +271,7 @@ def test_changes_of_the_cluster_are_taken_up_but_not_at_once_again(
     assert state.current.generation == number + 1
     changes[0] = 2
     assert not state.refresh()
-    clock[0] += StateLoader.SHORTEST
+    clock[0] += StateLoader.MIN_INTERVAL_S
     assert state.refresh()
     assert state.current.generation == number + 2
 
@@ -283,11 +287,11 @@ def test_own_reservations_alone_and_costly_answers_are_taken_up_less_often(
     changes[0] = 1
     assert state.refresh()
     reserved[0] = 1
-    clock[0] += StateLoader.LONGEST - 0.5
+    clock[0] += StateLoader.MAX_INTERVAL_S - 0.5
     assert not state.refresh()
     clock[0] += 0.5
     assert state.refresh()
-    changes[0], seconds[0] = 2, 5.0 * StateLoader.SHARE
+    changes[0], seconds[0] = 2, 5.0 * StateLoader.CPU_SHARE
     clock[0] += 4.5
     assert not state.refresh()
     clock[0] += 0.5

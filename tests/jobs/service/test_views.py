@@ -11,7 +11,6 @@ from jobs.config.wiring import ServedCluster
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.cluster_cache import ClusterCache
 from jobs.server.state.views import ViewUpdater
-from jobs.server.webhook.renewing import alike
 from rules.view import updates
 from rules.view.policy import Policy
 from rules.view.view import AssumedPod, View
@@ -94,7 +93,7 @@ def kept_current(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         made.append(1)
         return real(view, *args)
 
-    monkeypatch.setattr("jobs.server.state.views.updated", counting)
+    monkeypatch.setattr("jobs.server.state.views.apply_changes", counting)
     return made
 
 
@@ -103,7 +102,7 @@ def _free(view: View) -> list[float]:
 
 
 def _where(view: View) -> list[tuple[str, int]]:
-    entries = view.running.for_function(view.functions.index[AGGRESSOR])
+    entries = view.pods.running.for_function(view.functions.index[AGGRESSOR])
     return [(view.nodes.names[node], pods) for node, pods in zip(entries.node.tolist(), entries.pods, strict=True)]
 
 
@@ -151,9 +150,9 @@ def test_labels_of_namespaces_reach_the_view(views: ViewUpdater, source: Source,
     snapshot = make_sample_snapshot(nodes=NODES)
     source.lists("namespaces", [{"metadata": {"name": "ow", "labels": {"tier": "gold"}}}])
     source.sync([])
-    assert views(snapshot, "c1", AT).pod_groups.groups.namespace_labels == {"ow": {"tier": "gold"}}
+    assert views(snapshot, "c1", AT).pods.groups.index.namespace_labels == {"ow": {"tier": "gold"}}
     source.event("namespaces", "MODIFIED", {"metadata": {"name": "ow", "labels": {"tier": "iron"}}})
-    assert views(snapshot, "c1", AT).pod_groups.groups.namespace_labels == {"ow": {"tier": "iron"}}
+    assert views(snapshot, "c1", AT).pods.groups.index.namespace_labels == {"ow": {"tier": "iron"}}
     assert kept_current == [1]
 
 
@@ -180,7 +179,6 @@ def test_workflows_are_those_of_now_and_not_those_that_the_snapshot_saw(
     assert (list(second.workflows), second.functions.importance[hello(second)]) == ([("ow", "new")], 3)
     assert second.functions.strict[hello(second)]
     assert second.pairs.memo is not first.pairs.memo, "what pairs cost rests on importance"
-    assert not alike(first, second), "no answer that was worked out before it stands"
     source.event("workflows", "MODIFIED", _workflow("new", "Medium"))
     third = views(snapshot, "c1", AT)
     assert (third.functions.importance[hello(third)], third.functions.strict[hello(third)]) == (2, False)
@@ -226,7 +224,7 @@ def test_after_an_error_the_view_is_kept_current(
 
     source.event("pods", "ADDED", _pod("q", "b"))
     with monkeypatch.context() as patching:
-        patching.setattr("jobs.server.state.views.updated", fail)
+        patching.setattr("jobs.server.state.views.apply_changes", fail)
         with pytest.raises(RuntimeError):
             views(snapshot, "c1", AT)
     assert _where(views(snapshot, "c1", AT)) == [("a", 1), ("b", 1)]
@@ -238,7 +236,7 @@ def test_many_changes_at_once_come_to_the_same(
     snapshot = make_sample_snapshot(nodes=NODES)
     source.sync([])
     views(snapshot, "c1", AT)
-    monkeypatch.setattr("jobs.server.state.views._MANY", 3)
+    monkeypatch.setattr("jobs.server.state.views._MAX_INCREMENTAL_PODS", 3)
     for number in range(5):
         source.event("pods", "ADDED", _pod(f"p{number}", "ab"[number % 2], "100m"))
     view = views(snapshot, "c1", AT)

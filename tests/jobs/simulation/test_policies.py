@@ -243,7 +243,7 @@ def test_advisor_policy_evaluates_the_real_rules(monkeypatch):
     evaluated = []
 
     def spy(request, view, policy, **kwargs):
-        evaluated.append(request.function_name)
+        evaluated.append(request.identity.name)
         return recommend.evaluate(request, view, policy, **kwargs)
 
     monkeypatch.setattr(advisor_policy, "evaluate", spy)

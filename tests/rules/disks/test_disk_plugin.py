@@ -41,7 +41,7 @@ def advise(manifest, objects, mode="prefer", world=WORLD, **limits):
     view = world.view()
     read = wire.parse_disk_object(manifest)
     assert isinstance(read, DiskPod)
-    request = replace(world.request(manifest, policy, view), disks=PodVolumes(read, inventory_from_objects(objects)))
+    request = world.request(manifest, policy, view).with_input(PodVolumes(read, inventory_from_objects(objects)))
     return recommend(request, view, policy, decision="d1")
 
 
@@ -85,7 +85,7 @@ def test_term_uses_a_label_if_one_identifies_the_nodes():
 @pytest.mark.parametrize("mode", ["prefer", "require"])
 def test_no_term_if_all_nodes_fit_or_too_many_would_be_listed(mode):
     everywhere = advise(mounting("data"), state(dict.fromkeys(SIZES, 50), TEN), mode)
-    many = advise(mounting("data"), state(None, TEN), mode, named=1)
+    many = advise(mounting("data"), state(None, TEN), mode, max_named_nodes=1)
     for answer in (everywhere, many):
         assert node_terms(answer, REQUIRED) == [] and answer.satisfiable
         assert all(term["weight"] != 100 for term in node_terms(answer, PREFERRED))
@@ -158,7 +158,7 @@ def test_a_pod_that_could_be_scheduled_with_its_volumes_still_can(sizes, ready, 
         [replace_ready(node_entry, is_ready) for node_entry, is_ready in zip(WORLD.nodes, ready, strict=True)]
     )
     manifest = mounting("data", spec=spec)
-    answer = advise(manifest, state(dict(zip(SIZES, sizes, strict=True)), TEN), mode, world, named=named)
+    answer = advise(manifest, state(dict(zip(SIZES, sizes, strict=True)), TEN), mode, world, max_named_nodes=named)
     patched = jsonpatch.apply_patch(manifest, list(answer.patch))
     room = {name for name, gib in zip(SIZES, sizes, strict=True) if gib == 50}
 

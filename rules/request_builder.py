@@ -1,0 +1,65 @@
+"""Builds the request for a pod, including the inputs of the stream job and HPA plugins."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from pipeline.objects import pod_from_mapping
+from pipeline.records import Pod
+from rules.framework.request import Request, parse_request
+from rules.hosts.pod_rules import StreamJobRules, rules_for_pod
+from rules.hpa.plugin import ConsumerIndex, resolve_intents
+from rules.view.policy import Policy
+from rules.view.view import View
+
+
+def build_request(
+    manifest: Mapping[str, Any],
+    record: Pod,
+    view: View,
+    *,
+    namespace: str,
+    cluster: str,
+    policy: Policy,
+    intents: ConsumerIndex | None = None,
+) -> Request:
+    """Build the request for a new pod.
+
+    Stream jobs and HPA intents change the pod. The request describes the changed pod, so that the other rules see
+    what the scheduler will see.
+
+    Args:
+        manifest: The pod as JSON.
+        record: The same pod, parsed.
+        view: The cluster's view.
+        namespace: The namespace in which the pod is created. The manifest may omit it.
+        cluster: Name of the served cluster.
+        policy: Modes and label keys.
+        intents: The stored HPA intents, if any.
+
+    Raises:
+        BadInput: If the pod is malformed.
+    """
+    request = _with_stream_job(manifest, record, view, namespace, cluster, policy)
+    if intents is None or not intents.consumers or request.skip_reason:
+        return request
+    containers = [container.get("name") for container in request.pod.spec.get("containers") or ()]
+    owner = (record.owner_kind, record.owner_name)
+    matches = intents.matching(namespace, record.name, owner, record.labels, containers)
+    if not matches:
+        return request
+    intent_input, mutated = resolve_intents(request, [intents.consumers[match] for match in matches], view, policy)
+    if not intent_input.conflict:
+        request = _with_stream_job(mutated, pod_from_mapping(mutated), view, namespace, cluster, policy)
+    return request.with_input(intent_input)
+
+
+def _with_stream_job(
+    manifest: Mapping[str, Any], record: Pod, view: View, namespace: str, cluster: str, policy: Policy
+) -> Request:
+    """Parse the request, with the planned labels, tolerations and terms if the pod belongs to a stream job."""
+    jobs = view.inputs.get(StreamJobRules)
+    pod_rules = None if jobs is None else rules_for_pod(jobs.by_job, namespace, record.labels)
+    if pod_rules is not None:
+        record = pod_rules.apply_to(record)
+    request = parse_request(manifest, record, view, namespace=namespace, cluster=cluster, policy=policy)
+    return request if pod_rules is None else request.with_input(pod_rules)
