@@ -68,6 +68,7 @@ def test_reports_each_rejected_record(store, tmp_path):
 
 @pytest.mark.parametrize("invalid", ["\x1b[31m", "\x07", "\x7f", "\x9b1m", "a\nb", "\x00"])
 @pytest.mark.parametrize("field", ["name", "node", "pod", "node_type"])
+@pytest.mark.slow
 def test_rejects_records_with_control_characters(store, tmp_path, field, invalid):
     record = {"activationId": "a", "namespace": "ns", "name": "f\u00e9", "start": START, "end": START + 5}
     bad = record | {"activationId": "b", field: f"x{invalid}y"}

@@ -47,6 +47,7 @@ def stored(store):
 
 @pytest.mark.parametrize("text", [False, True], ids=["array", "lines"])
 @pytest.mark.parametrize("name", ["h[1].json", "h*.json", "h?.json", "node=n9/start=5/h.json", "h.json.gz"])
+@pytest.mark.slow
 def test_json_file_name_is_taken_literally(tmp_path, store, name, text):
     """The name must not be interpreted as a glob, as Hive partitions or as a compression format."""
     path = tmp_path / name
@@ -104,6 +105,7 @@ def test_invalid_column_error_names_the_column(tmp_path, store, column, values, 
 
 @pytest.mark.parametrize("form", ["json", "csv"])
 @pytest.mark.parametrize("limit", [2**62, 2**53, -(2**62), -1, 0])
+@pytest.mark.slow
 def test_invalid_timeout_is_stored_as_null(tmp_path, store, form, limit):
     limits = {"key": "limits", "value": {"timeout": limit}}
     text = (

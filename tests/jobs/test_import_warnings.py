@@ -99,6 +99,7 @@ def test_unsupported_format_error_names_expected_format(run_import, text, name, 
 @pytest.mark.parametrize(
     ("many", "message"), [(10, "c8, c9\n"), (11, "c8, c9 and 1 more\n"), (1_300, "c8, c9 and 1,290 more\n")]
 )
+@pytest.mark.slow
 def test_lists_at_most_ten_ignored_columns(tmp_path, monkeypatch, capsys, many, message):
     file = tmp_path / "a.csv"
     names, values = ",".join(f"c{number}" for number in range(many)), ",".join("1" * many)

@@ -138,6 +138,7 @@ def test_readers_do_not_block_each_other(tmp_path: Path) -> None:
         assert read_markers(store) == ["first"]
 
 
+@pytest.mark.slow
 def test_threads_are_serialized_across_symlinks(tmp_path: Path) -> None:
     store = Store(tmp_path / "s.duckdb")
     store.write(lambda con: con.execute("CREATE TABLE counter AS SELECT 0 AS n"))
@@ -180,6 +181,7 @@ def test_rejects_non_database_file(tmp_path: Path, action: str) -> None:
 
 
 @pytest.mark.parametrize("remaining", [1, 5000, 0.5])
+@pytest.mark.slow
 def test_rejects_truncated_file(tmp_path: Path, remaining: float) -> None:
     path = tmp_path / "s.duckdb"
     Store(path).write(
@@ -217,6 +219,7 @@ def test_bad_checksum_raises_corrupt_file_error(tmp_path: Path, action: str) -> 
         "CREATE TABLE schema_version AS SELECT '1.2' AS version, now() AS applied",
     ],
 )
+@pytest.mark.slow
 def test_foreign_database_is_rejected_and_unchanged(tmp_path: Path, statement: str, action: str) -> None:
     path = tmp_path / "other.duckdb"
     with duckdb.connect(str(path)) as con:

@@ -160,6 +160,7 @@ def test_columns_match_schema(store: Store, tmp_path: Path) -> None:
         ({"name": "h\u00e9llo \u4e16", "annotations": []}, {"function": "guest/h\u00e9llo \u4e16"}),
     ],
 )
+@pytest.mark.slow
 def test_extracts_fields(store: Store, tmp_path: Path, changed: dict[str, Any], expected: dict[str, Any]) -> None:
     row = ingest_one(store, tmp_path, record(1, **changed))
     assert {column: row[column] for column in expected} == expected
@@ -186,6 +187,7 @@ def test_extracts_fields(store: Store, tmp_path: Path, changed: dict[str, Any], 
         ({"response": "ok"}, -1),
     ],
 )
+@pytest.mark.slow
 def test_extracts_status_code(store: Store, tmp_path: Path, changed: dict[str, Any], status: int) -> None:
     assert ingest_one(store, tmp_path, record(1, **changed))["status_code"] == status
 

@@ -57,6 +57,7 @@ def test_last_value_of_each_sample_wins(batches: Sequence[Sequence[Any]], part: 
 
 
 @pytest.mark.parametrize("killed", range(4))
+@pytest.mark.slow
 def test_interrupted_ingestion_is_completed_by_retry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed: int
 ) -> None:

@@ -77,6 +77,7 @@ def test_unchanged_node_keeps_its_row(store: Store) -> None:
         {"kernel": "6.8.0"},
     ],
 )
+@pytest.mark.slow
 def test_changed_node_gets_new_row(store: Store, changed: dict[str, Any]) -> None:
     put(store, "nodes", NODE)
     later = NODE | {"at": NOON + minutes(1)} | changed
@@ -209,6 +210,7 @@ def test_function_from_is_derived_from_lists(store: Store, seen: list[dict[str, 
         ([{"function": "f", "function_from": NOON}, {}, {"function": "f", "named": False}], 0),
     ],
 )
+@pytest.mark.slow
 def test_function_from_prefers_watch_timestamp(store: Store, seen: list[dict[str, Any]], since: float) -> None:
     for minute, observation in enumerate(seen):
         put(store, "placements", POD | observation | {"at": NOON + minutes(minute)}, complete=False)

@@ -179,6 +179,7 @@ def test_empty_range_processes_no_days(store: Store, tmp_path: Path, since: int 
         ("2026-03-01T12:00:00", "2026-03-02", "--since: '2026-03-01T12:00:00' is no RFC 3339 time with a time zone"),
     ],
 )
+@pytest.mark.slow
 def test_rejects_invalid_time_range(
     store: Store,
     tmp_path: Path,

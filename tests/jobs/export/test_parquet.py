@@ -117,6 +117,7 @@ def test_export_is_idempotent(store: Store, exported: Path) -> None:
     assert [path.name for path in exported.iterdir() if path.name.startswith(".")] == []
 
 
+@pytest.mark.slow
 def test_since_limits_only_activations_and_usage(store: Store, tmp_path: Path) -> None:
     written = export_parquet(store, tmp_path, since=BEGIN + timedelta(days=1))
     days = {(path.parts[-3], path.name) for path, _ in written if path.name.startswith("day=")}

@@ -3,6 +3,7 @@
 import math
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -45,6 +46,7 @@ ONE_EACH = st.lists(
 
 
 @given(ONE_EACH.flatmap(lambda pieces: st.tuples(st.just(pieces), st.permutations(pieces))))
+@pytest.mark.slow
 def test_result_does_not_depend_on_input_order(orders):
     first, second = ([series(*piece) for piece in pieces] for pieces in orders)
     for result, other in zip(merge_replicas(first, ["replica"]), merge_replicas(second, ["replica"]), strict=True):
