@@ -117,11 +117,6 @@ class PartialWindow:
     tables: Mapping[str, pa.Table]
     slices: Mapping[str, Sequence[Window]]
 
-    @property
-    def estimated_activations(self) -> int:
-        """A rough activation count: the number of slices times `ROWS_PER_READ`."""
-        return len(self.slices["activations"]) * ROWS_PER_READ
-
 
 def read_window(store: Store, cluster: str, span: Window, part: int = ROWS_PER_READ) -> Mapping[str, pa.Table]:
     """Read the training inputs of a window.

@@ -5,10 +5,11 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import duckdb
 import pytest
@@ -368,23 +369,18 @@ def test_replays_log_of_killed_writer(tmp_path: Path) -> None:
 def test_write_each_pauses_between_transactions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the pause, a writer would starve processes that poll for the lock."""
     store = Store(tmp_path / "s.duckdb")
-    write, times = Store.write, list[float]()
+    committed_at_pause: list[tuple[float, int]] = []
 
-    def timed(self: Store, work: Callable[[duckdb.DuckDBPyConnection], object]) -> object:
-        times.append(time.monotonic())
-        result = write(self, work)
-        times.append(time.monotonic())
-        return result
+    def sleep(seconds: float) -> None:
+        committed_at_pause.append((seconds, len(select(store, "FROM checkpoints"))))
 
-    monkeypatch.setattr(Store, "write", timed)
+    monkeypatch.setattr(database, "time", SimpleNamespace(sleep=sleep, monotonic=time.monotonic))
     store.write_each(
         lambda con, number=number: con.execute("INSERT INTO checkpoints VALUES ('c', ?, '')", [number])
         for number in range(3)
     )
     assert select(store, "SELECT format_version FROM checkpoints ORDER BY 1") == [(0,), (1,), (2,)]
-    assert (
-        min(after - before for before, after in zip(times[1::2], times[2::2], strict=False)) >= database.YIELD_DELAY_S
-    )
+    assert committed_at_pause == [(database.YIELD_DELAY_S, count) for count in (1, 2, 3)]
 
 
 def test_single_threaded_restores_thread_count() -> None:
