@@ -239,15 +239,15 @@ def _expand_references(decisions: Iterable[RawDecision | None]) -> Iterator[RawD
         elif (first := complete.get(msgspec.json.decode(decision.document, type=str))) is None:
             yield None
         else:
-            old_id, new_id = (_ENCODER.encode(one.decision)[1:-1] for one in (first, decision))
+            old_id, new_id = (_ENCODER.encode(record.decision)[1:-1] for record in (first, decision))
             document = bytes(first.document).removesuffix(ending(first)).replace(old_id, new_id) + ending(decision)
             yield msgspec.structs.replace(decision, document=msgspec.Raw(document))
 
 
 def _expanded_lines(content: bytes) -> Iterator[bytes]:
     """Yield the lines of a spool file, each with its full document. Invalid lines are unchanged."""
-    given = content.splitlines(keepends=True)
-    for line, decision in zip(given, _expand_references(map(_decode_line, given)), strict=True):
+    lines = content.splitlines(keepends=True)
+    for line, decision in zip(lines, _expand_references(map(_decode_line, lines)), strict=True):
         yield line if decision is None else _ENCODER.encode(decision) + b"\n"
 
 
