@@ -21,12 +21,10 @@ from featurestore.features import resource_usage
 from featurestore.features.activations import Activations, build_activations, sort_by_start
 from featurestore.features.attribution import DEFAULT_STEP_US, attribute_activations, summarize_attribution
 from featurestore.features.design_matrix import add_pressure_covariates
+from featurestore.model.estimator import Estimator
 from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader
 from featurestore.model.incremental.update import DEFAULT_MEMORY
-from featurestore.model.pairs import calibration
-from featurestore.model.pairs.classify import OBSERVED, classify_pairs
-from featurestore.model.pairs.posterior import Posterior
-from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFit
+from featurestore.model.types import EstimatorOptions, SparseFit
 
 #: Receives the completed and the total amount of work.
 Progress = Callable[[int, int], None]
@@ -258,50 +256,31 @@ def prepare_data(
     )
 
 
-@dataclass(frozen=True, slots=True)
-class Estimates:
-    """The estimates from which pairs are classified.
-
-    Attributes:
-        fits: One fit per function, in code order.
-        predictions: Prior probabilities for pairs with little or no data, if available.
-        first_start: Start of the first training row in epoch microseconds, or None without training rows.
-        last_end: End of the last training row, likewise.
-        calibration: Calibration measured by the last full fit.
-        posterior: The posterior of the fits, if it was already computed.
-    """
-
-    fits: Sequence[SparseFit]
-    predictions: PairPredictions | None
-    first_start: int | None
-    last_end: int | None
-    calibration: Mapping[str, Any] = field(default_factory=dict)
-    posterior: Posterior | None = None
-
-
 def build_result(
     prepared: PreparedData,
-    estimates: Estimates,
-    options: TrainingOptions,
+    model: Estimator[Any],
+    span: tuple[int | None, int | None],
     tables: Mapping[str, pa.Table],
     metrics: Mapping[str, Any],
 ) -> TrainingResult:
-    """Classify all pairs and combine the pair table with the other tables and metrics."""
-    observed = calibration.parse_calibration(estimates.calibration.get(OBSERVED))
-    table = classify_pairs(estimates.fits, options.estimation, estimates.predictions, observed, estimates.posterior)
+    """Predict all pairs and combine the pair table with the other tables and metrics.
+
+    Args:
+        prepared: The training data.
+        model: The fitted estimator.
+        span: Start of the first and end of the last training row in epoch microseconds, or None without any.
+        tables: The other snapshot tables.
+        metrics: The other metrics.
+    """
+    table = model.predict()
     runs = prepared.runs
-    pairs = output_tables.build_pair_table(runs.functions, table, estimates.first_start, estimates.last_end)
+    pairs = output_tables.build_pair_table(runs.functions, table, *span)
     return TrainingResult(
         {"pairs": pairs, **tables},
         prepared.resource_usage,
         prepared.attribution,
-        {
-            **count_metrics(prepared, pairs),
-            **fit_metrics(runs, estimates.fits),
-            "calibration": dict(estimates.calibration),
-            **metrics,
-        },
-        details=diagnostics.build_fit_tables(runs.functions, runs.node_types, estimates.fits, table),
+        {**count_metrics(prepared, pairs), **fit_metrics(runs, model.fits_), **metrics},
+        details=diagnostics.build_fit_tables(runs.functions, runs.node_types, model.fits_, table),
     )
 
 

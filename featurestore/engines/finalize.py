@@ -14,7 +14,6 @@ from featurestore.arrow import to_codes
 from featurestore.engines import output_tables
 from featurestore.engines.base import (
     Coverage,
-    Estimates,
     PreparedData,
     TrainingData,
     TrainingOptions,
@@ -26,9 +25,9 @@ from featurestore.engines.base import (
 from featurestore.engines.carry_over import CarriedPrior, InitialState, build_initial_state
 from featurestore.engines.victims import ShardedPartitions
 from featurestore.features import classifier, profiles
+from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental import solve
 from featurestore.model.incremental.checkpoint import Checkpoint, CheckpointHeader
-from featurestore.model.pairs import classify, posterior
 from featurestore.model.types import PER_AGGRESSOR_DEFAULTS, SparseFit
 
 
@@ -84,12 +83,9 @@ def finalize_full_fit(
     )
     state = _build_checkpoint(initial, output, prepared, data, options, carried, previous)
     profile = _profile_matrix(names, output.profiles, data.declared)
-    prior = classify.fit_pair_prior(initial.fits, profile, options.estimation)
-    prior = (
-        None
-        if prior is None
-        else prior.restrict_to(_predictable_functions(names, output.function_stats, initial.fits, profile, options))
-    )
+    predictable = _predictable_functions(names, output.function_stats, initial.fits, profile, options)
+    model = InterferenceModel.from_fits(initial.fits, options.estimation)
+    model.fit_prior(profile, predictable).calibrate(output.fits)
     limits = profiles.fit_level_thresholds(output.profiles.share[output.profiles.node_type < 0])
     classification = classifier.classify_unmeasured(output.class_features, output.profiles, limits, output.fits)
     declared_levels = profiles.read_declared_levels(data.workflows, names)
@@ -102,10 +98,11 @@ def finalize_full_fit(
         declared_levels,
         classification.predicted,
     )
-    state = replace(state, predictions=prior)
+    state = replace(state, predictions=model.prior_)
     metrics = {
         "functions": output.n_functions,
         **Coverage(initial.rows, output.last_end or 0).to_metrics(),
+        "calibration": dict(model.calibration_),
         "exposures": output.n_exposures,
         "class_limits": {name: [float(limit) for limit in limits[r]] for r, name in enumerate(profiles.RESOURCES)},
         "classes": {name: dict(score) for name, score in classification.scores.items()},
@@ -115,10 +112,8 @@ def finalize_full_fit(
         "distance": {**initial.distance, **_distance_from_previous(previous, initial, state)},
     }
     first = state.header.since if carried.stats or output.last_end is not None else None
-    pair_posterior = posterior.fit_posterior(initial.fits, options.estimation, prior)
-    measured_calibration = classify.measure_calibration(output.fits, options.estimation, prior, pair_posterior)
-    estimates = Estimates(initial.fits, prior, first, output.last_end, measured_calibration, pair_posterior)
-    result = build_result(prepared, estimates, options, {"functions": functions, **output.get_tables()}, metrics)
+    tables = {"functions": functions, **output.get_tables()}
+    result = build_result(prepared, model, (first, output.last_end), tables, metrics)
     return replace(result, checkpoint=state, details={**result.details, **output.comparisons})
 
 

@@ -23,7 +23,6 @@ from featurestore.arrow import to_codes
 from featurestore.engines import output_tables
 from featurestore.engines.base import (
     Coverage,
-    Estimates,
     TrainingData,
     TrainingOptions,
     TrainingResult,
@@ -36,15 +35,15 @@ from featurestore.engines.partitions import (
     HOUR,
     MAX_INCREMENT_ROWS,
     PartitionSummary,
-    map_ordered,
     partition_edges,
     partition_mask,
     summarize_partitions,
 )
 from featurestore.features import profiles
 from featurestore.features.activations import Activations
+from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental import solve
-from featurestore.model.incremental.checkpoint import Checkpoint, PackedStats, StatsByVictim, apply_partitions
+from featurestore.model.incremental.checkpoint import Checkpoint, PackedStats
 from featurestore.model.types import SparseFit
 from featurestore.numeric.linalg import single_threaded_blas
 
@@ -114,31 +113,29 @@ def fit_increment(
         _check_growth(coverage.rows, checkpoint)
 
     with single_threaded_blas():
-        committed, current = _commit(runs, complete, data, options, checkpoint)
+        model = _restore_model(checkpoint, previous, runs, options)
+        committed = _update(model, _summarize(runs, complete, data, options, checkpoint))
+        new_checkpoint = _advance(checkpoint, committed, model, runs)
         tables = _extend_tables(with_holdout.runs, data, previous)
         if has_new_rows:
-            uncommitted = list(_summarize(runs, incomplete, data, options, checkpoint))
-            total = apply_partitions(current, [summary.stats for summary in uncommitted], options.memory)
-            fits = _solve(range(len(runs.functions)), total, checkpoint, len(runs.functions), options)
+            uncommitted = _update(model, _summarize(runs, incomplete, data, options, checkpoint))
             if may_refit:
                 _check_unusable_rows([*committed, *uncommitted], checkpoint)
-                _check_moved_victims(fits, runs, checkpoint)
+                _check_moved_victims(model.fits_, runs, checkpoint)
             first_start = header.since if coverage.rows else None
-            calibration = previous.metrics.get("calibration", {})
-            estimates = Estimates(fits, checkpoint.predictions, first_start, coverage.last_end, calibration)
             metrics = {
                 **{name: previous.metrics[name] for name in _INHERITED_METRICS if name in previous.metrics},
                 **coverage.to_metrics(),
+                "calibration": dict(model.calibration_),
                 "functions": len(pc.unique(tables["functions"]["function"].cast(pa.string()))),
             }
-            result = build_result(prepared, estimates, options, tables, metrics)
+            result = build_result(prepared, model, (first_start, coverage.last_end), tables, metrics)
         else:
             pairs = previous.tables["pairs"]
             metrics = {**previous.metrics, **count_metrics(prepared, pairs)}
             result = TrainingResult(
                 {"pairs": pairs, **tables}, prepared.resource_usage, prepared.attribution, metrics
             )
-        new_checkpoint = _advance(checkpoint, committed, current, runs, options)
 
     concurrency_changed = _concurrency_rows(tables["busyness"]) != _concurrency_rows(previous.tables["busyness"])
     return replace(result, changed=has_new_rows or bool(committed) or concurrency_changed, checkpoint=new_checkpoint)
@@ -162,9 +159,10 @@ def commit_chunk(
     if not complete and data.since < data.settled:  # too few training rows for a boundary, but a chunk must advance
         complete = [(data.since, data.settled)]
     with single_threaded_blas():
-        committed, current = _commit(runs, complete, data, options, checkpoint)
+        model = _restore_model(checkpoint, previous, runs, options)
+        committed = _update(model, _summarize(runs, complete, data, options, checkpoint))
         _check_unusable_rows(committed, checkpoint)
-        new_checkpoint = _advance(checkpoint, committed, current, runs, options)
+        new_checkpoint = _advance(checkpoint, committed, model, runs)
     metrics = {**previous.metrics, **count_metrics(prepared, previous.tables["pairs"])}
     return TrainingResult(
         previous.tables, prepared.resource_usage, prepared.attribution, metrics, new_checkpoint, changed=False
@@ -191,40 +189,29 @@ def _summarize(
     return summarize_partitions(runs, open_ended, checkpoint.points, options)
 
 
-def _commit(
-    runs: Activations,
-    intervals: Sequence[tuple[int, int]],
-    data: TrainingData,
-    options: TrainingOptions,
-    checkpoint: Checkpoint,
-) -> tuple[list[PartitionSummary], StatsByVictim]:
-    """Summarize partitions and add them to the checkpoint's statistics. Return the summaries and the new total."""
-    summaries, current = list[PartitionSummary](), checkpoint.current
-    for summary in _summarize(runs, intervals, data, options, checkpoint):
-        current = apply_partitions(current, [summary.stats], options.memory)
-        summaries.append(summary)
-    return summaries, current
+def _restore_model(
+    checkpoint: Checkpoint, previous: PreviousModel, runs: Activations, options: TrainingOptions
+) -> InterferenceModel:
+    return InterferenceModel.from_checkpoint(
+        checkpoint,
+        options.estimation,
+        memory=options.memory,
+        n_functions=len(runs.functions),
+        calibration=previous.metrics.get("calibration", {}),
+    )
 
 
-def _solve(
-    victims: Iterable[int], stats: StatsByVictim, checkpoint: Checkpoint, n_functions: int, options: TrainingOptions
-) -> list[SparseFit]:
-    """Return the fit that the statistics imply for each victim."""
-
-    def solve_one(victim: int) -> SparseFit:
-        if victim in stats and victim in checkpoint.points:
-            return solve.solve_stats(stats[victim], checkpoint.points[victim], n_functions, options.estimation)
-        return solve.empty_fit(victim, n_functions)
-
-    return list(map_ordered(solve_one, iter(victims), options.threads))
+def _update(model: InterferenceModel, summaries: Iterable[PartitionSummary]) -> list[PartitionSummary]:
+    """Add each partition to the model as soon as it is summarized, and return the summaries."""
+    applied = []
+    for summary in summaries:
+        model.partial_fit(summary.stats)
+        applied.append(summary)
+    return applied
 
 
 def _advance(
-    checkpoint: Checkpoint,
-    committed: Sequence[PartitionSummary],
-    current: StatsByVictim,
-    runs: Activations,
-    options: TrainingOptions,
+    checkpoint: Checkpoint, committed: Sequence[PartitionSummary], model: InterferenceModel, runs: Activations
 ) -> Checkpoint | None:
     """Return the checkpoint after committing partitions, or None if there are none.
 
@@ -233,9 +220,8 @@ def _advance(
     if not committed:
         return None
     partitions = [summary.stats for summary in committed]
-    fits = _solve(current, current, checkpoint, len(runs.functions), options)
-    reasons = _find_moved_victims(fits, runs, checkpoint)
-    moved = [fit for fit in fits if fit.victim in reasons]
+    reasons = _find_moved_victims(model.fits_, runs, checkpoint)
+    moved = [fit for fit in model.fits_ if fit.victim in reasons]
     old_points = {fit.victim: checkpoint.points[fit.victim] for fit in moved}
     new_points = {fit.victim: solve.move_point(fit, old_points[fit.victim]) for fit in moved}
     new_drift = {runs.functions[fit.victim].as_py(): fit.drift for fit in moved if np.isfinite(fit.drift)}
@@ -251,7 +237,7 @@ def _advance(
         checkpoint,
         header=header,
         points={**checkpoint.points, **new_points},
-        current=PackedStats.pack(current),
+        current=PackedStats.pack(model.stats_),
         partitions=partitions,
         previous_points={header.closed: old_points} if moved else {},
     )

@@ -19,10 +19,10 @@ from featurestore.engines.base import TrainingOptions
 from featurestore.features.activations import Activations
 from featurestore.features.concurrency import MIN_DURATION_US
 from featurestore.features.design_matrix import compute_exposure, iter_designs, select_rows
+from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental.checkpoint import PackedStats, PartitionStats
 from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
 from featurestore.model.incremental.summarize import MIN_PARTITION_OVERLAP, count_unknown_node_types
-from featurestore.model.incremental.summarize import summarize_partition as reduce
 from featurestore.model.incremental.update import update_stats
 from featurestore.model.regression.slowdown_model import count_overlaps
 from featurestore.model.types import VictimDesign
@@ -165,7 +165,7 @@ def summarize_victim_partition(
 
     Each version of the function is summarized separately, and the results are combined with `update_stats`.
     """
-    total = SufficientStats()
+    model, total = InterferenceModel(options.estimation, memory=options.memory), SufficientStats()
     for version, selected, version_design in _split_by_version(
         design, runs.version[rows[:1] if design.version is None else rows]
     ):
@@ -178,7 +178,7 @@ def summarize_victim_partition(
             )
         total = update_stats(
             total,
-            reduce(version_design, point, options.estimation, runs.versions[version], kernel_codes),
+            model.summarize(version_design, point, runs.versions[version], kernel_codes),
             options.memory,
         )
     return total

@@ -17,12 +17,11 @@ from featurestore.features.activations import Activations, OsKernels
 from featurestore.features.concurrency import ClusterEvents
 from featurestore.features.design_matrix import iter_designs, select_rows
 from featurestore.features.exposure import Exposure
+from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental.checkpoint import VICTIMS_PER_PART, PackedStats, PartitionStats, pack_stats
-from featurestore.model.incremental.solve import linearize
 from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
 from featurestore.model.incremental.summarize import MIN_PARTITION_OVERLAP
-from featurestore.model.regression.victim import fit_victim
-from featurestore.model.types import SparseFit, VictimDesign, to_sparse_fit
+from featurestore.model.types import SparseFit, VictimDesign
 
 #: Victims fitted ahead of the consumer. The largest victims take about 50 times as long as typical ones.
 _PREFETCH_VICTIMS = 16
@@ -152,9 +151,10 @@ def fit_victims(
 
     def fit_one(item: tuple[VictimDesign, Ints]) -> VictimResult:
         design, rows = item
-        fit = to_sparse_fit(fit_victim(design, options.estimation))
+        model = InterferenceModel(options.estimation, memory=options.memory).fit([design], keep_stats=False)
+        [fit] = model.fits_
         comparison = decompose_naive_estimate(design, fit.met, fit.slowdown, fit.base)
-        point = points.get(design.victim) if fit.reason else linearize(fit)
+        point = model.points_.get(design.victim, points.get(design.victim))
         if point is None:
             return fit, comparison, {}
         partition_of, stats_by_partition = assign_partitions(runs.end.take(rows), edges), {}

@@ -33,10 +33,10 @@ from featurestore.features.activations import Activations
 from featurestore.features.concurrency import build_events
 from featurestore.features.design_matrix import build_design
 from featurestore.features.exposure import Exposure
+from featurestore.model.estimator import InterferenceModel
 from featurestore.model.incremental.checkpoint import PackedStats
 from featurestore.model.incremental.statistics import LinearizationPoint
-from featurestore.model.regression.victim import fit_victim
-from featurestore.model.types import NO_END_COUNTS, SparseFit, to_sparse_fit
+from featurestore.model.types import NO_END_COUNTS, SparseFit
 
 #: Approximate number of activations per fit task.
 _ROWS_PER_VICTIM_GROUP = 400_000
@@ -120,7 +120,7 @@ def fit_all_victims(
     fits = {fit.victim: fit for task_fits, *_ in task_results for fit in task_fits}
     for code in set(range(len(counts))) - fits.keys():  # functions without training rows
         empty_design = build_design(code, empty_activations(context), _NO_EXPOSURE, _NO_EXPOSURE.rows)
-        fits[code] = to_sparse_fit(fit_victim(empty_design, context.options.estimation))
+        [fits[code]] = InterferenceModel(context.options.estimation).fit([empty_design]).fits_
     return VictimResults(
         [fits[code] for code in range(len(counts))],
         [co_runner_table for _, co_runner_table, *_ in task_results] or [output_tables.empty_tables()["company"]],

@@ -1,0 +1,215 @@
+"""The estimator interface, and the estimator that learns slowdowns from activations.
+
+The interface follows scikit-learn: the constructor takes hyperparameters, the fitting methods return the estimator,
+and learned attributes end in an underscore. For example::
+
+    model = InterferenceModel(EstimatorOptions(min_effect=0.1)).fit(last_week)
+    pairs = model.partial_fit(today).fit_prior(profiles).calibrate().predict()
+
+An estimator for another kind of data needs to produce one `SparseFit` per victim. The functions in
+`featurestore.model.pairs` turn these into the pair table.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Protocol, Self, TypeVar
+
+from featurestore.array_types import Floats, Ints, Mask
+from featurestore.model.incremental.checkpoint import Checkpoint, PartitionStats, StatsByVictim, apply_partitions
+from featurestore.model.incremental.solve import compute_correction, empty_fit, linearize, solve_stats
+from featurestore.model.incremental.statistics import LinearizationPoint, SufficientStats
+from featurestore.model.incremental.summarize import summarize_partition
+from featurestore.model.incremental.update import DEFAULT_MEMORY, update_stats
+from featurestore.model.pairs.calibration import parse_calibration
+from featurestore.model.pairs.classify import OBSERVED, PairTable, classify_pairs, fit_pair_prior, measure_calibration
+from featurestore.model.pairs.posterior import Posterior, fit_posterior
+from featurestore.model.regression.victim import fit_victim
+from featurestore.model.types import EstimatorOptions, PairPredictions, SparseFit, VictimDesign, to_sparse_fit
+
+Design_contra = TypeVar("Design_contra", contravariant=True)
+
+
+class Estimator(Protocol[Design_contra]):
+    """Learns which workloads slow down which others, from one design matrix per victim."""
+
+    @property
+    def fits_(self) -> Sequence[SparseFit]:
+        """The regression result of each victim, in order of victim code."""
+
+    def fit(self, designs: Iterable[Design_contra], /) -> Self:
+        """Discard everything that was learned, and fit the victims."""
+
+    def partial_fit(self, designs: Iterable[Design_contra], /) -> Self:
+        """Update the estimates with newer data."""
+
+    def predict(self) -> PairTable:
+        """Return the slowdown, interval, probability and status of each pair."""
+
+
+class InterferenceModel:
+    """An `Estimator` that regresses the log duration of each victim's activations on their exposures.
+
+    `fit` runs a robust non-linear regression per victim. `partial_fit` linearises the model at that solution and
+    accumulates normal equations, so its cost depends only on the new data. `predict` combines all victims by
+    empirical Bayes. Victims are independent until then, so separate models can fit them in different threads or on
+    different machines, and `from_fits` combines the results.
+
+    Attributes:
+        options: Hyperparameters of the regression and of the classification of pairs.
+        memory: Controls how quickly `partial_fit` forgets old data; see `update_stats`.
+        n_functions_: Number of functions in the cluster.
+        points_: Linearisation point of each victim that could be fitted.
+        stats_: Accumulated sufficient statistics of each victim.
+        prior_: Predicted probabilities of interfering, set by `fit_prior`.
+        calibration_: Calibration curves by pair status as JSON values, set by `calibrate`.
+    """
+
+    def __init__(self, options: EstimatorOptions | None = None, *, memory: float = DEFAULT_MEMORY) -> None:
+        """Create an unfitted model."""
+        self.options = options or EstimatorOptions()
+        self.memory = memory
+        self._reset()
+
+    def _reset(self) -> None:
+        self.n_functions_ = 0
+        self.points_: Mapping[int, LinearizationPoint] = {}
+        self.stats_: StatsByVictim = {}
+        self.prior_: PairPredictions | None = None
+        self.calibration_: Mapping[str, Any] = {}
+        self._fits: Sequence[SparseFit] | None = None
+        self._posterior: Posterior | None = None
+
+    @classmethod
+    def from_fits(cls, fits: Sequence[SparseFit], options: EstimatorOptions) -> Self:
+        """Combine victims that were fitted separately. The result can predict, but has no statistics to update."""
+        model = cls(options)
+        model.n_functions_, model._fits = fits[0].functions if fits else 0, fits
+        return model
+
+    @classmethod
+    def from_checkpoint(
+        cls,
+        checkpoint: Checkpoint,
+        options: EstimatorOptions,
+        *,
+        memory: float,
+        n_functions: int,
+        calibration: Mapping[str, Any],
+    ) -> Self:
+        """Restore a model in order to continue with `partial_fit`.
+
+        Args:
+            checkpoint: The stored statistics, linearisation points and prior.
+            options: The hyperparameters with which the checkpoint was built.
+            memory: The forgetting parameter with which it was built.
+            n_functions: Number of functions, including those that appeared after the checkpoint.
+            calibration: The `calibration_` of the last full fit.
+        """
+        model = cls(options, memory=memory)
+        model.n_functions_, model.points_, model.stats_ = n_functions, checkpoint.points, checkpoint.current
+        model.prior_, model.calibration_ = checkpoint.predictions, calibration
+        return model
+
+    @property
+    def fits_(self) -> Sequence[SparseFit]:
+        """The regression result of each victim. After `partial_fit`, it is solved on first use."""
+        if self._fits is None:
+            solved = {
+                victim: solve_stats(stats, self.points_[victim], self.n_functions_, self.options)
+                for victim, stats in self.stats_.items()
+                if victim in self.points_
+            }
+            self._fits = [
+                solved.get(victim) or empty_fit(victim, self.n_functions_) for victim in range(self.n_functions_)
+            ]
+        return self._fits
+
+    def fit(self, designs: Iterable[VictimDesign], /, *, keep_stats: bool = True) -> Self:
+        """Discard everything that was learned, and fit the victims.
+
+        Args:
+            designs: One design matrix per victim, in order of victim code. Each is released after it is fitted.
+            keep_stats: Whether to summarise the data for `partial_fit`. The engines turn this off and call
+                `summarize` for each partition, because checkpoints store the partitions separately.
+        """
+        self._reset()
+        fits, points, stats = [], {}, {}
+        for design in designs:
+            self.n_functions_ = design.functions
+            fit = to_sparse_fit(fit_victim(design, self.options))
+            fits.append(fit)
+            if fit.reason:
+                continue
+            points[fit.victim] = point = linearize(fit)
+            if keep_stats:
+                summary = self.summarize(design, point)
+                correction = compute_correction(summary, fit, point, self.options)
+                points[fit.victim] = correction.point
+                stats[fit.victim] = update_stats(summary, correction.stats, self.memory)
+        self._fits, self.points_, self.stats_ = fits, points, stats
+        return self
+
+    def summarize(
+        self,
+        design: VictimDesign,
+        point: LinearizationPoint,
+        version: str = "",
+        os_kernels: tuple[Sequence[str], Ints] | None = None,
+    ) -> SufficientStats:
+        """Compute a victim's sufficient statistics without changing the model. See `summarize_partition`."""
+        return summarize_partition(design, point, self.options, version, os_kernels)
+
+    def partial_fit(self, designs: Iterable[VictimDesign] | PartitionStats, /) -> Self:
+        """Update the estimates with one partition of newer data.
+
+        Victims without a linearisation point are skipped; they need a new `fit`. The prior and the calibration do not
+        change.
+
+        Args:
+            designs: The partition's design matrices, or the statistics that `summarize` computed from them.
+        """
+        if isinstance(designs, PartitionStats):
+            partition = designs
+        else:
+            stats = {}
+            for design in designs:
+                self.n_functions_ = max(self.n_functions_, design.functions)
+                if design.victim in self.points_ and len(design.execution):
+                    stats[design.victim] = self.summarize(design, self.points_[design.victim])
+            partition = PartitionStats(
+                since=0, until=0, rows=sum(entry.rows for entry in stats.values()), stats=stats
+            )
+        self.stats_ = apply_partitions(self.stats_, [partition], self.memory)
+        self._fits = self._posterior = None
+        return self
+
+    def fit_prior(self, profiles: Floats | None = None, predictable: Mask | None = None) -> Self:
+        """Learn to predict pairs that have rarely or never run together.
+
+        Args:
+            profiles: Resource profiles, shape (n_functions, n_resources), NaN if unknown.
+            predictable: The functions for which predictions are kept. Defaults to all.
+        """
+        prior = fit_pair_prior(self.fits_, profiles, self.options)
+        self.prior_ = prior if prior is None or predictable is None else prior.restrict_to(predictable)
+        self._posterior = None
+        return self
+
+    def calibrate(self, full_fits: Sequence[SparseFit] | None = None) -> Self:
+        """Measure the calibration of the probabilities, so that `predict` corrects them.
+
+        Args:
+            full_fits: Fits with split-half estimates, which only `fit` produces. Defaults to `fits_`.
+        """
+        fits = self.fits_ if full_fits is None else full_fits
+        self.calibration_ = measure_calibration(fits, self.options, self.prior_, self._get_posterior())
+        return self
+
+    def predict(self) -> PairTable:
+        """Return the slowdown, interval, probability and status of each pair."""
+        correction = parse_calibration(self.calibration_.get(OBSERVED))
+        return classify_pairs(self.fits_, self.options, self.prior_, correction, self._get_posterior())
+
+    def _get_posterior(self) -> Posterior:
+        if self._posterior is None:
+            self._posterior = fit_posterior(self.fits_, self.options, self.prior_)
+        return self._posterior
