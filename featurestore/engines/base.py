@@ -117,7 +117,7 @@ class TrainingResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WindowSpec:
-    """How an engine that reads an export chooses the training window. Times are microseconds.
+    """The rules for choosing the training window in an export. Times are microseconds.
 
     Attributes:
         cluster: The cluster to train.
@@ -140,7 +140,7 @@ class WindowSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FitRequest:
-    """What the trainer passes to an engine for a full fit.
+    """The input of a full fit, passed from the trainer to an engine.
 
     Attributes:
         options: Training options.

@@ -69,6 +69,7 @@ def test_training_publishes_a_snapshot(settings, store):
     assert health["outcome"] == "ok"
 
 
+@pytest.mark.slow
 def test_new_function_has_history_after_training(settings, store):
     before = load_view(empty_snapshot(NOW), "c1", NOW)
     assert "guest/f0" not in before.functions.index
@@ -81,6 +82,7 @@ def test_new_function_has_history_after_training(settings, store):
     assert after.latencies.rows_of(function).stop > after.latencies.rows_of(function).start
 
 
+@pytest.mark.slow
 def test_model_records_its_reason_and_window(settings, store):
     ingest_history(store, simulate_history(slowdown=0.6))
     first = learn.run_training(settings, "c1", now=lambda: NOW, store=store)
@@ -97,6 +99,7 @@ def test_model_records_its_reason_and_window(settings, store):
     assert newest.metrics["evidence"] == second.evidence
 
 
+@pytest.mark.slow
 def test_run_without_new_data_reports_the_existing_model(settings, store):
     ingest_history(store, simulate_history(slowdown=0.6))
     at = NOW + dt.timedelta(days=2)  # all partitions are complete by then
@@ -112,6 +115,7 @@ def test_run_without_new_data_reports_the_existing_model(settings, store):
     assert stored["window_end"] == at
 
 
+@pytest.mark.slow
 def test_learns_from_imported_files_alone(settings, store, tmp_path):
     """The imported history ended long ago, and each record names its node."""
     simulated = simulate_history(slowdown=0.6)
@@ -170,6 +174,7 @@ def test_resource_usage_is_stored_once(settings, store):
     assert stored_usage(store).equals(stored)
 
 
+@pytest.mark.slow
 def test_late_usage_samples_fill_in_missing_values(settings, store):
     simulated = simulate_history(hours=4)
     late = BEGIN + dt.timedelta(hours=3)
@@ -189,6 +194,7 @@ def test_late_usage_samples_fill_in_missing_values(settings, store):
     assert after[~missing].equals(before[~missing])
 
 
+@pytest.mark.slow
 def test_late_activations_share_usage_with_stored_ones(settings, store):
     simulated = simulate_history(hours=4)
     whole = usage_from_single_run(settings, simulated)
@@ -212,6 +218,7 @@ def usage_from_single_run(settings, simulated):
     return stored_usage(other)
 
 
+@pytest.mark.slow
 def test_sliced_window_read_equals_a_single_read(settings, store):
     ingest_history(store, simulate_history(hours=8))
     span = Window(BEGIN, NOW)
@@ -230,6 +237,7 @@ def test_empty_history_is_reported_without_an_error(settings, store):
     assert snapshot_file.load_snapshot(settings.store.snapshot)["pairs"].num_rows == 0
 
 
+@pytest.mark.slow
 def test_reports_activations_without_placements(settings, store):
     simulated = simulate_history(hours=2)
     batch = Batch("activations", rows=simulated.activations.cast(TABLES["activations"]))
@@ -255,6 +263,7 @@ def test_unwritable_snapshot_error_names_the_path(settings, store, tmp_path):
         learn.run_training(changed_settings, "c1", now=lambda: NOW, store=store)
 
 
+@pytest.mark.slow
 def test_pinned_model_stays_active(settings, store):
     simulated = simulate_history(hours=4)
     ingest_history(store, simulated)
@@ -324,6 +333,7 @@ def ingest_with_drains(store, simulated, nodes_of_pe="guest/f0", few=3):
     return len(spans)
 
 
+@pytest.mark.slow
 def test_region_that_drains_slower_next_to_a_function_is_its_victim(settings, store, tmp_path, capsys):
     count = ingest_with_drains(store, simulate_history(slowdown=0.6, hours=24))
     learn.run_training(settings, "c1", now=lambda: NOW, store=store)

@@ -34,7 +34,7 @@ KERNELS = ("6.1", "6.1", "6.8")
 def test_spark_matches_local_after_losing_a_worker(tmp_path: Path, cluster: Cluster) -> None:
     from pyspark.sql import SparkSession
 
-    local_settings, spark_settings = (_settings(tmp_path, name) for name in ("here", "there"))
+    local_settings, spark_settings = (_settings(tmp_path, name) for name in ("local", "spark"))
     simulated = simulate_history(slowdown=SLOWDOWN, an_hour=60)
     at = simulated.nodes.column_names.index("kernel")
     simulated = replace(simulated, nodes=simulated.nodes.set_column(at, "kernel", pa.array(KERNELS)))

@@ -57,7 +57,7 @@ _RECORDS_PER_BATCH, _VICTIMS_PER_SHARD = 300_000, 40
 CODED_COLUMNS = ("function", "node", "node_type")
 
 #: Kinds of batch: activations, a task's summary for the driver, and victims' statistics.
-ACTIVATIONS_PART, SUMMARY_PART, STATS_PART = "runs", "told", "blocks"
+ACTIVATIONS_PART, SUMMARY_PART, STATS_PART = "attributed", "summary", "stats"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class TaskContext:
 
 @dataclass(frozen=True, slots=True)
 class AttributionSummary:
-    """What an attribution task reports about its group of functions. Times are epoch microseconds.
+    """The result of attributing one group of functions. Times are epoch microseconds.
 
     Attributes:
         task_info: The task's `describe_task` record.

@@ -1,4 +1,4 @@
-"""Which statistics a full fit carries over from the previous checkpoint."""
+"""A full fit carries over only those old statistics that are backed by data."""
 
 import numpy as np
 import pyarrow as pa

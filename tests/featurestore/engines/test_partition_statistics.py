@@ -86,10 +86,8 @@ def summarize_by_victim(runs, cuts, points, threads=1):
     )
     counts = np.bincount(victims.assign_partitions(end, boundaries), minlength=len(cuts))
     options = TrainingOptions(threads=threads)
-    fitted_history = victims.fit_victims(
-        runs, design_matrix.compute_exposure(runs), boundaries, separate, {}, options
-    )
-    shards = [shard for *_, shard in victims.group_into_shards(fitted_history, 3)]
+    results = victims.fit_victims(runs, design_matrix.compute_exposure(runs), boundaries, separate, {}, options)
+    shards = [shard for *_, shard in victims.group_into_shards(results, 3)]
     sharded = victims.ShardedPartitions(
         victims.describe_partitions(counts, boundaries, runs.os_kernels, shards), shards
     )
@@ -172,7 +170,7 @@ def test_shards_are_smaller_when_victims_have_many_partitions(monkeypatch):
     fitted_history = [
         (fit, None, {day: SufficientStats(rows=10.0 * fit.victim + day) for day in range(2)}) for fit in fits
     ]
-    result = list(victims.group_into_shards(iter(fitted_history), 4))
+    result = list(victims.group_into_shards(iter(results), 4))
     assert [[fit.victim for fit in selected] for selected, *_ in result] == [[0, 1, 2], [3, 4]]
     days = victims.ShardedPartitions(
         [PartitionStats(0, 1, 0.0, {}), PartitionStats(1, 2, 0.0, {})], [share for *_, share in result]

@@ -169,6 +169,7 @@ def test_failed_save_keeps_the_previous_model_and_retention_deletes_its_files(tr
     assert files_on_disk(directory) == files_on_disk(trained_once)
 
 
+@pytest.mark.slow
 def test_run_restarts_if_another_one_saved_first(trained_twice, directory):
     competitors = []
 
@@ -249,6 +250,7 @@ def test_damaged_file_leads_to_a_full_fit(trained_twice, directory, kind, damage
     assert not orphans(directory)
 
 
+@pytest.mark.slow
 def test_unwritable_directory_is_named(trained_once, directory):
     no_space = OSError(28, "No space left on device")
     with (
@@ -336,6 +338,7 @@ def test_training_continues_from_a_legacy_checkpoint(directory):
     assert recomputation_error(settings_in(directory), store) <= 1e-9
 
 
+@pytest.mark.slow
 def test_incomplete_legacy_checkpoint_leads_to_a_full_fit(directory):
     store = store_in(directory)
     write_legacy_rows(store, stored_checkpoint(store), 0)

@@ -75,6 +75,7 @@ print(known["nodes"]["node"].to_pylist()[-1])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shares", [False, True])
 def test_truncating_the_file_does_not_crash_a_reader(file: Path, shared: Path, shares: bool) -> None:
     arguments = [str(file), *([str(shared)] if shares else [])]

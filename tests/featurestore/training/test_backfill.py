@@ -98,6 +98,7 @@ def test_old_partitions_are_compacted(chunked, single_fit):
     assert not everything.carried_over
 
 
+@pytest.mark.slow
 def test_later_full_fit_counts_nothing_twice(chunked, simulated, tmp_path):
     """The fit covers the newest hours and carries the older ones over."""
     settings, store, _ = chunked

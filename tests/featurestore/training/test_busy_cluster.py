@@ -19,6 +19,8 @@ from pipeline.records import Batch
 from tests.support.checkpoints import stored_header
 from tests.support.history import BEGIN
 
+pytestmark = pytest.mark.slow
+
 HOUR = dt.timedelta(hours=1)
 HOURS, PER_HOUR = 6, 2_000
 

@@ -46,12 +46,14 @@ def with_isolated_function(simulated, since, until, every=HOUR / 100):
     return pa.concat_tables([others, pa.Table.from_pylist(rows, others.schema)])
 
 
+@pytest.mark.slow
 def test_known_isolated_function_does_not_trigger(tmp_path, simulated):
     assert reason_of_second_model(
         tmp_path, simulated, with_isolated_function(simulated, 0, 5), with_isolated_function(simulated, 5, 6), 6
     ).startswith("newer history")
 
 
+@pytest.mark.slow
 def test_known_function_with_first_overlaps_triggers(tmp_path, simulated):
     crowded = with_isolated_function(simulated, 5, 6, every=dt.timedelta(seconds=0.5))
     assert reason_of_second_model(
@@ -66,6 +68,7 @@ def test_new_function_triggers(tmp_path, simulated):
     assert reason.startswith("many new activations belong to functions")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hours", "reason", "summarized"), [(7, "newer history", True), (8, "training data grew", False)]
 )

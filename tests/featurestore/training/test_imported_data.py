@@ -19,6 +19,8 @@ from pipeline.schemas import TABLES
 from tests.support.checkpoints import stored_header
 from tests.support.history import BEGIN, simulate_history
 
+pytestmark = pytest.mark.slow
+
 HOURS = 78
 NOW = BEGIN + dt.timedelta(days=40)
 MINUTE = dt.timedelta(minutes=1)

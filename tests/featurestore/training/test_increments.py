@@ -62,6 +62,7 @@ def stored(store, table="checkpoints"):
     return store.read(lambda con: queries.query_arrow(con, f"SELECT * FROM {table} ORDER BY ALL"))
 
 
+@pytest.mark.slow
 def test_nodes_collected_after_the_history_provide_node_types(simulated, tmp_path):
     """The nodes are first seen two hours after the last activation, and training runs much later."""
     settings, store = make_store(tmp_path)
@@ -119,6 +120,7 @@ def test_checkpoint_verifies_after_increments(incremental):
     assert recomputation_error(settings, store) <= 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [False, True])
 def test_refold_command_detects_deleted_activations(incremental, tmp_path, capsys, lost):
     settings, _, _ = incremental
@@ -136,6 +138,7 @@ def test_refold_command_detects_deleted_activations(incremental, tmp_path, capsy
     assert (float(row["difference"]) <= 1e-9) is not lost
 
 
+@pytest.mark.slow
 def test_increments_agree_with_a_single_fit(incremental, simulated, tmp_path):
     """The raw estimates agree within two standard errors.
 
@@ -165,6 +168,7 @@ def estimates(store):
     return {(row["victim"], row["aggressor"]): (row["estimate"], row["error"]) for row in rows}
 
 
+@pytest.mark.slow
 def test_distance_to_the_full_fit_is_recorded(simulated, tmp_path):
     settings, store = make_store(tmp_path)
     ingest_placements(store, simulated)
@@ -176,6 +180,7 @@ def test_distance_to_the_full_fit_is_recorded(simulated, tmp_path):
     assert recomputation_error(settings, store) <= 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 def test_refit_without_committed_days_is_identical(simulated, tmp_path):
     settings, store = make_store(tmp_path)
@@ -216,6 +221,7 @@ class InterruptedStore(Store):
         return super().write(last, prepared)
 
 
+@pytest.mark.slow
 def test_interrupted_increment_changes_nothing(simulated, tmp_path):
     settings, store = make_store(tmp_path, full_every=dt.timedelta(days=9))
     ingest_placements(store, simulated)
@@ -231,6 +237,7 @@ def test_interrupted_increment_changes_nothing(simulated, tmp_path):
     assert reasons(store)[-1].startswith("newer history")
 
 
+@pytest.mark.slow
 def test_separated_pair_is_remembered_beyond_window_and_retention(simulated, tmp_path):
     """After the first day, f1 never overlaps f0 again. Window and retention are one day."""
     settings, store = make_store(tmp_path, window=dt.timedelta(days=1))
@@ -280,6 +287,7 @@ def with_version(simulated, version):
     return replace(simulated, activations=simulated.activations.set_column(where, "version", column))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "upper_bound"), [("0.0.2", 0.25), ("0.0.1", 1.0)])
 def test_new_version_discounts_old_data(simulated, tmp_path, version, upper_bound):
     """After 36 hours f0 is fixed. Twelve more hours show this only if its version changed."""
@@ -305,6 +313,7 @@ def test_checkpoint_is_sparse_and_keyed_by_name(incremental):
         assert np.array_equal(victim_stats.gram, victim_stats.gram.T)
 
 
+@pytest.mark.slow
 def test_reason_explains_a_model_without_new_activations(simulated, tmp_path):
     settings, store = make_store(tmp_path, full_every=dt.timedelta(days=9))
     ingest_placements(store, simulated)

@@ -11,6 +11,8 @@ from jobs import learn
 from jobs.config import LearnSettings, Settings, StoreSettings
 from tests.support.history import BEGIN, activations_ended_between, ingest_placements, ingest_rows, simulate_history
 
+pytestmark = pytest.mark.slow
+
 HOUR = dt.timedelta(hours=1)
 DAYS = 4
 FIRST, UNTIL = BEGIN + 36 * HOUR, BEGIN + DAYS * 24 * HOUR

@@ -22,6 +22,8 @@ from tests.featurestore.training.test_increments import (
 from tests.support.checkpoints import recomputation_error, stored_checkpoint
 from tests.support.history import BEGIN, TIME, simulate_history
 
+pytestmark = pytest.mark.slow
+
 #: Hour ranges: a full fit of the first day, then increments that commit one day each.
 STEPS = ((0, 23), (23, 26), (26, 50), (50, 74), (74, 98))
 

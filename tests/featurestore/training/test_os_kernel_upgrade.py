@@ -17,6 +17,8 @@ from pipeline.schemas import TABLES
 from tests.support.checkpoints import recomputation_error, stored_checkpoint
 from tests.support.history import BEGIN, simulate_history
 
+pytestmark = pytest.mark.slow
+
 HOUR = dt.timedelta(hours=1)
 
 

@@ -117,6 +117,7 @@ def test_worse_model_is_saved_but_not_promoted(home, good, foreign, capsys):
     assert learn(home, capsys)[0] == 0
 
 
+@pytest.mark.slow
 def test_holdout_does_not_influence_the_fit(home, good, capsys):
     """Multiplying the hold-out durations by seven leaves the pair table unchanged."""
     put(home, good)
@@ -144,6 +145,7 @@ def test_holdout_does_not_influence_the_fit(home, good, capsys):
     )
 
 
+@pytest.mark.slow
 def test_short_history_has_no_holdout(home, capsys):
     put(home, with_nodes(simulate_history(hours=3, functions=3), ["n0", "n1", "n2"], "a"))
     learn(home, capsys)

@@ -1,7 +1,9 @@
-"""How a bound task changes garbage collection in the worker process. Runs in a subprocess."""
+"""The effect of a bound task on garbage collection, tested in a subprocess."""
 
 import subprocess
 import sys
+
+import pytest
 
 WORKER = """
 import gc, weakref
@@ -22,6 +24,7 @@ print(gone() is None)
 """
 
 
+@pytest.mark.slow
 def test_freezes_loaded_objects_but_still_collects_task_garbage():
     process = subprocess.run([sys.executable, "-c", WORKER], capture_output=True, text=True, check=True)
     assert process.stdout.split() == ["3", "True", "True"]

@@ -269,7 +269,8 @@ def test_victim_group_sees_the_concurrency_of_the_whole_cluster(tmp_path: Path):
 def test_task_summaries_are_merged_in_function_order():
     summaries = [
         SimpleNamespace(
-            functions=np.array([2, 0]), row_counts=np.array([2, 1]), start=np.array([20, 21, 1]), end=np.array([30, 31, 2]),
+            functions=np.array([2, 0]), row_counts=np.array([2, 1]),
+            start=np.array([20, 21, 1]), end=np.array([30, 31, 2]),
             hours=np.array([4, 6]), hourly_counts=np.array([2, 1]), hourly_first_start=np.array([20, 7]),
         ),
         SimpleNamespace(
