@@ -178,7 +178,7 @@ def summarize_separate_partitions(
     for index, body in tasks.read_payloads(output, worker.STATS_PART):
         payloads[index].append(bytes(body))
     separate = {
-        index: replace(partition, blocks=PackedStats(payloads[index])) for index, (partition, _) in summaries.items()
+        index: replace(partition, stats=PackedStats(payloads[index])) for index, (partition, _) in summaries.items()
     }
     return fit_output.partitions.with_partitions(separate), [info for _, info in summaries.values()]
 

@@ -167,7 +167,7 @@ def test_finds_partitions_that_overlap_an_activation_older_than_a_day():
 def test_shards_are_smaller_when_victims_have_many_partitions(monkeypatch):
     monkeypatch.setattr(victims, "_MAX_STATS_PER_SHARD", 6)
     fits = [SimpleNamespace(victim=victim) for victim in range(5)]
-    fitted_history = [
+    results = [
         (fit, None, {day: SufficientStats(rows=10.0 * fit.victim + day) for day in range(2)}) for fit in fits
     ]
     result = list(victims.group_into_shards(iter(results), 4))
