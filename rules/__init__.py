@@ -1,5 +1,1 @@
-"""What is advised: pure functions from a request and a view to advice.
-
-Nothing here reads a clock, an environment, a file, a random source or the network; everything is handed in as plain
-frozen values and plain frozen values come out.
-"""
+"""Placement recommendations. This package is pure: it uses no I/O, clock or randomness."""

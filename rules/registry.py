@@ -1,7 +1,7 @@
-"""All rules, by hand; a new rule is one line here.
+"""The list of all rules. To add a rule, add one line to `RULES`.
 
-They are independent: their order does not matter to what they say. Those that an answer needs stand first, for where
-time runs out.
+Rules are independent, so their order does not change the result. The mandatory ones come first, because the
+webhook skips the remaining rules when its deadline passes.
 """
 
 from collections.abc import Callable, Mapping
@@ -28,8 +28,9 @@ from rules.view.view import View
 
 Rule = Callable[[Request, View, Policy], Advice]
 
-#: ``fact``: what the scheduler knows itself. ``stated``: what pod or workflow demand. ``learned``: what rests on
-#: records, left out for a workflow of another cluster. Under a snapshot that is too old only the first two count.
+#: A ``fact`` rule mirrors a check of the scheduler, and a ``stated`` rule applies user-specified constraints. A
+#: ``learned`` rule uses the model, and is disabled for a workflow of another cluster. A ``load`` rule only adds
+#: preferences. With a stale snapshot, only the first two categories run.
 RuleCategory = Literal["fact", "stated", "learned", "load"]
 
 RULES: Final[Mapping[str, tuple[RuleCategory, Rule]]] = {

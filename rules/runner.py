@@ -1,6 +1,6 @@
-"""How rules are asked: each by itself, so that an answer is made of those that answered.
+"""The interface for running a set of rules.
 
-Rules know no clock: whoever lets them run holds them to a deadline, and says which of them missed it.
+This package has no clock, so the runners that enforce deadlines are in `jobs.runtime.deadlines`.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,7 +15,7 @@ SkipCause = Literal["deadline", "error"]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RuleResults:
-    """What each rule said, in the order in which they were asked; *left_out* says why others said nothing."""
+    """The advice of each rule, in the order of the calls, and the cause for each rule that was skipped."""
 
     advices: Mapping[str, Advice]
     skipped: Mapping[str, SkipCause] = field(default_factory=dict)
@@ -25,5 +25,5 @@ RuleRunner = Callable[[RuleCalls], RuleResults]
 
 
 def run_sequentially(calls: RuleCalls) -> RuleResults:
-    """Ask one after the other, as long as it takes."""
+    """Run the rules one after another, without a deadline."""
     return RuleResults({name: call() for name, call in calls.items()})

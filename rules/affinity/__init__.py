@@ -1,1 +1,1 @@
-"""Rules whose advice becomes affinity of a pod, and the one merge through which every change goes."""
+"""Translation of the rules' advice into Kubernetes affinity terms and a JSON patch."""

@@ -1,4 +1,4 @@
-"""The difference of two JSON documents as a JSON Patch (RFC 6902), small and clean to apply."""
+"""Computes the difference between two JSON documents as a JSON Patch (RFC 6902)."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -7,16 +7,21 @@ Operation = dict[str, Any]
 
 
 def json_patch(before: Any, after: Any, pointer: str = "") -> list[Operation]:
-    """Return the operations that make *after* of *before*; none where they are equal.
+    """Return the operations that turn one document into another.
 
-    A missing parent is added whole; items put behind a list are added one by one, other changes of a list replace it.
-    *pointer* (RFC 6901) says where in a larger document both stand.
+    A missing parent is added as a whole. Items that are appended to a list are added one by one, and any other change
+    replaces the list.
+
+    Args:
+        before: The original document.
+        after: The desired document.
+        pointer: The JSON Pointer (RFC 6901) of both documents within a larger one.
     """
     return list(_diff(before, after, pointer))
 
 
 def pointer_to(pointer: str, key: str) -> str:
-    """Return *pointer* with *key* behind it; ``~`` and ``/`` in the key are escaped (RFC 6901)."""
+    """Append a key to a JSON Pointer, escaping ``~`` and ``/`` (RFC 6901)."""
     return f"{pointer}/{key.replace('~', '~0').replace('/', '~1')}"
 
 
@@ -50,12 +55,12 @@ def _is_list(value: Any) -> bool:
     return isinstance(value, (list, tuple))
 
 
-def _json_equal(one: Any, other: Any) -> bool:
-    """Equality of JSON values: true is not 1."""
-    if one is other:
+def _json_equal(left: Any, right: Any) -> bool:
+    """Compare JSON values. Unlike in Python, true does not equal 1."""
+    if left is right:
         return True
-    if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_json_equal(one[key], other[key]) for key in one)
-    if _is_list(one) and _is_list(other):
-        return len(one) == len(other) and all(map(_json_equal, one, other))
-    return isinstance(one, bool) == isinstance(other, bool) and bool(one == other)
+    if isinstance(left, dict) and isinstance(right, dict):
+        return left.keys() == right.keys() and all(_json_equal(left[key], right[key]) for key in left)
+    if _is_list(left) and _is_list(right):
+        return len(left) == len(right) and all(map(_json_equal, left, right))
+    return isinstance(left, bool) == isinstance(right, bool) and bool(left == right)

@@ -1,12 +1,8 @@
-"""The one way in which a pod is changed: what the user wrote stays, ours is added, and a second run changes nothing.
+"""Merges the advisor's terms into a pod. The user's terms are preserved, and a second merge changes nothing.
 
-Required node terms are ORed and the expressions in one are ANDed, so our need is ANDed into each of the user's terms;
-an added term would weaken their rule. A term without any requirement matches nothing and stays as it is: with ours in
-it it would begin to match. Preferred terms go behind the user's own.
-
-Terms to the affinity that Kubernetes reads: what is to be added to a pod, in plain JSON values.
-
-Whether a pod that is asked about once more still has what it was given, though other nodes are the best by now.
+Required node terms are ORed, and the expressions within a term are ANDed. An extra term would weaken the user's
+constraint, so our expressions are added to each of the user's terms. An empty term matches no node and stays empty.
+Preferred terms are appended after the user's.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -27,7 +23,19 @@ from rules.framework.advice import (
 
 @dataclass(frozen=True, slots=True)
 class Additions:
-    """*alternatives* is an OR of required node terms; of the others most are lists of terms. *node* "" sets none."""
+    """Everything to add to a pod.
+
+    Attributes:
+        alternatives: Required node terms, of which a node must match one.
+        node_preferred: Preferred node affinity.
+        pod_required: Required pod affinity.
+        pod_preferred: Preferred pod affinity.
+        anti_required: Required pod anti-affinity.
+        anti_preferred: Preferred pod anti-affinity.
+        labels: Labels to set. None removes a label.
+        tolerations: Tolerations to append.
+        node: The ``nodeName`` to set, or an empty string.
+    """
 
     alternatives: tuple[Json, ...] = ()
     node_preferred: tuple[EncodedTerm, ...] = ()
@@ -41,37 +49,37 @@ class Additions:
 
 
 def collect_additions(terms: Iterable[ResolvedTerm], labels: dict[str, str | None]) -> Additions:
-    """Sort *terms* into the lists of an affinity, each once; *labels* are the pod's own to set, None to remove."""
-    needs: list[RequiredNodeTerm] = []
+    """Sort terms into the lists of an affinity, removing duplicates. A label value of None removes it."""
+    required: list[RequiredNodeTerm] = []
     fields: list[PodFields] = []
     lists: dict[str, list[EncodedTerm]] = {}
-    prints: set[str] = set()
+    fingerprints: set[str] = set()
     for term in terms:
         if isinstance(term, RequiredNodeTerm):
-            needs.append(term)
+            required.append(term)
             continue
         if isinstance(term, PodFields):
             fields.append(term)
             continue
-        rendered = term if isinstance(term, EncodedTerm) else term.encoded
-        found = lists.setdefault(rendered.target, [])
-        if rendered.fingerprint not in prints or rendered not in found:
-            prints.add(rendered.fingerprint)
-            found.append(rendered)
+        encoded = term if isinstance(term, EncodedTerm) else term.encoded
+        entries = lists.setdefault(encoded.target, [])
+        if encoded.fingerprint not in fingerprints or encoded not in entries:
+            fingerprints.add(encoded.fingerprint)
+            entries.append(encoded)
     return Additions(
-        alternatives=_expand_alternatives(dict.fromkeys(needs)),
-        labels={**labels, **{key: value for each in fields for key, value in each.labels.items()}},
-        tolerations=tuple(toleration for each in fields for toleration in each.tolerations),
-        node=next((each.node for each in fields if each.node), ""),
-        **{name: tuple(found) for name, found in lists.items()},
+        alternatives=_expand_alternatives(dict.fromkeys(required)),
+        labels={**labels, **{key: value for extra in fields for key, value in extra.labels.items()}},
+        tolerations=tuple(toleration for extra in fields for toleration in extra.tolerations),
+        node=next((extra.node for extra in fields if extra.node), ""),
+        **{name: tuple(entries) for name, entries in lists.items()},
     )
 
 
-def _expand_alternatives(needs: Iterable[RequiredNodeTerm]) -> tuple[Json, ...]:
-    """Multiply out: every need has to hold, each by one of its alternatives."""
+def _expand_alternatives(terms: Iterable[RequiredNodeTerm]) -> tuple[Json, ...]:
+    """Convert an AND of terms, each an OR of alternatives, to one OR of node selector terms."""
     combined = [
         tuple(dict.fromkeys(expression for alternative in chosen for expression in alternative))
-        for chosen in product(*(need.alternatives for need in needs))
+        for chosen in product(*(term.alternatives for term in terms))
     ]
     return tuple(node_term(chosen) for chosen in dict.fromkeys(combined) if chosen)
 
@@ -79,7 +87,7 @@ def _expand_alternatives(needs: Iterable[RequiredNodeTerm]) -> tuple[Json, ...]:
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 _PARTS: Final = ("matchExpressions", "matchFields")
-#: Where in an affinity the lists of `Additions` belong.
+#: The location in a pod's affinity of each list in `Additions`.
 _LISTS: Final = (
     ("nodeAffinity", _PREFERRED, "node_preferred"),
     ("podAffinity", _REQUIRED, "pod_required"),
@@ -98,18 +106,24 @@ def merge_into_pod(
     expected: str = "",
     raw: bool = False,
 ) -> Json:
-    """Return *pod* with *added* in it; *pod* itself is not changed.
+    """Return a copy of a pod with the additions.
 
-    The annotation ``{prefix}/applied`` holds the fingerprints of what was added, by which a later run takes its own
-    earlier terms out again; ``{prefix}/decision`` names the decision, ``{prefix}/expected`` the nodes on one of which
-    the pod is *expected*: both are kept where the run changes nothing. With *raw* our terms stand in it as JSON text,
-    which is quicker, and good for encoding alone. *prefix* None leaves no note: what is added is the pod's own from
-    then on.
+    The annotation ``{prefix}/applied`` lists the fingerprints of the added terms, so that a later merge can replace
+    them. The annotations ``{prefix}/decision`` and ``{prefix}/expected`` are updated only if the pod changes.
+
+    Args:
+        pod: The pod as JSON.
+        added: The additions.
+        prefix: Prefix of the annotations. With None there are no annotations, and the terms count as the user's
+            later.
+        decision: The decision ID.
+        expected: Comma-separated names of the nodes on which the pod is expected.
+        raw: Whether to insert terms as pre-encoded JSON. This is faster, but the result can only be encoded.
     """
     metadata, spec = _copy_field(pod, "metadata"), _copy_field(pod, "spec")
     annotations, labels = _copy_field(metadata, "annotations"), _copy_field(metadata, "labels")
     earlier = frozenset(str(annotations.get(f"{prefix}/applied", "")).split(",")) - {""}
-    affinity, ours = _merge_affinity(_copy_field(spec, "affinity"), added, earlier, raw)
+    affinity, fingerprints = _merge_affinity(_copy_field(spec, "affinity"), added, earlier, raw)
     for key, value in added.labels.items():
         if value is None:
             labels.pop(key, None)
@@ -117,20 +131,22 @@ def merge_into_pod(
             labels[key] = value
     if prefix is None:
         pass
-    elif ours or any(added.labels.values()) or added.alternatives:
-        annotations[f"{prefix}/applied"] = ",".join(ours)
+    elif fingerprints or any(added.labels.values()) or added.alternatives:
+        annotations[f"{prefix}/applied"] = ",".join(fingerprints)
         annotations.setdefault(f"{prefix}/decision", decision)
         if expected:
             annotations.setdefault(f"{prefix}/expected", expected)
     else:
-        for note in ("applied", "decision", "expected"):
-            annotations.pop(f"{prefix}/{note}", None)
+        for name in ("applied", "decision", "expected"):
+            annotations.pop(f"{prefix}/{name}", None)
     merged = dict(pod)
     _set_field(metadata, "labels", labels)
     _set_field(metadata, "annotations", annotations)
     _set_field(spec, "affinity", affinity)
-    if more := [each for each in added.tolerations if each not in (spec.get("tolerations") or [])]:
-        spec["tolerations"] = [*(spec.get("tolerations") or []), *more]
+    if missing := [
+        toleration for toleration in added.tolerations if toleration not in (spec.get("tolerations") or [])
+    ]:
+        spec["tolerations"] = [*(spec.get("tolerations") or []), *missing]
     if added.node:
         spec["nodeName"] = added.node
     _set_field(merged, "metadata", metadata)
@@ -147,8 +163,8 @@ def merge_into_pod(
 
 
 def _merge_affinity(affinity: Json, added: Additions, earlier: frozenset[str], raw: bool) -> tuple[Json, list[str]]:
-    """Return the merged affinity, and the fingerprints of our terms in it."""
-    ours: list[str] = []
+    """Return the merged affinity and the fingerprints of our terms in it."""
+    applied: list[str] = []
     if added.alternatives:
         node = _copy_field(affinity, "nodeAffinity")
         node[_REQUIRED] = _merge_required(node.get(_REQUIRED), added.alternatives)
@@ -156,42 +172,45 @@ def _merge_affinity(affinity: Json, added: Additions, earlier: frozenset[str], r
     for kind, strength, name in _LISTS:
         wanted: Sequence[EncodedTerm] = getattr(added, name)
         part = _copy_field(affinity, kind)
-        standing: list[Json] = part.get(strength) or []
-        if not wanted and not standing:
+        existing: list[Json] = part.get(strength) or []
+        if not wanted and not existing:
             continue
-        kept = [term for term in standing if not earlier or fingerprint(term) not in earlier]
-        new = [each for each in wanted if not kept or each.json not in kept]
-        prints = [each.fingerprint for each in new]
-        ours += prints
-        if standing and sorted(map(fingerprint, standing)) == sorted([*map(fingerprint, kept), *prints]):
-            continue  # all there already, wherever others have put theirs since
-        if kept or new:
-            part[strength] = [*kept, *(each.raw if raw else each.json for each in new)]
+        user_terms = [term for term in existing if not earlier or fingerprint(term) not in earlier]
+        new = [added_term for added_term in wanted if not user_terms or added_term.json not in user_terms]
+        fingerprints = [added_term.fingerprint for added_term in new]
+        applied += fingerprints
+        if existing and sorted(map(fingerprint, existing)) == sorted([*map(fingerprint, user_terms), *fingerprints]):
+            continue  # The list has the same terms already, possibly in another order.
+        if user_terms or new:
+            part[strength] = [*user_terms, *(added_term.raw if raw else added_term.json for added_term in new)]
         else:
             del part[strength]
         _set_field(affinity, kind, part)
-    return affinity, ours
+    return affinity, applied
 
 
-def _merge_required(standing: Mapping[str, Any] | None, ours: Sequence[Json]) -> Json:
-    """Return the user's required node terms, each with each of our alternatives."""
-    if standing is None:
-        return {"nodeSelectorTerms": [dict(each) for each in ours]}
+def _merge_required(existing: Mapping[str, Any] | None, alternatives: Sequence[Json]) -> Json:
+    """Combine each of the user's required node terms with each of our alternatives."""
+    if existing is None:
+        return {"nodeSelectorTerms": [dict(item) for item in alternatives]}
     terms: list[Any] = []
-    for term in standing.get("nodeSelectorTerms") or []:
-        own = {part: (term or {}).get(part) or [] for part in _PARTS}
-        if not any(own.values()) or any(
-            all(each in own[part] for part, wanted in alternative.items() for each in wanted) for alternative in ours
+    for term in existing.get("nodeSelectorTerms") or []:
+        user_parts = {part: (term or {}).get(part) or [] for part in _PARTS}
+        if not any(user_parts.values()) or any(
+            all(item in user_parts[part] for part, wanted in alternative.items() for item in wanted)
+            for alternative in alternatives
         ):
             terms.append(term)
             continue
-        terms += [{**term, **_conjoin(own, alternative)} for alternative in ours]
-    return {**standing, "nodeSelectorTerms": terms}
+        terms += [{**term, **_conjoin(user_parts, alternative)} for alternative in alternatives]
+    return {**existing, "nodeSelectorTerms": terms}
 
 
-def _conjoin(own: Mapping[str, Sequence[Json]], ours: Mapping[str, Sequence[Json]]) -> Json:
-    """Return the parts of a node term that asks for all that *own* and *ours* ask for."""
-    return {part: [*own[part], *(each for each in wanted if each not in own[part])] for part, wanted in ours.items()}
+def _conjoin(first: Mapping[str, Sequence[Json]], second: Mapping[str, Sequence[Json]]) -> Json:
+    """Return the parts of a node term that has the requirements of both terms."""
+    return {
+        part: [*first[part], *(item for item in wanted if item not in first[part])] for part, wanted in second.items()
+    }
 
 
 def _copy_field(parent: Mapping[str, Any], key: str) -> Json:
@@ -199,7 +218,7 @@ def _copy_field(parent: Mapping[str, Any], key: str) -> Json:
 
 
 def _set_field(parent: Json, key: str, value: Json) -> None:
-    """Set *key*, but leave out an empty object where there was none."""
+    """Set a field, but do not create an empty object."""
     if value or parent.get(key):
         parent[key] = value
 
@@ -212,26 +231,32 @@ _VOLATILE_PATHS: Final = ("/spec/affinity", "/metadata/annotations")
 def still_has_applied_terms(
     pod: Mapping[str, Any], affinity: Mapping[str, Any], patch: Iterable[Mapping[str, Any]], prefix: str
 ) -> bool:
-    """Whether *pod* holds every term that its annotations say it was given, and what is stated now anyway.
+    """Return whether a pod from an earlier decision can stay as it is.
 
-    *affinity* is what it would become by *patch*. What nodes have to have, labels, and all but the affinity must not
-    differ; wishes and rules about other pods may, since these follow a cluster that changes from pod to pod.
+    The pod must still have every term in its ``applied`` annotation. A new patch may differ in preferred terms and in
+    pod affinity, which follow the changing cluster, but not in required node affinity, labels or other fields.
+
+    Args:
+        pod: The pod as JSON.
+        affinity: The affinity that the pod would have after the new patch.
+        patch: The new patch.
+        prefix: Prefix of the advisor's annotations.
     """
     metadata = pod.get("metadata") or {}
-    given = str((metadata.get("annotations") or {}).get(f"{prefix}/applied", ""))
-    if not given or not all(each["path"].startswith(_VOLATILE_PATHS) for each in patch):
+    applied = str((metadata.get("annotations") or {}).get(f"{prefix}/applied", ""))
+    if not applied or not all(operation["path"].startswith(_VOLATILE_PATHS) for operation in patch):
         return False
-    own = (pod.get("spec") or {}).get("affinity") or {}
-    if _required_node_affinity(own) != _required_node_affinity(affinity):
+    current = (pod.get("spec") or {}).get("affinity") or {}
+    if _required_node_affinity(current) != _required_node_affinity(affinity):
         return False
-    standing = {
+    present = {
         fingerprint(term)
         for kind in ("nodeAffinity", "podAffinity", "podAntiAffinity")
         for strength in (_REQUIRED_REPEATED, _PREFERRED_REPEATED)
         if (kind, strength) != ("nodeAffinity", _REQUIRED_REPEATED)
-        for term in (own.get(kind) or {}).get(strength) or []
+        for term in (current.get(kind) or {}).get(strength) or []
     }
-    return standing.issuperset(given.split(","))
+    return present.issuperset(applied.split(","))
 
 
 def _required_node_affinity(affinity: Mapping[str, Any]) -> object:

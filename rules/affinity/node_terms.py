@@ -1,6 +1,7 @@
-"""A short label expression for a set of nodes: a label that tells it from the others, names where none does.
+"""Builds short node selector expressions for a set of nodes.
 
-A need that nothing but names tells, of too many nodes to name: the best of them are named.
+A label that separates the set from the other nodes is preferred. Otherwise the nodes are listed by name, and if
+there are too many, only the best ones are.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -17,80 +18,90 @@ from rules.framework.candidates import Candidates
 from rules.view.nodes import LabelColumn, Nodes
 
 HOSTNAME: Final = "kubernetes.io/hostname"
-#: A label with more values than this names nodes rather than kinds of nodes.
+#: A label with more values than this identifies single nodes, not categories of nodes.
 _MAX_CATEGORY_VALUES: Final = 64
-#: So many labels together tell what none tells alone.
+#: Maximum number of labels that are combined to describe one set.
 _MAX_COVER_LABELS: Final = 3
-#: So many nodes of either side are compared before all are: most labels do not tell even these apart.
+#: Number of nodes from each side on which a label is tested first. Most labels fail on this sample.
 _SAMPLE_SIZE: Final = 8
 
 Numbers = npt.NDArray[np.intp]
 
 
 def describe_nodes(
-    nodes: Nodes, wanted: Mask, care: Mask, limit: int | None, *, deny: bool = True
+    nodes: Nodes, wanted: Mask, relevant: Mask, limit: int | None, *, deny: bool = True
 ) -> tuple[Expression, ...] | None:
-    """Return expressions that hold, among the nodes of *care*, for exactly those of *wanted*, as `part` does."""
-    return describe_subset(nodes, np.flatnonzero(wanted & care), np.flatnonzero(care & ~wanted), limit, deny=deny)
+    """Like `describe_subset`, for masks. Nodes outside `relevant` may match or not."""
+    return describe_subset(
+        nodes, np.flatnonzero(wanted & relevant), np.flatnonzero(relevant & ~wanted), limit, deny=deny
+    )
 
 
 def describe_subset(
     nodes: Nodes, wanted: Numbers, rest: Numbers, limit: int | None, *, deny: bool = True
 ) -> tuple[Expression, ...] | None:
-    """Return expressions that hold for the nodes *wanted* and not for *rest*; of others they may say anything.
+    """Return expressions that match the wanted nodes and none of the rest.
 
-    One label's values if that suffices, In or NotIn by which is shorter; else the host names of *wanted* or, where
-    fewer, of the rest. Without *deny* only forms that no node outside of *wanted* will ever meet by lacking a label.
-    None if more than *limit* names were needed, or a node to be named has no such label.
+    The result uses one label if possible, and host names otherwise. It uses In or NotIn, whichever is shorter.
+
+    Args:
+        nodes: All nodes.
+        wanted: Indices of the nodes that must match.
+        rest: Indices of the nodes that must not match.
+        limit: Maximum number of host names, or None for no limit.
+        deny: Whether NotIn is allowed. It also matches future nodes that lack the label.
+
+    Returns:
+        The expressions, or None if there are too many names or a node has no host name label.
     """
-    [(_, found)] = describe_prefixes(nodes, np.concatenate((wanted, rest)), [len(wanted)], limit, deny=deny)
-    return found
+    [(_, expressions)] = describe_prefixes(nodes, np.concatenate((wanted, rest)), [len(wanted)], limit, deny=deny)
+    return expressions
 
 
 def describe_prefixes(
     nodes: Nodes, ordered: Numbers, sizes: Sequence[int], limit: int | None, *, deny: bool = True
 ) -> Iterator[tuple[int, tuple[Expression, ...] | None]]:
-    """Yield for each of *sizes* what tells so many first nodes of *ordered* from its others, as `part` does."""
+    """For each size, yield it and `describe_subset` of that many leading nodes against the others."""
     keys, codes = nodes.memo.get_or_compute("kinds", lambda: _category_labels(nodes))
-    for size, apart in zip(sizes, _sample_separating_labels(codes, ordered, sizes), strict=True):
+    for size, separates in zip(sizes, _sample_separating_labels(codes, ordered, sizes), strict=True):
         wanted, rest = ordered[:size], ordered[size:]
         if not size:
             yield size, None
             continue
         best = None
-        if telling := [key for key, told in zip(keys, apart, strict=True) if told]:
-            best = _describe_by_label(nodes, telling, wanted, rest, deny)
+        if separating := [key for key, is_separating in zip(keys, separates, strict=True) if is_separating]:
+            best = _describe_by_label(nodes, separating, wanted, rest, deny)
         yield size, best if best is not None else _describe_by_hostname(nodes, wanted, rest, limit, deny)
 
 
 def cover_with_labels(nodes: Nodes, wanted: Mask, rest: Mask) -> tuple[list[tuple[Expression, ...]], Mask]:
-    """Return alternatives, one label's values each, that hold for many of *wanted* and for none of *rest*.
+    """Greedily choose up to `_MAX_COVER_LABELS` labels that match wanted nodes and none of the rest.
 
-    What none of them holds for is returned too. Labels are taken in turn, each time the one that tells most of what
-    is left, at most `_COVERS` of them.
+    Returns:
+        One alternative per chosen label, and a mask of the wanted nodes that none of them matches.
     """
-    told: list[tuple[Expression, ...]] = []
-    left, outside = wanted, np.flatnonzero(rest)
+    alternatives: list[tuple[Expression, ...]] = []
+    uncovered, outside = wanted, np.flatnonzero(rest)
     keys, _ = nodes.memo.get_or_compute("kinds", lambda: _category_labels(nodes))
-    while left.any() and len(told) < _MAX_COVER_LABELS:
+    while uncovered.any() and len(alternatives) < _MAX_COVER_LABELS:
         best: tuple[int, Expression, Mask] | None = None
-        ids = np.flatnonzero(left)
+        ids = np.flatnonzero(uncovered)
         for key in keys:
             column = nodes.labels[key]
-            pure = _occurring_values(column, ids)[1:] & ~_occurring_values(column, outside)[1:]
-            values = tuple(sorted(column.values[code] for code in np.flatnonzero(pure).tolist()))
-            held = column.isin(values) & left if values else None
-            if held is not None and (count := int(np.count_nonzero(held))) > (best[0] if best else 0):
-                best = count, Expression(key, "In", values), held
+            exclusive = _occurring_values(column, ids)[1:] & ~_occurring_values(column, outside)[1:]
+            values = tuple(sorted(column.values[code] for code in np.flatnonzero(exclusive).tolist()))
+            covered = column.isin(values) & uncovered if values else None
+            if covered is not None and (count := int(np.count_nonzero(covered))) > (best[0] if best else 0):
+                best = count, Expression(key, "In", values), covered
         if best is None:
             break
-        told.append((best[1],))
-        left = left & ~best[2]
-    return told, left
+        alternatives.append((best[1],))
+        uncovered = uncovered & ~best[2]
+    return alternatives, uncovered
 
 
 def _category_labels(nodes: Nodes) -> tuple[tuple[str, ...], Ids]:
-    """Return the keys, in order, of labels that name kinds of nodes, and a row of codes for each."""
+    """Return the sorted keys of the labels that have few values, and one row of value codes per key."""
     keys = tuple(
         key
         for key in sorted(nodes.labels)
@@ -101,19 +112,19 @@ def _category_labels(nodes: Nodes) -> tuple[tuple[str, ...], Ids]:
 
 
 def _sample_separating_labels(codes: Ids, ordered: Numbers, sizes: Sequence[int]) -> Iterator[list[bool]]:
-    """Yield for each of *sizes* which rows of *codes* may tell the first nodes from the others; by a sample."""
+    """For each size, yield which labels separate a sample of the prefix from one of the rest."""
     steps = range(_SAMPLE_SIZE)
-    places = []
+    positions = []
     for size in sizes:
-        behind = len(ordered) - size
-        places += [step * size // _SAMPLE_SIZE for step in steps]
-        places += [size + step * behind // _SAMPLE_SIZE for step in steps] if behind else []
-    seen = codes.take(ordered.take(places), axis=1).tolist()
-    at = 0
+        n_rest = len(ordered) - size
+        positions += [step * size // _SAMPLE_SIZE for step in steps]
+        positions += [size + step * n_rest // _SAMPLE_SIZE for step in steps] if n_rest else []
+    samples = codes.take(ordered.take(positions), axis=1).tolist()
+    start = 0
     for size in sizes:
-        middle, end = at + _SAMPLE_SIZE, at + _SAMPLE_SIZE * (2 if size < len(ordered) else 1)
-        yield [set(row[at:middle]).isdisjoint(row[middle:end]) for row in seen]
-        at = end
+        middle, end = start + _SAMPLE_SIZE, start + _SAMPLE_SIZE * (2 if size < len(ordered) else 1)
+        yield [set(row[start:middle]).isdisjoint(row[middle:end]) for row in samples]
+        start = end
 
 
 def _describe_by_label(
@@ -136,7 +147,7 @@ def _describe_by_label(
 
 
 def _occurring_values(column: LabelColumn, where: Numbers) -> Mask:
-    """Return whether some node of *where* lacks the label (first), and has each of its values."""
+    """Return which values occur on the given nodes. Position 0 stands for a missing label."""
     return np.bincount(column.codes[where] + 1, minlength=len(column.values) + 1) > 0
 
 
@@ -149,15 +160,15 @@ def _describe_by_hostname(
     if column is None or (limit is not None and len(named) > limit):
         return None
     by_name, ranks = nodes.memo.get_or_compute("ranks", lambda: _value_ranks(column))
-    found = np.sort(ranks[named])
-    if found[0] < 0:
+    sorted_ranks = np.sort(ranks[named])
+    if sorted_ranks[0] < 0:
         return None
-    values = tuple(map(by_name.__getitem__, found.tolist()))
+    values = tuple(map(by_name.__getitem__, sorted_ranks.tolist()))
     return (Expression(HOSTNAME, "In" if allow else "NotIn", values),)
 
 
 def _value_ranks(column: LabelColumn) -> tuple[list[str], Ids]:
-    """Return the values in order, and for each node the place of its value among them, -1 without the label."""
+    """Return the sorted values, and each node's position among them, or -1 without the label."""
     rank = np.empty(len(column.values) + 1, dtype=np.int32)
     order = sorted(range(len(column.values)), key=column.values.__getitem__)
     rank[order] = np.arange(len(order), dtype=np.int32)
@@ -165,77 +176,100 @@ def _value_ranks(column: LabelColumn) -> tuple[list[str], Ids]:
     return [column.values[code] for code in order], rank[column.codes]
 
 
-#: So many required node terms of our own, multiplied out, at most.
+#: Maximum number of required node terms after all alternatives are expanded.
 _MAX_REQUIRED_TERMS: Final = 64
 
 NumbersNaming = npt.NDArray[np.intp]
 
 
-def is_implied(need: RequiredNodeSet, nodes: Nodes, own: Candidates | None, affinity: Mapping[str, Any]) -> bool:
-    """Whether the pod's own rules name nodes, such as an earlier run did, all of which meet *need*.
+def is_implied(
+    node_set: RequiredNodeSet, nodes: Nodes, allowed: Candidates | None, affinity: Mapping[str, Any]
+) -> bool:
+    """Return whether the pod's node affinity already names only nodes that belong to a required set.
 
-    *own* are the nodes that its rules admit, *affinity* is its node affinity. Labels that happen to admit only such
-    nodes now may be on others later.
+    This is the case after an earlier run of the webhook. Label selectors do not count, because they may match other
+    nodes later.
+
+    Args:
+        node_set: The required set.
+        nodes: All nodes.
+        allowed: The nodes that the pod's own constraints allow.
+        affinity: The pod's node affinity.
     """
     terms = (affinity.get("requiredDuringSchedulingIgnoredDuringExecution") or {}).get("nodeSelectorTerms") or []
-    if own is None or not len(own) or not all(_names_nodes(term or {}) for term in terms) or not terms:
+    if allowed is None or not len(allowed) or not all(_names_nodes(term or {}) for term in terms) or not terms:
         return False
-    lacking = ~need.nodes
-    for expressions in need.alternatives:
-        lacking &= ~expressions_mask(nodes, expressions)
-    return not (own.mask() & lacking).any()
+    unacceptable = ~node_set.nodes
+    for expressions in node_set.alternatives:
+        unacceptable &= ~expressions_mask(nodes, expressions)
+    return not (allowed.mask() & unacceptable).any()
 
 
 def _names_nodes(term: Mapping[str, Any]) -> bool:
-    asked = [*(term.get("matchExpressions") or []), *(term.get("matchFields") or [])]
-    return any(each.get("key") in (HOSTNAME, "metadata.name") and each.get("operator") == "In" for each in asked)
+    requirements = [*(term.get("matchExpressions") or []), *(term.get("matchFields") or [])]
+    return any(
+        item.get("key") in (HOSTNAME, "metadata.name") and item.get("operator") == "In" for item in requirements
+    )
 
 
 def limit_required_terms(
-    needs: Sequence[RequiredNodeTerm], nodes: Nodes, best: NumbersNaming, limit: int
+    terms: Sequence[RequiredNodeTerm], nodes: Nodes, best: NumbersNaming, limit: int
 ) -> Sequence[RequiredNodeTerm]:
-    """Return *needs*, or fewer alternatives that are within them where multiplied out they would be too many terms.
+    """Return the required terms, or stricter ones if expanding them would give too many terms.
 
-    One need alone may have as many as it likes, such as the nodes of a stream job's pool. Beyond, the *best* nodes
-    that meet all of them are named, at most *limit*; where none does, the first alternative of each is what the pod
-    waits for.
+    A single term may have any number of alternatives, such as the nodes of a stream job's host pool. If there are too
+    many combinations, the best nodes that meet all terms are named. If no node does, each term keeps only its first
+    alternative.
+
+    Args:
+        terms: The required terms.
+        nodes: All nodes.
+        best: The allowed nodes, best first.
+        limit: Maximum number of node names.
     """
-    counts = [len(need.alternatives) for need in needs]
+    counts = [len(term.alternatives) for term in terms]
     if prod(counts) <= max(_MAX_REQUIRED_TERMS, *counts, 0):
-        return needs
-    meeting = np.ones(len(nodes), dtype=np.bool_)
-    for need in needs:
-        meeting &= np.logical_or.reduce([expressions_mask(nodes, expressions) for expressions in need.alternatives])
-    if meeting.any():
-        return (name_best_nodes(RequiredNodeSet(meeting), nodes, best, (), limit),)
-    return tuple(RequiredNodeTerm(need.alternatives[:1]) for need in needs)
+        return terms
+    matching = np.ones(len(nodes), dtype=np.bool_)
+    for term in terms:
+        matching &= np.logical_or.reduce([expressions_mask(nodes, expressions) for expressions in term.alternatives])
+    if matching.any():
+        return (name_best_nodes(RequiredNodeSet(matching), nodes, best, (), limit),)
+    return tuple(RequiredNodeTerm(term.alternatives[:1]) for term in terms)
 
 
 def name_best_nodes(
-    need: RequiredNodeSet, nodes: Nodes, best: NumbersNaming, admitted: Iterable[Mask], limit: int
+    node_set: RequiredNodeSet, nodes: Nodes, best: NumbersNaming, admitted: Iterable[Mask], limit: int
 ) -> RequiredNodeTerm:
-    """Return *need* with at most *limit* names: those of its nodes that come first in *best*.
+    """Convert a required set to a term that names its best nodes.
 
-    Where none is among the best, some of what all of *admitted* allow are named, and the pod waits for these, unless
-    an alternative holds somewhere: then that is all it asks for.
+    If no node of the set is allowed now, the term names nodes that the pod could wait for, unless one of the set's
+    alternatives matches an allowed node.
+
+    Args:
+        node_set: The required set.
+        nodes: All nodes.
+        best: The allowed nodes, best first.
+        admitted: Masks of the nodes that each user-specified constraint allows.
+        limit: Maximum number of node names.
     """
-    chosen = best[need.nodes[best]][:limit]
-    if not chosen.size and not (need.alternatives and best.size):
-        mask = need.nodes.copy()
-        for each in admitted:
-            mask &= each
-        chosen = np.flatnonzero(mask if mask.any() else need.nodes)[:limit]
+    chosen = best[node_set.nodes[best]][:limit]
+    if not chosen.size and not (node_set.alternatives and best.size):
+        mask = node_set.nodes.copy()
+        for allowed in admitted:
+            mask &= allowed
+        chosen = np.flatnonzero(mask if mask.any() else node_set.nodes)[:limit]
     return (
-        RequiredNodeTerm((*need.alternatives, *_name_expressions(nodes, chosen)))
+        RequiredNodeTerm((*node_set.alternatives, *_name_expressions(nodes, chosen)))
         if chosen.size
-        else RequiredNodeTerm(need.alternatives)
+        else RequiredNodeTerm(node_set.alternatives)
     )
 
 
 def _name_expressions(nodes: Nodes, chosen: NumbersNaming) -> tuple[tuple[Expression, ...], ...]:
-    """Name the nodes *chosen* by their label; where one lacks it, each in a field, which holds one name only."""
-    labels = [nodes.label(HOSTNAME, number) for number in chosen.tolist()]
+    """Select nodes by their host name label. If one lacks it, use one field selector per node."""
+    labels = [nodes.label(HOSTNAME, node) for node in chosen.tolist()]
     if all(labels):
         return ((Expression(HOSTNAME, "In", tuple(sorted(filter(None, labels)))),),)
-    names = sorted(nodes.names[number] for number in chosen.tolist())
+    names = sorted(nodes.names[node] for node in chosen.tolist())
     return tuple((Expression("metadata.name", "In", (name,), field=True),) for name in names)

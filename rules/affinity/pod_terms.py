@@ -1,11 +1,11 @@
-"""Terms against pods of given functions, by the labels that such pods really carry at that moment.
+"""Builds pod affinity and anti-affinity terms that select the pods of given functions.
 
-The webhook labels at creation the function that it recognises itself; OpenWhisk puts ``openwhisk/action`` on a pod
-only once it has initialised it. So every wish comes twice: against one's own label, and against OpenWhisk's on pods
-that lack one's own (else a pod with both would count double). Of required terms nothing can count double.
+The webhook adds its function label when a pod is created. OpenWhisk adds ``openwhisk/action`` only after it has
+initialised the pod. Each constraint therefore needs a term for each label. The preferred term for OpenWhisk's label
+excludes pods that have the advisor's label, so that no pod counts twice.
 
-A scheduler compares every term with every pod: preferred terms of several namespaces are one wherever no function
-that is known would be meant by mistake.
+The scheduler compares every term with every pod. Preferred terms for several OpenWhisk namespaces are therefore
+merged, as long as the merged term selects no other existing function.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -15,22 +15,22 @@ from rules.view.functions import action_of, namespace_of
 from rules.view.labels import is_valid_label_value, label_value
 from rules.view.policy import Policy
 
-#: Namespaces, and actions that are meant in them.
+#: OpenWhisk namespaces, and the actions to select in them.
 _NamespaceActions = tuple[tuple[str, ...], set[str]]
 
 
 def function_label_values(functions: Iterable[str]) -> tuple[str, ...]:
-    """Return the values that one's own label may have on pods of *functions*.
+    """Return the values that the advisor's function label can have on pods of the functions.
 
-    The bare action stands on a pod whose OpenWhisk namespace was not known at its creation.
+    The label holds the bare action if the pod's OpenWhisk namespace was unknown at admission.
     """
-    return tuple(sorted({label_value(name) for each in functions for name in (each, action_of(each))}))
+    return tuple(sorted({label_value(name) for function in functions for name in (function, action_of(function))}))
 
 
 def bare_action_values(functions: Iterable[str]) -> tuple[str, ...]:
-    """Return those of `own_values` that only pods of unknown namespaces have."""
-    named = set(functions)
-    return tuple(sorted({label_value(action_of(each)) for each in named} - {label_value(each) for each in named}))
+    """Return those of `function_label_values` that are bare actions and not full names."""
+    names = set(functions)
+    return tuple(sorted({label_value(action_of(name)) for name in names} - {label_value(name) for name in names}))
 
 
 def anti_affinity_terms(
@@ -43,19 +43,25 @@ def anti_affinity_terms(
     function_exists: Callable[[str], bool],
     split_bare: bool = False,
 ) -> tuple[PodTerm, ...]:
-    """Return anti-affinity to pods of *functions*; *where* narrows it to pods that also carry other own labels.
+    """Return anti-affinity terms against the pods of the functions.
 
-    *known* says whether there is a function of that name. Bare names of actions are *apart* in a term of their own,
-    where it may be left out.
+    Args:
+        functions: The function names.
+        policy: Provides the label keys and the topology key.
+        weight: The weight of preferred terms, or None for required terms.
+        all_namespaces: Whether the terms match pods in all Kubernetes namespaces.
+        extra_expressions: Further requirements for the terms on the advisor's label.
+        function_exists: Returns whether there is a function with the given name.
+        split_bare: Whether bare actions get a separate term, which the caller can drop.
     """
-    named = sorted(set(functions))
-    if not named:
+    names = sorted(set(functions))
+    if not names:
         return ()
-    key, bare = policy.key("function"), bare_action_values(named) if split_bare else ()
-    mine = tuple(each for each in function_label_values(named) if each not in bare)
-    selected = [(Expression(key, "In", values), *extra_expressions) for values in (mine, bare) if values]
-    others = _openwhisk_selectors(named, policy, None if weight is None else function_exists)
-    return tuple(PodTerm(True, each, policy.topology_key, weight, all_namespaces) for each in (*selected, *others))
+    key, bare = policy.key("function"), bare_action_values(names) if split_bare else ()
+    full = tuple(item for item in function_label_values(names) if item not in bare)
+    selected = [(Expression(key, "In", values), *extra_expressions) for values in (full, bare) if values]
+    openwhisk = _openwhisk_selectors(names, policy, None if weight is None else function_exists)
+    return tuple(PodTerm(True, item, policy.topology_key, weight, all_namespaces) for item in (*selected, *openwhisk))
 
 
 def openwhisk_affinity_terms(
@@ -66,49 +72,48 @@ def openwhisk_affinity_terms(
     all_namespaces: bool,
     function_exists: Callable[[str], bool],
 ) -> tuple[PodTerm, ...]:
-    """Return preferred affinity to pods of *functions* that carry OpenWhisk's labels and lack one's own."""
-    others = _openwhisk_selectors(sorted(set(functions)), policy, function_exists)
-    return tuple(PodTerm(False, each, policy.topology_key, weight, all_namespaces) for each in others)
+    """Return preferred affinity to pods of the functions that have only OpenWhisk's labels."""
+    selectors = _openwhisk_selectors(sorted(set(functions)), policy, function_exists)
+    return tuple(PodTerm(False, selector, policy.topology_key, weight, all_namespaces) for selector in selectors)
 
 
 def _openwhisk_selectors(
-    functions: Iterable[str], policy: Policy, known: Callable[[str], bool] | None
+    functions: Iterable[str], policy: Policy, function_exists: Callable[[str], bool] | None
 ) -> Iterator[tuple[Expression, ...]]:
-    """Yield what OpenWhisk's labels say of pods of *functions*; with *known* of those without one's own, in few."""
+    """Yield selectors on OpenWhisk's labels. For required terms, `function_exists` is None."""
     by_namespace: dict[str, set[str]] = {}
-    for each in functions:
-        if is_valid_label_value(action_of(each)) and is_valid_label_value(namespace_of(each)):
-            by_namespace.setdefault(namespace_of(each), set()).add(action_of(each))
+    for function in functions:
+        if is_valid_label_value(action_of(function)) and is_valid_label_value(namespace_of(function)):
+            by_namespace.setdefault(namespace_of(function), set()).add(action_of(function))
     groups = [((namespace,), actions) for namespace, actions in sorted(by_namespace.items())]
     namespace_key, action_key = policy.function_labels
-    for namespaces, actions in groups if known is None else _merge_namespaces(groups, known):
+    for namespaces, actions in groups if function_exists is None else _merge_namespaces(groups, function_exists):
         expressions = [Expression(action_key, "In", tuple(sorted(actions)))]
         if namespaces != ("",):
             expressions.append(Expression(namespace_key, "In", namespaces))
-        if known is not None:
+        if function_exists is not None:
             expressions.append(Expression(policy.key("function"), "DoesNotExist"))
         yield tuple(expressions)
 
 
-def _merge_namespaces(groups: Iterable[_NamespaceActions], known: Callable[[str], bool]) -> list[_NamespaceActions]:
-    """Bring groups together whose namespaces have none of each other's actions, but those that are meant.
-
-    A group without a namespace means those of all, and stays alone.
-    """
+def _merge_namespaces(
+    groups: Iterable[_NamespaceActions], function_exists: Callable[[str], bool]
+) -> list[_NamespaceActions]:
+    """Merge groups whose union selects no unwanted function. A group without a namespace stays alone."""
     merged: list[_NamespaceActions] = []
     wanted: dict[str, set[str]] = {}
     for (namespace,), actions in groups:
         wanted[namespace] = actions
-        for number, (namespaces, others) in enumerate(merged):
+        for position, (namespaces, others) in enumerate(merged):
             if "" in (namespace, *namespaces):
                 continue
-            every = (*namespaces, namespace)
+            combined = (*namespaces, namespace)
             if not any(
-                action not in wanted[each] and known(f"{each}/{action}")
-                for each in every
+                action not in wanted[member] and function_exists(f"{member}/{action}")
+                for member in combined
                 for action in others | actions
             ):
-                merged[number] = (every, others | actions)
+                merged[position] = (combined, others | actions)
                 break
         else:
             merged.append(((namespace,), actions))

@@ -1,1 +1,1 @@
-"""The framework package."""
+"""The types that all rules share: the request, the advice, candidate sets and scores."""

@@ -1,4 +1,4 @@
-"""What one rule says: a set of nodes, scores, terms for the pod, and reasons with their evidence."""
+"""The result of one rule (`Advice`), and the affinity terms and explanations that it can contain."""
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -19,7 +19,7 @@ Operator = Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt"]
 
 @dataclass(frozen=True, slots=True)
 class Expression:
-    """One requirement on labels, of nodes or of pods; with *field* on a node's ``metadata.name``, its only field."""
+    """One requirement of a selector. If `field` is set, it applies to the node's ``metadata.name``."""
 
     key: str
     operator: Operator
@@ -28,36 +28,40 @@ class Expression:
 
     @property
     def json(self) -> "Json":
-        """The requirement as Kubernetes reads it."""
-        rendered: Json = {"key": self.key, "operator": self.operator}
+        """The requirement in Kubernetes' JSON format."""
+        requirement: Json = {"key": self.key, "operator": self.operator}
         if self.values:
-            rendered["values"] = list(self.values)
-        return rendered
+            requirement["values"] = list(self.values)
+        return requirement
 
 
 Json = dict[str, Any]
 
 
 def node_term(expressions: "Iterable[Expression]") -> "Json":
-    """Return the node term, as Kubernetes reads it, that asks for all of *expressions*."""
-    parts: Json = {}
-    for each in expressions:
-        parts.setdefault("matchFields" if each.field else "matchExpressions", []).append(each.json)
-    return parts
+    """Return a nodeSelectorTerm, in Kubernetes' JSON format, that requires all of the expressions."""
+    term: Json = {}
+    for expression in expressions:
+        term.setdefault("matchFields" if expression.field else "matchExpressions", []).append(expression.json)
+    return term
 
 
 @dataclass(frozen=True, slots=True)
 class RequiredNodeTerm:
-    """A required property of the node: one of *alternatives* has to hold, all expressions of it."""
+    """Required node affinity. A node must meet all expressions of at least one alternative."""
 
     alternatives: tuple[tuple[Expression, ...], ...]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RequiredNodeSet:
-    """A required property of more *nodes* (one bool each) than one pod names, which nothing but names tells.
+    """Required node affinity to a set of nodes that no label describes and that is too large to list.
 
-    One of *alternatives* has to hold, or the node is one of the best of *nodes*, which the whole answer chooses.
+    After all rules have run, it becomes a `RequiredNodeTerm` that names the best nodes of the set.
+
+    Attributes:
+        nodes: Mask of the nodes in the set.
+        alternatives: Expressions that match further acceptable nodes.
     """
 
     nodes: Mask
@@ -66,14 +70,14 @@ class RequiredNodeSet:
 
 @dataclass(frozen=True, slots=True)
 class PreferredNodeTerm:
-    """A preferred property of the node; *weight* 1..100."""
+    """Preferred node affinity, with a weight from 1 to 100."""
 
     weight: int
     expressions: tuple[Expression, ...]
 
     @property
     def encoded(self) -> "EncodedTerm":
-        """The term as Kubernetes reads it."""
+        """The term in Kubernetes' JSON format."""
         return EncodedTerm.encode(
             "node_preferred", {"weight": self.weight, "preference": node_term(self.expressions)}
         )
@@ -81,9 +85,15 @@ class PreferredNodeTerm:
 
 @dataclass(frozen=True, slots=True)
 class PodTerm:
-    """Affinity, or with *apart* anti-affinity, to pods with these labels; *weight* None where it is required.
+    """Affinity or anti-affinity to other pods.
 
-    They are pods of the pod's own namespace, with *across* of all, with *namespace* of that one.
+    Attributes:
+        anti: Whether this is anti-affinity.
+        expressions: The label selector.
+        topology_key: The node label that defines a topology domain.
+        weight: The weight of a preferred term, or None for a required term.
+        all_namespaces: Whether the term matches pods in all namespaces. The default is the pod's own namespace.
+        namespace: One other namespace in which the term matches pods.
     """
 
     anti: bool
@@ -95,22 +105,22 @@ class PodTerm:
 
     @property
     def encoded(self) -> "EncodedTerm":
-        """The term as Kubernetes reads it."""
-        place = ("anti" if self.anti else "pod") + ("_required" if self.weight is None else "_preferred")
-        term: Json = {"labelSelector": {"matchExpressions": [each.json for each in self.expressions]}}
+        """The term in Kubernetes' JSON format."""
+        target = ("anti" if self.anti else "pod") + ("_required" if self.weight is None else "_preferred")
+        term: Json = {"labelSelector": {"matchExpressions": [expression.json for expression in self.expressions]}}
         if self.namespace:
             term["namespaces"] = [self.namespace]
         elif self.all_namespaces:
             term["namespaceSelector"] = {}
         term["topologyKey"] = self.topology_key
         return EncodedTerm.encode(
-            place, term if self.weight is None else {"weight": self.weight, "podAffinityTerm": term}
+            target, term if self.weight is None else {"weight": self.weight, "podAffinityTerm": term}
         )
 
 
 @dataclass(frozen=True, slots=True)
 class PodFields:
-    """What a pod gets beside its affinity: *labels*, *tolerations* as Kubernetes reads them, and its *node*."""
+    """Changes to a pod besides its affinity: labels, tolerations and the node name."""
 
     labels: Mapping[str, str]
     tolerations: tuple[Json, ...] = ()
@@ -118,9 +128,12 @@ class PodFields:
 
 
 class EncodedTerm(msgspec.Struct, frozen=True, gc=False):
-    """A term in JSON, its `fingerprint`, and the list of `emission.Additions` that it belongs to.
+    """A term that is already encoded as JSON, which makes it cheap to cache and to put into a patch.
 
-    Terms of learned pairs are kept in this form: bytes, which no garbage collection has to walk over.
+    Attributes:
+        target: The field of `rules.affinity.merge.Additions` to which the term belongs.
+        raw: The encoded term.
+        fingerprint: The result of `fingerprint` for the term.
     """
 
     target: str
@@ -128,25 +141,25 @@ class EncodedTerm(msgspec.Struct, frozen=True, gc=False):
     fingerprint: str
 
     @classmethod
-    def encode(cls, place: str, json: Json) -> "EncodedTerm":
-        """Render *json*."""
+    def encode(cls, target: str, json: Json) -> "EncodedTerm":
+        """Encode a term for a field of `rules.affinity.merge.Additions`."""
         encoded = _canonical_json(json)
-        return cls(place, msgspec.Raw(encoded), _digest(encoded))
+        return cls(target, msgspec.Raw(encoded), _digest(encoded))
 
     @property
     def json(self) -> "Json":
-        """The term in plain JSON values."""
-        found: Json = msgspec.json.decode(self.raw)
-        return found
+        """The decoded term."""
+        term: Json = msgspec.json.decode(self.raw)
+        return term
 
     @property
     def required(self) -> bool:
-        """Whether the scheduler has to follow it."""
+        """Whether the term is required, as opposed to preferred."""
         return self.target.endswith("_required")
 
 
 def fingerprint(term: Json) -> str:
-    """Return eight hex digits that stay the same for equal terms, whatever the order of their fields."""
+    """Return a hash of eight hex digits that does not depend on the order of the term's fields."""
     return _digest(_canonical_json(term))
 
 
@@ -158,13 +171,13 @@ def _digest(encoded: bytes) -> str:
     return hashlib.sha256(encoded).hexdigest()[:8]
 
 
-#: What is written into a pod, and what a rule may say: the answer settles the rest.
+#: A resolved term can be written into a pod. A rule may also return a `RequiredNodeSet`, which is resolved later.
 ResolvedTerm = RequiredNodeTerm | PreferredNodeTerm | PodTerm | PodFields | EncodedTerm
 Term = ResolvedTerm | RequiredNodeSet
 
 
 class Reason(msgspec.Struct, frozen=True, gc=False):
-    """One sentence for a person, by the rule that says it; *evidence* where it rests on a learned pair."""
+    """One sentence of explanation, the rule that it comes from, and the pair's evidence if it is about a pair."""
 
     rule: str
     sentence: str
@@ -173,8 +186,13 @@ class Reason(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class NodeMetric:
-    """A number (NaN: none) for each of the nodes asked about, the sentence that shows it, and where there are *notes*
-    what is added to it, one a node."""
+    """A value that explains the scores of the ranked nodes.
+
+    Attributes:
+        describe: Formats one value as a phrase.
+        values: One value per requested node. NaN means that there is nothing to report.
+        notes: Optional text per requested node, which is appended to the phrase.
+    """
 
     describe: Callable[[float], str]
     values: npt.NDArray[np.float64]
@@ -183,11 +201,20 @@ class NodeMetric:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Advice:
-    """One rule's answer to one request.
+    """The result of one rule for one request.
 
-    *candidates* None allows every node. A set that is not *firm* gives way where too few nodes would remain; then
-    *otherwise* replaces *terms*. What is only shown, *reasons*, *measures* of nodes by number, and *shown* (a part
-    of the recommendation that is the rule's own), is worked out when it is asked for: a pod does not wait for it.
+    Explanations are callables, so that the webhook does not spend time on them while a pod waits.
+
+    Attributes:
+        rule: The rule's name.
+        candidates: The nodes that the rule allows. None allows all nodes.
+        scores: The rule's scores, from `rules.framework.scoring.grades_to_scores`.
+        terms: The terms to add to the pod.
+        reasons: Returns the rule's explanations.
+        node_metrics: Returns the values that explain the scores of the given nodes.
+        hard: If False, `candidates` is ignored when it would leave too few nodes.
+        fallback_terms: Replaces `terms` if `candidates` is ignored.
+        details: Returns the rule's own section of the recommendation.
     """
 
     rule: str
@@ -203,5 +230,5 @@ class Advice:
 
 @lru_cache(maxsize=64)
 def empty_advice(rule: str) -> Advice:
-    """Return the advice of a *rule* that has nothing to say, always the same object."""
+    """Return advice that has no effect. Repeated calls for a rule return the same object."""
     return Advice(rule)

@@ -1,7 +1,6 @@
-"""Sets of candidates over interned names, and the one way in which the advice of many rules is combined.
+"""Candidate sets, and the combination of the filters and scores of several rules.
 
-A candidate is a node or a cluster; a rule knows it by its number in a universe of *size* names. This is the
-representation of partition candidates: an allow or a deny list, whichever is shorter.
+A candidate is a node or, for HPA placement, a cluster. It is identified by an index from 0 to ``size - 1``.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,9 +20,13 @@ Indices = npt.NDArray[np.intp]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Candidates:
-    """The numbers that are allowed (*allow*) or denied, ascending and unique, out of 0..*size*-1.
+    """A set of candidates, stored as an allow list or a deny list, whichever is shorter.
 
-    *bits* are the allowed ones, packed eight a byte, where that is shorter than the list.
+    Attributes:
+        allow: Whether `ids` lists the allowed candidates or the denied ones.
+        ids: Sorted, unique indices.
+        size: The total number of candidates.
+        bits: The mask of allowed candidates as packed bits, if that is smaller than `ids`.
     """
 
     allow: bool
@@ -33,7 +36,7 @@ class Candidates:
 
     @classmethod
     def from_mask(cls, mask: Mask) -> "Candidates":
-        """Return the shorter form of the set that *mask* (bool, one a name) holds."""
+        """Create the set from a boolean mask."""
         allowed = int(np.count_nonzero(mask))
         allow = allowed <= mask.size - allowed
         ids = np.flatnonzero(mask if allow else ~mask).astype(np.int32)
@@ -41,11 +44,11 @@ class Candidates:
 
     @classmethod
     def from_ids(cls, allow: bool, ids: Iterable[int], size: int) -> "Candidates":
-        """Return the set that allows or denies *ids*, in either order and however often each is given."""
+        """Create a set that allows or denies the indices, which may be unsorted and repeated."""
         return cls(allow, np.unique(np.fromiter(ids, dtype=np.int32)), size)
 
     def mask(self) -> Mask:
-        """Return one bool a name: whether it is in the set."""
+        """Return a mask of the allowed candidates."""
         if self.bits is not None:
             return np.unpackbits(self.bits, count=self.size).view(np.bool_)
         mask = np.full(self.size, not self.allow)
@@ -53,22 +56,26 @@ class Candidates:
         return mask
 
     def denied(self) -> Mask:
-        """Return one bool a name: whether it is out of the set."""
+        """Return a mask of the denied candidates."""
         return ~self.mask()
 
     def __len__(self) -> int:
         return len(self.ids) if self.allow else self.size - len(self.ids)
 
     def names(self, universe: Sequence[str]) -> Iterator[str]:
-        """Yield the listed names (allowed or denied) of *universe*, in its order."""
-        return (universe[number] for number in self.ids)
+        """Yield the names of the candidates in `ids`, given the names of all candidates."""
+        return (universe[index] for index in self.ids)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SparseScores:
-    """Scores that are *usual* but for the names *ids* (each once), which have *values*.
+    """Scores that have a default value, except for a few candidates.
 
-    With *group_of*, a number for each name, *usual* has a score for each group of names.
+    Attributes:
+        default: The default score, or one default per group if `group_of` is set.
+        ids: The candidates that have their own score.
+        values: The scores of those candidates.
+        group_of: Each candidate's group, such as its node type.
     """
 
     default: float | Scores
@@ -77,36 +84,43 @@ class SparseScores:
     group_of: Ids | None = None
 
     def dense(self, size: int) -> Scores:
-        """Return one score a name."""
+        """Return one score per candidate."""
         scores = np.zeros(size)
         _add_scores(scores, self)
         return scores
 
 
 class RuleResult(Protocol):
-    """What `combine` needs of a rule's advice.
-
-    A *firm* set is always kept; one that is not gives way, whole, where too few would remain.
-    """
+    """The part of a rule's result that `combine` reads."""
 
     @property
-    def rule(self) -> str: ...
+    def rule(self) -> str:
+        """The rule's name."""
+
     @property
-    def candidates(self) -> Candidates | None: ...
+    def candidates(self) -> Candidates | None:
+        """The rule's filter. None allows all candidates."""
+
     @property
-    def scores(self) -> "Scores | SparseScores | None": ...
+    def scores(self) -> "Scores | SparseScores | None":
+        """The rule's scores."""
+
     @property
-    def hard(self) -> bool: ...
+    def hard(self) -> bool:
+        """Whether the filter always applies. A soft filter is ignored if it would leave too few candidates."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Combined:
-    """The one result: what all firm sets allow, narrowed by the others where enough remained, and the sum of scores.
+    """The intersection of the filters and the sum of the scores of several rules.
 
-    *emptied_by* names, when nothing is allowed, a smallest set of rules that together allow nothing (no rule of it
-    could be left out); *gave_way* names the rules whose set was not applied. *best* lists what is allowed, the
-    highest score first, equal ones as the shared scores rank them, else in order of their number; *falling* are
-    their scores.
+    Attributes:
+        allowed: Mask of the remaining candidates.
+        scores: The total score of every candidate.
+        emptied_by: If no candidate remains, a minimal set of rules that together exclude all candidates.
+        relaxed: The rules whose soft filter was ignored.
+        order: The remaining candidates, best first. Ties are broken by the shared scores, and then by index.
+        sorted_scores: The scores in that order.
     """
 
     allowed: Mask
@@ -117,15 +131,20 @@ class Combined:
     sorted_scores: Scores
 
     def ranked(self, limit: int | None = None) -> npt.NDArray[np.intp]:
-        """Return allowed numbers, the highest score first, equal ones in order of their number."""
+        """Return the indices of the best remaining candidates, best first."""
         return self.order[:limit]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SharedResults:
-    """What opinions that many combinations have in common come to; *best* is as in `Combined`.
+    """The precomputed combination of rule results that many requests have in common.
 
-    *memo* keeps *best* by group, for each order of the groups that was asked for, and the groups themselves.
+    Attributes:
+        results: The combined results.
+        allowed: The intersection of their hard filters.
+        scores: The sum of their scores.
+        order: The allowed candidates, best first.
+        memo: Caches `order`, presorted for each ranking of the groups.
     """
 
     results: tuple[RuleResult, ...]
@@ -135,135 +154,137 @@ class SharedResults:
     memo: Memo = field(default_factory=Memo)
 
 
-def combine_shared(opinions: Iterable[RuleResult], size: int) -> SharedResults:
-    """Combine *opinions* as far as they do not depend on any other; those that are not firm do."""
-    kept = tuple(opinions)
+def combine_shared(results: Iterable[RuleResult], size: int) -> SharedResults:
+    """Combine the hard filters and the scores of results, for reuse in `combine`."""
+    shared = tuple(results)
     allowed, scores = np.ones(size, dtype=np.bool_), np.zeros(size)
-    for one in kept:
-        if one.hard:
-            _apply_filter(allowed, one.candidates)
-        _add_scores(scores, one.scores)
+    for result in shared:
+        if result.hard:
+            _apply_filter(allowed, result.candidates)
+        _add_scores(scores, result.scores)
     allowed.setflags(write=False)
-    return SharedResults(kept, allowed, scores, _sort_by_score(np.flatnonzero(allowed), scores)[0])
+    return SharedResults(shared, allowed, scores, _sort_by_score(np.flatnonzero(allowed), scores)[0])
 
 
 @lru_cache(maxsize=8)
 def _empty_shared(size: int) -> SharedResults:
-    nothing = combine_shared((), size)
-    nothing.order.setflags(write=False)
-    return nothing
+    empty = combine_shared((), size)
+    empty.order.setflags(write=False)
+    return empty
 
 
 def combine(
-    opinions: Sequence[RuleResult], size: int, remaining: int = 1, shared: SharedResults | None = None
+    results: Sequence[RuleResult], size: int, remaining: int = 1, shared: SharedResults | None = None
 ) -> Combined:
-    """Intersect the sets and add the scores of *opinions* over *size* names; their order does not matter.
+    """Intersect the filters and add the scores of rule results. The order of the results does not matter.
 
-    A set that is not firm is applied if at least *remaining* names are left; several are tried in order of their
-    rules' names. *shared* holds further opinions, combined before.
+    Args:
+        results: The results of the rules.
+        size: The total number of candidates.
+        remaining: The number of candidates that a soft filter must leave. Soft filters are tried by rule name.
+        shared: Further results, from `combine_shared`.
     """
     shared = shared or _empty_shared(size)
     allowed, changed = shared.allowed, False
-    mine = [one for one in opinions if one.candidates is not None and len(one.candidates) < size]
-    if any(one.hard for one in mine):
+    filters = [result for result in results if result.candidates is not None and len(result.candidates) < size]
+    if any(result.hard for result in filters):
         allowed, changed = allowed.copy(), True
-        for one in mine:
-            if one.hard:
-                _apply_filter(allowed, one.candidates)
-    gave_way = []
-    loose = sorted((one for one in (*mine, *shared.results) if not one.hard), key=lambda one: one.rule)
-    hopeless = not allowed.any()
-    for one in loose:
-        if one.candidates is None:
+        for result in filters:
+            if result.hard:
+                _apply_filter(allowed, result.candidates)
+    relaxed = []
+    soft = sorted(
+        (result for result in (*filters, *shared.results) if not result.hard), key=lambda result: result.rule
+    )
+    is_empty = not allowed.any()
+    for result in soft:
+        if result.candidates is None:
             continue
         narrowed = allowed.copy()
-        _apply_filter(narrowed, one.candidates)
-        if not hopeless and np.count_nonzero(narrowed) >= remaining:
+        _apply_filter(narrowed, result.candidates)
+        if not is_empty and np.count_nonzero(narrowed) >= remaining:
             allowed, changed = narrowed, True
-        elif len(one.candidates) < size:
-            gave_way.append(one.rule)
-    groups = _group_scores(opinions)
-    firm = [one for one in (*mine, *shared.results) if one.hard]
-    emptied = _minimal_conflict(firm, size) if hopeless and size else ()
-    best = shared.order[allowed[shared.order]] if changed else shared.order
-    for usual, of in groups:
-        often = best is shared.order and bool(shared.results) and len(usual) <= _MAX_CACHED_GROUPS
-        best = _presort_by_group(best, usual, of, shared if often else None)
-    scores = _sum_scores(shared, opinions, groups)
-    return Combined(allowed, scores, emptied, tuple(gave_way), *_sort_by_score(best, scores))
+        elif len(result.candidates) < size:
+            relaxed.append(result.rule)
+    groups = _group_scores(results)
+    hard = [result for result in (*filters, *shared.results) if result.hard]
+    conflict = _minimal_conflict(hard, size) if is_empty and size else ()
+    order = shared.order[allowed[shared.order]] if changed else shared.order
+    for defaults, group_of in groups:
+        cacheable = order is shared.order and bool(shared.results) and len(defaults) <= _MAX_CACHED_GROUPS
+        order = _presort_by_group(order, defaults, group_of, shared if cacheable else None)
+    scores = _sum_scores(shared, results, groups)
+    return Combined(allowed, scores, conflict, tuple(relaxed), *_sort_by_score(order, scores))
 
 
-#: So many groups have few orders: twenty-four.
+#: With at most four groups there are at most 24 rankings, so the presorted order of each can be cached.
 _MAX_CACHED_GROUPS: Final = 4
-#: Scores of groups, and the group of each name.
+#: The default score of each group, and the group of each candidate.
 _GroupScores = list[tuple[Scores, Ids]]
 
 
-def _group_scores(opinions: Iterable[RuleResult]) -> _GroupScores:
-    """Return what all *opinions* together usually give to each group, for each way of grouping."""
+def _group_scores(results: Iterable[RuleResult]) -> _GroupScores:
+    """Sum the default scores per group, for each grouping that the results use."""
     groups: dict[int, tuple[Scores, Ids]] = {}
-    for one in opinions:
-        if isinstance(one.scores, SparseScores) and (of := one.scores.group_of) is not None:
-            usual = np.asarray(one.scores.default)
-            groups[id(of)] = (usual + groups[id(of)][0] if id(of) in groups else usual, of)
+    for result in results:
+        if isinstance(result.scores, SparseScores) and (group_of := result.scores.group_of) is not None:
+            defaults = np.asarray(result.scores.default)
+            groups[id(group_of)] = (
+                defaults + groups[id(group_of)][0] if id(group_of) in groups else defaults,
+                group_of,
+            )
     return list(groups.values())
 
 
-def _sum_scores(shared: SharedResults, opinions: Iterable[RuleResult], groups: _GroupScores) -> Scores:
-    """Return the sum of all scores: whole numbers, so that it is exact in any order."""
+def _sum_scores(shared: SharedResults, results: Iterable[RuleResult], groups: _GroupScores) -> Scores:
+    """Sum all scores. They are whole numbers, so the sum does not depend on the order."""
     scores = shared.scores.copy() if not groups else shared.scores
-    for usual, of in groups:
-        scores = scores + usual.take(_as_intp(of, shared))
-    for one in sorted(opinions, key=lambda one: one.rule):
-        more = one.scores
-        if isinstance(more, SparseScores) and more.group_of is not None:
-            scores[more.ids] += more.values - np.asarray(more.default)[more.group_of[more.ids]]
-        elif more is not None:
-            _add_scores(scores, more)
+    for defaults, group_of in groups:
+        scores = scores + defaults.take(_as_intp(group_of, shared))
+    for result in sorted(results, key=lambda result: result.rule):
+        part = result.scores
+        if isinstance(part, SparseScores) and part.group_of is not None:
+            scores[part.ids] += part.values - np.asarray(part.default)[part.group_of[part.ids]]
+        elif part is not None:
+            _add_scores(scores, part)
     return scores
 
 
 def _as_intp(group_of: Ids, shared: SharedResults) -> npt.NDArray[np.intp]:
-    """Return *group_of* in whole machine words, by which numpy indexes several times as fast."""
-    # The groups are kept beside the result, so that no other ones can have the same identity.
+    """Convert group indices to the native integer type, with which NumPy indexes several times faster."""
+    # The memo keeps `group_of` alive, so that its ID cannot be reused.
     return shared.memo.get_or_compute(id(group_of), lambda: (group_of.astype(np.intp), group_of))[0]
 
 
 def _presort_by_group(
     ids: npt.NDArray[np.intp], scores: Scores, group_of: Ids, shared: SharedResults | None
 ) -> npt.NDArray[np.intp]:
-    """Bring together the *ids* of each group, those of the highest score first: most are then where they belong.
-
-    Where *ids* are the best of *shared*, that is kept.
-    """
+    """Sort candidates by their group's default score, which makes the final sort fast."""
     order = sorted(range(len(scores)), key=(-scores).tolist().__getitem__)
 
-    def made() -> tuple[npt.NDArray[np.intp], Ids]:
-        rank = np.empty(len(scores), dtype=np.uint16)  # of so few bits that sorting takes time by their number only
+    def compute() -> tuple[npt.NDArray[np.intp], Ids]:
+        rank = np.empty(len(scores), dtype=np.uint16)  # NumPy sorts 16-bit integers in linear time.
         rank[order] = np.arange(len(scores))
         return ids[np.argsort(rank[group_of[ids]], kind="stable")], group_of
 
-    # The groups are kept beside the result, so that no other ones can have the same identity.
-    return (shared.memo.get_or_compute((id(group_of), *order), made) if shared is not None else made())[0]
+    # The memo keeps `group_of` alive, so that its ID cannot be reused.
+    return (shared.memo.get_or_compute((id(group_of), *order), compute) if shared is not None else compute())[0]
 
 
 def _sort_by_score(ids: npt.NDArray[np.intp], scores: Scores) -> tuple[npt.NDArray[np.intp], Scores]:
-    """Sort *ids* by score, the highest first; a stable sort of what is nearly in order is quick.
-
-    Returns their scores too.
-    """
-    falling = scores.take(ids)
-    order = np.negative(falling).argsort(kind="stable")
-    return ids.take(order), falling.take(order)
+    """Return the candidates and their scores, best first. The stable sort is fast on presorted input."""
+    selected = scores.take(ids)
+    order = np.negative(selected).argsort(kind="stable")
+    return ids.take(order), selected.take(order)
 
 
-def _add_scores(scores: Scores, more: Scores | SparseScores | None) -> None:
-    if isinstance(more, SparseScores):
-        before = scores[more.ids]
-        scores += more.default if more.group_of is None else np.asarray(more.default)[more.group_of]
-        scores[more.ids] = before + more.values
-    elif more is not None:
-        scores += more
+def _add_scores(scores: Scores, addend: Scores | SparseScores | None) -> None:
+    if isinstance(addend, SparseScores):
+        before = scores[addend.ids]
+        scores += addend.default if addend.group_of is None else np.asarray(addend.default)[addend.group_of]
+        scores[addend.ids] = before + addend.values
+    elif addend is not None:
+        scores += addend
 
 
 def _apply_filter(allowed: Mask, candidates: Candidates | None) -> None:
@@ -275,18 +296,18 @@ def _apply_filter(allowed: Mask, candidates: Candidates | None) -> None:
         allowed[candidates.ids] = False
 
 
-def _minimal_conflict(firm: Sequence[RuleResult], size: int) -> tuple[str, ...]:
-    """Drop, in order of names, each rule without which the rest still allows nothing."""
-    ordered = sorted(firm, key=lambda one: one.rule)
-    denials = {one.rule: one.candidates.denied() for one in ordered if one.candidates is not None}
+def _minimal_conflict(hard: Sequence[RuleResult], size: int) -> tuple[str, ...]:
+    """Return a minimal set of rules that excludes all candidates, dropping rules in order of name."""
+    ordered = sorted(hard, key=lambda result: result.rule)
+    denials = {result.rule: result.candidates.denied() for result in ordered if result.candidates is not None}
     counts = np.zeros(size, dtype=np.int32)
     for denied in denials.values():
         counts += denied
-    kept = []
+    conflict = []
     for rule, denied in denials.items():
         without = counts - denied
         if size and (without > 0).all():
             counts = without
         else:
-            kept.append(rule)
-    return tuple(kept)
+            conflict.append(rule)
+    return tuple(conflict)

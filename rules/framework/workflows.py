@@ -1,10 +1,12 @@
-"""Which functions of a workflow are to run together or apart, as its annotations say.
+"""Parses the annotations that say which actions of a workflow run together or apart.
 
-Spelling: ``together`` or ``apart`` on the workflow (for all its actions) or on one action (for it and those named).
-The value says how firmly, whom, or both: ``must``, ``should``, ``hello, world``, ``must: hello, world``, a list of
-names, or a mapping of ``must`` and ``should`` to any of these. Accepted variants: ``affinity`` and ``antiAffinity``,
-a firmness in the key (``mustRunTogether``, ``preferredAffinity``), ``required`` and ``preferred`` for must and
-should, any case, ``-`` and ``_``, a prefix before ``/``. What does not say how firmly is a *should*.
+The key is ``together`` or ``apart``. On a workflow it applies to all actions, and on an action to that action and the
+named ones. The value gives the strength, the actions, or both: ``must``, ``should``, ``hello, world``,
+``must: hello, world``, a list of names, or a mapping from ``must`` and ``should`` to any of these. The default
+strength is ``should``.
+
+The parser also accepts the keys ``affinity`` and ``antiAffinity``, a strength in the key (``mustRunTogether``,
+``preferredAffinity``), the strengths ``required`` and ``preferred``, any case, ``-`` and ``_``, and a ``prefix/``.
 """
 
 import re
@@ -25,7 +27,14 @@ _ALL_ACTIONS = ("", "all", "true", "yes")
 
 @dataclass(frozen=True, slots=True)
 class ActionGroup:
-    """Actions of one workflow that run together, or with *apart* each for itself; *must* where that is required."""
+    """Actions of one workflow that run on the same node or on different nodes.
+
+    Attributes:
+        apart: Whether the actions run on different nodes.
+        required: Whether the constraint is required, as opposed to preferred.
+        actions: The names of the actions.
+        source: Where the constraint comes from, for explanations.
+    """
 
     apart: bool
     required: bool
@@ -34,57 +43,60 @@ class ActionGroup:
 
 
 def find_action_groups(workflow: Workflow, action: Action) -> tuple[ActionGroup, ...]:
-    """Return the groups that *action* is in, firm ones first; a native sequence prefers all its actions together."""
-    everyone = tuple(each.name for each in workflow.actions)
-    found: dict[tuple[bool, bool, tuple[str, ...]], ActionGroup] = {}
+    """Return the groups that contain an action, required ones first.
 
-    def add(apart: bool, must: bool, actions: tuple[str, ...], because: str) -> None:
+    Without annotations, the actions of a native sequence prefer to run together.
+    """
+    all_actions = tuple(other.name for other in workflow.actions)
+    groups: dict[tuple[bool, bool, tuple[str, ...]], ActionGroup] = {}
+
+    def add(apart: bool, required: bool, actions: tuple[str, ...], source: str) -> None:
         members = tuple(sorted(set(actions)))
         if action.name in members and len(members) > 1:
-            found.setdefault((apart, must, members), ActionGroup(apart, must, members, because))
+            groups.setdefault((apart, required, members), ActionGroup(apart, required, members, source))
 
-    for apart, must, names in _parse_annotations(workflow.annotations):
-        add(apart, must, names or everyone, f"workflow {workflow.name} says so")
-    for each in workflow.actions:
-        for apart, must, names in _parse_annotations(each.annotations):
-            others = (each.name, *names) if names else everyone
-            if apart and names and each.name != action.name:
-                others = (each.name, action.name) if action.name in names else ()
-            add(apart, must, others, f"action {each.name} of workflow {workflow.name} says so")
-    if not found and workflow.native and "sequence" in (workflow.execution or "sequence").lower():
-        add(False, False, everyone, f"workflow {workflow.name} is a native sequence")
-    return tuple(sorted(found.values(), key=lambda group: not group.required))
+    for apart, required, names in _parse_annotations(workflow.annotations):
+        add(apart, required, names or all_actions, f"specified by workflow {workflow.name}")
+    for other in workflow.actions:
+        for apart, required, names in _parse_annotations(other.annotations):
+            named = (other.name, *names) if names else all_actions
+            if apart and names and other.name != action.name:
+                named = (other.name, action.name) if action.name in names else ()
+            add(apart, required, named, f"specified by action {other.name} of workflow {workflow.name}")
+    if not groups and workflow.native and "sequence" in (workflow.execution or "sequence").lower():
+        add(False, False, all_actions, f"workflow {workflow.name} is a native sequence")
+    return tuple(sorted(groups.values(), key=lambda group: not group.required))
 
 
 def _parse_annotations(annotations: Mapping[str, object]) -> Iterator[tuple[bool, bool, tuple[str, ...]]]:
-    """Yield (apart, must, names); no names speak of all actions."""
+    """Yield (apart, required, action names). An empty tuple of names means all actions."""
     for key, value in annotations.items():
-        word = re.sub(r"[^a-z]", "", key.rpartition("/")[2].lower())
-        matched = _KEY.fullmatch(word)
+        normalized = re.sub(r"[^a-z]", "", key.rpartition("/")[2].lower())
+        matched = _KEY.fullmatch(normalized)
         if matched:
-            for must, names in _parse_value(value, _IS_REQUIRED.get(matched[1] or "", False)):
-                yield matched[2] in ("apart", "antiaffinity"), must, names
+            for required, names in _parse_value(value, _IS_REQUIRED.get(matched[1] or "", False)):
+                yield matched[2] in ("apart", "antiaffinity"), required, names
 
 
-def _parse_value(value: object, must: bool) -> Iterator[tuple[bool, tuple[str, ...]]]:
+def _parse_value(value: object, required: bool) -> Iterator[tuple[bool, tuple[str, ...]]]:
     if isinstance(value, Mapping):
-        for firmness, whom in value.items():
-            if str(firmness).lower() in _IS_REQUIRED:
-                yield from _parse_value(whom, _IS_REQUIRED[str(firmness).lower()])
+        for strength, actions in value.items():
+            if str(strength).lower() in _IS_REQUIRED:
+                yield from _parse_value(actions, _IS_REQUIRED[str(strength).lower()])
     elif isinstance(value, (list, tuple)):
-        if any(isinstance(each, (list, tuple)) for each in value):
-            for each in value:
-                yield from _parse_value(each, must)
+        if any(isinstance(item, (list, tuple)) for item in value):
+            for item in value:
+                yield from _parse_value(item, required)
         else:
-            yield must, tuple(str(each) for each in value)
+            yield required, tuple(str(item) for item in value)
     elif value is True:
-        yield must, ()
+        yield required, ()
     elif isinstance(value, str) and value.strip().lower() not in ("false", "no"):
         for part in value.split(";"):
             matched = _VALUE.fullmatch(part)
-            firmness, names = (matched[1], matched[2]) if matched else (None, part)
-            stated = _IS_REQUIRED[firmness.lower()] if firmness else must
-            whom = (
+            strength, names = (matched[1], matched[2]) if matched else (None, part)
+            is_required = _IS_REQUIRED[strength.lower()] if strength else required
+            actions = (
                 () if names.strip().lower() in _ALL_ACTIONS else tuple(filter(None, map(str.strip, names.split(","))))
             )
-            yield stated, whom
+            yield is_required, actions

@@ -1,1 +1,1 @@
-"""The plugins package."""
+"""The placement rules. `rules.registry` lists them."""

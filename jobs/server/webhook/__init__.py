@@ -1,1 +1,5 @@
-"""The webhook package."""
+"""The mutating admission webhook.
+
+A request passes through `handler` (HTTP and failing open), `decider` (the response cache) and `advisor` (the rules).
+Its decision then goes to `decision_log`.
+"""

@@ -1,6 +1,6 @@
-"""AdmissionReview v1 as the API server sends and expects it; only the fields that are used are decoded.
+"""The AdmissionReview v1 wire format, limited to the fields that the webhook uses.
 
-The object is kept as raw JSON, so that whoever needs it decodes just what they need.
+The reviewed object stays raw JSON, so that each reader decodes only the fields that it needs.
 """
 
 from typing import Annotated, Any
@@ -12,12 +12,12 @@ API_VERSION = "admission.k8s.io/v1"
 KIND = "AdmissionReview"
 
 
-#: The API server's uids have 36 characters. One names a decision in memory, logs and the history, where "" is none.
+#: A request's UID, which becomes the decision ID. The API server's UIDs have 36 characters.
 Uid = Annotated[str, Meta(min_length=1, max_length=128)]
 
 
 class GroupVersionKind(msgspec.Struct, frozen=True, gc=False):
-    """What kind of object a review is about; the core group is ""."""
+    """The type of the reviewed object. The core API group is the empty string."""
 
     kind: str
     version: str = ""
@@ -25,7 +25,7 @@ class GroupVersionKind(msgspec.Struct, frozen=True, gc=False):
 
 
 class AdmissionRequest(msgspec.Struct, frozen=True, rename="camel"):
-    """One request for admission; *object* is null for DELETE."""
+    """An admission request. Its `object` is null for a DELETE."""
 
     uid: Uid
     kind: GroupVersionKind
@@ -38,14 +38,14 @@ class AdmissionRequest(msgspec.Struct, frozen=True, rename="camel"):
 
     @property
     def creates_pod(self) -> bool:
-        """Whether this is the creation of a pod itself, not of its status, binding or eviction."""
+        """Whether the request creates a pod, and not a subresource such as a binding or an eviction."""
         return (
             self.operation == "CREATE" and self.kind.kind == "Pod" and not self.kind.group and not self.sub_resource
         )
 
 
 class AdmissionReview(msgspec.Struct, frozen=True, rename="camel"):
-    """A review as it is posted to the webhook."""
+    """The body that the API server posts to the webhook."""
 
     api_version: str
     kind: str
@@ -53,7 +53,7 @@ class AdmissionReview(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class AdmissionResponse(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """The answer: a patch is JSON, which goes out in base64; *warnings* are shown to the person who creates."""
+    """The response to an admission request. The JSON patch is encoded in base64."""
 
     uid: str = msgspec.field()
     allowed: bool = msgspec.field()
@@ -64,7 +64,7 @@ class AdmissionResponse(msgspec.Struct, frozen=True, rename="camel", omit_defaul
 
 
 class AdmissionReviewResponse(msgspec.Struct, frozen=True, rename="camel"):
-    """An answered review."""
+    """The body that the webhook returns."""
 
     response: AdmissionResponse
     api_version: str = API_VERSION
@@ -82,54 +82,63 @@ class _MinimalReview(msgspec.Struct, rename="camel"):
 
 
 class InvalidReview(ValueError):
-    """A body that is no AdmissionReview v1 with a uid; the message says why, *cause* in a word."""
+    """The body is not an AdmissionReview v1 with a UID. `cause` is the label for the rejection metric."""
 
     def __init__(self, message: str, cause: str = "not_a_review") -> None:
         super().__init__(message)
         self.cause = cause
 
 
-_review = msgspec.json.Decoder(AdmissionReview)
-_skeleton = msgspec.json.Decoder(_MinimalReview)
+_review_decoder = msgspec.json.Decoder(AdmissionReview)
+_minimal_decoder = msgspec.json.Decoder(_MinimalReview)
 _encoder = msgspec.json.Encoder()
 
 
 def decode_review(body: bytes) -> AdmissionReview:
-    """Decode a posted review; raises `msgspec.MsgspecError` or `NotAReview`."""
-    review = _review.decode(body)
+    """Decode a request body.
+
+    Raises:
+        msgspec.MsgspecError: If the body does not match the schema.
+        InvalidReview: If the body has another kind or API version.
+    """
+    review = _review_decoder.decode(body)
     if review.api_version != API_VERSION or review.kind != KIND:
         raise InvalidReview(f"expected {KIND} {API_VERSION}, got {review.kind} {review.api_version}")
     return review
 
 
 def extract_uid(body: bytes) -> str:
-    """Return the uid of a review that cannot be decoded in full; raises `NotAReview` where there is none."""
+    """Return the UID of a review that cannot be decoded in full.
+
+    Raises:
+        InvalidReview: If the body is not an AdmissionReview v1 with a UID.
+    """
     try:
-        skeleton = _skeleton.decode(body)
+        review = _minimal_decoder.decode(body)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise InvalidReview(f"not an {KIND}: {error}", _rejection_cause(body, error)) from None
-    if skeleton.api_version != API_VERSION or skeleton.kind != KIND:
-        raise InvalidReview(f"expected {KIND} {API_VERSION}, got {skeleton.kind} {skeleton.api_version}")
-    return skeleton.request.uid
+    if review.api_version != API_VERSION or review.kind != KIND:
+        raise InvalidReview(f"expected {KIND} {API_VERSION}, got {review.kind} {review.api_version}")
+    return review.request.uid
 
 
 def _rejection_cause(body: bytes, error: Exception) -> str:
-    if not body:  # or a client that went away
+    if not body:  # The client may also have disconnected.
         return "empty"
     try:
         body.decode()
     except UnicodeDecodeError:
         return "not_utf8"
-    other = isinstance(error, (msgspec.ValidationError, RecursionError))
-    return "not_a_review" if other else "not_json"
+    is_json = isinstance(error, (msgspec.ValidationError, RecursionError))
+    return "not_a_review" if is_json else "not_json"
 
 
 def encode_allowed(uid: str, patch: bytes = b"", warnings: tuple[str, ...] = ()) -> bytes:
-    """Encode the answer that admits, with a JSON patch where there is one."""
-    kind = "JSONPatch" if patch else ""
-    return _encoder.encode(AdmissionReviewResponse(AdmissionResponse(uid, True, kind, patch, warnings)))
+    """Encode a response that admits the object, with a JSON patch if one is given."""
+    patch_type = "JSONPatch" if patch else ""
+    return _encoder.encode(AdmissionReviewResponse(AdmissionResponse(uid, True, patch_type, patch, warnings)))
 
 
 def encode_patch(operations: Any) -> bytes:
-    """Encode patch operations; an empty list is no patch."""
+    """Encode JSON Patch operations. An empty list gives empty bytes."""
     return _encoder.encode(operations) if operations else b""
