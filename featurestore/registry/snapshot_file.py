@@ -1,13 +1,10 @@
-"""The published snapshot file: written aside, renamed, and read by any number of readers from a copy that they share.
+"""Write and read the snapshot file.
 
-File layout: 8 bytes magic, then as little-endian numbers of 8 bytes the header's length and its CRC-32, the header
-as JSON (`_Header`), then each table as an Arrow IPC file,
-aligned to 64 bytes, so that any number of processes can map the same pages. The header says how long all that follows
-it is, and its CRC-32.
+The file starts with 8 magic bytes, the header's length and the header's CRC-32 (each 8 bytes, little-endian). The
+JSON header (`_Header`) follows, and then each table as an Arrow IPC file, aligned to 64 bytes.
 
-The content of a file that others may write: a copy that nobody cuts off, shared by the processes that look at it.
-
-To read a page of a mapped file that was cut off meanwhile ends the process (SIGBUS), whatever it was about to answer.
+Readers never memory-map the published file: if somebody truncated it, the next access would kill the process with
+SIGBUS. They read it into private memory, or map a copy in a directory that only the service's processes use.
 """
 
 import os
@@ -35,93 +32,8 @@ from pipeline.files import atomic_write
 _log = structlog.get_logger(__name__)
 
 _COPY_SUFFIX: Final = ".copy"
-#: What was written aside and not since so many seconds nobody will finish any more.
+#: A temporary file of this age was left behind by a killed process.
 _STALE_TEMP_FILE_S: Final = 3600.0
-
-
-class TruncatedFile(OSError):
-    """A file gave fewer bytes than it should have."""
-
-
-def _read_content(file: FileIO, size: int, directory: Path | None, name: str) -> pa.Buffer:
-    """Return the *size* bytes of *file*, of which a copy is kept as *name* in *directory*, and mapped.
-
-    Processes with one *directory*, which is theirs alone, map the same pages. Without one, or where it takes no
-    copy, the bytes are in this process's own memory. Raises `CutOff` and what reading raises.
-    """
-    if directory is not None:
-        kept = directory / f"{name}{_COPY_SUFFIX}"
-        try:
-            if not _has_size(kept, size):
-                kept.unlink(missing_ok=True)
-                _create_copy(file, size, kept)
-            with pa.memory_map(str(kept)) as source:
-                return source.read_buffer()
-        except TruncatedFile:
-            raise
-        except OSError as error:
-            _log.warning("no copy to share, this process has one of its own", file=str(kept), error=str(error))
-    file.seek(0)
-    buffer = pa.allocate_buffer(size)
-    whole = memoryview(buffer)
-    taken = 0
-    while taken < size:
-        if not (more := file.readinto(whole[taken:])):
-            raise TruncatedFile(f"ends after {taken} of {size} bytes")
-        taken += more
-    return buffer
-
-
-def list_copies(directory: Path) -> list[Path]:
-    """Return the copies that are kept in *directory*, the newest first."""
-    found: list[tuple[float, Path]] = []
-    for each in directory.glob(f"*{_COPY_SUFFIX}"):
-        with suppress(OSError):  # another process may have tidied up
-            found.append((each.stat().st_mtime, each))
-    return [path for _, path in sorted(found, reverse=True)]
-
-
-def _delete_other_copies(directory: Path, name: str) -> None:
-    """Delete all copies in *directory* but that of *name*; whoever has mapped one keeps it."""
-    for each in list_copies(directory):
-        if each.name != f"{name}{_COPY_SUFFIX}":
-            each.unlink(missing_ok=True)
-    _delete_stale_temp_files(directory, f"*{_COPY_SUFFIX}.*")
-
-
-def _delete_copy(directory: Path, name: str) -> None:
-    """Delete the copy of *name*, which turned out to be damaged: the next process makes a new one."""
-    (directory / f"{name}{_COPY_SUFFIX}").unlink(missing_ok=True)
-
-
-def _delete_stale_temp_files(directory: Path, pattern: str) -> None:
-    """Delete what processes that were killed have left aside in *directory*: it ends in their number."""
-    for left in directory.glob(pattern):
-        with suppress(OSError):
-            if left.suffix[1:].isdecimal() and time.time() - left.stat().st_mtime > _STALE_TEMP_FILE_S:
-                left.unlink()
-
-
-def _has_size(kept: Path, size: int) -> bool:
-    try:
-        return kept.stat().st_size == size
-    except FileNotFoundError:
-        return False
-
-
-def _create_copy(file: FileIO, size: int, kept: Path) -> None:
-    aside = kept.with_name(f"{kept.name}.{os.getpid()}")
-    file.seek(0)
-    try:
-        with aside.open("wb") as out:
-            shutil.copyfileobj(file, out, 1 << 20)
-            if out.tell() != size:
-                raise TruncatedFile(f"ends after {out.tell()} of {size} bytes")
-        # Not renamed: of two that begin at once the second would put another file in the place of the first's.
-        with suppress(FileExistsError):
-            kept.hardlink_to(aside)
-    finally:
-        aside.unlink(missing_ok=True)
 
 
 _MAGIC = b"COLOSNP2"
@@ -142,8 +54,12 @@ class _Header(msgspec.Struct, frozen=True):
     learning: dict[str, dict[str, dict[str, float]]] = {}
 
 
+class TruncatedFile(OSError):
+    """The file became shorter while it was being read."""
+
+
 def write_snapshot(snapshot: Snapshot, path: Path) -> None:
-    """Publish *snapshot* at *path*: written aside, synced, then renamed, so that a reader never sees half of it."""
+    """Write a snapshot atomically, so that readers never see a partial file."""
     parts: list[tuple[int, pa.Buffer]] = []
     end = 0
 
@@ -171,13 +87,18 @@ def write_snapshot(snapshot: Snapshot, path: Path) -> None:
             offsets,
             end,
             _checksum(parts),
-            {cluster: {name: dict(one) for name, one in said.items()} for cluster, said in snapshot.learning.items()},
+            {
+                cluster: {name: dict(values) for name, values in metrics.items()}
+                for cluster, metrics in snapshot.learning.items()
+            },
         )
     )
     start = _body_offset(len(header))
-    head = b"".join((_MAGIC, *(number.to_bytes(8, "little") for number in (len(header), zlib.crc32(header))), header))
+    preamble_and_header = b"".join(
+        (_MAGIC, *(number.to_bytes(8, "little") for number in (len(header), zlib.crc32(header))), header)
+    )
     with atomic_write(path, sync=True) as file:
-        file.write(head)
+        file.write(preamble_and_header)
         for at, buffer in parts:
             file.seek(start + at)
             file.write(buffer)
@@ -185,10 +106,83 @@ def write_snapshot(snapshot: Snapshot, path: Path) -> None:
     _delete_stale_temp_files(path.parent, f".{escape(path.name)}.*")
 
 
-def _encode_tables(snapshot: Snapshot) -> dict[str, pa.Table]:
-    """Return the tables in one piece each, all names of functions by one dictionary.
+def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
+    """Read and validate a snapshot. Later changes to the file do not affect the result.
 
-    Its codes are then the numbers that functions have where a cluster is alone, and are read where they lie.
+    Args:
+        path: The snapshot file.
+        directory: A private directory in which several processes share one memory-mapped copy.
+
+    Raises:
+        BadInput: If the file is missing, damaged or in another format.
+    """
+    if path.exists() and not (path.is_file() or path.is_dir()):  # opening a pipe would block
+        raise BadInput(f"{path}: is a pipe or a device, not a snapshot")
+    try:
+        with path.open("rb", buffering=0) as file:
+            header, start, copy_name = _read_header(path, file)
+            if (size := os.fstat(file.fileno()).st_size) != start + header.size:
+                raise BadInput(f"{path}: is damaged: expected {start + header.size} bytes, found {size}")
+            for _ in range(1 if directory is None else 2):  # if only the copy is damaged, retry with a new one
+                content = _read_content(file, size, directory, copy_name)
+                if zlib.crc32(content.slice(start)) == header.checksum:
+                    break
+                if directory is not None:
+                    _delete_copy(directory, copy_name)
+            else:
+                raise BadInput(f"{path}: is damaged: the content's CRC-32 does not match")
+        tables = {
+            name: pa.ipc.open_file(content.slice(start + at, size)).read_all()
+            for name, (at, size) in header.tables.items()
+        }
+        for table in tables.values():  # reading an invalid table could crash the process
+            table.validate(full=True)
+    except JSON_ERRORS:
+        raise BadInput(f"{path}: cannot be read as a snapshot: the header is invalid") from None
+    except OSError as error:
+        reason = error.strerror or str(error).splitlines()[0]
+        raise BadInput(f"{path}: cannot be read as a snapshot: {reason}") from error
+    except (OverflowError, IndexError, pa.ArrowException) as error:
+        raise BadInput(f"{path}: cannot be read as a snapshot: {str(error).splitlines()[0]}") from error
+    for name, schema in TABLES.items():
+        if name not in tables or not tables[name].schema.equals(schema):
+            raise BadInput(
+                f"{path}: table {name} has an outdated schema; run colocate learn to publish a new snapshot"
+            )
+    if directory is not None:
+        _delete_other_copies(directory, copy_name)
+    return Snapshot(
+        header.version,
+        header.created,
+        tuple(header.clusters),
+        header.models,
+        header.attribution,
+        tables,
+        header.learning,
+    )
+
+
+def load_last_copy(directory: Path) -> Snapshot | None:
+    """Return the snapshot that was last loaded with this directory, if an intact copy remains."""
+    for copy in list_copies(directory):
+        with suppress(BadInput):
+            return load_snapshot(copy, directory)
+    return None
+
+
+def list_copies(directory: Path) -> list[Path]:
+    """Return the snapshot copies in a directory, newest first."""
+    copies: list[tuple[float, Path]] = []
+    for copy in directory.glob(f"*{_COPY_SUFFIX}"):
+        with suppress(OSError):  # another process may have deleted it
+            copies.append((copy.stat().st_mtime, copy))
+    return [path for _, path in sorted(copies, reverse=True)]
+
+
+def _encode_tables(snapshot: Snapshot) -> dict[str, pa.Table]:
+    """Return each table as one chunk, with a single dictionary for all function names.
+
+    With only one cluster, readers can then use the dictionary codes as function indices without copying them.
     """
     tables = {name: snapshot.tables[name].cast(schema) for name, schema in TABLES.items()}
     functions = unique_strings(*(tables[table][column] for table, column in FUNCTION_COLUMNS))
@@ -203,85 +197,96 @@ def _encode_tables(snapshot: Snapshot) -> dict[str, pa.Table]:
 
 
 def _body_offset(length: int) -> int:
-    """Return where what follows a header of *length* bytes begins."""
+    """Return the offset of the first table, given the header's length."""
     return -(-(_PREAMBLE_BYTES + length) // _ALIGN) * _ALIGN
 
 
 def _checksum(parts: Iterable[tuple[int, pa.Buffer]]) -> int:
-    """Return the CRC-32 of *parts* at their places behind each other, zeros up to the next multiple of `_ALIGN`."""
-    sum_ = 0
+    """Return the CRC-32 of the tables, including the zero padding after each one."""
+    crc = 0
     for _, buffer in parts:
-        sum_ = zlib.crc32(bytes(-buffer.size % _ALIGN), zlib.crc32(buffer, sum_))
-    return sum_
-
-
-def load_snapshot(path: Path, directory: Path | None = None) -> Snapshot:
-    """Read the snapshot at *path*; raises `BadInput` naming the file where it is none or damaged.
-
-    Whatever becomes of the file, the snapshot stays what it is: it lies in this process's own memory or, for
-    processes that have one *directory* to themselves, in a copy there that all of them map.
-    """
-    if path.exists() and not (path.is_file() or path.is_dir()):  # to open a pipe would wait for its other end
-        raise BadInput(f"{path}: is a pipe or a device, not a snapshot")
-    try:
-        with path.open("rb", buffering=0) as file:
-            header, start, called = _read_header(path, file)
-            if (size := os.fstat(file.fileno()).st_size) != start + header.size:
-                raise BadInput(f"{path}: is damaged: it has {size} bytes of {start + header.size}")
-            for _ in range(1 if directory is None else 2):  # a copy may be what is damaged: then from a new one
-                whole = _read_content(file, size, directory, called)
-                if zlib.crc32(whole.slice(start)) == header.checksum:
-                    break
-                if directory is not None:
-                    _delete_copy(directory, called)
-            else:
-                raise BadInput(f"{path}: is damaged: its content is not what was written (CRC-32)")
-        tables = {
-            name: pa.ipc.open_file(whole.slice(start + at, size)).read_all()
-            for name, (at, size) in header.tables.items()
-        }
-        for table in tables.values():  # whoever reads them relies on it, and Arrow itself would end the process
-            table.validate(full=True)
-    except JSON_ERRORS:
-        raise BadInput(f"{path}: cannot be read as a snapshot: its head is damaged") from None
-    except OSError as error:
-        said = error.strerror or str(error).splitlines()[0]
-        raise BadInput(f"{path}: cannot be read as a snapshot: {said}") from error
-    except (OverflowError, IndexError, pa.ArrowException) as error:
-        raise BadInput(f"{path}: cannot be read as a snapshot: {str(error).splitlines()[0]}") from error
-    for name, schema in TABLES.items():
-        if name not in tables or not tables[name].schema.equals(schema):
-            raise BadInput(f"{path}: table {name} is not of this version (colocate learn publishes a new one)")
-    if directory is not None:
-        _delete_other_copies(directory, called)
-    return Snapshot(
-        header.version,
-        header.created,
-        tuple(header.clusters),
-        header.models,
-        header.attribution,
-        tables,
-        header.learning,
-    )
-
-
-def load_last_copy(directory: Path) -> Snapshot | None:
-    """Return the snapshot that processes with this *directory* read last, where a copy is left."""
-    for copy in list_copies(directory):
-        with suppress(BadInput):
-            return load_snapshot(copy, directory)
-    return None
+        crc = zlib.crc32(bytes(-buffer.size % _ALIGN), zlib.crc32(buffer, crc))
+    return crc
 
 
 def _read_header(path: Path, file: FileIO) -> tuple[_Header, int, str]:
-    """Return the header of *file*, where that which follows begins, and a name that says what is in it."""
-    first = file.read(_PREAMBLE_BYTES)
-    if first[:8] != _MAGIC:
-        raise BadInput(f"{path}: not a snapshot of this version (colocate learn publishes one)")
-    length, checksum = (int.from_bytes(first[at : at + 8], "little") for at in (8, 16))
+    """Return the header, the offset of the first table, and a name that identifies the content."""
+    preamble = file.read(_PREAMBLE_BYTES)
+    if preamble[:8] != _MAGIC:
+        raise BadInput(f"{path}: not a snapshot in the current format; run colocate learn to publish one")
+    length, checksum = (int.from_bytes(preamble[at : at + 8], "little") for at in (8, 16))
     if length > os.fstat(file.fileno()).st_size:
-        raise BadInput(f"{path}: is damaged: its head is cut off")
+        raise BadInput(f"{path}: is damaged: the header is truncated")
     encoded = file.read(length)
     if len(encoded) < length or zlib.crc32(encoded) != checksum:
-        raise BadInput(f"{path}: is damaged: its head is not what was written (CRC-32)")
+        raise BadInput(f"{path}: is damaged: the header's CRC-32 does not match")
     return msgspec.json.decode(encoded, type=_Header), _body_offset(length), f"{checksum:08x}-{length}"
+
+
+def _read_content(file: FileIO, size: int, directory: Path | None, name: str) -> pa.Buffer:
+    """Return the file's content, mapped from a shared copy in `directory` if possible, else in private memory."""
+    if directory is not None:
+        copy = directory / f"{name}{_COPY_SUFFIX}"
+        try:
+            if not _has_size(copy, size):
+                copy.unlink(missing_ok=True)
+                _create_copy(file, size, copy)
+            with pa.memory_map(str(copy)) as source:
+                return source.read_buffer()
+        except TruncatedFile:
+            raise
+        except OSError as error:
+            _log.warning(
+                "cannot write a shared snapshot copy; using private memory", file=str(copy), error=str(error)
+            )
+    file.seek(0)
+    buffer = pa.allocate_buffer(size)
+    view = memoryview(buffer)
+    n_read = 0
+    while n_read < size:
+        if not (count := file.readinto(view[n_read:])):
+            raise TruncatedFile(f"ends after {n_read} of {size} bytes")
+        n_read += count
+    return buffer
+
+
+def _delete_other_copies(directory: Path, name: str) -> None:
+    """Delete all copies except the named one. Existing memory maps stay valid."""
+    for copy in list_copies(directory):
+        if copy.name != f"{name}{_COPY_SUFFIX}":
+            copy.unlink(missing_ok=True)
+    _delete_stale_temp_files(directory, f"*{_COPY_SUFFIX}.*")
+
+
+def _delete_copy(directory: Path, name: str) -> None:
+    (directory / f"{name}{_COPY_SUFFIX}").unlink(missing_ok=True)
+
+
+def _delete_stale_temp_files(directory: Path, pattern: str) -> None:
+    """Delete old temporary files of killed processes. Their names end in a process ID."""
+    for path in directory.glob(pattern):
+        with suppress(OSError):
+            if path.suffix[1:].isdecimal() and time.time() - path.stat().st_mtime > _STALE_TEMP_FILE_S:
+                path.unlink()
+
+
+def _has_size(path: Path, size: int) -> bool:
+    try:
+        return path.stat().st_size == size
+    except FileNotFoundError:
+        return False
+
+
+def _create_copy(file: FileIO, size: int, copy: Path) -> None:
+    temporary = copy.with_name(f"{copy.name}.{os.getpid()}")
+    file.seek(0)
+    try:
+        with temporary.open("wb") as out:
+            shutil.copyfileobj(file, out, 1 << 20)
+            if out.tell() != size:
+                raise TruncatedFile(f"ends after {out.tell()} of {size} bytes")
+        # A link, unlike a rename, does not replace a copy that another process has just created and mapped.
+        with suppress(FileExistsError):
+            copy.hardlink_to(temporary)
+    finally:
+        temporary.unlink(missing_ok=True)

@@ -60,7 +60,7 @@ def test_rejects_a_truncated_file(file: Path, shared: Path, size: int) -> None:
 
 def test_rejects_an_older_format(file: Path) -> None:
     file.write_bytes(b"COLOSNP1" + file.read_bytes()[8:])
-    with pytest.raises(BadInput, match=r"not a snapshot of this version \(colocate learn publishes one\)$"):
+    with pytest.raises(BadInput, match=r"not a snapshot in the current format; run colocate learn to publish one$"):
         snapshot_file.load_snapshot(file)
 
 
@@ -176,7 +176,7 @@ def test_falls_back_to_private_memory_if_no_copy_can_be_written(file: Path, tmp_
     with capture_logs() as logs:
         assert snapshot_file.load_snapshot(file, tmp_path / "gone").version == "v1"
     assert [(line["event"], line["log_level"]) for line in logs] == [
-        ("no copy to share, this process has one of its own", "warning")
+        ("cannot write a shared snapshot copy; using private memory", "warning")
     ]
 
 
