@@ -22,7 +22,7 @@ from featurestore.splits import hash_nodes, is_holdout
 from featurestore.store import activations, regions
 from featurestore.store.database import Store
 from jobs.config import Settings
-from jobs.server.api.tables import TABLE_SPECS, select_rows
+from jobs.tables import TABLE_SPECS, select_rows
 from pipeline.errors import BadInput
 
 _LISTED_BY: Mapping[str, str] = {"function": "colocate functions", "region": "colocate regions list"}

@@ -16,19 +16,17 @@ from typing import Any
 
 import msgspec
 import uvicorn
-from starlette.requests import Request
-from starlette.responses import JSONResponse
-from starlette.routing import Route
-from starlette.types import Receive, Scope, Send
 
 from benchmarks.serving import cpu_affinity
 from featurestore.registry import snapshot_file
 from jobs.config import Settings, load_settings, wiring
 from jobs.runtime import logs
 from jobs.runtime.http_limits import read_body
+from jobs.runtime.problems import Receive, Scope, Send, raw_response
 from jobs.server import main
 from jobs.server.webhook import cache, review
 from jobs.server.webhook.cache import CachedResponse
+from jobs.server.webhook.handler import AdmissionHandler
 from jobs.supervisor import main as supervisor_main
 from jobs.supervisor import processes
 from pipeline.objects import pod_from_mapping
@@ -77,20 +75,20 @@ class Compared:
 
         CachedResponse.patch_for = patch_for  # type: ignore[method-assign,assignment]
 
-    async def keep(self, request: Request) -> JSONResponse:
+    def keep(self, body: bytes) -> object:
         """Note each answer from now on where the body is ``true``, none where it is ``false``; forget the former."""
-        self._keeping = json.loads(await request.body())
+        self._keeping = json.loads(body)
         self._number, self._numbers, self._prepared, self._blank = {}, {}, [], {}
-        return JSONResponse({})
+        return {}
 
-    async def groups(self, request: Request) -> JSONResponse:
+    def groups(self, body: bytes) -> object:
         """Answer for each of the posted uids which prepared answer it got, by a number, null for none."""
-        return JSONResponse([self._number.get(uid) for uid in json.loads(await request.body())])
+        return [self._number.get(uid) for uid in json.loads(body)]
 
-    async def reference(self, request: Request) -> JSONResponse:
+    def reference(self, body: bytes) -> object:
         """Answer the patch of each posted review, worked out anew from the view of the numbered prepared answer."""
-        posted = json.loads(await request.body())
-        return JSONResponse([self._reference(each["request"], self._prepared[each["group"]]) for each in posted])
+        posted = json.loads(body)
+        return [self._reference(each["request"], self._prepared[each["group"]]) for each in posted]
 
     def _reference(self, asked: dict[str, Any], prepared: CachedResponse) -> list[Any]:
         view = self._blank.get(id(prepared.view))
@@ -118,11 +116,8 @@ def _without_memory(view: View) -> View:
 def noop(listening: socket.socket, config: Path) -> None:
     """Serve the handler that does nothing, on the same server behind the same layers."""
     settings = load_settings(config)
-    serving = main.Worker(settings, None, 0)
-    routes = serving.app.router.routes
-    place = next(row for row, each in enumerate(routes) if getattr(each, "path", "") == "/mutate")
-    routes[place] = Route("/mutate", Noop())
-    serving.create_server().run(sockets=[listening])
+    AdmissionHandler.__call__ = Noop.__call__  # type: ignore[method-assign,assignment]
+    main.Worker(settings, None, 0).create_server().run(sockets=[listening])
 
 
 def webhook(listening: socket.socket, config: Path, directory: Path | None, slot: int) -> None:
@@ -131,9 +126,17 @@ def webhook(listening: socket.socket, config: Path, directory: Path | None, slot
 
     def server(serving: main.Worker) -> uvicorn.Server:
         compared = Compared(serving, settings)
-        asked = {name: getattr(compared, name) for name in ("keep", "groups", "reference")}
-        for name, handler in asked.items():
-            serving.app.router.routes.append(Route(f"/{name}", handler, methods=["POST"]))
+        extra = {f"/{name}": getattr(compared, name) for name in ("keep", "groups", "reference")}
+        app = serving.app
+
+        async def with_extra_routes(scope: Scope, receive: Receive, send: Send) -> None:
+            if (handler := extra.get(scope["path"])) is None:
+                await app(scope, receive, send)
+                return
+            body = json.dumps(handler(await read_body(scope, receive, limit=1 << 30))).encode()
+            await raw_response(200, body, {"Content-Type": "application/json"})(scope, receive, send)
+
+        serving.app = with_extra_routes
         return real(serving)
 
     main.Worker.create_server = server  # type: ignore[method-assign,assignment]

@@ -42,7 +42,8 @@ def plan(
 
     Exit code 1 where no node can hold them.
     """
-    from jobs.disks import api, inputs
+    from jobs.disks import inputs
+    from jobs.disks.output import plan_document, plan_rows
     from rules.disks.plan import plan_volumes
 
     wanted = inputs.read_pods(file, read_stdin() if str(file) == "-" else None)
@@ -62,10 +63,10 @@ def plan(
         except BadInput as error:
             raise BadInput(f"{file}: pod {each.pod.name}: {error}") from None
     if output in (Format.json, Format.yaml):
-        found = [api.plan_document(each) for each in plans]
+        found = [plan_document(each) for each in plans]
         typer.echo(document(found[0] if len(found) == 1 else found, output), nl=False)
     else:
         columns = ("pod", "node", "score", "plan", "notes")
-        told = (row for each, of in zip(wanted, plans, strict=True) for row in api.plan_rows(each.pod.name, of))
+        told = (row for each, of in zip(wanted, plans, strict=True) for row in plan_rows(each.pod.name, of))
         typer.echo(rows(columns, told, output), nl=False)
     raise typer.Exit(NO if any(each.status == "REJECTED" for each in plans) else DONE)

@@ -14,10 +14,9 @@ from jobs.cli import export, learn
 from jobs.cli.regions import ASKED
 from jobs.doctor.finding import Finding
 from jobs.regions import apply, client
-from jobs.server.api.recommendations import DECISION_SCHEMA
-from jobs.server.api.tables import TABLE_SPECS
 from jobs.simulation import run
 from jobs.simulation.run import Outcome
+from jobs.tables import DECISION_SCHEMA, TABLE_SPECS
 from rules.disks.plan import Plan
 from rules.recommend import Recommendation
 

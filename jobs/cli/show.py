@@ -12,7 +12,7 @@ from featurestore.evaluation.explain import format_percent
 from jobs.cli.common import Cluster, Output, settings, snapshot, there, warn
 from jobs.cli.output import Format, document, rows
 from jobs.runtime.json import escape_unprintable
-from jobs.server.api.tables import Dominant, Status
+from jobs.runtime.parameters import Dominant, Status
 from pipeline.errors import BadInput
 from rules.framework.messages import format_number
 
@@ -228,7 +228,7 @@ def _show(
     told: "Callable[[pa.Table, Snapshot], pa.Table]" = lambda found, known: found,
 ) -> None:
     from jobs import explain as jobs_explain
-    from jobs.server.api.tables import TABLE_SPECS, select_rows
+    from jobs.tables import TABLE_SPECS, select_rows
 
     held = settings(context)
     known = snapshot(held)

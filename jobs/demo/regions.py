@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from jobs.demo.fake_pes import Faults, Manner, Simulator
-from jobs.regions.api import Rest
+from jobs.regions.api import create_rest_app
 from jobs.regions.notifier import AddressResolver, NotificationStore, Notifier
 from jobs.regions.queue import RegionsListed, WorkQueue
 from jobs.regions.reconciler import Reconciler
@@ -72,7 +72,7 @@ def play() -> Played:
             time.sleep(0.005)
         return region.status
 
-    rest = Rest(boards.encode_all, boards.encode_one, consumer.region, inbox.put_event)
+    rest = create_rest_app(boards.encode_all, boards.encode_one, consumer.region, inbox.put_event)
     ended = threading.Event()
     consuming = threading.Thread(target=consumer.run, args=(ended.is_set,), daemon=True)
     with ServerThread((rest, 0), (rest, 0), host="127.0.0.1") as web, asyncio.Runner() as runner:

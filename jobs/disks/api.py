@@ -1,18 +1,10 @@
-"""The handlers of disk affinity.
+"""Routes for disk plans and for the scheduler extender."""
 
-The routes of disk affinity.
-
-A plan as programs and people read it: plain values, and rows of a table.
-"""
-
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict
 from typing import Any, Final
 
 import msgspec
-from starlette.concurrency import run_in_threadpool
-from starlette.requests import Request
-from starlette.responses import Response
+from litestar import Router, post
+from litestar.params import RawBody
 
 from jobs.disks.extender import (
     ExtenderArgs,
@@ -23,19 +15,22 @@ from jobs.disks.extender import (
     filter_nodes,
     prioritize_nodes,
 )
+from jobs.disks.output import plan_document
 from jobs.disks.planner import DiskPlanner
 from jobs.metrics.counters import OnRefusal
-from jobs.runtime import http_limits
-from jobs.runtime.problems import problem_response
-from jobs.server.api import recommendations
-from jobs.server.api.recommendations import Handler
-from jobs.server.operation import Operation
+from jobs.runtime.routing import parse_object
 from pipeline.errors import BadInput
 from rules.disks.plan import Plan
 
+#: The ``cause`` label of the refusal metric, by plan status.
+_REFUSAL_CAUSES: Final = {"REJECTED": "rejected", "REQUEUE": "waits"}
+
 
 class DiskPlanRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """A Pod, the *nodes* to plan on (default: all), and *objects* that do not exist yet: claims, storage classes."""
+    """A Pod to plan volumes for.
+
+    `nodes` limits the candidate nodes. `objects` adds claims and storage classes that do not exist yet.
+    """
 
     pod: dict[str, Any]
     nodes: list[str] | None = None
@@ -43,133 +38,81 @@ class DiskPlanRequest(msgspec.Struct, forbid_unknown_fields=True):
     cluster: str | None = None
 
 
-DISKS: Final = (
-    Operation(
-        "POST",
-        "/v1/disk-plans",
-        "disk_plans",
-        "Which disks of which nodes the volumes of a pod would lie on; the body is JSON or YAML",
-        (DiskPlanRequest, dict[str, Any]),
-    ),
-    Operation(
-        "POST",
-        "/extender/filter",
-        "extender_filter",
-        "Scheduler extender: nodes whose disks can hold the volumes",
-        (ExtenderArgs,),
-        ExtenderFilterResult,
-    ),
-    Operation(
-        "POST",
-        "/extender/prioritize",
-        "extender_prioritize",
-        "Scheduler extender: scores of nodes by their disks",
-        (ExtenderArgs,),
-        list[HostPriority],
-    ),
-)
+def create_router(
+    planner: DiskPlanner,
+    on_refusal: OnRefusal,
+    reserving_planner: PlanFunction | None = None,
+    interference_scores: InterferenceScores | None = None,
+) -> Router:
+    """Create the ``/v1/disk-plans`` and ``/extender`` routes.
 
-
-def plan_document(plan: Plan) -> dict[str, Any]:
-    """Return *plan* with its parts by name; what it waits for only where it waits."""
-    found = asdict(plan)
-    if not plan.waits:
-        del found["waits"]
-    return found
-
-
-def plan_rows(pod: str, plan: Plan) -> Iterator[dict[str, object]]:
-    """Yield a row for each node: those that can hold the volumes by score, then the others."""
-    if plan.waits:
-        yield {
-            "pod": pod,
-            "node": "",
-            "score": None,
-            "plan": plan.status,
-            "notes": "waits for " + ", ".join(plan.waits),
-        }
-    elif not plan.plan and not plan.failed:
-        yield {"pod": pod, "node": "", "score": None, "plan": plan.status, "notes": "no node with disks is known"}
-    for node in sorted(plan.plan, key=lambda each: (-plan.scores.get(each, 0), each)):
-        chosen = ", ".join(f"{request} -> {capacity}" for request, capacity in plan.plan[node].items())
-        notes = [f"gives up {name}" for name in plan.violated.get(node, ())]
-        notes += [
-            f"dedicates {each} to {plan.taint[each]}" for each in plan.plan[node].values() if each in plan.taint
-        ]
-        yield {
-            "pod": pod,
-            "node": node,
-            "score": plan.scores.get(node),
-            "plan": chosen or "no volume of this driver",
-            "notes": "; ".join(dict.fromkeys(notes)),
-        }
-    for node, why in sorted(plan.failed.items()):
-        yield {"pod": pod, "node": node, "score": None, "plan": "", "notes": why}
-
-
-#: What became of volumes that were not placed, by the plan's status.
-_CAUSES = {"REJECTED": "rejected", "REQUEUE": "waits"}
-_OBJECT = msgspec.json.Decoder(dict[str, Any])
-
-
-def handlers(
-    desk: DiskPlanner,
-    reserving: PlanFunction | None,
-    turned_down: OnRefusal,
-    company: InterferenceScores | None = None,
-) -> Mapping[str, Handler]:
-    """Return the handlers by the names of their operations; *reserving*, where it is given, answers the scheduler.
-
-    *company*, where it is given, counts in priorities. *turned_down* is told of plans that were rejected, or put off.
+    Args:
+        planner: Plans volumes without reserving capacity.
+        on_refusal: Counts plans that are rejected or postponed.
+        reserving_planner: If set, the extender uses it instead of `planner`.
+        interference_scores: If set, the extender includes interference in node priorities.
     """
-    plans_of = reserving or desk.plan
+    plan_for_scheduler = reserving_planner or planner.plan
 
-    def plans(given: bytes) -> object:
-        asked = _asked(given)
-        return plan_document(noted(desk.plan(asked.pod, asked.nodes, objects=asked.objects, cluster=asked.cluster)))
+    def count_refusal(plan: Plan) -> Plan:
+        if plan.status != "RESERVED":
+            on_refusal("disks", _REFUSAL_CAUSES[plan.status])
+        return plan
 
-    def noted(found: Plan) -> Plan:
-        if found.status != "RESERVED":
-            turned_down("disks", _CAUSES[found.status])
-        return found
+    @post(
+        "/v1/disk-plans",
+        operation_id="disk_plans",
+        summary="Plan which disks of each node would hold a pod's volumes; the body is JSON or YAML",
+        status_code=200,
+        body_types=(DiskPlanRequest, dict[str, Any]),
+        sync_to_thread=True,
+    )
+    def plan_disks(body: RawBody) -> Any:
+        request = _parse_plan_request(body)
+        plan = planner.plan(request.pod, request.nodes, objects=request.objects, cluster=request.cluster)
+        return plan_document(count_refusal(plan))
 
-    return {
-        "disk_plans": _handler(plans),
-        "extender_filter": _handler(
-            lambda given: filter_nodes(_args(given), lambda pod, nodes: noted(plans_of(pod, nodes)))
-        ),
-        "extender_prioritize": _handler(lambda given: prioritize_nodes(_args(given), plans_of, company)),
-    }
+    @post(
+        "/extender/filter",
+        operation_id="extender_filter",
+        summary="Scheduler extender: keep the nodes whose disks can hold the pod's volumes",
+        status_code=200,
+        body_types=(ExtenderArgs,),
+        sync_to_thread=True,
+    )
+    def extender_filter(body: RawBody) -> ExtenderFilterResult:
+        args = _parse_extender_args(body)
+        return filter_nodes(args, lambda pod, nodes: count_refusal(plan_for_scheduler(pod, nodes)))
+
+    @post(
+        "/extender/prioritize",
+        operation_id="extender_prioritize",
+        summary="Scheduler extender: score nodes by their disks",
+        status_code=200,
+        body_types=(ExtenderArgs,),
+        sync_to_thread=True,
+    )
+    def extender_prioritize(body: RawBody) -> list[HostPriority]:
+        return prioritize_nodes(_parse_extender_args(body), plan_for_scheduler, interference_scores)
+
+    return Router("/", route_handlers=[plan_disks, extender_filter, extender_prioritize], opt={"read_only": True})
 
 
-def _handler(work: Callable[[bytes], object]) -> Handler:
-    def answered(given: bytes) -> Response:
-        return Response(msgspec.json.encode(work(given)), media_type="application/json")
-
-    async def handle(request: Request) -> Response:
-        try:
-            given = await http_limits.read_body(request.scope, request.receive)
-        except http_limits.BodyTooLarge as error:
-            return problem_response(413, str(error))
-        return await run_in_threadpool(answered, given)
-
-    return handle
-
-
-def _asked(given: bytes) -> DiskPlanRequest:
-    """Read a Pod, or what holds one beside other things."""
-    found: dict[str, Any] = recommendations.parse_object(given)
-    if "pod" not in found or "kind" in found:
-        return DiskPlanRequest(found)
+def _parse_plan_request(body: bytes) -> DiskPlanRequest:
+    """Parse a body that is either a Pod or a `DiskPlanRequest`."""
+    document = parse_object(body)
+    if "pod" not in document or "kind" in document:
+        return DiskPlanRequest(document)
     try:
-        return msgspec.convert(found, DiskPlanRequest)
+        return msgspec.convert(document, DiskPlanRequest)
     except msgspec.ValidationError as error:
         raise BadInput(f"body: {error}") from None
 
 
-def _args(given: bytes) -> ExtenderArgs:
-    """Read the scheduler's question, in whatever case it spells its fields: versions differ, and Go minds none."""
+def _parse_extender_args(body: bytes) -> ExtenderArgs:
+    """Parse the scheduler's request. The case of its field names differs between Kubernetes versions."""
     try:
-        return msgspec.convert({key.lower(): value for key, value in _OBJECT.decode(given).items()}, ExtenderArgs)
+        document = msgspec.json.decode(body, type=dict[str, Any])
+        return msgspec.convert({key.lower(): value for key, value in document.items()}, ExtenderArgs)
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise BadInput(f"body: no ExtenderArgs: {str(error).splitlines()[0]}") from None
+        raise BadInput(f"body: invalid ExtenderArgs: {str(error).splitlines()[0]}") from None

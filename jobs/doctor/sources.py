@@ -13,7 +13,7 @@ import httpx
 from jobs.config import ReplicaSettings, TraceSettings
 from jobs.doctor.finding import Finding, Verdict, suggest_fix
 from jobs.runtime import tracing
-from jobs.server.api.replication import REPLICATION_PREFIX
+from jobs.runtime.replication import REPLICATION_PREFIX
 from jobs.supervisor.replica import connect_to_writer
 from pipeline.clients.http import CertificateProblem, find_certificate_problem
 from pipeline.clients.prometheus import PrometheusClient

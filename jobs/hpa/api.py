@@ -1,180 +1,183 @@
-"""The handlers of the intent API: what a request says goes to the store, and its errors become problem documents.
+"""The hardware intent API: create, list, get, replace and delete routes for each level of the intent tree."""
 
-The routes of the intent API, five for each level of `rules.hpa.validation`.
-"""
-
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-import msgspec
+from litestar import Router, delete, get, post, put
+from litestar.openapi import ResponseSpec
+from litestar.params import RawBody
+from litestar.types import ControllerRouterHandler
 from msgspec import Struct
-from starlette.concurrency import run_in_threadpool
-from starlette.requests import Request
-from starlette.responses import Response
 
 from featurestore.snapshot import Snapshot
 from featurestore.store.control import ItemConflictError, ItemNotFoundError
 from jobs.hpa.store import IntentStore
 from jobs.metrics.counters import OnRefusal
-from jobs.runtime import http_limits
-from jobs.runtime.problems import problem_response
-from jobs.server.api import recommendations, tables
-from jobs.server.api.recommendations import Handler
-from jobs.server.operation import Operation
+from jobs.runtime.routing import HttpRequest, MalformedBody, as_problem, parse_object, read_query, with_query
 from pipeline.errors import BadInput, TemporaryError
 from rules.hpa import schema
 from rules.hpa.amounts import WrongType
 from rules.hpa.fleet import fleet_from_snapshot
 from rules.hpa.placement import place_applications
 from rules.hpa.reasons import Unsatisfied
-from rules.hpa.validation import LEVELS, Level, collection_template, item_template
+from rules.hpa.validation import LEVELS, collection_template, item_template
 
-_SINGLE: Final = "only this item, itself instead of a list"
+#: Exception type, HTTP status and ``cause`` label of the refusal metric. Subclasses come before their base class.
+_ERRORS: Final[tuple[tuple[type[Exception], int, str], ...]] = (
+    (WrongType, 422, "unreadable"),
+    (MalformedBody, 422, "unreadable"),
+    (BadInput, 400, "invalid"),
+    (ItemNotFoundError, 404, "no-parent"),
+    (ItemConflictError, 409, "taken"),
+)
 
 
-class IntentShownSpec(Struct, rename="camel"):
-    """What an intent is for, with its consumers."""
+class IntentWithConsumersSpec(Struct, rename="camel"):
+    """The application that an intent applies to, and the intent's resource consumers."""
 
     app_name: schema.Name
     resource_consumers: list[schema.Consumer]
 
 
-class IntentShown(Struct):
-    """An intent as it is shown."""
+class IntentWithConsumers(Struct):
+    """An intent as GET requests return it."""
 
     metadata: schema.Metadata
-    spec: IntentShownSpec
+    spec: IntentWithConsumersSpec
 
 
-def _operations(name: str, level: Level) -> Iterator[Operation]:
-    shown: Any = IntentShown if name == "intent" else level.schema
-    many, one = f"/v2/{collection_template(name)}", f"/v2/{item_template(name)}"
-    title = level.title
-    article = "an" if title[0] in "aeiouH" else "a"
-    body = (level.schema,)
-    yield Operation(
-        "POST", many, f"create_{name}", f"Create {article} {title}; the body is JSON or YAML", body, level.schema,
-        status=201, problems=(400, 404, 409, 422), yaml=True,
-    )  # fmt: skip
-    filters = dict.fromkeys(level.filter_params, _SINGLE)
-    answer = list[shown] | shown if filters else list[shown]
-    yield Operation("GET", many, f"list_{name}", f"Every {title} there", answer=answer, parameters=filters,
-                    problems=(404,))  # fmt: skip
-    yield Operation("GET", one, f"get_{name}", f"One {title}", answer=shown, problems=(404,))
-    yield Operation(
-        "PUT", one, f"put_{name}", f"Replace {article} {title}; the body is JSON or YAML", body, level.schema,
-        problems=(400, 404, 409, 422) if level.immutable_with_children else (400, 404, 422), yaml=True,
-    )  # fmt: skip
-    yield Operation("DELETE", one, f"delete_{name}", f"Delete {article} {title} without children", status=204,
-                    problems=(404, 409))  # fmt: skip
-
-
-class Placement(Struct):
-    """Where the applications of a group may go, by the last snapshot; *unsatisfied* says why some may go nowhere."""
+class GroupPlacement(Struct):
+    """The candidate clusters and their scores per application. `unsatisfied` explains applications with none."""
 
     candidates: dict[str, dict[str, Any]]
     scores: dict[str, dict[str, int]]
     unsatisfied: list[Unsatisfied]
 
 
-INTENTS: Final = (
-    *(operation for name, level in LEVELS.items() for operation in _operations(name, level)),
-    Operation(
-        "GET", f"/v2/{item_template('group')}/hpa-placement", "placement",
-        "On which clusters the applications of a group have the hardware that their intents ask for",
-        answer=Placement, problems=(404,),
-    ),
-)  # fmt: skip
+def create_router(intents: IntentStore, get_snapshot: Callable[[], Snapshot], on_refusal: OnRefusal) -> Router:
+    """Create the ``/v2`` routes.
+
+    Args:
+        intents: The stored intent tree.
+        get_snapshot: Returns the current snapshot, which describes the hardware of each cluster.
+        on_refusal: Counts rejected writes and unsatisfied intents.
+    """
+
+    @get(
+        _route_path(f"{item_template('group')}/hpa-placement"),
+        operation_id="placement",
+        summary="Find the clusters whose hardware satisfies the intents of a group's applications",
+        problems=(404,),
+        sync_to_thread=True,
+    )
+    def get_placement(request: HttpRequest) -> GroupPlacement:
+        group_intents, clusters = intents.load_group(request.path_params)
+        result = place_applications(group_intents, fleet_from_snapshot(get_snapshot(), clusters))
+        for failure in result.unsatisfied:
+            on_refusal("hpa", "requirement" if failure.requirement else "room" if failure.consumer else "clusters")
+        unplaced = {failure.app for failure in result.unsatisfied}
+        candidates = {app: by_cluster for app, by_cluster in result.candidates().items() if app not in unplaced}
+        scores = {app: by_cluster for app, by_cluster in result.scores().items() if app in candidates}
+        return GroupPlacement(candidates, scores, list(result.unsatisfied))
+
+    routes = [route for name in LEVELS for route in _create_level_routes(name, intents, on_refusal)]
+    return Router(
+        "/v2",
+        route_handlers=[*routes, get_placement],
+        exception_handlers={
+            **{error_type: as_problem(status) for error_type, status, _ in _ERRORS},
+            TemporaryError: as_problem(503, {"Retry-After": "1"}),
+        },
+    )
 
 
-_Work = Callable[[], Any]
+def _create_level_routes(name: str, intents: IntentStore, on_refusal: OnRefusal) -> list[ControllerRouterHandler]:
+    """Create the five routes of one level, such as projects or intents."""
+    level = LEVELS[name]
+    collection_path, item_path = _route_path(collection_template(name)), _route_path(item_template(name))
+    item_type: Any = IntentWithConsumers if name == "intent" else level.schema
+    noun = f"{'an' if level.title[0] in 'aeiouH' else 'a'} {level.title}"
 
-#: Why an intent, or what it hangs under, was refused, by the status that says so.
-_CAUSES = {400: "invalid", 404: "no-parent", 409: "taken", 422: "unreadable"}
-
-
-def handlers(intents: IntentStore, snapshot: Callable[[], Snapshot], turned_down: OnRefusal) -> dict[str, Handler]:
-    """Return the handler of every operation of `operations.INTENTS` by its name; *turned_down* hears of refusals."""
-    found: dict[str, Handler] = {"placement": _placement(intents, snapshot, turned_down)}
-    for name, level in LEVELS.items():
-        found[f"create_{name}"] = _reading(intents.create, name, 201, turned_down)
-        found[f"list_{name}"] = _listing(intents, name, level)
-        found[f"get_{name}"] = _plain(intents.get, name, 200)
-        found[f"put_{name}"] = _reading(intents.replace, name, 200, turned_down)
-        found[f"delete_{name}"] = _plain(intents.delete, name, 204)
-    return found
-
-
-def _reading(
-    do: Callable[[str, dict[str, str], object], Any], name: str, status: int, turned_down: OnRefusal
-) -> Handler:
-    async def handler(request: Request) -> Response:
+    def write(save: Callable[[str, dict[str, str], object], Any], request: HttpRequest, body: bytes) -> Any:
+        if not body.strip():
+            raise BadInput("body: empty")
         try:
-            given = await http_limits.read_body(request.scope, request.receive)
-        except http_limits.BodyTooLarge as error:
-            return problem_response(413, str(error))
-        if not given.strip():
-            return problem_response(400, "body: empty")
-        answer = await _answered(lambda: do(name, request.path_params, recommendations.parse_object(given)), status)
-        if answer.status_code in _CAUSES:
-            turned_down("hpa", _CAUSES[answer.status_code])
-        return answer
+            return save(name, request.path_params, parse_object(body))
+        except Exception as error:
+            if cause := next((cause for error_type, _, cause in _ERRORS if isinstance(error, error_type)), None):
+                on_refusal("hpa", cause)
+            raise
 
-    return handler
+    @post(
+        collection_path,
+        operation_id=f"create_{name}",
+        summary=f"Create {noun}",
+        body_types=(level.schema,),
+        accepts_yaml=True,
+        responses=_response(201, level.schema),
+        problems=(400, 404, 409, 422),
+        sync_to_thread=True,
+    )
+    def create_item(request: HttpRequest, body: RawBody) -> Any:
+        return write(intents.create, request, body)
+
+    @get(
+        collection_path,
+        operation_id=f"list_{name}",
+        summary=f"List {level.title}s",
+        responses=_response(200, list[item_type] | item_type if level.filter_params else list[item_type]),
+        problems=(404,),
+        sync_to_thread=True,
+    )
+    def list_items(request: HttpRequest) -> Any:
+        query = read_query(request, allow_unknown=True)
+        selected = next((query[parameter] for parameter in level.filter_params if parameter in query), None)
+        if selected is None:
+            return intents.list_items(name, request.path_params)
+        return intents.get(name, {**request.path_params, level.path_params[0]: selected})
+
+    @get(
+        item_path,
+        operation_id=f"get_{name}",
+        summary=f"Get {noun}",
+        responses=_response(200, item_type),
+        problems=(404,),
+        sync_to_thread=True,
+    )
+    def get_item(request: HttpRequest) -> Any:
+        return intents.get(name, request.path_params)
+
+    @put(
+        item_path,
+        operation_id=f"put_{name}",
+        summary=f"Replace {noun}",
+        body_types=(level.schema,),
+        accepts_yaml=True,
+        responses=_response(200, level.schema),
+        problems=(400, 404, 409, 422) if level.immutable_with_children else (400, 404, 422),
+        sync_to_thread=True,
+    )
+    def replace_item(request: HttpRequest, body: RawBody) -> Any:
+        return write(intents.replace, request, body)
+
+    @delete(
+        item_path,
+        operation_id=f"delete_{name}",
+        summary=f"Delete {noun} that has no children",
+        problems=(404, 409),
+        sync_to_thread=True,
+    )
+    def delete_item(request: HttpRequest) -> None:
+        intents.delete(name, request.path_params)
+
+    filters = dict.fromkeys(level.filter_params, "Return only the item with this name instead of a list")
+    return [create_item, with_query(list_items, filters), get_item, replace_item, delete_item]
 
 
-def _plain(do: Callable[[str, dict[str, str]], Any], name: str, status: int) -> Handler:
-    async def handler(request: Request) -> Response:
-        return await _answered(lambda: do(name, request.path_params), status)
-
-    return handler
+def _route_path(template: str) -> str:
+    """Add the parameter types that Litestar requires to a path template."""
+    return template.replace("}", ":str}")
 
 
-def _listing(intents: IntentStore, name: str, level: Level) -> Handler:
-    async def handler(request: Request) -> Response:
-        query = tables.unique_parameters(request.query_params.multi_items())
-        wanted = next((query[each] for each in level.filter_params if each in query), None)
-        if wanted is None:
-            return await _answered(lambda: intents.list_items(name, request.path_params), 200)
-        return await _answered(lambda: intents.get(name, {**request.path_params, level.path_params[0]: wanted}), 200)
-
-    return handler
-
-
-def _placement(intents: IntentStore, snapshot: Callable[[], Snapshot], turned_down: OnRefusal) -> Handler:
-    def work(fields: dict[str, str]) -> Placement:
-        wanted, clusters = intents.load_group(fields)
-        placed = place_applications(wanted, fleet_from_snapshot(snapshot(), clusters))
-        refused = {each.app for each in placed.unsatisfied}
-        for each in placed.unsatisfied:
-            turned_down("hpa", "requirement" if each.requirement else "room" if each.consumer else "clusters")
-        left = {app: told for app, told in placed.candidates().items() if app not in refused}
-        scores = {app: told for app, told in placed.scores().items() if app in left}
-        return Placement(left, scores, list(placed.unsatisfied))
-
-    async def handler(request: Request) -> Response:
-        return await _answered(lambda: work(request.path_params), 200)
-
-    return handler
-
-
-def _answered(work: _Work, status: int) -> Awaitable[Response]:
-    return run_in_threadpool(_answer, work, status)
-
-
-def _answer(work: _Work, status: int) -> Response:
-    try:
-        result = work()
-    except (WrongType, recommendations.MalformedBody) as error:
-        return problem_response(422, str(error))
-    except BadInput as error:
-        return problem_response(400, str(error))
-    except ItemNotFoundError as error:
-        return problem_response(404, str(error))
-    except ItemConflictError as error:
-        return problem_response(409, str(error))
-    except TemporaryError as error:
-        return problem_response(503, str(error), {"Retry-After": "1"})
-    if status == 204:
-        return Response(status_code=204)
-    return Response(msgspec.json.encode(result), status, media_type="application/json")
+def _response(status: int, body_type: Any) -> Mapping[int, ResponseSpec]:
+    return {status: ResponseSpec(body_type, generate_examples=False)}

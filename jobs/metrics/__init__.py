@@ -1,1 +1,1 @@
-"""The metrics package."""
+"""The Prometheus metrics of the server."""

@@ -1,11 +1,4 @@
-"""Nodes as last listed: what they have, what is used of it, how many activations run there.
-
-Rendered once a snapshot, since 5,000 nodes are too many lines to make for every scrape.
-
-Disks of bare metal: drives and volumes as last listed, what is free, what is reserved, and how busy drives are.
-
-Consistent regions of stream jobs: what their operators say of them, all clusters side by side.
-"""
+"""Metrics about the cluster: nodes, disks and consistent regions."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -23,61 +16,66 @@ from jobs.metrics.helpers import gauge_from_counts, gauges_from_rows
 from rules.regions.model import State
 
 _NODE_LABELS = ("cluster", "node")
-#: Nodes of one part.
 _NODES_PER_CHUNK: Final = 250
 _NODE_GAUGES = (
-    ("cpu_used_cores", "colocation_node_cpu_used_cores", "CPU cores in use on the node when last measured"),
-    ("cpu_cores", "colocation_node_cpu_allocatable_cores", "CPU cores that pods can request on the node"),
-    ("memory_used_bytes", "colocation_node_memory_used_bytes", "Memory working set on the node when last measured"),
-    ("memory_bytes", "colocation_node_memory_allocatable_bytes", "Memory that pods can request on the node"),
+    ("cpu_used_cores", "colocation_node_cpu_used_cores", "CPU cores in use on the node at the last measurement"),
+    ("cpu_cores", "colocation_node_cpu_allocatable_cores", "Allocatable CPU cores of the node"),
+    (
+        "memory_used_bytes",
+        "colocation_node_memory_used_bytes",
+        "Memory working set of the node at the last measurement",
+    ),
+    ("memory_bytes", "colocation_node_memory_allocatable_bytes", "Allocatable memory of the node"),
 )
 
 
 def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    """Yield use and size of each node of *snapshot*, its running activations, and the nodes by type and state.
+    """Yield usage, capacity and running activations per node, and node counts.
 
-    Use and size come in parts of their families, so that nobody holds samples of all nodes at once.
+    Usage and capacity are yielded in consecutive chunks, which limits memory use on large clusters.
     """
-    known = snapshot["nodes"]
-    for fact in _NODE_GAUGES:
-        for first in range(0, max(1, len(known)), _NODES_PER_CHUNK):
+    nodes = snapshot["nodes"]
+    for gauge in _NODE_GAUGES:
+        for first in range(0, max(1, len(nodes)), _NODES_PER_CHUNK):
             yield from gauges_from_rows(
-                [fact], _NODE_LABELS, list(iter_rows(known.slice(first, _NODES_PER_CHUNK), [*_NODE_LABELS, fact[0]]))
+                [gauge],
+                _NODE_LABELS,
+                list(iter_rows(nodes.slice(first, _NODES_PER_CHUNK), [*_NODE_LABELS, gauge[0]])),
             )
     yield running_activations(snapshot)
-    told = iter_rows(known, ["cluster", "node_type", "ready", "schedulable"])
-    yield node_counts(Counter((row["cluster"], row["node_type"] or "", node_state(row)) for row in told))
+    states = iter_rows(nodes, ["cluster", "node_type", "ready", "schedulable"])
+    yield node_counts(Counter((row["cluster"], row["node_type"] or "", node_state(row)) for row in states))
 
 
 def running_activations(snapshot: Snapshot) -> Metric:
-    """Return how many activations of any function run at once on each node."""
+    """Return the mean number of concurrent activations on each node."""
     summed = iter_rows(snapshot["busyness"].group_by([*_NODE_LABELS]).aggregate([("running", "sum")]))
-    found: dict[tuple[str, ...], float] = {(row["cluster"], row["node"]): row["running_sum"] for row in summed}
+    by_node: dict[tuple[str, ...], float] = {(row["cluster"], row["node"]): row["running_sum"] for row in summed}
     return gauge_from_counts(
         "colocation_node_running_activations",
-        "Activations running at once on the node, mean of the last hour that was learned from",
+        "Mean number of concurrent activations on the node in the last hour of training data",
         _NODE_LABELS,
-        found,
+        by_node,
     )
 
 
 def node_counts(states: Mapping[tuple[str, ...], float]) -> Metric:
-    """Return the number of nodes by cluster, type and `state`."""
+    """Return the number of nodes by cluster, type and state."""
     return gauge_from_counts("colocation_nodes", "Nodes by type and state", ("cluster", "node_type", "state"), states)
 
 
-def node_usage_metrics(known: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
-    """Yield use and size of the nodes of *known*; a node without a measurement has no sample."""
-    yield from gauges_from_rows(_NODE_GAUGES, _NODE_LABELS, list(known))
+def node_usage_metrics(nodes: Iterable[Mapping[str, Any]]) -> Iterator[Metric]:
+    """Yield the usage and capacity of nodes. A node without a measurement has no usage sample."""
+    yield from gauges_from_rows(_NODE_GAUGES, _NODE_LABELS, list(nodes))
 
 
 def node_state(row: Mapping[str, Any]) -> str:
-    """Name the state of a node by its columns *ready* and *schedulable*."""
+    """Return the ``state`` label of a node."""
     return "not_ready" if not row["ready"] else "ready" if row["schedulable"] else "unschedulable"
 
 
 class _DiskObject(msgspec.Struct):
-    """What the metrics need of a record of `pipeline.disk_records`, whichever kind it is."""
+    """The fields that the metrics read from any record of `pipeline.disk_records`."""
 
     storage_class: str = ""
     size: int = 0
@@ -90,42 +88,42 @@ _DISK_KINDS = pa.array(["Drive", "Volume", "AvailableCapacity", "AvailableCapaci
 _decoder = msgspec.json.Decoder(_DiskObject)
 
 
-def disk_metrics(snapshot: Snapshot, most: int) -> Iterator[Metric]:
-    """Yield sums by class, and the *most* busiest drives of *snapshot*."""
-    yield drive_utilization(iter_rows(snapshot["drives"].sort_by([("busy_ratio", "descending")]).slice(0, most)))
+def disk_metrics(snapshot: Snapshot, limit: int) -> Iterator[Metric]:
+    """Yield the utilisation of the `limit` busiest drives, and totals for drives, volumes and reservations."""
+    yield drive_utilization(iter_rows(snapshot["drives"].sort_by([("busy_ratio", "descending")]).slice(0, limit)))
     drives: Counter[tuple[str, ...]] = Counter()
-    held: Counter[tuple[str, ...]] = Counter()
+    volumes: Counter[tuple[str, ...]] = Counter()
     sizes: Counter[tuple[str, ...]] = Counter()
     free: Counter[tuple[str, ...]] = Counter()
-    waiting: Counter[tuple[str, ...]] = Counter()
+    reservations: Counter[tuple[str, ...]] = Counter()
     table = snapshot["disks"].select(["cluster", "kind", "document"])
     for row in iter_rows(table.filter(pc.is_in(table["kind"].cast("string"), value_set=_DISK_KINDS))):
         cluster, kind = row["cluster"], row["kind"]
-        found = _decoder.decode(row["document"])
+        record = _decoder.decode(row["document"])
         if kind == "Drive":
-            drives[cluster, found.type, found.health] += 1
+            drives[cluster, record.type, record.health] += 1
         elif kind == "Volume":
-            held[cluster, found.storage_class] += 1
-            sizes[cluster, found.storage_class] += found.size
+            volumes[cluster, record.storage_class] += 1
+            sizes[cluster, record.storage_class] += record.size
         elif kind == "AvailableCapacity":
-            free[cluster, found.storage_class] += found.size
+            free[cluster, record.storage_class] += record.size
         else:
-            waiting[cluster, found.status] += 1
-    by = ("cluster", "storage_class")
+            reservations[cluster, record.status] += 1
+    labels = ("cluster", "storage_class")
     yield gauge_from_counts("colocation_drives", "Drives by type and health", ("cluster", "type", "health"), drives)
-    yield gauge_from_counts("colocation_disk_volumes", "Volumes by storage class", by, held)
-    yield gauge_from_counts("colocation_disk_volumes_bytes", "Size of all volumes by storage class", by, sizes)
-    yield gauge_from_counts("colocation_disk_free_bytes", "Capacity that is available by storage class", by, free)
+    yield gauge_from_counts("colocation_disk_volumes", "Volumes by storage class", labels, volumes)
+    yield gauge_from_counts("colocation_disk_volumes_bytes", "Total size of volumes by storage class", labels, sizes)
+    yield gauge_from_counts("colocation_disk_free_bytes", "Available capacity by storage class", labels, free)
     yield gauge_from_counts(
-        "colocation_disk_reservations", "Reservations of capacity", ("cluster", "status"), waiting
+        "colocation_disk_reservations", "Capacity reservations by status", ("cluster", "status"), reservations
     )
 
 
 def drive_utilization(rows: Iterable[Mapping[str, Any]]) -> Metric:
-    """Return how busy the drives of *rows* were when last measured."""
+    """Return the latest utilisation of drives."""
     family = GaugeMetricFamily(
         "colocation_drive_busy_ratio",
-        "Share of time that the drive was busy when last measured; the busiest only",
+        "Fraction of time that the drive was busy at the last measurement (busiest drives only)",
         labels=("cluster", "node", "device"),
     )
     for row in rows:
@@ -138,8 +136,8 @@ _REGION_LABELS = ("cluster", "namespace", "stream_job", "region")
 _Row = Mapping[str, Any]
 
 
-def _milliseconds(moment: datetime | None) -> float:
-    return 0.0 if moment is None else round(moment.timestamp() * 1000)
+def _milliseconds(timestamp: datetime | None) -> float:
+    return 0.0 if timestamp is None else round(timestamp.timestamp() * 1000)
 
 
 def _state_ordinal(row: _Row) -> float | None:
@@ -149,50 +147,50 @@ def _state_ordinal(row: _Row) -> float | None:
         return None
 
 
-#: Name, help and value of each, as on the page of the region's own operator; None gives no sample.
+#: Name, description and value function of each gauge. The region operator exports the same values.
 _REGION_GAUGES: tuple[tuple[str, str, Callable[[_Row], float | None]], ...] = (
-    ("average_drain_time_milliseconds", "Mean time of the last ten drains", lambda row: row["average_drain_ms"]),
-    ("average_reset_time_milliseconds", "Mean time of the last ten resets", lambda row: row["average_reset_ms"]),
+    ("average_drain_time_milliseconds", "Mean duration of the last ten drains", lambda row: row["average_drain_ms"]),
+    ("average_reset_time_milliseconds", "Mean duration of the last ten resets", lambda row: row["average_reset_ms"]),
     (
         "last_consistent_state_time_milliseconds",
-        "When the last drain was completed, epoch milliseconds, 0 for never",
+        "Completion time of the last drain in epoch milliseconds, or 0",
         lambda row: _milliseconds(row["last_consistent_at"]),
     ),
     (
         "last_reset_time_milliseconds",
-        "When the last reset was completed, epoch milliseconds, 0 for never",
+        "Completion time of the last reset in epoch milliseconds, or 0",
         lambda row: _milliseconds(row["last_reset_at"]),
     ),
     (
         "last_completed_drain_seq_id",
-        "Sequence id of the last completed drain, -1 before the first",
+        "Sequence ID of the last completed drain, or -1",
         lambda row: row["last_completed_drain"],
     ),
     (
         "last_completed_reset_seq_id",
-        "Sequence id of the last completed reset, -1 before the first",
+        "Sequence ID of the last completed reset, or -1",
         lambda row: row["last_completed_reset"],
     ),
     (
         "state",
-        "0 started, 1 processing, 2 unhealthy, 3 draining, 4 resetting, 5 attempts used up, 6 checkpoint pending",
+        "0 started, 1 processing, 2 unhealthy, 3 draining, 4 resetting, 5 reset limit reached, 6 checkpoint pending",
         _state_ordinal,
     ),
-    ("n_current_reset_attempts", "Resets since the last completed drain", lambda row: row["reset_attempts"]),
+    ("n_current_reset_attempts", "Reset attempts since the last completed drain", lambda row: row["reset_attempts"]),
     (
         "last_completed_seq_id",
-        "Sequence id of the last completed checkpoint",
+        "Sequence ID of the last completed checkpoint",
         lambda row: row["last_completed_seq_id"],
     ),
 )
 
 
 def region_metrics(table: pa.Table) -> Iterator[Metric]:
-    """Yield the nine gauges of every region in *table*, as `featurestore.snapshot` has it."""
+    """Yield the gauges of every region in a snapshot's ``regions`` table."""
     rows = table.to_pylist()
-    for name, text, value in _REGION_GAUGES:
-        family = GaugeMetricFamily(f"colocation_region_{name}", text, labels=_REGION_LABELS)
+    for name, description, value in _REGION_GAUGES:
+        family = GaugeMetricFamily(f"colocation_region_{name}", description, labels=_REGION_LABELS)
         for row in rows:
-            if (found := value(row)) is not None:
-                family.add_metric((row["cluster"], row["namespace"], row["stream_job"], str(row["region"])), found)
+            if (number := value(row)) is not None:
+                family.add_metric((row["cluster"], row["namespace"], row["stream_job"], str(row["region"])), number)
         yield family

@@ -1,146 +1,131 @@
-"""What one serving process has counted, cheap enough for the admission path, and its sum over all of them.
+"""Counters and the latency histogram that workers update while they handle requests.
 
-Each serving process writes its tally to a small file from a background thread; whichever process is scraped adds up
-the files. A process that is started again goes on from the file of its slot, so the sums never fall.
+With several workers, prometheus_client's multiprocess mode keeps each worker's values in a memory-mapped file, and
+the worker that Prometheus scrapes adds up all files.
 """
 
 import os
-import threading
-from bisect import bisect_left
-from collections import Counter
-from collections.abc import Callable, Iterable
+import struct
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Final
 
-import msgspec
+from prometheus_client import Counter, Histogram, values
+from prometheus_client.metrics_core import Metric
+from prometheus_client.multiprocess import MultiProcessCollector
 
-#: Upper bounds of the latency buckets in seconds; the admission timeout is 2 s.
-LATENCY_BUCKETS = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0)
+#: Upper bounds of the latency buckets in seconds. The admission timeout is 2 s.
+LATENCY_BUCKETS: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0)
 
+DECISIONS_HELP: Final = "Admission decisions about pods"
+DECISION_LABELS: Final = ("mode", "outcome", "reason")
 
-#: Told of what was refused: the part (hpa, hosts, disks) and a short word for the cause.
+#: Callback for a request that a feature rejected. It receives the feature (hpa, hosts or disks) and a short cause.
 OnRefusal = Callable[[str, str], None]
-#: Refusals alone are counted by several threads, and none of them is of the admission path.
-_TURNS = threading.Lock()
 
 
-class ServerCounters(msgspec.Struct):
-    """Counts since the service was started.
+def enable_multiprocess_mode(directory: Path, slot: int) -> None:
+    """Store the values of all counters that this process creates from now on in the shared directory.
 
-    *decisions* is keyed by (mode, outcome, reason), *errors* and *rejections* by cause, *buckets* has one
-    more entry than `BUCKETS` for what took longer, *seconds* is the sum of the latencies; *left_out* is keyed by
-    (rule, cause), *refusals* by (part, cause).
+    The files are named after the worker slot instead of the process ID. A restarted worker therefore continues its
+    predecessor's counts, and the number of files does not grow.
     """
+    os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
+    values.ValueClass = values.MultiProcessValue(lambda: slot)  # type: ignore[no-untyped-call]
 
-    decisions: Counter[tuple[str, str, str]] = msgspec.field(default_factory=Counter)
-    errors: Counter[str] = msgspec.field(default_factory=Counter)
-    buckets: list[int] = msgspec.field(default_factory=lambda: [0] * (len(LATENCY_BUCKETS) + 1))
-    seconds: float = 0.0
-    dropped: int = 0
-    unauthorized: int = 0
-    left_out: Counter[tuple[str, str]] = msgspec.field(default_factory=Counter)
-    refusals: Counter[tuple[str, str]] = msgspec.field(default_factory=Counter)
-    rejections: Counter[str] = msgspec.field(default_factory=Counter)
+
+class ServerCounters:
+    """The request counters of one worker. All methods are thread-safe."""
+
+    def __init__(self) -> None:
+        self._decisions = _counter("decisions", DECISIONS_HELP, *DECISION_LABELS)
+        self._errors = _counter("webhook_errors", "Pods admitted unchanged because of an error or overload", "cause")
+        self._rejections = _counter(
+            "webhook_rejected",
+            "Webhook requests rejected because they were not admission reviews (causes: empty, not_utf8, not_json,"
+            " not_a_review, too_large, method)",
+            "cause",
+        )
+        self._latency = Histogram(
+            "colocation_webhook_duration_seconds",
+            "Time taken to process an admission review",
+            buckets=LATENCY_BUCKETS,
+            registry=None,
+        )
+        self._dropped = _counter("decisions_dropped", "Admission decisions that could not be recorded")
+        self._unauthorized = _counter("unauthorized_requests", "Requests rejected for missing or invalid credentials")
+        self._skipped_rules = _counter(
+            "rules_left_out",
+            "Times that a rule was skipped because it failed or missed its deadline",
+            "rule",
+            "cause",
+        )
+        self._refusals = _counter(
+            "refusals",
+            "Rejected requests for hardware intents (hpa), stream jobs (hosts) and volumes (disks)",
+            "part",
+            "cause",
+        )
 
     def record_decision(self, mode: str, outcome: str, reason: str) -> None:
         """Count one admission decision."""
-        self.decisions[mode, outcome, reason] += 1
+        self._decisions.labels(mode, outcome, reason).inc()
 
     def record_error(self, cause: str) -> None:
-        """Count one answer that failed open."""
-        self.errors[cause] += 1
+        """Count one pod that was admitted unchanged because of an error."""
+        self._errors.labels(cause).inc()
 
     def record_rejection(self, cause: str) -> None:
-        """Count one request to the webhook that held no review, and was answered with an error."""
-        self.rejections[cause] += 1
-
-    def record_skipped_rule(self, rule: str, cause: str) -> None:
-        """Count one answer that a rule was left out of."""
-        self.left_out[rule, cause] += 1
+        """Count one webhook request that was not an admission review."""
+        self._rejections.labels(cause).inc()
 
     def record_latency(self, seconds: float) -> None:
-        """Count the time of one answer."""
-        self.buckets[bisect_left(LATENCY_BUCKETS, seconds)] += 1
-        self.seconds += seconds
-
-    def record_unauthorized(self) -> None:
-        """Count one request without the right credentials."""
-        self.unauthorized += 1
-
-    def record_refusal(self, part: str, cause: str) -> None:
-        """Count one thing asked of *part* (hpa, hosts, disks) that could not be given, from any thread."""
-        with _TURNS:
-            self.refusals[part, cause] += 1
+        """Record the time taken to process one admission review."""
+        self._latency.observe(seconds)
 
     def record_dropped(self, count: int) -> None:
-        """Count decisions that could not be kept for the history."""
-        self.dropped += count
+        """Count decisions that could not be recorded."""
+        self._dropped.inc(count)
+
+    def record_unauthorized(self) -> None:
+        """Count one request with missing or invalid credentials."""
+        self._unauthorized.inc()
+
+    def record_skipped_rule(self, rule: str, cause: str) -> None:
+        """Count one recommendation that was made without a rule."""
+        self._skipped_rules.labels(rule, cause).inc()
+
+    def record_refusal(self, feature: str, cause: str) -> None:
+        """Count one request that a feature rejected."""
+        self._refusals.labels(feature, cause).inc()
+
+    @property
+    def metrics(self) -> list[Counter | Histogram]:
+        """The underlying prometheus_client metrics."""
+        return [metric for metric in vars(self).values() if isinstance(metric, Counter | Histogram)]
+
+    def collect(self, directory: Path | None = None) -> Iterator[Metric]:
+        """Yield every metric family, summed over all workers if `directory` has their files."""
+        totals = {} if directory is None else {family.name: family for family in read_shared_counters(directory)}
+        for metric in self.metrics:
+            for family in metric.collect():
+                # Multiprocess mode has no creation times, so omit them in a single process too.
+                family.samples = [sample for sample in family.samples if not sample.name.endswith("_created")]
+                yield totals.get(family.name, family)
 
 
-class _Written(msgspec.Struct):
-    decisions: list[tuple[str, str, str, int]]
-    errors: dict[str, int]
-    buckets: list[int]
-    seconds: float
-    dropped: int
-    unauthorized: int
-    left_out: list[tuple[str, str, int]] = []
-    refusals: list[tuple[str, str, int]] = []
-    rejections: dict[str, int] = {}
+def read_shared_counters(directory: Path) -> list[Metric]:
+    """Add up the counters of all workers. A corrupt file is skipped, so that it cannot fail the whole scrape."""
+    files = [str(path) for path in sorted(directory.glob("*_*.db"))]
+    return _merge(files) or _merge([file for file in files if _merge([file])])
 
 
-_decoder = msgspec.json.Decoder(_Written)
-
-
-def write(tally: ServerCounters, path: Path) -> None:
-    """Write *tally* aside and rename it to *path*."""
-    written = _Written(
-        [(*key, count) for key, count in list(tally.decisions.items())],
-        dict(tally.errors),
-        list(tally.buckets),
-        tally.seconds,
-        tally.dropped,
-        tally.unauthorized,
-        [(*key, count) for key, count in list(tally.left_out.items())],
-        [(*key, count) for key, count in list(tally.refusals.items())],
-        dict(tally.rejections),
-    )
-    aside = path.with_name(f".{path.name}.{os.getpid()}")
-    aside.write_bytes(msgspec.json.encode(written))
-    aside.replace(path)
-
-
-def read(path: Path) -> ServerCounters:
-    """Read a tally; an empty one where there is none yet or it is of another version."""
+def _merge(files: list[str]) -> list[Metric]:
     try:
-        written = _decoder.decode(path.read_bytes())
-    except (OSError, msgspec.MsgspecError):
-        return ServerCounters()
-    if len(written.buckets) != len(LATENCY_BUCKETS) + 1:
-        return ServerCounters()
-    return ServerCounters(
-        Counter({(mode, outcome, reason): count for mode, outcome, reason, count in written.decisions}),
-        Counter(written.errors),
-        written.buckets,
-        written.seconds,
-        written.dropped,
-        written.unauthorized,
-        Counter({(rule, cause): count for rule, cause, count in written.left_out}),
-        Counter({(part, cause): count for part, cause, count in written.refusals}),
-        Counter(written.rejections),
-    )
+        return list(MultiProcessCollector.merge(files))  # type: ignore[no-untyped-call]
+    except (OSError, ValueError, RuntimeError, struct.error):
+        return []
 
 
-def total(tallies: Iterable[ServerCounters]) -> ServerCounters:
-    """Add tallies up."""
-    whole = ServerCounters()
-    for tally in tallies:
-        whole.decisions.update(dict(tally.decisions))
-        whole.errors.update(dict(tally.errors))
-        whole.buckets = [a + b for a, b in zip(whole.buckets, tally.buckets, strict=True)]
-        whole.seconds += tally.seconds
-        whole.dropped += tally.dropped
-        whole.unauthorized += tally.unauthorized
-        whole.left_out.update(dict(tally.left_out))
-        whole.refusals.update(dict(tally.refusals))
-        whole.rejections.update(dict(tally.rejections))
-    return whole
+def _counter(name: str, description: str, *labels: str) -> Counter:
+    return Counter(f"colocation_{name}", description, labels, registry=None)

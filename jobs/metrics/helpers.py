@@ -1,4 +1,4 @@
-"""Families made of rows: counts that are kept by their labels' values, and the columns of a table."""
+"""Helpers that build gauge families from counts and from table rows."""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -9,11 +9,11 @@ from prometheus_client.metrics_core import Metric
 
 
 def gauge_from_counts(
-    name: str, text: str, labels: Sequence[str], counted: Mapping[tuple[str, ...], float]
+    name: str, description: str, labels: Sequence[str], counts: Mapping[tuple[str, ...], float]
 ) -> Metric:
-    """Return a gauge *name* with a sample for each key of *counted*, which holds the values of *labels*."""
-    family = GaugeMetricFamily(name, text, labels=labels)
-    for key, count in sorted(counted.items()):
+    """Build a gauge with one sample per entry. The keys of the mapping are label values."""
+    family = GaugeMetricFamily(name, description, labels=labels)
+    for key, count in sorted(counts.items()):
         family.add_metric(key, count)
     return family
 
@@ -21,9 +21,9 @@ def gauge_from_counts(
 def gauges_from_rows(
     columns: Iterable[tuple[str, str, str]], labels: Sequence[str], rows: Sequence[Mapping[str, Any]]
 ) -> Iterator[Metric]:
-    """Yield a gauge for each of *columns* (column, name, text) of *rows*; what is not known has no sample."""
-    for column, name, text in columns:
-        family = GaugeMetricFamily(name, text, labels=labels)
+    """Yield one gauge per (column, metric name, description). Null and non-finite values are skipped."""
+    for column, name, description in columns:
+        family = GaugeMetricFamily(name, description, labels=labels)
         for row in rows:
             if (value := row[column]) is not None and math.isfinite(value):
                 family.add_metric([row[label] or "" for label in labels], value)

@@ -1,11 +1,4 @@
-"""Health of the pipeline: when each source was last read, what it brought and refused, how far it lags.
-
-The supervisor's jobs: runs by outcome, missed and overrun starts, and replaced serving processes.
-
-How old what answers is: the snapshot, its loads, and the watches on the live cluster.
-
-A replica and its writer: how old its news are, what was exchanged, and decisions that wait or are lost.
-"""
+"""Metrics about the health of the pipeline: sources, scheduled jobs, snapshot loads, watches and replication."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -14,81 +7,82 @@ from datetime import datetime
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 
-from jobs.runtime.status import SourceHealth, Status, WriterStatus
-from jobs.runtime.status import WatchStatus as Watch
+from jobs.runtime.status import SourceHealth, Status, WatchStatus, WriterStatus
 
 _SOURCE_LABELS = ("cluster", "source")
-#: Why the newest model may not answer: see `jobs.promotion`.
+#: Reasons for which the newest model may not be the active one.
 _NOT_PROMOTED_REASONS = ("chosen", "worse")
 
 
 def source_metrics(health: Sequence[SourceHealth], now: float) -> Iterator[Metric]:
-    """Yield one sample a cluster and source; *now* in epoch seconds."""
+    """Yield the health metrics of each cluster and source. `now` is in epoch seconds."""
     success = GaugeMetricFamily(
         "colocation_source_last_success_timestamp_seconds",
-        "When the source last gave what was asked",
+        "Time of the last successful collection",
         labels=_SOURCE_LABELS,
     )
     attempt = GaugeMetricFamily(
-        "colocation_source_last_attempt_timestamp_seconds", "When the source was last asked", labels=_SOURCE_LABELS
+        "colocation_source_last_attempt_timestamp_seconds",
+        "Time of the last collection attempt",
+        labels=_SOURCE_LABELS,
     )
-    rows = CounterMetricFamily("colocation_source_rows", "Rows that the source brought", labels=_SOURCE_LABELS)
+    rows = CounterMetricFamily("colocation_source_rows", "Rows collected from the source", labels=_SOURCE_LABELS)
     errors = CounterMetricFamily(
         "colocation_source_errors", "Collections that failed or were partial", labels=_SOURCE_LABELS
     )
-    refused = GaugeMetricFamily(
-        "colocation_source_refused", "Objects of the last collection that could not be used", labels=_SOURCE_LABELS
+    rejected = GaugeMetricFamily(
+        "colocation_source_refused", "Objects rejected in the last collection", labels=_SOURCE_LABELS
     )
-    lag = GaugeMetricFamily(
-        "colocation_source_lag_seconds", "Age of what is known from the source", labels=_SOURCE_LABELS
-    )
+    lag = GaugeMetricFamily("colocation_source_lag_seconds", "Age of the source's watermark", labels=_SOURCE_LABELS)
     failing = GaugeMetricFamily(
-        "colocation_source_failing", "1 while the last collection was not whole", labels=(*_SOURCE_LABELS, "reason")
+        "colocation_source_failing",
+        "1 if the last collection failed or was partial",
+        labels=(*_SOURCE_LABELS, "reason"),
     )
-    held_back = GaugeMetricFamily(
+    not_promoted = GaugeMetricFamily(
         "colocation_model_held_back",
-        "1 while the newest model does not answer: another was chosen by hand, or it is worse on runs set aside",
+        "1 if the newest model is not active, because another was selected manually or it is worse on hold-out data",
         labels=("cluster", "reason"),
     )
-    for one in health:
-        if one.source == "learn":
+    for entry in health:
+        if entry.source == "learn":
             for reason in _NOT_PROMOTED_REASONS:
-                held_back.add_metric((one.cluster, reason), float(one.reason == reason))
-        by = (one.cluster, one.source)
-        if one.last_success is not None:
-            success.add_metric(by, one.last_success)
-        if one.last_attempt is not None:
-            attempt.add_metric(by, one.last_attempt)
-        if one.watermark is not None:
-            lag.add_metric(by, max(0.0, now - one.watermark))
-        if one.source != "learn":  # it brings none: it looks at some again each time
-            rows.add_metric(by, one.rows_total)
-        errors.add_metric(by, one.errors_total)
-        refused.add_metric(by, one.refused)
-        if one.outcome not in ("", "ok"):
-            failing.add_metric((*by, one.reason or one.outcome), 1)
-    yield from (success, attempt, rows, errors, refused, lag, failing, held_back)
+                not_promoted.add_metric((entry.cluster, reason), float(entry.reason == reason))
+        labels = (entry.cluster, entry.source)
+        if entry.last_success is not None:
+            success.add_metric(labels, entry.last_success)
+        if entry.last_attempt is not None:
+            attempt.add_metric(labels, entry.last_attempt)
+        if entry.watermark is not None:
+            lag.add_metric(labels, max(0.0, now - entry.watermark))
+        if entry.source != "learn":  # Training rereads rows, so its total would be misleading.
+            rows.add_metric(labels, entry.rows_total)
+        errors.add_metric(labels, entry.errors_total)
+        rejected.add_metric(labels, entry.refused)
+        if entry.outcome not in ("", "ok"):
+            failing.add_metric((*labels, entry.reason or entry.outcome), 1)
+    yield from (success, attempt, rows, errors, rejected, lag, failing, not_promoted)
 
 
-#: Not "job": Prometheus gives that name to what it scrapes.
+#: Prometheus reserves the label "job" for scrape targets.
 _JOB_LABELS = ("task",)
 
 
 def scheduler_metrics(status: Status) -> Iterator[Metric]:
-    """Yield one sample a job."""
-    runs = CounterMetricFamily("colocation_job_runs", "Runs of a job by outcome", labels=("task", "outcome"))
+    """Yield the statistics of each scheduled job, worker restarts and decision flushes."""
+    runs = CounterMetricFamily("colocation_job_runs", "Job runs by outcome", labels=("task", "outcome"))
     missed = CounterMetricFamily(
-        "colocation_job_missed", "Starts that came too late to be made up for", labels=_JOB_LABELS
+        "colocation_job_missed", "Job runs skipped because their start time was missed", labels=_JOB_LABELS
     )
     overrun = CounterMetricFamily(
-        "colocation_job_overrun", "Starts that fell into a run not yet ended", labels=_JOB_LABELS
+        "colocation_job_overrun", "Job runs skipped because the previous run had not finished", labels=_JOB_LABELS
     )
-    running = GaugeMetricFamily("colocation_job_running", "1 while the job runs", labels=_JOB_LABELS)
+    running = GaugeMetricFamily("colocation_job_running", "1 if the job is running", labels=_JOB_LABELS)
     success = GaugeMetricFamily(
-        "colocation_job_last_success_timestamp_seconds", "When the job last succeeded", labels=_JOB_LABELS
+        "colocation_job_last_success_timestamp_seconds", "Time of the job's last successful run", labels=_JOB_LABELS
     )
     seconds = GaugeMetricFamily(
-        "colocation_job_last_duration_seconds", "How long its last run took", labels=_JOB_LABELS
+        "colocation_job_last_duration_seconds", "Duration of the job's last run", labels=_JOB_LABELS
     )
     for name, job in sorted(status.jobs.items()):
         for outcome, count in sorted(job.runs.items()):
@@ -100,19 +94,27 @@ def scheduler_metrics(status: Status) -> Iterator[Metric]:
             success.add_metric((name,), job.last_success)
         if job.runs:
             seconds.add_metric((name,), job.last_seconds)
-    restarts = CounterMetricFamily("colocation_serving_restarts", "Serving processes that ended and were replaced")
+    restarts = CounterMetricFamily("colocation_serving_restarts", "Worker processes that exited and were restarted")
     restarts.add_metric((), status.restarts)
-    flushed = CounterMetricFamily("colocation_decisions_flushed", "Decisions written to the history")
+    flushed = CounterMetricFamily("colocation_decisions_flushed", "Decisions written to the store")
     flushed.add_metric((), status.decisions_flushed)
-    failed = CounterMetricFamily("colocation_decisions_flush_errors", "Times that writing decisions failed")
+    failed = CounterMetricFamily(
+        "colocation_decisions_flush_errors", "Failed attempts to write decisions to the store"
+    )
     failed.add_metric((), status.flush_errors)
     yield from (runs, missed, overrun, running, success, seconds, restarts, flushed, failed)
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotLoadStatus:
-    """When the snapshot that answers was made (None: the one there is cannot be read, and none was before), how often
-    one was taken up and how often one could not be, and whether the one that is there now could not."""
+    """Statistics of a worker's snapshot loads.
+
+    Attributes:
+        created: Creation time of the snapshot in use, or None if no snapshot could be read.
+        loads: Number of successful loads.
+        failures: Number of failed loads.
+        unreadable: Whether the current snapshot file failed to load.
+    """
 
     created: datetime | None = None
     loads: int = 0
@@ -120,71 +122,77 @@ class SnapshotLoadStatus:
     unreadable: bool = False
 
 
-def snapshot_load_metrics(told: SnapshotLoadStatus, now: float) -> Iterator[Metric]:
-    """Yield the snapshot's time and age, where it can be read, and how its loads went; *now* in epoch seconds."""
-    created = GaugeMetricFamily("colocation_snapshot_created_timestamp_seconds", "When the snapshot was made")
+def snapshot_load_metrics(status: SnapshotLoadStatus, now: float) -> Iterator[Metric]:
+    """Yield the snapshot's age and load statistics. `now` is in epoch seconds."""
+    created = GaugeMetricFamily(
+        "colocation_snapshot_created_timestamp_seconds", "Creation time of the snapshot in use"
+    )
     age = GaugeMetricFamily(
-        "colocation_snapshot_age_seconds", "Age of the snapshot that answers; none where none can be read"
+        "colocation_snapshot_age_seconds", "Age of the snapshot in use; absent if no snapshot could be read"
     )
-    if told.created is not None:
-        created.add_metric((), told.created.timestamp())
-        age.add_metric((), max(0.0, now - told.created.timestamp()))
-    loaded = CounterMetricFamily("colocation_snapshot_loads", "Snapshots taken up by this process")
-    loaded.add_metric((), told.loads)
-    failed = CounterMetricFamily("colocation_snapshot_load_failures", "Snapshots that could not be taken up")
-    failed.add_metric((), told.failures)
-    unreadable = GaugeMetricFamily(
-        "colocation_snapshot_failing", "1 where the snapshot that is there could not be taken up, else 0"
+    if status.created is not None:
+        created.add_metric((), status.created.timestamp())
+        age.add_metric((), max(0.0, now - status.created.timestamp()))
+    loaded = CounterMetricFamily("colocation_snapshot_loads", "Snapshots loaded by the scraped worker")
+    loaded.add_metric((), status.loads)
+    failed = CounterMetricFamily(
+        "colocation_snapshot_load_failures", "Snapshots that the scraped worker failed to load"
     )
-    unreadable.add_metric((), told.unreadable)
+    failed.add_metric((), status.failures)
+    unreadable = GaugeMetricFamily("colocation_snapshot_failing", "1 if the current snapshot file failed to load")
+    unreadable.add_metric((), status.unreadable)
     yield from (created, age, loaded, failed, unreadable)
 
 
-def watch_metrics(watches: Iterable[Watch], now: float) -> Iterator[Metric]:
-    """Yield the seconds from when each watch was last known to be current to *now*; none before its first list."""
-    by = ("cluster", "resource", "use")
+def watch_metrics(watches: Iterable[WatchStatus], now: float) -> Iterator[Metric]:
+    """Yield the staleness, list count and backlog of each watch. `now` is in epoch seconds."""
+    label_names = ("cluster", "resource", "use")
     age = GaugeMetricFamily(
         "colocation_watch_staleness_seconds",
-        "Time since the watch was last known current, for answers, disks or the history",
-        labels=by,
+        "Time since the watch was last known to be current",
+        labels=label_names,
     )
-    again = CounterMetricFamily("colocation_watch_lists", "Lists made, the first included", labels=by)
+    lists = CounterMetricFamily(
+        "colocation_watch_lists", "List requests made by the watch, including the initial one", labels=label_names
+    )
     waiting = GaugeMetricFamily(
-        "colocation_watch_waiting", "Objects whose changes are not in the history yet", labels=by
+        "colocation_watch_waiting", "Changed objects that have not been written to the store yet", labels=label_names
     )
     for watch in watches:
         labels = (watch.cluster, watch.resource, watch.use)
         if watch.alive is not None:
             age.add_metric(labels, max(0.0, now - watch.alive))
-        again.add_metric(labels, watch.lists)
+        lists.add_metric(labels, watch.lists)
         if watch.use == "history":
             waiting.add_metric(labels, watch.waiting)
-    yield from (age, again, waiting)
+    yield from (age, lists, waiting)
 
 
 def replica_metrics(writer: WriterStatus, now: float) -> Iterator[Metric]:
-    """Yield how a replica fares at *now* (epoch seconds); no age before the writer first answered."""
+    """Yield the metrics of a replica's connection to its writer. `now` is in epoch seconds."""
     age = GaugeMetricFamily(
-        "colocation_replica_staleness_seconds", "Time since the writer last confirmed what this replica answers from"
+        "colocation_replica_staleness_seconds",
+        "Time since the writer last confirmed that this replica's data is current",
     )
     if writer.confirmed is not None:
         age.add_metric((), max(0.0, now - writer.confirmed))
     exchanges = CounterMetricFamily(
         "colocation_replica_exchanges",
-        "What a replica asked its writer for (snapshot, control) or gave it (decisions), by outcome",
+        "Requests to the writer by kind (snapshot, control, decisions) and outcome",
         labels=("what", "outcome"),
     )
-    for what, outcomes in sorted(writer.exchanges.items()):
+    for kind, outcomes in sorted(writer.exchanges.items()):
         for outcome, count in sorted(outcomes.items()):
-            exchanges.add_metric((what, outcome), count)
-    handed = CounterMetricFamily(
-        "colocation_replica_decisions_handed_back", "Decisions that the writer took from this replica"
-    )
-    handed.add_metric((), writer.handed_back)
+            exchanges.add_metric((kind, outcome), count)
+    forwarded = CounterMetricFamily("colocation_replica_decisions_handed_back", "Decisions forwarded to the writer")
+    forwarded.add_metric((), writer.handed_back)
     lost = CounterMetricFamily(
-        "colocation_replica_decisions_lost", "Decisions given up: too many waited, or the writer could not read them"
+        "colocation_replica_decisions_lost",
+        "Decisions discarded because the backlog was full or the writer rejected them",
     )
     lost.add_metric((), writer.lost)
-    waiting = GaugeMetricFamily("colocation_replica_waiting_bytes", "Decisions that wait for the writer")
+    waiting = GaugeMetricFamily(
+        "colocation_replica_waiting_bytes", "Size of the decisions not yet forwarded to the writer"
+    )
     waiting.add_metric((), writer.waiting)
-    yield from (age, exchanges, handed, lost, waiting)
+    yield from (age, exchanges, forwarded, lost, waiting)

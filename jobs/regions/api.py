@@ -1,18 +1,21 @@
-"""The REST interface between the operator and the PEs, and the page of metrics; both as plain ASGI applications.
+"""The region operator's two HTTP applications: the REST API for PEs, and the metrics endpoint.
 
-A PUT only puts into the queue: 204 does not say that the region expects it.
+A PUT request only enqueues an event. Status 204 therefore does not mean that the region expected the event.
 """
 
 import re
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
-from http import HTTPStatus
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Final, TypeVar
 
 import msgspec
+from litestar import MediaType, Response, Router, get, put
+from litestar.exceptions import NotFoundException, ServiceUnavailableException
+from litestar.handlers import HTTPRouteHandler
+from litestar.params import FromPath, RawBody
 
-from jobs.regions.metrics import CONTENT_TYPE
-from jobs.runtime.problems import PROBLEM_MEDIA_TYPE, Problem
-from pipeline.errors import JSON_ERRORS
+from jobs.regions.client import BASE_PATH
+from jobs.runtime.routing import Api
+from pipeline.errors import JSON_ERRORS, BadInput
 from rules.regions.events import (
     BlockingCheckpointDone,
     CheckpointDone,
@@ -23,114 +26,14 @@ from rules.regions.events import (
 )
 from rules.regions.model import Region
 
-BASE_PATH = "/api/consistentregion"
+T = TypeVar("T")
 
-#: Bytes of a body at most.
-_MOST = 4096
+_MAX_BODY_BYTES: Final = 4096
+_NUMBER: Final = re.compile(r"[0-9]{1,18}")
+_BOOLEANS: Final = {"true": True, "false": False, True: True, False: False}
 
-Scope = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
-Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
-App = Callable[[Scope, Receive, Send], Awaitable[None]]
-
-
-class Answer(NamedTuple):
-    status: int
-    body: bytes = b""
-    media: str = "application/json"
-    allow: str = ""
-
-
-class Refused(Exception):
-    """A request that is not done: *status* and one line."""
-
-    def __init__(self, status: int, detail: str, allow: str = "") -> None:
-        super().__init__(detail)
-        self.status, self.allow = status, allow
-
-
-class Progress(msgspec.Struct, rename="camel"):
-    seq_id: str | int
-    reset_attempt: str | int
-
-
-class _Reset(msgspec.Struct):
-    progress: Progress
-
-
-class DrainRequest(msgspec.Struct, rename="camel"):
-    seq_id: str | int
-    operator: str
-
-
-class _Drain(msgspec.Struct):
-    request: DrainRequest
-
-
-class ResetRequest(msgspec.Struct):
-    operator: str
-    force: str | bool = "false"
-
-
-class _OperatorReset(msgspec.Struct):
-    request: ResetRequest
-
-
-_RESETS, _DRAINS = msgspec.json.Decoder(_Reset), msgspec.json.Decoder(_Drain)
-_OPERATOR_RESETS = msgspec.json.Decoder(_OperatorReset)
-_NUMBER = re.compile(r"[0-9]{1,18}")
-_FORCE = {"true": True, "false": False, True: True, False: False}
-
-
-def _number(value: str | int, name: str) -> int:
-    text = str(value).strip()
-    if isinstance(value, bool) or not _NUMBER.fullmatch(text):
-        raise Refused(400, f"{name}: {text[:40]!r} is no number")
-    return int(text)
-
-
-def _decoded(decoder: msgspec.json.Decoder[Any], body: bytes) -> Any:
-    try:
-        return decoder.decode(body)
-    except JSON_ERRORS as error:
-        raise Refused(400, f"body: {str(error)[:200]}") from None
-
-
-def _checkpoint(pe: int, body: bytes) -> Event:
-    return CheckpointDone(pe, _number(body.decode("ascii", "replace"), "body"))
-
-
-def _blocking(pe: int, body: bytes) -> Event:
-    return BlockingCheckpointDone(pe, _number(body.decode("ascii", "replace"), "body"))
-
-
-def _reset_done(pe: int, body: bytes) -> Event:
-    progress = _decoded(_RESETS, body).progress
-    attempt = _number(progress.reset_attempt, "progress.resetAttempt")
-    return ResetDone(pe, _number(progress.seq_id, "progress.seqId"), attempt)
-
-
-def _drain(body: bytes) -> Event:
-    request = _decoded(_DRAINS, body).request
-    return OperatorDrain(request.operator, _number(request.seq_id, "request.seqId"))
-
-
-def _reset(body: bytes) -> Event:
-    request = _decoded(_OPERATOR_RESETS, body).request
-    force = request.force.strip().lower() if isinstance(request.force, str) else request.force
-    if force not in _FORCE:
-        raise Refused(400, "request.force: neither true nor false")
-    return OperatorReset(request.operator, _FORCE[force])
-
-
-#: What a PE puts, by the last part of the path; what an operator of the region puts; what may be read of a region.
-_FROM_PES: Mapping[str, Callable[[int, bytes], Event]] = {
-    "checkpoint": _checkpoint,
-    "blockingcheckpoint": _blocking,
-    "reset": _reset_done,
-}
-_FROM_OPERATORS: Mapping[str, Callable[[bytes], Event]] = {"drain": _drain, "reset": _reset}
-_READ: Mapping[str, Callable[[Region], object]] = {
+#: Readable properties of a region, by the last segment of their path.
+_PROPERTIES: Final[Mapping[str, Callable[[Region], object]]] = {
     "state": lambda region: region.status.state.value,
     "lastcompletedseqid": lambda region: region.status.last_completed_seq_id,
     "trigger": lambda region: region.spec.trigger.value,
@@ -141,114 +44,145 @@ _READ: Mapping[str, Callable[[Region], object]] = {
 }
 
 
-class Rest:
-    """Answers PEs: *board* and *entry* say what a PE is told, *report* puts into the queue."""
-
-    def __init__(
-        self,
-        board: Callable[[int], bytes | None],
-        entry: Callable[[int, int], bytes | None],
-        region: Callable[[int], Region | None],
-        report: Callable[[int, Event], bool],
-    ) -> None:
-        self._board, self._entry, self._region, self._report = board, entry, region, report
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
-        if scope["type"] != "http":
-            return
-        try:
-            body = await _body(receive) if scope["method"] == "PUT" else b""
-            answer = self.answer(scope["method"], scope["path"], body)
-        except Refused as error:
-            answer = _problem(error)
-        await _respond(send, answer)
-
-    def answer(self, method: str, path: str, body: bytes) -> Answer:
-        """Answer without a connection; raises `Refused`."""
-        if not path.startswith(f"{BASE_PATH}/"):
-            raise Refused(404, "")
-        match path[len(BASE_PATH) + 1 :].split("/"):
-            case ["pe", pe]:
-                return self._told(method, self._board, pe)
-            case ["pe", pe, "region", region]:
-                return self._told(method, self._entry, pe, region)
-            case ["region", region, "pe", pe, what] if what in _FROM_PES:
-                _only("PUT", method)
-                return self._put(_number(region, "region"), _FROM_PES[what](_number(pe, "pe"), body))
-            case ["region", region, what] if what in _FROM_OPERATORS:
-                _only("PUT", method)
-                return self._put(_number(region, "region"), _FROM_OPERATORS[what](body))
-            case ["region", region, what] if what in _READ:
-                _only("GET", method)
-                found = self._region(int(region)) if _NUMBER.fullmatch(region) else None
-                if found is None:
-                    raise Refused(404, f"no region {region[:40]}")
-                return Answer(200, msgspec.json.encode(_READ[what](found)))
-        raise Refused(404, "")
-
-    def _told(self, method: str, find: Callable[..., bytes | None], *numbers: str) -> Answer:
-        _only("GET", method)
-        known = all(_NUMBER.fullmatch(number) for number in numbers)
-        found = find(*map(int, numbers)) if known else None
-        if found is None:
-            raise Refused(404, "nothing to tell")
-        return Answer(200, found)
-
-    def _put(self, region: int, event: Event) -> Answer:
-        if not self._report(region, event):
-            raise Refused(503, "too many events wait; try again")
-        return Answer(204)
+# PEs send numbers and booleans as JSON strings, so the fields accept both forms.
+class _ResetProgress(msgspec.Struct, rename="camel"):
+    seq_id: str | int
+    reset_attempt: str | int
 
 
-def metrics(page: Callable[[], bytes]) -> App:
-    """An application that answers ``GET /metrics`` (and ``/``) with *page*, and ``/healthz``."""
-
-    async def app(scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            return
-        if scope["method"] not in ("GET", "HEAD"):
-            answer = _problem(Refused(405, "", "GET"))
-        elif scope["path"] in ("/", "/metrics"):
-            answer = Answer(200, page(), CONTENT_TYPE)
-        elif scope["path"] == "/healthz":
-            answer = Answer(200, b"ok\n", "text/plain")
-        else:
-            answer = _problem(Refused(404, ""))
-        await _respond(send, answer)
-
-    return app
+class _ResetProgressBody(msgspec.Struct):
+    progress: _ResetProgress
 
 
-def _only(wanted: str, method: str) -> None:
-    if method != wanted:
-        raise Refused(405, "", wanted)
+class _DrainRequest(msgspec.Struct, rename="camel"):
+    seq_id: str | int
+    operator: str
 
 
-async def _body(receive: Receive) -> bytes:
-    pieces, size = [], 0
-    while True:
-        message = await receive()
-        if message["type"] != "http.request":
-            raise Refused(400, "the request ended early")
-        pieces.append(message.get("body", b""))
-        size += len(pieces[-1])
-        if size > _MOST:
-            raise Refused(413, f"body: more than {_MOST} bytes")
-        if not message.get("more_body"):
-            return b"".join(pieces)
+class _DrainBody(msgspec.Struct):
+    request: _DrainRequest
 
 
-def _problem(error: Refused) -> Answer:
-    body = msgspec.json.encode(Problem(HTTPStatus(error.status).phrase, error.status, str(error)))
-    return Answer(error.status, body, PROBLEM_MEDIA_TYPE, error.allow)
+class _ResetRequest(msgspec.Struct):
+    operator: str
+    force: str | bool = "false"
 
 
-async def _respond(send: Send, answer: Answer) -> None:
-    headers = []
-    if answer.status != 204:
-        headers = [(b"content-type", answer.media.encode()), (b"content-length", b"%d" % len(answer.body))]
-    if answer.allow:
-        headers.append((b"allow", answer.allow.encode()))
-    await send({"type": "http.response.start", "status": answer.status, "headers": headers})
-    await send({"type": "http.response.body", "body": answer.body})
+class _ResetBody(msgspec.Struct):
+    request: _ResetRequest
+
+
+def create_rest_app(
+    get_notifications: Callable[[int], bytes | None],
+    get_notification: Callable[[int, int], bytes | None],
+    get_region: Callable[[int], Region | None],
+    enqueue: Callable[[int, Event], bool],
+) -> Api:
+    """Create the REST API. The callbacks run in the event loop and must not block.
+
+    Args:
+        get_notifications: Returns a PE's latest notification from each region as JSON, or None.
+        get_notification: Returns the latest notification for a PE and a region as JSON, or None.
+        get_region: Returns a region by its index, or None.
+        enqueue: Adds an event for a region to the work queue, and returns False if the queue is full.
+    """
+
+    def submit(region: str, event: Event) -> None:
+        if not enqueue(_parse_number(region, "region"), event):
+            raise ServiceUnavailableException("the event queue is full; try again")
+
+    @get("/pe/{pe:str}")
+    async def list_notifications(pe: FromPath[str]) -> bytes:
+        return _look_up(get_notifications, pe, missing=f"no notifications for PE {pe[:40]}")
+
+    @get("/pe/{pe:str}/region/{region:str}")
+    async def read_notification(pe: FromPath[str], region: FromPath[str]) -> bytes:
+        return _look_up(get_notification, pe, region, missing=f"no notification for PE {pe[:40]} in this region")
+
+    @put("/region/{region:str}/pe/{pe:str}/checkpoint", status_code=204)
+    async def report_checkpoint(region: FromPath[str], pe: FromPath[str], body: RawBody) -> None:
+        submit(region, CheckpointDone(_parse_number(pe, "pe"), _parse_sequence_id(body)))
+
+    @put("/region/{region:str}/pe/{pe:str}/blockingcheckpoint", status_code=204)
+    async def report_blocking_checkpoint(region: FromPath[str], pe: FromPath[str], body: RawBody) -> None:
+        submit(region, BlockingCheckpointDone(_parse_number(pe, "pe"), _parse_sequence_id(body)))
+
+    @put("/region/{region:str}/pe/{pe:str}/reset", status_code=204)
+    async def report_reset(region: FromPath[str], pe: FromPath[str], body: RawBody) -> None:
+        progress = _decode(body, _ResetProgressBody).progress
+        seq_id = _parse_number(progress.seq_id, "progress.seqId")
+        attempt = _parse_number(progress.reset_attempt, "progress.resetAttempt")
+        submit(region, ResetDone(_parse_number(pe, "pe"), seq_id, attempt))
+
+    @put("/region/{region:str}/drain", status_code=204)
+    async def request_drain(region: FromPath[str], body: RawBody) -> None:
+        request = _decode(body, _DrainBody).request
+        submit(region, OperatorDrain(request.operator, _parse_number(request.seq_id, "request.seqId")))
+
+    @put("/region/{region:str}/reset", status_code=204)
+    async def request_reset(region: FromPath[str], body: RawBody) -> None:
+        request = _decode(body, _ResetBody).request
+        force = request.force.strip().lower() if isinstance(request.force, str) else request.force
+        if force not in _BOOLEANS:
+            raise BadInput("request.force: expected true or false")
+        submit(region, OperatorReset(request.operator, _BOOLEANS[force]))
+
+    def create_property_route(name: str) -> HTTPRouteHandler:
+        @get(f"/region/{{region:str}}/{name}")
+        async def read_property(region: FromPath[str]) -> bytes:
+            value = _PROPERTIES[name](_look_up(get_region, region, missing=f"no region {region[:40]}"))
+            return msgspec.json.encode(value)
+
+        return read_property
+
+    routes = [
+        list_notifications,
+        read_notification,
+        report_checkpoint,
+        report_blocking_checkpoint,
+        report_reset,
+        request_drain,
+        request_reset,
+        *map(create_property_route, _PROPERTIES),
+    ]
+    return Api([Router(BASE_PATH, route_handlers=routes)], max_body_bytes=_MAX_BODY_BYTES)
+
+
+def create_metrics_app(render: Callable[[], bytes]) -> Api:
+    """Create the application that serves ``/metrics``, also at ``/``, and ``/healthz``."""
+
+    @get(["/", "/metrics"])
+    async def get_metrics() -> Response[bytes]:
+        return Response(render(), media_type="text/plain; version=0.0.4")
+
+    @get("/healthz", media_type=MediaType.TEXT)
+    async def check_liveness() -> str:
+        return "ok\n"
+
+    return Api([get_metrics, check_liveness])
+
+
+def _look_up(find: Callable[..., T | None], *indexes: str, missing: str) -> T:
+    """Look up an item by the numbers in its path. An invalid number gives 404, like an unknown one."""
+    item = find(*map(int, indexes)) if all(_NUMBER.fullmatch(index) for index in indexes) else None
+    if item is None:
+        raise NotFoundException(missing)
+    return item
+
+
+def _parse_number(value: str | int, field: str) -> int:
+    text = str(value).strip()
+    if not _NUMBER.fullmatch(text):
+        raise BadInput(f"{field}: {text[:40]!r} is not a non-negative integer")
+    return int(text)
+
+
+def _parse_sequence_id(body: bytes) -> int:
+    return _parse_number(body.decode("ascii", "replace"), "body")
+
+
+def _decode(body: bytes, body_type: type[T]) -> T:
+    try:
+        return msgspec.json.decode(body, type=body_type)
+    except JSON_ERRORS as error:
+        raise BadInput(f"body: {str(error)[:200]}") from None

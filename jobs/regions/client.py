@@ -8,11 +8,13 @@ import httpx
 import msgspec
 
 from jobs.regions import resources
-from jobs.regions.api import BASE_PATH
 from jobs.regions.apply import ClusterApi
 from jobs.regions.resources import parse_region_resource
 from pipeline.errors import BadInput, PermanentError, SourceError, TemporaryError
 from rules.regions.model import Region
+
+#: Prefix of all paths in the operator's REST API.
+BASE_PATH = "/api/consistentregion"
 
 #: Columns of ``colocate regions list``, in display order.
 COLUMNS = (

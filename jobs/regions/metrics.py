@@ -9,8 +9,6 @@ from prometheus_client.registry import Collector
 
 from rules.regions.model import RegionStatus
 
-CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-
 #: Name, help text and value function of each gauge.
 GAUGES: tuple[tuple[str, str, Callable[[RegionStatus], int]], ...] = (
     (

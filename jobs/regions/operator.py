@@ -12,7 +12,7 @@ import msgspec
 import structlog
 
 from jobs.regions import resources
-from jobs.regions.api import Rest, metrics
+from jobs.regions.api import create_metrics_app, create_rest_app
 from jobs.regions.health_watch import HealthWatch
 from jobs.regions.metrics import OperatorMetrics
 from jobs.regions.notifier import AddressResolver, NotificationStore, Notifier
@@ -194,9 +194,11 @@ class Operator:
                 "datagrams_failed": notifier.failed,
             },
         )
-        rest = Rest(notifications.encode_all, notifications.encode_one, reconciler.region, work_queue.put_event)
+        rest = create_rest_app(
+            notifications.encode_all, notifications.encode_one, reconciler.region, work_queue.put_event
+        )
         with ServerThread(
-            (rest, options.rest_port), (metrics(gauges.render), options.metrics_port), host=options.host
+            (rest, options.rest_port), (create_metrics_app(gauges.render), options.metrics_port), host=options.host
         ) as web:
             self.ports = web.ports
             watchers = _create_watchers(self.client, options, work_queue, health_watch)

@@ -16,6 +16,7 @@ from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.config import ClusterSettings, KubernetesSettings, StoreSettings, wiring
 from jobs.runtime.periodic import PeriodicTask
+from jobs.runtime.status import REGIONS_FILE
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.collectors import regions
 from pipeline.errors import ColocationError
@@ -24,9 +25,6 @@ from pipeline.records import Batch
 
 _log = structlog.get_logger(__name__)
 
-
-#: File in the directory that the supervisor shares with its workers.
-REGIONS_FILE = "regions.arrow"
 
 #: Polling interval, and the interval at which unchanged regions are stored again.
 POLL_INTERVAL_S, _REWRITE_INTERVAL = 10.0, timedelta(minutes=1)
@@ -104,15 +102,3 @@ def write_regions_file(path: Path, regions_by_cluster: Mapping[str, tuple[pa.Tab
     table = pa.concat_tables(tables).unify_dictionaries().combine_chunks()
     with atomic_write(path) as file, pa.ipc.new_file(file, schema) as writer:
         writer.write_table(table)
-
-
-def read_latest_regions(directory: Path | None, fallback: pa.Table) -> pa.Table:
-    """Return the regions from the supervisor's last poll, or `fallback` if they are unavailable."""
-    if directory is None:
-        return fallback
-    try:
-        with pa.OSFile(str(directory / REGIONS_FILE), "rb") as file:
-            table = pa.ipc.open_file(file).read_all()
-    except (OSError, pa.ArrowException):
-        return fallback
-    return table if table.schema.equals(TABLES["regions"]) else fallback

@@ -1,9 +1,7 @@
-"""Rules held to a deadline: side by side for people, in turn where a pod waits.
+"""Run the placement rules under a deadline.
 
-A rule's work is arithmetic over frozen columns, a few microseconds of it where what was learned is prepared. To hand
-that to another thread takes longer than to do it, so for a pod the rules are asked in turn, in one thread, and their
-common deadline is looked at before each. The facts and what a pod states come first and are never left out: the first
-cost little, and a pod without the second would go where it cannot run.
+The webhook uses `SequentialRunner`, because a rule usually takes less time than a thread switch. Commands and the
+recommendation API use `ThreadedRunner`, which can also give up on a rule that hangs.
 """
 
 import time
@@ -20,19 +18,19 @@ from rules.framework.advice import Advice
 from rules.registry import RULES
 from rules.runner import RuleCalls, RuleResults, SkipCause
 
-#: Told of each rule that was left out, and why.
+#: Callback for a skipped rule. It receives the rule's name and the cause.
 OnRuleSkipped = Callable[[str, SkipCause], None]
-#: A pod under admission waits no longer for its rules, a person does (seconds).
 ADMISSION_DEADLINE_S: Final = 0.25
 INTERACTIVE_DEADLINE_S: Final = 10.0
-#: So many rules may be at work beside each other, those that missed their deadline and run on included.
+#: Includes the threads of rules that missed their deadline and are still running.
 _MAX_THREADS: Final = 64
-_MANDATORY_RULES: Final = frozenset(name for name, (ground, _) in RULES.items() if ground in ("fact", "stated"))
+#: Without these rules, a pod could be sent to a node where it cannot run.
+_MANDATORY_RULES: Final = frozenset(name for name, (category, _) in RULES.items() if category in ("fact", "stated"))
 _log = structlog.get_logger(__name__)
 
 
 class SequentialRunner:
-    """Asks the rules one after the other; once *seconds* have passed, those that are not needed are left out."""
+    """Runs the rules one after another, and skips optional rules once the deadline has passed."""
 
     def __init__(
         self,
@@ -45,27 +43,27 @@ class SequentialRunner:
         self._clock = clock
 
     def __call__(self, calls: RuleCalls) -> RuleResults:
-        """Ask *calls*; an error in a rule that is not needed costs only this rule."""
-        until = self._clock() + self._seconds
-        found: dict[str, Advice] = {}
-        left: dict[str, SkipCause] = {}
+        """Run the rules. An optional rule that fails is skipped; an error in a mandatory rule is raised."""
+        deadline = self._clock() + self._seconds
+        advices: dict[str, Advice] = {}
+        skipped: dict[str, SkipCause] = {}
         for name, call in calls.items():
             if name in _MANDATORY_RULES:
-                found[name] = call()
-            elif self._clock() >= until:
-                left[name] = "deadline"
+                advices[name] = call()
+            elif self._clock() >= deadline:
+                skipped[name] = "deadline"
                 self._on_skipped(name, "deadline")
             else:
                 try:
-                    found[name] = call()
+                    advices[name] = call()
                 except Exception as error:
-                    left[name] = "error"
+                    skipped[name] = "error"
                     _report_error(name, error, self._on_skipped)
-        return RuleResults(found, left)
+        return RuleResults(advices, skipped)
 
 
 class ThreadedRunner:
-    """Asks each rule in a thread of its own; one that takes longer than *seconds* is left out, and ends by itself."""
+    """Runs each rule in a separate thread. A rule that misses the deadline is skipped but not interrupted."""
 
     def __init__(
         self, on_skipped: OnRuleSkipped = lambda name, cause: None, seconds: float = INTERACTIVE_DEADLINE_S
@@ -75,47 +73,47 @@ class ThreadedRunner:
         self._slots = BoundedSemaphore(_MAX_THREADS)
 
     def __call__(self, calls: RuleCalls) -> RuleResults:
-        """Ask *calls*; raises what a rule says of a bad input, any other error costs only that rule."""
-        until = time.monotonic() + self._seconds
-        answers: SimpleQueue[tuple[str, Advice | Exception]] = SimpleQueue()
+        """Run the rules. A `ColocationError` is raised; after any other error the rule is skipped."""
+        deadline = time.monotonic() + self._seconds
+        queue: SimpleQueue[tuple[str, Advice | Exception]] = SimpleQueue()
         for name, call in calls.items():
-            if self._slots.acquire(timeout=max(until - time.monotonic(), 0.0)):
-                Thread(target=self._run_rule, args=(name, call, answers), name=f"rule {name}", daemon=True).start()
-        got: dict[str, Advice | Exception] = {}
+            if self._slots.acquire(timeout=max(deadline - time.monotonic(), 0.0)):
+                Thread(target=self._run_rule, args=(name, call, queue), name=f"rule {name}", daemon=True).start()
+        results: dict[str, Advice | Exception] = {}
         with suppress(Empty):
-            while len(got) < len(calls):
-                name, answer = answers.get(timeout=max(until - time.monotonic(), 0.0))
-                got[name] = answer
-        return self._collect(calls, got)
+            while len(results) < len(calls):
+                name, result = queue.get(timeout=max(deadline - time.monotonic(), 0.0))
+                results[name] = result
+        return self._collect(calls, results)
 
     def _run_rule(
-        self, name: str, call: Callable[[], Advice], answers: "SimpleQueue[tuple[str, Advice | Exception]]"
+        self, name: str, call: Callable[[], Advice], queue: "SimpleQueue[tuple[str, Advice | Exception]]"
     ) -> None:
         try:
-            answers.put((name, call()))
+            queue.put((name, call()))
         except Exception as error:
-            answers.put((name, error))
+            queue.put((name, error))
         finally:
             self._slots.release()
 
-    def _collect(self, calls: RuleCalls, got: dict[str, Advice | Exception]) -> RuleResults:
-        found: dict[str, Advice] = {}
-        left: dict[str, SkipCause] = {}
+    def _collect(self, calls: RuleCalls, results: dict[str, Advice | Exception]) -> RuleResults:
+        advices: dict[str, Advice] = {}
+        skipped: dict[str, SkipCause] = {}
         for name in calls:
-            answer = got.get(name)
-            if answer is None:
-                left[name] = "deadline"
+            result = results.get(name)
+            if result is None:
+                skipped[name] = "deadline"
                 self._on_skipped(name, "deadline")
-            elif isinstance(answer, ColocationError):
-                raise answer
-            elif isinstance(answer, Exception):
-                left[name] = "error"
-                _report_error(name, answer, self._on_skipped)
+            elif isinstance(result, ColocationError):
+                raise result
+            elif isinstance(result, Exception):
+                skipped[name] = "error"
+                _report_error(name, result, self._on_skipped)
             else:
-                found[name] = answer
-        return RuleResults(found, left)
+                advices[name] = result
+        return RuleResults(advices, skipped)
 
 
-def _report_error(name: str, error: Exception, told: OnRuleSkipped) -> None:
-    told(name, "error")
-    _log.error("rule left out after an error", rule=name, error=f"{type(error).__name__}: {error}")
+def _report_error(name: str, error: Exception, on_skipped: OnRuleSkipped) -> None:
+    on_skipped(name, "error")
+    _log.error("rule failed and was skipped", rule=name, error=f"{type(error).__name__}: {error}")

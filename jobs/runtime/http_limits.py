@@ -1,10 +1,7 @@
-"""HTTP/1.1 connections that bound what comes before an application is asked, and refuse in problem documents.
+"""HTTP/1.1 serving with limits on the size and duration of requests.
 
-A connection to the service: who showed a certificate, when a request began, and an end to how long it may come.
-
-Reading a request's body, bounded.
-
-Serves the operator's applications, and lets no client hold a connection by being slow.
+uvicorn limits neither the headers of a request nor the time that a client takes to send it. The protocol classes here
+add both limits. `ServerProtocol` is for the advisor's server and `OperatorProtocol` for the region operator.
 """
 
 import asyncio
@@ -13,311 +10,290 @@ import threading
 import time
 from http import HTTPStatus
 from time import perf_counter
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 import uvicorn
-from starlette.types import Receive, Scope
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
+from jobs.runtime.listener import open_socket
+from jobs.runtime.problems import PROBLEM_MEDIA_TYPE, ASGIApp, Receive, Scope
 from pipeline.errors import BadInput
 
-#: Bytes of a request's head, and headers of one: more than any API server sends.
+#: Limit on the request line and headers together.
 MAX_HEADER_BYTES: Final = 64 * 1024
 _MAX_HEADER_COUNT: Final = 1000
-_LARGE: Final = f"the head of a request may have {MAX_HEADER_BYTES} bytes"
-_MANY: Final = f"a request may have {_MAX_HEADER_COUNT} headers"
-#: Bytes of a whole request; applications bound their bodies themselves, and read what they refused no longer.
+#: Limit on a request body. The Kubernetes API server limits its own requests to 3 MiB.
+MAX_BODY_BYTES: Final = 8 * 1024 * 1024
+#: Limit on the bytes read from one request, including a body that the application has already rejected.
 MAX_REQUEST_BYTES: Final = 16 * 1024 * 1024
-#: Seconds for which a client that was refused may still send, so that it reads the refusal and no reset.
+#: Key in ``scope["state"]`` that is set if Content-Length exceeds `MAX_BODY_BYTES`.
+OVERSIZED_BODY_KEY: Final = "oversized_body"
+
+#: The API server waits at most 30 s for a webhook, so a slower request is useless.
+REQUEST_TIMEOUT_S: Final = 30.0
+OPERATOR_TIMEOUT_S: Final = 10.0
+#: Delay between rejecting a request and closing, so that the client reads the response instead of a TCP reset.
 _LINGER_S: Final = 2.0
+
+_HEADERS_TOO_LARGE: Final = f"request headers exceed {MAX_HEADER_BYTES} bytes"
+_TOO_MANY_HEADERS: Final = f"request has more than {_MAX_HEADER_COUNT} headers"
 
 
 class BoundedProtocol(HttpToolsProtocol):
-    """One connection, whose requests have bounds; what came with the first piece of one is not counted.
+    """An HTTP/1.1 connection that rejects oversized and slow requests with a problem document.
 
-    Of a request that comes in one piece of less than a head may have, as reviews do, headers are counted alone. What
-    is overridden calls what it overrides by its name, since each of them is called for each request.
+    The timeout runs from the first byte of a request, or from the start of the connection, to the end of the body.
+    It does not apply to idle keep-alive connections or to slow handlers. Each connection has a single timer, which is
+    cheaper than one timer per request.
     """
 
-    #: When the request that is on its way began (`time.perf_counter`).
-    coming: float | None = None
-    _counted: list[tuple[bytes, bytes]] | None = None
-    _taken = 0
-    _long = False
-    _refused = False
-    _closing: asyncio.TimerHandle | None = None
+    timeout_s: ClassVar[float] = REQUEST_TIMEOUT_S
 
-    def data_received(self, data: bytes) -> None:
-        """Read what came, and look at a request that is not there yet."""
-        if self._refused:
-            return
-        self._long = len(data) > MAX_HEADER_BYTES or self.coming is not None
-        HttpToolsProtocol.data_received(self, data)
-        if self.coming is not None:
-            self.unfinished(len(data))
+    #: `time.perf_counter` value at the start of the request that is being received.
+    _request_started: float | None = None
+    #: uvicorn creates a header list per request, so its identity tells which request `_received` belongs to.
+    _counted_headers: list[tuple[bytes, bytes]] | None = None
+    _received = 0
+    _check_header_size = False
+    _rejected = False
+    _timer: asyncio.TimerHandle
 
-    def on_message_begin(self) -> None:
-        """Note that a request begins."""
-        HttpToolsProtocol.on_message_begin(self)
-        self.coming = perf_counter()
-
-    def on_headers_complete(self) -> None:
-        """Refuse a head that is beyond the bounds, and hand on any other."""
-        if len(self.headers) > _MAX_HEADER_COUNT:
-            self.refuse(431, _MANY)
-        elif self._long and self._headed() > MAX_HEADER_BYTES:
-            self.refuse(431, _LARGE)
-        else:
-            HttpToolsProtocol.on_headers_complete(self)
-            return
-        raise BadInput("a head that is refused")  # ends the parsing of what came
-
-    def _headed(self) -> int:
-        """Return the bytes of the head that is there."""
-        first = len(self.parser.get_method()) + len(self.url) + len("  HTTP/1.1\r\n\r\n")
-        return first + sum(len(name) + len(value) + len(": \r\n") for name, value in self.headers)
-
-    def on_message_complete(self) -> None:
-        """Note that nothing more of the request is to come."""
-        self.coming = None
-        HttpToolsProtocol.on_message_complete(self)
-
-    def unfinished(self, size: int) -> None:
-        """Look at a request of which *size* more bytes came, and refuse one without end."""
-        if self._counted is not self.headers:
-            self._counted, self._taken = self.headers, 0
-        else:
-            self._taken += size
-        if self.headed:
-            if self._taken > MAX_REQUEST_BYTES:
-                self.refuse(413, f"a request may have {MAX_REQUEST_BYTES} bytes")
-        elif self._taken > MAX_HEADER_BYTES:
-            self.refuse(431, _LARGE)
-        if self.headers is not None and len(self.headers) > _MAX_HEADER_COUNT:  # others may come behind a body
-            self.refuse(431, _MANY)
-
-    @property
-    def headed(self) -> bool:
-        """Whether the head of the request that is on its way is there."""
-        return self.scope is not None and "method" in self.scope
+    def connection_made(self, transport: Any) -> None:
+        """Start the timeout of the first request."""
+        super().connection_made(transport)
+        self._request_started = perf_counter()
+        self._timer = self.loop.call_later(self.timeout_s, self._check_timeout)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Stop waiting for who was refused."""
-        if self._closing is not None:
-            self._closing.cancel()
+        """Cancel the timer."""
+        self._timer.cancel()
         super().connection_lost(exc)
 
-    def send_400_response(self, msg: str) -> None:
-        """Refuse what is no HTTP; *msg* is the server's own word."""
-        self.refuse(400, "not HTTP/1.1")
+    def data_received(self, data: bytes) -> None:
+        """Parse the data, and check the limits if the request is still incomplete."""
+        if self._rejected:
+            return
+        # The headers of a request that arrives in one small read cannot be too large.
+        self._check_header_size = len(data) > MAX_HEADER_BYTES or self._request_started is not None
+        super().data_received(data)
+        if self._request_started is not None:
+            self._check_incomplete_request(len(data))
 
-    def refuse(self, status: int, detail: str) -> None:
-        """Answer a problem document of *status* unless one has begun, or is given; listen no more, and close."""
-        if self._refused or self.transport.is_closing():
+    def on_message_begin(self) -> None:
+        """Record the arrival time, which the webhook uses to detect overload."""
+        super().on_message_begin()
+        self._request_started = self.scope["state"]["arrived"] = perf_counter()
+
+    def on_headers_complete(self) -> None:
+        """Start the application, unless the headers exceed a limit."""
+        if len(self.headers) > _MAX_HEADER_COUNT:
+            self._reject(431, _TOO_MANY_HEADERS)
+        elif self._check_header_size and self._header_bytes() > MAX_HEADER_BYTES:
+            self._reject(431, _HEADERS_TOO_LARGE)
+        else:
+            super().on_headers_complete()
             return
-        self._refused = True
-        self._closing = self.loop.call_later(_LINGER_S, self.transport.close)
+        raise BadInput("request headers rejected")  # Stops the parser.
+
+    def on_message_complete(self) -> None:
+        """Stop the timeout."""
+        self._request_started = None
+        super().on_message_complete()
+
+    def send_400_response(self, msg: str) -> None:
+        """Replace uvicorn's plain-text response to invalid HTTP."""
+        self._reject(400, "invalid HTTP/1.1 request")
+
+    def _header_bytes(self) -> int:
+        request_line = len(self.parser.get_method()) + len(self.url) + len("  HTTP/1.1\r\n\r\n")
+        return request_line + sum(len(name) + len(value) + len(": \r\n") for name, value in self.headers)
+
+    @property
+    def _headers_complete(self) -> bool:
+        return self.scope is not None and "method" in self.scope
+
+    def _check_incomplete_request(self, size: int) -> None:
+        if self._counted_headers is not self.headers:
+            # Skip the first read, because part of it may belong to the previous request.
+            self._counted_headers, self._received = self.headers, 0
+        else:
+            self._received += size
+        if self._headers_complete:
+            if self._received > MAX_REQUEST_BYTES:
+                self._reject(413, f"request exceeds {MAX_REQUEST_BYTES} bytes")
+        elif self._received > MAX_HEADER_BYTES:
+            self._reject(431, _HEADERS_TOO_LARGE)
+        # Trailers after a chunked body are appended to the headers.
+        if self.headers is not None and len(self.headers) > _MAX_HEADER_COUNT:
+            self._reject(431, _TOO_MANY_HEADERS)
+
+    def _waiting_since(self) -> float | None:
+        """Return since when the connection has been waiting for the client, or None if it is not."""
+        return None if self.flow.read_paused else self._request_started
+
+    def _check_timeout(self) -> None:
+        since = self._waiting_since()
+        remaining = self.timeout_s - (0.0 if since is None else perf_counter() - since)
+        if remaining > 0:
+            self._timer = self.loop.call_later(remaining, self._check_timeout)
+        else:
+            self._on_timeout()
+
+    def _on_timeout(self) -> None:
+        self._reject(408, f"request was not received within {self.timeout_s:g} s")
+
+    def _reject(self, status: int, detail: str) -> None:
+        """Send a problem document unless a response has started, discard further input, and close."""
+        if self._rejected or self.transport.is_closing():
+            return
+        self._rejected = True
+        self._timer.cancel()
+        self._timer = self.loop.call_later(_LINGER_S, self.transport.close)
         cycle = self.cycle
-        if cycle is not None and cycle.response_complete and cycle.scope is self.scope and self.coming is not None:
-            self.flow.resume_reading()  # it has its answer, and its sender does not stop
-            return
         if cycle is not None and not cycle.response_complete:
-            begun = cycle.response_started
             cycle.disconnected = True
             cycle.message_event.set()
-            if begun:
+            if cycle.response_started:
                 self.transport.close()
                 return
-        body = msgspec.json.encode(
-            {"title": HTTPStatus(status).phrase, "status": status, "detail": detail, "type": "about:blank"}
+        already_responded = (
+            cycle is not None
+            and cycle.response_complete
+            and cycle.scope is self.scope
+            and self._request_started is not None
         )
-        head = f"content-type: application/problem+json\r\ncontent-length: {len(body)}\r\nconnection: close\r\n\r\n"
-        self.transport.write(STATUS_LINE[status] + head.encode() + body)
+        if not already_responded:
+            body = msgspec.json.encode(
+                {"title": HTTPStatus(status).phrase, "status": status, "detail": detail, "type": "about:blank"}
+            )
+            headers = (
+                f"content-type: {PROBLEM_MEDIA_TYPE}\r\ncontent-length: {len(body)}\r\nconnection: close\r\n\r\n"
+            )
+            self.transport.write(STATUS_LINE[status] + headers.encode() + body)
         self.flow.resume_reading()
 
 
-#: The API server limits its own requests to 3 MiB.
-MAX_BODY_BYTES = 8 * 1024 * 1024
-#: In ``scope["state"]`` where the headers announce more than `LIMIT`.
-OVERSIZED_BODY_KEY: Final = "declared"
-
-
-class BodyTooLarge(ValueError):
-    """The body is longer than `LIMIT`."""
-
-
-async def read_body(scope: Scope, receive: Receive, limit: int = MAX_BODY_BYTES) -> bytes:
-    """Read the whole body; raises `TooLarge`, before it comes where that was announced.
-
-    A client that went away leaves an empty body.
-    """
-    if OVERSIZED_BODY_KEY in scope.get("state", ()):
-        raise BodyTooLarge(f"the body is longer than {limit} bytes")
-    message = await receive()
-    if message["type"] != "http.request":
-        return b""
-    body: bytes = message.get("body", b"")
-    if not message.get("more_body"):
-        if len(body) > limit:
-            raise BodyTooLarge(f"the body is longer than {limit} bytes")
-        return body
-    parts = [body]
-    size = len(body)
-    while message.get("more_body"):
-        message = await receive()
-        if message["type"] != "http.request":
-            return b""
-        parts.append(message.get("body", b""))
-        size += len(parts[-1])
-        if size > limit:
-            raise BodyTooLarge(f"the body is longer than {limit} bytes")
-    return b"".join(parts)
-
-
-#: Seconds from the first byte of a request, or from the connection, to the last of its body: an API server waits for
-#: an answer no longer than that (https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/#timeouts).
-REQUEST_TIMEOUT_S: Final = 30.0
-
-
 class ServerProtocol(BoundedProtocol):
-    """HTTP/1.1 that tells the application (``scope["state"]``) whether the client showed a verified certificate, when
-    a request arrived (`time.perf_counter`), and that more was announced than any body may have.
+    """A connection to the advisor's server.
 
-    A request that has not arrived within `ARRIVAL` is answered 408. One timer a connection looks for such, since one
-    a request would cost each review.
+    It adds two keys to ``scope["state"]``: ``client_certificate``, which is true if the client presented a verified
+    certificate, and `OVERSIZED_BODY_KEY`.
     """
 
-    _told: list[tuple[bytes, bytes]] | None = None
-    _looking: asyncio.TimerHandle | None = None
+    _inspected_headers: list[tuple[bytes, bytes]] | None = None
 
     def connection_made(self, transport: Any) -> None:
-        """Note the verified certificate of the client, if any."""
+        """Record whether the client presented a verified certificate."""
         super().connection_made(transport)
         tls = transport.get_extra_info("ssl_object")
         self.app_state = {**self.app_state, "client_certificate": bool(tls is not None and tls.getpeercert())}
-        self.coming = perf_counter()
-        self._looking = self.loop.call_later(REQUEST_TIMEOUT_S, self._look)
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Look no more."""
-        if self._looking is not None:
-            self._looking.cancel()
-        super().connection_lost(exc)
-
-    def on_message_begin(self) -> None:
-        """Note when the request arrived: under load it waits for its turn."""
-        HttpToolsProtocol.on_message_begin(self)
-        self.coming = self.scope["state"]["arrived"] = perf_counter()
-
-    def unfinished(self, size: int) -> None:
-        """Tell of a body that was announced and is too long, before the application asks for it."""
-        super().unfinished(size)
-        if self._told is not self.headers and self.headed:
-            self._told = self.headers
-            for name, value in self.headers:
-                if name == b"content-length" and int(value) > MAX_BODY_BYTES:
-                    self.scope["state"][OVERSIZED_BODY_KEY] = int(value)
-
-    def _look(self) -> None:
-        waited = 0.0
-        if self.coming is not None and not self.flow.read_paused:
-            waited = perf_counter() - self.coming
-            if waited >= REQUEST_TIMEOUT_S:
-                self.refuse(408, f"the request did not arrive within {REQUEST_TIMEOUT_S:.0f} s")
-                return
-        self._looking = self.loop.call_later(REQUEST_TIMEOUT_S - waited, self._look)
-
-
-#: Seconds from the first byte of a request, or from the connection, until all of its answer is taken.
-OPERATOR_TIMEOUT_S = 10.0
+    def _check_incomplete_request(self, size: int) -> None:
+        super()._check_incomplete_request(size)
+        if self._inspected_headers is not self.headers and self._headers_complete:
+            self._inspected_headers = self.headers
+            if any(name == b"content-length" and int(value) > MAX_BODY_BYTES for name, value in self.headers):
+                self.scope["state"][OVERSIZED_BODY_KEY] = True
 
 
 class OperatorProtocol(BoundedProtocol):
-    """One connection, which is broken off where a request takes longer than `PATIENCE`: head, body or answer.
+    """A connection to the region operator, which has no authentication and so drops slow clients sooner.
 
-    Between two requests a connection may rest for as long as the server keeps it alive.
+    The timeout also covers a client that does not read its response.
     """
 
-    _limit: asyncio.TimerHandle | None = None
-    #: Whether a request is under way, or the first one is expected.
-    _asked = True
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Give the first request its time."""
-        super().connection_made(transport)
-        self._begin()
-
-    def data_received(self, data: bytes) -> None:
-        """Give a request its time from its first byte."""
-        if not self._asked:
-            self._asked = True
-            self._begin()
-        super().data_received(data)
+    timeout_s: ClassVar[float] = OPERATOR_TIMEOUT_S
+    _responded_at: float | None = None
 
     def on_response_complete(self) -> None:
-        """Stop counting, unless the next request is there already or the answer is not taken yet."""
+        """Start the timeout for reading the response."""
+        self._responded_at = perf_counter()
         super().on_response_complete()
-        self._asked = not self.cycle.response_complete
-        if self._asked or self.transport.get_write_buffer_size():
-            self._begin()
-        else:
-            self._end()
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Stop counting."""
-        self._end()
-        super().connection_lost(exc)
+    def _waiting_since(self) -> float | None:
+        return self._responded_at if self.transport.get_write_buffer_size() else self._request_started
 
-    def _begin(self) -> None:
-        self._end()
-        self._limit = self.loop.call_later(OPERATOR_TIMEOUT_S, self._over)
+    def _on_timeout(self) -> None:
+        self.transport.abort()
 
-    def _end(self) -> None:
-        if self._limit is not None:
-            self._limit.cancel()
-            self._limit = None
 
-    def _over(self) -> None:
-        if self._asked or self.transport.get_write_buffer_size():
-            self.transport.abort()
+class BodyTooLarge(ValueError):
+    """The request body exceeds its limit."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__(f"request body exceeds {limit} bytes")
+
+
+async def read_body(scope: Scope, receive: Receive, limit: int = MAX_BODY_BYTES) -> bytes:
+    """Read the body of a raw ASGI request. The result is empty if the client disconnects.
+
+    Raises:
+        BodyTooLarge: If the body, or its declared length, exceeds the limit.
+    """
+    if OVERSIZED_BODY_KEY in scope.get("state", ()):
+        raise BodyTooLarge(limit)
+    chunks: list[bytes] = []
+    size = 0
+    while True:
+        message = await receive()
+        if message["type"] != "http.request":
+            return b""
+        chunks.append(message.get("body", b""))
+        size += len(chunks[-1])
+        if size > limit:
+            raise BodyTooLarge(limit)
+        if not message.get("more_body"):
+            return b"".join(chunks)
+
+
+def uvicorn_config(app: ASGIApp, protocol: type[BoundedProtocol], **options: Any) -> uvicorn.Config:
+    """Configure uvicorn for plain HTTP requests: no WebSockets, lifespan events, proxy headers or access log."""
+    return uvicorn.Config(
+        app,
+        http=protocol,
+        ws="none",
+        lifespan="off",
+        interface="asgi3",
+        log_config=None,
+        access_log=False,
+        proxy_headers=False,
+        server_header=False,
+        timeout_keep_alive=75,
+        **options,
+    )
 
 
 class ServerThread:
-    """Serves several applications, each on its port, in one thread; port 0 lets the system choose."""
+    """A context manager that serves the region operator's applications in one background thread.
 
-    def __init__(self, *served: tuple[object, int], host: str) -> None:
+    Args:
+        *apps: Pairs of an application and its port. Port 0 selects a free port.
+        host: Address to listen on, or an empty string for all interfaces.
+
+    Raises:
+        BadInput: If a port cannot be opened.
+    """
+
+    def __init__(self, *apps: tuple[ASGIApp, int], host: str) -> None:
         self._sockets: list[socket.socket] = []
-        try:
-            for _, port in served:
-                self._sockets.append(_listen(host, port))
-        except BadInput:
-            self._close_sockets()
-            raise
+        for _, port in apps:
+            try:
+                self._sockets.append(open_socket(host, port))
+            except OSError as error:
+                self._close_sockets()
+                reason = error.strerror or error
+                raise BadInput(f"port {port}: cannot listen on {host or '*'}:{port}: {reason}") from None
         self._servers = [
-            uvicorn.Server(
-                uvicorn.Config(
-                    app,  # type: ignore[arg-type]
-                    ws="none",
-                    lifespan="off",
-                    interface="asgi3",
-                    http=OperatorProtocol,
-                    log_config=None,
-                    access_log=False,
-                    proxy_headers=False,
-                    server_header=False,
-                    timeout_graceful_shutdown=2,
-                    timeout_keep_alive=75,
-                )
-            )
-            for app, _ in served
+            uvicorn.Server(uvicorn_config(app, OperatorProtocol, timeout_graceful_shutdown=2)) for app, _ in apps
         ]
         self._thread = threading.Thread(target=self._run, name="web", daemon=True)
 
     @property
     def ports(self) -> tuple[int, int]:
-        first, second = (each.getsockname()[1] for each in self._sockets)
-        return first, second
+        """The REST port and the metrics port."""
+        rest, metrics = (sock.getsockname()[1] for sock in self._sockets)
+        return rest, metrics
 
     def __enter__(self) -> "ServerThread":
         self._thread.start()
@@ -341,14 +317,3 @@ class ServerThread:
     def _close_sockets(self) -> None:
         for sock in self._sockets:
             sock.close()
-
-
-def _listen(host: str, port: int) -> socket.socket:
-    try:
-        if not host and socket.has_dualstack_ipv6():
-            return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=1024)
-        return socket.create_server(
-            (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=1024
-        )
-    except OSError as error:
-        raise BadInput(f"port {port}: cannot listen on {host or '*'}:{port}: {error.strerror or error}") from None

@@ -1,4 +1,4 @@
-"""Values as JSON can say them, and text as one line of a terminal."""
+"""Convert values to JSON-compatible types, and escape text for terminals."""
 
 import math
 from typing import Any
@@ -7,7 +7,7 @@ import msgspec
 
 
 def to_jsonable(value: object) -> Any:
-    """Turn *value* into what JSON can say: structs to mappings, times to RFC 3339, NaN and infinities to null."""
+    """Convert structs to mappings, timestamps to RFC 3339 strings, and NaN and infinity to None."""
     return _replace_non_finite(msgspec.to_builtins(value))
 
 
@@ -22,5 +22,5 @@ def _replace_non_finite(value: Any) -> Any:
 
 
 def escape_unprintable(text: str) -> str:
-    """Make *text* one line that a terminal only shows: names of others can hold line ends and control sequences."""
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+    """Escape line breaks and control characters, so that untrusted text prints as one harmless line."""
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)

@@ -1,4 +1,4 @@
-"""Where the server listens; decided and checked before anything else starts."""
+"""Validate the server's listen settings and open its socket."""
 
 import errno
 import ipaddress
@@ -9,60 +9,69 @@ from jobs.config import ServeSettings
 from pipeline.errors import BadInput
 
 _TLS_PORT, _PLAIN_PORT = 8443, 8080
-
-#: Connections that wait on the socket at most.
 _BACKLOG: Final = 2048
 
 
 def check_listen_settings(settings: ServeSettings) -> None:
-    """Refuse settings that contradict each other or would answer strangers; raises `BadInput` naming the field."""
+    """Reject settings that conflict or that would expose the server without authentication.
+
+    Raises:
+        BadInput: With the name of the offending setting.
+    """
     if (settings.tls_cert is None) != (settings.tls_key is None):
-        raise BadInput("serve.tls_cert, serve.tls_key: give both or neither")
+        raise BadInput("serve.tls_cert, serve.tls_key: set both or neither")
     if settings.client_ca is not None and settings.tls_cert is None:
-        raise BadInput("serve.client_ca: needs serve.tls_cert and serve.tls_key")
+        raise BadInput("serve.client_ca: requires serve.tls_cert and serve.tls_key")
     if settings.token is not None and settings.token_file is not None:
-        raise BadInput("serve.token, serve.token_file: give one of them")
+        raise BadInput("serve.token, serve.token_file: set only one of them")
     if settings.replica_token is not None and settings.replica_token_file is not None:
-        raise BadInput("serve.replica_token, serve.replica_token_file: give one of them")
+        raise BadInput("serve.replica_token, serve.replica_token_file: set only one of them")
     if settings.host is not None and not requires_authentication(settings) and not _is_loopback(settings.host):
         raise BadInput(
-            f"serve.host: {settings.host} can be reached from elsewhere; set serve.token_file or serve.client_ca, "
-            "or listen on 127.0.0.1"
+            f"serve.host: {settings.host} is reachable from other hosts and no authentication is configured; "
+            "set serve.token_file or serve.client_ca, or listen on 127.0.0.1"
         )
 
 
 def requires_authentication(settings: ServeSettings) -> bool:
-    """Whether callers must show a token or a certificate."""
-    return any(given is not None for given in (settings.token, settings.token_file, settings.client_ca))
+    """Return whether clients must present a token or a certificate."""
+    return any(value is not None for value in (settings.token, settings.token_file, settings.client_ca))
 
 
 def listen_port(settings: ServeSettings) -> int:
-    """The port to listen on; 0 lets the system choose."""
+    """Return the configured port, or the default port for TLS or plain HTTP."""
     if settings.port is not None:
         return settings.port
     return _PLAIN_PORT if settings.tls_cert is None else _TLS_PORT
 
 
 def bind_socket(settings: ServeSettings) -> socket.socket:
-    """Open the listening socket, which the serving processes inherit.
+    """Open the listening socket that the supervisor passes to its workers.
 
-    One socket that the supervisor holds, and not one a process with SO_REUSEPORT: connections wait in its queue
-    while a serving process is started again, and a second server on the same port is an error and not a surprise.
-    Raises `BadInput`, one line, where the address is not free or not ours.
+    All workers share one socket instead of using SO_REUSEPORT. Connections therefore wait in the backlog while a
+    worker restarts, and starting a second server on the same port is an error.
+
+    Raises:
+        BadInput: If the settings are invalid or the address is not available.
     """
     check_listen_settings(settings)
-    number = listen_port(settings)
+    port = listen_port(settings)
     host = settings.host or ("" if requires_authentication(settings) else "127.0.0.1")
     try:
-        if not host and socket.has_dualstack_ipv6():
-            return socket.create_server(("", number), family=socket.AF_INET6, dualstack_ipv6=True, backlog=_BACKLOG)
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host, number), family=family, backlog=_BACKLOG)
+        return open_socket(host, port)
     except OSError as error:
-        where = f"{host or '*'}:{number}"
+        address = f"{host or '*'}:{port}"
         if error.errno == errno.EADDRINUSE:
-            raise BadInput(f"serve.port: {where} is in use by another program; set another port") from None
-        raise BadInput(f"serve.host, serve.port: cannot listen on {where}: {error.strerror or error}") from None
+            raise BadInput(f"serve.port: {address} is in use by another program; set another port") from None
+        raise BadInput(f"serve.host, serve.port: cannot listen on {address}: {error.strerror or error}") from None
+
+
+def open_socket(host: str, port: int) -> socket.socket:
+    """Open a listening TCP socket. An empty host means all IPv4 and IPv6 interfaces."""
+    if not host and socket.has_dualstack_ipv6():
+        return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=_BACKLOG)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    return socket.create_server((host, port), family=family, backlog=_BACKLOG)
 
 
 def _is_loopback(host: str) -> bool:

@@ -1,4 +1,4 @@
-"""Logging on standard error: one JSON object a line, or a line for people; the web server's own lines included."""
+"""Configure logging to standard error, as JSON lines or as console text."""
 
 import io
 import logging
@@ -17,23 +17,23 @@ LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": loggin
 
 
 def configure(level: int = logging.INFO, log_format: LogFormat = "json") -> None:
-    """Log from *level* on, in *form*; warnings and errors alone of libraries."""
+    """Configure structlog and the standard library's logging. Libraries log only warnings and errors."""
     common: Sequence[Processor] = (
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     )
-    last = _renderers(log_format)
+    renderers = _renderers(log_format)
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        # Asked for at each line: what standard error was when this ran may be closed by then.
+        # Look up sys.stderr for every entry, because it may have been replaced and closed since this call.
         logger_factory=lambda *_: structlog.WriteLogger(sys.stderr),
-        processors=[*common, *last],
+        processors=[*common, *renderers],
     )
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
+            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderers],
             foreign_pre_chain=list(common),
         )
     )
@@ -42,9 +42,9 @@ def configure(level: int = logging.INFO, log_format: LogFormat = "json") -> None
     root.setLevel(max(level, logging.WARNING))
 
 
-def _renderers(form: LogFormat) -> Sequence[Processor]:
-    """Return what makes a line of what is logged; an exception is told without the values of its frames."""
-    if form == "console":
+def _renderers(log_format: LogFormat) -> Sequence[Processor]:
+    """Return the final processors. Tracebacks omit local variables, which may contain secrets."""
+    if log_format == "console":
         return (
             _escape_control_characters,
             structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=_write_traceback),
@@ -53,7 +53,7 @@ def _renderers(form: LogFormat) -> Sequence[Processor]:
 
 
 def _escape_control_characters(_logger: object, _method: str, event: EventDict) -> EventDict:
-    """Let a terminal show what names of others hold, and not obey it; JSON has it escaped."""
+    """Escape control characters, so that names from a cluster cannot control the terminal."""
     return {
         key: escape_unprintable(value) if isinstance(value, str) and key != "exception" else value
         for key, value in event.items()
@@ -61,6 +61,6 @@ def _escape_control_characters(_logger: object, _method: str, event: EventDict) 
 
 
 def _write_traceback(out: TextIO, error: ExcInfo) -> None:
-    told = io.StringIO()
-    structlog.dev.plain_traceback(told, error)
-    out.write("\n".join(map(escape_unprintable, told.getvalue().split("\n"))))
+    buffer = io.StringIO()
+    structlog.dev.plain_traceback(buffer, error)
+    out.write("\n".join(map(escape_unprintable, buffer.getvalue().split("\n"))))

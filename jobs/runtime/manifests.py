@@ -1,4 +1,4 @@
-"""Pods out of manifest files: a Pod as it is, a workload by its pod template; every document of the file."""
+"""Extract pods from manifest files: Pod objects, and the pod templates of workloads."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from pipeline.records import POD_TEMPLATE_PATHS
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """One pod to be: *path* leads from the document to it, empty for a Pod itself."""
+    """A pod from a manifest. `path` is the key path of its template in the document, and is empty for a Pod."""
 
     kind: str
     name: str
@@ -22,10 +22,17 @@ class Manifest:
 
 
 def read_manifests(file: Path, text: str | None = None) -> Iterator[Manifest]:
-    """Yield every pod that *file* (or *text*, for its name alone) speaks of, lists and workloads opened.
+    """Yield every pod in a file, including those in lists, workloads and AdmissionReviews.
 
-    An AdmissionReview is opened too. A template without metadata gets its workload's name, a DaemonSet's an owner of
-    that kind, so that it is treated as its pods will be. Raises `BadInput` naming the file and what is wrong with it.
+    A pod template inherits the workload's name and namespace and gets an owner reference to the workload, so that the
+    rules treat it like the pods that will be created from it.
+
+    Args:
+        file: The file to read.
+        text: If set, this text is parsed instead, and `file` is only used in error messages.
+
+    Raises:
+        BadInput: If a document is invalid or contains no pod.
     """
     for document in yaml_io.read_documents(file) if text is None else yaml_io.parse_documents(file, text):
         yield from _extract_pods(file, document)
@@ -33,7 +40,7 @@ def read_manifests(file: Path, text: str | None = None) -> Iterator[Manifest]:
 
 def _extract_pods(file: Path, document: object) -> Iterator[Manifest]:
     if not isinstance(document, Mapping):
-        raise BadInput(f"{file}: a {type(document).__name__} where a Kubernetes object should be")
+        raise BadInput(f"{file}: expected a Kubernetes object, got a {type(document).__name__}")
     kind = document.get("kind")
     if isinstance(document.get("items"), list) and (kind is None or str(kind).endswith("List")):
         for item in document["items"]:
@@ -41,7 +48,7 @@ def _extract_pods(file: Path, document: object) -> Iterator[Manifest]:
         return
     spec, request = document.get("spec"), document.get("request")
     if kind is None and isinstance(spec, Mapping) and isinstance(spec.get("containers"), list):
-        kind = "Pod"  # the items of a list, as the API server gives them, do not say their kind
+        kind = "Pod"  # The API server omits the kind of list items.
     if kind == "AdmissionReview" and isinstance(request, Mapping):
         yield from _extract_pods(file, request.get("object"))
     elif kind == "Pod":
@@ -51,11 +58,11 @@ def _extract_pods(file: Path, document: object) -> Iterator[Manifest]:
         for step in POD_TEMPLATE_PATHS[str(kind)]:
             template = template.get(step) if isinstance(template, Mapping) else None
         if not isinstance(template, Mapping):
-            raise BadInput(f"{file}: {kind} without {'.'.join(POD_TEMPLATE_PATHS[str(kind)])}")
+            raise BadInput(f"{file}: {kind} has no {'.'.join(POD_TEMPLATE_PATHS[str(kind)])}")
         yield _build_manifest(file, document, str(kind), POD_TEMPLATE_PATHS[str(kind)], template)
     else:
-        said = "no kind" if kind is None else f"kind {str(kind)[:60]!r}"
-        raise BadInput(f"{file}: {said}: neither a Pod nor a workload with a pod template")
+        description = "no kind" if kind is None else f"kind {str(kind)[:60]!r}"
+        raise BadInput(f"{file}: {description}: neither a Pod nor a workload with a pod template")
 
 
 def _build_manifest(

@@ -1,4 +1,4 @@
-"""One kind of background thread: does its work every so often until it is closed, and outlives an error."""
+"""Periodic background tasks, and change detection for the files that they poll."""
 
 import os
 import sys
@@ -12,15 +12,19 @@ import structlog
 _log = structlog.get_logger(__name__)
 
 
-#: How much such a thread gives way to those that answer: on Linux each thread has a nice value of its own. One that
-#: wakes up on a core where another of equal weight runs may wait for the end of its slice, three milliseconds.
+#: Lowers the priority of background threads, so that request handling is scheduled first. Linux has a nice value per
+#: thread.
 _NICE_INCREMENT: Final = 5
 
 
 class PeriodicTask:
-    """Calls *work* every *seconds* in a thread of its own, and once more at `close` where *finally_* says so.
+    """Calls a function repeatedly in a low-priority thread. Errors are logged and do not stop the task.
 
-    The thread gives way to others of its process.
+    Args:
+        name: Name of the thread, also used in logs.
+        seconds: Delay between two runs.
+        work: The function to call.
+        run_on_close: Whether to call the function once more when the task is closed.
     """
 
     def __init__(self, name: str, seconds: float, work: Callable[[], object], *, run_on_close: bool = False) -> None:
@@ -33,15 +37,15 @@ class PeriodicTask:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:
-        """Begin; the first run is at once."""
+        """Start the thread. The first run begins immediately."""
         self._thread.start()
 
     def wake(self) -> None:
-        """Run as soon as possible instead of at the next turn."""
+        """Start the next run without waiting for the interval."""
         self._wake.set()
 
     def close(self, timeout: float = 5.0) -> None:
-        """Stop after the current run; waits for at most *timeout* seconds."""
+        """Stop after the current run, waiting at most `timeout` seconds."""
         self._closing = True
         self._wake.set()
         if self._thread.ident is not None:
@@ -68,15 +72,16 @@ FileSignature = tuple[tuple[int, int, int] | None, ...]
 
 
 def file_signature(paths: Iterable[Path | None]) -> FileSignature:
-    """Return what changes when a file is replaced or rewritten: inode, time and size; None for a missing one.
+    """Return the inode, modification time and size of each file, or None for a missing file.
 
-    Symbolic links are followed, since Kubernetes swaps a link when it renews a mounted secret.
+    The result changes when a file is replaced or rewritten. Symbolic links are followed, because Kubernetes updates a
+    mounted secret by swapping a link.
     """
-    found: list[tuple[int, int, int] | None] = []
+    signature: list[tuple[int, int, int] | None] = []
     for path in paths:
         try:
             stat = os.stat(path) if path is not None else None  # noqa: PTH116
         except OSError:
             stat = None
-        found.append((stat.st_ino, stat.st_mtime_ns, stat.st_size) if stat else None)
-    return tuple(found)
+        signature.append((stat.st_ino, stat.st_mtime_ns, stat.st_size) if stat else None)
+    return tuple(signature)

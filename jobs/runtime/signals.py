@@ -1,4 +1,4 @@
-"""How a process ends: what a signal handler sets, and a limit for what is done after it."""
+"""Graceful shutdown: signal handlers, a shutdown deadline, and an event that is safe to set from a handler."""
 
 import contextlib
 import faulthandler
@@ -9,36 +9,35 @@ import sys
 import threading
 from collections.abc import Callable
 
-#: How long closing may take in seconds; Kubernetes kills a container 30 s after it asked.
+#: Kubernetes kills a container 30 s after SIGTERM.
 SHUTDOWN_TIMEOUT_S = 25.0
 
 
 def install_shutdown_handlers(stop: Callable[[], None], timeout: float = SHUTDOWN_TIMEOUT_S) -> None:
-    """Call *stop* at SIGTERM, SIGINT and SIGHUP, in the main thread, from which this is called too.
+    """Call `stop` on SIGTERM, SIGINT and SIGHUP. This must be called from the main thread.
 
-    A process that has not ended *limit* seconds after the first of them prints where each of its threads is, on
-    standard error, and ends with exit code 1: an end that hangs is said and not waited for. What was promised is on
-    disk before. Without a standard error there is no limit.
+    If the process is still running `timeout` seconds after the first signal, it prints the stack of every thread and
+    exits with code 1. The timeout has no effect if standard error is closed.
     """
-    limited = False
+    deadline_set = False
 
-    def asked(*_: object) -> None:
-        nonlocal limited
+    def handle_signal(*_: object) -> None:
+        nonlocal deadline_set
         stop()
-        if not limited:  # asked again, it has no longer
-            limited = True
+        if not deadline_set:  # Further signals do not extend the deadline.
+            deadline_set = True
             with contextlib.suppress(RuntimeError, OSError, ValueError):
                 faulthandler.dump_traceback_later(timeout, exit=True)
 
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, asked)
+        signal.signal(number, handle_signal)
 
 
 def run_and_exit_cleanly(work: Callable[[], int]) -> int:
-    """Return the exit code that *work* returns; where it left threads behind, end the process with it.
+    """Run `work` and return its exit code, or exit immediately with that code if it left threads running.
 
-    A thread that is inside of DuckDB or Arrow when the interpreter is taken down aborts the process: what was not
-    waited for any longer must not make an end in order one that is not.
+    A thread that is inside DuckDB or Arrow during interpreter shutdown aborts the process, which would turn a clean
+    exit into a crash.
     """
     before = set(threading.enumerate())
     code = work()
@@ -50,11 +49,10 @@ def run_and_exit_cleanly(work: Callable[[], int]) -> int:
 
 
 class ShutdownEvent:
-    """An event that a signal handler may set.
+    """An event that a signal handler can set safely.
 
-    `threading.Event` is not one: its `set` takes a lock that `wait` holds for moments, and a handler that interrupts
-    the main thread just then waits for ever for the very thread that it runs in. `queue.SimpleQueue.put` is
-    documented as reentrant, and nothing here takes another lock.
+    `threading.Event` can deadlock: its `set` needs a lock that the interrupted main thread may hold inside `wait`.
+    This class uses only `queue.SimpleQueue.put`, which is reentrant.
     """
 
     def __init__(self) -> None:
@@ -62,16 +60,16 @@ class ShutdownEvent:
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def set(self) -> None:
-        """Tell everybody who asks or waits; may be called any number of times, from anywhere."""
+        """Set the event. This may be called repeatedly and from any thread or signal handler."""
         self._set = True
         self._wake.put(None)
 
     def is_set(self) -> bool:
-        """Whether it was set."""
+        """Return whether the event is set."""
         return self._set
 
     def wait(self, seconds: float) -> bool:
-        """Wait for at most *seconds*; returns whether it was set. One thread waits at a time."""
+        """Wait until the event is set or the time is up, and return whether it is set. Supports one waiter."""
         if not self._set:
             with contextlib.suppress(queue.Empty):
                 self._wake.get(timeout=seconds)

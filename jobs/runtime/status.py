@@ -1,26 +1,26 @@
-"""What the supervisor tells the serving processes: its jobs and the sources' health, as one small file.
-
-The sources' health: from the supervisor, who sees each run, else from the snapshot.
-"""
+"""Files through which the supervisor shares job status, source health and region data with its workers."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
 import msgspec
 import pyarrow as pa
 
+from featurestore.snapshot import TABLES, Snapshot
 from pipeline.files import atomic_write
 
-#: The file's name in the directory that the supervisor shares with the serving processes.
+#: File names in the supervisor's shared directory.
 STATUS_FILE = "supervisor.json"
+REGIONS_FILE = "regions.arrow"
 
 
 class JobStatus(msgspec.Struct):
-    """Runs of one scheduled job since the supervisor started; times in epoch seconds, 0 for never.
+    """Statistics of one scheduled job since the supervisor started. Times are epoch seconds, or 0 for never.
 
-    *runs* counts by outcome: ``ok``, ``partial``, ``failed``, ``timeout``. *missed* starts came too late to be made
-    up for, *overrun* ones fell into a run that had not ended.
+    `runs` counts runs by outcome (``ok``, ``partial``, ``failed``, ``timeout``). `missed` counts starts that were
+    skipped because they were too late, and `overrun` those skipped because the previous run had not finished.
     """
 
     runs: dict[str, int] = msgspec.field(default_factory=dict)
@@ -33,7 +33,7 @@ class JobStatus(msgspec.Struct):
 
 
 class SourceHealth(msgspec.Struct, frozen=True):
-    """How one source of one cluster fares; times in epoch seconds, None for never."""
+    """Health of one data source of one cluster. Times are epoch seconds, or None for never."""
 
     cluster: str
     source: str
@@ -48,10 +48,15 @@ class SourceHealth(msgspec.Struct, frozen=True):
 
 
 class WatchStatus(msgspec.Struct, frozen=True):
-    """A watch: *alive* is when its server last gave a proof of life (epoch seconds), None before the first list.
+    """Status of one Kubernetes watch.
 
-    *lists* counts the lists made, *waiting* the objects whose changes are not written yet; *use* is ``history``, or
-    ``answers`` and ``disks`` for a serving process's own views.
+    Attributes:
+        cluster: Name of the cluster.
+        resource: The watched resource.
+        alive: Epoch seconds at which the watch was last known to be current, or None before the first list.
+        lists: Number of list requests made.
+        waiting: Number of changed objects that have not been stored yet.
+        use: ``history`` for the supervisor's watches; ``answers`` or ``disks`` for those of a worker.
     """
 
     cluster: str
@@ -63,10 +68,11 @@ class WatchStatus(msgspec.Struct, frozen=True):
 
 
 class OutcomeStatus(msgspec.Struct, frozen=True):
-    """What became of the stored decisions of a cluster and mode, of those that were *followed*: yes, no or unknown.
+    """Outcomes of the stored decisions with one cluster, mode and compliance.
 
-    *pods* were seen on a node; *latency_ratio* is the median, over those that ran something, of their median run time
-    over what is usual for their function, None where none ran.
+    `followed` is ``yes``, ``no`` or ``unknown``, and `pods` counts the pods that were scheduled. `latency_ratio` is
+    the median over these pods of their median duration divided by their function's usual duration, or None without
+    data.
     """
 
     cluster: str
@@ -77,10 +83,15 @@ class OutcomeStatus(msgspec.Struct, frozen=True):
 
 
 class WriterStatus(msgspec.Struct):
-    """How a replica fares with its writer; *confirmed* is when this last said what to answer from (epoch seconds).
+    """Status of a replica's connection to its writer.
 
-    *exchanges* counts by kind (snapshot, control, decisions) and outcome (changed, unchanged, none, failed);
-    *handed_back* and *lost* count decisions, *waiting* their bytes on disk.
+    Attributes:
+        confirmed: Epoch seconds at which the writer last confirmed that the replica's data is current.
+        exchanges: Request counts by kind (snapshot, control, decisions) and outcome (changed, unchanged, none,
+            failed).
+        handed_back: Number of decisions forwarded to the writer.
+        lost: Number of decisions discarded.
+        waiting: Bytes of decisions not forwarded yet.
     """
 
     confirmed: float | None = None
@@ -91,7 +102,7 @@ class WriterStatus(msgspec.Struct):
 
 
 class Status(msgspec.Struct):
-    """The supervisor's state at *written* (epoch seconds)."""
+    """The supervisor's status at the time `written`, in epoch seconds."""
 
     written: float = 0.0
     jobs: dict[str, JobStatus] = msgspec.field(default_factory=dict)
@@ -108,13 +119,13 @@ _decoder = msgspec.json.Decoder(Status)
 
 
 def write_status(status: Status, path: Path) -> None:
-    """Write *status* aside and rename it to *path*."""
+    """Write the status file atomically."""
     with atomic_write(path) as file:
         file.write(msgspec.json.encode(status))
 
 
 def read_status(path: Path | None) -> Status | None:
-    """Read the status; None where there is no supervisor or its file is of another version."""
+    """Read the status file. Returns None if it is missing or cannot be decoded."""
     if path is None:
         return None
     try:
@@ -124,7 +135,7 @@ def read_status(path: Path | None) -> Status | None:
 
 
 def health_from_table(table: pa.Table) -> list[SourceHealth]:
-    """Read table ``health`` of a snapshot or of the store."""
+    """Convert the ``health`` table of a snapshot or of the store."""
     return [
         SourceHealth(
             row["cluster"],
@@ -143,14 +154,42 @@ def health_from_table(table: pa.Table) -> list[SourceHealth]:
 
 
 def merge_health(*reports: Iterable[SourceHealth]) -> list[SourceHealth]:
-    """For each cluster and source the report with the latest attempt."""
-    best: dict[tuple[str, str], SourceHealth] = {}
+    """Return the entry with the latest attempt for each cluster and source."""
+    latest: dict[tuple[str, str], SourceHealth] = {}
     for report in reports:
-        for one in report:
-            known = best.get((one.cluster, one.source))
-            if known is None or (one.last_attempt or 0.0) >= (known.last_attempt or 0.0):
-                best[one.cluster, one.source] = one
-    return [best[key] for key in sorted(best)]
+        for entry in report:
+            previous = latest.get((entry.cluster, entry.source))
+            if previous is None or (entry.last_attempt or 0.0) >= (previous.last_attempt or 0.0):
+                latest[entry.cluster, entry.source] = entry
+    return [latest[key] for key in sorted(latest)]
+
+
+def read_shared_status(directory: Path | None) -> Status | None:
+    """Read the status from the supervisor's shared directory. Returns None if there is no supervisor."""
+    return None if directory is None else read_status(directory / STATUS_FILE)
+
+
+def latest_health(snapshot: Snapshot, status: Status | None) -> list[SourceHealth]:
+    """Return the health of each source, from the snapshot or the supervisor, whichever is newer."""
+    return merge_health(health_from_table(snapshot["health"]), status.health if status else ())
+
+
+def read_latest_regions(directory: Path | None, fallback: pa.Table) -> pa.Table:
+    """Return the regions that the supervisor polled last, or `fallback` if it has not shared any."""
+    if directory is None:
+        return fallback
+    try:
+        with pa.OSFile(str(directory / REGIONS_FILE), "rb") as file:
+            regions = pa.ipc.open_file(file).read_all()
+    except (OSError, pa.ArrowException):
+        return fallback
+    return regions if regions.schema.equals(TABLES["regions"]) else fallback
+
+
+def with_latest_regions(snapshot: Snapshot, directory: Path | None) -> Snapshot:
+    """Return the snapshot with its regions replaced by those that the supervisor polled last."""
+    regions = read_latest_regions(directory, snapshot["regions"])
+    return replace(snapshot, tables={**snapshot.tables, "regions": regions})
 
 
 def _epoch_seconds(value: datetime | None) -> float | None:

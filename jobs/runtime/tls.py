@@ -1,4 +1,4 @@
-"""TLS whose certificate, key and client CA follow their files while the server runs."""
+"""A TLS server context that reloads its certificate, key and client CA when their files change."""
 
 import ssl
 from pathlib import Path
@@ -19,17 +19,17 @@ def _load_context(cert: Path, key: Path, client_ca: Path | None) -> ssl.SSLConte
     context.set_alpn_protocols(["http/1.1"])
     context.load_cert_chain(cert, key)
     if client_ca is not None:
-        # Optional, because a client with a bearer token has no certificate; the application asks who came how.
+        # Clients with a bearer token have no certificate. `AuthPolicy` decides which routes require one.
         context.verify_mode = ssl.CERT_OPTIONAL
         context.load_verify_locations(client_ca)
     return context
 
 
 class ReloadingContext(ssl.SSLContext):
-    """A server context that hands each new connection to the newest context that could be loaded.
+    """A server context that delegates each new connection to the most recently loaded context.
 
-    The whole context is replaced, not changed, so that a client CA that is taken away is trusted no more. A half
-    written renewal (certificate and key that do not match) leaves the former context in use until both are there.
+    A reload replaces the whole context, so a removed client CA is no longer trusted. If the certificate and key do
+    not match, as during a renewal, the previous context stays in use.
     """
 
     _files: tuple[Path, Path, Path | None]
@@ -38,7 +38,7 @@ class ReloadingContext(ssl.SSLContext):
 
     @classmethod
     def from_files(cls, cert: Path, key: Path, client_ca: Path | None) -> "ReloadingContext":
-        """Load the files; raises `BadInput` naming them where they cannot be used."""
+        """Load the files, or raise `BadInput` with their names."""
         self = cls(ssl.PROTOCOL_TLS_SERVER)
         self._files = (cert, key, client_ca)
         self._signature = file_signature(self._files)
@@ -52,28 +52,28 @@ class ReloadingContext(ssl.SSLContext):
         return ", ".join(str(file) for file in self._files if file is not None)
 
     def refresh(self) -> bool:
-        """Load the files again if they changed; returns whether a new context is in use."""
-        seen = file_signature(self._files)
-        if seen == self._signature:
+        """Reload the files if they changed, and return whether a new context is in use."""
+        signature = file_signature(self._files)
+        if signature == self._signature:
             return False
         try:
             self._current = _load_context(*self._files)
         except (OSError, ssl.SSLError) as error:
             _log.warning(
-                "TLS files cannot be used yet, the former ones stay", files=self._file_names(), error=str(error)
+                "cannot reload TLS files; keeping the previous ones", files=self._file_names(), error=str(error)
             )
             return False
-        self._signature = seen
-        _log.info("TLS files loaded again")
+        self._signature = signature
+        _log.info("TLS files reloaded")
         return True
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        """Begin a connection with the newest context."""
+        """Start a connection with the current context."""
         return self._current.wrap_bio(*args, **kwargs)
 
 
 def create_tls_context(serve: ServeSettings) -> ReloadingContext | None:
-    """Return the TLS context, None where the server speaks plain HTTP; raises as `ReloadingContext.of`."""
+    """Return the server's TLS context, or None for plain HTTP. Raises `BadInput` for unusable files."""
     if serve.tls_cert is None or serve.tls_key is None:
         return None
     return ReloadingContext.from_files(serve.tls_cert, serve.tls_key, serve.client_ca)

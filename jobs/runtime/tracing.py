@@ -1,8 +1,8 @@
-"""OpenTelemetry traces of requests, collections, learning and new snapshots, by the extra ``otel``.
+"""Optional OpenTelemetry tracing of requests, collection, training and snapshot reloads.
 
-Off until `trace.endpoint` says where spans go: only then is OpenTelemetry imported. A span holds names, counts and
-outcomes, never what a request or an answer held. Spans are sent by a thread of their own, and dropped where nobody
-takes them.
+Tracing needs the extra ``otel``, and OpenTelemetry is imported only if ``trace.endpoint`` is set. Spans contain
+names, counts and outcomes, never request or response bodies. A background thread exports them, and drops them if
+the collector is unavailable.
 """
 
 import ssl
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
 
 AttributeValue = str | bool | int | float
-#: Adds attributes to a span that has begun.
+#: Adds attributes to the current span.
 SetAttributes = Callable[[Mapping[str, AttributeValue]], None]
 
 _TRACES_PATH: Final = "/v1/traces"
@@ -29,39 +29,39 @@ _provider: "TracerProvider | None" = None
 
 
 def check_settings(settings: TraceSettings) -> None:
-    """Raise `BadInput` where traces are asked for that cannot be made."""
+    """Raise `BadInput` if tracing is enabled but its libraries or its CA file are missing."""
     if settings.endpoint is None:
         return
     try:
         import opentelemetry.exporter.otlp.proto.http.trace_exporter
         import opentelemetry.sdk.trace  # noqa: F401
     except ImportError:
-        raise BadInput("trace.endpoint: needs the extra otel (in a checkout: pip install -e '.[otel]')") from None
+        raise BadInput("trace.endpoint: requires the extra otel (in a checkout: pip install -e '.[otel]')") from None
     if settings.ca_file is not None and not settings.ca_file.is_file():
         raise BadInput(f"trace.ca_file: {settings.ca_file}: no such file")
 
 
 def traces_url(endpoint: str) -> str:
-    """Return where the traces for *endpoint* are posted to."""
+    """Return the URL to which spans are posted."""
     return endpoint.rstrip("/") + _TRACES_PATH
 
 
 def create_client(settings: TraceSettings) -> "httpx.Client":
-    """Connect as spans are sent, to look whether they are taken; raises `BadInput` as `check` does."""
+    """Create an HTTP client with the exporter's headers and TLS settings, or raise `BadInput`."""
     import httpx
 
     check_settings(settings)
     try:
         verify = True if settings.ca_file is None else ssl.create_default_context(cafile=settings.ca_file)
     except OSError:
-        raise BadInput(f"trace.ca_file: {settings.ca_file}: no certificates") from None
+        raise BadInput(f"trace.ca_file: {settings.ca_file}: the file contains no certificates") from None
     return httpx.Client(headers=_headers(settings), verify=verify, timeout=settings.timeout.total_seconds())
 
 
-def probe_request(at: str) -> "Callable[[httpx.Client], AbstractContextManager[httpx.Response]]":
-    """Return what posts a batch of no spans to *at*: as protocol buffers that is no bytes."""
-    kind = {"Content-Type": "application/x-protobuf"}
-    return lambda client: client.stream("POST", at, content=b"", headers=kind)
+def probe_request(url: str) -> "Callable[[httpx.Client], AbstractContextManager[httpx.Response]]":
+    """Return a function that posts an empty batch of spans, to test the collector."""
+    headers = {"Content-Type": "application/x-protobuf"}
+    return lambda client: client.stream("POST", url, content=b"", headers=headers)
 
 
 def _headers(settings: TraceSettings) -> dict[str, str]:
@@ -69,8 +69,15 @@ def _headers(settings: TraceSettings) -> dict[str, str]:
 
 
 def start(settings: TraceSettings, part: str) -> None:
-    """Trace this process as *part* of the product, where *settings* ask for it; raises `BadInput` where they cannot
-    be met."""
+    """Start tracing this process, if the settings enable it.
+
+    Args:
+        settings: The trace settings.
+        part: Value of the resource attribute ``colocation.part``, such as ``serve`` or ``learn``.
+
+    Raises:
+        BadInput: If tracing is enabled but cannot work.
+    """
     global _provider
     check_settings(settings)
     if settings.endpoint is None or _provider is not None:
@@ -87,24 +94,24 @@ def start(settings: TraceSettings, part: str) -> None:
         certificate_file=None if settings.ca_file is None else str(settings.ca_file),
         timeout=settings.timeout.total_seconds(),
     )
-    about = {"service.name": "colocation-advisor", "service.version": _version(), "colocation.part": part}
+    attributes = {"service.name": "colocation-advisor", "service.version": _version(), "colocation.part": part}
     _provider = TracerProvider(
-        sampler=ParentBasedTraceIdRatio(settings.ratio), resource=Resource.create(about), shutdown_on_exit=False
+        sampler=ParentBasedTraceIdRatio(settings.ratio), resource=Resource.create(attributes), shutdown_on_exit=False
     )
     _provider.add_span_processor(BatchSpanProcessor(exporter))
 
 
 def close() -> None:
-    """Send what is left, for `trace.timeout` at most, and trace no more."""
+    """Export the remaining spans, waiting at most ``trace.timeout``, and stop tracing."""
     global _provider
-    held, _provider = _provider, None
-    if held is not None:
-        held.shutdown()
+    provider, _provider = _provider, None
+    if provider is not None:
+        provider.shutdown()
 
 
 @contextmanager
 def session(settings: TraceSettings, part: str) -> Iterator[None]:
-    """Trace what runs inside as `start` does, and send it all before going on."""
+    """Enable tracing for the duration of the context, and export all spans at its end."""
     start(settings, part)
     try:
         yield
@@ -113,40 +120,40 @@ def session(settings: TraceSettings, part: str) -> Iterator[None]:
 
 
 def get_tracer() -> "Tracer | None":
-    """Return what makes spans, None where nothing is traced."""
+    """Return the tracer, or None if tracing is disabled."""
     return None if _provider is None else _provider.get_tracer("colocation-advisor", _version())
 
 
 @contextmanager
 def span(name: str, attributes: Mapping[str, AttributeValue]) -> Iterator[SetAttributes]:
-    """Trace what runs inside; what is raised there is told by its class alone."""
-    held = get_tracer()
-    if held is None:
-        yield lambda more: None
+    """Trace the enclosed code. An exception is recorded by its class name only."""
+    tracer = get_tracer()
+    if tracer is None:
+        yield lambda extra: None
         return
-    with held.start_as_current_span(
+    with tracer.start_as_current_span(
         name, attributes=attributes, record_exception=False, set_status_on_exception=False
-    ) as running:
+    ) as current:
         try:
-            yield lambda more: running.set_attributes(dict(more))
+            yield lambda extra: current.set_attributes(dict(extra))
         except BaseException as error:
-            mark_failed(running, type(error).__name__)
+            mark_failed(current, type(error).__name__)
             raise
 
 
 def record_finished_span(name: str, seconds: float, attributes: Mapping[str, AttributeValue]) -> None:
-    """Trace what took *seconds* and has just ended."""
-    if (held := get_tracer()) is not None:
+    """Record a span for an operation that has just finished."""
+    if (tracer := get_tracer()) is not None:
         now = time.time_ns()
-        held.start_span(name, start_time=now - int(seconds * 1e9), attributes=attributes).end(now)
+        tracer.start_span(name, start_time=now - int(seconds * 1e9), attributes=attributes).end(now)
 
 
-def mark_failed(running: "Span", kind: str) -> None:
-    """Mark a span as failed, by a short word."""
+def mark_failed(failed_span: "Span", error_type: str) -> None:
+    """Set a span's status to error."""
     from opentelemetry.trace import StatusCode
 
-    running.set_attribute("error.type", kind)
-    running.set_status(StatusCode.ERROR)
+    failed_span.set_attribute("error.type", error_type)
+    failed_span.set_status(StatusCode.ERROR)
 
 
 def _version() -> str:

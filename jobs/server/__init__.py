@@ -1,1 +1,1 @@
-"""The server package."""
+"""The HTTP server: admission webhook, REST API and web UI."""

@@ -1,4 +1,4 @@
-"""Request and response bodies that several parts of the server share."""
+"""Request and response types that the routes share with the advisor and the snapshot loader."""
 
 from typing import Any, Literal
 
@@ -8,7 +8,7 @@ from rules.view.policy import Mode
 
 
 class RecommendationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A Pod, with the cluster to run it in and the mode to answer in."""
+    """A Pod to recommend a placement for, with an optional cluster and advice mode."""
 
     pod: dict[str, Any]
     cluster: str | None = None
@@ -16,9 +16,9 @@ class RecommendationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=T
 
 
 class Readiness(msgspec.Struct, frozen=True):
-    """Whether requests can be answered, and from which snapshot.
+    """Whether the server is ready, the version of its snapshot, and whether its cluster watches are in sync.
 
-    *unreadable*: there is a snapshot that cannot be used, and no former one.
+    The status `unreadable` means that the snapshot file cannot be loaded and no earlier snapshot is in memory.
     """
 
     status: Literal["ready", "starting", "unreadable"]

@@ -1,6 +1,6 @@
-"""One serving process: ``python -m jobs.server.main``, started by the supervisor with the listening socket.
+"""Entry point of a worker process, and the one place where the server's components are wired together.
 
-What a serving process has of the admitted cluster where it can be reached: watches, and who settles disks.
+The supervisor starts each worker as ``python -m jobs.server.main`` and passes it the listening socket.
 """
 
 import argparse
@@ -9,337 +9,332 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import Final, Protocol
 
 import structlog
 import uvicorn
-from pydantic import SecretStr
+from litestar import Router
 
 from featurestore.snapshot import Snapshot
 from featurestore.store.control import ControlStore
-from jobs.config import ClusterSettings, KubernetesSettings, Settings, load_settings, wiring
+from jobs.config import DiskSettings, KubernetesSettings, Settings, load_settings, wiring
+from jobs.disks import api as disks_api
 from jobs.disks.cache import DiskCache
 from jobs.disks.controller import ControllerRunner, ReservationController
 from jobs.disks.extender import ReservingPlanner
 from jobs.disks.planner import DiskPlanner
 from jobs.explain import explain
-from jobs.hosts.api import HostJobs
+from jobs.hosts import api as hosts_api
+from jobs.hosts.service import HostJobs
+from jobs.hpa import api as hpa_api
 from jobs.hpa.store import IntentStore, IntentWatcher
-from jobs.metrics import counters
+from jobs.metrics.counters import ServerCounters, enable_multiprocess_mode
 from jobs.metrics.exposition import MetricsExporter
 from jobs.runtime import logs, tracing
-from jobs.runtime.http_limits import ServerProtocol
+from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
 from jobs.runtime.periodic import PeriodicTask
 from jobs.runtime.status import WatchStatus
 from jobs.runtime.tls import create_tls_context
 from jobs.server.acceptor import BalancingServer, ConnectionCounts
-from jobs.server.api.replication import Replication
-from jobs.server.app import Parts, create_app
-from jobs.server.auth import Token
-from jobs.server.state import loader
+from jobs.server.api import decisions, monitoring, recommendations, replication, tables, ui
+from jobs.server.app import create_app
+from jobs.server.auth import AuthPolicy
+from jobs.server.middleware import trace_decisions
 from jobs.server.state.assumed_pods import AssumedPods, PendingPodTracker
 from jobs.server.state.cluster_cache import ClusterCache
-from jobs.server.state.loader import StateLoader
+from jobs.server.state.loader import StateLoader, get_load_stats, get_readiness
 from jobs.server.state.views import ViewUpdater
-from jobs.server.webhook import decision_log
 from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.cache import CpuTimer
 from jobs.server.webhook.decider import Decider
-from jobs.server.webhook.decision_log import DecisionQueue
-from pipeline import objects
+from jobs.server.webhook.decision_log import STORE_TIMEOUT, DecisionLog, DecisionQueue
+from jobs.server.webhook.handler import AdmissionHandler
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.clients.lease import Lease
 from pipeline.errors import ColocationError
+from pipeline.objects import parse_node
+from pipeline.records import Pod
 from rules.view.view import View
 
-_log_reached = structlog.get_logger(__name__)
-
-
-def watch_cluster(settings: Settings, cluster: str, others: PendingPodTracker) -> ClusterCache | None:
-    """Watch the admitted cluster where there is a way to reach it."""
-    found = _connect(settings, cluster)
-    if found is None:
-        return None
-    kubernetes, client = found
-    return ClusterCache(
-        client,
-        annotations=others.annotations,
-        node=lambda raw: objects.parse_node(
-            raw, bandwidth_label=kubernetes.bandwidth_label, disk_label=kubernetes.disk_label
-        ),
-        on_pod=others,
-    )
-
-
-def watch_disks(settings: Settings, cluster: str) -> DiskCache | None:
-    """Watch the disks of the admitted cluster where the settings ask for it."""
-    found = _connect(settings, cluster) if settings.disks.live else None
-    return None if found is None else DiskCache(found[1], cluster)
-
-
-def create_disk_controller(settings: Settings, disks: DiskCache) -> ControllerRunner:
-    """Settle reservations from the live *disks*, in one process at a time."""
-    path = f"/apis/coordination.k8s.io/v1/namespaces/{settings.disks.namespace}/leases"
-    lease = Lease(disks.client, path, "colocation-disks", f"{socket.gethostname()}-{os.getpid()}")
-    return ControllerRunner(
-        ReservationController(
-            disks.client,
-            lambda: disks.inventory,
-            sequential=settings.disks.sequential,
-            symmetric=settings.disks.symmetric,
-            is_leader=lease.is_held,
-        ),
-        lease,
-    )
-
-
-def _connect(settings: Settings, cluster: str) -> tuple[KubernetesSettings, KubernetesClient] | None:
-    """Return the admitted cluster's client, None where there is no way to reach it."""
-    of: ClusterSettings | None = next((each for each in settings.clusters if each.name == cluster), None)
-    if of is None or of.kubernetes is None:
-        return None
-    try:
-        return of.kubernetes, wiring.connect_kubernetes(of.kubernetes)
-    except ColocationError as error:
-        _log_reached.error("the live cluster cannot be watched, the snapshot alone answers", error=str(error))
-        return None
-
-
-def watch_statuses(
-    cluster: str, watching: Mapping[str, ClusterCache | DiskCache | None], now: float
-) -> list[WatchStatus]:
-    """Return how the watches of *cluster* are at *now*, by what they are for."""
-    return [
-        WatchStatus(cluster, resource, None if age is None else now - age, live.list_counts[resource], use=use)
-        for use, live in watching.items()
-        if live is not None
-        for resource, age in live.staleness().items()
-    ]
-
+#: Interval for checking credential files and stored stream jobs for changes.
+_POLL_INTERVAL_S: Final = 1.0
+#: With Python's default of 5 ms, a background thread that holds the GIL would delay the webhook noticeably.
+_GIL_SWITCH_INTERVAL_S: Final = 0.0002
+#: A new replica reports "starting" until it has a snapshot or this time has passed.
+_FIRST_SNAPSHOT_TIMEOUT_S: Final = 20.0
 
 _log = structlog.get_logger(__name__)
 
-#: How often files that may be renewed are looked at, and counts are left for the other processes, in seconds.
-_HOUSEKEEPING = 1.0
 
-#: How long a thread may hold Python's lock while another waits for it, in seconds; an answer takes about as long.
-_SWITCH = 0.0002
+class _BackgroundTask(Protocol):
+    def start(self) -> None: ...
 
-
-#: How long a replica waits for its first snapshot before it answers without, in seconds.
-_FIRST_SNAPSHOT = 20.0
+    def close(self) -> None: ...
 
 
 class Worker:
-    """Everything of one serving process; `start` and `close` its threads, `run` the server."""
+    """The components of one worker process.
+
+    Args:
+        settings: All settings. Each component receives only the group that it needs.
+        directory: The supervisor's shared directory, or None if there is no supervisor.
+        slot: Index of this worker.
+
+    Raises:
+        BadInput: If the settings are unusable.
+    """
 
     def __init__(self, settings: Settings, directory: Path | None, slot: int) -> None:
-        """Put the parts together; raises `BadInput` for settings that cannot be served from."""
-        serve = settings.serve
-        served = wiring.ServedCluster.from_settings(settings)
-        cluster = served.name
-        policy = wiring.build_policy(settings, cluster)
-        self._tls = create_tls_context(serve)
-        self._connections = ConnectionCounts(directory, slot, serve.workers)
-        patience = time.monotonic() + _FIRST_SNAPSHOT if settings.replica.writer is not None else 0.0
-        token = Token(_secret_value(serve.token), serve.token_file)
-        replicas = Token(_secret_value(serve.replica_token), serve.replica_token_file, "serve.replica_token")
-        tally = (
-            counters.read(directory / f"serving-{slot}.json") if directory is not None else counters.ServerCounters()
+        self._settings = settings
+        self._directory = directory
+        self._served = served = wiring.ServedCluster.from_settings(settings)
+        policy = wiring.build_policy(settings, served.name)
+        counters = ServerCounters()
+        self._auth = AuthPolicy.from_settings(settings.serve)
+        self._tls = create_tls_context(settings.serve)
+        self._connections = ConnectionCounts(directory, slot, settings.serve.workers)
+
+        # Inputs that change between snapshots.
+        kubernetes = next((cluster.kubernetes for cluster in settings.clusters if cluster.name == served.name), None)
+        self.assumed_pods = AssumedPods()
+        self.cluster_cache = _watch_cluster(
+            kubernetes, PendingPodTracker(self.assumed_pods, policy, self._function_of)
         )
-        self.reservations = AssumedPods()
-        others = PendingPodTracker(
-            self.reservations, policy, lambda pod: self.state.current.view.snapshot.resolver.function_of(pod)
+        self.disk_cache = _watch_disks(kubernetes, served.name) if settings.disks.live else None
+        self._intents = IntentWatcher(settings.store.control, lambda: self.state.cluster)
+        self._host_jobs = HostJobs(
+            ControlStore(settings.store.control),
+            served.name,
+            settings.hosts,
+            partial(wiring.connect_cluster, settings, served.name),
         )
-        self.live = watch_cluster(settings, cluster, others)
-        spent = CpuTimer()
-        kubernetes = partial(wiring.connect_cluster, settings, cluster)
-        self.hosts = HostJobs(ControlStore(settings.store.control), cluster, settings.hosts, kubernetes)
-        views = ViewUpdater(served, policy, self.reservations, lambda: self.live)
+
+        # The snapshot, and the view that combines it with those inputs.
+        cache_miss_timer = CpuTimer()
+        views = ViewUpdater(served, policy, self.assumed_pods, lambda: self.cluster_cache)
         self.state: StateLoader[View] = StateLoader(
             settings.store.snapshot,
-            cluster,
-            self.hosts.wrap_view_builder(views, served),
-            self._changes,
-            lambda: self.reservations.changes,
-            lambda: spent.seconds,
+            served.name,
+            self._host_jobs.wrap_view_builder(views, served),
+            cluster_changes=self._cluster_changes,
+            assumed_changes=lambda: self.assumed_pods.changes,
+            cache_miss_seconds=lambda: cache_miss_timer.seconds,
             served=served,
             directory=directory,
         )
-        self.metrics = MetricsExporter(tally, directory, slot, serve.metrics_pairs)
-        self.metrics.loads = partial(loader.get_load_stats, self.state)
-        self.state.on_reload(self.metrics.update_snapshot)
-        if not served.explicit:
-            self.state.on_reload(partial(_warn_if_no_cluster_selected, served))
-        disks = self.disks = watch_disks(settings, cluster)
-        watching = {"answers": self.live, "disks": disks}
-        self.metrics.watches = lambda: watch_statuses(cluster, watching, time.time())
-        self._reservations: ControllerRunner | None = None
-        reserving: ReservingPlanner | None = None
-        if disks is not None:
-            self.state.on_reload(disks.on_snapshot)
-            if settings.disks.reserve:
-                reserving = ReservingPlanner(disks.client, disks.inventory_for, symmetric=settings.disks.symmetric)
-                self._reservations = create_disk_controller(settings, disks)
-        kept = decision_log.DecisionLog(settings)
-        self._history = kept
-        self.spool = DecisionQueue(kept.append, tally.record_dropped)
-        self._housekeeping = PeriodicTask(
-            "housekeeping", _HOUSEKEEPING, self._keep_house(token, replicas), run_on_close=True
+        self._disk_planner = DiskPlanner(settings.disks, served, self._snapshot, self.disk_cache)
+        self._metrics = MetricsExporter(
+            counters,
+            directory,
+            settings.serve.metrics_pairs,
+            get_load_status=partial(get_load_stats, self.state),
+            get_watches=self._watch_statuses,
         )
-        self._jobs = PeriodicTask("stream jobs", _HOUSEKEEPING, self.hosts.refresh)
-        self.intents = IntentWatcher(settings.store.control, lambda: self.state.cluster)
-        deadline = settings.advice.deadline.total_seconds()
-        disk_desk = DiskPlanner(settings.disks, served, lambda: self.state.current.snapshot, disks)
-        if disks is None:
-            self.state.on_reload(disk_desk.on_snapshot)
-        desk = Advisor(
+        self.state.on_reload(self._metrics.update_snapshot)
+        self.state.on_reload((self._disk_planner if self.disk_cache is None else self.disk_cache).on_snapshot)
+        if not served.explicit:
+            self.state.on_reload(self._warn_if_no_cluster_selected)
+
+        # Request handling.
+        advisor = Advisor(
             self.state,
             policy,
-            intents=lambda: self.intents.current,
-            deadline=deadline,
-            on_rule_skipped=tally.record_skipped_rule,
-            volumes=disk_desk.volumes if disks is not None else None,
+            intents=lambda: self._intents.current,
+            deadline=settings.advice.deadline.total_seconds(),
+            on_rule_skipped=counters.record_skipped_rule,
+            volumes=None if self.disk_cache is None else self._disk_planner.volumes,
             served=served,
         )
+        decider = Decider(advisor, self.assumed_pods, cache_miss_timer)
+        self._decision_log = DecisionLog(settings.store)
+        self.decision_queue = DecisionQueue(self._decision_log.append, counters.record_dropped)
         self.app = create_app(
-            Parts(
-                snapshot=lambda: self.state.current.snapshot,
-                decide=Decider(desk, self.reservations, spent).decide,
-                recommend=desk.recommend,
-                keep=self.spool,
-                recent=lambda: self.spool.recent,
-                history=kept.read,
-                stored=kept.get,
-                explain=partial(explain, settings, patience=decision_log.STORE_TIMEOUT),
-                stale_after=settings.advice.stale_after,
-                configured=wiring.configured_clusters(settings),
-                ready=partial(loader.get_readiness, self.state, self.live, patience),
-                metrics=self.metrics,
-                tally=tally,
-                intents=IntentStore(ControlStore(settings.store.control), self.intents.wake),
-                reserving=reserving,
-                company=desk.interference_scores if settings.disks.interference else None,
-                disks=disk_desk,
-                hosts=self.hosts,
-                replication=Replication(settings.store),
-                writer=settings.replica.writer,
-                token=token,
-                replicas=replicas,
-                open_admission=serve.open_admission,
-                client_ca=serve.client_ca is not None,
-            )
+            AdmissionHandler(trace_decisions(decider.decide), self.decision_queue, counters),
+            [*self._core_routers(advisor), *self._feature_routers(advisor, counters)],
+            self._auth,
+            counters.record_unauthorized,
+            settings.replica.writer,
         )
 
-    @property
-    def _threads(
-        self,
-    ) -> tuple[
-        StateLoader[View]
-        | PeriodicTask
-        | ClusterCache
-        | DiskCache
-        | ControllerRunner
-        | IntentWatcher
-        | DecisionQueue
-        | None,
-        ...,
-    ]:
-        """What runs beside the server; what writes last is closed last."""
-        watching = (self._reservations, self._jobs, self.intents, self.disks, self.live)
-        return (*watching, self.state, self.spool, self._housekeeping)
+        # Started in this order and closed in reverse, so that the decision queue outlives its producers.
+        tasks: list[_BackgroundTask | None] = [
+            PeriodicTask("credentials", _POLL_INTERVAL_S, self._reload_credentials),
+            self.decision_queue,
+            self.state,
+            self.cluster_cache,
+            self.disk_cache,
+            self._intents,
+            PeriodicTask("stream jobs", _POLL_INTERVAL_S, self._host_jobs.refresh),
+            _create_disk_controller(settings.disks, self.disk_cache),
+        ]
+        self._tasks = [task for task in tasks if task is not None]
 
     def start(self) -> None:
-        """Start the threads."""
-        for part in reversed(self._threads):
-            if part is not None:
-                part.start()
+        """Start the background threads."""
+        for task in self._tasks:
+            task.start()
 
     def close(self) -> None:
-        """Stop the threads; decisions that wait are written first."""
-        for part in self._threads:
-            if part is not None:
-                part.close()
-        self._history.close()
+        """Stop the background threads and write the queued decisions."""
+        for task in reversed(self._tasks):
+            task.close()
+        self._decision_log.close()
 
     def create_server(self) -> uvicorn.Server:
-        """Make the server; its connections come from a socket that is handed to `run`."""
-        tls = self._tls
-        config = uvicorn.Config(
+        """Create the HTTP server. Pass the listening socket to its `run` method."""
+        config = uvicorn_config(
             self.app,
-            http=ServerProtocol,
-            ws="none",
-            lifespan="off",
-            interface="asgi3",
-            log_config=None,
-            access_log=False,
-            proxy_headers=False,
-            server_header=False,
+            ServerProtocol,
             timeout_graceful_shutdown=5,
-            timeout_keep_alive=75,
-            ssl_context_factory=(lambda _config, _default: tls) if tls is not None else None,
+            ssl_context_factory=None if self._tls is None else lambda *_: self._tls,
         )
         return BalancingServer(config, self._connections)
 
-    def _changes(self) -> int:
-        return self.hosts.changes + (self.live.changes if self.live is not None else 0)
+    def _core_routers(self, advisor: Advisor) -> list[Router]:
+        settings = self._settings
+        clusters = wiring.configured_clusters(settings)
+        explain_pair = partial(explain, settings, patience=STORE_TIMEOUT)
+        starting_until = 0.0 if settings.replica.writer is None else time.monotonic() + _FIRST_SNAPSHOT_TIMEOUT_S
+        return [
+            recommendations.create_router(advisor.recommend),
+            tables.create_router(self._snapshot, clusters, self._directory),
+            decisions.create_router(self._decision_log, self.decision_queue, self._snapshot, clusters),
+            ui.create_static_router(),
+            ui.create_data_router(
+                self._snapshot, clusters, self._directory, explain_pair, settings.advice.stale_after
+            ),
+            replication.create_router(settings.store),
+            monitoring.create_router(
+                self._metrics, partial(get_readiness, self.state, self.cluster_cache, starting_until)
+            ),
+        ]
 
-    def _keep_house(self, *tokens: Token) -> Callable[[], None]:
-        def work() -> None:
-            for token in tokens:
-                token.refresh()
-            if self._tls is not None:
-                self._tls.refresh()
-            self.metrics.publish()
+    def _feature_routers(self, advisor: Advisor, counters: ServerCounters) -> list[Router]:
+        disks, cache = self._settings.disks, self.disk_cache
+        reserving_planner = None
+        if cache is not None and disks.reserve:
+            reserving_planner = ReservingPlanner(cache.client, cache.inventory_for, symmetric=disks.symmetric)
+        interference_scores = advisor.interference_scores if disks.interference else None
+        intents = IntentStore(ControlStore(self._settings.store.control), self._intents.wake)
+        return [
+            hosts_api.create_router(self._host_jobs, counters.record_refusal),
+            disks_api.create_router(
+                self._disk_planner, counters.record_refusal, reserving_planner, interference_scores
+            ),
+            hpa_api.create_router(intents, self._snapshot, counters.record_refusal),
+        ]
 
-        return work
+    def _snapshot(self) -> Snapshot:
+        return self.state.current.snapshot
+
+    def _function_of(self, pod: Pod) -> str:
+        return self.state.current.view.snapshot.resolver.function_of(pod)
+
+    def _cluster_changes(self) -> int:
+        return self._host_jobs.changes + (0 if self.cluster_cache is None else self.cluster_cache.changes)
+
+    def _watch_statuses(self) -> list[WatchStatus]:
+        now, cluster = time.time(), self._served.name
+        return [
+            WatchStatus(cluster, resource, None if age is None else now - age, cache.list_counts[resource], use=use)
+            for use, cache in (("answers", self.cluster_cache), ("disks", self.disk_cache))
+            if cache is not None
+            for resource, age in cache.staleness().items()
+        ]
+
+    def _reload_credentials(self) -> None:
+        self._auth.refresh()
+        if self._tls is not None:
+            self._tls.refresh()
+
+    def _warn_if_no_cluster_selected(self, snapshot: Snapshot) -> None:
+        if self._served.resolve(snapshot.clusters) is None:
+            _log.warning(
+                "the snapshot contains several clusters and none is selected, so recommendations use no model; "
+                "set serve.cluster",
+                clusters=", ".join(snapshot.clusters),
+            )
 
 
-def _warn_if_no_cluster_selected(served: wiring.ServedCluster, snapshot: Snapshot) -> None:
-    """Say that pods are advised of a cluster of which nothing is known, where one of several was meant."""
-    if served.resolve(snapshot.clusters) is None:
-        known = ", ".join(snapshot.clusters)
-        _log.warning("pods are advised from nothing: set serve.cluster to a cluster that is known", known=known)
+def _connect(settings: KubernetesSettings | None) -> KubernetesClient | None:
+    """Return a client, or None if the connection is not configured or not usable."""
+    if settings is None:
+        return None
+    try:
+        return wiring.connect_kubernetes(settings)
+    except ColocationError as error:
+        _log.error("cannot watch the cluster; recommendations use only the snapshot", error=str(error))
+        return None
 
 
-def _secret_value(secret: SecretStr | None) -> str | None:
-    return None if secret is None else secret.get_secret_value()
+def _watch_cluster(settings: KubernetesSettings | None, pending_pods: PendingPodTracker) -> ClusterCache | None:
+    if settings is None or (client := _connect(settings)) is None:
+        return None
+    return ClusterCache(
+        client,
+        annotations=pending_pods.annotations,
+        node=partial(parse_node, bandwidth_label=settings.bandwidth_label, disk_label=settings.disk_label),
+        on_pod=pending_pods,
+    )
+
+
+def _watch_disks(settings: KubernetesSettings | None, cluster: str) -> DiskCache | None:
+    client = _connect(settings)
+    return None if client is None else DiskCache(client, cluster)
+
+
+def _create_disk_controller(settings: DiskSettings, cache: DiskCache | None) -> ControllerRunner | None:
+    """Create the reservation controller if it is enabled. A lease keeps it active in only one worker."""
+    if cache is None or not settings.reserve:
+        return None
+    leases = f"/apis/coordination.k8s.io/v1/namespaces/{settings.namespace}/leases"
+    lease = Lease(cache.client, leases, "colocation-disks", f"{socket.gethostname()}-{os.getpid()}")
+    controller = ReservationController(
+        cache.client,
+        lambda: cache.inventory,
+        sequential=settings.sequential,
+        symmetric=settings.symmetric,
+        is_leader=lease.is_held,
+    )
+    return ControllerRunner(controller, lease)
 
 
 def run(settings: Settings, sock: socket.socket, directory: Path | None, slot: int) -> None:
-    """Serve until told to end."""
+    """Run a worker until it receives SIGTERM or SIGINT."""
     tracing.start(settings.trace, "serve")
-    process = Worker(settings, directory, slot)
-    # The server raises the signal that ended it once more when it is done: there is still something to close.
+    if directory is not None:
+        enable_multiprocess_mode(directory, slot)
+    worker = Worker(settings, directory, slot)
+    # uvicorn raises the stop signal again after it has shut down. Ignore it, so that the cleanup below runs.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # A thread that works beside the answers gives way to one sooner than after Python's usual 5 ms.
-    sys.setswitchinterval(_SWITCH)
-    process.start()
+    sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
+    worker.start()
     try:
-        process.create_server().run(sockets=[sock])
+        worker.create_server().run(sockets=[sock])
     finally:
-        process.close()
+        worker.close()
         tracing.close()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the serving process that the supervisor describes."""
+    """Parse the supervisor's arguments, run a worker, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m jobs.server.main")
-    parser.add_argument("--config", type=Path)
-    parser.add_argument("--descriptor", type=int, required=True)
-    parser.add_argument("--directory", type=Path)
-    parser.add_argument("--slot", type=int, default=0)
-    given = parser.parse_args(arguments)
+    parser.add_argument("--config", type=Path, help="settings file")
+    parser.add_argument("--descriptor", type=int, required=True, help="file descriptor of the listening socket")
+    parser.add_argument("--directory", type=Path, help="directory shared with the supervisor and the other workers")
+    parser.add_argument("--slot", type=int, default=0, help="index of this worker")
+    args = parser.parse_args(arguments)
     logs.configure()
     try:
-        settings = load_settings(given.config)
+        settings = load_settings(args.config)
         logs.configure(logs.LEVELS[settings.log.level], settings.log.form)
-        run(settings, socket.socket(fileno=given.descriptor), given.directory, given.slot)
+        run(settings, socket.socket(fileno=args.descriptor), args.directory, args.slot)
     except ColocationError as error:
-        _log.error("not served", error=str(error))
+        _log.error("cannot start the worker", error=str(error))
         return 2
     return 0
 

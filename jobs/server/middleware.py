@@ -1,134 +1,149 @@
-"""A span for each request but probes, scrapes and the page's files; where nothing is traced, no layer at all.
+"""ASGI middleware for request IDs and tracing, and the path aliases of the intent API."""
 
-The intent API answers without its version in the path too, as its first publication has it.
-"""
-
-from collections.abc import Sequence
+import re
+import uuid
+from collections.abc import Callable
 from datetime import datetime
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from starlette.middleware import Middleware
-from starlette.routing import BaseRoute, Match, Route
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from structlog.contextvars import bind_contextvars, get_contextvars
 
 from jobs.runtime import tracing
-from jobs.runtime.problems import current_request_id
+from jobs.runtime.problems import ASGIApp, Message, Receive, Scope, Send
+from jobs.runtime.routing import ERROR_TYPE_KEY
+from jobs.server.auth import WEBHOOK_PATH, is_public
 from jobs.server.webhook.handler import AdmissionResult, Decide
 from jobs.server.webhook.review import AdmissionRequest
 
-_ROOTS: Final = ("/projects", "/clusters")
-_VERSION: Final = "/v2"
+if TYPE_CHECKING:
+    from opentelemetry.trace import Tracer
+
+_REQUEST_ID_HEADER: Final = b"x-request-id"
+#: IDs that are safe to copy into logs and headers.
+_VALID_REQUEST_ID: Final = re.compile(rb"[A-Za-z0-9][A-Za-z0-9._:/+=-]{0,127}")
+_TRACE_CONTEXT_HEADERS: Final = (b"traceparent", b"tracestate")
 
 
 def add_version_prefix(path: str) -> str:
-    """Return *path* with the version that it lacks, if it does."""
-    return _VERSION + path if path.startswith(_ROOTS) else path
+    """Map ``/projects/...`` and ``/clusters/...`` to ``/v2/...``. The original intent API had no version prefix."""
+    return f"/v2{path}" if path.startswith(("/projects", "/clusters")) else path
 
 
-class VersionPrefixMiddleware:
-    """ASGI middleware that reads ``/projects/...`` and ``/clusters/...`` as ``/v2/...``."""
+class RequestIdMiddleware:
+    """ASGI middleware that adds a request ID to the response headers and to every log entry.
+
+    It uses the client's X-Request-Id if that is valid, and generates an ID otherwise. Webhook requests get no ID,
+    because their log entries carry the UID of the admission review.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on."""
-        if scope["type"] == "http" and (path := add_version_prefix(scope["path"])) != scope["path"]:
-            scope = {**scope, "path": path}
-        await self._app(scope, receive, send)
+        """Handle one request."""
+        if scope["path"] == WEBHOOK_PATH:
+            await self._app(scope, receive, send)
+            return
+        request_id = next((value for name, value in scope["headers"] if name == _REQUEST_ID_HEADER), b"")
+        if not _VALID_REQUEST_ID.fullmatch(request_id):
+            request_id = uuid.uuid4().hex.encode()
+        # Each request runs in a separate task, so the binding ends with the request.
+        bind_contextvars(request_id=request_id.decode())
 
+        async def send_with_id(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                message["headers"] = [*message.get("headers", ()), (_REQUEST_ID_HEADER, request_id)]
+            await send(message)
 
-if TYPE_CHECKING:
-    from opentelemetry.trace import Tracer
-
-_UNTRACED: Final = frozenset({"/healthz", "/readyz", "/metrics", "/"})
-_UNTRACED_BELOW: Final = "/page/"
-#: What a caller that traces too says of its own span.
-_OF_THE_CALLER: Final = (b"traceparent", b"tracestate")
-_FAULT: Final = 500
-
-
-def tracing_middleware(routes: Sequence[BaseRoute]) -> list[Middleware]:
-    """Return the middleware that traces requests to *routes*: none where nothing is traced."""
-    tracer = tracing.get_tracer()
-    return [] if tracer is None else [Middleware(TracingMiddleware, tracer=tracer, routes=routes)]
-
-
-def trace_decisions(decide: Decide) -> Decide:
-    """Return *decide*, and where requests are traced one that tells their span what was decided, under the review's
-    uid."""
-    if tracing.get_tracer() is None:
-        return decide
-    from opentelemetry.trace import get_current_span
-
-    def traced(request: AdmissionRequest, at: datetime, /, *, dry_run: bool) -> AdmissionResult:
-        running = get_current_span()
-        running.set_attributes({"request.id": request.uid, "k8s.namespace.name": request.namespace})
-        try:
-            decided = decide(request, at, dry_run=dry_run)
-        except Exception as error:
-            tracing.mark_failed(running, type(error).__name__)
-            raise
-        kept = decided.decision
-        told = {"mode": kept.mode, "outcome": kept.outcome, "reason": decided.reason, "function": kept.function}
-        running.set_attributes({f"colocation.{name}": value for name, value in told.items()})
-        running.set_attributes({"k8s.pod.name": kept.pod, "colocation.dry_run": dry_run})
-        return decided
-
-    return traced
+        await self._app(scope, receive, send_with_id)
 
 
 class TracingMiddleware:
-    """ASGI middleware that makes a span of each request, named by its route, within that of a caller that traces."""
+    """ASGI middleware that creates a span for each request, except for probes, metrics and static files.
 
-    def __init__(self, app: ASGIApp, tracer: "Tracer", routes: Sequence[BaseRoute]) -> None:
+    OpenTelemetry's middleware is not used because it records exception messages, which may contain user data.
+
+    Args:
+        app: The next application.
+        tracer: Creates the spans.
+        find_route: Returns the path template for a method and path, or None. The template names the span.
+    """
+
+    def __init__(self, app: ASGIApp, tracer: "Tracer", find_route: Callable[[str, str], str | None]) -> None:
         from opentelemetry.trace import SpanKind
         from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
         self._app = app
         self._tracer = tracer
-        self._routes = [route for route in routes if isinstance(route, Route)]
+        self._find_route = find_route
         self._kind = SpanKind.SERVER
-        self._caller = TraceContextTextMapPropagator()
+        self._propagator = TraceContextTextMapPropagator()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass the request on, inside a span."""
-        if scope["type"] != "http" or scope["path"] in _UNTRACED or scope["path"].startswith(_UNTRACED_BELOW):
+        """Handle one request."""
+        method, path = scope["method"], scope["path"]
+        if is_public(path) or path == "/metrics":
             await self._app(scope, receive, send)
             return
-        method, route = scope["method"], self._route(scope)
-        told = {"http.request.method": method, "url.path": scope["path"]}
-        if route is not None:
-            told["http.route"] = route
-        if (known := current_request_id()) is not None:
-            told["request.id"] = known
-        caller = {
-            name.decode(): value.decode("latin-1") for name, value in scope["headers"] if name in _OF_THE_CALLER
+        attributes = {"http.request.method": method, "url.path": path}
+        if (route := self._find_route(method, add_version_prefix(path))) is not None:
+            attributes["http.route"] = route
+        if (request_id := get_contextvars().get("request_id")) is not None:
+            attributes["request.id"] = request_id
+        carrier = {
+            name.decode(): value.decode("latin-1")
+            for name, value in scope["headers"]
+            if name in _TRACE_CONTEXT_HEADERS
         }
         with self._tracer.start_as_current_span(
-            f"{method} {route}" if route is not None else method,
-            context=self._caller.extract(caller),
+            method if route is None else f"{method} {route}",
+            context=self._propagator.extract(carrier),
             kind=self._kind,
-            attributes=told,
+            attributes=attributes,
             record_exception=False,
             set_status_on_exception=False,
-        ) as running:
+        ) as span:
 
-            async def seen(message: Message) -> None:
+            async def send_and_record(message: Message) -> None:
                 if message["type"] == "http.response.start":
-                    running.set_attribute("http.response.status_code", message["status"])
-                    if message["status"] >= _FAULT:
-                        tracing.mark_failed(running, str(message["status"]))
+                    status = message["status"]
+                    span.set_attribute("http.response.status_code", status)
+                    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                        tracing.mark_failed(span, scope.get("state", {}).get(ERROR_TYPE_KEY, str(status)))
                 await send(message)
 
             try:
-                await self._app(scope, receive, seen)
-            except Exception as error:  # answered farther out
-                running.set_attribute("http.response.status_code", _FAULT)
-                tracing.mark_failed(running, type(error).__name__)
+                await self._app(scope, receive, send_and_record)
+            except Exception as error:
+                tracing.mark_failed(span, type(error).__name__)
                 raise
 
-    def _route(self, scope: Scope) -> str | None:
-        """Return the path of the route with its parameters' names, of which there are few, None for no route."""
-        asked = {**scope, "path": add_version_prefix(scope["path"])}
-        return next((route.path for route in self._routes if route.matches(asked)[0] is Match.FULL), None)
+
+def trace_decisions(decide: Decide) -> Decide:
+    """Wrap `decide` so that it adds each decision to the request's span. Does nothing if tracing is disabled."""
+    if tracing.get_tracer() is None:
+        return decide
+    from opentelemetry.trace import get_current_span
+
+    def traced(request: AdmissionRequest, at: datetime, /, *, dry_run: bool) -> AdmissionResult:
+        span = get_current_span()
+        span.set_attributes({"request.id": request.uid, "k8s.namespace.name": request.namespace})
+        try:
+            result = decide(request, at, dry_run=dry_run)
+        except Exception as error:
+            tracing.mark_failed(span, type(error).__name__)
+            raise
+        span.set_attributes(
+            {
+                "k8s.pod.name": result.decision.pod,
+                "colocation.mode": result.decision.mode,
+                "colocation.outcome": result.decision.outcome,
+                "colocation.reason": result.reason,
+                "colocation.function": result.decision.function,
+                "colocation.dry_run": dry_run,
+            }
+        )
+        return result
+
+    return traced

@@ -1,84 +1,104 @@
-"""The OpenAPI document, made from the table of routes and the types that are decoded and encoded."""
+"""Generate the OpenAPI document with Litestar, and add the route options described in `jobs.runtime.routing`."""
 
-import math
-import re
-from collections.abc import Iterable
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import Any, Final
+from importlib.metadata import version
+from typing import Any
 
 import msgspec
+from litestar import Litestar
+from litestar.openapi import OpenAPIConfig
+from litestar.openapi.spec import Components, Schema, SecurityScheme
+from litestar.plugins import OpenAPISchemaPlugin
+from litestar.routes import HTTPRoute
+from litestar.types import ControllerRouterHandler
+from litestar.typing import FieldDefinition
 
 from jobs.runtime.problems import PROBLEM_MEDIA_TYPE, Problem
-from jobs.server.api.tables import ENUM_PARAMETERS, FORMATS, MINIMUM_PARAMETERS
-from jobs.server.operation import Operation
+from jobs.server.auth import is_public
 
-#: Parameters that `jobs.service.tables.count` reads.
-_COUNTS: Final = frozenset({"limit", "offset", "size"})
-_VARYING = re.compile(r"\{(\w+)\}")
+_Json = dict[str, Any]
 
 
-def _schema(parameter: str) -> dict[str, Any]:
-    """Return the schema of a query parameter, which is of one kind wherever it stands."""
-    if parameter in _COUNTS:
-        return {"type": "integer", "minimum": 0}
-    if parameter in MINIMUM_PARAMETERS:
-        lowest, highest = MINIMUM_PARAMETERS[parameter]
-        return {"type": "number", "minimum": lowest} | ({} if math.isinf(highest) else {"maximum": highest})
-    words = FORMATS if parameter == "format" else ENUM_PARAMETERS.get(parameter)
-    return {"type": "string"} if words is None else {"type": "string", "enum": words}
-
-
-def openapi_document(routes: Iterable[Operation], version: str) -> dict[str, Any]:
-    """Return an OpenAPI 3.1 document of *routes*."""
-    routes = tuple(routes)
-    types: list[Any] = [Problem]
-    types.extend(each for route in routes for each in (*route.bodies, route.answer) if each is not None)
-    schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
-    found = dict(zip((repr(each) for each in types), schemas, strict=True))
-    problem = {"description": "A problem document", "content": {PROBLEM_MEDIA_TYPE: {"schema": found[repr(Problem)]}}}
-    paths: dict[str, dict[str, Any]] = {}
-    for route in routes:
-        answer = found[repr(route.answer)] if route.answer is not None else {}
-        operation: dict[str, Any] = {
-            "operationId": route.name,
-            "summary": route.summary,
-            "responses": {
-                str(route.status): {"description": HTTPStatus(route.status).phrase},
-                **{str(status): problem for status in route.problems},
-                "default": problem,
-            },
-        }
-        if route.status != HTTPStatus.NO_CONTENT:
-            operation["responses"][str(route.status)]["content"] = {route.media: {"schema": answer}}
-        if "format" in route.parameters:
-            operation["responses"]["200"]["content"]["text/csv"] = {"schema": {"type": "string"}}
-        parameters = [
-            *(
-                {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
-                for name in _VARYING.findall(route.path)
-            ),
-            *(
-                {"name": name, "in": "query", "description": text, "schema": _schema(name)}
-                for name, text in route.parameters.items()
-            ),
-        ]
-        if parameters:
-            operation["parameters"] = parameters
-        if route.bodies:
-            bodies = [found[repr(each)] for each in route.bodies]
-            schema = bodies[0] if len(bodies) == 1 else {"anyOf": bodies}
-            media = ("application/json", *(["application/yaml"] if route.yaml else []))
-            operation["requestBody"] = {"required": True, "content": {each: {"schema": schema} for each in media}}
-        if route.open:
-            operation["security"] = []
-        paths.setdefault(route.path, {})[route.method.lower()] = operation
-    return {
-        "openapi": "3.1.0",
-        "info": {"title": "Co-location Advisor", "version": version},
-        "security": [{"token": []}, {}],
-        "paths": paths,
-        "components": {
-            "schemas": components,
-            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-        },
+def build_openapi(routes: Sequence[ControllerRouterHandler]) -> _Json:
+    """Return the OpenAPI 3.1 document for the routes."""
+    schemas = _MsgspecSchemas()
+    config = OpenAPIConfig(
+        title="Co-location Advisor",
+        version=version("colocation-advisor"),
+        security=[{"token": []}, {}],
+        components=Components(security_schemes={"token": SecurityScheme(type="http", scheme="bearer")}),
+    )
+    # A separate application, because an OpenAPI configuration adds routes that the server should not have.
+    app = Litestar(routes, openapi_config=config, plugins=[schemas], logging_config=None)
+    options = {
+        handler.operation_id: handler.opt
+        for route in app.routes
+        if isinstance(route, HTTPRoute)
+        for handler in route.route_handlers
     }
+    document = app.openapi_schema.to_schema()
+    for path, operations in document["paths"].items():
+        for operation in operations.values():
+            _add_request_body(operation, options[operation["operationId"]], schemas)
+            _add_responses(operation, options[operation["operationId"]], schemas)
+            # Litestar lists path parameters in random order. Query parameters keep their order and come first.
+            operation.get("parameters", []).sort(key=lambda parameter: path.find(f"{{{parameter['name']}}}"))
+            if is_public(path):
+                operation["security"] = []
+    document["components"]["schemas"] = schemas.components
+    return document
+
+
+def _add_request_body(operation: _Json, options: _Json, schemas: "_MsgspecSchemas") -> None:
+    if alternatives := [schemas.describe(body_type) for body_type in options.get("body_types", ())]:
+        schema = alternatives[0] if len(alternatives) == 1 else {"anyOf": alternatives}
+        media_types = ["application/json", *(["application/yaml"] if options.get("accepts_yaml") else [])]
+        operation["requestBody"] = {"required": True, "content": {name: {"schema": schema} for name in media_types}}
+
+
+def _add_responses(operation: _Json, options: _Json, schemas: "_MsgspecSchemas") -> None:
+    """Replace Litestar's error responses with problem documents, and list CSV where a route offers it."""
+    status, success = next(iter(operation["responses"].items()))
+    success["description"] = HTTPStatus(int(status)).phrase
+    if any(parameter["name"] == "format" for parameter in operation.get("parameters", ())):
+        success["content"]["text/csv"] = {"schema": {"type": "string"}}
+    problem = {
+        "description": "A problem document",
+        "content": {PROBLEM_MEDIA_TYPE: {"schema": schemas.describe(Problem)}},
+    }
+    errors = [*map(str, options.get("problems", ())), "default"]
+    operation["responses"] = {status: success, **dict.fromkeys(errors, problem)}
+
+
+@dataclass
+class _LiteralSchema(Schema):
+    """A schema that is already in JSON form."""
+
+    content: _Json = field(default_factory=dict)
+
+    def to_schema(self) -> _Json:
+        return self.content
+
+
+class _MsgspecSchemas(OpenAPISchemaPlugin):
+    """Describes structs with msgspec, because Litestar omits their docstrings and ``forbid_unknown_fields``."""
+
+    def __init__(self) -> None:
+        self.components: _Json = {}
+
+    def describe(self, annotation: Any) -> _Json:
+        [schema], components = msgspec.json.schema_components(
+            [annotation], ref_template="#/components/schemas/{name}"
+        )
+        for name, component in components.items():
+            if self.components.setdefault(name, component) != component:
+                raise ValueError(f"two different API types are named {name}")
+        return schema
+
+    def is_plugin_supported_field(self, field_definition: FieldDefinition) -> bool:
+        return not field_definition.is_union and field_definition.is_subclass_of(msgspec.Struct)
+
+    def to_openapi_schema(self, field_definition: FieldDefinition, schema_creator: object) -> Schema:
+        return _LiteralSchema(content=self.describe(field_definition.annotation))

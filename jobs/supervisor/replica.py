@@ -21,9 +21,9 @@ from featurestore.store import control, spool
 from featurestore.store.control import ControlStore
 from featurestore.store.spool import ReceiveResult
 from jobs.config import ReplicaSettings, StoreSettings
+from jobs.runtime import replication
+from jobs.runtime.replication import REPLICATION_PREFIX
 from jobs.runtime.status import WriterStatus
-from jobs.server.api import replication
-from jobs.server.api.replication import REPLICATION_PREFIX
 from pipeline.clients.http import is_header_safe
 from pipeline.errors import BadInput, ColocationError, TemporaryError
 from pipeline.files import atomic_write

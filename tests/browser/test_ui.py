@@ -18,7 +18,7 @@ from tests.support.browser import TIME_ZONE, BrowserTab, needs_chromium, open_ta
 from tests.support.served_demo import DEMO_TIMEOUT_S, Demo
 from tests.support.service import wait_until
 
-pytestmark = needs_chromium
+pytestmark = [needs_chromium, pytest.mark.slow]
 
 #: Set this to a directory to save the screenshots that the README uses.
 PICTURES = os.environ.get("COLOCATION_PICTURES")
@@ -74,7 +74,8 @@ def test_health_shows_latest_result_of_each_source(demo: Demo, tab: BrowserTab) 
         source: local_time(marks[source]) if source in marks else "–" for source in shown
     }
     summary = tab.page.inner_text("#snapshot")
-    assert f"{len(shown) - 1} of {len(shown)} sources were whole when last collected; workflows failed." in summary
+    succeeded = f"{len(shown) - 1} of {len(shown)} sources succeeded in their latest collection"
+    assert f"{succeeded}; workflows failed." in summary
 
 
 def test_times_show_utc_on_hover(demo: Demo, page: Page) -> None:
@@ -125,13 +126,13 @@ def test_search_filters_nodes(demo: Demo, page: Page) -> None:
         demo, "SELECT node, function FROM placements WHERE ended IS NULL AND function <> '' ORDER BY 1, 2 LIMIT 1"
     )
     page.fill("#nodes-search", node)
-    expect(page.locator("#nodes-count")).to_contain_text(f"1 node that match “{node}”")
+    expect(page.locator("#nodes-count")).to_contain_text(f"1 node matching “{node}”")
     expect(page.locator("#node-rows tr")).to_have_count(1)
     page.fill("#nodes-search", function.upper())
     expect(page.locator("#nodes-count")).to_contain_text(function.upper())
     assert node in page.locator("#node-rows th").all_inner_texts()
     page.fill("#nodes-search", "")
-    expect(page.locator("#nodes-count")).to_have_text("5 nodes, the busiest first.")
+    expect(page.locator("#nodes-count")).to_have_text("5 nodes, busiest first.")
 
 
 def format_percent(percents: float) -> str:
@@ -166,20 +167,20 @@ def test_clicking_a_pair_shows_its_evidence(demo: Demo, page: Page) -> None:
         "SELECT victim, aggressor, slowdown, low, high, effective_overlaps, activations FROM pairs"
         " JOIN models USING (cluster, model) WHERE promoted AND status = 'observed' ORDER BY slowdown DESC LIMIT 1",
     )
-    page.get_by_role("button", name=f"{victim} beside {aggressor}:").click()
+    page.get_by_role("button", name=f"{victim} with {aggressor}:").click()
     evidence = page.locator("#evidence")
-    expect(evidence.get_by_role("heading", name=f"{victim} beside {aggressor}")).to_be_focused()
+    expect(evidence.get_by_role("heading", name=f"{victim} with {aggressor}")).to_be_focused()
     expect(evidence.locator("dl")).to_be_visible()
     facts = dict(zip(evidence.locator("dt").all_inner_texts(), evidence.locator("dd").all_inner_texts(), strict=True))
     assert facts["Status"] == "observed"
     assert facts["Slowdown"] == f"+{round(100 * slowdown)}%"
     assert facts["90% interval"] == f"{round(100 * low)}% to {round(100 * high)}%"
     assert facts["Effective overlaps"] == f"{overlaps:,.1f}"
-    assert facts["Runs that met it"].split(" of ")[0] == f"{runs:,}"
+    assert facts["Overlapping activations"].split(" of ")[0] == f"{runs:,}"
     short, long = evidence.locator(".meaning").all_inner_texts()
-    assert short.startswith(f"In short: {aggressor} slows down {victim} by more than ")
+    assert short.startswith(f"Summary: {aggressor} slows down {victim} by more than ")
     assert long.startswith(f"{victim} takes {100 * slowdown:.1f}% longer")
-    expect(evidence).to_contain_text(f"{aggressor} beside {victim}:")
+    expect(evidence).to_contain_text(f"{aggressor} with {victim}:")
     for name in (victim, aggressor):
         [[dominant, disk]] = rows(
             demo,
@@ -190,7 +191,7 @@ def test_clicking_a_pair_shows_its_evidence(demo: Demo, page: Page) -> None:
         expect(evidence.locator("li", has_text=f"{name}:")).to_contain_text(f"disk {disk}; dominant: {dominant}")
     page.keyboard.press("Escape")
     expect(evidence).to_be_hidden()
-    expect(page.get_by_role("button", name=f"{victim} beside {aggressor}:")).to_be_focused()
+    expect(page.get_by_role("button", name=f"{victim} with {aggressor}:")).to_be_focused()
 
 
 def test_decisions_match_history_newest_first(demo: Demo, page: Page, tab: BrowserTab) -> None:
@@ -215,8 +216,8 @@ def test_decisions_match_history_newest_first(demo: Demo, page: Page, tab: Brows
     )
     # The stored decisions were created without reasons.
     details = expand_first_decision(page)
-    expect(details).to_contain_text("The record holds no reasons.")
-    expect(details).to_contain_text("Nodes, the best of 2 first:")
+    expect(details).to_contain_text("No reasons were recorded.")
+    expect(details).to_contain_text("Top nodes, of 2 ranked:")
     expect(details.locator("li").nth(1)).to_contain_text("last")
     page.fill("#decisions-search", "")
     # Wait for the layout to settle, so that the next test finds stable positions.
@@ -279,7 +280,7 @@ def test_pasted_pod_gets_recommendation(demo: Demo, page: Page) -> None:
     page.fill("#pod", json.dumps(manifest))
     page.select_option("#mode", "require")
     page.get_by_role("button", name="Recommend", exact=True).click()
-    panel = page.locator("#answer")
+    panel = page.locator("#recommendation")
     expect(panel).to_contain_text(f"the best node is {expected['nodes'][0]['name']}. In mode require")
     for reason in expected["reasons"]:
         expect(panel.locator(".reasons")).to_contain_text(reason["sentence"])
@@ -294,13 +295,13 @@ def test_example_pod_can_be_submitted_by_keyboard(page: Page) -> None:
     page.get_by_role("button", name="Fill in an example").press("Enter")
     expect(page.locator("#pod")).to_be_focused()
     page.keyboard.press("Control+Enter")
-    expect(page.locator("#answer .reasons")).to_contain_text(f"function {victim}, by its labels")
+    expect(page.locator("#recommendation .reasons")).to_contain_text(f"function {victim}, by its labels")
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("kind: Deployment\nspec: {}\n", "body: kind 'Deployment': not a Pod."),
+        ("kind: Deployment\nspec: {}\n", "body: expected a Pod, got kind 'Deployment'."),
         ("a: b: c", "body: neither JSON nor YAML"),
         ("- just\n- a list", "body: expected one object, in JSON or YAML."),
         ('{"kind": "Pod", "spec": {"containers": [{"resources": {"requests": {"cpu": "lots"}}}]}}', "lots"),
@@ -314,7 +315,7 @@ def test_invalid_pod_shows_one_line_error(page: Page, text: str, message: str) -
     assert "\n" not in problem.inner_text()
     assert problem.get_attribute("role") == "alert"
     assert page.get_attribute("#pod", "aria-invalid") == "true"
-    expect(page.locator("#answer")).to_be_empty()
+    expect(page.locator("#recommendation")).to_be_empty()
 
 
 def test_keyboard_navigation(demo: Demo, tab: BrowserTab, chromium: Browser) -> None:
@@ -322,7 +323,7 @@ def test_keyboard_navigation(demo: Demo, tab: BrowserTab, chromium: Browser) -> 
         page = fresh.page
         wait_until_loaded(page)
         page.keyboard.press("Tab")
-        assert fresh.focused() == "Skip to the content"
+        assert fresh.focused() == "Skip to content"
         page.keyboard.press("Enter")
         page.keyboard.press("Tab")
         assert fresh.focused() == "Table of sources"
@@ -331,9 +332,9 @@ def test_keyboard_navigation(demo: Demo, tab: BrowserTab, chromium: Browser) -> 
             page.keyboard.press("Tab")
             stops.append(fresh.focused())
         victims, aggressors = (page.locator(f"#map {part} th").all_inner_texts() for part in ("tbody", "thead"))
-        pairs = [stop for stop in stops if " beside " in stop]
+        pairs = [stop for stop in stops if " with " in stop]
         # The grid is a single tab stop.
-        assert [stop.split(":")[0] for stop in pairs] == [f"{victims[0]} beside {aggressors[0]}"]
+        assert [stop.split(":")[0] for stop in pairs] == [f"{victims[0]} with {aggressors[0]}"]
         assert {"nodes-search", "pairs-search", "pairs-size", "decisions-mode", "pod", "mode"} <= set(stops)
         page.locator("#map button[tabindex='0']").focus()
         for key, row, column in (
@@ -341,13 +342,13 @@ def test_keyboard_navigation(demo: Demo, tab: BrowserTab, chromium: Browser) -> 
             ("Home", -1, 0), ("ArrowUp", -2, 0), ("Control+Home", 0, 0), ("ArrowLeft", 0, 0), ("ArrowDown", 1, 0),
         ):  # fmt: skip
             page.keyboard.press(key)
-            assert fresh.focused().startswith(f"{victims[row]} beside {aggressors[column]}:"), key
+            assert fresh.focused().startswith(f"{victims[row]} with {aggressors[column]}:"), key
         page.keyboard.press("Enter")
         expect(page.locator("#evidence-head")).to_be_focused()
         page.keyboard.press("Tab")
         assert fresh.focused() == "evidence-close"
         page.keyboard.press("Enter")
-        assert fresh.focused().startswith(f"{victims[1]} beside {aggressors[0]}:")
+        assert fresh.focused().startswith(f"{victims[1]} with {aggressors[0]}:")
 
 
 def test_ui_is_accessible_self_contained_and_responsive(demo: Demo, chromium: Browser) -> None:
@@ -358,7 +359,7 @@ def test_ui_is_accessible_self_contained_and_responsive(demo: Demo, chromium: Br
         expect(page.locator("#evidence dl")).to_be_visible()
         page.click("#example")
         page.keyboard.press("Control+Enter")
-        expect(page.locator("#answer .reasons")).to_be_visible()
+        expect(page.locator("#recommendation .reasons")).to_be_visible()
         expect(expand_first_decision(page).locator("li").first).to_be_visible()
         assert fresh.violations() == []
         assert brightness(page) > 600

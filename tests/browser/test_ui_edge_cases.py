@@ -3,7 +3,6 @@
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -13,10 +12,10 @@ from playwright.sync_api import Browser, Page, Route, expect
 from jobs.server.auth import Token
 from pipeline.errors import BadInput, TemporaryError
 from tests.support.browser import TIMEOUT_MS, BrowserTab, needs_chromium, open_tab
-from tests.support.service import AT, FakeBackend, serve_parts
+from tests.support.service import AT, FakeBackend, serve_app
 from tests.support.snapshots import snapshot
 
-pytestmark = needs_chromium
+pytestmark = [needs_chromium, pytest.mark.slow]
 
 HOSTILE = '<img src=x onerror="window.taken=1">/"\'`</script><script>window.taken=1</script>'
 TOKEN = "s3cret-token"
@@ -64,22 +63,23 @@ def test_markup_in_names_is_escaped(chromium: Browser) -> None:
            **dict.fromkeys(("namespace", "pod", "function", "mode", "outcome", "node", "snapshot"), HOSTILE),
     }  # fmt: skip
     reason = {"rule": HOSTILE, "sentence": HOSTILE, "evidence": None}
-    recommendation = {"decision": HOSTILE, "snapshot": HOSTILE, "mode": HOSTILE, "satisfiable": True, "outcome": HOSTILE,
-              "affinity": {HOSTILE: HOSTILE}, "patch": [{"value": HOSTILE}], "left_out": [HOSTILE],
-              "nodes": [{"name": HOSTILE, "score": 1.0, "reasons": [HOSTILE]}], "reasons": [reason]}  # fmt: skip
+    recommendation = {
+        "decision": HOSTILE, "snapshot": HOSTILE, "mode": HOSTILE, "satisfiable": True, "outcome": HOSTILE,
+        "affinity": {HOSTILE: HOSTILE}, "patch": [{"value": HOSTILE}], "left_out": [HOSTILE],
+        "nodes": [{"name": HOSTILE, "score": 1.0, "reasons": [HOSTILE]}], "reasons": [reason],
+    }  # fmt: skip
     explained = explanation(explained={
         "victim": HOSTILE, "aggressor": HOSTILE, "meaning": HOSTILE, "missing": [HOSTILE],
         "model": {"model": HOSTILE}, "controls": {HOSTILE: 0.1}, "base_ms": {HOSTILE: 1.0},
         "placebo": {"meaning": HOSTILE}, "naive": {"meaning": HOSTILE}, "other_direction": pair(HOSTILE, HOSTILE),
     })  # fmt: skip
-    parts = replace(
-        backend.parts(),
+    app = backend.app(
         history=lambda filters, limit: [row],
         stored=lambda name: {**row, "document": recommendation},
         recommend=lambda request: recommendation,
         explain=lambda *_: [explained],
     )
-    with serve_parts(parts) as url, open_tab(chromium, url) as tab:
+    with serve_app(app) as url, open_tab(chromium, url) as tab:
         page = tab.page
         page.locator("#map button").first.click()
         expect(page.locator("#evidence .meaning")).to_have_text(f"{HOSTILE}.")
@@ -87,7 +87,7 @@ def test_markup_in_names_is_escaped(chromium: Browser) -> None:
         expect(page.locator("#decision-rows .details li").first).to_contain_text(HOSTILE)
         page.fill("#pod", "spec: {}")
         page.get_by_role("button", name="Recommend", exact=True).click()
-        expect(page.locator("#answer .reasons li")).to_contain_text(HOSTILE)
+        expect(page.locator("#recommendation .reasons li")).to_contain_text(HOSTILE)
         assert page.locator("#node-rows th").inner_text() == HOSTILE
         assert page.locator("#sources th").inner_text() == HOSTILE
         assert page.evaluate("window.taken") is None
@@ -98,7 +98,7 @@ def test_markup_in_names_is_escaped(chromium: Browser) -> None:
 @pytest.fixture
 def tab_with_token(chromium: Browser) -> Iterator[BrowserTab]:
     backend = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
-    with serve_parts(backend.parts(Token(TOKEN, None))) as url, open_tab(chromium, url) as tab:
+    with serve_app(backend.app(Token(TOKEN, None))) as url, open_tab(chromium, url) as tab:
         yield tab
 
 
@@ -109,7 +109,7 @@ def test_token_is_requested_and_stored_only_in_session(tab_with_token: BrowserTa
     expect(page.locator("#main")).to_be_hidden()
     page.keyboard.type("wrong")
     page.keyboard.press("Enter")
-    expect(page.locator("#problem")).to_have_text("The service does not accept this token.")
+    expect(page.locator("#problem")).to_have_text("The service rejected this token.")
     page.fill("#token", TOKEN)
     page.keyboard.press("Enter")
     expect(page.locator("#node-rows th")).to_have_text("n1")
@@ -128,14 +128,14 @@ def test_token_is_requested_and_stored_only_in_session(tab_with_token: BrowserTa
 
 def test_unreachable_service_shows_error_and_keeps_data(chromium: Browser) -> None:
     backend = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b")]}))
-    with serve_parts(backend.parts()) as url:
+    with serve_app(backend.app()) as url:
         visit = open_tab(chromium, url)
         tab = visit.__enter__()
         expect(tab.page.locator("#map td button")).to_have_count(1)
     try:
         tab.page.click("#refresh")
         expect(tab.page.locator("#problem")).to_have_text(
-            "The service cannot be reached; what is shown is what was last known."
+            "Cannot reach the service. The page shows the last data that it received."
         )
         assert tab.page.get_attribute("#problem", "role") == "alert"
         expect(tab.page.locator("#node-rows th")).to_have_text("n1")
@@ -155,16 +155,16 @@ def test_section_failures_show_messages(chromium: Browser) -> None:
         raise RuntimeError("secret")
 
     with (
-        serve_parts(replace(backend.parts(), explain=explain, history=broken)) as url,
+        serve_app(backend.app(explain=explain, history=broken)) as url,
         open_tab(chromium, url) as tab,
     ):
         page = tab.page
-        expect(page.locator("#problem")).to_have_text("an internal error was logged.")
+        expect(page.locator("#problem")).to_have_text("internal error; see the server log for details.")
         expect(page.locator("#node-rows th")).to_have_text("n1")
-        page.get_by_role("button", name="a beside b:").click()
+        page.get_by_role("button", name="a with b:").click()
         expect(page.locator("#evidence-body")).to_have_text("colocation.duckdb: in use by another process.")
         page.keyboard.press("Escape")
-        page.get_by_role("button", name="b beside a:").click()
+        page.get_by_role("button", name="b with a:").click()
         expect(page.locator("#evidence-body")).to_have_text("function 'b': no such function.")
 
 
@@ -176,7 +176,7 @@ def test_large_cluster_is_paginated_and_searchable(chromium: Browser) -> None:
         "pairs": [pair(victim, aggressor, (row + column) / 100) for row, victim in enumerate(names)
                   for column, aggressor in enumerate(names)],
     })  # fmt: skip
-    with serve_parts(FakeBackend(current).parts()) as url, open_tab(chromium, url) as tab:
+    with serve_app(FakeBackend(current).app()) as url, open_tab(chromium, url) as tab:
         page = tab.page
         expect(page.locator("#nodes-count")).to_have_text("The 50 busiest of 300 nodes.")
         assert page.locator("#node-rows th").first.inner_text() == "node-299"
@@ -196,7 +196,7 @@ def test_large_cluster_is_paginated_and_searchable(chromium: Browser) -> None:
         page.fill("#nodes-search", "node-007")
         expect(page.locator("#node-rows tr")).to_have_count(1)
         page.fill("#nodes-search", "nowhere")
-        expect(page.locator("#nodes-count")).to_have_text("0 nodes that match “nowhere”, the busiest first.")
+        expect(page.locator("#nodes-count")).to_have_text("0 nodes matching “nowhere”, busiest first.")
         assert tab.errors == []
 
 
@@ -204,7 +204,7 @@ def test_cluster_selector(chromium: Browser) -> None:
     rows = {"nodes": [node("east-1", "east"), node("west-1", "west")],
             "pairs": [pair("a", "b", cluster="east"), pair("x", "y", cluster="west")]}  # fmt: skip
     with (
-        serve_parts(FakeBackend(snapshot(AT, rows, clusters=("east", "west"))).parts()) as url,
+        serve_app(FakeBackend(snapshot(AT, rows, clusters=("east", "west"))).app()) as url,
         open_tab(chromium, url) as tab,
     ):
         page = tab.page
@@ -232,7 +232,7 @@ def wait_for_request(page: Page, waiting: list[Route]) -> None:
 
 def test_late_response_does_not_replace_newer_one(chromium: Browser) -> None:
     backend = FakeBackend(snapshot(AT, {"nodes": [node("n1"), node("n2")]}))
-    with serve_parts(backend.parts()) as url, open_tab(chromium, url) as tab:
+    with serve_app(backend.app()) as url, open_tab(chromium, url) as tab:
         page, waiting = tab.page, list[Route]()
         page.uncheck("#repeat")
         expect(page.locator("#node-rows th")).to_have_count(2)
@@ -249,22 +249,22 @@ def test_late_response_does_not_replace_newer_one(chromium: Browser) -> None:
 
 def test_refresh_keeps_focus_on_same_pair(chromium: Browser) -> None:
     backend = FakeBackend(snapshot(AT, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("c", "d", 0.2)]}))
-    with serve_parts(backend.parts()) as url, open_tab(chromium, url) as tab:
+    with serve_app(backend.app()) as url, open_tab(chromium, url) as tab:
         page = tab.page
         page.locator("#map button").first.focus()
         page.keyboard.press("Control+End")
-        assert tab.focused().startswith("c beside d: 20% longer")
+        assert tab.focused().startswith("c with d: slowdown +20%")
         later = datetime(2026, 3, 1, 13, tzinfo=UTC)
         backend.snapshot = snapshot(later, {"nodes": [node("n1")], "pairs": [pair("a", "b"), pair("c", "d", 0.9)]})
         page.evaluate("document.getElementById('refresh').click()")
         expect(page.locator("#map tbody th").first).to_have_text("c")
-        assert tab.focused().startswith("c beside d: 90% longer")
+        assert tab.focused().startswith("c with d: slowdown +90%")
         assert page.locator("#map button[tabindex='0']").count() == 1
 
 
 def test_auto_refresh_can_be_disabled(chromium: Browser) -> None:
     backend = FakeBackend(snapshot(AT, {"nodes": [node("n1")]}))
-    with serve_parts(backend.parts()) as url, open_tab(chromium, url, clock=True) as tab:
+    with serve_app(backend.app()) as url, open_tab(chromium, url, clock=True) as tab:
         page = tab.page
         name = page.locator("#node-rows th")
         expect(name).to_have_text("n1")
@@ -287,11 +287,11 @@ def test_request_timeout_shows_error(chromium: Browser) -> None:
         released.wait(TIMEOUT_MS / 1000)
         return []
 
-    with serve_parts(replace(backend.parts(), history=stuck)) as url, open_tab(chromium, url, clock=True) as tab:
+    with serve_app(backend.app(history=stuck)) as url, open_tab(chromium, url, clock=True) as tab:
         try:
             expect(tab.page.locator("#node-rows th")).to_have_text("n1")
             tab.page.clock.fast_forward(30_000)
-            expect(tab.page.locator("#problem")).to_have_text("The service did not answer within 30 s.")
+            expect(tab.page.locator("#problem")).to_have_text("The service did not respond within 30 s.")
         finally:
             released.set()
         tab.page.click("#refresh")
@@ -299,11 +299,11 @@ def test_request_timeout_shows_error(chromium: Browser) -> None:
 
 
 def test_empty_state(chromium: Browser) -> None:
-    with serve_parts(FakeBackend().parts()) as url, open_tab(chromium, url) as tab:
+    with serve_app(FakeBackend().app()) as url, open_tab(chromium, url) as tab:
         page = tab.page
-        expect(page.locator("#pairs-count")).to_have_text("Nothing has been learned of any pair yet.")
-        expect(page.locator("#nodes-count")).to_have_text("0 nodes, the busiest first.")
+        expect(page.locator("#pairs-count")).to_have_text("No pairs have been estimated yet.")
+        expect(page.locator("#nodes-count")).to_have_text("0 nodes, busiest first.")
         expect(page.locator("#decisions-count")).to_have_text("0 decisions.")
-        expect(page.locator("#snapshot")).to_contain_text("stale: only stated needs are advised")
+        expect(page.locator("#snapshot")).to_contain_text("stale: only declared requirements apply")
         assert tab.violations() == []
         assert tab.errors == []

@@ -14,8 +14,8 @@ from featurestore.store import control
 from featurestore.store.control import ControlStore
 from jobs.cli import main
 from jobs.config import HostsSettings
-from jobs.hosts.api import HostConstraints, HostJobs
 from jobs.hosts.reconcile import reconcile_jobs
+from jobs.hosts.service import HostConstraints, HostJobs
 from pipeline.clients.kubernetes import KubernetesClient
 from tests.support.cluster import NODES, PODS, STRATEGIC, Cluster, wait_for
 

@@ -2,7 +2,6 @@
 
 import re
 import tomllib
-from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,6 @@ from deploy.parts import BASE, CHOSEN, SETTINGS
 from deploy.traffic import OF_REPLICAS, monitors, webhook
 from jobs.config import Settings
 from jobs.metrics import pipeline
-from jobs.metrics import webhook as metrics_webhook
 from jobs.metrics.counters import ServerCounters
 from jobs.runtime.status import WriterStatus
 from pipeline.objects import parse_workflow_yaml
@@ -308,7 +306,7 @@ def test_of_replicas_prometheus_keeps_what_they_count_themselves_and_nothing_twi
     own = {
         metrics.name(family)
         for families in (
-            metrics_webhook.admission_metrics(ServerCounters()), metrics_webhook.refusal_metrics(Counter()), pipeline.snapshot_load_metrics(pipeline.SnapshotLoadStatus(), 0.0),
+            ServerCounters().collect(), pipeline.snapshot_load_metrics(pipeline.SnapshotLoadStatus(), 0.0),
             pipeline.watch_metrics((), 0.0), pipeline.replica_metrics(WriterStatus(), 0.0),
         )
         for family in families

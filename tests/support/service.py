@@ -1,4 +1,4 @@
-"""The service's application with exchangeable parts, on a real server in a thread of its own."""
+"""Run the server's application with a fake backend, and build admission reviews."""
 
 import json
 import socket
@@ -6,37 +6,42 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import uvicorn
-from starlette.applications import Starlette
 
 from featurestore.snapshot import Snapshot, empty_snapshot
 from featurestore.store.control import ControlStore
 from featurestore.store.decisions import Decision
 from jobs.config import DiskSettings, HostsSettings, StoreSettings
 from jobs.config.wiring import ServedCluster
+from jobs.disks import api as disks_api
 from jobs.disks.planner import DiskPlanner
-from jobs.hosts.api import HostJobs
+from jobs.hosts import api as hosts_api
+from jobs.hosts.service import HostJobs
+from jobs.hpa import api as hpa_api
 from jobs.hpa.store import IntentStore
-from jobs.metrics.counters import ServerCounters
 from jobs.metrics.exposition import MetricsExporter
-from jobs.runtime.http_limits import ServerProtocol
-from jobs.server.api.replication import Replication
-from jobs.server.app import Parts, create_app
-from jobs.server.auth import Token
-from jobs.server.bodies import Readiness
+from jobs.runtime.http_limits import ServerProtocol, uvicorn_config
+from jobs.runtime.problems import ASGIApp
+from jobs.server.api import decisions, monitoring, recommendations, replication, tables, ui
+from jobs.server.app import create_app
+from jobs.server.auth import AuthPolicy, Token
+from jobs.server.bodies import Readiness, RecommendationRequest
+from jobs.server.middleware import trace_decisions
 from jobs.server.state.loader import ServingState
-from jobs.server.webhook.handler import AdmissionResult
+from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from jobs.server.webhook.review import AdmissionRequest
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import BadInput
 from rules.view.view import View
+from tests.support.metrics import InspectableCounters
 from tests.support.scenarios import NOW, Scenario
 
 AT = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -50,13 +55,13 @@ def make_decision(
     at: datetime = AT,
     patch: bytes = b'[{"op":"add","path":"/metadata/labels/decided","value":"yes"}]',
 ) -> AdmissionResult:
-    """A decision that adds one label."""
-    kept = Decision(
+    """Return a decision whose patch adds one label."""
+    decision = Decision(
         decision=request.uid, at=at, cluster="c1", namespace=request.namespace, pod=request.name,
         function="guest/hello", mode=mode, snapshot="v1", satisfiable=True, outcome=outcome,
         document={"why": "a test"},
     )  # fmt: skip
-    return AdmissionResult(kept, "none", patch)
+    return AdmissionResult(decision, "none", patch)
 
 
 def _no_cluster() -> KubernetesClient:
@@ -64,7 +69,7 @@ def _no_cluster() -> KubernetesClient:
 
 
 class FixedState:
-    """A state with one view at a time, at first that of *world*."""
+    """A serving state whose view changes only through `set_view`."""
 
     cluster = "c1"
 
@@ -72,12 +77,11 @@ class FixedState:
         self.current: ServingState[View] = ServingState(world.snapshot(), view or world.view(), NOW, 0)
 
     def set_view(self, view: View) -> None:
-        """Be what *view* shows from now on."""
         self.current = replace(self.current, view=view)
 
 
 class FakeBackend:
-    """Parts that remember what they were asked; *deciding* may be replaced to go wrong."""
+    """Fakes the advisor and the decision log, and records their calls. Replace `decide_with` to inject errors."""
 
     def __init__(
         self,
@@ -89,15 +93,15 @@ class FakeBackend:
         self.store = StoreSettings(control=control, snapshot=Path("nowhere/snapshot"), spool=Path("nowhere/spool"))
         self.hosts = HostJobs(ControlStore(control), "c1", HostsSettings(), _no_cluster)
         self.snapshot = snapshot or empty_snapshot(AT)
-        self.counters = ServerCounters()
-        self.metrics = MetricsExporter(self.counters, directory, 0, 100)
+        self._directory = directory
+        self.counters = InspectableCounters()
+        self.metrics = MetricsExporter(self.counters, directory, 100)
         self.metrics.update_snapshot(self.snapshot)
         self.reset()
 
     def reset(self) -> None:
-        """Forget what was asked, and decide rightly again."""
-        for name, value in msgspec.structs.asdict(ServerCounters()).items():
-            setattr(self.counters, name, value)
+        """Clear the recorded calls and counters, and restore the default behaviour."""
+        self.counters.reset()
         self.requests: list[AdmissionRequest] = []
         self.dry_runs: list[bool] = []
         self.recorded: list[AdmissionResult] = []
@@ -109,51 +113,67 @@ class FakeBackend:
         self.dry_runs.append(dry_run)
         return self.decide_with(request)
 
-    def keep(self, one: AdmissionResult) -> bool:
+    def record(self, result: AdmissionResult) -> bool:
         if self.has_capacity:
-            self.recorded.append(one)
+            self.recorded.append(result)
         return self.has_capacity
+
+    @property
+    def recent(self) -> list[AdmissionResult]:
+        return self.recorded
 
     def history(self, filters: Mapping[str, str], limit: int) -> Sequence[Mapping[str, object]]:
         return ()
 
-    def parts(self, token: Token | None = None, client_ca: bool = False) -> Parts:
-        return Parts(
-            snapshot=lambda: self.snapshot,
-            decide=self.decide,
-            recommend=lambda request: {"pod": request.pod, "cluster": request.cluster, "mode": request.mode},
-            keep=self.keep,
-            recent=lambda: self.recorded,
-            history=self.history,
-            ready=lambda: Readiness("ready", self.snapshot.version, False),
-            metrics=self.metrics,
-            tally=self.counters,
-            intents=self.intents,
-            disks=DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: self.snapshot, None),
-            hosts=self.hosts,
-            replication=Replication(self.store),
-            token=token or Token(None, None),
+    def app(
+        self,
+        token: Token | None = None,
+        *,
+        replica_token: Token | None = None,
+        client_ca: bool = False,
+        open_admission: bool = False,
+        writer: str | None = None,
+        store: StoreSettings | None = None,
+        configured: Sequence[str] = (),
+        stale_after: timedelta = timedelta(hours=1),
+        recommend: Callable[[RecommendationRequest], object] = msgspec.structs.asdict,
+        explain: ui.Explain = lambda *_: (),
+        history: Callable[..., Any] | None = None,
+        stored: Callable[[str], Any] = lambda decision: None,
+    ) -> ASGIApp:
+        """Create the application with the real routers. By default, a recommendation echoes its request."""
+
+        def get_snapshot() -> Snapshot:
+            return self.snapshot
+
+        decision_log = SimpleNamespace(read=history or self.history, get=stored)
+        disk_planner = DiskPlanner(DiskSettings(), ServedCluster("c1"), get_snapshot, None)
+        routers = [
+            recommendations.create_router(recommend),
+            tables.create_router(get_snapshot, configured, self._directory),
+            decisions.create_router(decision_log, self, get_snapshot, configured),
+            ui.create_static_router(),
+            ui.create_data_router(get_snapshot, configured, self._directory, explain, stale_after),
+            replication.create_router(store or self.store),
+            monitoring.create_router(self.metrics, lambda: Readiness("ready", self.snapshot.version, False)),
+            hosts_api.create_router(self.hosts, self.counters.record_refusal),
+            disks_api.create_router(disk_planner, self.counters.record_refusal),
+            hpa_api.create_router(self.intents, get_snapshot, self.counters.record_refusal),
+        ]
+        auth = AuthPolicy(
+            token=token or Token(),
+            replica_token=replica_token or Token(),
             client_ca=client_ca,
+            open_admission=open_admission,
         )
-
-
-def serve_parts(parts: Parts, tls: ssl.SSLContext | None = None) -> AbstractContextManager[str]:
-    """Serve the application of *parts*; the value is its base URL."""
-    return serve_app(create_app(parts), tls)
+        webhook = AdmissionHandler(trace_decisions(self.decide), self.record, self.counters)
+        return create_app(webhook, routers, auth, self.counters.record_unauthorized, writer)
 
 
 @contextmanager
-def serve_app(app: Starlette, tls: ssl.SSLContext | None = None, port: int = 0) -> Iterator[str]:
-    """Serve *app*, on a free port unless one is given, and yield its base URL."""
-    config = uvicorn.Config(
-        app,
-        http=ServerProtocol,
-        ws="none",
-        lifespan="off",
-        log_config=None,
-        access_log=False,
-        ssl_context_factory=(lambda *_: tls) if tls is not None else None,
-    )
+def serve_app(app: ASGIApp, tls: ssl.SSLContext | None = None, port: int = 0) -> Iterator[str]:
+    """Serve an application in a thread and yield its base URL. Port 0 selects a free port."""
+    config = uvicorn_config(app, ServerProtocol, ssl_context_factory=None if tls is None else lambda *_: tls)
     server = uvicorn.Server(config)
     with socket.create_server(("127.0.0.1", port)) as listening:
         port = listening.getsockname()[1]
@@ -168,17 +188,17 @@ def serve_app(app: Starlette, tls: ssl.SSLContext | None = None, port: int = 0) 
 
 
 def wait_until(condition: Callable[[], object], seconds: float = 20.0) -> None:
-    """Wait until *condition* holds; raises `AssertionError` when it does not in time."""
-    until = time.monotonic() + seconds
+    """Poll until the condition is true, or raise `AssertionError` after the timeout."""
+    deadline = time.monotonic() + seconds
     while not condition():
-        if time.monotonic() > until:
-            raise AssertionError(f"not within {seconds} s")
+        if time.monotonic() > deadline:
+            raise AssertionError(f"condition not met within {seconds} s")
         time.sleep(0.02)
 
 
 def review(pod: Mapping[str, Any] | None = None, **changes: Any) -> dict[str, Any]:
-    """A review of a pod's creation."""
-    thing = pod or {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "labels": {}}, "spec": {}}
+    """Return an AdmissionReview for the creation of a pod."""
+    pod_object = pod or {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "labels": {}}, "spec": {}}
     request = {
         "uid": "u-1",
         "kind": {"group": "", "version": "v1", "kind": "Pod"},
@@ -186,7 +206,7 @@ def review(pod: Mapping[str, Any] | None = None, **changes: Any) -> dict[str, An
         "operation": "CREATE",
         "namespace": "team",
         "name": "p",
-        "object": thing,
+        "object": pod_object,
         "dryRun": False,
         **changes,
     }
@@ -194,5 +214,4 @@ def review(pod: Mapping[str, Any] | None = None, **changes: Any) -> dict[str, An
 
 
 def encode_json(document: Mapping[str, Any]) -> bytes:
-    """Return *document* as a body."""
     return json.dumps(document).encode()

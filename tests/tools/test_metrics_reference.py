@@ -28,7 +28,7 @@ def test_the_page_in_docs_is_what_the_code_says(repository: Path) -> None:
 def test_every_family_of_a_page_is_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", lambda: AT.timestamp())
     status.write_status(Status(), tmp_path / status.STATUS_FILE)
-    metrics = MetricsExporter(ServerCounters(), tmp_path, 0, 10)
+    metrics = MetricsExporter(ServerCounters(), tmp_path, 10)
     metrics.update_snapshot(empty_snapshot(AT))
     page = {family.name: family.type for family in text_string_to_metric_families(metrics.render().decode())}
     told = {docgen_metrics.name(family): family.type for family in docgen_metrics.families()}

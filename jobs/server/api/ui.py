@@ -1,37 +1,35 @@
-"""The handlers of the page and of what it shows.
+"""Routes of the web UI: its static files and the JSON endpoints that only the UI uses.
 
-The files of the page, as they lie in the package: read once, served with a tag of their content.
-
-They hold no data and are open to anybody; the page asks for the data itself, with the token that it is given.
+The static files contain no data and need no authentication. The UI fetches its data with the user's token.
 """
 
-import hashlib
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from importlib import resources
-from typing import Any, Final, Protocol
+from pathlib import Path, PurePath
+from typing import Any, Final
 
-import msgspec
-from starlette.concurrency import run_in_threadpool
-from starlette.requests import Request
-from starlette.responses import Response
+from litestar import MediaType, Response, Router, get
+from litestar.exceptions import NotFoundException, ServiceUnavailableException
+from litestar.params import FromPath
 
 from featurestore.snapshot import Snapshot
-from jobs.config import wiring
-from jobs.runtime.problems import problem_response
-from jobs.runtime.status import SourceHealth
-from jobs.server.api import tables, ui_data
-from jobs.server.api.recommendations import DECISION_SCHEMA, Handler
-from jobs.server.api.ui_data import list_node_loads
-from jobs.server.webhook.handler import AdmissionResult
-from pipeline.errors import BadInput, ColocationError, SourceError
+from jobs.config.wiring import require_known_cluster
+from jobs.runtime.parameters import parse_count
+from jobs.runtime.replication import etag_matches, sha256_bytes
+from jobs.runtime.routing import HttpRequest, as_problem, read_query, with_query
+from jobs.runtime.status import latest_health, read_shared_status
+from jobs.server.api.tables import PAGING_PARAMETERS, Page
+from jobs.server.api.ui_data import HeatMap, Sources, build_heat_map, build_sources_report, list_node_loads
+from pipeline.errors import BadInput, SourceError
 
-_MEDIA: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+#: Takes the snapshot, victim, aggressor, cluster and node type, and returns one explanation per cluster.
+Explain = Callable[[Snapshot, str, str, str | None, str | None], Sequence[Mapping[str, Any]]]
 
-#: Nothing but the page's own files and its own service; no script or style in the text of the page.
-_HEADERS: Final = {
+_MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+_STATIC_HEADERS: Final = {
+    # Allow only this server as an origin, and no inline scripts or styles.
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self';"
         " base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -39,212 +37,181 @@ _HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Resource-Policy": "same-origin",
-    # Asked for each time, answered with 304: a page of one version never runs the modules of another.
+    # Always revalidate, so that a browser never mixes files of different versions.
     "Cache-Control": "no-cache",
 }
-_INDEX: Final = "index.html"
+
+_DEFAULT_HEAT_MAP_SIZE, _MAX_HEAT_MAP_SIZE = 20, 100
+_DEFAULT_NODES, _MAX_NODES = 50, 1000
+_MAX_SEARCH_LENGTH: Final = 256
+_MAX_CACHED_HEAT_MAPS: Final = 32
+_EXPLAIN_QUEUE_TIMEOUT_S: Final = 10.0
+
+_LOADS_PARAMETERS: Final = {
+    "cluster": "Only nodes of this cluster",
+    "search": "Only nodes whose name, or the name of one of their functions, contains this text",
+    "limit": PAGING_PARAMETERS["limit"],
+    "offset": PAGING_PARAMETERS["offset"],
+}
+_HEAT_MAP_PARAMETERS: Final = {
+    "cluster": "Required if there are several clusters",
+    "search": "Only pairs in which a function name contains this text",
+    "size": "Maximum number of victims, and of aggressors",
+}
+_EVIDENCE_PARAMETERS: Final = {
+    "victim": "Name of the victim (required)",
+    "aggressor": "Name of the aggressor (required)",
+    "cluster": "Only this cluster",
+    "node_type": "Use the estimate for this node type, if there is a separate one",
+}
 
 
-@dataclass(frozen=True, slots=True)
-class _File:
-    content: bytes
-    media: str
-    tag: str
+def create_static_router() -> Router:
+    """Create the routes that serve the UI's files."""
+    files = {
+        file.name: file.read_bytes()
+        for file in resources.files("jobs.server.api").joinpath("static").iterdir()
+        if PurePath(file.name).suffix in _MEDIA_TYPES
+    }
+    digests = {name: sha256_bytes(content)[:32] for name, content in files.items()}
+
+    def respond(request: HttpRequest, name: str) -> Response[Any]:
+        if name not in files:
+            raise NotFoundException(f"file {name!r} not found")
+        headers = {**_STATIC_HEADERS, "ETag": f'"{digests[name]}"'}
+        if etag_matches(request.headers.get("if-none-match", ""), digests[name]):
+            return Response(b"", status_code=304, headers=headers)
+        return Response(files[name], headers=headers, media_type=_MEDIA_TYPES[PurePath(name).suffix])
+
+    @get("/", operation_id="page", summary="Open the web UI", media_type=MediaType.HTML)
+    async def get_index(request: HttpRequest) -> Response[Any]:
+        return respond(request, "index.html")
+
+    @get(
+        "/page/{file:str}",
+        operation_id="page_file",
+        summary="Get a script, style sheet or image of the web UI",
+        media_type="*/*",
+        problems=(404,),
+    )
+    async def get_file(request: HttpRequest, file: FromPath[str]) -> Response[Any]:
+        return respond(request, file)
+
+    return Router("/", route_handlers=[get_index, get_file])
 
 
-def _files() -> dict[str, _File]:
-    found: dict[str, _File] = {}
-    for each in resources.files("jobs.server.api").joinpath("static").iterdir():
-        media = _MEDIA.get(each.name[each.name.rfind(".") :])
-        if media is not None:
-            content = each.read_bytes()
-            found[each.name] = _File(content, media, f'"{hashlib.sha256(content).hexdigest()[:32]}"')
-    return found
+def create_data_router(
+    get_snapshot: Callable[[], Snapshot],
+    configured_clusters: Collection[str],
+    directory: Path | None,
+    explain: Explain,
+    stale_after: timedelta,
+) -> Router:
+    """Create the routes that supply the UI's data.
 
-
-class Shell:
-    """Serves the page and its files."""
-
-    def __init__(self) -> None:
-        self._files = _files()
-
-    async def index(self, request: Request) -> Response:
-        """Answer the page itself."""
-        return self._answer(request, _INDEX)
-
-    async def file(self, request: Request) -> Response:
-        """Answer one of its files, 404 for any other name."""
-        return self._answer(request, request.path_params["file"])
-
-    def _answer(self, request: Request, name: str) -> Response:
-        file = self._files.get(name)
-        if file is None:
-            return problem_response(404, f"the page has no file {name!r}")
-        headers = {**_HEADERS, "ETag": file.tag}
-        known = [each.strip().removeprefix("W/") for each in request.headers.get("if-none-match", "").split(",")]
-        if file.tag in known or "*" in known:
-            return Response(status_code=304, headers=headers)
-        return Response(file.content, headers=headers, media_type=file.media)
-
-
-#: Rows and columns of a heat map, and rows of nodes, where the caller says nothing, and at most.
-_SIZE: Final = (20, 100)
-_NODES: Final = (50, 1000)
-#: How long a person waits for the explanations that others asked for, in seconds.
-_PATIENCE: Final = 10.0
-#: So many answers of one snapshot are remembered.
-_REMEMBERED: Final = 32
-#: Names are shorter; what is searched for need not be longer.
-_LONGEST: Final = 256
-
-
-#: Return a kept decision by its id; None for none.
-Stored = Callable[[str], Mapping[str, object] | None]
-
-
-class Explain(Protocol):
-    """Explain a pair once a cluster; raises `BadInput`, and `SourceError` where the store cannot be read."""
-
-    def __call__(
-        self, snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None, node_type: str | None, /
-    ) -> Sequence[Mapping[str, Any]]: ...
-
-
-def unexplained(
-    snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None, node_type: str | None, /
-) -> Sequence[Mapping[str, Any]]:
-    """Explain nothing."""
-    raise BadInput("explanations: nothing to explain from")
-
-
-@dataclass(frozen=True, slots=True)
-class Shown:
-    """What the page is answered from.
-
-    *health* tells how the sources fare, *stored* returns a kept decision by its id, a snapshot older than
-    *stale_after* is too old, *configured* are the names of the clusters that the settings name.
+    Args:
+        get_snapshot: Returns the current snapshot.
+        configured_clusters: Clusters that are valid filter values even if the snapshot has no data for them.
+        directory: The supervisor's shared directory, which has fresher source health than the snapshot.
+        explain: Explains a pair. It raises `SourceError` if the store cannot be read.
+        stale_after: Age at which a snapshot counts as stale.
     """
+    heat_maps = _HeatMapCache()
+    # An explanation reads many activations. Run one at a time to keep the webhook responsive.
+    explain_lock = threading.Lock()
 
-    snapshot: Callable[[], Snapshot]
-    health: Callable[[Snapshot], Sequence[SourceHealth]]
-    recent: Callable[[], Sequence[AdmissionResult]]
-    stored: Stored
-    explain: Explain
-    stale_after: timedelta
-    configured: Collection[str] = ()
-
-
-def handlers(shown: Shown) -> Mapping[str, Handler]:
-    """Return the handlers by the names of their operations."""
-    shell = Shell()
-    turn = threading.Lock()  # an explanation reads many runs: one at a time, beside admission
-    maps = _OfSnapshot(ui_data.build_heat_map)
-
-    def named(query: Mapping[str, str], snapshot: Snapshot) -> str | None:
+    def read_cluster(query: Mapping[str, str], snapshot: Snapshot) -> str | None:
         name = query.get("cluster")
-        return None if name is None else wiring.require_known_cluster(name, shown.configured, snapshot.clusters)
+        return None if name is None else require_known_cluster(name, configured_clusters, snapshot.clusters)
 
-    def health(query: Mapping[str, str]) -> Response:
-        tables.check_parameters(query, ())
-        snapshot = shown.snapshot()
-        return _json(
-            ui_data.build_sources_report(snapshot, shown.health(snapshot), shown.stale_after, datetime.now(UTC))
-        )
+    @get(
+        "/v1/sources",
+        operation_id="sources",
+        summary="Get the health of each data source and the age of the snapshot",
+        sync_to_thread=True,
+    )
+    def get_sources(request: HttpRequest) -> Sources:
+        read_query(request)  # Rejects all parameters.
+        snapshot = get_snapshot()
+        health = latest_health(snapshot, read_shared_status(directory))
+        return build_sources_report(snapshot, health, stale_after, datetime.now(UTC))
 
-    def nodes(query: Mapping[str, str]) -> Response:
-        tables.check_parameters(query, ("cluster", "search", "limit", "offset"))
-        snapshot = shown.snapshot()
-        cluster = named(query, snapshot)
-        limit, offset = tables.parse_count(query, "limit", *_NODES), tables.parse_count(query, "offset", 0, None)
-        total, rows = list_node_loads(snapshot, cluster, _search(query), limit, offset)
-        return _json(tables.Page(snapshot.version, total, rows))
+    @get(
+        "/v1/loads",
+        operation_id="loads",
+        summary="List nodes with their CPU and memory usage and their functions, busiest first",
+        sync_to_thread=True,
+    )
+    def get_loads(request: HttpRequest) -> Page:
+        query, snapshot = read_query(request), get_snapshot()
+        cluster = read_cluster(query, snapshot)
+        limit, offset = parse_count(query, "limit", _DEFAULT_NODES, _MAX_NODES), parse_count(query, "offset", 0)
+        total, rows = list_node_loads(snapshot, cluster, _read_search(query), limit, offset)
+        return Page(snapshot.version, total, rows)
 
-    def pairs(query: Mapping[str, str]) -> Response:
-        tables.check_parameters(query, ("cluster", "search", "size"))
-        size = tables.parse_count(query, "size", *_SIZE)
-        snapshot = shown.snapshot()
-        return _json(maps(snapshot, named(query, snapshot), _search(query), size))
+    @get(
+        "/v1/heat-map",
+        operation_id="heat_map",
+        summary="Get the slowdowns between a cluster's most affected victims and strongest aggressors",
+        sync_to_thread=True,
+    )
+    def get_heat_map(request: HttpRequest) -> HeatMap:
+        query, snapshot = read_query(request), get_snapshot()
+        size = parse_count(query, "size", _DEFAULT_HEAT_MAP_SIZE, _MAX_HEAT_MAP_SIZE)
+        return heat_maps.get(snapshot, read_cluster(query, snapshot), _read_search(query), size)
 
-    def evidence(query: Mapping[str, str]) -> Response:
-        tables.check_parameters(query, ("victim", "aggressor", "cluster", "node_type"))
+    @get(
+        "/v1/evidence",
+        operation_id="evidence",
+        summary="Explain a pair's estimate: supporting data, covariates, placebo test, and how to improve it",
+        problems=(503,),
+        sync_to_thread=True,
+    )
+    def get_evidence(request: HttpRequest) -> Page:
+        query, snapshot = read_query(request), get_snapshot()
         for name in ("victim", "aggressor"):
             if name not in query:
-                raise BadInput(f"{name}: needed")
-        snapshot = shown.snapshot()
-        cluster = named(query, snapshot)
-        if not turn.acquire(timeout=_PATIENCE):
-            return problem_response(503, "others are asking for evidence; ask again")
+                raise BadInput(f"{name}: parameter is required")
+        cluster = read_cluster(query, snapshot)
+        if not explain_lock.acquire(timeout=_EXPLAIN_QUEUE_TIMEOUT_S):
+            raise ServiceUnavailableException("the server is busy with other evidence requests; try again")
         try:
-            found = shown.explain(snapshot, query["victim"], query["aggressor"], cluster, query.get("node_type"))
+            explanations = explain(snapshot, query["victim"], query["aggressor"], cluster, query.get("node_type"))
         finally:
-            turn.release()
-        return _json(tables.Page(snapshot.version, len(found), [dict(each) for each in found]))
+            explain_lock.release()
+        return Page(snapshot.version, len(explanations), [dict(explanation) for explanation in explanations])
 
-    def decision(name: str) -> Response:
-        made = next((one for one in reversed(shown.recent()) if one.decision.decision == name), None)
-        try:
-            stored = shown.stored(name)  # only the store tells what became of it
-        except ColocationError:  # it is busy, or none that can be read
-            if made is None:
-                raise
-            stored = None
-        if stored is not None:
-            return _json(stored)
-        if made is None:
-            return problem_response(404, f"decision {name!r}: not known here")
-        kept = made.to_record()
-        row = {column: getattr(kept, column, None) for column in DECISION_SCHEMA.names}
-        return _json({**row, "document": kept.document})
-
-    return {
-        "page": shell.index,
-        "page_file": shell.file,
-        "sources": _of_query(health),
-        "loads": _of_query(nodes),
-        "heat_map": _of_query(pairs),
-        "evidence": _of_query(evidence),
-        "decision": _answered(decision, lambda request: request.path_params["decision"]),
-    }
+    return Router(
+        "/",
+        route_handlers=[
+            get_sources,
+            with_query(get_loads, _LOADS_PARAMETERS),
+            with_query(get_heat_map, _HEAT_MAP_PARAMETERS),
+            with_query(get_evidence, _EVIDENCE_PARAMETERS),
+        ],
+        exception_handlers={SourceError: as_problem(503)},
+    )
 
 
-class _OfSnapshot:
-    """Remembers what follows from a snapshot alone until there is another: everybody who looks asks for the same."""
+class _HeatMapCache:
+    """Caches the heat maps of the current snapshot, because every open UI polls for the same one."""
 
-    def __init__(self, work: Callable[..., object]) -> None:
-        self._work = work
-        self._known: tuple[Snapshot | None, dict[tuple[object, ...], object]] = (None, {})
+    def __init__(self) -> None:
+        self._entry: tuple[Snapshot | None, dict[tuple[str | None, str, int], HeatMap]] = (None, {})
 
-    def __call__(self, snapshot: Snapshot, *asked: object) -> object:
-        """Return what *work* makes of *snapshot* and what is *asked*."""
-        of, answers = self._known
-        if of is not snapshot or len(answers) >= _REMEMBERED:
-            answers = {}
-            self._known = snapshot, answers
-        if asked not in answers:
-            answers[asked] = self._work(snapshot, *asked)
-        return answers[asked]
-
-
-def _of_query(work: Callable[[Mapping[str, str]], Response]) -> Handler:
-    return _answered(work, lambda request: tables.unique_parameters(request.query_params.multi_items()))
+    def get(self, snapshot: Snapshot, cluster: str | None, search: str, size: int) -> HeatMap:
+        cached_snapshot, heat_maps = self._entry
+        if cached_snapshot is not snapshot or len(heat_maps) >= _MAX_CACHED_HEAT_MAPS:
+            heat_maps = {}
+            self._entry = snapshot, heat_maps
+        key = (cluster, search, size)
+        if key not in heat_maps:
+            heat_maps[key] = build_heat_map(snapshot, *key)
+        return heat_maps[key]
 
 
-def _answered(work: Callable[[Any], Response], asked: Callable[[Request], Any]) -> Handler:
-    async def handle(request: Request) -> Response:
-        try:
-            return await run_in_threadpool(work, asked(request))
-        except SourceError as error:
-            return problem_response(503, str(error))
-
-    return handle
-
-
-def _search(query: Mapping[str, str]) -> str:
+def _read_search(query: Mapping[str, str]) -> str:
     search = query.get("search", "")
-    if len(search) > _LONGEST:
-        raise BadInput(f"search: longer than {_LONGEST} characters")
+    if len(search) > _MAX_SEARCH_LENGTH:
+        raise BadInput(f"search: longer than {_MAX_SEARCH_LENGTH} characters")
     return search
-
-
-def _json(document: object) -> Response:
-    return Response(msgspec.json.encode(document), media_type="application/json")

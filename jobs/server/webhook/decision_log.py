@@ -15,7 +15,7 @@ import structlog
 
 from featurestore.store.database import Store
 from featurestore.store.spool import Spool, get_decision, list_decisions
-from jobs.config import Settings
+from jobs.config import StoreSettings
 from jobs.runtime.periodic import PeriodicTask
 from jobs.server.webhook.handler import AdmissionResult
 from pipeline.errors import ColocationError
@@ -98,9 +98,9 @@ class DecisionQueue:
 class DecisionLog:
     """Writes this process's decisions to the spool, and reads the decisions of all processes from the store."""
 
-    def __init__(self, settings: Settings) -> None:
-        self._spool = Spool(settings.store.spool)
-        self._store = Store(settings.store.path, STORE_TIMEOUT)
+    def __init__(self, settings: StoreSettings) -> None:
+        self._spool = Spool(settings.spool)
+        self._store = Store(settings.path, STORE_TIMEOUT)
         self._last_results: dict[tuple[object, ...], Sequence[Mapping[str, object]]] = {}
 
     def append(self, batch: Sequence[AdmissionResult]) -> None:

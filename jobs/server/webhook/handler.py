@@ -8,12 +8,11 @@ from typing import Final, Protocol
 import msgspec
 import structlog
 from msgspec import structs
-from starlette.types import Receive, Scope, Send
 
 from featurestore.store.decisions import Decision
 from jobs.metrics.counters import ServerCounters
 from jobs.runtime.http_limits import BodyTooLarge, read_body
-from jobs.runtime.problems import problem_response
+from jobs.runtime.problems import Receive, Scope, Send, problem_response
 from jobs.server.webhook.cache import CachedResponse
 from jobs.server.webhook.review import AdmissionRequest, InvalidReview, decode_review, encode_allowed, extract_uid
 from rules.view.labels import truncate

@@ -167,7 +167,7 @@ def test_a_metric_that_the_code_renames_leaves_just_its_panels_empty(
         (column, f"{name}_renamed" if name == metric else name, text) for column, name, text in model._PAIR_GAUGES
     )
     monkeypatch.setattr(model, "_PAIR_GAUGES", renamed)
-    told = MetricsExporter(ServerCounters(), None, 0, 100)
+    told = MetricsExporter(ServerCounters(), None, 100)
     told.update_snapshot(snapshot_file.load_snapshot(demo.directory / "colocation.snapshot"))
     reply = Reply(told.render(), headers={"Content-Type": CONTENT_TYPE})
     with answering(lambda _: reply) as page, start_prometheus(scrape=[f"{page}/metrics"], interval="1s") as url:

@@ -16,7 +16,7 @@ from jobs.disks.planner import DiskPlanner
 from pipeline.collectors.disks import PATHS
 from pipeline.objects import disks as wire
 from tests.support.disks import capacity, claim, pod, pod_with_volume, storage_classes
-from tests.support.service import AT, FakeBackend, serve_parts
+from tests.support.service import AT, FakeBackend, serve_app
 
 NODES = [{"kind": "Node", "metadata": {"name": f"worker-{i}", "uid": f"n{i}"}} for i in (1, 2, 3)]
 STATE = [
@@ -45,7 +45,7 @@ def snapshot(objects) -> Snapshot:
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory) -> Iterator[httpx.Client]:
-    with serve_parts(FakeBackend(snapshot(STATE)).parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(FakeBackend(snapshot(STATE)).app()) as url, httpx.Client(base_url=url) as client:
         yield client
 
 

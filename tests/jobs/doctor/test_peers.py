@@ -8,7 +8,7 @@ import pytest
 from jobs.config import ReplicaSettings, Settings, TraceSettings, load_settings
 from jobs.doctor import checks, sources
 from jobs.doctor.finding import Finding
-from jobs.server.api import replication
+from jobs.runtime import replication
 from pipeline.errors import BadInput
 from tests.jobs.doctor.test_checks import NOW
 from tests.support.certificate import make_certificate

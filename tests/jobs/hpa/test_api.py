@@ -14,7 +14,7 @@ from featurestore.store.control import ControlStore
 from jobs.hpa import files
 from rules.hpa import model
 from tests.support.intents import GROUP, allocatable, create_parents, example_documents, label, meta, post_example
-from tests.support.service import FakeBackend, serve_parts
+from tests.support.service import FakeBackend, serve_app
 
 INTENTS = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1/hpa-intents"
 CONSUMERS = f"{INTENTS}/i1/hpa-resource-consumers"
@@ -28,7 +28,7 @@ CONSUMER = meta(
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Client, ControlStore]]:
     path = tmp_path_factory.mktemp("control") / "control.sqlite"
-    with serve_parts(FakeBackend(control=path).parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(FakeBackend(control=path).app()) as url, httpx.Client(base_url=url) as client:
         yield client, ControlStore(path)
 
 
@@ -133,7 +133,9 @@ def test_case_22_7_an_unknown_parent(client: httpx.Client, path: str) -> None:
 
 
 def test_case_22_8_body_name_must_match_path(intent: httpx.Client) -> None:
-    _assert_problem(intent.put(f"{INTENTS}/i1", json=meta("i2", appName="fwall")), 400, "metadata.name: i2 does not match i1")
+    _assert_problem(
+        intent.put(f"{INTENTS}/i1", json=meta("i2", appName="fwall")), 400, "metadata.name: i2 does not match i1"
+    )
 
 
 def test_case_22_9_an_intent_without_consumers_is_replaced(intent: httpx.Client) -> None:
@@ -271,7 +273,7 @@ def test_alternative_field_names_are_normalized(intent: httpx.Client) -> None:
 @pytest.mark.parametrize("version", ["/v2", ""])
 def test_usage_example_is_accepted(tmp_path: Path, version: str) -> None:
     backend = FakeBackend(control=tmp_path / "control.sqlite")
-    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(backend.app()) as url, httpx.Client(base_url=url) as client:
         post_example(client, version)
         shown = client.get(f"{GROUP.removeprefix('/v2')}/hpa-intents").json()
         assert shown == client.get(f"{GROUP}/hpa-intents").json()
@@ -305,6 +307,7 @@ def test_clusters_are_created_and_listed(client: httpx.Client) -> None:
     assert client.delete("/clusters/edge").status_code == 204
 
 
+@pytest.mark.slow
 def test_concurrent_writes_leave_no_orphans(intent: httpx.Client) -> None:
     """Twelve clients create the same consumer while four delete its parent."""
 

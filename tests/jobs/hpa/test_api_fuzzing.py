@@ -16,7 +16,7 @@ from schemathesis.specs.openapi.checks import (
 )
 
 from tests.support.intents import allocatable, create_parents, meta
-from tests.support.service import FakeBackend, serve_parts
+from tests.support.service import FakeBackend, serve_app
 
 #: Path parameters that name existing items, so that most requests get past the parent lookup.
 _EXISTING = {
@@ -29,7 +29,7 @@ _CHECKS = [not_a_server_error, status_code_conformance, content_type_conformance
 @pytest.fixture(scope="module")
 def url_with_parents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     backend = FakeBackend(control=tmp_path_factory.mktemp("fuzz") / "control.sqlite")
-    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(backend.app()) as url, httpx.Client(base_url=url) as client:
         create_parents(client)
         yield url
 
@@ -51,6 +51,7 @@ def _restore(url: str) -> None:
             assert client.post(path, json=body).status_code in (201, 409)
 
 
+@pytest.mark.slow
 def test_generated_requests_conform_to_openapi(url_with_parents: str) -> None:
     document = httpx.get(f"{url_with_parents}/openapi.json").json()
     document["paths"] = {path: item for path, item in document["paths"].items() if path.startswith("/v2/")}

@@ -8,7 +8,7 @@ import httpx
 
 from tests.support.intents import allocatable, create_parents, meta
 from tests.support.sample_snapshot import node_row, placement_row
-from tests.support.service import AT, FakeBackend, serve_parts
+from tests.support.service import AT, FakeBackend, serve_app
 from tests.support.snapshots import snapshot
 
 GROUP = "/v2/projects/p1/composite-apps/ca1/v1/deployment-intent-groups/dig1"
@@ -37,7 +37,7 @@ def test_group_is_placed_using_the_snapshot(tmp_path: Path) -> None:
     fakes = FakeBackend(
         snapshot(AT, rows, clusters=("c1", "c2", "c3", "c5", "c6")), control=tmp_path / "control.sqlite"
     )
-    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(fakes.app()) as url, httpx.Client(base_url=url) as client:
         create_parents(client)
         client.post("/v2/clusters", json={"metadata": {"name": "c4"}})
         assert client.get(f"{GROUP}/hpa-placement").json() == {"candidates": {}, "scores": {}, "unsatisfied": []}

@@ -13,7 +13,6 @@ import pytest
 
 from featurestore.store.control import ControlStore
 from jobs.hpa.store import IntentStore, IntentWatcher
-from jobs.metrics.counters import ServerCounters
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.loader import ServingState
 from jobs.server.webhook.advisor import Advisor
@@ -25,6 +24,7 @@ from rules.view.policy import Policy
 from rules.view.view import View
 from tests.support import pod_validation
 from tests.support.intents import allocatable, label, meta
+from tests.support.metrics import InspectableCounters
 from tests.support.scenarios import NOW, Scenario, node
 from tests.support.service import encode_json
 from tests.support.service import review as reviewed
@@ -59,7 +59,7 @@ class Served:
     def __init__(self, path: Path, nodes: Sequence[Node], mode: str = "prefer") -> None:
         self.watched = IntentWatcher(path, lambda: "c1")
         self.intents = IntentStore(ControlStore(path), self.watched.refresh)
-        self.tally = ServerCounters()
+        self.tally = InspectableCounters()
         self.recorded: list[AdmissionResult] = []
         policy = replace(Policy(excluded_namespaces=("kube-system",)), mode=mode)  # type: ignore[arg-type]
         state: Any = Fixed(Scenario(list(nodes)))

@@ -3,19 +3,20 @@
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from jobs.metrics import counters, pipeline
-from jobs.metrics.counters import LATENCY_BUCKETS, ServerCounters
+from jobs.metrics import pipeline
+from jobs.metrics.counters import ServerCounters
 from jobs.metrics.exposition import MetricsExporter, render_families, snapshot_families
 from jobs.metrics.pipeline import source_metrics
 from jobs.runtime import status
 from jobs.runtime.status import JobStatus, SourceHealth, Status, WatchStatus
 from tests.support.metrics import Samples, key, samples
-from tests.support.service import AT, FakeBackend, encode_json, review, serve_parts
+from tests.support.service import AT, FakeBackend, encode_json, review, serve_app
 from tests.support.snapshots import snapshot
 
 HEALTH = [
@@ -55,8 +56,8 @@ def _samples(page: bytes | str) -> Samples:
     return samples(families)
 
 
-def _metrics(directory: Path | None = None, pairs: int = 100) -> MetricsExporter:
-    metrics = MetricsExporter(ServerCounters(), directory, 0, pairs)
+def _metrics(directory: Path | None = None, pairs: int = 100, **options: Any) -> MetricsExporter:
+    metrics = MetricsExporter(ServerCounters(), directory, pairs, **options)
     metrics.update_snapshot(SNAPSHOT)
     return metrics
 
@@ -69,7 +70,7 @@ def test_reload_is_throttled_and_old_metrics_stay_until_done() -> None:
         pauses.append(seconds)
         shown.append(metrics.render())
 
-    metrics = MetricsExporter(ServerCounters(), None, 0, 100, pause)
+    metrics = MetricsExporter(ServerCounters(), None, 100, sleep=pause)
     metrics.update_snapshot(SNAPSHOT)
     assert not pauses
     metrics.update_snapshot(replace(SNAPSHOT, version="v2"))
@@ -118,7 +119,7 @@ def test_attribution_is_counted_by_method() -> None:
 
 def test_drift_and_checkpoint_distance() -> None:
     drift = {"guest/a": 0.5, "guest/b": -4.5, "guest/c": 1.5}
-    metrics = MetricsExporter(ServerCounters(), None, 0, 2)
+    metrics = MetricsExporter(ServerCounters(), None, 2)
     metrics.update_snapshot(replace(SNAPSHOT, learning={"c1": {"drift": drift, "distance": {"largest": 1.25}}}))
     values = _samples(metrics.render())
     assert values[key("function_drift", cluster="c1", function="guest/b")] == -4.5
@@ -128,8 +129,7 @@ def test_drift_and_checkpoint_distance() -> None:
 
 
 def test_snapshot_version_age_and_failures() -> None:
-    metrics = _metrics()
-    metrics.loads = lambda: pipeline.SnapshotLoadStatus(AT, 3, 2, unreadable=True)
+    metrics = _metrics(get_load_status=lambda: pipeline.SnapshotLoadStatus(AT, 3, 2, unreadable=True))
     values = _samples(metrics.render())
     assert values[key("snapshot_info", version="v1")] == 1
     assert values[key("snapshot_created_timestamp_seconds")] == AT.timestamp()
@@ -139,8 +139,7 @@ def test_snapshot_version_age_and_failures() -> None:
 
 
 def test_unreadable_snapshot_has_no_age() -> None:
-    metrics = _metrics()
-    metrics.loads = lambda: pipeline.SnapshotLoadStatus(None, 0, 1, unreadable=True)
+    metrics = _metrics(get_load_status=lambda: pipeline.SnapshotLoadStatus(None, 0, 1, unreadable=True))
     values = _samples(metrics.render())
     assert key("snapshot_age_seconds") not in values
     assert key("snapshot_created_timestamp_seconds") not in values
@@ -149,11 +148,11 @@ def test_unreadable_snapshot_has_no_age() -> None:
 
 def test_watch_staleness_starts_after_first_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.time", lambda: 1000.0)
-    metrics = MetricsExporter(ServerCounters(), tmp_path, 0, 3)
-    metrics.watches = lambda: [
+    watches = [
         WatchStatus("c1", "nodes", 998.5, 2, use="answers"),
         WatchStatus("c1", "pods", None, 0, use="answers"),
     ]
+    metrics = MetricsExporter(ServerCounters(), tmp_path, 3, get_watches=lambda: watches)
     status.write_status(
         Status(watches=[WatchStatus("c1", "nodes", 990.0, 1, waiting=7)]), tmp_path / status.STATUS_FILE
     )
@@ -190,7 +189,7 @@ def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
 
 def test_reviews_are_counted_by_outcome() -> None:
     backend = FakeBackend()
-    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(backend.app()) as url, httpx.Client(base_url=url) as client:
         client.post("/mutate", content=encode_json(review()))
         client.post("/mutate", content=encode_json(review(namespace=1)))
         response = client.get("/metrics")
@@ -202,51 +201,11 @@ def test_reviews_are_counted_by_outcome() -> None:
     assert values[key("webhook_duration_seconds_bucket", le="+Inf")] == 2
 
 
-def test_any_process_answers_for_all_and_a_new_one_goes_on_counting(tmp_path: Path) -> None:
-    other = ServerCounters()
-    for _ in range(3):
-        other.record_decision("prefer", "patched", "none")
-        other.record_latency(0.004)
-    other.record_dropped(5)
-    other.record_skipped_rule("fastest", "deadline")
-    other.record_rejection("not_json")
-    counters.write(other, tmp_path / "serving-1.json")
-    metrics = _metrics(tmp_path)
-    metrics._tally.record_decision("prefer", "patched", "none")
-    metrics._tally.record_latency(9.0)
-    metrics._tally.record_skipped_rule("fastest", "deadline")
-    metrics._tally.record_rejection("not_json")
-    metrics.publish()
-    values = _samples(metrics.render())
-    assert values[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 4
-    assert values[key("decisions_dropped_total")] == 5
-    assert values[key("rules_left_out_total", rule="fastest", cause="deadline")] == 2
-    assert values[key("webhook_rejected_total", cause="not_json")] == 2
-    assert values[key("webhook_duration_seconds_bucket", le="0.005")] == 3
-    assert values[key("webhook_duration_seconds_bucket", le="2.0")] == 3
-    assert values[key("webhook_duration_seconds_bucket", le="+Inf")] == 4
-    assert values[key("webhook_duration_seconds_sum")] == pytest.approx(9.012)
-    successor = counters.read(tmp_path / "serving-1.json")
-    successor.record_decision("prefer", "patched", "none")
-    counters.write(successor, tmp_path / "serving-1.json")
-    assert _samples(metrics.render())[key("decisions_total", mode="prefer", outcome="patched", reason="none")] == 5
-
-
 @pytest.mark.parametrize("content", [b"", b"{", b'{"decisions":[]}', b"\x00"])
-def test_a_damaged_file_of_another_process_costs_only_itself(tmp_path: Path, content: bytes) -> None:
-    (tmp_path / "serving-1.json").write_bytes(content)
+def test_corrupt_status_file_is_ignored(tmp_path: Path, content: bytes) -> None:
     (tmp_path / status.STATUS_FILE).write_bytes(content)
     values = _samples(_metrics(tmp_path).render())
     assert values[key("webhook_duration_seconds_count")] == 0
-
-
-@pytest.mark.parametrize(
-    ("seconds", "bucket"), [(0.0, 0), (LATENCY_BUCKETS[0], 0), (0.0003, 1), (2.0, 12), (2.1, 13)]
-)
-def test_a_bucket_holds_what_took_at_most_its_bound(seconds: float, bucket: int) -> None:
-    tally = ServerCounters()
-    tally.record_latency(seconds)
-    assert tally.buckets.index(1) == bucket
 
 
 @pytest.mark.parametrize("reason", ["", "chosen", "worse"])

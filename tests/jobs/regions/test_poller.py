@@ -13,12 +13,13 @@ from featurestore.store.database import Store
 from jobs.config import ClusterSettings, KubernetesSettings, Settings, StoreSettings
 from jobs.metrics import counters
 from jobs.metrics.exposition import MetricsExporter
-from jobs.regions import poller, resources
+from jobs.regions import resources
 from jobs.regions.poller import RegionPoller
+from jobs.runtime.status import REGIONS_FILE, read_latest_regions
 from tests.pipeline.collectors.test_regions_collector import STATUS, resource
 from tests.support.kube_api import KubeApi, serving
 from tests.support.region_jobs import wait_for
-from tests.support.service import AT, FakeBackend, serve_parts
+from tests.support.service import AT, FakeBackend, serve_app
 from tests.support.snapshots import snapshot, table
 
 ROW = {
@@ -46,14 +47,14 @@ def test_polled_regions_are_written_to_store_and_file(api: KubeApi, tmp_path: Pa
     work = RegionPoller(settings.clusters, settings.store, tmp_path, interval=0.05)
     work.start()
     try:
-        wait_for(lambda: poller.read_latest_regions(tmp_path, empty).num_rows == 1)
+        wait_for(lambda: read_latest_regions(tmp_path, empty).num_rows == 1)
         api.put(resources.regions_path("streams"), resource(0, STATUS | {"state": "UNHEALTHY"}))
-        wait_for(lambda: poller.read_latest_regions(tmp_path, empty).to_pylist()[0]["state"] == "UNHEALTHY")
+        wait_for(lambda: read_latest_regions(tmp_path, empty).to_pylist()[0]["state"] == "UNHEALTHY")
         store = Store(settings.store.path)
         wait_for(lambda: store.read(stored.read_regions).to_pylist()[0]["state"] == "UNHEALTHY")
     finally:
         work.close()
-    [row] = poller.read_latest_regions(tmp_path, empty).to_pylist()
+    [row] = read_latest_regions(tmp_path, empty).to_pylist()
     assert (row["cluster"], row["namespace"], row["stream_job"], row["average_drain_ms"]) == (
         "c1",
         "streams",
@@ -64,14 +65,14 @@ def test_polled_regions_are_written_to_store_and_file(api: KubeApi, tmp_path: Pa
 
 def test_snapshot_is_fallback_without_a_valid_file(tmp_path: Path) -> None:
     stored_regions = table("regions", [ROW])
-    assert poller.read_latest_regions(None, stored_regions) is stored_regions
-    assert poller.read_latest_regions(tmp_path, stored_regions) is stored_regions
-    (tmp_path / poller.REGIONS_FILE).write_bytes(b"no arrow")
-    assert poller.read_latest_regions(tmp_path, stored_regions) is stored_regions
+    assert read_latest_regions(None, stored_regions) is stored_regions
+    assert read_latest_regions(tmp_path, stored_regions) is stored_regions
+    (tmp_path / REGIONS_FILE).write_bytes(b"no arrow")
+    assert read_latest_regions(tmp_path, stored_regions) is stored_regions
 
 
 def test_metrics_include_all_nine_region_gauges(tmp_path: Path) -> None:
-    metrics = MetricsExporter(counters.ServerCounters(), tmp_path, 0, 10)
+    metrics = MetricsExporter(counters.ServerCounters(), tmp_path, 10)
     metrics.update_snapshot(snapshot(AT, {"regions": [ROW]}))
     values = {
         sample.name: sample.value
@@ -94,7 +95,7 @@ def test_metrics_include_all_nine_region_gauges(tmp_path: Path) -> None:
 
 def test_regions_are_served_by_the_api() -> None:
     stored_regions = snapshot(AT, {"regions": [ROW, ROW | {"region": 4, "state": "PROCESSING"}]})
-    with serve_parts(FakeBackend(stored_regions).parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(FakeBackend(stored_regions).app()) as url, httpx.Client(base_url=url) as client:
         items = client.get("/v1/regions").json()["items"]
         assert [(item["stream_job"], item["region"], item["state"]) for item in items] == [
             ("j", 3, "RESETTING"), ("j", 4, "PROCESSING"),

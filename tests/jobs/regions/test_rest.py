@@ -1,12 +1,14 @@
 """The REST interface of the operator, and its page of metrics; worked case 21."""
 
-import json
+import asyncio
 from typing import Any
 
+import httpx
 import pytest
 from msgspec.structs import replace
 
-from jobs.regions.api import BASE_PATH, Refused, Rest
+from jobs.regions.api import create_rest_app
+from jobs.regions.client import BASE_PATH
 from jobs.regions.metrics import GAUGES, OperatorMetrics
 from jobs.regions.notifier import NotificationStore
 from jobs.regions.queue import WorkQueue
@@ -31,14 +33,15 @@ class Asked:
     def __init__(self, *regions: Region, most: int = 100) -> None:
         self.boards, self.inbox = NotificationStore(), WorkQueue(most)
         held = {each.spec.region_index: each for each in regions}
-        self._rest = Rest(self.boards.encode_all, self.boards.encode_one, held.get, self.inbox.put_event)
+        self._rest = create_rest_app(self.boards.encode_all, self.boards.encode_one, held.get, self.inbox.put_event)
 
     def __call__(self, method: str, path: str, body: bytes = b"") -> tuple[int, Any]:
-        try:
-            answer = self._rest.answer(method, f"{BASE_PATH}/{path}", body)
-        except Refused as error:
-            return error.status, str(error)
-        return answer.status, json.loads(answer.body) if answer.body else None
+        async def send() -> httpx.Response:
+            async with httpx.AsyncClient(transport=httpx.ASGITransport(self._rest), base_url="http://test") as client:
+                return await client.request(method, f"{BASE_PATH}/{path}", content=body)
+
+        response = asyncio.run(send())
+        return response.status_code, response.json() if response.content else None
 
     def put(self) -> list[tuple[int, Event]]:
         """What was put into the queue."""

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from jobs.regions.api import BASE_PATH, Rest, metrics
+from jobs.regions.api import create_metrics_app, create_rest_app
+from jobs.regions.client import BASE_PATH
 from jobs.regions.notifier import NotificationStore
 from jobs.regions.queue import WorkQueue
 from jobs.runtime import http_limits
@@ -25,10 +26,10 @@ def inbox() -> WorkQueue:
 
 @pytest.fixture
 def served(inbox: WorkQueue, monkeypatch: pytest.MonkeyPatch) -> Iterator[ServerThread]:
-    monkeypatch.setattr(http_limits, "OPERATOR_TIMEOUT_S", 0.4)
+    monkeypatch.setattr(http_limits.OperatorProtocol, "timeout_s", 0.4)
     boards = NotificationStore()
-    rest = Rest(boards.encode_all, boards.encode_one, lambda index: None, inbox.put_event)
-    with ServerThread((rest, 0), (metrics(lambda: b"#" * BIG), 0), host="127.0.0.1") as served:
+    rest = create_rest_app(boards.encode_all, boards.encode_one, lambda index: None, inbox.put_event)
+    with ServerThread((rest, 0), (create_metrics_app(lambda: b"#" * BIG), 0), host="127.0.0.1") as served:
         yield served
 
 

@@ -6,7 +6,6 @@ import re
 import socket
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 from urllib.parse import urlsplit
 
 import httpx
@@ -14,21 +13,28 @@ import pytest
 
 from jobs.runtime import http_limits
 from jobs.runtime.http_limits import MAX_BODY_BYTES
-from tests.support.service import FakeBackend, encode_json, review, serve_parts
+from tests.support.service import FakeBackend, encode_json, review, serve_app
 
 HEAD = b"POST /mutate HTTP/1.1\r\nHost: x\r\n"
 
 
 @pytest.fixture
-def fakes(monkeypatch: pytest.MonkeyPatch) -> FakeBackend:
+def backend(shared_server: tuple[FakeBackend, int], monkeypatch: pytest.MonkeyPatch) -> FakeBackend:
     monkeypatch.setattr(http_limits, "_LINGER_S", 0.1)
-    return FakeBackend()
+    shared_server[0].reset()
+    return shared_server[0]
+
+
+@pytest.fixture(scope="module")
+def shared_server() -> Iterator[tuple[FakeBackend, int]]:
+    backend = FakeBackend()
+    with serve_app(backend.app()) as url:
+        yield backend, urlsplit(url).port or 0
 
 
 @pytest.fixture
-def port(fakes: FakeBackend) -> Iterator[int]:
-    with serve_parts(fakes.parts()) as url:
-        yield urlsplit(url).port or 0
+def port(shared_server: tuple[FakeBackend, int], backend: FakeBackend) -> int:
+    return shared_server[1]
 
 
 def _connect(port: int) -> socket.socket:
@@ -68,7 +74,7 @@ def _problem(response: bytes) -> tuple[int, str]:
 def test_invalid_http_is_400(port: int, sent: bytes) -> None:
     with _connect(port) as sock:
         sock.sendall(sent)
-        assert _problem(_read_until_closed(sock)) == (400, "not HTTP/1.1")
+        assert _problem(_read_until_closed(sock)) == (400, "invalid HTTP/1.1 request")
 
 
 @pytest.mark.parametrize("piece", [b"X-Header: " + b"x" * 1000 + b"\r\n", b"x" * 1000])
@@ -85,7 +91,7 @@ def test_endless_headers_are_431(port: int, piece: bytes) -> None:
                 response = sock.recv(65536)
             except TimeoutError:
                 continue
-        assert _problem(response) == (431, f"the head of a request may have {http_limits.MAX_HEADER_BYTES} bytes")
+        assert _problem(response) == (431, f"request headers exceed {http_limits.MAX_HEADER_BYTES} bytes")
         assert sent < 10 * http_limits.MAX_HEADER_BYTES
 
 
@@ -93,7 +99,7 @@ def test_trailer_count_is_limited(port: int) -> None:
     with _connect(port) as sock:
         sock.sendall(HEAD + b"Transfer-Encoding: chunked\r\n\r\n1\r\n{\r\n0\r\n")
         sock.sendall(b"X: x\r\n" * 1100)
-        assert _problem(_read_until_closed(sock)) == (431, "a request may have 1000 headers")
+        assert _problem(_read_until_closed(sock)) == (431, "request has more than 1000 headers")
 
 
 def test_rejected_request_is_not_read_forever(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,10 +113,10 @@ def test_rejected_request_is_not_read_forever(port: int, monkeypatch: pytest.Mon
 
 
 def test_rejected_request_gets_no_second_response_on_timeout(
-    fakes: FakeBackend, monkeypatch: pytest.MonkeyPatch
+    backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_limits, "REQUEST_TIMEOUT_S", 0.3)
-    with serve_parts(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
+    monkeypatch.setattr(http_limits.ServerProtocol, "timeout_s", 0.3)
+    with serve_app(backend.app()) as url, _connect(urlsplit(url).port or 0) as sock:
         sock.sendall(HEAD + f"Content-Length: {MAX_BODY_BYTES + 1}\r\n\r\n".encode())
         assert _read_response(sock)[0] == 413
         assert _read_until_closed(sock) == b""
@@ -131,7 +137,7 @@ def test_header_size_limit_is_exact(port: int, pieces: int, excess: int) -> None
         if excess:
             assert _problem(_read_until_closed(sock)) == (
                 431,
-                f"the head of a request may have {http_limits.MAX_HEADER_BYTES} bytes",
+                f"request headers exceed {http_limits.MAX_HEADER_BYTES} bytes",
             )
         else:
             assert _read_response(sock) == (200, b"ok\n")
@@ -142,13 +148,13 @@ def test_header_count_limit_is_exact(port: int, count: int) -> None:
     with _connect(port) as sock:
         sock.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n" + b"X: x\r\n" * (count - 1) + b"\r\n")
         if count > 1000:
-            assert _problem(_read_until_closed(sock)) == (431, "a request may have 1000 headers")
+            assert _problem(_read_until_closed(sock)) == (431, "request has more than 1000 headers")
         else:
             assert _read_response(sock) == (200, b"ok\n")
 
 
 @pytest.mark.parametrize("parts", [1, 2000])
-def test_chunked_review_is_accepted(port: int, fakes: FakeBackend, parts: int) -> None:
+def test_chunked_review_is_accepted(port: int, backend: FakeBackend, parts: int) -> None:
     body = encode_json(review()) + b" " * 300_000
     step = -(-len(body) // parts)
     with _connect(port) as sock:
@@ -159,47 +165,47 @@ def test_chunked_review_is_accepted(port: int, fakes: FakeBackend, parts: int) -
                 sock.sendall(f"{len(piece):x}\r\n".encode() + piece + b"\r\n")
             sock.sendall(b"0\r\n\r\n")
             assert _read_response(sock)[0] == 200
-    assert len(fakes.requests) == 2
+    assert len(backend.requests) == 2
 
 
 @pytest.mark.parametrize("prefix", [b"", HEAD, HEAD + b"Content-Length: 10\r\n\r\n{"])
-def test_slow_request_is_408(fakes: FakeBackend, prefix: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_limits, "REQUEST_TIMEOUT_S", 0.3)
-    with serve_parts(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
+def test_slow_request_is_408(backend: FakeBackend, prefix: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_limits.ServerProtocol, "timeout_s", 0.3)
+    with serve_app(backend.app()) as url, _connect(urlsplit(url).port or 0) as sock:
         sock.sendall(prefix)
-        assert _problem(_read_until_closed(sock)) == (408, "the request did not arrive within 0 s")
+        assert _problem(_read_until_closed(sock)) == (408, "request was not received within 0.3 s")
 
 
-def test_timeout_does_not_apply_to_idle_connection(fakes: FakeBackend, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_limits, "REQUEST_TIMEOUT_S", 0.05)
-    with serve_parts(fakes.parts()) as url, _connect(urlsplit(url).port or 0) as sock:
+def test_timeout_does_not_apply_to_idle_connection(backend: FakeBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_limits.ServerProtocol, "timeout_s", 0.05)
+    with serve_app(backend.app()) as url, _connect(urlsplit(url).port or 0) as sock:
         for _ in range(3):
             sock.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
             assert _read_response(sock) == (200, b"ok\n")
             time.sleep(0.2)
 
 
-def test_timeout_does_not_apply_to_slow_handler(fakes: FakeBackend, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_limits, "REQUEST_TIMEOUT_S", 0.05)
-    parts = replace(fakes.parts(), recommend=lambda request: time.sleep(0.3))
+def test_timeout_does_not_apply_to_slow_handler(backend: FakeBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_limits.ServerProtocol, "timeout_s", 0.05)
+    app = backend.app(recommend=lambda request: time.sleep(0.3))
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": []}}
-    with serve_parts(parts) as url:
+    with serve_app(app) as url:
         assert httpx.post(f"{url}/v1/recommendations", json=pod).status_code == 200
 
 
 @pytest.mark.parametrize("path", ["/mutate", "/v1/recommendations"])
-def test_oversized_content_length_is_413_before_body_arrives(port: int, fakes: FakeBackend, path: str) -> None:
+def test_oversized_content_length_is_413_before_body_arrives(port: int, backend: FakeBackend, path: str) -> None:
     with _connect(port) as sock:
         sock.sendall(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n\r\n".encode())
         status, body = _read_response(sock)
-        assert (status, json.loads(body)["detail"]) == (413, f"the body is longer than {MAX_BODY_BYTES} bytes")
-    assert fakes.counters.rejections == ({"too_large": 1} if path == "/mutate" else {})
+        assert (status, json.loads(body)["detail"]) == (413, f"request body exceeds {MAX_BODY_BYTES} bytes")
+    assert backend.counters.rejections == ({"too_large": 1} if path == "/mutate" else {})
 
 
-def test_body_at_the_limit_is_accepted(port: int, fakes: FakeBackend) -> None:
+def test_body_at_the_limit_is_accepted(port: int, backend: FakeBackend) -> None:
     body = encode_json(review())
     with _connect(port) as sock:
         sock.sendall(HEAD + f"Content-Length: {MAX_BODY_BYTES}\r\n\r\n".encode())
         sock.sendall(body + b" " * (MAX_BODY_BYTES - len(body)))
         assert _read_response(sock)[0] == 200
-    assert len(fakes.requests) == 1
+    assert len(backend.requests) == 1

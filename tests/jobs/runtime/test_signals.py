@@ -34,6 +34,7 @@ def test_signal_interrupts_wait() -> None:
 
 
 @pytest.mark.parametrize(("kind", "blocks"), [(ShutdownEvent, False), (threading.Event, True)])
+@pytest.mark.slow
 def test_event_can_be_set_at_any_point_of_a_wait(kind: Callable[[], ShutdownEvent], blocks: bool) -> None:
     """Simulate a signal handler between every two bytecodes of the waiting thread.
 
@@ -46,9 +47,9 @@ HANGING = """
 import signal, sys, threading
 from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
 ending = ShutdownEvent()
-install_shutdown_handlers(ending.set, limit=0.5)
+install_shutdown_handlers(ending.set, timeout=5.0)
 def closing_for_ever():
-    for _ in range(100):
+    for _ in range(1000):
         signal.raise_signal(signal.SIGTERM)
         threading.Event().wait(0.1)
 {before}
@@ -63,6 +64,7 @@ def run_script(before: str = "", after: str = "") -> "subprocess.CompletedProces
     return subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.slow
 def test_hanging_shutdown_exits_with_stack_traces() -> None:
     result = run_script(after="closing_for_ever()")
     assert result.returncode == 1
@@ -74,6 +76,7 @@ def test_shutdown_works_without_stderr() -> None:
     assert (result.returncode, result.stdout) == (0, "over\n")
 
 
+@pytest.mark.slow
 def test_leftover_duckdb_threads_do_not_abort_exit() -> None:
     script = """
 import threading, time

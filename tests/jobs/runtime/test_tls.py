@@ -11,7 +11,9 @@ import pytest
 from jobs.runtime.tls import ReloadingContext
 from pipeline.errors import BadInput
 from tests.support.certificate_authority import CertificateAuthority
-from tests.support.service import FakeBackend, encode_json, review, serve_parts
+from tests.support.service import FakeBackend, encode_json, review, serve_app
+
+pytestmark = pytest.mark.slow  # Needs openssl.
 
 
 def _subject(url: str, authority: CertificateAuthority) -> str:
@@ -38,7 +40,7 @@ def test_new_connections_use_renewed_certificate(tmp_path: Path) -> None:
     _copy(authority.issue("before"), mounted)
     context = ReloadingContext.from_files(*mounted, None)
     trust = ssl.create_default_context(cafile=str(authority.certificate))
-    with serve_parts(FakeBackend().parts(), context) as url, httpx.Client(verify=trust) as kept_alive:
+    with serve_app(FakeBackend().app(), context) as url, httpx.Client(verify=trust) as kept_alive:
         assert _subject(url, authority) == "before"
         assert kept_alive.get(url + "/healthz").status_code == 200
         _copy(authority.issue("after"), mounted)
@@ -54,7 +56,7 @@ def test_incomplete_renewal_keeps_previous_certificate(tmp_path: Path) -> None:
     _copy(authority.issue("before"), mounted)
     after = authority.issue("after")
     context = ReloadingContext.from_files(*mounted, None)
-    with serve_parts(FakeBackend().parts(), context) as url:
+    with serve_app(FakeBackend().app(), context) as url:
         shutil.copyfile(after[0], mounted[0])
         assert not context.refresh()
         assert _subject(url, authority) == "before"
@@ -71,7 +73,7 @@ def test_symlink_swap_is_detected(tmp_path: Path) -> None:
     link = tmp_path / "data"
     link.symlink_to("one")
     context = ReloadingContext.from_files(link / "tls.crt", link / "tls.key", None)
-    with serve_parts(FakeBackend().parts(), context) as url:
+    with serve_app(FakeBackend().app(), context) as url:
         assert _subject(url, authority) == "one"
         fresh = tmp_path / "fresh"
         fresh.symlink_to("two")
@@ -87,7 +89,7 @@ def test_replaced_client_ca_is_no_longer_trusted(tmp_path: Path) -> None:
     context = ReloadingContext.from_files(*old.issue("server"), ca)
     trust = ssl.create_default_context(cafile=str(old.certificate))
     trust.load_cert_chain(*old.issue("caller"))
-    with serve_parts(FakeBackend().parts(client_ca=True), context) as url:
+    with serve_app(FakeBackend().app(client_ca=True), context) as url:
         with httpx.Client(verify=trust) as client:
             assert client.post(url + "/mutate", content=encode_json(review())).status_code == 200
         shutil.copyfile(new.certificate, ca)

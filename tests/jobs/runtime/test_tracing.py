@@ -74,6 +74,7 @@ def test_ratio_zero_exports_nothing(receiver: Receiver) -> None:
     assert receiver.spans == []
 
 
+@pytest.mark.slow
 def test_training_and_snapshot_reload_are_traced(receiver: Receiver, tmp_path: Path) -> None:
     settings = Settings(store=StoreSettings(path=tmp_path / "h.duckdb", snapshot=tmp_path / "snapshot"))
     with tracing.session(TraceSettings(endpoint=receiver.url), "learn"):
@@ -91,6 +92,7 @@ def test_training_and_snapshot_reload_are_traced(receiver: Receiver, tmp_path: P
     assert find_span(receiver, "snapshot swap").attributes == {"snapshot": result.snapshot}
 
 
+@pytest.mark.slow
 def test_a_command_sends_a_span_of_each_source(receiver: Receiver, tmp_path: Path) -> None:
     with town(tmp_path, records=10) as cluster:
         with (cluster.home / "colocate.toml").open("a") as settings:
@@ -115,14 +117,16 @@ def test_unavailable_receiver_does_not_fail_the_job(receiver: Receiver) -> None:
     assert receiver.spans == []
 
 
+@pytest.mark.slow
 def test_opentelemetry_is_not_imported_when_disabled() -> None:
     program = (
-        "import sys\nfrom jobs import collect, tracing\nfrom jobs.config import TraceSettings\n"
-        "from jobs.server import app, middleware\n"
+        "import sys\nimport jobs.collect, jobs.server.main\nfrom jobs.config import TraceSettings\n"
+        "from jobs.runtime import tracing\nfrom jobs.server.middleware import trace_decisions\n"
+        "from tests.support.service import FakeBackend\n"
         "tracing.start(TraceSettings(), 'serve')\n"
-        "with tracing.span('work', {}) as tell:\n    tell({'rows': 1})\n"
-        "tracing.past('swap', 1.0, {})\n"
-        "decide = object()\nassert traced.deciding(decide) is decide and traced.layers([]) == []\n"
+        "with tracing.span('work', {}) as set_attributes:\n    set_attributes({'rows': 1})\n"
+        "tracing.record_finished_span('swap', 1.0, {})\n"
+        "decide = object()\nassert trace_decisions(decide) is decide\nFakeBackend().app()\n"
         "print([name for name in sys.modules if name.startswith('opentelemetry')])\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
@@ -143,7 +147,7 @@ def test_missing_extra_gives_one_line_error(
     output = capsys.readouterr()
     assert (
         output.err.strip()
-        == "colocate: trace.endpoint: needs the extra otel (in a checkout: pip install -e '.[otel]')"
+        == "colocate: trace.endpoint: requires the extra otel (in a checkout: pip install -e '.[otel]')"
     )
     assert list(tmp_path.iterdir()) == []
 

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 import uvicorn
-from starlette.responses import PlainTextResponse
 
 from jobs.config import ServeSettings
 from jobs.runtime.http_limits import ServerProtocol
 from jobs.runtime.listener import bind_socket
+from jobs.runtime.problems import raw_response
 from jobs.server.acceptor import MAX_ACCEPT_DELAY_S, BalancingServer, ConnectionCounts
 from tests.support.service import wait_until
 
@@ -41,7 +41,7 @@ def _connections(directory: Path | None, slot: int, processes: int, now: float =
 
 def _server(name: str, connections: ConnectionCounts, max_delay: float) -> BalancingServer:
     """Create a server that responds with its name."""
-    app = PlainTextResponse(name)
+    app = raw_response(200, name.encode(), {})
     config = uvicorn.Config(app, http=ServerProtocol, ws="none", lifespan="off", interface="asgi3", log_config=None,
                             timeout_keep_alive=60)  # fmt: skip
     return BalancingServer(config, connections, max_delay)

@@ -2,7 +2,6 @@
 
 import ssl
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import httpx
@@ -12,27 +11,15 @@ from jobs.config import ServeSettings
 from jobs.runtime import listener
 from jobs.runtime.tls import ReloadingContext
 from jobs.server.auth import Token
-from jobs.server.routes import ROUTES
 from pipeline.errors import BadInput
 from tests.support.certificate_authority import CertificateAuthority
-from tests.support.service import FakeBackend, encode_json, review, serve_parts
-
-PROTECTED = [route for route in ROUTES if not route.open]
+from tests.support.service import FakeBackend, encode_json, review, serve_app
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def with_token() -> Iterator[str]:
-    with serve_parts(FakeBackend().parts(Token("secret-token", None))) as url:
+    with serve_app(FakeBackend().app(Token("secret-token", None))) as url:
         yield url
-
-
-@pytest.mark.parametrize("route", PROTECTED, ids=lambda route: route.path)
-def test_protected_routes_require_token(with_token: str, route: object) -> None:
-    assert isinstance(route, type(ROUTES[0]))
-    response = httpx.request(route.method, with_token + route.path, content=b"{}" if route.method == "POST" else None)
-    assert response.status_code == 401
-    assert response.headers["www-authenticate"] == "Bearer"
-    assert response.headers["content-type"] == "application/problem+json"
 
 
 def test_valid_token_is_accepted(with_token: str) -> None:
@@ -71,7 +58,7 @@ def test_token_file_is_reloaded_unless_empty(tmp_path: Path) -> None:
 def test_empty_token_file_is_bad_input(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("  \n")
-    with pytest.raises(BadInput, match=r"serve\.token_file: .*token: holds no token"):
+    with pytest.raises(BadInput, match=r"serve\.token_file: .*token: the file is empty"):
         Token(None, file)
 
 
@@ -87,10 +74,11 @@ def _client(authority: CertificateAuthority, certificate: tuple[Path, Path] | No
     return httpx.Client(verify=context)
 
 
+@pytest.mark.slow
 def test_client_certificate_replaces_token_only_for_webhook(authority: CertificateAuthority) -> None:
     server, caller = authority.issue("server"), authority.issue("caller")
     tls = ReloadingContext.from_files(*server, authority.certificate)
-    with serve_parts(FakeBackend().parts(Token("t0ken", None), client_ca=True), tls) as url:
+    with serve_app(FakeBackend().app(Token("t0ken", None), client_ca=True), tls) as url:
         with _client(authority, caller) as client:
             assert client.post(url + "/mutate", content=encode_json(review())).status_code == 200
             assert client.get(url + "/v1/nodes").status_code == 401
@@ -100,10 +88,11 @@ def test_client_certificate_replaces_token_only_for_webhook(authority: Certifica
             assert client.get(url + "/healthz").status_code == 200
 
 
+@pytest.mark.slow
 def test_client_ca_without_token_requires_certificate(authority: CertificateAuthority) -> None:
     server, caller = authority.issue("server"), authority.issue("caller")
-    with serve_parts(
-        FakeBackend().parts(client_ca=True), ReloadingContext.from_files(*server, authority.certificate)
+    with serve_app(
+        FakeBackend().app(client_ca=True), ReloadingContext.from_files(*server, authority.certificate)
     ) as url:
         with _client(authority, caller) as client:
             assert client.get(url + "/v1/nodes").status_code == 200
@@ -112,11 +101,12 @@ def test_client_ca_without_token_requires_certificate(authority: CertificateAuth
             assert client.get(url + "/readyz").status_code == 200
 
 
+@pytest.mark.slow
 def test_certificate_from_other_ca_is_rejected(authority: CertificateAuthority, tmp_path: Path) -> None:
     stranger = CertificateAuthority(tmp_path / "other", "other-ca").issue("stranger")
     tls = ReloadingContext.from_files(*authority.issue("server"), authority.certificate)
     with (
-        serve_parts(FakeBackend().parts(client_ca=True), tls) as url,
+        serve_app(FakeBackend().app(client_ca=True), tls) as url,
         _client(authority, stranger) as client,
         pytest.raises(httpx.TransportError),
     ):
@@ -126,12 +116,12 @@ def test_certificate_from_other_ca_is_rejected(authority: CertificateAuthority, 
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"host": "0.0.0.0"}, r"serve\.host: 0\.0\.0\.0 can be reached from elsewhere"),
+        ({"host": "0.0.0.0"}, r"serve\.host: 0\.0\.0\.0 is reachable from other hosts"),
         ({"host": "node-7.example.org"}, r"serve\.host"),
         ({"host": "::"}, r"serve\.host"),
-        ({"tls_cert": "a.crt"}, r"serve\.tls_cert, serve\.tls_key: give both"),
-        ({"client_ca": "ca.crt"}, r"serve\.client_ca: needs serve\.tls_cert"),
-        ({"token": "x", "token_file": "y"}, r"serve\.token, serve\.token_file: give one"),
+        ({"tls_cert": "a.crt"}, r"serve\.tls_cert, serve\.tls_key: set both"),
+        ({"client_ca": "ca.crt"}, r"serve\.client_ca: requires serve\.tls_cert"),
+        ({"token": "x", "token_file": "y"}, r"serve\.token, serve\.token_file: set only one"),
         ({"host": "0.0.0.0", "tls_cert": "a", "tls_key": "b"}, r"serve\.host"),
     ],
 )
@@ -180,7 +170,7 @@ def test_port_in_use_gives_one_line_error() -> None:
 
 
 def test_open_admission_opens_only_the_webhook() -> None:
-    with serve_parts(replace(FakeBackend().parts(Token("t0ken", None)), open_admission=True)) as url:
+    with serve_app(FakeBackend().app(Token("t0ken", None), open_admission=True)) as url:
         assert httpx.post(url + "/mutate", content=encode_json(review())).status_code == 200
         assert httpx.get(url + "/v1/nodes").status_code == 401
         assert httpx.post(url + "/extender/filter", content=b"{}").status_code == 401

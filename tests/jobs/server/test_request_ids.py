@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator
-from dataclasses import replace
 
 import httpx
 import pytest
@@ -11,18 +10,18 @@ from structlog.contextvars import merge_contextvars
 from structlog.testing import LogCapture, capture_logs
 
 from jobs.server.auth import Token
-from tests.support.service import FakeBackend, encode_json, review, serve_parts
+from tests.support.service import FakeBackend, encode_json, review, serve_app
 
 
 def broken(*_: object) -> object:
     raise RuntimeError("simulated bug")
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def url() -> Iterator[str]:
     backend = FakeBackend()
     backend.decide_with = broken  # type: ignore[assignment]
-    with serve_parts(replace(backend.parts(Token("secret-token", None)), recommend=broken)) as base_url:
+    with serve_app(backend.app(Token("secret-token", None), recommend=broken)) as base_url:
         yield base_url
 
 
@@ -70,5 +69,5 @@ def test_the_webhook_logs_the_uid_of_the_review(url: str) -> None:
     with capture_logs() as lines:
         response = httpx.post(f"{url}/mutate", content=encode_json(admission_review), headers=AUTHORIZATION)
     assert response.json()["response"]["allowed"] is True
-    [line] = [entry for entry in lines if entry["event"] == "admitted unchanged after an error"]
+    [line] = [entry for entry in lines if entry["event"] == "pod admitted unchanged after an error"]
     assert line["request_id"] == admission_review["request"]["uid"]

@@ -1,7 +1,6 @@
 """Tests for the spans of HTTP requests."""
 
 from collections.abc import Iterator
-from dataclasses import replace
 
 import httpx
 import pytest
@@ -10,7 +9,7 @@ from jobs.config import TraceSettings
 from jobs.runtime import tracing
 from jobs.server.auth import Token
 from tests.support.otlp import ReceivedSpan, Receiver, run_otlp_receiver
-from tests.support.service import FakeBackend, encode_json, review, serve_parts, wait_until
+from tests.support.service import FakeBackend, encode_json, review, serve_app, wait_until
 
 AUTHORIZATION = {"Authorization": "Bearer secret-token"}
 
@@ -31,7 +30,7 @@ def backend() -> FakeBackend:
 def url(receiver: Receiver, backend: FakeBackend) -> Iterator[str]:
     tracing.start(TraceSettings(endpoint=receiver.url), "serve")
     try:
-        with serve_parts(backend.parts(Token("secret-token", None))) as base_url:
+        with serve_app(backend.app(Token("secret-token", None))) as base_url:
             yield base_url
     finally:
         tracing.close()
@@ -133,7 +132,7 @@ def test_internal_error_span_is_marked(receiver: Receiver, backend: FakeBackend)
 
     with (
         tracing.session(TraceSettings(endpoint=receiver.url), "serve"),
-        serve_parts(replace(backend.parts(), recommend=broken)) as url,
+        serve_app(backend.app(recommend=broken)) as url,
     ):
         response = httpx.post(f"{url}/v1/recommendations", json={"kind": "Pod", "spec": {"containers": []}})
     assert response.status_code == 500

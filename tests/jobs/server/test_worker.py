@@ -68,7 +68,7 @@ def test_unreadable_snapshot_is_not_ready_and_applies_only_declared_needs(tmp_pa
             sources = client.get("/v1/sources").json()
             assert (sources["created"], sources["age_s"], sources["stale"]) == (None, None, True)
             recommendation = client.post("/v1/recommendations", json=_pod()).json()
-            assert "the snapshot cannot be read: stated needs only" in [
+            assert "the snapshot cannot be read, so only user-specified requirements are applied" in [
                 reason["sentence"] for reason in recommendation["reasons"]
             ]
             assert all("affinity" not in item["path"] for item in recommendation["patch"])
@@ -140,7 +140,7 @@ def test_warns_when_no_cluster_is_selected(
     )
     with capture_logs() as logs:
         Worker(_settings_without_clusters(tmp_path, selected), None, 0)
-    assert [item["known"] for item in logs if "serve.cluster" in item["event"]] == warned
+    assert [item["clusters"] for item in logs if "serve.cluster" in item["event"]] == warned
 
 
 def test_only_cluster_in_snapshot_is_selected_automatically(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_only_cluster_in_snapshot_is_selected_automatically(tmp_path: Path) -> N
             affinity = _mutated(client, _pod(), uid="u-2")["spec"]["affinity"]
             assert "Model_training" in json.dumps(affinity["podAntiAffinity"])
             assert _best_node(client) == "b"
-            clusters = [item.decision.cluster for item in process.spool.recent]
+            clusters = [item.decision.cluster for item in process.decision_queue.recent]
             assert sorted(clusters) == ["c1", "default"]
 
             both = replace(make_sample_snapshot(version="v2", nodes=[node_row("a")]), clusters=("c1", "c2"))
@@ -200,7 +200,7 @@ def test_invalid_mode_is_counted_and_recorded(client: httpx.Client, tmp_path: Pa
     [row] = client.get("/v1/decisions").json()["items"]
     reasons = client.get(f"/v1/decisions/{row['decision']}").json()["document"]["reasons"]
     [sentence] = [item["sentence"] for item in reasons if item["rule"] == "unknown_value"]
-    assert "'requrie' is none of observe, prefer, require" in sentence
+    assert "unknown mode 'requrie' is ignored; use one of observe, prefer, require" in sentence
 
 
 def test_observe_mode_records_without_patching(tmp_path: Path) -> None:
@@ -242,13 +242,17 @@ def test_a_recommendation_over_http_has_the_documented_fields(client: httpx.Clie
 
 def test_unknown_cluster_and_invalid_pod_are_400(client: httpx.Client) -> None:
     unknown = client.post("/v1/recommendations", json={"pod": _pod(), "cluster": "c9"})
-    assert (unknown.status_code, unknown.json()["detail"]) == (400, "cluster: 'c9' is not known here; there are c1")
+    assert (unknown.status_code, unknown.json()["detail"]) == (
+        400,
+        "cluster: unknown cluster 'c9'; specify one of c1",
+    )
     invalid = _pod()
     invalid["spec"]["containers"] = "none"
     response = client.post("/v1/recommendations", json=invalid)
     assert (response.status_code, response.headers["content-type"]) == (400, "application/problem+json")
 
 
+@pytest.mark.slow
 def test_live_cluster_overrides_snapshot(tmp_path: Path) -> None:
     """The snapshot has Model_training on node a, but it has since moved to node b."""
     _publish(tmp_path)
@@ -301,9 +305,9 @@ def _train_on(server: KubeServer, node: str, kind: str) -> None:
 
 def test_admitted_pod_is_assumed_unless_dry_run(process: Worker, client: httpx.Client) -> None:
     _mutated(client, _pod(), dryRun=True)
-    assert process.reservations.current() == []
+    assert process.assumed_pods.current() == []
     _mutated(client, _pod(), uid="d-1")
-    [reservation] = process.reservations.current()
+    [reservation] = process.assumed_pods.current()
     assert (reservation.decision, reservation.node, reservation.function) == ("d-1", "b", "guest/hello")
     assert reservation.requests["cpu"] == pytest.approx(0.1)
 
@@ -314,7 +318,7 @@ def test_served_cluster_must_be_unambiguous() -> None:
 
     assert served_cluster_name(of(["one"])) == "one"
     assert served_cluster_name(of(["one", "two"], {"cluster": "two"})) == "two"
-    with pytest.raises(BadInput, match=r"serve\.cluster: name the one.*one, two"):
+    with pytest.raises(BadInput, match=r"serve\.cluster: several clusters.*one, two"):
         served_cluster_name(of(["one", "two"]))
     with pytest.raises(BadInput, match=r"serve\.cluster: 'three' is not one of one, two"):
         served_cluster_name(of(["one", "two"], {"cluster": "three"}))

@@ -20,8 +20,8 @@ from featurestore.store import spool
 from featurestore.store.database import Store
 from featurestore.store.spool import Spool
 from jobs.config import Settings, load_settings
+from jobs.runtime import replication
 from jobs.runtime.status import WriterStatus
-from jobs.server.api import replication
 from jobs.server.main import Worker
 from jobs.server.state.loader import StateLoader
 from jobs.supervisor.replica import Replica

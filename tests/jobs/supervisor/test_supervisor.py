@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +14,6 @@ import pytest
 from featurestore.registry import snapshot_file
 from featurestore.store import spool
 from featurestore.store.database import Store
-from jobs.metrics import counters
 from tests.support import kube_objects
 from tests.support.kube_server import serving
 from tests.support.processes import is_alive
@@ -80,8 +78,7 @@ def test_new_snapshot_is_loaded_while_serving(served: SupervisorProcess, directo
 
 def test_crashed_worker_is_replaced_and_counters_persist(served: SupervisorProcess, directory: Path) -> None:
     httpx.post(served.url + "/mutate", content=encode_json(review()))
-    [status] = Path(tempfile.gettempdir()).glob(f"colocate-serve-{served.process.pid}-*/serving-0.json")
-    wait_until(lambda: sum(counters.read(status).decisions.values()) == 1)
+    assert served.metric("colocation_decisions_total", mode="observe") == 1
     [pid] = served.descendants()
     os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not is_alive(pid))

@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 
 from jobs.hpa import files
-from jobs.server.api import recommendations
+from jobs.runtime import routing
 from pipeline.errors import BadInput
 from pipeline.objects import yaml_io
 
 #: Every entry point for YAML.
 READERS = {
     "file": lambda source: yaml_io.parse_documents(Path("f"), source)[0],
-    "body": lambda source: recommendations.parse_object(source.encode()),
+    "body": lambda source: routing.parse_object(source.encode()),
     "resource": lambda source: next(yaml_io.parse_flattened_yaml(source, "f")),
 }
 

@@ -11,7 +11,7 @@ from featurestore.store.decisions import Decision
 from featurestore.store.spool import Spool
 from jobs.config import Settings, StoreSettings
 from jobs.server.webhook.decision_log import DecisionLog
-from tests.support.service import FakeBackend, serve_parts
+from tests.support.service import FakeBackend, serve_app
 from tests.support.stores import NOON, minutes
 
 
@@ -44,8 +44,8 @@ def test_decision_includes_node_activations_and_median(tmp_path: Path) -> None:
     )
     assert store.write(lambda con: decisions.update_outcomes(con, NOON + minutes(60))) == 1
     backend = FakeBackend()
-    backend.history = DecisionLog(settings).read  # type: ignore[method-assign,assignment]
-    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
+    backend.history = DecisionLog(settings.store).read  # type: ignore[method-assign,assignment]
+    with serve_app(backend.app()) as url, httpx.Client(base_url=url) as client:
         items = {row["decision"]: row for row in client.get("/v1/decisions").json()["items"]}
         limited = client.get("/v1/decisions", params={"function": "guest/hello", "limit": 1}).json()["items"]
     outcomes = {

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from tests.support.service import FakeBackend, serve_parts
+from tests.support.service import FakeBackend, serve_app
 
 POD = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": []}}
 YAML_POD = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: p\nspec:\n  containers: []\n"
@@ -13,7 +13,7 @@ YAML_POD = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: p\nspec:\n  containers
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[httpx.Client]:
-    with serve_parts(FakeBackend().parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(FakeBackend().app()) as url, httpx.Client(base_url=url) as client:
         yield client
 
 
@@ -42,7 +42,7 @@ def test_cluster_and_mode_in_query(client: httpx.Client) -> None:
 
 @pytest.mark.parametrize(
     ("query", "message"),
-    [("mode=shout", "mode: 'shout' is not one of observe, prefer, require"), ("pod=x", "pod: no such parameter")],
+    [("mode=shout", "mode: 'shout' is not one of observe, prefer, require"), ("pod=x", "pod: unknown parameter")],
 )
 def test_invalid_parameter_is_400(client: httpx.Client, query: str, message: str) -> None:
     response = client.post(f"/v1/recommendations?{query}", content=YAML_POD)
@@ -64,16 +64,19 @@ def test_yaml_timestamps_stay_strings(client: httpx.Client) -> None:
         (b"\xff\xfe\xff", "neither JSON nor YAML"),
         (b"1: 2", "the key 1 must be a string"),
         (b"a: " + b"x" * 1_048_574, "body: YAML longer than 1048576 bytes; send JSON"),
-        (b"a: " + b"x" * 1_048_573, "no Pod"),  # Exactly at the limit.
+        (b"a: " + b"x" * 1_048_573, "expected a Pod"),  # Exactly at the limit.
         (b"[1]", "expected one object"),
         (b"a: &x [1]\nb: *x", "aliases are not accepted"),
         (b"kind: Pod\n---\nkind: Pod\n", "neither JSON nor YAML"),
         (b"kind: Pod\nspec: {containers: []}\nspec: {}\n", "duplicate key 'spec'"),
-        (b'{"pod": {"kind": "' + b"x" * 9000 + b'", "spec": {}}}', f"kind '{'x' * 60}': not"),
+        (b'{"pod": {"kind": "' + b"x" * 9000 + b'", "spec": {}}}', f"kind '{'x' * 60}'"),
         (b'{"pod": 1}', "pod"),
         (b'{"pod": {}, "mode": "shout"}', "mode: 'shout' is not one of observe, prefer, require"),
-        (b'{"pod": {"spec": {}}, "Mode": "require"}', "body: 'Mode': no such field; there are pod, cluster, mode"),
-        (b'{"pod": {"spec": {}}, "clusters": "c"}', "body: 'clusters': no such field; there are pod, cluster, mode"),
+        (b'{"pod": {"spec": {}}, "Mode": "require"}', "body: unknown field 'Mode'; valid fields: pod, cluster, mode"),
+        (
+            b'{"pod": {"spec": {}}, "clusters": "c"}',
+            "body: unknown field 'clusters'; valid fields: pod, cluster, mode",
+        ),
         (b'{"pod": {}, "mode": 7}', "mode: 7 is not one of"),
         (b"!!python/object/apply:os.system [id]", "neither JSON nor YAML"),
         (b"[" * 50_000, "neither JSON nor YAML"),

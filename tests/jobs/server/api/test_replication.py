@@ -3,7 +3,6 @@
 import base64
 import hashlib
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import httpx
@@ -17,12 +16,10 @@ from featurestore.store.control import ControlStore
 from featurestore.store.database import Store
 from jobs.config import ServeSettings, StoreSettings
 from jobs.runtime import listener
-from jobs.server.api.replication import REPLICATION, Replication
-from jobs.server.app import Parts
 from jobs.server.auth import Token
 from pipeline.errors import BadInput
 from tests.featurestore.store.test_spool import decision
-from tests.support.service import AT, FakeBackend, encode_json, review, serve_parts
+from tests.support.service import AT, FakeBackend, encode_json, review, serve_app
 from tests.support.snapshots import snapshot
 
 
@@ -33,13 +30,9 @@ def store(tmp_path: Path) -> StoreSettings:
     )
 
 
-def _parts(store: StoreSettings) -> Parts:
-    return replace(FakeBackend().parts(), replication=Replication(store))
-
-
 @pytest.fixture
 def writer(store: StoreSettings) -> Iterator[httpx.Client]:
-    with serve_parts(_parts(store)) as url, httpx.Client(base_url=url) as client:
+    with serve_app(FakeBackend().app(store=store)) as url, httpx.Client(base_url=url) as client:
         yield client
 
 
@@ -84,35 +77,35 @@ def test_unwritable_spool_is_503(writer: httpx.Client, store: StoreSettings) -> 
     assert writer.post("/v1/replication/decisions", content=line).status_code == 503
 
 
-@pytest.mark.parametrize("route", REPLICATION, ids=lambda route: route.path)
+@pytest.mark.parametrize(("method", "name"), [("GET", "snapshot"), ("GET", "control"), ("POST", "decisions")])
 @pytest.mark.parametrize("token", [Token(None, None), Token("everything", None)], ids=["open", "guarded"])
-def test_replica_token_opens_only_replication_routes(store: StoreSettings, route: object, token: Token) -> None:
-    assert isinstance(route, type(REPLICATION[0]))
-    parts = replace(_parts(store), token=token, replicas=Token("replica", None))
-    with serve_parts(parts) as url, httpx.Client(base_url=url) as client:
+def test_replica_token_opens_only_replication_routes(
+    store: StoreSettings, method: str, name: str, token: Token
+) -> None:
+    route = f"/v1/replication/{name}"
+    app = FakeBackend().app(store=store, token=token, replica_token=Token("replica", None))
+    with serve_app(app) as url, httpx.Client(base_url=url) as client:
 
         def status_of(path: str, bearer: str | None) -> int:
             headers = {"Authorization": f"Bearer {bearer}"} if bearer else {}
-            return client.request(route.method, path, headers=headers).status_code
+            return client.request(method, path, headers=headers).status_code
 
-        assert status_of(route.path, None) == status_of(route.path, "wrong") == 401
-        assert status_of(route.path, "replica") in (200, 404)
-        assert status_of(route.path, "everything") == (
-            401 if not token.is_configured else status_of(route.path, "replica")
-        )
+        assert status_of(route, None) == status_of(route, "wrong") == 401
+        assert status_of(route, "replica") in (200, 404)
+        assert status_of(route, "everything") == (401 if not token.is_configured else status_of(route, "replica"))
         if token.is_configured:
             assert client.get("/v1/nodes", headers={"Authorization": "Bearer replica"}).status_code == 401
 
 
 def test_replica_token_and_token_file_conflict(tmp_path: Path) -> None:
     both = ServeSettings.model_validate({"replica_token": "a", "replica_token_file": tmp_path / "b"})
-    with pytest.raises(BadInput, match=r"serve\.replica_token, serve\.replica_token_file: give one"):
+    with pytest.raises(BadInput, match=r"serve\.replica_token, serve\.replica_token_file: set only one"):
         listener.check_listen_settings(both)
 
 
 def test_replica_serves_reads_and_rejects_writes(store: StoreSettings) -> None:
-    parts = replace(_parts(store), writer="https://writer:443")
-    with serve_parts(parts) as url, httpx.Client(base_url=url) as client:
+    app = FakeBackend().app(store=store, writer="https://writer:443")
+    with serve_app(app) as url, httpx.Client(base_url=url) as client:
         for method, path in (
             ("POST", "/v2/projects"),
             ("PUT", "/v2/projects/p1"),
@@ -123,7 +116,10 @@ def test_replica_serves_reads_and_rejects_writes(store: StoreSettings) -> None:
         ):
             response = client.request(method, path, content=b"{}" if method != "DELETE" else None)
             assert response.status_code == 421, path
-            assert response.json()["detail"] == "a replica changes nothing: ask the writer at https://writer:443"
+            assert (
+                response.json()["detail"]
+                == "this server is a read-only replica; send the request to the writer at https://writer:443"
+            )
         assert client.post("/mutate", content=encode_json(review())).json()["response"]["allowed"] is True
         assert client.post("/v1/recommendations", json={"kind": "Pod", "spec": {}}).status_code == 200
         assert client.get("/v1/nodes").status_code == 200

@@ -9,14 +9,14 @@ import httpx
 import pytest
 
 from jobs.server.auth import Token
-from tests.support.service import FakeBackend, serve_parts
+from tests.support.service import FakeBackend, serve_app
 
 FILES = {item.name: item for item in resources.files("jobs.server.api").joinpath("static").iterdir()}
 
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[httpx.Client]:
-    with serve_parts(FakeBackend().parts(Token("secret-token", None))) as url, httpx.Client(base_url=url) as client:
+    with serve_app(FakeBackend().app(Token("secret-token", None))) as url, httpx.Client(base_url=url) as client:
         yield client
 
 

@@ -4,13 +4,12 @@ import csv
 import io
 import json
 from collections.abc import Iterator
-from dataclasses import replace
 from datetime import UTC, datetime
 
 import httpx
 import pytest
 
-from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_parts
+from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_app
 from tests.support.snapshots import snapshot
 
 PAIRS = [
@@ -39,7 +38,7 @@ NODES = [
 def client() -> Iterator[httpx.Client]:
     current = snapshot(AT, {"pairs": PAIRS, "functions": FUNCTIONS, "nodes": NODES}, clusters=("c1", "c2"))
     with (
-        serve_parts(replace(FakeBackend(current).parts(), configured=("c0",))) as url,
+        serve_app(FakeBackend(current).app(configured=("c0",))) as url,
         httpx.Client(base_url=url) as client,
     ):
         yield client
@@ -146,12 +145,12 @@ def test_invalid_parameter_is_400(client: httpx.Client, path: str, query: str, p
         ("interference?min_slowdown=nan", "min_slowdown: 'nan' is not a number of at least -1"),
         ("interference?min_slowdown=inf", "min_slowdown: 'inf' is not a number of at least -1"),
         ("interference?min_probability=90", "min_probability: '90' is not a number from 0 to 1"),
-        ("nodes?min_slowdown=1", "min_slowdown: no such parameter; there are cluster, node, node_type, format, "
-         "limit, offset"),
+        ("nodes?min_slowdown=1", "min_slowdown: unknown parameter; valid parameters: cluster, node, node_type, "
+         "format, limit, offset"),
         ("nodes?offset=-3", "offset: '-3' is not a whole number of at least 0 and at most 18 digits"),
         ("nodes?limit=-3", "limit: '-3' is not a whole number from 0 to 100000"),
         *(
-            (f"{name}?cluster=c9", "cluster 'c9': neither configured nor imported; there are c0, c1, c2")
+            (f"{name}?cluster=c9", "cluster 'c9': neither configured nor imported; available clusters: c0, c1, c2")
             for name in ("functions", "interference", "nodes", "regions", "decisions")
         ),
     ],
@@ -178,12 +177,12 @@ def test_invalid_value_error_lists_valid_values(client: httpx.Client, path: str,
 )
 def test_repeated_parameter_is_400(client: httpx.Client, path: str, parameter: str) -> None:
     response = client.get(f"/{path}")
-    assert (response.status_code, response.json().get("detail")) == (400, f"{parameter}: stands twice")
+    assert (response.status_code, response.json().get("detail")) == (400, f"{parameter}: parameter is repeated")
 
 
 def test_repeated_recommendation_parameter_is_400(client: httpx.Client) -> None:
     response = client.post("/v1/recommendations?mode=prefer&mode=require", json={"kind": "Pod", "spec": {}})
-    assert (response.status_code, response.json().get("detail")) == (400, "mode: stands twice")
+    assert (response.status_code, response.json().get("detail")) == (400, "mode: parameter is repeated")
 
 
 def test_configured_cluster_without_data_has_no_rows(client: httpx.Client) -> None:
@@ -193,27 +192,27 @@ def test_configured_cluster_without_data_has_no_rows(client: httpx.Client) -> No
 
 def test_decisions_of_removed_cluster_are_listed() -> None:
     backend = FakeBackend(snapshot(AT, {}, clusters=("c2",)))
-    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(backend.app()) as url, httpx.Client(base_url=url) as client:
         client.post("/mutate", content=encode_json(review(uid="u")))  # The fake decision is for cluster c1.
         assert client.get("/v1/decisions?cluster=c1").json()["total"] == 1
-        assert client.get("/v1/decisions?cluster=c3").json()["detail"].endswith("there are c2")
+        assert client.get("/v1/decisions?cluster=c3").json()["detail"].endswith("available clusters: c2")
 
 
 def test_an_unknown_path_and_method_are_problems(client: httpx.Client) -> None:
     missing = client.get("/v1/nothing")
     assert (missing.status_code, missing.headers["content-type"]) == (404, "application/problem+json")
     assert missing.json()["title"] == "Not Found"
-    assert missing.json()["detail"] == "/v1/nothing: no such path; GET /openapi.json lists those there are"
+    assert missing.json()["detail"] == "/v1/nothing: unknown path; GET /openapi.json lists all paths"
     wrong = client.delete("/v1/nodes")
     assert (wrong.status_code, wrong.headers["content-type"]) == (405, "application/problem+json")
-    assert wrong.json()["detail"] == "DELETE /v1/nodes: no such method of this path; there are GET, HEAD"
+    assert wrong.json()["detail"] == "DELETE /v1/nodes: method not allowed; allowed methods: GET, HEAD"
     several = client.patch("/v2/projects/p1")  # Each method has its own handler.
     assert (several.status_code, several.headers["allow"]) == (405, "DELETE, GET, HEAD, PUT")
 
 
 def test_recent_decisions_are_sorted_and_filtered() -> None:
     backend = FakeBackend()
-    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(backend.app()) as url, httpx.Client(base_url=url) as client:
         for number, mode in enumerate(["observe", "prefer", "prefer"]):
             timestamp = datetime(2026, 3, 1, 12, number, tzinfo=UTC)
             backend.decide_with = lambda request, m=mode, at=timestamp: make_decision(request, mode=m, at=at)  # type: ignore[misc]
@@ -232,7 +231,7 @@ def test_internal_error_text_is_not_exposed() -> None:
         raise RuntimeError("password=hunter2")
 
     backend.history = broken  # type: ignore[assignment,method-assign]
-    with serve_parts(backend.parts()) as url:
+    with serve_app(backend.app()) as url:
         response = httpx.get(url + "/v1/decisions")
     assert (response.status_code, response.headers["content-type"]) == (500, "application/problem+json")
     assert "hunter2" not in response.text

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,7 @@ import pytest
 from featurestore.snapshot import Snapshot
 from jobs.runtime import status
 from pipeline.errors import BadInput, TemporaryError
-from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_parts
+from tests.support.service import AT, FakeBackend, encode_json, make_decision, review, serve_app
 from tests.support.snapshots import snapshot
 
 NODES = [
@@ -68,7 +67,7 @@ SNAPSHOT = snapshot(
 @pytest.fixture(scope="module")
 def client() -> Iterator[httpx.Client]:
     with (
-        serve_parts(replace(FakeBackend(SNAPSHOT).parts(), configured=("c0",))) as url,
+        serve_app(FakeBackend(SNAPSHOT).app(configured=("c0",))) as url,
         httpx.Client(base_url=url) as client,
     ):
         yield client
@@ -98,7 +97,7 @@ def test_sources_report_snapshot_and_data_age(client: httpx.Client) -> None:
 
 
 def test_staleness_follows_the_setting() -> None:
-    with serve_parts(replace(FakeBackend(SNAPSHOT).parts(), stale_after=timedelta(days=36500))) as url:
+    with serve_app(FakeBackend(SNAPSHOT).app(stale_after=timedelta(days=36500))) as url:
         assert httpx.get(f"{url}/v1/sources").json()["stale"] is False
 
 
@@ -106,7 +105,7 @@ def test_newer_supervisor_status_overrides_snapshot(tmp_path: Path) -> None:
     later = AT.timestamp() + 60
     health = status.SourceHealth("c1", "nodes", later, later, "ok", "", 0, None, 8, 2)
     status.write_status(status.Status(written=later, health=[health]), tmp_path / status.STATUS_FILE)
-    with serve_parts(FakeBackend(SNAPSHOT, tmp_path).parts()) as url:
+    with serve_app(FakeBackend(SNAPSHOT, tmp_path).app()) as url:
         nodes, usage = httpx.get(f"{url}/v1/sources").json()["items"]
     assert (nodes["outcome"], nodes["last_success"], nodes["rows_total"]) == ("ok", "2026-03-01T12:01:00Z", 8)
     assert usage["outcome"] == "ok"
@@ -175,7 +174,7 @@ def test_heat_map_size_keeps_strongest_pairs(client: httpx.Client) -> None:
 
 def test_heat_map_follows_current_snapshot() -> None:
     backend = FakeBackend(snapshot(AT, {"pairs": [_pair("a", "b", 0.3)]}))
-    with serve_parts(backend.parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(backend.app()) as url, httpx.Client(base_url=url) as client:
         assert [cell["slowdown"] for cell in _json(client, "/v1/heat-map")["cells"]] == [0.3]
         backend.snapshot = snapshot(AT, {"pairs": [_pair("a", "b", 0.4)]}, version="v2")
         body = _json(client, "/v1/heat-map")
@@ -190,9 +189,9 @@ def test_heat_map_search(client: httpx.Client) -> None:
 @pytest.mark.parametrize(
     ("path", "message"),
     [
-        ("/v1/heat-map", "cluster: say which of c1, c2"),
+        ("/v1/heat-map", "cluster: parameter is required; choose one of c1, c2"),
         *(
-            (path, "cluster 'c9': neither configured nor imported; there are c0, c1, c2")
+            (path, "cluster 'c9': neither configured nor imported; available clusters: c0, c1, c2")
             for path in (
                 "/v1/heat-map?cluster=c9",
                 "/v1/loads?cluster=c9",
@@ -200,11 +199,11 @@ def test_heat_map_search(client: httpx.Client) -> None:
             )
         ),
         ("/v1/heat-map?cluster=c1&size=101", "size: '101' is not a whole number from 0 to 100"),
-        ("/v1/loads?colour=red", "colour: no such parameter"),
+        ("/v1/loads?colour=red", "colour: unknown parameter"),
         ("/v1/loads?limit=x", "limit: "),
         ("/v1/loads?search=" + "x" * 257, "search: longer than 256 characters"),
-        ("/v1/sources?cluster=c1", "cluster: no such parameter; there are none"),
-        ("/v1/evidence?victim=a", "aggressor: needed"),
+        ("/v1/sources?cluster=c1", "cluster: unknown parameter; this route takes no parameters"),
+        ("/v1/evidence?victim=a", "aggressor: parameter is required"),
     ],
 )
 def test_invalid_parameter_is_400(client: httpx.Client, path: str, message: str) -> None:
@@ -214,7 +213,7 @@ def test_invalid_parameter_is_400(client: httpx.Client, path: str, message: str)
 
 
 def test_empty_snapshot_gives_empty_responses() -> None:
-    with serve_parts(FakeBackend().parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(FakeBackend().app()) as url, httpx.Client(base_url=url) as client:
         assert _json(client, "/v1/loads")["items"] == []
         assert _json(client, "/v1/heat-map")["cells"] == []
         assert _json(client, "/v1/sources")["items"] == []
@@ -231,15 +230,15 @@ def test_evidence_returns_explanation_or_problem() -> None:
             raise BadInput("function 'nobody': no such function")
         if victim == "busy":
             raise TemporaryError("store", "busy", "colocation.duckdb: in use by another process")
-        return [{"victim": victim, "meaning": "told"}]
+        return [{"victim": victim, "meaning": "an explanation"}]
 
     with (
-        serve_parts(replace(FakeBackend(SNAPSHOT).parts(), explain=explain)) as url,
+        serve_app(FakeBackend(SNAPSHOT).app(explain=explain)) as url,
         httpx.Client(base_url=url) as client,
     ):
         parameters = {"victim": "a/<b>", "aggressor": "c", "cluster": "c1", "node_type": "t"}
         body = client.get("/v1/evidence", params=parameters).json()
-        assert body == {"snapshot": "v1", "total": 1, "items": [{"victim": "a/<b>", "meaning": "told"}]}
+        assert body == {"snapshot": "v1", "total": 1, "items": [{"victim": "a/<b>", "meaning": "an explanation"}]}
         unknown = client.get("/v1/evidence?victim=nobody&aggressor=c")
         assert (unknown.status_code, unknown.json()["detail"]) == (400, "function 'nobody': no such function")
         busy = client.get("/v1/evidence?victim=busy&aggressor=c")
@@ -253,7 +252,7 @@ def test_decision_comes_from_memory_or_store() -> None:
     row = {"decision": "old", "at": AT, "document": msgspec.Raw(b'{"reasons":[]}')}
     backend.decide_with = lambda request: make_decision(request, mode="require")
     with (
-        serve_parts(replace(backend.parts(), stored=lambda name: row if name == "old" else None)) as url,
+        serve_app(backend.app(stored=lambda name: row if name == "old" else None)) as url,
         httpx.Client(base_url=url) as client,
     ):
         client.post("/mutate", content=encode_json(review(uid="new")))
@@ -264,7 +263,7 @@ def test_decision_comes_from_memory_or_store() -> None:
             {"decision": "old", "at": "2026-03-01T12:00:00Z", "document": {"reasons": []}}, separators=(",", ":")
         )
         missing = client.get("/v1/decisions/none")
-        assert (missing.status_code, missing.json()["detail"]) == (404, "decision 'none': not known here")
+        assert (missing.status_code, missing.json()["detail"]) == (404, "decision 'none' not found")
 
 
 def test_stored_outcome_is_added_to_recent_decision() -> None:
@@ -276,7 +275,7 @@ def test_stored_outcome_is_added_to_recent_decision() -> None:
             raise rows[name]
         return rows.get(name)
 
-    with serve_parts(replace(backend.parts(), stored=stored)) as url, httpx.Client(base_url=url) as client:
+    with serve_app(backend.app(stored=stored)) as url, httpx.Client(base_url=url) as client:
         client.post("/mutate", content=encode_json(review(uid="new")))
         assert _json(client, "/v1/decisions/new")["node"] is None
         rows["new"] = {"decision": "new", "node": "n1", "followed": True, "document": msgspec.Raw(b"{}")}

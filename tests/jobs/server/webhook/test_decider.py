@@ -12,7 +12,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobs.config.wiring import ServedCluster
-from jobs.metrics.counters import ServerCounters
 from jobs.runtime.deadlines import SequentialRunner
 from jobs.server.bodies import RecommendationRequest
 from jobs.server.state.assumed_pods import AssumedPods
@@ -28,6 +27,7 @@ from rules.view.labels import label_value
 from rules.view.policy import Policy
 from rules.view.updates import Changes, apply_changes
 from rules.view.view import load_view
+from tests.support.metrics import InspectableCounters
 from tests.support.scenarios import NOW, Scenario, critical_action, make_workflow, node, running_pod
 from tests.support.service import FixedState
 from tests.support.service import review as reviewed
@@ -266,7 +266,7 @@ def test_the_prefix_of_own_labels_and_annotations_is_configurable():
 
 
 def test_an_answer_without_all_rules_is_for_its_pod_alone_and_counted():
-    tally = ServerCounters()
+    tally = InspectableCounters()
     desk = Decider(
         Advisor(
             FixedState(WORLD),

@@ -18,13 +18,13 @@ from structlog.testing import capture_logs
 from jobs.server.webhook.handler import AdmissionResult
 from jobs.server.webhook.review import AdmissionRequest
 from pipeline.errors import BadInput
-from tests.support.service import FakeBackend, encode_json, make_decision, review, serve_parts
+from tests.support.service import FakeBackend, encode_json, make_decision, review, serve_app
 
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[tuple[FakeBackend, httpx.Client]]:
     fakes = FakeBackend()
-    with serve_parts(fakes.parts()) as url, httpx.Client(base_url=url) as client:
+    with serve_app(fakes.app()) as url, httpx.Client(base_url=url) as client:
         yield fakes, client
 
 
@@ -200,7 +200,7 @@ def test_only_post_is_accepted(client: httpx.Client, fakes: FakeBackend) -> None
 def test_latency_is_counted_once_a_review(client: httpx.Client, fakes: FakeBackend) -> None:
     for _ in range(3):
         client.post("/mutate", content=encode_json(review()))
-    assert sum(fakes.counters.buckets) == 3
+    assert fakes.counters.latency_count == 3
     assert fakes.counters.decisions == {("prefer", "patched", "none"): 3}
 
 
@@ -218,7 +218,7 @@ def test_reviews_that_waited_too_long_are_admitted_unchanged_and_counted(fakes: 
         return make_decision(request)
 
     fakes.decide_with = slowly
-    with serve_parts(fakes.parts()) as url, ExitStack() as stack:
+    with serve_app(fakes.app()) as url, ExitStack() as stack:
         first, *others = (stack.enter_context(closing(HTTPConnection(urlsplit(url).netloc))) for _ in range(9))
         for each in (first, *others):  # connections that are new are taken up some at a time
             each.request("GET", "/healthz")

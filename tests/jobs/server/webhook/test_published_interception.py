@@ -8,12 +8,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobs.metrics.counters import ServerCounters
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.webhook.advisor import Advisor
 from jobs.server.webhook.decider import Decider
 from jobs.server.webhook.handler import AdmissionHandler, AdmissionResult
 from rules.view.policy import Policy
+from tests.support.metrics import InspectableCounters
 from tests.support.scenarios import NOW, Scenario, critical_action, make_workflow, node, workflow_pod
 from tests.support.service import FixedState, review
 
@@ -28,7 +28,7 @@ class Webhook:
 
     def __init__(self, now: datetime = NOW) -> None:
         self.decided: list[AdmissionResult] = []
-        self.tally = ServerCounters()
+        self.tally = InspectableCounters()
         desk = Decider(Advisor(FixedState(WORLD), Policy(mode="prefer"), now=lambda: now), AssumedPods())
         self._admission = AdmissionHandler(desk.decide, self._keep, self.tally, lambda: now)
 
