@@ -1,80 +1,80 @@
-// The service, asked with the token that a person gave; every failure is one sentence.
+// HTTP client for the service. It sends the user's token and turns every failure into a readable message.
 
 import { sentence } from "./format.js";
 
-const KEPT = "colocate.token";
-const PATIENCE = 30_000;
+const TOKEN_KEY = "colocate.token";
+const TIMEOUT_MS = 30_000;
 
-/** Why there is no answer, as a sentence; `signIn` where a token would help. */
-export class Refused extends Error {
-  constructor(said, signIn = false) {
-    super(said);
+/** A failed request. `signIn` is true if the user must enter a token. */
+export class ApiError extends Error {
+  constructor(message, signIn = false) {
+    super(message);
     this.signIn = signIn;
   }
 }
 
 export const token = {
-  get: () => sessionStorage.getItem(KEPT),
-  set: (value) => sessionStorage.setItem(KEPT, value),
-  forget: () => sessionStorage.removeItem(KEPT),
+  get: () => sessionStorage.getItem(TOKEN_KEY),
+  set: (value) => sessionStorage.setItem(TOKEN_KEY, value),
+  forget: () => sessionStorage.removeItem(TOKEN_KEY),
 };
 
-function where(path, query) {
-  const given = Object.entries(query).filter(([, value]) => value !== "" && value !== null && value !== undefined);
-  return given.length ? `${path}?${new URLSearchParams(given)}` : path;
+function buildUrl(path, query) {
+  const parameters = Object.entries(query).filter(([, value]) => value !== "" && value !== null && value !== undefined);
+  return parameters.length ? `${path}?${new URLSearchParams(parameters)}` : path;
 }
 
-async function asked(path, query, options) {
+async function request(path, query, options) {
   const headers = { Accept: "application/json", ...options.headers };
-  const known = token.get();
-  if (known) headers.Authorization = `Bearer ${known}`;
-  const late = new AbortController();
-  const timer = setTimeout(() => late.abort(), PATIENCE);
-  const signal = options.signal ? AbortSignal.any([options.signal, late.signal]) : late.signal;
+  const bearerToken = token.get();
+  if (bearerToken) headers.Authorization = `Bearer ${bearerToken}`;
+  const timeout = new AbortController();
+  const timer = setTimeout(() => timeout.abort(), TIMEOUT_MS);
+  const signal = options.signal ? AbortSignal.any([options.signal, timeout.signal]) : timeout.signal;
   try {
-    const answer = await fetch(where(path, query), {
+    const response = await fetch(buildUrl(path, query), {
       ...options,
       headers,
       signal,
       cache: "no-store",
       credentials: "same-origin",
     });
-    return await read(answer, known);
+    return await readResponse(response, bearerToken);
   } catch (error) {
-    if (error instanceof Refused || options.signal?.aborted) throw error;
-    if (late.signal.aborted) throw new Refused(`The service did not answer within ${PATIENCE / 1000} s.`);
-    throw new Refused(
+    if (error instanceof ApiError || options.signal?.aborted) throw error;
+    if (timeout.signal.aborted) throw new ApiError(`The service did not respond within ${TIMEOUT_MS / 1000} s.`);
+    throw new ApiError(
       error instanceof SyntaxError
-        ? "The service's answer was no JSON."
-        : "The service cannot be reached; what is shown is what was last known.",
+        ? "The service returned invalid JSON."
+        : "Cannot reach the service. The page shows the last data that it received.",
     );
   } finally {
     clearTimeout(timer);
   }
 }
 
-async function read(answer, known) {
-  if (answer.ok) return answer.json();
-  if (answer.status === 401) {
-    const bearer = (answer.headers.get("WWW-Authenticate") ?? "").toLowerCase().startsWith("bearer");
-    if (!bearer) throw new Refused("The service asks for a client certificate.");
-    throw new Refused(known ? "The service does not accept this token." : "", true);
+async function readResponse(response, bearerToken) {
+  if (response.ok) return response.json();
+  if (response.status === 401) {
+    const bearer = (response.headers.get("WWW-Authenticate") ?? "").toLowerCase().startsWith("bearer");
+    if (!bearer) throw new ApiError("The service requires a client certificate.");
+    throw new ApiError(bearerToken ? "The service rejected this token." : "", true);
   }
-  throw new Refused(await problem(answer));
+  throw new ApiError(await problemMessage(response));
 }
 
-async function problem(answer) {
+async function problemMessage(response) {
   try {
-    const told = await answer.json();
-    return sentence(told.detail || told.title);
+    const problem = await response.json();
+    return sentence(problem.detail || problem.title);
   } catch {
-    return `The service answered with status ${answer.status}.`;
+    return `The service responded with status ${response.status}.`;
   }
 }
 
-/** GET as JSON; raises `Refused`. */
-export const get = (path, query = {}, signal = undefined) => asked(path, query, { signal });
+/** Send a GET request and return the JSON response. Throws `ApiError`. */
+export const get = (path, query = {}, signal = undefined) => request(path, query, { signal });
 
-/** POST a text, and its answer as JSON; raises `Refused`. */
+/** Send a POST request with a text body and return the JSON response. Throws `ApiError`. */
 export const post = (path, body, query = {}) =>
-  asked(path, query, { method: "POST", body, headers: { "Content-Type": "application/yaml" } });
+  request(path, query, { method: "POST", body, headers: { "Content-Type": "application/yaml" } });

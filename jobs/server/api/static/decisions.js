@@ -1,16 +1,16 @@
-// Recent decisions, with their reasons where they are asked for.
+// The table of recent decisions. Reasons are loaded when a row is expanded.
 
 import { get } from "./api.js";
-import { byId, h, newest, reconcile, text } from "./dom.js";
+import { byId, h, latestOnly, reconcile, setText } from "./dom.js";
 import { count, milliseconds, sentence, time } from "./format.js";
 
 const LIMIT = 200;
-const FIRST = 20;
-const NODES = 5;
-const ask = newest(get);
-const open = new Set();
-const told = new Map();
-let most = FIRST;
+const INITIAL_ROWS = 20;
+const MAX_NODES = 5;
+const getLatest = latestOnly(get);
+const expanded = new Set();
+const documents = new Map();
+let visibleRows = INITIAL_ROWS;
 let fetched = { total: 0, items: [] };
 
 const FOLLOWED = new Map([
@@ -19,122 +19,123 @@ const FOLLOWED = new Map([
 ]);
 
 function reasons(document) {
-  const found = document?.reasons ?? [];
+  const entries = document?.reasons ?? [];
   const nodes = document?.nodes ?? [];
   return [
-    found.length
+    entries.length
       ? h(
           "ul",
           {},
-          found.map((each) => h("li", {}, sentence(each.sentence), " ", h("code", { class: "quiet" }, each.rule))),
+          entries.map((item) => h("li", {}, sentence(item.sentence), " ", h("code", { class: "quiet" }, item.rule))),
         )
-      : h("p", { class: "quiet" }, "The record holds no reasons."),
+      : h("p", { class: "quiet" }, "No reasons were recorded."),
     nodes.length
       ? h(
           "div",
           {},
-          h("p", {}, `Nodes, the best of ${count(nodes.length)} first:`),
+          h("p", {}, `Top nodes, of ${count(nodes.length)} ranked:`),
           h(
             "ol",
             {},
             nodes
-              .slice(0, NODES)
-              .map((each) =>
-                h("li", {}, each.name, h("span", { class: "quiet" }, ` ${(each.reasons ?? []).join("; ")}`)),
+              .slice(0, MAX_NODES)
+              .map((item) =>
+                h("li", {}, item.name, h("span", { class: "quiet" }, ` ${(item.reasons ?? []).join("; ")}`)),
               ),
           ),
         )
       : null,
-  ].filter((each) => each !== null);
+  ].filter((item) => item !== null);
 }
 
-async function fill(row, decision) {
+async function loadDetails(row, decision) {
   const cell = row.firstElementChild;
-  if (!told.has(decision)) {
-    cell.replaceChildren(h("p", { class: "quiet" }, "Looking it up."));
+  if (!documents.has(decision)) {
+    cell.replaceChildren(h("p", { class: "quiet" }, "Loading."));
     try {
-      told.set(decision, (await get(`v1/decisions/${encodeURIComponent(decision)}`)).document);
+      documents.set(decision, (await get(`v1/decisions/${encodeURIComponent(decision)}`)).document);
     } catch (error) {
-      cell.replaceChildren(h("p", { class: "problem", role: "alert" }, error.message || "The token is needed."));
+      cell.replaceChildren(h("p", { class: "problem", role: "alert" }, error.message || "Sign in to continue."));
       return;
     }
   }
-  cell.replaceChildren(...reasons(told.get(decision)));
+  cell.replaceChildren(...reasons(documents.get(decision)));
 }
 
-function rows(one) {
-  const name = `${one.namespace}/${one.pod || "(not named yet)"}`;
-  const id = `why-${one.decision}`;
-  const details = h("tr", { class: "details", id, hidden: !open.has(one.decision) }, h("td", { colspan: 10 }));
+function rows(item) {
+  const name = `${item.namespace}/${item.pod || "(not named yet)"}`;
+  const id = `why-${item.decision}`;
+  const details = h("tr", { class: "details", id, hidden: !expanded.has(item.decision) }, h("td", { colspan: 10 }));
   const toggle = h(
     "button",
     {
       type: "button",
-      "aria-expanded": open.has(one.decision),
+      "aria-expanded": expanded.has(item.decision),
       "aria-controls": id,
       "aria-label": `Reasons for ${name}`,
-      "data-focus": one.decision,
+      "data-focus": item.decision,
       on: {
         click: () => {
           details.hidden = !details.hidden;
           toggle.setAttribute("aria-expanded", String(!details.hidden));
-          if (details.hidden) open.delete(one.decision);
+          if (details.hidden) expanded.delete(item.decision);
           else {
-            open.add(one.decision);
-            fill(details, one.decision);
+            expanded.add(item.decision);
+            loadDetails(details, item.decision);
           }
         },
       },
     },
     "Reasons",
   );
-  if (open.has(one.decision)) fill(details, one.decision);
-  const outcome = one.satisfiable ? one.outcome.replace("_", " ") : `${one.outcome.replace("_", " ")}, unsatisfiable`;
+  if (expanded.has(item.decision)) loadDetails(details, item.decision);
+  const label = item.outcome === "left_alone" ? "skipped" : item.outcome;
+  const outcome = item.satisfiable ? label : `${label}, unsatisfiable`;
   return [
     h(
       "tr",
       {},
-      h("td", {}, time(one.at)),
+      h("td", {}, time(item.at)),
       h("th", { scope: "row" }, name),
-      h("td", {}, one.function || h("span", { class: "quiet" }, "unknown")),
-      h("td", {}, one.mode),
+      h("td", {}, item.function || h("span", { class: "quiet" }, "unknown")),
+      h("td", {}, item.mode),
       h("td", {}, outcome),
-      h("td", {}, one.node ?? "–"),
-      h("td", {}, FOLLOWED.get(one.followed) ?? "–"),
-      h("td", { class: "number" }, milliseconds(one.p50_ms)),
-      h("td", { class: "number" }, milliseconds(one.usual_ms)),
+      h("td", {}, item.node ?? "–"),
+      h("td", {}, FOLLOWED.get(item.followed) ?? "–"),
+      h("td", { class: "number" }, milliseconds(item.p50_ms)),
+      h("td", { class: "number" }, milliseconds(item.usual_ms)),
       h("td", {}, toggle),
     ),
     details,
   ];
 }
 
-/** Show those of the fetched decisions that match the filter. */
+/** Show the fetched decisions that match the filter. */
 export function filter() {
-  const wanted = byId("decisions-search").value.trim().toLowerCase();
-  const matches = (one) =>
-    [one.namespace, one.pod, one.function, one.node].some((each) => (each ?? "").toLowerCase().includes(wanted));
-  const shown = wanted ? fetched.items.filter(matches) : fetched.items;
-  const last = fetched.items.length;
-  const page = shown.slice(0, most);
-  const matching = wanted ? ` that match “${wanted}”, of the last ${count(last)}` : "";
-  const whole = page.length === shown.length;
-  const of = whole ? count(shown.length) : `The newest ${count(page.length)} of ${count(shown.length)}`;
-  text(byId("decisions-count"), `${of} ${shown.length === 1 ? "decision" : "decisions"}${matching}.`);
-  byId("decisions-more").hidden = whole;
-  reconcile(byId("decision-rows"), page, (one) => one.decision, rows);
+  const search = byId("decisions-search").value.trim().toLowerCase();
+  const matches = (item) =>
+    [item.namespace, item.pod, item.function, item.node].some((item) => (item ?? "").toLowerCase().includes(search));
+  const shown = search ? fetched.items.filter(matches) : fetched.items;
+  const fetchedCount = fetched.items.length;
+  const page = shown.slice(0, visibleRows);
+  const matching = search ? ` matching “${search}” among the last ${count(fetchedCount)}` : "";
+  const complete = page.length === shown.length;
+  const amount = complete ? count(shown.length) : `The newest ${count(page.length)} of ${count(shown.length)}`;
+  setText(byId("decisions-count"), `${amount} ${shown.length === 1 ? "decision" : "decisions"}${matching}.`);
+  byId("decisions-more").hidden = complete;
+  reconcile(byId("decision-rows"), page, (item) => item.decision, rows);
 }
 
 export function more() {
-  most = LIMIT;
+  visibleRows = LIMIT;
   filter();
 }
 
 /** Show the newest decisions of `cluster`. */
 export async function refresh(cluster) {
   const query = { cluster, limit: LIMIT, mode: byId("decisions-mode").value, outcome: byId("decisions-outcome").value };
-  const found = await ask("v1/decisions", query);
-  if (!found) return;
-  fetched = found;
+  const page = await getLatest("v1/decisions", query);
+  if (!page) return;
+  fetched = page;
   filter();
 }

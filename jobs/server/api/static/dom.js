@@ -1,81 +1,82 @@
-// Elements are made of text nodes and attributes alone: no name that is shown can ever be markup.
+// DOM helpers. They create only text nodes and attributes, so displayed names are never parsed as HTML.
 
-/** Make an element; `on` holds listeners, `class` and the rest are attributes, and null children are left out. */
+/** Create an element. `on` maps events to listeners, other keys are attributes, and null children are skipped. */
 export function h(tag, attributes = {}, ...children) {
-  const made = document.createElement(tag);
+  const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
     if (value === null || value === undefined || value === false) continue;
     if (name === "on") {
-      for (const [event, listener] of Object.entries(value)) made.addEventListener(event, listener);
+      for (const [event, listener] of Object.entries(value)) element.addEventListener(event, listener);
     } else {
-      made.setAttribute(name, value === true ? "" : String(value));
+      element.setAttribute(name, value === true ? "" : String(value));
     }
   }
-  made.append(...children.flat().filter((each) => each !== null && each !== undefined));
-  return made;
+  element.append(...children.flat().filter((item) => item !== null && item !== undefined));
+  return element;
 }
 
 export const byId = (id) => document.getElementById(id);
 
-/** Show a sentence in an element that is hidden while there is none; the same one is not announced twice. */
-export function say(element, sentence) {
+/** Show a message, or hide the element if the message is empty. Screen readers do not repeat an unchanged one. */
+export function showMessage(element, sentence) {
   if (element.textContent !== sentence) element.textContent = sentence;
   element.hidden = !sentence;
 }
 
-/** Set the text of an element that assistive technology may read aloud, only where it differs. */
-export function text(element, sentence) {
+/** Set the text only if it differs, so that screen readers do not announce it again. */
+export function setText(element, sentence) {
   if (element.textContent !== sentence) element.textContent = sentence;
 }
 
 /**
- * Bring the children of `parent` in line with `rows`: an element whose row is as it was stays as it is, with its focus
- * and what is open in it. `make` returns the elements of one row; focus is found again by `data-focus`.
+ * Update the children of `parent` to match `rows`. Unchanged rows keep their elements, focus and expanded state.
+ * `render` returns the elements of one row. In a replaced row, focus is restored through `data-focus`.
  */
-export function reconcile(parent, rows, keyOf, make) {
-  const held = parent.contains(document.activeElement) ? document.activeElement.dataset.focus : undefined;
+export function reconcile(parent, rows, keyOf, render) {
+  const focusKey = parent.contains(document.activeElement) ? document.activeElement.dataset.focus : undefined;
   const before = parent.rowsByKey ?? new Map();
   const after = new Map();
   for (const row of rows) {
     const key = keyOf(row);
-    const written = JSON.stringify(row);
-    const known = before.get(key);
-    after.set(key, known?.written === written ? known : { written, elements: make(row) });
+    const serialized = JSON.stringify(row);
+    const previous = before.get(key);
+    after.set(key, previous?.written === serialized ? previous : { serialized, elements: render(row) });
   }
-  const wanted = [...after.values()].flatMap((each) => each.elements);
-  wanted.forEach((element, place) => {
-    if (parent.children[place] !== element) parent.insertBefore(element, parent.children[place] ?? null);
+  const wanted = [...after.values()].flatMap((item) => item.elements);
+  wanted.forEach((element, index) => {
+    if (parent.children[index] !== element) parent.insertBefore(element, parent.children[index] ?? null);
   });
   while (parent.children.length > wanted.length) parent.lastElementChild.remove();
   parent.rowsByKey = after;
-  if (held !== undefined && !parent.contains(document.activeElement)) {
-    [...parent.querySelectorAll("[data-focus]")].find((each) => each.dataset.focus === held)?.focus();
+  if (focusKey !== undefined && !parent.contains(document.activeElement)) {
+    [...parent.querySelectorAll("[data-focus]")].find((item) => item.dataset.focus === focusKey)?.focus();
   }
 }
 
-/** Hand on what is asked for, or null where something newer was asked for before it came. */
-export function newest(ask) {
+/** Wrap an async function so that a call resolves to null if a newer call started before it finished. */
+export function latestOnly(request) {
   let number = 0;
-  return async (...given) => {
-    const own = ++number;
-    const found = await ask(...given);
-    return own === number ? found : null;
+  return async (...args) => {
+    const requestId = ++number;
+    const result = await request(...args);
+    return requestId === number ? result : null;
   };
 }
 
-/** Call `work` once nothing has happened for a moment. */
-export function settled(work, milliseconds = 250) {
-  let waiting;
+/** Delay `callback` until there have been no calls for `milliseconds`. */
+export function debounce(callback, milliseconds = 250) {
+  let timer;
   return () => {
-    clearTimeout(waiting);
-    waiting = setTimeout(work, milliseconds);
+    clearTimeout(timer);
+    timer = setTimeout(callback, milliseconds);
   };
 }
 
-/** A table out of heads and rows of cells; a head that begins with "#" is of numbers. */
-export function table(caption, heads, rows) {
-  const numbers = heads.map((head) => head.startsWith("#"));
-  const number = (place) => (numbers[place] ? "number" : null);
+/** Create a table. A header that starts with "#" marks a numeric column. */
+export function table(caption, headers, rows) {
+  const numbers = headers.map((header) => header.startsWith("#"));
+  const number = (index) => (numbers[index] ? "number" : null);
+  const headerCell = (header, index) => h("th", { scope: "col", class: number(index) }, header.replace("#", ""));
   return h(
     "div",
     { class: "scroll", role: "region", "aria-label": caption, tabindex: 0 },
@@ -86,12 +87,12 @@ export function table(caption, heads, rows) {
       h(
         "thead",
         {},
-        h("tr", {}, heads.map((head, place) => h("th", { scope: "col", class: number(place) }, head.replace("#", "")))),
+        h("tr", {}, headers.map(headerCell)),
       ),
       h(
         "tbody",
         {},
-        rows.map((row) => h("tr", {}, row.map((cell, place) => h("td", { class: number(place) }, cell)))),
+        rows.map((row) => h("tr", {}, row.map((cell, index) => h("td", { class: number(index) }, cell)))),
       ),
     ),
   );

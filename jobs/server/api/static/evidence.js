@@ -1,125 +1,131 @@
-// Why a pair is told as it is.
+// The panel that explains the estimate for one pair.
 
 import { get } from "./api.js";
 import { byId, h, table } from "./dom.js";
 import { count, interval, milliseconds, percent, sentence, time } from "./format.js";
 
-let back = null;
-let asking = null;
+let restoreFocus = null;
+let pendingRequest = null;
 
 const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, ...value));
-const said = (name, sentenceOf) => (sentenceOf ? h("p", {}, h("strong", {}, `${name}: `), sentence(sentenceOf)) : null);
+const paragraph = (name, content) => (content ? h("p", {}, h("strong", {}, `${name}: `), sentence(content)) : null);
 
-function estimate(own) {
-  if (own.slowdown === null) return null;
-  const beyond = own.beyond_chance;
-  const chance = beyond === null ? "" : `, ${beyond ? "beyond" : "within"} chance among all pairs`;
-  return fact("By its own evidence", `${percent(own.slowdown, true)}, standard error ${percent(own.error)}${chance}`);
+function estimate(fit) {
+  if (fit.slowdown === null) return null;
+  const beyond = fit.beyond_chance;
+  const chance = beyond === null ? "" : `, ${beyond ? "" : "not "}significant after testing all pairs`;
+  return fact("Estimate from this pair", `${percent(fit.slowdown, true)}, standard error ${percent(fit.error)}${chance}`);
 }
 
-function figures(told) {
-  const seen = told.evidence;
-  const of = seen.runs ? ` of ${count(seen.runs)}` : "";
+function figures(explanation) {
+  const evidence = explanation.evidence;
+  const total = evidence.runs ? ` of ${count(evidence.runs)}` : "";
   return h(
     "dl",
     {},
-    fact("Status", told.status.replace("_", " ")),
-    fact("Slowdown", percent(told.slowdown, true)),
-    fact("90% interval", interval(told.low, told.high)),
-    fact("Probability", told.probability === null ? "–" : told.probability.toFixed(2)),
-    fact("Effective overlaps", count(seen.effective_overlaps)),
-    fact("Runs that met it", `${count(seen.activations)}${of}`),
-    seen.alone === null ? null : fact("Runs that met nobody", count(seen.alone)),
-    estimate(told.estimate),
-    told.window_start ? fact("Seen from", time(told.window_start)) : null,
-    told.window_end ? fact("until", time(told.window_end)) : null,
+    fact("Status", explanation.status.replace("_", " ")),
+    fact("Slowdown", percent(explanation.slowdown, true)),
+    fact("90% interval", interval(explanation.low, explanation.high)),
+    fact("Probability", explanation.probability === null ? "–" : explanation.probability.toFixed(2)),
+    fact("Effective overlaps", count(evidence.effective_overlaps)),
+    fact("Overlapping activations", `${count(evidence.activations)}${total}`),
+    evidence.alone === null ? null : fact("Activations that ran alone", count(evidence.alone)),
+    estimate(explanation.estimate),
+    explanation.window_start ? fact("Data from", time(explanation.window_start)) : null,
+    explanation.window_end ? fact("Data until", time(explanation.window_end)) : null,
   );
 }
 
-function places(told) {
-  const rows = told.evidence.nodes.map((each) => [each.node, count(each.runs), time(each.from), time(each.to)]);
-  return rows.length ? table("Runs beside it, by node", ["Node", "#Runs", "From", "To"], rows.slice(0, 20)) : null;
+function nodeTable(explanation) {
+  const rows = explanation.evidence.nodes.map((item) => [item.node, count(item.runs), time(item.from), time(item.to)]);
+  const headers = ["Node", "#Activations", "From", "To"];
+  return rows.length ? table("Overlapping activations by node", headers, rows.slice(0, 20)) : null;
 }
 
-function listed(pairs, shown) {
+function formatEntries(pairs, format) {
   return Object.entries(pairs)
-    .map(([name, value]) => `${name || "any node"} ${shown(value)}`)
+    .map(([name, value]) => `${name || "any node"} ${format(value)}`)
     .join(", ");
 }
 
-function other(row) {
+function reversePair(row) {
   if (!row) return null;
-  const pair = `${row.victim} beside ${row.aggressor}: ${row.status.replace("_", " ")}`;
+  const pair = `${row.victim} with ${row.aggressor}: ${row.status.replace("_", " ")}`;
   if (row.slowdown === null) return pair;
-  const sure = `probability ${(row.probability ?? 0).toFixed(2)}`;
-  return `${pair}, ${percent(row.slowdown)} longer (${interval(row.low, row.high)}), ${sure}`;
+  const probability = `probability ${(row.probability ?? 0).toFixed(2)}`;
+  return `${pair}, slowdown ${percent(row.slowdown, true)} (${interval(row.low, row.high)}), ${probability}`;
 }
 
 const CLASSES = ["cpu", "memory", "network", "disk"];
 
-/** What a function uses, as its profile over all node types says. */
+/** Describe the resource usage of a function across all node types. */
 function profile(name, rows) {
   const [row] = rows;
   if (!row) return h("li", {}, `${name}: no profile`);
-  const classes = CLASSES.map((each) => `${each} ${row[each] || "unknown"}`).join(", ");
-  const time = row.p50_ms === null ? "" : `; median run ${milliseconds(row.p50_ms)}`;
-  const most = row.dominant ? `; dominant: ${row.dominant}` : "";
-  return h("li", {}, `${name}: ${classes}${most}${time} (${row.source || "unknown"}).`);
+  const classes = CLASSES.map((item) => `${item} ${row[item] || "unknown"}`).join(", ");
+  const time = row.p50_ms === null ? "" : `; median duration ${milliseconds(row.p50_ms)}`;
+  const dominant = row.dominant ? `; dominant: ${row.dominant}` : "";
+  return h("li", {}, `${name}: ${classes}${dominant}${time} (${row.source || "unknown"}).`);
 }
 
 async function profiles(cluster, names, signal) {
-  const asked = [...new Set(names)];
-  const found = await Promise.all(asked.map((name) => get("v1/functions", { function: name, cluster }, signal)));
-  const rows = asked.map((name, place) => profile(name, found[place].items));
-  return h("div", {}, h("h4", {}, "What they use"), h("ul", {}, rows));
+  const unique = [...new Set(names)];
+  const response = await Promise.all(unique.map((name) => get("v1/functions", { function: name, cluster }, signal)));
+  const rows = unique.map((name, index) => profile(name, response[index].items));
+  return h("div", {}, h("h4", {}, "Resource usage"), h("ul", {}, rows));
 }
 
-function explained(told) {
+function renderExplanation(explanation) {
   return [
-    told.verdict ? h("p", { class: "meaning" }, sentence(`In short: ${told.verdict}`)) : null,
-    h("p", { class: "meaning" }, sentence(told.meaning)),
-    figures(told),
-    places(told),
-    said("Other nodes", told.placebo?.meaning),
-    said("The obvious comparison", told.naive?.meaning),
-    said("Held constant, and how much each moves the run time", listed(told.controls, (value) => percent(value))),
-    said("Undisturbed run time by node type", listed(told.base_ms, milliseconds)),
-    said("The other way", other(told.other_direction)),
-    told.missing.length
-      ? h("div", {}, h("h4", {}, "To know more"), h("ul", {}, told.missing.map((each) => h("li", {}, sentence(each)))))
+    explanation.verdict ? h("p", { class: "meaning" }, sentence(`Summary: ${explanation.verdict}`)) : null,
+    h("p", { class: "meaning" }, sentence(explanation.meaning)),
+    figures(explanation),
+    nodeTable(explanation),
+    paragraph("Placebo test", explanation.placebo?.meaning),
+    paragraph("Naive estimate", explanation.naive?.meaning),
+    paragraph("Covariates and their effect on duration", formatEntries(explanation.controls, (value) => percent(value))),
+    paragraph("Baseline duration by node type", formatEntries(explanation.base_ms, milliseconds)),
+    paragraph("Reverse direction", reversePair(explanation.other_direction)),
+    explanation.missing.length
+      ? h(
+          "div",
+          {},
+          h("h4", {}, "How to improve this estimate"),
+          h("ul", {}, explanation.missing.map((item) => h("li", {}, sentence(item)))),
+        )
       : null,
-    told.model?.model ? h("p", { class: "quiet" }, "Model ", h("code", {}, told.model.model), ".") : null,
-  ].filter((each) => each !== null);
+    explanation.model?.model ? h("p", { class: "quiet" }, "Model ", h("code", {}, explanation.model.model), ".") : null,
+  ].filter((item) => item !== null);
 }
 
-/** Show the evidence of a pair; closing it leads back to `cell`. */
+/** Show the evidence of a pair; closing the panel returns the focus to `cell`. */
 export async function show(cluster, victim, aggressor, cell) {
-  asking?.abort();
-  asking = new AbortController();
-  const own = asking;
-  back = () => (cell.isConnected ? cell : document.querySelector("#map [tabindex='0']"))?.focus();
-  byId("evidence-head").textContent = `${victim} beside ${aggressor}`;
-  byId("evidence-body").replaceChildren(h("p", { class: "quiet" }, "Looking it up."));
+  pendingRequest?.abort();
+  pendingRequest = new AbortController();
+  const current = pendingRequest;
+  restoreFocus = () => (cell.isConnected ? cell : document.querySelector("#map [tabindex='0']"))?.focus();
+  byId("evidence-head").textContent = `${victim} with ${aggressor}`;
+  byId("evidence-body").replaceChildren(h("p", { class: "quiet" }, "Loading."));
   byId("evidence").hidden = false;
   byId("evidence-head").focus();
   try {
-    const [found, uses] = await Promise.all([
-      get("v1/evidence", { victim, aggressor, cluster }, own.signal),
-      profiles(cluster, [victim, aggressor], own.signal),
+    const [response, usage] = await Promise.all([
+      get("v1/evidence", { victim, aggressor, cluster }, current.signal),
+      profiles(cluster, [victim, aggressor], current.signal),
     ]);
-    byId("evidence-body").replaceChildren(...found.items.flatMap(explained), uses);
+    byId("evidence-body").replaceChildren(...response.items.flatMap(renderExplanation), usage);
   } catch (error) {
-    if (own.signal.aborted) return;
-    byId("evidence-body").replaceChildren(h("p", { class: "problem" }, error.message || "The token is needed."));
+    if (current.signal.aborted) return;
+    byId("evidence-body").replaceChildren(h("p", { class: "problem" }, error.message || "Sign in to continue."));
     throw error;
   }
 }
 
 export function close() {
   if (byId("evidence").hidden) return;
-  asking?.abort();
+  pendingRequest?.abort();
   byId("evidence").hidden = true;
-  back?.();
+  restoreFocus?.();
 }
 
 export function start() {

@@ -1,60 +1,61 @@
-// Pipeline health: the snapshot's age, and every source.
+// The pipeline health section: snapshot age and the state of every source.
 
 import { get } from "./api.js";
-import { byId, h, reconcile, text } from "./dom.js";
-import { count, span, time } from "./format.js";
+import { byId, h, reconcile, setText } from "./dom.js";
+import { count, duration, time } from "./format.js";
 
 const MARKS = { ok: "●", partial: "▲", failed: "✖", timeout: "✖" };
 const KINDS = { ok: "good", partial: "fair" };
 
-const state = (one) => {
-  const outcome = one.outcome || "never run";
-  const kind = KINDS[one.outcome] ?? (one.outcome ? "bad" : "none");
-  const why = one.reason && one.reason !== one.outcome ? `: ${one.reason.replaceAll("_", " ")}` : "";
+const state = (source) => {
+  const outcome = source.outcome || "never run";
+  const kind = KINDS[source.outcome] ?? (source.outcome ? "bad" : "none");
+  const reason = source.reason && source.reason !== source.outcome ? `: ${source.reason.replaceAll("_", " ")}` : "";
   return h(
     "span",
     { class: `state ${kind}` },
-    h("span", { "aria-hidden": "true", class: "mark" }, MARKS[one.outcome] ?? "○"),
-    ` ${outcome}${why}`,
+    h("span", { "aria-hidden": "true", class: "mark" }, MARKS[source.outcome] ?? "○"),
+    ` ${outcome}${reason}`,
   );
 };
 
-const row = (one) => [
+const row = (source) => [
   h(
     "tr",
     {},
-    h("th", { scope: "row" }, one.source),
-    h("td", {}, state(one)),
+    h("th", { scope: "row" }, source.source),
+    h("td", {}, state(source)),
     h("td", { class: "number age" }),
-    h("td", {}, time(one.last_success)),
-    h("td", {}, time(one.watermark)),
-    h("td", {}, time(one.last_attempt)),
-    h("td", { class: "number" }, count(one.rows_total)),
-    h("td", { class: "number" }, count(one.refused)),
-    h("td", { class: "number" }, count(one.errors_total)),
-    h("td", { class: "of-cluster" }, one.cluster),
+    h("td", {}, time(source.last_success)),
+    h("td", {}, time(source.watermark)),
+    h("td", {}, time(source.last_attempt)),
+    h("td", { class: "number" }, count(source.rows_total)),
+    h("td", { class: "number" }, count(source.refused)),
+    h("td", { class: "number" }, count(source.errors_total)),
+    h("td", { class: "of-cluster" }, source.cluster),
   ),
 ];
 
-function summary(told) {
-  const parts = [h("strong", {}, "Snapshot "), h("code", {}, told.snapshot)];
-  if (told.created) parts.push(" made ", time(told.created), `, ${span(told.age_s)} ago`);
-  if (told.stale) parts.push(h("strong", { class: "bad" }, ` (stale: only stated needs are advised)`));
-  const failing = told.items.filter((each) => each.outcome && each.outcome !== "ok");
-  const whole = `${told.total - failing.length} of ${told.total} sources were whole when last collected`;
-  const which = failing.map((each) => `${each.source} ${each.outcome}`).join(", ");
-  parts.push(`. ${whole}${which ? `; ${which}` : ""}.`);
+function summary(report) {
+  const parts = [h("strong", {}, "Snapshot "), h("code", {}, report.snapshot)];
+  if (report.created) parts.push(" created ", time(report.created), `, ${duration(report.age_s)} ago`);
+  if (report.stale) parts.push(h("strong", { class: "bad" }, ` (stale: only declared requirements apply)`));
+  const failing = report.items.filter((item) => item.outcome && item.outcome !== "ok");
+  const succeeded = `${report.total - failing.length} of ${report.total} sources succeeded in their latest collection`;
+  const failures = failing.map((item) => `${item.source} ${item.outcome}`).join(", ");
+  parts.push(`. ${succeeded}${failures ? `; ${failures}` : ""}.`);
   return parts;
 }
 
-/** Show health; returns the clusters that there are. */
+/** Refresh the section and return the cluster names. */
 export async function refresh() {
-  const told = await get("v1/sources");
-  byId("snapshot").replaceChildren(...summary(told));
-  document.body.classList.toggle("one-cluster", told.clusters.length < 2);
+  const report = await get("v1/sources");
+  byId("snapshot").replaceChildren(...summary(report));
+  document.body.classList.toggle("one-cluster", report.clusters.length < 2);
   const rows = byId("sources");
-  // Ages differ each time: told apart, so that rows in which nothing else changed stay as they are.
-  reconcile(rows, told.items.map(({ staleness_s: _, ...one }) => one), (one) => `${one.cluster}/${one.source}`, row);
-  rows.querySelectorAll(".age").forEach((cell, place) => text(cell, span(told.items[place].staleness_s)));
-  return told.clusters;
+  // Ages change on every refresh. Update them separately, so that otherwise unchanged rows keep their elements.
+  const withoutAge = report.items.map(({ staleness_s: _, ...source }) => source);
+  reconcile(rows, withoutAge, (source) => `${source.cluster}/${source.source}`, row);
+  rows.querySelectorAll(".age").forEach((cell, index) => setText(cell, duration(report.items[index].staleness_s)));
+  return report.clusters;
 }

@@ -1,60 +1,60 @@
-// Who slows whom down: a grid with one tab stop, moved through by the arrow keys.
+// The interference heat map: a grid with one tab stop and arrow-key navigation.
 
 import { get } from "./api.js";
-import { byId, h, newest, text } from "./dom.js";
+import { byId, h, latestOnly, setText } from "./dom.js";
 import { count, interval, percent } from "./format.js";
 
 const STEPS = [0.05, 0.2, 0.5, 1];
-const ask = newest(get);
+const getLatest = latestOnly(get);
 let drawn = "";
 let buttons = [];
 let names = [[], []];
 let current = [0, 0];
 
-const known = (cell) => cell && cell.status !== "unknown" && cell.slowdown !== null;
+const hasEstimate = (cell) => cell && cell.status !== "unknown" && cell.slowdown !== null;
 
 function shade(cell) {
-  return known(cell) ? `b${STEPS.filter((step) => cell.slowdown >= step).length}` : "none";
+  return hasEstimate(cell) ? `b${STEPS.filter((step) => cell.slowdown >= step).length}` : "none";
 }
 
-/** A tenth of a percent tells little of a large slowdown, and much of a small one. */
-function figure(percents) {
+/** Show one decimal only below 10%, where it matters. */
+function formatPercent(percents) {
   return percents < 10 ? percents.toFixed(1).replace(/\.0$/, "") : String(Math.round(percents));
 }
 
-function shown(cell) {
+function cellText(cell) {
   if (!cell) return "";
-  if (!known(cell)) return "?";
-  const number = figure(100 * cell.slowdown);
+  if (!hasEstimate(cell)) return "?";
+  const number = formatPercent(100 * cell.slowdown);
   if (cell.status === "predicted") return `(${number})`;
   return cell.status === "shared_cause" ? `~${number}` : number;
 }
 
-function told(victim, aggressor, cell) {
-  const pair = `${victim} beside ${aggressor}`;
-  if (!cell) return `${pair}: nothing known`;
-  if (!known(cell)) return `${pair}: unknown, ${count(cell.effective_overlaps)} effective overlaps`;
+function cellLabel(victim, aggressor, cell) {
+  const pair = `${victim} with ${aggressor}`;
+  if (!cell) return `${pair}: no data`;
+  if (!hasEstimate(cell)) return `${pair}: unknown, ${count(cell.effective_overlaps)} effective overlaps`;
   const status = cell.status.replace("_", " ");
   const range = interval(cell.low, cell.high);
-  const sure = `probability ${(cell.probability ?? 0).toFixed(2)}`;
-  return `${pair}: ${percent(cell.slowdown)} longer, 90% interval ${range}, ${status}, ${sure}`;
+  const probability = `probability ${(cell.probability ?? 0).toFixed(2)}`;
+  return `${pair}: slowdown ${percent(cell.slowdown, true)}, 90% interval ${range}, ${status}, ${probability}`;
 }
 
 function focus(row, column) {
-  const [before, there] = [buttons[current[0]]?.[current[1]], buttons[row]?.[column]];
-  if (!there) return;
+  const [before, target] = [buttons[current[0]]?.[current[1]], buttons[row]?.[column]];
+  if (!target) return;
   if (before) before.tabIndex = -1;
-  there.tabIndex = 0;
+  target.tabIndex = 0;
   current = [row, column];
-  there.focus();
+  target.focus();
 }
 
-function moved(event) {
+function onKeyDown(event) {
   const place = event.target.dataset?.place?.split(",").map(Number);
   if (!place) return;
   const [row, column] = place;
   const [last, end] = [buttons.length - 1, buttons[0].length - 1];
-  const whole = event.ctrlKey || event.metaKey;
+  const toCorner = event.ctrlKey || event.metaKey;
   const to = {
     ArrowUp: [Math.max(0, row - 1), column],
     ArrowDown: [Math.min(last, row + 1), column],
@@ -62,15 +62,15 @@ function moved(event) {
     ArrowRight: [row, Math.min(end, column + 1)],
     PageUp: [Math.max(0, row - 5), column],
     PageDown: [Math.min(last, row + 5), column],
-    Home: [whole ? 0 : row, 0],
-    End: [whole ? last : row, end],
+    Home: [toCorner ? 0 : row, 0],
+    End: [toCorner ? last : row, end],
   }[event.key];
   if (!to) return;
   event.preventDefault();
   focus(...to);
 }
 
-function grid(map, choose) {
+function grid(map, onSelect) {
   const cells = new Map(map.cells.map((cell) => [`${cell.victim}\n${cell.aggressor}`, cell]));
   buttons = map.victims.map((victim, row) =>
     map.aggressors.map((aggressor, column) => {
@@ -81,17 +81,17 @@ function grid(map, choose) {
           type: "button",
           class: `cell ${shade(cell)}`,
           tabindex: -1,
-          "aria-label": told(victim, aggressor, cell),
-          title: told(victim, aggressor, cell),
+          "aria-label": cellLabel(victim, aggressor, cell),
+          title: cellLabel(victim, aggressor, cell),
           "data-place": `${row},${column}`,
           on: {
             click: (event) => {
               focus(row, column);
-              choose(victim, aggressor, event.currentTarget);
+              onSelect(victim, aggressor, event.currentTarget);
             },
           },
         },
-        shown(cell),
+        cellText(cell),
       );
     }),
   );
@@ -116,7 +116,7 @@ function grid(map, choose) {
       class: "heat",
       "aria-labelledby": "interference-head",
       "aria-describedby": "map-help",
-      on: { keydown: moved },
+      on: { keydown: onKeyDown },
     },
     h("thead", {}, head),
     h("tbody", {}, rows),
@@ -125,41 +125,41 @@ function grid(map, choose) {
 
 function summary(map, search) {
   if (!map.victims.length) {
-    return search ? `No pair has a function that matches “${search}”.` : "Nothing has been learned of any pair yet.";
+    return search ? `No pair contains a function matching “${search}”.` : "No pairs have been estimated yet.";
   }
   const part = (names, total, role) =>
     names.length < total
       ? `the ${count(names.length)} strongest of ${count(total)} ${role}s`
       : `${count(total)} ${role}${total === 1 ? "" : "s"}`;
-  const matching = search ? `, of pairs that match “${search}”` : "";
+  const matching = search ? `, from pairs matching “${search}”` : "";
   const victims = part(map.victims, map.victims_total, "victim");
   return `Rows: ${victims}. Columns: ${part(map.aggressors, map.aggressors_total, "aggressor")}${matching}.`;
 }
 
-/** The name of the strongest victim that is shown. */
+/** Name of the displayed victim with the largest slowdown. */
 export let strongest = "";
 
-/** Draw the map of `cluster`; `choose` is called with the pair that is chosen, and its cell. */
-export async function refresh(cluster, choose) {
+/** Draw the map of `cluster`. `onSelect` receives the victim, aggressor and cell that the user selects. */
+export async function refresh(cluster, onSelect) {
   const search = byId("pairs-search").value.trim();
-  const map = await ask("v1/heat-map", { cluster, search, size: byId("pairs-size").value });
+  const map = await getLatest("v1/heat-map", { cluster, search, size: byId("pairs-size").value });
   if (!map) return;
-  text(byId("pairs-count"), summary(map, search));
+  setText(byId("pairs-count"), summary(map, search));
   strongest = search ? strongest : (map.victims[0] ?? "");
-  const written = JSON.stringify([map.victims, map.aggressors, map.cells]);
-  if (written === drawn) return;
-  const holder = byId("map");
-  const held = holder.contains(document.activeElement);
+  const serialized = JSON.stringify([map.victims, map.aggressors, map.cells]);
+  if (serialized === drawn) return;
+  const container = byId("map");
+  const hadFocus = container.contains(document.activeElement);
   const pair = [names[0][current[0]], names[1][current[1]]];
-  drawn = written;
+  drawn = serialized;
   names = [map.victims, map.aggressors];
-  current = names.map((each, axis) => Math.max(0, each.indexOf(pair[axis])));
+  current = names.map((item, axis) => Math.max(0, item.indexOf(pair[axis])));
   if (!map.victims.length) {
     buttons = [];
-    holder.replaceChildren();
+    container.replaceChildren();
     return;
   }
-  holder.replaceChildren(grid(map, choose));
-  if (held) focus(...current);
+  container.replaceChildren(grid(map, onSelect));
+  if (hadFocus) focus(...current);
   else buttons[current[0]][current[1]].tabIndex = 0;
 }

@@ -1,24 +1,24 @@
-// The page: every part asks for its own data, again and again while the page is looked at.
+// Entry point. Each section fetches its data, and refreshes periodically while the page is visible.
 
 import { token } from "./api.js";
-import * as ask from "./ask.js";
+import * as recommend from "./recommend.js";
 import * as decisions from "./decisions.js";
-import { byId, h, say, settled } from "./dom.js";
+import { byId, h, showMessage, debounce } from "./dom.js";
 import * as evidence from "./evidence.js";
-import { zone } from "./format.js";
+import { timeZoneNote } from "./format.js";
 import * as health from "./health.js";
 import * as heatmap from "./heatmap.js";
 import * as nodes from "./nodes.js";
 import * as regions from "./regions.js";
 
-const PERIOD = 15_000;
-let busy = false;
-let wanted = false;
+const REFRESH_INTERVAL_MS = 15_000;
+let refreshing = false;
+let refreshQueued = false;
 
 const cluster = () => byId("cluster").value;
 
-/** Show why something failed: ask for the token where it is needed, else a sentence. */
-function failed(error) {
+/** Show an error message, and the sign-in form if a token is required. */
+function showError(error) {
   if (error.signIn) {
     byId("main").hidden = true;
     if (byId("sign-in").hidden) {
@@ -28,13 +28,13 @@ function failed(error) {
   } else if (!(error instanceof Error) || !error.message) {
     error = new Error("Something went wrong on this page.");
   }
-  say(byId("problem"), error.message);
+  showMessage(byId("problem"), error.message);
 }
 
-function choose(clusters) {
+function updateClusters(clusters) {
   const choice = byId("cluster");
-  const known = [...choice.options].map((each) => each.value);
-  if (JSON.stringify(known) !== JSON.stringify(clusters)) {
+  const current = [...choice.options].map((item) => item.value);
+  if (JSON.stringify(current) !== JSON.stringify(clusters)) {
     const before = choice.value;
     choice.replaceChildren(...clusters.map((name) => h("option", { value: name }, name)));
     if (clusters.includes(before)) choice.value = before;
@@ -42,58 +42,60 @@ function choose(clusters) {
   byId("cluster-choice").hidden = clusters.length < 2;
 }
 
-const explain = (victim, aggressor, cell) => evidence.show(cluster(), victim, aggressor, cell).catch(failed);
+const explain = (victim, aggressor, cell) => evidence.show(cluster(), victim, aggressor, cell).catch(showError);
 
-const PARTS = {
+const SECTIONS = {
   nodes: () => nodes.refresh(cluster()),
   pairs: () => heatmap.refresh(cluster(), explain),
   decisions: () => decisions.refresh(cluster()),
   regions: () => regions.refresh(cluster()),
 };
 
-/** Ask for everything; what is wanted meanwhile is asked for once more behind it. */
+/** Refresh all sections. A call during a refresh queues one more refresh. */
 async function refresh() {
-  wanted = busy;
-  if (busy) return;
-  busy = true;
+  refreshQueued = refreshing;
+  if (refreshing) return;
+  refreshing = true;
   try {
-    choose(await health.refresh());
+    updateClusters(await health.refresh());
     byId("sign-in").hidden = true;
     byId("main").hidden = false;
     byId("forget").hidden = !token.get();
-    const found = await Promise.allSettled(Object.values(PARTS).map((part) => part()));
-    const refused = found.find((each) => each.status === "rejected");
-    if (refused) throw refused.reason;
-    say(byId("problem"), "");
+    const results = await Promise.allSettled(Object.values(SECTIONS).map((section) => section()));
+    const failure = results.find((item) => item.status === "rejected");
+    if (failure) throw failure.reason;
+    showMessage(byId("problem"), "");
   } catch (error) {
-    failed(error);
+    showError(error);
   } finally {
-    busy = false;
-    if (wanted) refresh();
+    refreshing = false;
+    if (refreshQueued) refresh();
   }
 }
 
-/** Ask again for one part. */
-const again = (part) => () => PARTS[part]().then(() => say(byId("problem"), ""), failed);
+/** Return a listener that refreshes one section. */
+const refreshSection = (section) => () => SECTIONS[section]().then(() => showMessage(byId("problem"), ""), showError);
 
 function listen() {
   byId("refresh").addEventListener("click", refresh);
   byId("cluster").addEventListener("change", () => {
     evidence.close();
-    nodes.fewer();
+    nodes.resetLimit();
     refresh();
   });
-  byId("nodes-search").addEventListener("input", nodes.fewer);
-  byId("nodes-search").addEventListener("input", settled(again("nodes")));
+  byId("nodes-search").addEventListener("input", nodes.resetLimit);
+  byId("nodes-search").addEventListener("input", debounce(refreshSection("nodes")));
   byId("nodes-more").addEventListener("click", () => {
-    nodes.more();
-    again("nodes")();
+    nodes.raiseLimit();
+    refreshSection("nodes")();
   });
-  byId("pairs-search").addEventListener("input", settled(again("pairs")));
-  byId("pairs-size").addEventListener("change", again("pairs"));
-  byId("decisions-search").addEventListener("input", settled(decisions.filter));
+  byId("pairs-search").addEventListener("input", debounce(refreshSection("pairs")));
+  byId("pairs-size").addEventListener("change", refreshSection("pairs"));
+  byId("decisions-search").addEventListener("input", debounce(decisions.filter));
   byId("decisions-more").addEventListener("click", decisions.more);
-  for (const id of ["decisions-mode", "decisions-outcome"]) byId(id).addEventListener("change", again("decisions"));
+  for (const id of ["decisions-mode", "decisions-outcome"]) {
+    byId(id).addEventListener("change", refreshSection("decisions"));
+  }
   byId("sign-in").addEventListener("submit", (event) => {
     event.preventDefault();
     token.set(byId("token").value.trim());
@@ -110,11 +112,11 @@ function listen() {
   });
   setInterval(() => {
     if (!document.hidden && byId("repeat").checked && byId("sign-in").hidden) refresh();
-  }, PERIOD);
+  }, REFRESH_INTERVAL_MS);
 }
 
-byId("zone").textContent = zone();
+byId("zone").textContent = timeZoneNote();
 evidence.start();
-ask.start(cluster, () => heatmap.strongest, failed);
+recommend.start(cluster, () => heatmap.strongest, showError);
 listen();
 refresh();

@@ -1,15 +1,15 @@
-// Consistent regions of stream jobs; the section is there only where there are some.
+// The table of consistent regions. The section is hidden if there are none.
 
 import { get } from "./api.js";
-import { byId, h, newest, reconcile, text } from "./dom.js";
+import { byId, h, latestOnly, reconcile, setText } from "./dom.js";
 import { count, milliseconds, time } from "./format.js";
 
-const MOST = 200;
-const ask = newest(get);
+const MAX_ROWS = 200;
+const getLatest = latestOnly(get);
 
 function state(region) {
   const [kind, mark] = region.healthy ? ["good", "●"] : ["bad", "✖"];
-  const health = region.healthy ? "healthy" : "not healthy";
+  const health = region.healthy ? "healthy" : "unhealthy";
   return h(
     "span",
     { class: `state ${kind}` },
@@ -38,15 +38,16 @@ const row = (region) => [
 
 /** Show the regions of `cluster`. */
 export async function refresh(cluster) {
-  const found = await ask("v1/regions", { cluster, limit: MOST });
-  if (!found) return;
-  for (const id of ["regions", "to-regions"]) byId(id).hidden = !found.total;
-  const shown = found.items.length;
-  text(
+  const page = await getLatest("v1/regions", { cluster, limit: MAX_ROWS });
+  if (!page) return;
+  for (const id of ["regions", "to-regions"]) byId(id).hidden = !page.total;
+  const shown = page.items.length;
+  setText(
     byId("regions-count"),
-    shown < found.total
-      ? `The first ${count(shown)} of ${count(found.total)} regions.`
-      : `${count(found.total)} ${found.total === 1 ? "region" : "regions"}.`,
+    shown < page.total
+      ? `The first ${count(shown)} of ${count(page.total)} regions.`
+      : `${count(page.total)} ${page.total === 1 ? "region" : "regions"}.`,
   );
-  reconcile(byId("region-rows"), found.items, (one) => `${one.namespace}/${one.stream_job}/${one.region}`, row);
+  const key = (region) => `${region.namespace}/${region.stream_job}/${region.region}`;
+  reconcile(byId("region-rows"), page.items, key, row);
 }
