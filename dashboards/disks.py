@@ -2,7 +2,7 @@
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.board import board, chosen, cluster
+from dashboards.layout import board, chosen, cluster
 from dashboards.panels import Query, lines, listing, number, told
 
 _C = 'cluster=~"$cluster"'

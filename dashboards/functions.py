@@ -2,7 +2,7 @@
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.board import board, cluster, function, namespace
+from dashboards.layout import board, cluster, function, namespace
 from dashboards.panels import Query, lines, listing, number, told
 
 _F = 'cluster=~"$cluster", function=~"($namespace)/.*", function=~"$function"'

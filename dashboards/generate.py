@@ -5,7 +5,7 @@ from typing import Final
 
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 
-from dashboards.table import DASHBOARDS
+from dashboards.registry import DASHBOARDS
 
 DIRECTORY: Final = Path(__file__).parent / "grafana" / "boards"
 

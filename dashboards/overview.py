@@ -2,7 +2,7 @@
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.board import board, cluster, node
+from dashboards.layout import board, cluster, node
 from dashboards.panels import Query, lines, listing, number, told
 
 _C = 'cluster=~"$cluster"'

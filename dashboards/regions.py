@@ -2,7 +2,7 @@
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.board import board, chosen
+from dashboards.layout import board, chosen
 from dashboards.panels import Query, lines, listing, number, states, told
 
 _R = 'cluster=~"$cluster", namespace=~"$namespace", stream_job=~"$job"'

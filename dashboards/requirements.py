@@ -2,7 +2,7 @@
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.board import board
+from dashboards.layout import board
 from dashboards.panels import Query, lines, listing, number, told
 
 _READY = told('colocation_nodes{state="ready"}', "cluster", "node_type")

@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from dashboards.generate import DIRECTORY, documents
-from dashboards.table import DASHBOARDS
+from dashboards.registry import DASHBOARDS
 from jobs.metrics import model
 from tests.support.dashboards import panels, queries, variables
 from tools.docgen import metrics

@@ -13,7 +13,7 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from dashboards.generate import documents
-from dashboards.table import DASHBOARDS
+from dashboards.registry import DASHBOARDS
 from featurestore.registry import snapshot_file
 from jobs.cli import main
 from jobs.metrics import model
