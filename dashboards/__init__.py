@@ -1,4 +1,4 @@
-"""Grafana dashboards as code. It imports nothing of the product: it reads metrics by name, as anybody outside does.
+"""Grafana dashboards as code, one module per dashboard.
 
-One dashboard is one short file, one line of `dashboards.registry`, and one test of what it shows.
+This package does not import the product. It refers to metrics by name, as a user's dashboard would.
 """

@@ -1,4 +1,4 @@
-"""The dashboards as Grafana reads them: ``python -m dashboards.generate`` writes ``dashboards/grafana/boards``."""
+"""``python -m dashboards.generate``: write the dashboards as JSON to ``dashboards/grafana/boards``."""
 
 from pathlib import Path
 from typing import Final
@@ -11,7 +11,7 @@ DIRECTORY: Final = Path(__file__).parent / "grafana" / "boards"
 
 
 def documents() -> dict[str, str]:
-    """Return the text of each file by its name."""
+    """Render each dashboard as JSON, keyed by file name."""
     return {
         f"{name}.json": JSONEncoder(sort_keys=True, indent=2).encode(build()) + "\n"
         for name, build in DASHBOARDS.items()
@@ -19,13 +19,13 @@ def documents() -> dict[str, str]:
 
 
 def write(directory: Path = DIRECTORY) -> None:
-    """Write every file, and take away those of dashboards that are no more."""
-    found = documents()
+    """Write all dashboards and delete the files of dashboards that no longer exist."""
+    rendered = documents()
     directory.mkdir(parents=True, exist_ok=True)
     for path in directory.glob("*.json"):
-        if path.name not in found:
+        if path.name not in rendered:
             path.unlink()
-    for name, text in found.items():
+    for name, text in rendered.items():
         (directory / name).write_text(text, encoding="utf-8")
 
 

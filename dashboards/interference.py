@@ -1,87 +1,151 @@
-"""Interference: who slows down whom, how sure that is, how it changed, and whether what was said came true."""
+"""The interference dashboard: slowdowns, their evidence and the calibration of the model."""
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.layout import board, cluster, function, namespace
-from dashboards.panels import Query, lines, listing, matrix, number, told
+from dashboards.layout import build_dashboard, cluster_variable, function_variable, namespace_variable
+from dashboards.panels import Query, heat_map_panel, merge_replicas, stat_panel, table_panel, time_series_panel
 
-_C = 'cluster=~"$cluster"'
-_V = f'{_C}, victim=~"($namespace)/.*", victim=~"$function"'
+_CLUSTER = 'cluster=~"$cluster"'
+_VICTIMS = f'{_CLUSTER}, victim=~"($namespace)/.*", victim=~"$function"'
 _OBSERVED, _PREDICTED = ', status="observed"', ', status="predicted"'
-_DRIFT = told(f'abs(colocation_function_drift{{{_C}, function=~"$function"}})', "cluster", "function")
-_PAIR = "{{victim}} beside {{aggressor}}"
+_DRIFT = merge_replicas(f'abs(colocation_function_drift{{{_CLUSTER}, function=~"$function"}})', "cluster", "function")
+_PAIR = "{{victim}} slowed by {{aggressor}}"
 
 
-def _strongest(name: str) -> str:
-    return told(f"colocation_pair_{name}{{{_V}}}", "cluster", "victim", "aggressor", "status")
+def _pair_gauge(name: str) -> str:
+    return merge_replicas(f"colocation_pair_{name}{{{_VICTIMS}}}", "cluster", "victim", "aggressor", "status")
 
 
-def _pairs(more: str = "") -> str:
-    return told(f"colocation_pairs{{{_C}{more}}}", "cluster", "status")
+def _pairs(matchers: str = "") -> str:
+    return merge_replicas(f"colocation_pairs{{{_CLUSTER}{matchers}}}", "cluster", "status")
 
 
-def _calibrated(name: str) -> str:
-    return told(f'colocation_model_{name}_ratio{{{_C}, status="predicted"}}', "cluster", "status", "bin")
+def _calibration(name: str) -> str:
+    return merge_replicas(
+        f'colocation_model_{name}_ratio{{{_CLUSTER}, status="predicted"}}', "cluster", "status", "bin"
+    )
 
 
 def interference() -> Dashboard:
     """Build the dashboard."""
     pairs = (
-        number("Pairs observed", "Pairs with enough meetings to tell.",
-               Query(f"sum({_pairs(_OBSERVED)}) or vector(0)")),
-        number("Pairs predicted", "Pairs told of by their profiles, for want of meetings.",
-               Query(f"sum({_pairs(_PREDICTED)}) or vector(0)")),
-        number("Strongest slowdown", "Of the pairs shown.", Query(f"max({_strongest('slowdown_ratio')})"),
-               unit="percentunit"),
-        number("Interfering pairs", "Of the strongest: slowed by 5 % or more with a probability of .9 or more.",
-               Query(f"count({_strongest('slowdown_ratio')} >= 0.05"
-                     f" and {_strongest('interference_probability_ratio')} >= 0.9) or vector(0)")),
-        number("Most drifting", "Largest drift of a function, in deviations of a usual day.",
-               Query(f"max(abs(colocation_function_drift{{{_C}}}))")),
-        number("Held back", "Models that are newer than the one that answers.",
-               Query(f"sum({told(f'colocation_model_held_back{{{_C}}}', 'cluster', 'reason')}) or vector(0)")),
-        matrix("Victim by aggressor", "How much longer the victim (row) takes beside one always-running aggressor"
-               " (column).", Query(f"max by (victim, aggressor) (colocation_pair_slowdown_ratio{{{_V}}})"),
-               row="victim", column="aggressor", unit="percentunit"),
-        listing("Strongest pairs", "With the 90 % interval and what it rests on.",
-                Query(_strongest("slowdown_ratio"), "slowdown"),
-                Query(_strongest("slowdown_low_ratio"), "low"),
-                Query(_strongest("slowdown_high_ratio"), "high"),
-                Query(_strongest("interference_probability_ratio"), "probability"),
-                Query(_strongest("effective_overlaps"), "overlaps"),
-                units=dict.fromkeys(("slowdown", "low", "high", "probability"), "percentunit"), width=24),
-    )  # fmt: skip
+        stat_panel(
+            "Observed pairs",
+            "Pairs that ran together often enough for an estimate.",
+            Query(f"sum({_pairs(_OBSERVED)}) or vector(0)"),
+        ),
+        stat_panel(
+            "Predicted pairs",
+            "Pairs that were estimated from similar functions.",
+            Query(f"sum({_pairs(_PREDICTED)}) or vector(0)"),
+        ),
+        stat_panel(
+            "Strongest slowdown",
+            "Largest slowdown among the selected pairs.",
+            Query(f"max({_pair_gauge('slowdown_ratio')})"),
+            unit="percentunit",
+        ),
+        stat_panel(
+            "Interfering pairs",
+            "Exported pairs with a slowdown of at least 5 % and a probability of at least 0.9.",
+            Query(
+                f"count({_pair_gauge('slowdown_ratio')} >= 0.05"
+                f" and {_pair_gauge('interference_probability_ratio')} >= 0.9) or vector(0)"
+            ),
+        ),
+        stat_panel(
+            "Largest drift",
+            "Largest drift of any function, in standard deviations.",
+            Query(f"max(abs(colocation_function_drift{{{_CLUSTER}}}))"),
+        ),
+        stat_panel(
+            "Models not promoted",
+            "Models that are newer than the active model.",
+            Query(
+                f"sum({merge_replicas(f'colocation_model_held_back{{{_CLUSTER}}}', 'cluster', 'reason')}) or vector(0)"
+            ),
+        ),
+        heat_map_panel(
+            "Victim by aggressor",
+            "Slowdown of the victim (row) while the aggressor (column) runs on its node.",
+            Query(f"max by (victim, aggressor) (colocation_pair_slowdown_ratio{{{_VICTIMS}}})"),
+            row="victim",
+            column="aggressor",
+            unit="percentunit",
+        ),
+        table_panel(
+            "Strongest pairs",
+            "Slowdown with its 90 % interval, probability and amount of evidence.",
+            Query(_pair_gauge("slowdown_ratio"), "slowdown"),
+            Query(_pair_gauge("slowdown_low_ratio"), "low"),
+            Query(_pair_gauge("slowdown_high_ratio"), "high"),
+            Query(_pair_gauge("interference_probability_ratio"), "probability"),
+            Query(_pair_gauge("effective_overlaps"), "overlaps"),
+            units=dict.fromkeys(("slowdown", "low", "high", "probability"), "percentunit"),
+            width=24,
+        ),
+    )
     over_time = (
-        lines("Slowdown over time", "The ten strongest pairs.",
-              Query(f"topk(10, {_strongest('slowdown_ratio')})", _PAIR), unit="percentunit"),
-        lines("Evidence", "Independent meetings of the ten pairs with most.",
-              Query(f"topk(10, {_strongest('effective_overlaps')})", _PAIR)),
-        lines("Pairs by what is known of them", "Observed pairs replace predicted and unknown ones with time.",
-              Query(f"sum by (status) ({_pairs()})", "{{status}}"), stacked=True),
-        lines("Drift", "Functions whose runs differ most from what the model expects; beyond 4 it is refitted.",
-              Query(f"topk(10, {_DRIFT})", "{{function}}")),
-    )  # fmt: skip
-    came_true = (
-        lines("Observed and predicted slowdown", "Mean over the strongest pairs, by what they were told of as.",
-              Query(f"avg by (status) ({_strongest('slowdown_ratio')})", "{{status}}"), unit="percentunit"),
-        lines("Error of stated probabilities", "Mean distance of the stated probability and the share that did.",
-              Query(told(f"colocation_model_calibration_error_ratio{{{_C}}}", "cluster", "status"),
-                    "{{cluster}} {{status}}"),
-              unit="percentunit"),
-        listing("Predicted against observed", "Pairs left out, predicted, then looked at: by tenths of probability,"
-                " the mean stated and the share found to interfere.",
-                Query(_calibrated("stated_probability"), "stated"),
-                Query(_calibrated("found"), "found"),
-                units={"stated": "percentunit", "found": "percentunit"}),
-        lines("Distance of increments to full fits", "In standard errors of the full fit.",
-              Query(told(f"colocation_learning_distance{{{_C}}}", "cluster", "of"), "{{cluster}} {{of}}")),
-    )  # fmt: skip
-    return board(
+        time_series_panel(
+            "Slowdown over time",
+            "The ten strongest pairs.",
+            Query(f"topk(10, {_pair_gauge('slowdown_ratio')})", _PAIR),
+            unit="percentunit",
+        ),
+        time_series_panel(
+            "Evidence",
+            "Effective overlaps; top ten pairs.",
+            Query(f"topk(10, {_pair_gauge('effective_overlaps')})", _PAIR),
+        ),
+        time_series_panel(
+            "Pairs by status",
+            "Observed pairs replace predicted and unknown ones as data arrives.",
+            Query(f"sum by (status) ({_pairs()})", "{{status}}"),
+            stacked=True,
+        ),
+        time_series_panel(
+            "Drift",
+            "Deviation of recent durations from the model; top ten. Above 4 the function is refitted.",
+            Query(f"topk(10, {_DRIFT})", "{{function}}"),
+        ),
+    )
+    calibration = (
+        time_series_panel(
+            "Observed and predicted slowdown",
+            "Mean slowdown of the exported pairs, by status.",
+            Query(f"avg by (status) ({_pair_gauge('slowdown_ratio')})", "{{status}}"),
+            unit="percentunit",
+        ),
+        time_series_panel(
+            "Calibration error",
+            "Mean difference between the stated probability and the observed frequency.",
+            Query(
+                merge_replicas(f"colocation_model_calibration_error_ratio{{{_CLUSTER}}}", "cluster", "status"),
+                "{{cluster}} {{status}}",
+            ),
+            unit="percentunit",
+        ),
+        table_panel(
+            "Calibration of predictions",
+            "Predicted probability and observed frequency of interference, by probability bin.",
+            Query(_calibration("stated_probability"), "stated"),
+            Query(_calibration("found"), "found"),
+            units={"stated": "percentunit", "found": "percentunit"},
+        ),
+        time_series_panel(
+            "Incremental against full fit",
+            "Difference between the estimates, in standard errors of the full fit.",
+            Query(
+                merge_replicas(f"colocation_learning_distance{{{_CLUSTER}}}", "cluster", "of"), "{{cluster}} {{of}}"
+            ),
+        ),
+    )
+    return build_dashboard(
         "interference",
         "interference",
-        "Which functions slow down which, on how much evidence, and whether predictions came true.",
-        (cluster(), namespace(), function()),
+        "Which functions slow down which, the evidence for it, and how well the model is calibrated.",
+        (cluster_variable(), namespace_variable(), function_variable()),
         ("Pairs", pairs),
         ("Over time", over_time),
-        ("Observed against predicted", came_true),
+        ("Calibration", calibration),
     )

@@ -1,4 +1,4 @@
-"""A dashboard: its panels, the variables that narrow them, and links to the others."""
+"""Assemble panels and template variables into a dashboard."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -15,7 +15,7 @@ from grafana_foundation_sdk.models.dashboard import (
     VariableSort,
 )
 
-from dashboards.panels import SOURCE
+from dashboards.panels import DATA_SOURCE
 
 _TAG: Final = "colocation"
 _ALL: Final = ".*"
@@ -23,13 +23,15 @@ _ALL: Final = ".*"
 Section = tuple[str, Sequence[Builder[Panel]]]
 
 
-def board(
-    uid: str, title: str, text: str, variables: Iterable[Builder[VariableModel]], *sections: Section
+def build_dashboard(
+    uid: str, title: str, description: str, variables: Iterable[Builder[VariableModel]], *sections: Section
 ) -> Dashboard:
-    """Return the dashboard of *sections*, each a row's title with its panels."""
-    made = builders.Dashboard(f"Co-location: {title}").uid(f"colocation-{uid}").description(text).tags([_TAG])
-    made.readonly().refresh("1m").time("now-6h", "now").timezone("browser")
-    made.link(
+    """Build a dashboard from sections, each a row title with its panels."""
+    builder = (
+        builders.Dashboard(f"Co-location: {title}").uid(f"colocation-{uid}").description(description).tags([_TAG])
+    )
+    builder.readonly().refresh("1m").time("now-6h", "now").timezone("browser")
+    builder.link(
         builders.DashboardLink("Co-location")
         .type(DashboardLinkType.DASHBOARDS)
         .tags([_TAG])
@@ -37,44 +39,44 @@ def board(
         .include_vars(True)
         .keep_time(True)
     )
-    made.with_variable(builders.DatasourceVariable("datasource").label("data source").type("prometheus"))
+    builder.with_variable(builders.DatasourceVariable("datasource").label("data source").type("prometheus"))
     for variable in variables:
-        made.with_variable(variable)
+        builder.with_variable(variable)
     for name, panels in sections:
-        made.with_row(builders.Row(name))
+        builder.with_row(builders.Row(name))
         for panel in panels:
-            made.with_panel(panel)
-    built = made.build()
-    for number, placed in enumerate(built.panels or (), 1):
-        placed.id_val = number
-    return built
+            builder.with_panel(panel)
+    dashboard = builder.build()
+    for number, item in enumerate(dashboard.panels or (), 1):
+        item.id_val = number
+    return dashboard
 
 
-def chosen(name: str, query: str, regex: str = "") -> Builder[VariableModel]:
-    """A variable of many values, all at first; *query* is Grafana's ``label_values(METRIC, LABEL)``."""
-    variable = builders.QueryVariable(name).query(query).datasource(SOURCE).multi(True).include_all(True)
+def query_variable(name: str, query: str, regex: str = "") -> Builder[VariableModel]:
+    """Create a multi-value variable from a ``label_values(METRIC, LABEL)`` query; the default is All."""
+    variable = builders.QueryVariable(name).query(query).datasource(DATA_SOURCE).multi(True).include_all(True)
     variable.all_value(_ALL).refresh(VariableRefresh.ON_TIME_RANGE_CHANGED).sort(VariableSort.ALPHABETICAL_ASC)
     variable.current(VariableOption(selected=True, text=["All"], value=["$__all"]))
     return variable.regex(regex) if regex else variable
 
 
-def cluster() -> Builder[VariableModel]:
-    """The clusters that nodes are known of."""
-    return chosen("cluster", "label_values(colocation_nodes, cluster)")
+def cluster_variable() -> Builder[VariableModel]:
+    """Create the variable that selects clusters."""
+    return query_variable("cluster", "label_values(colocation_nodes, cluster)")
 
 
-def node() -> Builder[VariableModel]:
-    """The nodes of the chosen clusters."""
-    return chosen("node", 'label_values(colocation_node_cpu_allocatable_cores{cluster=~"$cluster"}, node)')
+def node_variable() -> Builder[VariableModel]:
+    """Create the variable that selects nodes of the selected clusters."""
+    return query_variable("node", 'label_values(colocation_node_cpu_allocatable_cores{cluster=~"$cluster"}, node)')
 
 
-def namespace() -> Builder[VariableModel]:
-    """The namespaces of functions: what stands before the first slash of their names."""
+def namespace_variable() -> Builder[VariableModel]:
+    """Create the variable that selects namespaces, the first segment of function names."""
     query = 'label_values(colocation_function_activations{cluster=~"$cluster"}, function)'
-    return chosen("namespace", query, regex="/^([^/]+)/")
+    return query_variable("namespace", query, regex="/^([^/]+)/")
 
 
-def function() -> Builder[VariableModel]:
-    """The functions of the chosen clusters and namespaces."""
-    matched = 'cluster=~"$cluster", function=~"($namespace)/.*"'
-    return chosen("function", f"label_values(colocation_function_activations{{{matched}}}, function)")
+def function_variable() -> Builder[VariableModel]:
+    """Create the variable that selects functions of the selected clusters and namespaces."""
+    matchers = 'cluster=~"$cluster", function=~"($namespace)/.*"'
+    return query_variable("function", f"label_values(colocation_function_activations{{{matchers}}}, function)")

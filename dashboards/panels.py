@@ -1,6 +1,6 @@
-"""Kinds of panels with the product's own defaults: a number, lines, bars, a table, a matrix, a timeline of states.
+"""Panel builders with the defaults that all dashboards share.
 
-Expressions are PromQL with Grafana's variables; every panel reads the source that the dashboard's variable names.
+Queries are PromQL with Grafana variables. Every panel uses the data source that the dashboard's variable selects.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,25 +23,25 @@ from grafana_foundation_sdk.models.dashboard import (
 from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
 #: The data source that a dashboard's variable chooses.
-SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
+DATA_SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 
-#: Columns of a table that say nothing: the time of the query, and what Prometheus adds.
+#: Table columns to hide: the query time and the labels that Prometheus adds.
 _HIDDEN = ("Time", "__name__", "instance", "job")
 
 
 class Query(NamedTuple):
-    """PromQL and the name of its series; in a table the name of its column of values."""
+    """A PromQL expression and its legend, which is also its column name in a table."""
 
     expr: str
     legend: str = ""
 
 
-def told(expr: str, *by: str) -> str:
-    """Return *expr* with one series for each value of the labels *by*: every replica tells of the same snapshot."""
+def merge_replicas(expr: str, *by: str) -> str:
+    """Wrap an expression so that identical series from several replicas count once."""
     return f"max by ({', '.join(by)}) ({expr})"
 
 
-class _Described(Protocol):
+class _PanelBuilder(Protocol):
     def title(self, title: str) -> Self: ...
     def description(self, description: str) -> Self: ...
     def datasource(self, datasource: DataSourceRef) -> Self: ...
@@ -49,40 +49,40 @@ class _Described(Protocol):
     def height(self, h: int) -> Self: ...
 
 
-_P = TypeVar("_P", bound=_Described)
+_P = TypeVar("_P", bound=_PanelBuilder)
 
 
-def number(title: str, text: str, query: Query, *, unit: str = "short", width: int = 4) -> Builder[Panel]:
-    """Show one value, the newest, or one a series."""
-    panel = _described(stat.Panel(), title, text, width, 4).unit(unit)
+def stat_panel(title: str, description: str, query: Query, *, unit: str = "short", width: int = 4) -> Builder[Panel]:
+    """Create a panel that shows the latest value of each series."""
+    panel = _configure(stat.Panel(), title, description, width, 4).unit(unit)
     panel.color_mode(common.BigValueColorMode.NONE).graph_mode(common.BigValueGraphMode.AREA)
     return panel.with_target(_target(query, 0))
 
 
-def lines(
-    title: str, text: str, *queries: Query, unit: str = "short", width: int = 12, stacked: bool = False
+def time_series_panel(
+    title: str, description: str, *queries: Query, unit: str = "short", width: int = 12, stacked: bool = False
 ) -> Builder[Panel]:
-    """Show values over time; *stacked* where they add up."""
-    panel = _described(timeseries.Panel(), title, text, width, 8).unit(unit)
+    """Create a line chart; set `stacked` if the series add up to a total."""
+    panel = _configure(timeseries.Panel(), title, description, width, 8).unit(unit)
     panel.legend(common_builders.VizLegendOptions().show_legend(True).placement(common.LegendPlacement.BOTTOM))
     panel.fill_opacity(20 if stacked else 0).show_points(common.VisibilityMode.AUTO).line_width(1)
     if stacked:
         panel.stacking(common_builders.StackingConfig().mode(common.StackingMode.NORMAL))
-    for number_, query in enumerate(queries):
-        panel.with_target(_target(query, number_))
+    for index, query in enumerate(queries):
+        panel.with_target(_target(query, index))
     return panel
 
 
-def listing(
-    title: str, text: str, *queries: Query, units: Mapping[str, str] | None = None, width: int = 12
+def table_panel(
+    title: str, description: str, *queries: Query, units: Mapping[str, str] | None = None, width: int = 12
 ) -> Builder[Panel]:
-    """Show the newest values as a table: one row for equal labels, one column a query; *units* by column."""
-    panel = _described(table.Panel(), title, text, width, 9)
-    for number_, query in enumerate(queries):
-        panel.with_target(_target(query, number_, as_table=True))
+    """Create a table with one row per label set and one column per query; `units` is keyed by column."""
+    panel = _configure(table.Panel(), title, description, width, 9)
+    for index, query in enumerate(queries):
+        panel.with_target(_target(query, index, as_table=True))
     names = {
-        "Value" if len(queries) == 1 else f"Value #{_letter(number_)}": query.legend
-        for number_, query in enumerate(queries)
+        "Value" if len(queries) == 1 else f"Value #{_letter(index)}": query.legend
+        for index, query in enumerate(queries)
     }
     panel.with_transformation(DataTransformerConfig("merge", options={}))
     hidden = dict.fromkeys(_HIDDEN, True)
@@ -93,11 +93,11 @@ def listing(
     return panel
 
 
-def matrix(
-    title: str, text: str, query: Query, *, row: str, column: str, unit: str, width: int = 24
+def heat_map_panel(
+    title: str, description: str, query: Query, *, row: str, column: str, unit: str, width: int = 24
 ) -> Builder[Panel]:
-    """Show the newest values as a heat map: a row a value of the label *row*, a column one of *column*."""
-    panel = _described(table.Panel(), title, text, width, 12).unit(unit)
+    """Create a heat map of the latest values, with the labels `row` and `column` as its axes."""
+    panel = _configure(table.Panel(), title, description, width, 12).unit(unit)
     panel.with_target(_target(query, 0, as_table=True))
     grouped = {"columnField": column, "rowField": row, "valueField": "Value", "emptyValue": "null"}
     panel.with_transformation(DataTransformerConfig("groupingToMatrix", options=grouped))
@@ -107,29 +107,29 @@ def matrix(
     return panel
 
 
-def states(
-    title: str, text: str, query: Query, names: Sequence[tuple[str, str]], *, width: int = 24
+def state_timeline_panel(
+    title: str, description: str, query: Query, names: Sequence[tuple[str, str]], *, width: int = 24
 ) -> Builder[Panel]:
-    """Show which state each series was in over time; *names* are the words and colours of 0, 1, 2, ..."""
-    panel = _described(statetimeline.Panel(), title, text, width, 9).merge_values(True)
-    words = {
-        str(number_): ValueMappingResult(text=word, color=colour, index=number_)
-        for number_, (word, colour) in enumerate(names)
+    """Create a state timeline; `names` gives the label and colour of the values 0, 1, 2 and so on."""
+    panel = _configure(statetimeline.Panel(), title, description, width, 9).merge_values(True)
+    labels = {
+        str(index): ValueMappingResult(text=label, color=colour, index=index)
+        for index, (label, colour) in enumerate(names)
     }
-    panel.mappings([ValueMap(words)]).show_value(common.VisibilityMode.AUTO)
+    panel.mappings([ValueMap(labels)]).show_value(common.VisibilityMode.AUTO)
     return panel.with_target(_target(query, 0))
 
 
-def _described(panel: _P, title: str, text: str, width: int, height: int) -> _P:
-    return panel.title(title).description(text).datasource(SOURCE).span(width).height(height)
+def _configure(panel: _P, title: str, description: str, width: int, height: int) -> _P:
+    return panel.title(title).description(description).datasource(DATA_SOURCE).span(width).height(height)
 
 
-def _target(query: Query, number_: int, *, as_table: bool = False) -> prometheus.Dataquery:
-    target = prometheus.Dataquery().expr(query.expr).ref_id(_letter(number_)).datasource(SOURCE)
+def _target(query: Query, index: int, *, as_table: bool = False) -> prometheus.Dataquery:
+    target = prometheus.Dataquery().expr(query.expr).ref_id(_letter(index)).datasource(DATA_SOURCE)
     if as_table:
         return target.instant().format(PromQueryFormat.TABLE)
     return target.range().legend_format(query.legend or "__auto")
 
 
-def _letter(number_: int) -> str:
-    return chr(ord("A") + number_)
+def _letter(index: int) -> str:
+    return chr(ord("A") + index)

@@ -1,76 +1,125 @@
-"""Recommendations: what was decided and why, whether it was followed, what came of it, and the webhook itself."""
+"""The recommendations dashboard: decisions, their outcomes and the health of the webhook."""
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.layout import board, cluster
-from dashboards.panels import Query, lines, listing, number, told
+from dashboards.layout import build_dashboard, cluster_variable
+from dashboards.panels import Query, merge_replicas, stat_panel, table_panel, time_series_panel
 
-_C = 'cluster=~"$cluster"'
-_WENT, _NOT, _KNOWN = ', followed="yes"', ', followed="no"', ', followed!="unknown"'
+_CLUSTER = 'cluster=~"$cluster"'
+_FOLLOWED, _NOT_FOLLOWED, _KNOWN = ', followed="yes"', ', followed="no"', ', followed!="unknown"'
 _RATE = "[$__rate_interval]"
 _BUCKETS = f"sum by (le) (rate(colocation_webhook_duration_seconds_bucket{_RATE}))"
 
 
-def _became(name: str, more: str = "") -> str:
-    return told(f"colocation_decided_{name}{{{_C}{more}}}", "cluster", "mode", "followed")
+def _outcome(name: str, matchers: str = "") -> str:
+    return merge_replicas(f"colocation_decided_{name}{{{_CLUSTER}{matchers}}}", "cluster", "mode", "followed")
 
 
 def recommendations() -> Dashboard:
     """Build the dashboard."""
-    decided = (
-        number("Decisions", "Since the service started.", Query("sum(colocation_decisions_total)")),
-        number("Followed", "Pods that went to a node ranked first, of those where that is known.",
-               Query(f"sum({_became('pods', _WENT)}) / sum({_became('pods', _KNOWN)})"), unit="percentunit"),
-        number("Gain", "Run time of pods that followed over that of pods that did not, each beside what is usual for"
-               " its function.",
-               Query(f"avg({_became('latency_ratio', _WENT)}) / avg({_became('latency_ratio', _NOT)})"),
-               unit="percentunit"),
-        number("99 % answered within", "Of the last minutes.",
-               Query(f"histogram_quantile(0.99, {_BUCKETS})"), unit="s"),
-        number("Failed open", "Reviews that were admitted unchanged after an error, in an hour.",
-               Query("sum(increase(colocation_webhook_errors_total[1h])) or vector(0)")),
-        number("Not recorded", "Decisions that were not kept for the history, in an hour.",
-               Query("sum(increase(colocation_decisions_dropped_total[1h]))")),
-        lines("By mode and outcome", "Decisions a second.",
-              Query(f"sum by (mode, outcome) (rate(colocation_decisions_total{_RATE}))", "{{mode}} {{outcome}}"),
-              stacked=True),
-        lines("By reason", "Why less than everything was advised; none is the rule.",
-              Query(f"sum by (reason) (rate(colocation_decisions_total{_RATE}))", "{{reason}}"), stacked=True),
-    )  # fmt: skip
-    came_of_it = (
-        lines("Followed or not", "Decided pods that were seen on a node.",
-              Query(f"sum by (mode, followed) ({_became('pods')})", "{{mode}} followed: {{followed}}"),
-              stacked=True),
-        lines("Run time of pods that followed, and of those that did not",
-              "Median over pods, beside what is usual for their functions: 1 is as usual.",
-              Query(_became("latency_ratio"), "{{mode}} followed: {{followed}}"),
-              unit="percentunit"),
-        listing("By mode", "Pods and their run time beside what is usual.",
-                Query(f"sum by (mode, followed) ({_became('pods')})", "pods"),
-                Query(f"avg by (mode, followed) ({_became('latency_ratio')})", "run time"),
-                units={"run time": "percentunit"}, width=24),
-    )  # fmt: skip
+    decisions = (
+        stat_panel("Decisions", "Decisions since the server started.", Query("sum(colocation_decisions_total)")),
+        stat_panel(
+            "Followed",
+            "Fraction of pods that were scheduled on a top-ranked node.",
+            Query(f"sum({_outcome('pods', _FOLLOWED)}) / sum({_outcome('pods', _KNOWN)})"),
+            unit="percentunit",
+        ),
+        stat_panel(
+            "Relative duration",
+            "Normalised duration of pods on a recommended node divided by that of other pods.",
+            Query(f"avg({_outcome('latency_ratio', _FOLLOWED)}) / avg({_outcome('latency_ratio', _NOT_FOLLOWED)})"),
+            unit="percentunit",
+        ),
+        stat_panel(
+            "Webhook p99 latency",
+            "99th percentile of the webhook's response time.",
+            Query(f"histogram_quantile(0.99, {_BUCKETS})"),
+            unit="s",
+        ),
+        stat_panel(
+            "Failed open",
+            "Pods admitted unchanged after an error, in the last hour.",
+            Query("sum(increase(colocation_webhook_errors_total[1h])) or vector(0)"),
+        ),
+        stat_panel(
+            "Dropped decisions",
+            "Decisions that could not be stored, in the last hour.",
+            Query("sum(increase(colocation_decisions_dropped_total[1h]))"),
+        ),
+        time_series_panel(
+            "By mode and outcome",
+            "Decisions per second.",
+            Query(f"sum by (mode, outcome) (rate(colocation_decisions_total{_RATE}))", "{{mode}} {{outcome}}"),
+            stacked=True,
+        ),
+        time_series_panel(
+            "By reason",
+            "Decisions per second, by the reason that limited them. The normal value is none.",
+            Query(f"sum by (reason) (rate(colocation_decisions_total{_RATE}))", "{{reason}}"),
+            stacked=True,
+        ),
+    )
+    outcomes = (
+        time_series_panel(
+            "Pods by compliance",
+            "Scheduled pods, by whether they landed on a recommended node.",
+            Query(f"sum by (mode, followed) ({_outcome('pods')})", "{{mode}} followed: {{followed}}"),
+            stacked=True,
+        ),
+        time_series_panel(
+            "Duration by compliance",
+            "Median duration relative to the function's usual duration (100 %).",
+            Query(_outcome("latency_ratio"), "{{mode}} followed: {{followed}}"),
+            unit="percentunit",
+        ),
+        table_panel(
+            "By mode",
+            "Number of pods and their relative duration.",
+            Query(f"sum by (mode, followed) ({_outcome('pods')})", "pods"),
+            Query(f"avg by (mode, followed) ({_outcome('latency_ratio')})", "run time"),
+            units={"run time": "percentunit"},
+            width=24,
+        ),
+    )
     webhook = (
-        lines("Latency", "Of answers to reviews.",
-              *(Query(f"histogram_quantile({quantile}, {_BUCKETS})", f"{100 * quantile:g} %")
-                for quantile in (0.5, 0.95, 0.99)), unit="s"),
-        lines("Reviews a second", "All that were answered.",
-              Query(f"sum(rate(colocation_webhook_duration_seconds_count{_RATE}))", "reviews")),
-        lines("Errors by cause", "Reviews that were admitted unchanged after an error, and requests that held none"
-              " (rejected), a second.",
-              Query(f"sum by (cause) (rate(colocation_webhook_errors_total{_RATE}))", "{{cause}}"),
-              Query(f"sum by (cause) (rate(colocation_webhook_rejected_total{_RATE}))", "rejected: {{cause}}")),
-        lines("Rules left out", "Answers without a rule that was late or failed, a second.",
-              Query(f"sum by (rule, cause) (rate(colocation_rules_left_out_total{_RATE}))", "{{rule}} {{cause}}")),
-        lines("Requests without the right credentials", "A second.",
-              Query(f"sum(rate(colocation_unauthorized_requests_total{_RATE}))", "refused")),
-    )  # fmt: skip
-    return board(
+        time_series_panel(
+            "Latency",
+            "Response time of the webhook.",
+            *(
+                Query(f"histogram_quantile({quantile}, {_BUCKETS})", f"{100 * quantile:g} %")
+                for quantile in (0.5, 0.95, 0.99)
+            ),
+            unit="s",
+        ),
+        time_series_panel(
+            "Request rate",
+            "Admission reviews per second.",
+            Query(f"sum(rate(colocation_webhook_duration_seconds_count{_RATE}))", "reviews"),
+        ),
+        time_series_panel(
+            "Errors by cause",
+            "Failed reviews and rejected requests, per second.",
+            Query(f"sum by (cause) (rate(colocation_webhook_errors_total{_RATE}))", "{{cause}}"),
+            Query(f"sum by (cause) (rate(colocation_webhook_rejected_total{_RATE}))", "rejected: {{cause}}"),
+        ),
+        time_series_panel(
+            "Skipped rules",
+            "Rules that missed the deadline or failed, per second.",
+            Query(f"sum by (rule, cause) (rate(colocation_rules_left_out_total{_RATE}))", "{{rule}} {{cause}}"),
+        ),
+        time_series_panel(
+            "Unauthorised requests",
+            "Requests with missing or wrong credentials, per second.",
+            Query(f"sum(rate(colocation_unauthorized_requests_total{_RATE}))", "refused"),
+        ),
+    )
+    return build_dashboard(
         "recommendations",
         "recommendations",
-        "Decisions by mode and reason, whether pods followed them and how they fared, and the webhook.",
-        (cluster(),),
-        ("Decisions", decided),
-        ("What came of them", came_of_it),
+        "Decisions by mode and reason, their outcomes, and the health of the webhook.",
+        (cluster_variable(),),
+        ("Decisions", decisions),
+        ("Outcomes", outcomes),
         ("Webhook", webhook),
     )

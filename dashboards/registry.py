@@ -1,4 +1,4 @@
-"""Every dashboard, by the name of its file."""
+"""The list of dashboards, keyed by file name."""
 
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -1,41 +1,66 @@
-"""Hardware intents and host constraints: what could not be given, by cause."""
+"""The requirements dashboard: rejected hardware intents and host constraints, by cause."""
 
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from dashboards.layout import board
-from dashboards.panels import Query, lines, listing, number, told
+from dashboards.layout import build_dashboard
+from dashboards.panels import Query, merge_replicas, stat_panel, table_panel, time_series_panel
 
-_READY = told('colocation_nodes{state="ready"}', "cluster", "node_type")
+_READY = merge_replicas('colocation_nodes{state="ready"}', "cluster", "node_type")
 _TOTAL = "colocation_refusals_total"
 
 
-def _refused(part: str) -> str:
+def _rejections(part: str) -> str:
     return f'{_TOTAL}{{part="{part}"}}'
 
 
 def requirements() -> Dashboard:
     """Build the dashboard."""
-    admitted = (
-        number("Intents refused", "In an hour.", Query(f"sum(increase({_refused('hpa')}[1h]))"), width=6),
-        number("Stream jobs refused", "In an hour.", Query(f"sum(increase({_refused('hosts')}[1h]))"), width=6),
-        number("Pods without a node", "Reviews of an hour whose stated needs no node meets.",
-               Query('sum(increase(colocation_decisions_total{reason="unsatisfiable"}[1h])) or vector(0)'), width=6),
-        number("Nodes to choose from", "Ready and open to pods.",
-               Query(f"sum({_READY})"), width=6),
-    )  # fmt: skip
+    summary = (
+        stat_panel(
+            "Rejected intents",
+            "Hardware intents rejected in the last hour.",
+            Query(f"sum(increase({_rejections('hpa')}[1h]))"),
+            width=6,
+        ),
+        stat_panel(
+            "Rejected stream jobs",
+            "Stream jobs rejected in the last hour.",
+            Query(f"sum(increase({_rejections('hosts')}[1h]))"),
+            width=6,
+        ),
+        stat_panel(
+            "Unsatisfiable pods",
+            "Pods in the last hour whose requirements no node satisfies.",
+            Query('sum(increase(colocation_decisions_total{reason="unsatisfiable"}[1h])) or vector(0)'),
+            width=6,
+        ),
+        stat_panel("Available nodes", "Nodes that are ready and schedulable.", Query(f"sum({_READY})"), width=6),
+    )
     causes = (
-        lines("Hardware intents by cause", "Refused: invalid, unreadable, taken, or without the room or hardware.",
-              Query(f"sum by (cause) (increase({_refused('hpa')}[$__rate_interval]))", "{{cause}}"), stacked=True),
-        lines("Host constraints by cause", "Stream jobs that cannot be placed, by the conflict named.",
-              Query(f"sum by (cause) (increase({_refused('hosts')}[$__rate_interval]))", "{{cause}}"), stacked=True),
-        listing("All refusals", "Since the service started.", Query(f"sum by (part, cause) ({_TOTAL})", "refused"),
-                width=24),
-    )  # fmt: skip
-    return board(
+        time_series_panel(
+            "Hardware intents by cause",
+            "Rejected hardware intent requests.",
+            Query(f"sum by (cause) (increase({_rejections('hpa')}[$__rate_interval]))", "{{cause}}"),
+            stacked=True,
+        ),
+        time_series_panel(
+            "Host constraints by cause",
+            "Stream jobs that cannot be placed, by type of conflict.",
+            Query(f"sum by (cause) (increase({_rejections('hosts')}[$__rate_interval]))", "{{cause}}"),
+            stacked=True,
+        ),
+        table_panel(
+            "All rejections",
+            "Rejections since the server started.",
+            Query(f"sum by (part, cause) ({_TOTAL})", "rejected"),
+            width=24,
+        ),
+    )
+    return build_dashboard(
         "requirements",
         "HPA and host constraints",
-        "Hardware intents and stream jobs that could not be served, by cause.",
+        "Hardware intents and stream jobs that could not be satisfied, by cause.",
         (),
-        ("At a glance", admitted),
+        ("At a glance", summary),
         ("Causes", causes),
     )

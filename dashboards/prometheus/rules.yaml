@@ -1,4 +1,5 @@
-# Recording and alert rules; every replica of the service tells of the same snapshot, which counts once. Spans fit the default schedule: stretch them with schedule.*.
+# Recording and alert rules; values that all replicas export are counted once.
+# The thresholds match the default schedule. Raise them if you collect or train less often.
 groups:
 - name: colocation-recorded
   rules:
@@ -27,74 +28,74 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.cluster }}: source {{ $labels.source }} has given nothing for {{ $value | humanizeDuration }}"
-      description: "Advice goes on from what is known, and ages. `colocate doctor` says what is wrong."
+      summary: "{{ $labels.cluster }}: source {{ $labels.source }} has not been collected for {{ $value | humanizeDuration }}"
+      description: "Recommendations use increasingly old data. Run `colocate doctor` to find the cause."
   - alert: ColocationSourceFailing
     expr: max by (cluster, source, reason) (colocation_source_failing) == 1
     for: 30m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.cluster }}: source {{ $labels.source }} fails: {{ $labels.reason }}"
-      description: "Its last collections were not whole. `colocate doctor` says what is wrong."
+      description: "Recent collections failed or were partial. Run `colocate doctor` to find the cause."
   - alert: ColocationReplicaStale
     expr: max by (instance) (colocation_replica_staleness_seconds) > 300
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "Replica {{ $labels.instance }} has not heard of its writer for {{ $value | humanizeDuration }}"
-      description: "It answers from its last snapshot, and its decisions wait on its disk. Look at the writer's pod and log."
+      summary: "Replica {{ $labels.instance }} has not reached the writer for {{ $value | humanizeDuration }}"
+      description: "The replica serves its last snapshot and queues decisions on disk. Check the writer's pod and log."
   - alert: ColocationSnapshotOld
     expr: min(colocation_snapshot_age_seconds) > 3600
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "Answers come from a snapshot that is {{ $value | humanizeDuration }} old"
-      description: "Beyond advice.stale_after only stated needs are advised. Look at the job `learn`."
+      summary: "The snapshot is {{ $value | humanizeDuration }} old"
+      description: "After advice.stale_after, only declared requirements are applied. Check the `learn` job."
   - alert: ColocationSnapshotUnreadable
     expr: max(colocation_snapshot_failing) == 1
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "The snapshot that is there cannot be read"
-      description: "The former one answers, or nothing does but stated needs; the log says which. `colocate learn` publishes a new one."
+      summary: "The snapshot cannot be read"
+      description: "The server uses the previous snapshot, if it has one. Run `colocate learn` to publish a new one."
   - alert: ColocationWebhookFailingOpen
     expr: colocation:webhook_failed_open:ratio_5m > 0.01
     for: 5m
     labels: {severity: critical}
     annotations:
       summary: "{{ $value | humanizePercentage }} of pods are admitted unchanged after an error"
-      description: "colocation_webhook_errors_total tells them by cause, the log of the service what happened."
+      description: "See colocation_webhook_errors_total for the causes, and the server log for details."
   - alert: ColocationWebhookSlow
     expr: colocation:webhook_duration_seconds:p99_5m > 1
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: "One review in a hundred takes longer than {{ $value | humanizeDuration }}"
+      summary: "The 99th percentile of the webhook latency is {{ $value | humanizeDuration }}"
       description: "The API server gives up after 2 s and admits the pod unchanged."
   - alert: ColocationDecisionsLost
     expr: sum(increase(colocation_decisions_dropped_total[15m])) > 0
     labels: {severity: warning}
     annotations:
-      summary: "Decisions were not kept for the history"
+      summary: "Decisions were dropped before they were stored"
       description: "The spool is full or cannot be written."
   - alert: ColocationModelDrifting
     expr: max by (cluster, function) (abs(colocation_function_drift)) > 4
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.cluster }}: {{ $labels.function }} runs otherwise than its model says"
-      description: "Its newest runs lie {{ $value | humanize }} deviations off; a full fit takes it up if it lasts."
+      summary: "{{ $labels.cluster }}: {{ $labels.function }} deviates from its model"
+      description: "Recent durations are {{ $value | humanize }} standard deviations off. If this lasts, the next full fit adapts the model."
   - alert: ColocationModelHeldBack
     expr: max by (cluster, reason) (colocation_model_held_back{reason="worse"}) == 1
     for: 6h
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.cluster }}: the newest model is worse on runs set aside and does not answer"
-      description: "`colocate learn --list` shows the models, `--use` lets one answer."
+      summary: "{{ $labels.cluster }}: the newest model is worse on the hold-out data and was not promoted"
+      description: "List the models with `colocate learn --list`, and activate one with `--use`."
   - alert: ColocationRegionAtResetLimit
     expr: max by (cluster, namespace, stream_job, region) (colocation_region_state) == 5
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: "Region {{ $labels.region }} of {{ $labels.namespace }}/{{ $labels.stream_job }} has used up its resets"
-      description: "It is not reset any more until `colocate regions reset`."
+      summary: "Region {{ $labels.region }} of {{ $labels.namespace }}/{{ $labels.stream_job }} has no reset attempts left"
+      description: "The region stays stopped until you run `colocate regions reset --force`."

@@ -1,4 +1,4 @@
-# promtool test rules: each alert with series that raise it, and with series that do not.
+# promtool test rules: each alert is tested with series that trigger it and series that do not.
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:
@@ -16,8 +16,8 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, cluster: c1, source: usage}
       exp_annotations:
-        summary: "c1: source usage has given nothing for 1h 10m 0s"
-        description: "Advice goes on from what is known, and ages. `colocate doctor` says what is wrong."
+        summary: "c1: source usage has not been collected for 1h 10m 0s"
+        description: "Recommendations use increasingly old data. Run `colocate doctor` to find the cause."
   - {alertname: ColocationSourceFailing, eval_time: 29m, exp_alerts: []}
   - alertname: ColocationSourceFailing
     eval_time: 31m
@@ -25,7 +25,7 @@ tests:
     - exp_labels: {severity: warning, cluster: c1, source: usage, reason: timeout}
       exp_annotations:
         summary: "c1: source usage fails: timeout"
-        description: "Its last collections were not whole. `colocate doctor` says what is wrong."
+        description: "Recent collections failed or were partial. Run `colocate doctor` to find the cause."
 - name: regions are written once where there are none
   interval: 1m
   input_series:
@@ -39,8 +39,8 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, cluster: c2, source: regions}
       exp_annotations:
-        summary: "c2: source regions has given nothing for 1h 10m 0s"
-        description: "Advice goes on from what is known, and ages. `colocate doctor` says what is wrong."
+        summary: "c2: source regions has not been collected for 1h 10m 0s"
+        description: "Recommendations use increasingly old data. Run `colocate doctor` to find the cause."
 - name: nodes are listed once a day
   interval: 1m
   input_series:
@@ -53,8 +53,8 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, cluster: c1, source: nodes}
       exp_annotations:
-        summary: "c1: source nodes has given nothing for 2d 0h 6m 40s"
-        description: "Advice goes on from what is known, and ages. `colocate doctor` says what is wrong."
+        summary: "c1: source nodes has not been collected for 2d 0h 6m 40s"
+        description: "Recommendations use increasingly old data. Run `colocate doctor` to find the cause."
 - name: one of two replicas with a new snapshot is enough
   interval: 1m
   input_series:
@@ -67,8 +67,8 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning}
       exp_annotations:
-        summary: "Answers come from a snapshot that is 1h 6m 40s old"
-        description: "Beyond advice.stale_after only stated needs are advised. Look at the job `learn`."
+        summary: "The snapshot is 1h 6m 40s old"
+        description: "After advice.stale_after, only declared requirements are applied. Check the `learn` job."
 - name: a replica cannot read its snapshot, and at last it can
   interval: 1m
   input_series:
@@ -80,8 +80,8 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning}
       exp_annotations:
-        summary: "The snapshot that is there cannot be read"
-        description: "The former one answers, or nothing does but stated needs; the log says which. `colocate learn` publishes a new one."
+        summary: "The snapshot cannot be read"
+        description: "The server uses the previous snapshot, if it has one. Run `colocate learn` to publish a new one."
   - {alertname: ColocationSnapshotUnreadable, eval_time: 20m, exp_alerts: []}
 - name: a webhook that fails open for two reviews in a hundred, and loses decisions
   interval: 1m
@@ -101,14 +101,14 @@ tests:
     - exp_labels: {severity: critical}
       exp_annotations:
         summary: "2% of pods are admitted unchanged after an error"
-        description: "colocation_webhook_errors_total tells them by cause, the log of the service what happened."
+        description: "See colocation_webhook_errors_total for the causes, and the server log for details."
   - {alertname: ColocationDecisionsLost, eval_time: 14m, exp_alerts: []}
   - alertname: ColocationDecisionsLost
     eval_time: 20m
     exp_alerts:
     - exp_labels: {severity: warning}
       exp_annotations:
-        summary: "Decisions were not kept for the history"
+        summary: "Decisions were dropped before they were stored"
         description: "The spool is full or cannot be written."
 - name: a webhook that fails open for one review in a thousand is let be, and so is one that nobody asks
   interval: 1m
@@ -131,7 +131,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning}
       exp_annotations:
-        summary: "One review in a hundred takes longer than 1.96s"
+        summary: "The 99th percentile of the webhook latency is 1.96s"
         description: "The API server gives up after 2 s and admits the pod unchanged."
 - name: models
   interval: 1m
@@ -147,16 +147,16 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, cluster: c1, function: guest/a}
       exp_annotations:
-        summary: "c1: guest/a runs otherwise than its model says"
-        description: "Its newest runs lie 4.5 deviations off; a full fit takes it up if it lasts."
+        summary: "c1: guest/a deviates from its model"
+        description: "Recent durations are 4.5 standard deviations off. If this lasts, the next full fit adapts the model."
   - {alertname: ColocationModelHeldBack, eval_time: 5h, exp_alerts: []}
   - alertname: ColocationModelHeldBack
     eval_time: 6h10m
     exp_alerts:
     - exp_labels: {severity: warning, cluster: c1, reason: worse}
       exp_annotations:
-        summary: "c1: the newest model is worse on runs set aside and does not answer"
-        description: "`colocate learn --list` shows the models, `--use` lets one answer."
+        summary: "c1: the newest model is worse on the hold-out data and was not promoted"
+        description: "List the models with `colocate learn --list`, and activate one with `--use`."
 - name: a region at its reset limit, and one that resets
   interval: 1m
   input_series:
@@ -169,8 +169,8 @@ tests:
     exp_alerts:
     - exp_labels: {severity: critical, cluster: c1, namespace: ns, stream_job: j, region: "0"}
       exp_annotations:
-        summary: "Region 0 of ns/j has used up its resets"
-        description: "It is not reset any more until `colocate regions reset`."
+        summary: "Region 0 of ns/j has no reset attempts left"
+        description: "The region stays stopped until you run `colocate regions reset --force`."
 - name: a replica whose writer went silent, and one that hears of it
   interval: 1m
   input_series:
@@ -183,5 +183,5 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, instance: "a:8443"}
       exp_annotations:
-        summary: "Replica a:8443 has not heard of its writer for 12m 0s"
-        description: "It answers from its last snapshot, and its decisions wait on its disk. Look at the writer's pod and log."
+        summary: "Replica a:8443 has not reached the writer for 12m 0s"
+        description: "The replica serves its last snapshot and queues decisions on disk. Check the writer's pod and log."

@@ -1,4 +1,4 @@
-"""The committed dashboards are what the code builds, and each shows what it is for."""
+"""The committed dashboards match the code, and query only metrics that exist."""
 
 import json
 import re
@@ -15,8 +15,8 @@ from tools.docgen import metrics
 
 BUILT: dict[str, dict[str, Any]] = {name: json.loads(text) for name, text in documents().items()}
 
-#: What each dashboard must show: metrics that some panel of it asks for, and kinds of panels.
-SHOWS = {
+#: Metrics that each dashboard must query.
+REQUIRED_METRICS = {
     "overview": {"nodes", "node_cpu_used_cores", "node_memory_used_bytes", "source_last_success_timestamp_seconds",
                  "source_errors_total", "job_runs_total"},
     "interference": {"pair_slowdown_ratio", "pair_effective_overlaps", "pairs", "model_found_ratio",
@@ -33,76 +33,82 @@ SHOWS = {
 }  # fmt: skip
 
 
-def test_the_committed_files_are_what_the_code_builds() -> None:
+def test_committed_files_are_current() -> None:
     committed = {path.name: path.read_text(encoding="utf-8") for path in DIRECTORY.glob("*.json")}
     assert committed == documents()
 
 
-def test_every_dashboard_is_tested_here() -> None:
-    assert set(SHOWS) == set(DASHBOARDS)
+def test_every_dashboard_has_required_metrics() -> None:
+    assert set(REQUIRED_METRICS) == set(DASHBOARDS)
 
 
-@pytest.mark.parametrize("name", SHOWS)
-def test_it_shows_what_it_is_for(name: str) -> None:
-    asked = {metric for query in queries(BUILT[f"{name}.json"]) for metric in re.findall(r"colocation_(\w+)", query)}
-    assert SHOWS[name] <= asked
+@pytest.mark.parametrize("name", REQUIRED_METRICS)
+def test_dashboard_queries_its_required_metrics(name: str) -> None:
+    queried = {
+        metric for query in queries(BUILT[f"{name}.json"]) for metric in re.findall(r"colocation_(\w+)", query)
+    }
+    assert REQUIRED_METRICS[name] <= queried
 
 
-def named(query: str) -> set[str]:
-    """Return the metrics that a query asks for."""
+def metric_names(query: str) -> set[str]:
+    """Return the names of the metrics in a query."""
     return {re.sub(r"_(bucket|count|sum)$", "", metric) for metric in re.findall(r"\bcolocation_\w+", query)}
 
 
-def unknown(name: str) -> dict[str, set[str]]:
-    """Return the metrics that the code has none of, by the query of dashboard *name* that asks for them."""
-    known = {metrics.name(family) for family in metrics.families()}
+def unknown_metrics(name: str) -> dict[str, set[str]]:
+    """Return the metrics that the product does not export, for each query of a dashboard."""
+    exported = {metrics.name(family) for family in metrics.families()}
     document = BUILT[f"{name}.json"]
-    found = {query: named(query) - known for query in (*queries(document), *variables(document).values())}
-    return {query: metrics for query, metrics in found.items() if metrics}
+    missing = {query: metric_names(query) - exported for query in (*queries(document), *variables(document).values())}
+    return {query: metrics for query, metrics in missing.items() if metrics}
 
 
-@pytest.mark.parametrize("name", SHOWS)
-def test_it_asks_for_metrics_of_the_reference_alone(name: str) -> None:
-    assert unknown(name) == {}
+@pytest.mark.parametrize("name", REQUIRED_METRICS)
+def test_dashboard_queries_only_exported_metrics(name: str) -> None:
+    assert unknown_metrics(name) == {}
 
 
-def test_a_metric_that_is_renamed_in_the_code_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renamed_metric_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     [heat_map] = [panel for panel in panels(BUILT["interference.json"]) if panel["title"] == "Victim by aggressor"]
     monkeypatch.setattr(
         model, "_PAIR_GAUGES", tuple((column, f"{name}s", text) for column, name, text in model._PAIR_GAUGES)
     )
-    assert unknown("interference")[heat_map["targets"][0]["expr"]] == {"colocation_pair_slowdown_ratio"}
+    assert unknown_metrics("interference")[heat_map["targets"][0]["expr"]] == {"colocation_pair_slowdown_ratio"}
 
 
-#: Queries that show a zero where there is no series, by dashboard: a real Prometheus cannot tell them renamed.
-ZEROS = [(name, query) for name in SHOWS for query in queries(BUILT[f"{name}.json"]) if "vector(0)" in query]
+#: Queries that default to zero. With a real Prometheus they would hide a renamed metric.
+ZERO_DEFAULT_QUERIES = [
+    (name, query) for name in REQUIRED_METRICS for query in queries(BUILT[f"{name}.json"]) if "vector(0)" in query
+]
 
 
-@pytest.mark.parametrize(("name", "query"), ZEROS, ids=[f"{name}-{query[:40]}" for name, query in ZEROS])
-def test_a_zero_in_place_of_nothing_hides_no_metric_that_is_renamed(
+@pytest.mark.parametrize(
+    ("name", "query"), ZERO_DEFAULT_QUERIES, ids=[f"{name}-{query[:40]}" for name, query in ZERO_DEFAULT_QUERIES]
+)
+def test_renamed_metric_is_detected_in_queries_that_default_to_zero(
     name: str, query: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    there = {metrics.name(family): family for family in metrics.families()}
-    assert named(query)
-    for metric in named(query):
-        left = [family for known, family in there.items() if known != metric]
-        assert len(left) == len(there) - 1
-        monkeypatch.setattr(metrics, "families", lambda left=left: left)
-        assert unknown(name)[query] == {metric}
+    families = {metrics.name(family): family for family in metrics.families()}
+    assert metric_names(query)
+    for metric in metric_names(query):
+        remaining = [family for exported, family in families.items() if exported != metric]
+        assert len(remaining) == len(families) - 1
+        monkeypatch.setattr(metrics, "families", lambda remaining=remaining: remaining)
+        assert unknown_metrics(name)[query] == {metric}
 
 
-def test_victims_by_aggressors_are_a_heat_map_and_states_a_timeline() -> None:
+def test_heat_map_and_state_timeline() -> None:
     [matrix] = [panel for panel in panels(BUILT["interference.json"]) if panel["title"] == "Victim by aggressor"]
-    [grouped] = [each["options"] for each in matrix["transformations"] if each["id"] == "groupingToMatrix"]
+    [grouped] = [item["options"] for item in matrix["transformations"] if item["id"] == "groupingToMatrix"]
     assert (grouped["rowField"], grouped["columnField"]) == ("victim", "aggressor")
     [timeline] = [panel for panel in panels(BUILT["regions.json"]) if panel["type"] == "state-timeline"]
     assert "colocation_region_state" in timeline["targets"][0]["expr"]
-    words = timeline["fieldConfig"]["defaults"]["mappings"][0]["options"]
-    assert [words[str(number)]["text"] for number in range(7)][5] == "attempts used up"
+    labels = timeline["fieldConfig"]["defaults"]["mappings"][0]["options"]
+    assert [labels[str(number)]["text"] for number in range(7)][5] == "at reset limit"
 
 
-@pytest.mark.parametrize("name", SHOWS)
-def test_panels_and_dashboards_are_told_apart_and_explained(name: str) -> None:
+@pytest.mark.parametrize("name", REQUIRED_METRICS)
+def test_panels_have_unique_titles_and_descriptions(name: str) -> None:
     document = BUILT[f"{name}.json"]
     titles = [panel["title"] for panel in panels(document)]
     assert len(titles) == len(set(titles))
@@ -110,19 +116,21 @@ def test_panels_and_dashboards_are_told_apart_and_explained(name: str) -> None:
     assert all(panel["datasource"]["uid"] == "${datasource}" for panel in panels(document))
     numbers = [panel["id"] for panel in document["panels"]]
     assert len(numbers) == len(set(numbers)) and 0 not in numbers
-    assert len({each["uid"] for each in BUILT.values()}) == len(BUILT)
+    assert len({item["uid"] for item in BUILT.values()}) == len(BUILT)
 
 
-def test_there_are_variables_for_cluster_namespace_function_and_node() -> None:
-    of = {name: set(variables(document)) for name, document in BUILT.items()}
-    assert {"cluster", "node"} <= of["overview.json"]
-    assert {"cluster", "namespace", "function"} <= of["interference.json"] & of["functions.json"]
+def test_queries_use_only_defined_variables() -> None:
+    variable_names = {name: set(variables(document)) for name, document in BUILT.items()}
+    assert {"cluster", "node"} <= variable_names["overview.json"]
+    assert {"cluster", "namespace", "function"} <= variable_names["interference.json"] & variable_names[
+        "functions.json"
+    ]
     for name, document in BUILT.items():
         for query in queries(document):
-            assert set(re.findall(r"\$(\w+)", query)) <= of[name] | {"__rate_interval"}, query
+            assert set(re.findall(r"\$(\w+)", query)) <= variable_names[name] | {"__rate_interval"}, query
 
 
-def test_provisioning_names_a_source_and_a_directory_of_dashboards() -> None:
+def test_provisioning_defines_a_data_source_and_a_directory() -> None:
     provisioning = DIRECTORY.parent / "provisioning"
     [source] = yaml.safe_load((provisioning / "datasources" / "colocation.yaml").read_text())["datasources"]
     assert (source["type"], source["access"]) == ("prometheus", "proxy")

@@ -1,4 +1,4 @@
-"""Recording and alert rules: what promtool says of them, and that they speak of metrics that there are."""
+"""The Prometheus recording and alert rules pass promtool and use metrics that exist."""
 
 import re
 import shutil
@@ -15,37 +15,40 @@ needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="no
 
 
 def _promtool(*arguments: str) -> None:
-    done = subprocess.run(["promtool", *arguments], cwd=RULES, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(["promtool", *arguments], cwd=RULES, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.prometheus
 @needs_promtool
-def test_the_rules_are_valid() -> None:
+def test_rules_are_valid() -> None:
     _promtool("check", "rules", "--lint=all", "--lint-fatal", "rules.yaml")
 
 
+@pytest.mark.prometheus
 @needs_promtool
-def test_the_configuration_to_try_them_with_is_valid() -> None:
+def test_example_configuration_is_valid() -> None:
     _promtool("check", "config", "prometheus.yml")
 
 
+@pytest.mark.prometheus
 @needs_promtool
-def test_each_alert_is_raised_when_it_should_be_and_only_then() -> None:
+def test_alerts_fire_when_expected() -> None:
     _promtool("test", "rules", "rules_test.yaml")
 
 
-def test_every_alert_is_tested_both_ways() -> None:
+def test_every_alert_has_a_firing_and_a_quiet_case() -> None:
     groups = yaml.safe_load((RULES / "rules.yaml").read_text())["groups"]
     alerts = {rule["alert"] for group in groups for rule in group["rules"] if "alert" in rule}
     tested = yaml.safe_load((RULES / "rules_test.yaml").read_text())["tests"]
     cases = [case for test in tested for case in test.get("alert_rule_test", ())]
     quiet = {case["alertname"] for case in cases if not case["exp_alerts"]}
-    raised = {case["alertname"] for case in cases if case["exp_alerts"]}
+    firing = {case["alertname"] for case in cases if case["exp_alerts"]}
     assert quiet == alerts
-    assert raised == alerts
+    assert firing == alerts
 
 
-def test_every_metric_of_a_rule_is_one_of_the_service() -> None:
-    known = {metrics.name(family) for family in metrics.families()}
+def test_rules_use_only_exported_metrics() -> None:
+    exported = {metrics.name(family) for family in metrics.families()}
     for metric in re.findall(r"\bcolocation_\w+", (RULES / "rules.yaml").read_text()):
-        assert re.sub(r"_(bucket|count|sum)$", "", metric) in known, metric
+        assert re.sub(r"_(bucket|count|sum)$", "", metric) in exported, metric

@@ -1,4 +1,4 @@
-"""Dashboards as Grafana reads them: their panels, queries and variables."""
+"""Extract panels, queries and variables from dashboard JSON."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -22,5 +22,5 @@ def queries(document: Mapping[str, Any]) -> Iterator[str]:
 
 def variables(document: Mapping[str, Any]) -> dict[str, str]:
     """Return the query of each variable that has one."""
-    listed = document["templating"]["list"]
-    return {each["name"]: each["query"] for each in listed if each["type"] == "query"}
+    definitions = document["templating"]["list"]
+    return {item["name"]: item["query"] for item in definitions if item["type"] == "query"}

@@ -1,4 +1,4 @@
-# Where Grafana looks for the dashboards: the files of ../../boards, put or mounted there.
+# Copy or mount the files in ../../boards to the path below.
 apiVersion: 1
 providers:
 - name: colocation

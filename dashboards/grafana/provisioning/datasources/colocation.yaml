@@ -1,4 +1,4 @@
-# The Prometheus that scrapes the service; change its URL, or leave this file out where Grafana has one already.
+# The Prometheus that scrapes the advisor. Change the URL, or omit this file if Grafana already has a data source.
 apiVersion: 1
 datasources:
 - name: Prometheus
