@@ -55,7 +55,7 @@ def interference() -> Dashboard:
         ),
         stat_panel(
             "Largest drift",
-            "Largest drift of any function, in standard deviations.",
+            "Largest drift of a function, in standard deviations.",
             Query(f"max(abs(colocation_function_drift{{{_CLUSTER}}}))"),
         ),
         stat_panel(

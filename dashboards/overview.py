@@ -46,7 +46,8 @@ def overview() -> Dashboard:
             "CPU utilisation",
             "Used CPU of the selected nodes as a fraction of allocatable CPU.",
             Query(
-                f"sum({merge_replicas(f'{_USED}{{{_NODES}}}', *_NODE)}) / sum({merge_replicas(f'{_ALLOCATABLE}{{{_NODES}}}', *_NODE)})"
+                f"sum({merge_replicas(f'{_USED}{{{_NODES}}}', *_NODE)})"
+                f" / sum({merge_replicas(f'{_ALLOCATABLE}{{{_NODES}}}', *_NODE)})"
             ),
             unit="percentunit",
         ),

@@ -11,7 +11,7 @@ RUN python -m venv /opt/colocate \
 
 FROM python:3.11-slim
 COPY --from=build /opt/colocate /opt/colocate
-# The root file system is read-only: bytecode is made by the build, compiled kernels are kept in memory-backed scratch.
+# The root file system is read-only: the build compiles the bytecode, and the JIT cache goes to /tmp.
 ENV PATH=/opt/colocate/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1 \

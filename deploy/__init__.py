@@ -1,4 +1,5 @@
-"""The manifests of an installation as code, for Kustomize and for Helm alike; imports nothing of the product.
+"""The Kubernetes manifests as code, rendered for both Kustomize and Helm.
 
-``python -m deploy.generate`` writes ``deploy/kustomize`` and ``deploy/chart``; a test compares.
+``python -m deploy.generate`` writes ``deploy/kustomize`` and ``deploy/chart``. This package does not import the
+product.
 """

@@ -1,4 +1,4 @@
-"""The Helm chart: the same manifests, with expressions where a value is chosen and conditions around parts."""
+"""Render the manifests as a Helm chart, with template expressions for values and optional components."""
 
 import json
 import re
@@ -8,52 +8,52 @@ from typing import Any, Final
 
 import yaml
 
-from deploy import traffic
-from deploy.install import Install, Manifest
-from deploy.parts import BASE, CHOSEN, SETTINGS
+from deploy import networking
+from deploy.components import BASE, OPTIONAL, SETTINGS
+from deploy.installation import Installation, Manifest
 
 _HERE: Final = Path(__file__).parent
 _MARK: Final = re.compile(r"'?@@(.*?)@@'?")
-#: Kinds that are there before anything else; Helm installs them once and never changes or deletes them.
+#: Custom resource definitions. Helm installs them once and never upgrades or deletes them.
 _CRDS: Final = {"workflows": "workflows/crd.yaml", "hosts": "hosts/crd.yaml", "regions": "regions/crds.yaml"}
 
 
-def _said(expression: str) -> str:
-    """Return a value that stands for *expression* until it is written."""
+def _helm_value(expression: str) -> str:
+    """Return a placeholder that `dump` replaces with the unquoted template expression."""
     return f"@@{{{{ {expression} }}}}@@"
 
 
-INSTALL: Final = Install(
+INSTALL: Final = Installation(
     namespace="{{ .Release.Namespace }}",
-    image=_said(".Values.image | toJson"),
-    settings=_said(".Values.settings | toJson"),
-    storage=_said(".Values.storage | toJson"),
-    replicas=_said(".Values.replicas"),
+    image=_helm_value(".Values.image | toJson"),
+    settings=_helm_value(".Values.settings | toJson"),
+    storage=_helm_value(".Values.storage | toJson"),
+    replicas=_helm_value(".Values.replicas"),
 )
 
 _VALUES: Final = f"""\
-# The image, which no registry has: see README.md of the directory above.
+# There is no published image; see deploy/README.md for how to build one.
 image: colocation-advisor:0.1.0
 
-# Pods that answer the API server.
+# Number of webhook replicas.
 replicas: 2
 
-# The volume of the history.
+# Size of the history volume.
 storage: 20Gi
 
-# Who keeps the certificates: own (the product itself), certManager, or none (you make colocation-advisor-tls).
+# Source of certificates: own (built in), certManager, or none (you create the Secret colocation-advisor-tls).
 certificates: own
 
-# Answer reviews only to who shows a certificate of the CA in the ConfigMap colocation-advisor-client-ca.
+# Require webhook clients to present a certificate from the CA in the ConfigMap colocation-advisor-client-ca.
 clientCertificates: false
 
-# Who collects and learns: builtIn (the writer), or cron (CronJobs on the writer's node).
+# Scheduler of collection and training: builtIn (the writer) or cron (CronJobs on the writer's node).
 schedule: builtIn
 
 networkPolicies: true
 serviceMonitor: false
 
-# Each brings the rights that it needs.
+# Each feature adds the permissions that it needs.
 features:
   disks: false
   diskReservations: false
@@ -67,16 +67,16 @@ settings: |
 
 
 def _needs() -> dict[str, str]:
-    """Return the features that need another one, by their names in the values."""
+    """Map each feature's Helm value to the value of the feature that it depends on."""
 
     def value(name: str) -> str:
-        return CHOSEN[name].chart.rpartition(".")[2]
+        return OPTIONAL[name].chart.rpartition(".")[2]
 
-    return {value(name): value(part.needs) for name, part in CHOSEN.items() if part.needs}
+    return {value(name): value(component.needs) for name, component in OPTIONAL.items() if component.needs}
 
 
 def _schema() -> dict[str, Any]:
-    """Return what values may be: Helm refuses others before it renders anything."""
+    """Build the JSON schema with which Helm validates the values."""
     flag, text = {"type": "boolean"}, {"type": "string", "minLength": 1}
     features = {
         "type": "object",
@@ -103,52 +103,53 @@ def _schema() -> dict[str, Any]:
         "features": features,
         "settings": text,
     }
-    about = {"$schema": "http://json-schema.org/draft-07/schema#", "type": "object"}
-    return {**about, "additionalProperties": False, "properties": properties}
+    header = {"$schema": "http://json-schema.org/draft-07/schema#", "type": "object"}
+    return {**header, "additionalProperties": False, "properties": properties}
 
 
 _NOTES: Final = """\
-Co-location Advisor observes: it decides about each new pod, records, and changes nothing.
+Co-location Advisor is installed. In the default mode, observe, it records decisions and changes no pods.
+
+Check the installation with:
 
   kubectl -n {{ .Release.Namespace }} exec sts/colocation-advisor -- \\
     colocate --config /etc/colocate/settings/colocate.toml doctor
 
-says what is missing. Namespaces are left alone by their label colocation.internal/ignore; on clusters older than 1.21
-set it on kube-system and on {{ .Release.Namespace }}.
+To exclude a namespace from the webhook, give it the label colocation.internal/ignore.
 """
 
 
 def dump(documents: Sequence[Any]) -> str:
-    """Return *documents* as a template."""
+    """Serialise manifests as a Helm template."""
     text = yaml.safe_dump_all(documents, sort_keys=False, width=10_000, default_flow_style=False)
     return _MARK.sub(r"\1", text)
 
 
 def documents() -> dict[str, str]:
-    """Return the text of each file by its path below ``deploy``."""
-    about = {
+    """Render the chart's files, keyed by their path below ``deploy``."""
+    header = {
         "apiVersion": "v2",
         "name": "colocation-advisor",
-        "description": "Learns which functions disturb which on a node, and advises where new pods should run.",
+        "description": "Learns which functions slow each other down and recommends where new pods should run.",
         "type": "application",
         "version": "0.1.0",
         "appVersion": "0.1.0",
         "kubeVersion": ">=1.21.0-0",
     }
-    found = {
-        "chart/Chart.yaml": yaml.safe_dump(about, sort_keys=False, width=118),
+    files = {
+        "chart/Chart.yaml": yaml.safe_dump(header, sort_keys=False, width=118),
         "chart/values.yaml": _VALUES,
         "chart/values.schema.json": json.dumps(_schema(), indent=2) + "\n",
         "chart/templates/NOTES.txt": _NOTES,
         "chart/templates/webhook.yaml": _webhook(),
     }
     for name, build in BASE.items():
-        found[f"chart/templates/{name}.yaml"] = dump(build(INSTALL))
-    for name, part in CHOSEN.items():
-        found[f"chart/templates/{name}.yaml"] = _when(part.chart, dump(part.build(INSTALL)))
+        files[f"chart/templates/{name}.yaml"] = dump(build(INSTALL))
+    for name, component in OPTIONAL.items():
+        files[f"chart/templates/{name}.yaml"] = _when(component.chart, dump(component.build(INSTALL)))
     for name, path in _CRDS.items():
-        found[f"chart/crds/{name}.yaml"] = (_HERE / path).read_text(encoding="utf-8")
-    return found
+        files[f"chart/crds/{name}.yaml"] = (_HERE / path).read_text(encoding="utf-8")
+    return files
 
 
 def _when(condition: str, text: str, otherwise: str = "") -> str:
@@ -157,5 +158,5 @@ def _when(condition: str, text: str, otherwise: str = "") -> str:
 
 
 def _webhook() -> str:
-    injected: Manifest = traffic.webhook(INSTALL, **{traffic.INJECT: traffic.injected(INSTALL)})
-    return _when(CHOSEN["cert-manager"].chart, dump([injected]), dump([traffic.webhook(INSTALL)]))
+    injected: Manifest = networking.webhook(INSTALL, **{networking.INJECT: networking.ca_injection_source(INSTALL)})
+    return _when(OPTIONAL["cert-manager"].chart, dump([injected]), dump([networking.webhook(INSTALL)]))

@@ -8,18 +8,18 @@ from typing import Final
 from deploy import chart, kustomize
 
 DIRECTORY: Final = Path(__file__).parent
-#: Directories that hold nothing but what is generated.
-OWNED: Final = ("kustomize", "chart")
+#: Directories that contain only generated files.
+GENERATED_DIRECTORIES: Final = ("kustomize", "chart")
 
 
 def documents() -> Mapping[str, str]:
-    """Return the text of each file by its path below ``deploy``."""
+    """Render all files, keyed by their path below ``deploy``."""
     return {**kustomize.documents(), **chart.documents()}
 
 
 def write(directory: Path = DIRECTORY) -> None:
-    """Write every file anew."""
-    for name in OWNED:
+    """Replace the generated directories."""
+    for name in GENERATED_DIRECTORIES:
         shutil.rmtree(directory / name, ignore_errors=True)
     for name, text in documents().items():
         path = directory / name

@@ -1,10 +1,10 @@
-"""Pods of the product: one container, no privileges, a read-only file system, and what it needs mounted."""
+"""Pod templates: one unprivileged container with a read-only root file system."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from deploy.install import CLIENT_CA, IGNORE, NAME, OPENWHISK, TLS, TOKENS, Install, Manifest, labels
+from deploy.installation import CLIENT_CA, IGNORE, NAME, OPENWHISK, TLS, TOKENS, Installation, Manifest, labels
 
 _USER: Final = 10001
 HISTORY: Final = "/var/lib/colocate"
@@ -17,7 +17,7 @@ SECURITY: Final[Manifest] = {
     "fsGroup": _USER,
     "seccompProfile": {"type": "RuntimeDefault"},
 }
-CONFINED: Final[Manifest] = {
+CONTAINER_SECURITY: Final[Manifest] = {
     "allowPrivilegeEscalation": False,
     "readOnlyRootFilesystem": True,
     "capabilities": {"drop": ["ALL"]},
@@ -37,7 +37,7 @@ class Mount:
 SETTINGS: Final = Mount("settings", "/etc/colocate/settings", {"configMap": {"name": NAME}})
 SCRATCH: Final = Mount("scratch", "/tmp", {"emptyDir": {}}, read_only=False)  # noqa: S108
 CLAIM: Final = Mount("history", HISTORY, {"persistentVolumeClaim": {"claimName": NAME}}, read_only=False)
-#: What a replica fetched and has to hand back: it survives the container, not the pod.
+#: A replica's snapshot and queued decisions. They survive a container restart, but not the pod.
 SPOOL: Final = Mount("history", HISTORY, {"emptyDir": {"sizeLimit": "2Gi"}}, read_only=False)
 CERTIFICATE: Final = Mount("tls", "/etc/colocate/tls", {"secret": {"secretName": TLS}})
 TOKEN: Final = Mount("tokens", "/etc/colocate/tokens", {"secret": {"secretName": TOKENS}})
@@ -45,11 +45,11 @@ CLIENTS: Final = Mount("client-ca", "/etc/colocate/client-ca", {"configMap": {"n
 KEYS: Final = Mount("openwhisk", "/etc/colocate/openwhisk", {"secret": {"secretName": OPENWHISK, "optional": True}})
 
 
-def probes(install: Install) -> Manifest:
-    """Return the probes of a serving container: it may take a minute to start."""
+def probes(install: Installation) -> Manifest:
+    """Return the probes of a server container, which may take two minutes to start."""
 
-    def probe(path: str, **more: int) -> Manifest:
-        return {"httpGet": {"path": path, "port": "https", "scheme": "HTTPS"}, "timeoutSeconds": 5, **more}
+    def probe(path: str, **extra: int) -> Manifest:
+        return {"httpGet": {"path": path, "port": "https", "scheme": "HTTPS"}, "timeoutSeconds": 5, **extra}
 
     return {
         "startupProbe": probe("/healthz", periodSeconds=5, failureThreshold=24),
@@ -59,17 +59,17 @@ def probes(install: Install) -> Manifest:
 
 
 def env(values: Mapping[str, str]) -> list[Manifest]:
-    """Return environment variables that are settings."""
+    """Convert settings to environment variables."""
     return [{"name": f"COLOCATE_{name}", "value": value} for name, value in values.items()]
 
 
 def resources(cpu: str, memory: str, limit: str) -> Manifest:
-    """Return what a container asks for; the CPU has no limit, since a throttled webhook is a late one."""
+    """Return requests and limits. There is no CPU limit, because throttling would delay the webhook."""
     return {"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": limit}}
 
 
 def template(
-    install: Install,
+    install: Installation,
     component: str,
     account: str,
     arguments: Sequence[str],
@@ -78,7 +78,7 @@ def template(
     container: Mapping[str, Any],
     spec: Mapping[str, Any],
 ) -> Manifest:
-    """Return the template of a pod with one container; *container* and *spec* add to what all pods have."""
+    """Return a pod template with one container; `container` and `spec` add fields to the defaults."""
     return {
         "metadata": {"labels": {**labels(component), IGNORE: "true"}},
         "spec": {
@@ -91,14 +91,18 @@ def template(
                     "image": install.image,
                     "args": list(arguments),
                     **container,
-                    "securityContext": CONFINED,
+                    "securityContext": CONTAINER_SECURITY,
                     "volumeMounts": [
-                        {"name": each.name, "mountPath": each.path, **({"readOnly": True} if each.read_only else {})}
-                        for each in mounts
+                        {
+                            "name": mount.name,
+                            "mountPath": mount.path,
+                            **({"readOnly": True} if mount.read_only else {}),
+                        }
+                        for mount in mounts
                     ],
                 }
             ],
-            "volumes": [{"name": each.name, **each.source} for each in mounts],
+            "volumes": [{"name": mount.name, **mount.source} for mount in mounts],
             **spec,
         },
     }

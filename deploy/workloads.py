@@ -1,16 +1,16 @@
-"""What runs: one writer, replicas for the webhook, what keeps certificates, and collections by cron."""
+"""Workloads: the writer, the webhook replicas, the certificate controller and the CronJobs."""
 
 from collections.abc import Sequence
 from typing import Final
 
 from deploy import pods
-from deploy.features import settings_of
-from deploy.install import KEEPER, NAME, PORT, WEBHOOK, Install, Manifest, labels, meta
+from deploy.features import settings_name
+from deploy.installation import BOOTSTRAP, NAME, PORT, WEBHOOK, Installation, Manifest, labels, meta
 
 _SERVE: Final = ("--config", pods.CONFIG, "serve")
 _PORTS: Final = [{"name": "https", "containerPort": PORT}]
-#: Features whose settings each kind of pod takes up where they are switched on.
-_OF_WRITER: Final = (
+#: Features whose ConfigMap each kind of pod reads, if it exists.
+_WRITER_FEATURES: Final = (
     "disks",
     "disk-reservations",
     "hosts",
@@ -19,9 +19,9 @@ _OF_WRITER: Final = (
     "cronjobs",
     "client-certificates",
 )
-_OF_REPLICA: Final = ("disks", "client-certificates")
+_REPLICA_FEATURES: Final = ("disks", "client-certificates")
 
-#: Collections and learning by cron: name, schedule, command.
+#: The name, schedule and command of each CronJob.
 CRON: Final[Sequence[tuple[str, str, tuple[str, ...]]]] = (
     ("placements", "* * * * *", ("collect", "placements")),
     ("collect", "*/5 * * * *", ("collect",)),
@@ -30,15 +30,15 @@ CRON: Final[Sequence[tuple[str, str, tuple[str, ...]]]] = (
 
 
 def _features(names: Sequence[str]) -> list[Manifest]:
-    return [{"configMapRef": {"name": settings_of(name), "optional": True}} for name in names]
+    return [{"configMapRef": {"name": settings_name(name), "optional": True}} for name in names]
 
 
-def _common(install: Install) -> list[Manifest]:
+def _common(install: Installation) -> list[Manifest]:
     return pods.env({"ADVICE__EXCLUDED_NAMESPACES": install.excluded()})
 
 
-def claim(install: Install) -> Manifest:
-    """Return the claim of the volume that holds the history: one node at a time."""
+def claim(install: Installation) -> Manifest:
+    """Return the claim for the history volume."""
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
@@ -47,15 +47,15 @@ def claim(install: Install) -> Manifest:
     }
 
 
-def writer(install: Install) -> Manifest:
-    """Return the one writer: it collects, learns, publishes, and answers people.
+def writer(install: Installation) -> Manifest:
+    """Return the writer, which collects, trains, publishes snapshots and serves the API.
 
-    A StatefulSet, since that never runs two pods of one name.
+    It is a StatefulSet, because that never runs two pods with the same name.
     """
     container = {
         "ports": _PORTS,
         "env": _common(install),
-        "envFrom": _features(_OF_WRITER),
+        "envFrom": _features(_WRITER_FEATURES),
         "resources": pods.resources("500m", "1Gi", "4Gi"),
         **pods.probes(install),
     }
@@ -76,8 +76,8 @@ def writer(install: Install) -> Manifest:
     }
 
 
-def replicas(install: Install) -> Manifest:
-    """Return what the API server asks: replicas without a history, that follow the writer."""
+def replicas(install: Installation) -> Manifest:
+    """Return the webhook replicas, which have no store and copy the writer's snapshot."""
     follow = {
         "REPLICA__WRITER": f"https://{install.host(NAME)}:443",
         "REPLICA__TOKEN_FILE": "/etc/colocate/tokens/replica",
@@ -86,7 +86,7 @@ def replicas(install: Install) -> Manifest:
     container = {
         "ports": _PORTS,
         "env": [*_common(install), *pods.env(follow)],
-        "envFrom": _features(_OF_REPLICA),
+        "envFrom": _features(_REPLICA_FEATURES),
         "resources": pods.resources("250m", "512Mi", "2Gi"),
         **pods.probes(install),
     }
@@ -116,8 +116,8 @@ def replicas(install: Install) -> Manifest:
     }
 
 
-def budget(install: Install) -> Manifest:
-    """Keep one replica while nodes are drained."""
+def budget(install: Installation) -> Manifest:
+    """Return the disruption budget that keeps the webhook available while nodes are drained."""
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
@@ -126,29 +126,29 @@ def budget(install: Install) -> Manifest:
     }
 
 
-def keeper(install: Install, *more: str) -> Manifest:
-    """Return what makes tokens and certificates and renews these; *more* are arguments of ``colocate bootstrap``."""
+def certificate_controller(install: Installation, *extra: str) -> Manifest:
+    """Return the certificate controller; `extra` adds arguments to ``colocate bootstrap``."""
     hosts = [host for name in (NAME, WEBHOOK) for host in ("--host", install.host(name))]
-    arguments = ("bootstrap", "--namespace", install.namespace, *hosts, *more)
+    arguments = ("bootstrap", "--namespace", install.namespace, *hosts, *extra)
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
-        "metadata": meta(KEEPER, install, "bootstrap"),
+        "metadata": meta(BOOTSTRAP, install, "bootstrap"),
         "spec": {
             "replicas": 1,
             "strategy": {"type": "Recreate"},
             "selector": {"matchLabels": labels("bootstrap")},
             "template": pods.template(
-                install, "bootstrap", KEEPER, arguments, (pods.SCRATCH,),
+                install, "bootstrap", BOOTSTRAP, arguments, (pods.SCRATCH,),
                 container={"resources": pods.resources("10m", "128Mi", "256Mi")}, spec={},
             ),
         },
     }  # fmt: skip
 
 
-def cron_jobs(install: Install) -> list[Manifest]:
-    """Return collections and learning by cron, on the node of the writer: its volume is mounted on one node only."""
-    beside = {
+def cron_jobs(install: Installation) -> list[Manifest]:
+    """Return the CronJobs. They run on the writer's node, because the volume is ReadWriteOnce."""
+    with_writer = {
         "podAffinity": {
             "requiredDuringSchedulingIgnoredDuringExecution": [
                 {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": labels("writer")}}
@@ -175,10 +175,10 @@ def cron_jobs(install: Install) -> list[Manifest]:
                             install, "jobs", NAME, ("--config", pods.CONFIG, *command), mounts,
                             container={
                                 "env": _common(install),
-                                "envFrom": _features(_OF_WRITER),
+                                "envFrom": _features(_WRITER_FEATURES),
                                 "resources": pods.resources("250m", "512Mi", "4Gi"),
                             },
-                            spec={"restartPolicy": "Never", "affinity": beside},
+                            spec={"restartPolicy": "Never", "affinity": with_writer},
                         ),
                     }
                 },

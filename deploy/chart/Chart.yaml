@@ -1,6 +1,6 @@
 apiVersion: v2
 name: colocation-advisor
-description: Learns which functions disturb which on a node, and advises where new pods should run.
+description: Learns which functions slow each other down and recommends where new pods should run.
 type: application
 version: 0.1.0
 appVersion: 0.1.0

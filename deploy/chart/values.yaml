@@ -1,25 +1,25 @@
-# The image, which no registry has: see README.md of the directory above.
+# There is no published image; see deploy/README.md for how to build one.
 image: colocation-advisor:0.1.0
 
-# Pods that answer the API server.
+# Number of webhook replicas.
 replicas: 2
 
-# The volume of the history.
+# Size of the history volume.
 storage: 20Gi
 
-# Who keeps the certificates: own (the product itself), certManager, or none (you make colocation-advisor-tls).
+# Source of certificates: own (built in), certManager, or none (you create the Secret colocation-advisor-tls).
 certificates: own
 
-# Answer reviews only to who shows a certificate of the CA in the ConfigMap colocation-advisor-client-ca.
+# Require webhook clients to present a certificate from the CA in the ConfigMap colocation-advisor-client-ca.
 clientCertificates: false
 
-# Who collects and learns: builtIn (the writer), or cron (CronJobs on the writer's node).
+# Scheduler of collection and training: builtIn (the writer) or cron (CronJobs on the writer's node).
 schedule: builtIn
 
 networkPolicies: true
 serviceMonitor: false
 
-# Each brings the rights that it needs.
+# Each feature adds the permissions that it needs.
 features:
   disks: false
   diskReservations: false
@@ -45,7 +45,7 @@ settings: |
   replica_token_file = "/etc/colocate/tokens/replica"
   open_admission = true
 
-  # Switched on by features of the installation, which bring the rights that are needed.
+  # The optional features enable these and add the permissions that they need.
   [disks]
   collect = false
 

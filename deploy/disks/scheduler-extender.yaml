@@ -1,4 +1,4 @@
-# The part of a KubeSchedulerConfiguration that asks the advisor about disks. `ignorable: true` lets pods be scheduled
+# The part of a KubeSchedulerConfiguration that adds the advisor as an extender. `ignorable: true` lets pods be scheduled
 # while the advisor is down; with false they wait for it. The certificates are files of the scheduler's host.
 extenders:
   - urlPrefix: https://colocation-advisor.colocation-system.svc:8443/extender

@@ -1,5 +1,5 @@
-# Host pools of stream jobs: what each is and which nodes are its. Written when a job is submitted, kept up to date by
-# `colocate hosts reconcile`, removed when the job is released. Reading them is enough for most programs.
+# Host pools of stream jobs: their definitions and their nodes. They are created when a job is submitted, updated by
+# `colocate hosts reconcile`, and deleted when the job is released.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -41,7 +41,7 @@ spec:
                     index:
                       type: integer
                       minimum: 0
-                      description: the pool's place in the job, counted from 0
+                      description: zero-based index of the pool in the job
                     membershipMode:
                       type: string
                       enum: [exclusive, shared]
@@ -52,7 +52,7 @@ spec:
                         type: string
                     tags:
                       type: array
-                      description: all of these an administrator has to have put on a node
+                      description: tags that a node must have to join the pool
                       items:
                         type: string
                     size:

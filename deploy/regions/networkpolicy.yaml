@@ -1,4 +1,4 @@
-# Who may talk to the operators of a namespace: its processing elements (REST), and Prometheus and the service (metrics).
+# Allows processing elements to reach the region operators' API, and Prometheus and the advisor to reach their metrics.
 # Change the selector of the last rule to the namespace that your Prometheus runs in.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

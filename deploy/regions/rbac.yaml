@@ -1,4 +1,4 @@
-# What the operator of a job may do in the namespace of the job: apply it there, with the namespace filled in.
+# Permissions of a region operator. Apply this file in the namespace of each job.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,4 +1,4 @@
-# A pod of the sample workflow: the annotations name the workflow and, where the pod's name does not tell, the action.
+# A pod of the sample workflow. The annotations name the workflow, and the action if the pod name does not.
 apiVersion: v1
 kind: Pod
 metadata:

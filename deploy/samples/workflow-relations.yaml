@@ -1,11 +1,11 @@
-# What else a designer can state: who runs together or apart, how firmly, wishes for hardware, and a service to be near.
+# A workflow with affinity between actions, preferred hardware, and a Service to run close to.
 apiVersion: wp5.physics-faas.eu/v1alpha1
 kind: Workflow
 metadata:
   name: video
   namespace: physics-namespace
   annotations:
-    optimizationGoal: Performance # of all actions that say nothing else
+    optimizationGoal: Performance # default for all actions
     apart: "must: decode, train" # or together; must or should; without names: all actions
 spec:
   platform: openWhisk
@@ -24,4 +24,4 @@ spec:
         importance: Low
     - name: train
       extraResources:
-        gpu: 2 # at least so many, or a label gpu=2
+        gpu: 2 # at least two GPUs, or a label gpu=2

@@ -1,5 +1,5 @@
 # Two functions of a native sequence, which are therefore preferred together. The first must have a GPU and a node with
-# an SSD, is to be fast, and tells what it uses until that is measured.
+# an SSD, is optimised for performance, and declares its resource usage.
 apiVersion: wp5.physics-faas.eu/v1alpha1
 kind: Workflow
 metadata:

@@ -1,4 +1,4 @@
-# Workflows: what a designer states about functions. Unknown fields are kept, since other programs own some of them.
+# Workflows: declared requirements of functions. Unknown fields are preserved, because other programs own some of them.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -65,7 +65,7 @@ spec:
                       preferredResources:
                         type: object
                         nullable: true
-                        description: as extraResources, but only wished for
+                        description: as extraResources, but preferred instead of required
                         x-kubernetes-preserve-unknown-fields: true
                       usesService:
                         description: the name of a Service to run near to, or a list of names

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from deploy.install import Install
+from deploy.installation import Installation
 from deploy.pods import SECURITY
 
 ROOT = Path(__file__).parents[2]
@@ -51,7 +51,7 @@ def test_it_runs_as_the_user_that_the_pods_run_as_under_the_name_that_they_ask_f
     steps = dict(_steps())
     assert steps["USER"] == f"{SECURITY['runAsUser']}:{SECURITY['runAsGroup']}"
     assert steps["ENTRYPOINT"] == '["colocate"]'
-    assert f"-t {Install().image} " in DOCKERFILE.read_text(encoding="utf-8")
+    assert f"-t {Installation().image} " in DOCKERFILE.read_text(encoding="utf-8")
 
 
 def test_its_install_step_gives_a_program_that_runs_where_nothing_can_be_written(tmp_path: Path) -> None:

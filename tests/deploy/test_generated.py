@@ -12,9 +12,9 @@ import pytest
 import yaml
 from pydantic import ValidationError
 
-from deploy.generate import DIRECTORY, OWNED, documents
+from deploy.components import OPTIONAL
+from deploy.generate import DIRECTORY, GENERATED_DIRECTORIES, documents
 from deploy.kustomize import OVERLAYS
-from deploy.parts import CHOSEN
 from tests.support.renderers import DEPLOY, charted, kustomized, program
 
 #: What a chart is told for each overlay, and further ones that have none.
@@ -32,7 +32,7 @@ Documents = list[dict[str, Any]]
 def test_the_committed_files_are_what_the_code_makes() -> None:
     committed = {
         str(path.relative_to(DIRECTORY)): path.read_text(encoding="utf-8")
-        for name in OWNED
+        for name in GENERATED_DIRECTORIES
         for path in (DIRECTORY / name).rglob("*")
         if path.is_file()
     }
@@ -127,7 +127,7 @@ def test_a_fault_in_an_object_of_another_operator_is_found(kind: str, path: tupl
 
 def test_every_part_is_in_an_overlay_or_for_one_of_ones_own() -> None:
     used = {name for _, components in OVERLAYS.values() for name in components}
-    assert set(CHOSEN) - used == {"client-certificates"}
+    assert set(OPTIONAL) - used == {"client-certificates"}
 
 
 def test_helm_finds_nothing_to_mend() -> None:
@@ -191,12 +191,12 @@ def test_components_that_contradict_or_lack_another_are_refused(
 
 
 def test_what_one_component_needs_of_another_is_told_by_both_ways_of_installing(tmp_path: Path) -> None:
-    needs = {name: part.needs for name, part in CHOSEN.items() if part.needs}
+    needs = {name: part.needs for name, part in OPTIONAL.items() if part.needs}
     assert needs == {"disk-reservations": "disks", "region-operators": "regions"}
     done = _overlay(tmp_path, *(each for feature, needed in needs.items() for each in (needed, feature)))
     assert done.returncode == 0, done.stderr
     rows = {row[1].strip(" `"): row[-2].strip(" `") for row in map(_cells, _readme()) if len(row) == 6}
-    assert {name: rows[name] for name in CHOSEN if rows.get(name)} == needs
+    assert {name: rows[name] for name in OPTIONAL if rows.get(name)} == needs
 
 
 def _readme() -> list[str]:

@@ -1,4 +1,4 @@
-"""The manifests: least rights, one by one, and safe where a webhook can hurt."""
+"""The manifests: minimal permissions per feature, and safe where a webhook can hurt."""
 
 import re
 import tomllib
@@ -11,11 +11,11 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from deploy import rights
-from deploy.install import Install
+from deploy import rbac
+from deploy.components import BASE, OPTIONAL, SETTINGS
+from deploy.installation import Installation
 from deploy.kustomize import OVERLAYS
-from deploy.parts import BASE, CHOSEN, SETTINGS
-from deploy.traffic import OF_REPLICAS, monitors, webhook
+from deploy.networking import REPLICA_METRICS, monitors, webhook
 from jobs.config import Settings
 from jobs.metrics import pipeline
 from jobs.metrics.counters import ServerCounters
@@ -28,10 +28,10 @@ from tests.support.scenarios import NOW, Scenario, node
 from tools.docgen import metrics
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
-INSTALL = Install()
+INSTALL = Installation()
 PARTS = {
     "base": [document for build in BASE.values() for document in build(INSTALL)],
-    **{name: part.build(INSTALL) for name, part in CHOSEN.items()},
+    **{name: part.build(INSTALL) for name, part in OPTIONAL.items()},
 }
 DEFINITION = yaml.safe_load((DEPLOY / "workflows" / "crd.yaml").read_text(encoding="utf-8"))
 FEATURES = {"disks", "disk-reservations", "hosts", "regions", "region-operators"}
@@ -155,7 +155,7 @@ def test_what_keeps_certificates_sees_three_secrets_and_one_webhook() -> None:
         ["colocation-advisor-ca", "colocation-advisor-tls", "colocation-advisor-tokens"]
     ]
     assert [rule["verbs"] for rule in role["rules"] if "resourceNames" not in rule] == [["create"]]
-    assert cluster_role["rules"] == list(rights.TRUSTED)
+    assert cluster_role["rules"] == list(rbac.CA_BUNDLE)
     assert cluster_role["rules"][0]["resourceNames"] == ["colocation-advisor"]
     assert not _of("ClusterRole", "cert-manager"), "cert-manager fills in the CA itself"
 
@@ -311,7 +311,7 @@ def test_of_replicas_prometheus_keeps_what_they_count_themselves_and_nothing_twi
         )
         for family in families
     } | {"colocation_serving_restarts_total"}  # fmt: skip
-    kept = re.compile("|".join(OF_REPLICAS))
+    kept = re.compile("|".join(REPLICA_METRICS))
     assert {name for family in metrics.families() if kept.fullmatch(name := metrics.name(family))} == own
     assert kept.fullmatch("colocation_webhook_duration_seconds_bucket")
     of_writer, of_replicas = monitors(INSTALL)

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from deploy import rights
+from deploy import rbac
 from jobs.doctor import kubernetes
 
 
@@ -29,13 +29,13 @@ def asked(*features: str) -> set[tuple[str, str, str]]:
 
 
 ROLES = {
-    ("answering",): rights.ANSWERING,
-    ("disks",): rights.DISKS,
-    ("disk reservations",): rights.RESERVING,
-    ("lease of disk reservations",): rights.LEASES,
-    ("host pools",): rights.NODE_CHANGES,
-    ("regions",): rights.REGIONS,
-    ("region operators",): rights.OPERATORS,
+    ("answering",): rbac.CORE,
+    ("disks",): rbac.DISKS,
+    ("disk reservations",): rbac.DISK_RESERVATIONS,
+    ("lease of disk reservations",): rbac.LEASES,
+    ("host pools",): rbac.NODE_CHANGES,
+    ("regions",): rbac.REGIONS,
+    ("region operators",): rbac.OPERATORS,
 }
 
 

@@ -51,7 +51,7 @@ spec:
                   type: number
                   format: double
                   minimum: 0
-                  description: seconds between drains, needed where they are periodic
+                  description: seconds between drains; required for periodic regions
                 drainTimeout:
                   type: number
                   format: double
@@ -66,7 +66,7 @@ spec:
                   type: integer
                   format: int64
                   minimum: 1
-                  description: resets without a completed drain between them
+                  description: maximum number of resets without a completed drain
                 pesInRegion:
                   type: array
                   minItems: 1
@@ -81,7 +81,7 @@ spec:
                     type: boolean
                 operatorsToTriggerMap:
                   type: object
-                  description: operators, and whether they may ask for a drain
+                  description: whether each operator may request a drain
                   additionalProperties:
                     type: boolean
             status:
@@ -99,7 +99,7 @@ spec:
                     - CHECKPOINT_PENDING
                 peToCompletion:
                   type: object
-                  description: how far each PE is
+                  description: progress of each PE in the current drain or reset
                   additionalProperties:
                     type: string
                     enum:
@@ -321,7 +321,7 @@ spec:
               properties:
                 hasStarted:
                   type: boolean
-                  description: 'an operator ran for the job: another one starts again'
+                  description: whether an operator has run for this job before
       additionalPrinterColumns:
         - name: Job
           type: string

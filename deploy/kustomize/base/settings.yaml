@@ -36,7 +36,7 @@ data:
     open_admission = true
 
 
-    # Switched on by features of the installation, which bring the rights that are needed.
+    # The optional features enable these and add the permissions that they need.
 
     [disks]
 

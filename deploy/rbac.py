@@ -1,9 +1,9 @@
-"""Who may do what: reading for all, and a role of its own for each feature that writes or reads more."""
+"""RBAC objects: a read-only base role, and one role for each optional feature."""
 
 from collections.abc import Iterable
 from typing import Any, Final
 
-from deploy.install import KEEPER, NAME, TLS, TOKENS, WEBHOOK, Install, Manifest, meta
+from deploy.installation import BOOTSTRAP, NAME, TLS, TOKENS, WEBHOOK, Installation, Manifest, meta
 
 RBAC: Final = "rbac.authorization.k8s.io"
 CA: Final = f"{NAME}-ca"
@@ -11,13 +11,13 @@ _READ: Final = ("get", "list", "watch")
 
 
 def rule(group: str, resources: Iterable[str], verbs: Iterable[str], names: Iterable[str] = ()) -> Manifest:
-    """Return one rule; *names* bounds it to objects of these names."""
-    found: dict[str, Any] = {"apiGroups": [group], "resources": list(resources), "verbs": list(verbs)}
-    return {**found, "resourceNames": list(names)} if names else found
+    """Return a policy rule, optionally restricted to the objects in `names`."""
+    policy: dict[str, Any] = {"apiGroups": [group], "resources": list(resources), "verbs": list(verbs)}
+    return {**policy, "resourceNames": list(names)} if names else policy
 
 
-#: What answers are made of. Neither the webhook's replicas nor the writer need more than that.
-ANSWERING: Final = (
+#: Permissions that recommendations need, for both the writer and the replicas.
+CORE: Final = (
     rule("", ("namespaces", "nodes", "pods", "services"), _READ),
     rule("wp5.physics-faas.eu", ("workflows",), _READ),
 )
@@ -30,7 +30,7 @@ DISKS: Final = (
     rule("", ("persistentvolumeclaims",), _READ),
     rule("storage.k8s.io", ("storageclasses", "csinodes"), _READ),
 )
-RESERVING: Final = (
+DISK_RESERVATIONS: Final = (
     rule("csi-baremetal.dell.com", ("availablecapacityreservations",), ("create", "update")),
     rule("csi-baremetal.dell.com", ("availablecapacities",), ("patch",)),
 )
@@ -39,7 +39,7 @@ NODE_CHANGES: Final = (
     rule("", ("nodes",), ("get", "list", "patch")),
     rule("streams.ibm.com", ("hostpools",), ("get", "list", "create", "patch", "delete")),
 )
-#: What pools need of nodes is not among them: who submits jobs with pools needs `NODE_CHANGES` as well.
+#: Permissions to submit stream jobs. Jobs with host pools also need `NODE_CHANGES`.
 STREAM_JOBS: Final = (
     rule("", ("nodes",), ("list",)),
     rule("", ("pods",), ("list", "create", "delete")),
@@ -53,18 +53,18 @@ OPERATORS: Final = (
     rule("apps", ("deployments",), ("get", "list", "create", "update", "delete")),
     rule("", ("services",), ("get", "list", "create", "update", "delete")),
 )
-#: Creating cannot be bound to names; what is there is read and changed by name alone.
-KEEPING: Final = (
+#: RBAC cannot restrict "create" by name, so only "get" and "update" are restricted.
+SECRETS: Final = (
     rule("", ("secrets",), ("create",)),
     rule("", ("secrets",), ("get", "update"), (CA, TLS, TOKENS)),
 )
-TRUSTED: Final = (
+CA_BUNDLE: Final = (
     rule("admissionregistration.k8s.io", ("mutatingwebhookconfigurations",), ("get", "patch"), (NAME,)),
 )
 
 
-def account(name: str, install: Install) -> Manifest:
-    """Return a service account; pods say themselves whether they need its token."""
+def account(name: str, install: Installation) -> Manifest:
+    """Return a service account. Pods that need its token mount it explicitly."""
     return {
         "apiVersion": "v1",
         "kind": "ServiceAccount",
@@ -73,45 +73,47 @@ def account(name: str, install: Install) -> Manifest:
     }
 
 
-def role(name: str, rules: Iterable[Manifest], install: Install | None = None) -> Manifest:
-    """Return a ClusterRole, or with *install* a Role of its namespace."""
+def role(name: str, rules: Iterable[Manifest], install: Installation | None = None) -> Manifest:
+    """Return a ClusterRole, or a Role in the namespace of `install` if that is given."""
     kind = "ClusterRole" if install is None else "Role"
     return {"apiVersion": f"{RBAC}/v1", "kind": kind, "metadata": meta(name, install), "rules": list(rules)}
 
 
-def binding(name: str, accounts: Iterable[str], install: Install, *, inside: bool = False) -> Manifest:
-    """Bind the role *name* to *accounts*: everywhere, or *inside* of the namespace alone."""
-    kind = "RoleBinding" if inside else "ClusterRoleBinding"
+def binding(name: str, accounts: Iterable[str], install: Installation, *, namespaced: bool = False) -> Manifest:
+    """Bind a role to service accounts, cluster-wide unless `namespaced` is set."""
+    kind = "RoleBinding" if namespaced else "ClusterRoleBinding"
     return {
         "apiVersion": f"{RBAC}/v1",
         "kind": kind,
-        "metadata": meta(name, install if inside else None),
-        "roleRef": {"apiGroup": RBAC, "kind": "Role" if inside else "ClusterRole", "name": name},
-        "subjects": [{"kind": "ServiceAccount", "name": each, "namespace": install.namespace} for each in accounts],
+        "metadata": meta(name, install if namespaced else None),
+        "roleRef": {"apiGroup": RBAC, "kind": "Role" if namespaced else "ClusterRole", "name": name},
+        "subjects": [
+            {"kind": "ServiceAccount", "name": subject, "namespace": install.namespace} for subject in accounts
+        ],
     }
 
 
-def core(install: Install) -> list[Manifest]:
-    """Return accounts and the roles that only read."""
+def core(install: Installation) -> list[Manifest]:
+    """Return the service accounts and their read-only roles."""
     return [
         account(NAME, install),
         account(WEBHOOK, install),
-        role(NAME, ANSWERING),
+        role(NAME, CORE),
         binding(NAME, [NAME], install),
-        role(WEBHOOK, ANSWERING),
+        role(WEBHOOK, CORE),
         binding(WEBHOOK, [WEBHOOK], install),
     ]
 
 
-def keeper(install: Install) -> list[Manifest]:
-    """Return the rights of what keeps tokens and certificates."""
+def certificate_controller(install: Installation) -> list[Manifest]:
+    """Return the service account and the role of the certificate controller."""
     return [
-        account(KEEPER, install),
-        role(KEEPER, KEEPING, install),
-        binding(KEEPER, [KEEPER], install, inside=True),
+        account(BOOTSTRAP, install),
+        role(BOOTSTRAP, SECRETS, install),
+        binding(BOOTSTRAP, [BOOTSTRAP], install, namespaced=True),
     ]
 
 
-def trusted(install: Install) -> list[Manifest]:
-    """Return the right to say which CA the API server trusts at the webhook."""
-    return [role(KEEPER, TRUSTED), binding(KEEPER, [KEEPER], install)]
+def ca_bundle_access(install: Installation) -> list[Manifest]:
+    """Return the role that lets the certificate controller set the webhook's CA bundle."""
+    return [role(BOOTSTRAP, CA_BUNDLE), binding(BOOTSTRAP, [BOOTSTRAP], install)]

@@ -1,15 +1,27 @@
-"""Who talks to whom: services, the webhook, network policies, and what Prometheus scrapes."""
+"""Services, the webhook configuration, network policies, service monitors and certificates."""
 
 from typing import Any, Final
 
-from deploy.install import IGNORE, KEEPER, NAME, PORT, TLS, TOKENS, WEBHOOK, Install, Manifest, labels, meta
+from deploy.installation import (
+    BOOTSTRAP,
+    IGNORE,
+    NAME,
+    PORT,
+    TLS,
+    TOKENS,
+    WEBHOOK,
+    Installation,
+    Manifest,
+    labels,
+    meta,
+)
 
-#: Namespaces that the API server does not ask about, where it labels namespaces with their names (1.21 and newer).
+#: Namespaces that the webhook never sees.
 SYSTEM: Final = ("kube-system", "kube-public", "kube-node-lease")
 
 
-def namespace(install: Install) -> Manifest:
-    """Return the namespace: out of the webhook by a label of ours, and for confined pods alone."""
+def namespace(install: Installation) -> Manifest:
+    """Return the advisor's namespace, which the webhook ignores and which admits only restricted pods."""
     return {
         "apiVersion": "v1",
         "kind": "Namespace",
@@ -24,8 +36,8 @@ def namespace(install: Install) -> Manifest:
     }
 
 
-def service(name: str, component: str, install: Install) -> Manifest:
-    """Return the service in front of the pods of *component*."""
+def service(name: str, component: str, install: Installation) -> Manifest:
+    """Return the service for the pods of a component."""
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -37,16 +49,16 @@ def service(name: str, component: str, install: Install) -> Manifest:
     }
 
 
-def webhook(install: Install, **annotations: str) -> Manifest:
-    """Return what has the API server ask about each new pod, and create it as it is where nobody answers in time.
+def webhook(install: Installation, **annotations: str) -> Manifest:
+    """Return the webhook configuration, which admits pods unchanged if the webhook fails.
 
-    The CA to trust is filled in by `colocate bootstrap` or, told by an annotation, by cert-manager.
+    The CA bundle is filled in later, by `colocate bootstrap` or by cert-manager.
     """
-    noted: dict[str, Any] = {"annotations": annotations} if annotations else {}
+    metadata: dict[str, Any] = {"annotations": annotations} if annotations else {}
     return {
         "apiVersion": "admissionregistration.k8s.io/v1",
         "kind": "MutatingWebhookConfiguration",
-        "metadata": meta(NAME, None, "webhook", **noted),
+        "metadata": meta(NAME, None, "webhook", **metadata),
         "webhooks": [
             {
                 "name": "pods.colocation.internal",
@@ -54,7 +66,7 @@ def webhook(install: Install, **annotations: str) -> Manifest:
                 "failurePolicy": "Ignore",
                 "timeoutSeconds": 2,
                 "sideEffects": "NoneOnDryRun",  # decisions are recorded, except those of dry runs
-                "reinvocationPolicy": "IfNeeded",  # a second answer about the same pod has an empty patch
+                "reinvocationPolicy": "IfNeeded",  # a second call for the same pod returns an empty patch
                 "matchPolicy": "Equivalent",
                 "clientConfig": {
                     "service": {"name": WEBHOOK, "namespace": install.namespace, "path": "/mutate", "port": 443}
@@ -89,11 +101,11 @@ def webhook(install: Install, **annotations: str) -> Manifest:
     }
 
 
-def policies(install: Install) -> list[Manifest]:
-    """Return who may reach the pods: the port that serves, and nothing where none does.
+def policies(install: Installation) -> list[Manifest]:
+    """Return network policies that allow ingress only to the serving port.
 
-    The API server has no address that a policy could name everywhere, so that the port is open to all: what is behind
-    it asks for a token, but for reviews of pods. Egress is left alone: Prometheus and OpenWhisk may be anywhere.
+    The port is open to all sources, because the API server has no portable address. Everything but the webhook
+    requires a token. Egress is not restricted, because Prometheus and OpenWhisk can be anywhere.
     """
 
     def policy(name: str, component: str, ingress: list[Manifest]) -> Manifest:
@@ -112,13 +124,13 @@ def policies(install: Install) -> list[Manifest]:
     return [
         policy(NAME, "writer", serving),
         policy(WEBHOOK, "webhook", serving),
-        policy(KEEPER, "bootstrap", []),
+        policy(BOOTSTRAP, "bootstrap", []),
         policy(f"{NAME}-jobs", "jobs", []),
     ]
 
 
-#: What replicas count of their own. All else they know from the writer, and it would count twice.
-OF_REPLICAS: Final = (
+#: Metrics that are specific to a replica. The others duplicate the writer's.
+REPLICA_METRICS: Final = (
     "(go|process|python)_.*",
     "colocation_(webhook|replica|watch)_.*",
     "colocation_snapshot_(age_seconds|created_timestamp_seconds|failing|loads_total|load_failures_total)",
@@ -126,10 +138,10 @@ OF_REPLICAS: Final = (
 )
 
 
-def monitors(install: Install) -> list[Manifest]:
-    """Return what the Prometheus operator scrapes: our labels are kept, since they name the observed, not the pod."""
+def monitors(install: Installation) -> list[Manifest]:
+    """Return the ServiceMonitors. They honour our labels, which describe workloads and not the scraped pod."""
 
-    def monitor(name: str, component: str, **more: Any) -> Manifest:
+    def monitor(name: str, component: str, **extra: Any) -> Manifest:
         endpoint = {
             "port": "https",
             "scheme": "https",
@@ -146,16 +158,16 @@ def monitors(install: Install) -> list[Manifest]:
             "spec": {
                 "selector": {"matchLabels": labels(component)},
                 "namespaceSelector": {"matchNames": [install.namespace]},
-                "endpoints": [{**endpoint, **more}],
+                "endpoints": [{**endpoint, **extra}],
             },
         }
 
-    own = {"sourceLabels": ["__name__"], "regex": "|".join(OF_REPLICAS), "action": "keep"}
-    return [monitor(NAME, "writer"), monitor(WEBHOOK, "webhook", metricRelabelings=[own])]
+    keep = {"sourceLabels": ["__name__"], "regex": "|".join(REPLICA_METRICS), "action": "keep"}
+    return [monitor(NAME, "writer"), monitor(WEBHOOK, "webhook", metricRelabelings=[keep])]
 
 
-def certificates(install: Install) -> list[Manifest]:
-    """Return a CA and the service's certificate, kept by cert-manager."""
+def certificates(install: Installation) -> list[Manifest]:
+    """Return the cert-manager objects for a CA and the serving certificate."""
     api = "cert-manager.io/v1"
     ca, root = f"{NAME}-ca", f"{NAME}-selfsigned"
     key = {"algorithm": "ECDSA", "size": 256, "rotationPolicy": "Always"}
@@ -192,8 +204,8 @@ def certificates(install: Install) -> list[Manifest]:
     ]
 
 
-def injected(install: Install) -> str:
-    """Return what tells cert-manager where the CA of the webhook is."""
+def ca_injection_source(install: Installation) -> str:
+    """Return the value of cert-manager's CA injection annotation."""
     return f"{install.namespace}/{NAME}"
 
 
