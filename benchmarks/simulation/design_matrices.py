@@ -65,10 +65,10 @@ def designs(records: Records, node_type: Ints, functions: int, execution: Floats
                 indptr=np.concatenate([[0], np.cumsum(lengths[rows])]),
                 indices=indices,
                 values=found.values[take],
-                ending=found.ending[take],
+                end_counts=found.end_counts[take],
                 throttled=records.throttled[which],
                 version=records.version[which],
-                around=ClusterConcurrency(everywhere, columns, beside.reshape(len(which), len(columns))),
+                concurrency=ClusterConcurrency(everywhere, columns, beside.reshape(len(which), len(columns))),
             )
         )
     return made

@@ -167,9 +167,9 @@ def _fit(rng: np.random.Generator, victim: int, functions: int, met: int = 40) -
     slowdown = np.where(rng.random(met) < 0.15, rng.uniform(0.1, 1.0, met), rng.normal(0, 0.02, met))
     error, nothing = np.full(met, 0.02), np.zeros(met)
     return SparseFit(
-        victim=victim, functions=functions, rows=1000, reason="", met=columns, slowdown=slowdown, se=error,
+        victim=victim, functions=functions, rows=1000, reason="", co_runners=columns, slowdown=slowdown, se=error,
         placebo=nothing, placebo_se=error, effective_overlaps=np.full(met, 100.0),
-        activations=np.full(met, 200), inflation=np.ones(met), columns=columns, raw=np.log1p(slowdown),
+        activations=np.full(met, 200), inflation=np.ones(met), columns=columns, log_slowdown=np.log1p(slowdown),
         precision=np.eye(met) / 0.02**2, noise=0.2,
     )  # fmt: skip
 

@@ -62,7 +62,9 @@ def _measured(size: float, after: Sequence[int]) -> Iterator[Figure]:
             if number in after:
                 found, seconds, busy, most = alone(_learn, settings, end)
                 manifest = store.read(lambda con: checkpoints.read_manifest(con, "bench"))
-                known = (found.evidence + (manifest.header.past if manifest else 0)) / (number * rows.num_rows)
+                known = (found.evidence + (manifest.header.carried_over_rows if manifest else 0)) / (
+                    number * rows.num_rows
+                )
                 yield Figure(
                     f"learning after {end:%H:%M} h, {number * rows.num_rows:,} activations in the store",
                     seconds,

@@ -319,7 +319,7 @@ def hyperparameter_fingerprint(options: TrainingOptions) -> dict[str, str]:
 
 def uses_holdout(header: CheckpointHeader) -> bool:
     """Return whether a checkpoint was trained without the hold-out split, according to its fingerprint."""
-    return header.basis.get("holdout") == "True"
+    return header.hyperparameters.get("holdout") == "True"
 
 
 def declarations_digest(data: TrainingData) -> str:

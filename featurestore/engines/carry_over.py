@@ -69,7 +69,7 @@ def carry_over_prior(
     """
     if previous is None:
         return CarriedPrior(since), runs
-    since = max(since, previous.header.aged)
+    since = max(since, previous.header.carried_over_until)
     carried: list[PartitionStats] = []
     for partition in previous.partitions:
         n_stored = int(np.sum(runs.evidence & (runs.end >= partition.since) & (runs.end < partition.until)))
@@ -118,7 +118,7 @@ def carry_over_prior(
                 int(function_codes[victim]): _recode_point(point, function_codes, type_codes)
                 for victim, point in points.items()
             },
-            previous.header.past
+            previous.header.carried_over_rows
             + previous.header.rows
             - sum(partition.rows for partition in previous.partitions)
             + sum(partition.rows for partition in carried),

@@ -146,18 +146,18 @@ def _build_checkpoint(
     since = output.first_start if output.first_start is not None else carried.since
     header = CheckpointHeader(
         model=options.model,
-        made=data.until,
+        fitted_at=data.until,
         since=min(since, previous.header.since) if previous is not None and carried.stats else since,
-        closed=initial.committed_until,
+        committed_until=initial.committed_until,
         code_version=options.code_version,
-        basis=hyperparameter_fingerprint(options),
-        outside=declarations_digest(data),
+        hyperparameters=hyperparameter_fingerprint(options),
+        declarations_digest=declarations_digest(data),
         names=tuple(runs.functions.to_pylist()),
         node_types=tuple(runs.node_types.to_pylist()),
         rows=sum(partition.rows for partition in initial.partitions),
-        fitted=float(initial.rows),
-        aged=carried.since if carried.stats else 0,
-        past=carried.rows if carried.stats else 0.0,
+        full_fit_rows=float(initial.rows),
+        carried_over_until=carried.since if carried.stats else 0,
+        carried_over_rows=carried.rows if carried.stats else 0.0,
         drift={runs.functions[fit.victim].as_py(): fit.drift for fit in initial.fits if np.isfinite(fit.drift)},
     )
     return Checkpoint(header, initial.points, initial.current, None, initial.partitions, carried.stats)
@@ -176,10 +176,14 @@ def _distance_from_previous(
         if name not in code_of or victim not in previous.points or victim_stats.information <= 0:
             continue
         old = solve.solve_stats(victim_stats, previous.points[victim], len(previous.header.names))
-        new_codes = np.array([code_of.get(previous.header.names[code], -1) for code in old.met.tolist()], np.int64)
+        new_codes = np.array(
+            [code_of.get(previous.header.names[code], -1) for code in old.co_runners.tolist()], np.int64
+        )
         order = np.argsort(new_codes)[int((new_codes < 0).sum()) :]
         reordered = {attribute: getattr(old, attribute)[order] for attribute in PER_AGGRESSOR_DEFAULTS}
-        gap = solve.standardized_gaps(replace(old, met=new_codes[order], **reordered), initial.fits[code_of[name]])
+        gap = solve.standardized_gaps(
+            replace(old, co_runners=new_codes[order], **reordered), initial.fits[code_of[name]]
+        )
         distances.append(float(gap.max(initial=0.0)))
     return {"before": round(max(distances), 3)} if distances else {}
 

@@ -108,7 +108,7 @@ def fit_increment(
     last_end = int(new_ends.max(initial=previous.coverage.last_end))
     coverage = Coverage(rows=round(header.rows) + len(new_ends), last_end=last_end)
     has_new_rows = coverage != previous.coverage
-    may_refit = has_new_rows and data.until - header.made >= _MIN_REFIT_INTERVAL
+    may_refit = has_new_rows and data.until - header.fitted_at >= _MIN_REFIT_INTERVAL
     if may_refit:
         _check_growth(coverage.rows, checkpoint)
 
@@ -228,7 +228,7 @@ def _advance(
     header = replace(
         checkpoint.header,
         drift={**checkpoint.header.drift, **new_drift},
-        closed=partitions[-1].until,
+        committed_until=partitions[-1].until,
         rows=checkpoint.header.rows + sum(partition.rows for partition in partitions),
         names=tuple(runs.functions.to_pylist()),
         node_types=tuple(runs.node_types.to_pylist()),
@@ -239,18 +239,18 @@ def _advance(
         points={**checkpoint.points, **new_points},
         current=PackedStats.pack(model.stats_),
         partitions=partitions,
-        previous_points={header.closed: old_points} if moved else {},
+        previous_points={header.committed_until: old_points} if moved else {},
     )
 
 
 def _check_declarations(data: TrainingData, checkpoint: Checkpoint) -> None:
-    if declarations_digest(data) != checkpoint.header.outside:
+    if declarations_digest(data) != checkpoint.header.declarations_digest:
         raise FullFitRequired("declared profiles or workflows changed")
 
 
 def _check_growth(n_rows: int, checkpoint: Checkpoint) -> None:
     header = checkpoint.header
-    at_full_fit, now = header.fitted + header.past, n_rows + header.past
+    at_full_fit, now = header.full_fit_rows + header.carried_over_rows, n_rows + header.carried_over_rows
     if now >= _MAX_GROWTH * max(at_full_fit, 1):
         raise FullFitRequired(f"training data grew from {at_full_fit:,.0f} to {now:,.0f} activations")
 

@@ -153,7 +153,7 @@ def fit_victims(
         design, rows = item
         model = InterferenceModel(options.estimation, memory=options.memory).fit([design], keep_stats=False)
         [fit] = model.fits_
-        comparison = decompose_naive_estimate(design, fit.met, fit.slowdown, fit.base)
+        comparison = decompose_naive_estimate(design, fit.co_runners, fit.slowdown, fit.baselines)
         point = model.points_.get(design.victim, points.get(design.victim))
         if point is None:
             return fit, comparison, {}

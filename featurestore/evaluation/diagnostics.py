@@ -39,7 +39,7 @@ def build_fit_tables(
     def pair_column(name: str) -> pa.Array:
         return from_floats(np.concatenate([getattr(fit, name) for fit in fits])[overlapped])
 
-    baselines = [(fit.victim, node_type, seconds) for fit in fits for node_type, seconds in fit.base.items()]
+    baselines = [(fit.victim, node_type, seconds) for fit in fits for node_type, seconds in fit.baselines.items()]
     type_names = [*node_types.to_pylist(), ""]  # The last element is for type -1.
     return {
         "pair_evidence": _build_table(

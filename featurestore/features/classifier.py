@@ -147,8 +147,8 @@ def _log_slowdowns(fits: Sequence[SparseFit], n_functions: int) -> sparse.coo_ma
     shape = (n_functions, n_functions)
     if not fits:
         return sparse.coo_matrix(shape)
-    victim = np.repeat([fit.victim for fit in fits], [len(fit.met) for fit in fits])
-    aggressor = np.concatenate([fit.met for fit in fits])
+    victim = np.repeat([fit.victim for fit in fits], [len(fit.co_runners) for fit in fits])
+    aggressor = np.concatenate([fit.co_runners for fit in fits])
     slowdown = np.concatenate([fit.slowdown for fit in fits])
     precise = np.concatenate([fit.se for fit in fits]) / (1.0 + slowdown) < _MAX_LOG_ERROR
     values = np.log1p(np.maximum(slowdown[precise], -0.5))

@@ -120,7 +120,7 @@ def build_design(victim: int, activations: Activations, exposure: Exposure, rows
         indptr=indptr,
         indices=exposure.indices[entries].astype(np.int64),
         values=exposure.values[entries],
-        ending=exposure.ending[entries],
+        end_counts=exposure.end_counts[entries],
         throttled=None if activations.throttled is None else activations.throttled[selected],
         pressure=None if activations.pressure is None else activations.pressure[selected],
         version=_recode_versions(activations.version[selected]),
@@ -141,12 +141,12 @@ def select_rows(design: VictimDesign, rows: Ints) -> VictimDesign:
     changes: dict[str, Any] = {
         name: column[selected] for name in _ROW_FIELDS if (column := getattr(design, name)) is not None
     }
-    if (cluster := design.around) is not None:
-        changes["around"] = replace(
+    if (cluster := design.concurrency) is not None:
+        changes["concurrency"] = replace(
             cluster, total=cluster.total[selected], per_function=cluster.per_function[selected]
         )
-    if design.ending is not None:
-        changes["ending"] = design.ending[entries]
+    if design.end_counts is not None:
+        changes["end_counts"] = design.end_counts[entries]
     return replace(design, indptr=indptr, indices=design.indices[entries], values=design.values[entries], **changes)
 
 
@@ -201,7 +201,7 @@ def _add_concurrency(
         own_total, total = np.split(total, [len(rows)])
         own_values, per_function = np.split(per_function, [len(rows) * len(columns)])
         concurrency = ClusterConcurrency(own_total, columns, own_values.reshape(len(rows), len(columns)))
-        yield replace(design, around=concurrency), rows
+        yield replace(design, concurrency=concurrency), rows
 
 
 def _sample_after_start(activations: Activations, usage: pa.Table, metric: str, step: int) -> Floats | None:

@@ -39,14 +39,14 @@ class Exposure:
         indptr: Row boundaries, shape (n_rows + 1,).
         indices: Function of each entry, ascending within a row. The type is uint16 if all functions fit into it.
         values: Exposure of each entry, greater than zero.
-        ending: Number of other activations of the entry's function that ran just before the row's activation ended.
+        end_counts: Number of other activations of the entry's function that ran just before the activation ended.
     """
 
     rows: Ids
     indptr: Ints
     indices: Ids | Counts
     values: Floats
-    ending: Counts
+    end_counts: Counts
 
 
 def sweep_exposure(
@@ -139,9 +139,18 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, functions: 
     indptr = np.zeros(len(members) + 1, np.int64)
     capacity = _ENTRIES_PER_ROW * len(members)
     while True:
-        indices, values, ending = np.empty(capacity, np.int32), np.empty(capacity), np.empty(capacity, np.uint16)
+        indices, values, end_counts = np.empty(capacity, np.int32), np.empty(capacity), np.empty(capacity, np.uint16)
         if exposure_jit.sweep_node(
-            *events, breakpoints, oldest, oldest.copy(), links.copy(), links.copy(), indptr, indices, values, ending
+            *events,
+            breakpoints,
+            oldest,
+            oldest.copy(),
+            links.copy(),
+            links.copy(),
+            indptr,
+            indices,
+            values,
+            end_counts,
         ):
             break
         capacity *= 4
@@ -155,7 +164,7 @@ def _sweep_node(members: Ids, start: Ints, end: Ints, function: Ids, functions: 
         indptr=indptr,
         indices=positions.indices.astype(_index_type(functions)),
         values=values[positions.data],
-        ending=ending[positions.data],
+        end_counts=end_counts[positions.data],
     )
 
 
@@ -167,7 +176,7 @@ def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:
         indptr=np.zeros(n_rows + 1, np.int64),
         indices=np.empty(n_entries, _index_type(functions)),  # type: ignore[arg-type]
         values=np.empty(n_entries),
-        ending=np.empty(n_entries, np.uint16),
+        end_counts=np.empty(n_entries, np.uint16),
     )
     row = entry = 0
     while parts:
@@ -177,6 +186,6 @@ def _concatenate(parts: deque[Exposure], functions: int) -> Exposure:
         stacked.indptr[1:][rows] = entry + part.indptr[1:]
         stacked.indices[entries] = part.indices
         stacked.values[entries] = part.values
-        stacked.ending[entries] = part.ending
+        stacked.end_counts[entries] = part.end_counts
         row, entry = rows.stop, entries.stop
     return stacked

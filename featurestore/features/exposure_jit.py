@@ -44,7 +44,7 @@ def sweep_node(
     indptr: Ints,
     indices: Ids,
     values: Floats,
-    ending: Counts,
+    end_counts: Counts,
 ) -> bool:
     """Write one sparse exposure row for every event that is not a start.
 
@@ -67,7 +67,7 @@ def sweep_node(
         indptr: Output: row boundaries.
         indices: Output: the co-running function of each entry.
         values: Output: the exposure of each entry.
-        ending: Output: the number of co-runners just before the end.
+        end_counts: Output: the number of co-runners just before the end.
 
     Returns:
         False if the output arrays are too short.
@@ -121,7 +121,7 @@ def sweep_node(
                     return False
                 indices[entry] = other
                 values[entry] = exposure
-                ending[entry] = count if count < _MAX_COUNT else _MAX_COUNT
+                end_counts[entry] = count if count < _MAX_COUNT else _MAX_COUNT
                 entry += 1
         row += 1
         indptr[row] = entry

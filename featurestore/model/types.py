@@ -120,9 +120,9 @@ class VictimDesign:
         throttled: CPU throttling between 0 and 1, NaN where unknown, shape (n,).
         pressure: Memory pressure between 0 and 1, NaN where unknown, shape (n,).
         version: Code of the version, image and limits, shape (n,). None if there is only one.
-        around: Cluster-wide concurrency. Without it there is no placebo test.
-        ending: For each stored exposure, the number of the function's activations that were running just before the
-            activation ended. Without it there is no end-of-run correction.
+        concurrency: Cluster-wide concurrency. Without it there is no placebo test.
+        end_counts: For each stored exposure, the number of the function's activations that were running just before
+            the activation ended. Without it there is no end-of-run correction.
     """
 
     victim: int
@@ -139,8 +139,8 @@ class VictimDesign:
     throttled: Floats | None = None
     pressure: Floats | None = None
     version: Ints | None = None
-    around: ClusterConcurrency | None = None
-    ending: Counts | None = None
+    concurrency: ClusterConcurrency | None = None
+    end_counts: Counts | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,10 +162,10 @@ class _Fit:
         activations: Number of exposed activations, shape (a,).
         inflation: Factor by which clustered errors increased the variance, shape (a,).
         columns: Function codes of the regression's columns, shape (m,).
-        raw: Their log(1 + slowdown), including uninformative estimates, shape (m,). The likelihood is closest to
-            normal on this scale.
+        log_slowdown: Their log(1 + slowdown), including uninformative estimates, shape (m,). The likelihood is
+            closest to normal on this scale.
         precision: Inverse covariance of these values with the covariates marginalised, shape (m, m).
-        base: Duration without interference, by node type code.
+        baselines: Duration without interference, by node type code.
         noise: Standard deviation of the log duration.
         drift: Mean residual of the newest time block, divided by its standard error.
         covariate_effects: Standard deviation of each covariate group's contribution to the log duration.
@@ -185,9 +185,9 @@ class _Fit:
     activations: Ints
     inflation: Floats
     columns: Ints
-    raw: Floats
+    log_slowdown: Floats
     precision: Floats
-    base: Mapping[int, float] = field(default_factory=dict)
+    baselines: Mapping[int, float] = field(default_factory=dict)
     noise: float = float("nan")
     drift: float = float("nan")
     covariate_effects: Mapping[str, float] = field(default_factory=dict)
@@ -207,11 +207,11 @@ class SparseFit(_Fit):
 
     Attributes:
         functions: Number of functions, F.
-        met: Function codes of the co-runners, ascending, shape (a,).
+        co_runners: Function codes of the co-runners, ascending, shape (a,).
     """
 
     functions: int
-    met: Ints
+    co_runners: Ints
 
     def to_dense(self) -> VictimFit:
         """Expand the per-aggressor arrays to all functions."""
@@ -219,7 +219,7 @@ class SparseFit(_Fit):
         for name, default in PER_AGGRESSOR_DEFAULTS.items():
             sparse = getattr(self, name)
             values[name] = np.full(self.functions, default, sparse.dtype)
-            values[name][self.met] = sparse
+            values[name][self.co_runners] = sparse
         return VictimFit(**values)
 
 
@@ -244,7 +244,7 @@ def to_sparse_fit(fit: VictimFit | SparseFit) -> SparseFit:
     co_runners = np.flatnonzero(has_data)
     values: dict[str, Any] = {name: getattr(fit, name) for name in _PER_VICTIM_FIELDS}
     values |= {name: getattr(fit, name)[co_runners] for name in PER_AGGRESSOR_DEFAULTS}
-    return SparseFit(functions=len(fit.slowdown), met=co_runners, **values)
+    return SparseFit(functions=len(fit.slowdown), co_runners=co_runners, **values)
 
 
 @dataclass(frozen=True, slots=True)

@@ -239,7 +239,7 @@ def write_compacted(store: Store, base: Manifest, n_merged: int, carried_over: S
     merged_until = max(partition.until for partition in base.partitions[:n_merged])
     return msgspec.structs.replace(
         base,
-        header=replace(base.header, aged=max(base.header.aged, merged_until)),
+        header=replace(base.header, carried_over_until=max(base.header.carried_over_until, merged_until)),
         carried_over=write_file(store, "carried-over", pack_stats(carried_over)),
         partitions=base.partitions[n_merged:],
         previous_points={until: file for until, file in base.previous_points.items() if until > merged_until},

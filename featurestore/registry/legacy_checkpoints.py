@@ -17,10 +17,22 @@ from featurestore.store.database import Store
 
 _log = structlog.get_logger(__name__)
 
+#: Header keys of the old format that now have another name.
+_RENAMED_HEADER_KEYS = {
+    "made": "fitted_at",
+    "closed": "committed_until",
+    "basis": "hyperparameters",
+    "outside": "declarations_digest",
+    "fitted": "full_fit_rows",
+    "aged": "carried_over_until",
+    "past": "carried_over_rows",
+    "read": "read_until",
+}
+
 
 class _LegacyHeader(msgspec.Struct, frozen=True):
     layout: int
-    head: msgspec.Raw
+    head: dict[str, object]
 
 
 class _UnusableCheckpoint(Exception):
@@ -71,10 +83,11 @@ def _convert(store: Store, cluster: str) -> Manifest:
     headers = [msgspec.json.decode(blob, type=_LegacyHeader) for blob in read("head")]
     if not headers or headers[0].layout != FORMAT_VERSION:
         raise _UnusableCheckpoint("its header is missing or has an unsupported format")
+    header = {_RENAMED_HEADER_KEYS.get(key, key): value for key, value in headers[0].head.items()}
     partitions = store.read(partial(_list_numbered, cluster=cluster, kind="step"))
     previous_points = store.read(partial(_list_numbered, cluster=cluster, kind="former"))
     return Manifest(
-        header=msgspec.json.decode(headers[0].head, type=CheckpointHeader),
+        header=msgspec.convert(header, CheckpointHeader),
         points=copy("points", "point"),
         current=copy("current", "current"),
         predictions=copy("predictions", "predictions"),

@@ -40,7 +40,7 @@ def next_chunk(
     manifest = checkpoints.read_manifest(con, cluster)
     since = window.since
     if manifest is not None and not _must_restart(con, cluster, manifest.header):
-        committed_until = min(from_micros(manifest.header.closed), window.until)
+        committed_until = min(from_micros(manifest.header.committed_until), window.until)
         # Include any uncommitted data that has already left the window.
         since = committed_until if has_committed_data(manifest.header) else max(since, committed_until)
     hours, counts = windows.count_by_hour(con, cluster, "end", Window(since, window.until))

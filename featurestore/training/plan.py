@@ -146,7 +146,7 @@ def plan_training(
     header = manifest.header
     late_data = _describe_late_data(con, cluster, since, header, newest)
     reason = _describe_incompatibility(context, since, header, config) or late_data
-    last_full_fit = from_micros(header.made)
+    last_full_fit = from_micros(header.fitted_at)
     if not reason and chunk is None and context.window.until - last_full_fit >= config.full_fit_interval:
         reason = f"scheduled; the last full fit was at {format_minute(last_full_fit)}"
     if reason:
@@ -179,7 +179,7 @@ def plan_full_fit(
         straddling = [
             partition.since for partition in previous.partitions if partition.since < since_us < partition.until
         ]
-        since_us = min([since_us, previous.header.closed, *straddling])
+        since_us = min([since_us, previous.header.committed_until, *straddling])
     since = from_micros(since_us)
     read_from = arrivals.earliest_start_needed(con, context.cluster, since) - 2 * config.usage_step
     return FullFitPlan(context=context, since=since, read_from=read_from, reason=reason, previous=previous)
@@ -202,7 +202,7 @@ def describe_late_imports(con: DuckDBPyConnection, cluster: str, header: Checkpo
         return ""
     last_end = Coverage.from_metrics(newest.metrics).last_end
     trained_until = from_micros(last_end) if last_end else newest.window_end or newest.created
-    committed_until, last_read = from_micros(header.closed), _last_read(header, newest)
+    committed_until, last_read = from_micros(header.committed_until), _last_read(header, newest)
     n_late = arrivals.count_late_activations(con, cluster, committed_until, last_read)
     # An increment rereads the uncommitted period anyway, but only runs if there are newer activations.
     if n_late or not arrivals.has_newer_activations(con, cluster, trained_until, last_read):
@@ -221,7 +221,7 @@ def is_collected(con: DuckDBPyConnection, cluster: str) -> bool:
 
 def has_committed_data(header: CheckpointHeader) -> bool:
     """Return whether a checkpoint holds any training rows, in partitions or in its carried-over prior."""
-    return bool(header.rows or header.aged)
+    return bool(header.rows or header.carried_over_until)
 
 
 def _read_context(
@@ -282,12 +282,12 @@ def _first_unfinished_usage(
 
 def _resume_time(header: CheckpointHeader, unlimited: Window, window: Window) -> datetime:
     """Return the time from which an increment continues a checkpoint."""
-    committed_until = from_micros(header.closed)
+    committed_until = from_micros(header.committed_until)
     if has_committed_data(header):
         return committed_until
     # In a busy cluster, the size-limited window can move on before any partition in it is complete. Rows that were
     # fitted but not committed yet must stay in range.
-    return max(committed_until, (unlimited if header.fitted else window).since)
+    return max(committed_until, (unlimited if header.full_fit_rows else window).since)
 
 
 def _describe_incompatibility(
@@ -297,8 +297,8 @@ def _describe_incompatibility(
     if header.code_version != config.code_version:
         return f"the version changed from {header.code_version} to {config.code_version}"
     for name, value in hyperparameter_fingerprint(config.engine_options(holdout=context.holdout)).items():
-        if header.basis.get(name) != value:
-            return f"setting {name} changed from {header.basis.get(name, 'none')} to {value}"
+        if header.hyperparameters.get(name) != value:
+            return f"setting {name} changed from {header.hyperparameters.get(name, 'none')} to {value}"
     window = context.window
     if not min(window.since, window.until - config.window) <= since <= window.until:
         return "the checkpoint ends outside the training window"
@@ -314,7 +314,7 @@ def _describe_late_data(
     if n_late >= max(_MIN_LATE_ROWS, _MIN_LATE_SHARE * header.rows):
         return f"{n_late:,} activations arrived late for periods that were already committed"
     # An empty checkpoint has no linearization points, so an increment could not use the first training rows.
-    is_empty = not header.fitted and not has_committed_data(header)
+    is_empty = not header.full_fit_rows and not has_committed_data(header)
     if is_empty and (n_placed := arrivals.count_placed_activations(con, cluster, last_read)):
         return f"the first {n_placed:,} activations with a known node arrived"
     return describe_late_imports(con, cluster, header, newest)
@@ -322,4 +322,4 @@ def _describe_late_data(
 
 def _last_read(header: CheckpointHeader, newest: Model) -> datetime:
     """Return when training last read the store. Backfill chunks update the checkpoint without saving a model."""
-    return max(newest.created, from_micros(header.read))
+    return max(newest.created, from_micros(header.read_until))

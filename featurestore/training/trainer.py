@@ -116,7 +116,7 @@ class Trainer:
 
     def _committed_until(self) -> int:
         manifest = self.store.read(lambda con: checkpoints.read_manifest(con, self.cluster))
-        return 0 if manifest is None else manifest.header.closed
+        return 0 if manifest is None else manifest.header.committed_until
 
     def _run(self, *, full: bool = False, chunk: Chunk | None = None) -> TrainingReport:
         """Run the training sequence once."""
@@ -281,7 +281,9 @@ class Trainer:
     def _write_checkpoint(self, plan: Plan, result: TrainingResult, read_at: datetime) -> Manifest | None:
         if result.checkpoint is None:
             return None
-        checkpoint = replace(result.checkpoint, header=replace(result.checkpoint.header, read=to_micros(read_at)))
+        checkpoint = replace(
+            result.checkpoint, header=replace(result.checkpoint.header, read_until=to_micros(read_at))
+        )
         if isinstance(plan, IncrementalPlan):
             return checkpoints.write_increment(self.store, checkpoint, plan.base)
         return checkpoints.write_checkpoint(self.store, checkpoint)

@@ -24,7 +24,7 @@ def fit_of(victim: int, slowdown: np.ndarray) -> VictimFit:
         effective_overlaps=everywhere,
         activations=everywhere.astype(np.int64),
         columns=nothing.astype(np.int64),
-        raw=nothing,
+        log_slowdown=nothing,
         precision=np.zeros((0, 0)),
         inflation=nothing,
     )

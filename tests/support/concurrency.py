@@ -35,7 +35,7 @@ def add_cluster_concurrency(design: VictimDesign, integrals: ConcurrencyIntegral
     columns = np.unique(design.indices)
     total = mean_concurrency(integrals, np.array([integrals.functions]), design.start, design.end)[:, 0]
     per_function = mean_concurrency(integrals, columns, design.start, design.end).astype(np.float32)
-    return replace(design, around=ClusterConcurrency(total, columns, per_function))
+    return replace(design, concurrency=ClusterConcurrency(total, columns, per_function))
 
 
 def _integral_at(times: Ints, integral: Ints, time: Ints) -> Ints:

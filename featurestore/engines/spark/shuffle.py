@@ -51,7 +51,7 @@ class ActivationBatch:
         widths: Number of exposure entries per activation. This and the following arrays are None without exposure.
         indices: Co-running function of each entry.
         values: Mean concurrency of each entry.
-        ending: Concurrency of each entry at the end of the activation.
+        end_counts: Concurrency of each entry at the end of the activation.
     """
 
     columns: Mapping[str, np.ndarray[Any, Any]]
@@ -61,7 +61,7 @@ class ActivationBatch:
     widths: Ids | None = None
     indices: Ids | None = None
     values: Floats | None = None
-    ending: Counts | None = None
+    end_counts: Counts | None = None
 
 
 def pack_activations(
@@ -83,7 +83,7 @@ def pack_activations(
             exposure_arrays: tuple[Any, ...] = ()
             if exposure is not None:
                 starts, positions = take_csr_rows(exposure_row[selected], exposure.indptr)
-                entries = (exposure.indices[positions], exposure.values[positions], exposure.ending[positions])
+                entries = (exposure.indices[positions], exposure.values[positions], exposure.end_counts[positions])
                 exposure_arrays = (np.diff(starts).astype(np.int32), *entries)
             batch = ActivationBatch(
                 {name: column[selected] for name, column in columns.items()},
@@ -117,7 +117,9 @@ def unpack_activations(
     if batches[0].widths is not None:
         indptr = np.concatenate([[0], np.cumsum(_concat([batch.widths for batch in batches]))]).astype(np.int64)
         placed = np.flatnonzero(columns["node"][order] >= 0).astype(np.int32)
-        entries = (_concat([getattr(batch, name) for batch in batches]) for name in ("indices", "values", "ending"))
+        entries = (
+            _concat([getattr(batch, name) for batch in batches]) for name in ("indices", "values", "end_counts")
+        )
         indptr, positions = take_csr_rows(order[placed], indptr)
         exposure = Exposure(placed, indptr, *(column[positions] for column in entries))
     ordered = {name: column[order] for name, column in columns.items()}

@@ -66,39 +66,39 @@ class CheckpointHeader:
 
     Attributes:
         model: ID of the model whose full fit created the checkpoint.
-        made: Time of that full fit.
+        fitted_at: Time of that full fit.
         since: Start of its training window.
-        closed: Activations that ended from `since` up to this time are committed to the checkpoint.
+        committed_until: Activations that ended from `since` up to this time are committed to the checkpoint.
         code_version: Version of the software that created the checkpoint.
-        basis: The estimator's hyperparameters, as strings.
-        outside: Digest of the declared profiles and workflows.
+        hyperparameters: The estimator's hyperparameters, as strings.
+        declarations_digest: Digest of the declared profiles and workflows.
         names: Function names. A function code is an index into them.
         node_types: Node type names. A node type code is an index into them.
         rows: Number of committed training rows.
-        fitted: Number of training rows in the full fit, including uncommitted ones.
+        full_fit_rows: Number of training rows in the full fit, including uncommitted ones.
         drift: Drift of each victim at the full fit, by name.
         serial: Number of times that the checkpoint has changed.
-        aged: Activations that ended before this time are in the carried-over statistics. 0 if there are none.
-        past: Number of carried-over training rows from before `since`.
-        read: Data collected up to this time has been read. 0 means the time of the newest model.
+        carried_over_until: Activations that ended before this time are carried over. 0 if there are none.
+        carried_over_rows: Number of carried-over training rows from before `since`.
+        read_until: Data collected up to this time has been read. 0 means the time of the newest model.
     """
 
     model: str
-    made: int
+    fitted_at: int
     since: int
-    closed: int
+    committed_until: int
     code_version: str
-    basis: Mapping[str, str]
-    outside: str
+    hyperparameters: Mapping[str, str]
+    declarations_digest: str
     names: tuple[str, ...]
     node_types: tuple[str, ...]
     rows: float
-    fitted: float
+    full_fit_rows: float
     drift: Mapping[str, float]
     serial: int = 0
-    aged: int = 0
-    past: float = 0.0
-    read: int = 0
+    carried_over_until: int = 0
+    carried_over_rows: float = 0.0
+    read_until: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,7 +68,7 @@ def solve_stats(
     return SparseFit(
         victim=point.victim,
         functions=functions,
-        met=co_runners,
+        co_runners=co_runners,
         rows=int(state.rows),
         reason="" if state.rows else "too few activations",
         slowdown=by_co_runner(posterior.slowdown, posterior.reported),
@@ -78,10 +78,10 @@ def solve_stats(
         effective_overlaps=lookup_by_code(state.co_runners, state.overlaps, co_runners, 0.0),
         activations=lookup_by_code(state.co_runners, activations, co_runners, 0.0).astype(np.int64),
         columns=state.columns[fitted],
-        raw=np.log1p(posterior.slowdown[fitted]),
+        log_slowdown=np.log1p(posterior.slowdown[fitted]),
         precision=_slowdown_precision(state, posterior.enough_overlaps) * np.outer(to_log_scale, to_log_scale),
         inflation=lookup_by_code(state.columns, posterior.se_factors**2, co_runners, point.default_se_factor**2),
-        base={int(code): float(np.exp(value)) for code, value in zip(state.types, posterior.mean, strict=False)},
+        baselines={int(code): float(np.exp(value)) for code, value in zip(state.types, posterior.mean, strict=False)},
         noise=point.noise,
         drift=state.drift,
         cluster_load_effect=point.cluster_load_effect,
@@ -97,13 +97,13 @@ def empty_fit(victim: int, functions: int) -> SparseFit:
 def linearize(fit: VictimFit | SparseFit) -> LinearizationPoint:
     """Return the linearisation point of a fit. Unknown and negative slowdowns become zero."""
     fit = to_sparse_fit(fit)
-    types = sorted(fit.base)
+    types = sorted(fit.baselines)
     estimated = np.isfinite(fit.slowdown) & np.isfinite(fit.se)
     return LinearizationPoint(
         victim=fit.victim,
         types=np.array(types, np.int64),
-        log_baselines=np.log([fit.base[code] for code in types]),
-        columns=fit.met[estimated],
+        log_baselines=np.log([fit.baselines[code] for code in types]),
+        columns=fit.co_runners[estimated],
         slowdown=np.maximum(fit.slowdown[estimated], 0.0),
         se_factors=np.sqrt(fit.inflation[estimated]),
         noise=fit.noise,
@@ -138,7 +138,7 @@ def distance_from_point(
     """
     options, fit = options or EstimatorOptions(), to_sparse_fit(fit)
     decidable = (fit.effective_overlaps >= options.min_overlaps) & np.isfinite(fit.slowdown)
-    at_point = np.log1p(lookup_by_code(point.columns, point.slowdown, fit.met[decidable], 0.0))
+    at_point = np.log1p(lookup_by_code(point.columns, point.slowdown, fit.co_runners[decidable], 0.0))
     estimated = np.log1p(np.maximum(fit.slowdown[decidable], 0.0))
     excess = np.abs(estimated - at_point) - 3 * fit.se[decidable] * np.exp(-at_point)
     return float(np.max(excess, initial=0.0))
@@ -147,7 +147,10 @@ def distance_from_point(
 def standardized_gaps(incremental: VictimFit | SparseFit, full: VictimFit | SparseFit) -> Floats:
     """Return the absolute differences between the slowdowns that both fits estimate, in the full fit's errors."""
     incremental, full = to_sparse_fit(incremental), to_sparse_fit(full)
-    gaps = np.abs(lookup_by_code(incremental.met, incremental.slowdown, full.met, np.nan) - full.slowdown) / full.se
+    gaps = (
+        np.abs(lookup_by_code(incremental.co_runners, incremental.slowdown, full.co_runners, np.nan) - full.slowdown)
+        / full.se
+    )
     return gaps[np.isfinite(gaps)]
 
 
@@ -164,9 +167,10 @@ def compute_correction(
     """
     fit = to_sparse_fit(fit)
     posterior = _solve_posterior(state, point, options or EstimatorOptions())
-    baselines = np.array([fit.base.get(int(code), np.nan) for code in state.types])
+    baselines = np.array([fit.baselines.get(int(code), np.nan) for code in state.types])
     slowdown, placebo, se = (
-        lookup_by_code(fit.met, values, state.columns, np.nan) for values in (fit.slowdown, fit.placebo, fit.se)
+        lookup_by_code(fit.co_runners, values, state.columns, np.nan)
+        for values in (fit.slowdown, fit.placebo, fit.se)
     )
     target = np.concatenate([np.log(baselines), slowdown, placebo])
     shift = np.where(np.isfinite(target) & (state.gram.diagonal() > 0), target - posterior.mean, 0.0)

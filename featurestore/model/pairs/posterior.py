@@ -45,7 +45,7 @@ _SLOWDOWN_CLASSES = 10
 #: The fields of a fit on which the posterior depends.
 _POSTERIOR_INPUTS = (
     *("slowdown", "se", "effective_overlaps", "activations", "placebo", "placebo_se"),
-    *("columns", "raw", "precision", "base"),
+    *("columns", "log_slowdown", "precision", "baselines"),
 )
 
 _EP_MAX_ITERATIONS = 8
@@ -272,11 +272,11 @@ def _marginalize_all(
     first_row = 0
     for fit in fits:
         if len(fit.columns) and (half is None or fit.halves):
-            rows = first_row + np.searchsorted(fit.met, fit.columns)
-            raw, precision = (fit.raw, fit.precision) if half is None else fit.halves[half]
+            rows = first_row + np.searchsorted(fit.co_runners, fit.columns)
+            raw, precision = (fit.log_slowdown, fit.precision) if half is None else fit.halves[half]
             masses = mixture.prior_masses(prior[rows])
             estimate[rows], error[rows] = marginalize(raw, precision, masses, options.common_sd)
-        first_row += len(fit.met)
+        first_row += len(fit.co_runners)
     return estimate, error
 
 
@@ -285,8 +285,8 @@ def _collect_estimates(fits: Sequence[SparseFit]) -> PairEstimates:
         return np.concatenate([getattr(fit, name) for fit in fits]) if fits else np.zeros(0)
 
     return PairEstimates(
-        victim=np.repeat([fit.victim for fit in fits], [len(fit.met) for fit in fits]).astype(np.int64),
-        aggressor=column("met").astype(np.int64),
+        victim=np.repeat([fit.victim for fit in fits], [len(fit.co_runners) for fit in fits]).astype(np.int64),
+        aggressor=column("co_runners").astype(np.int64),
         estimate=np.log1p(column("slowdown")),
         error=column("se") / (1.0 + column("slowdown")),
         overlaps=column("effective_overlaps"),

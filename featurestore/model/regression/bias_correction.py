@@ -38,11 +38,11 @@ def correct_reverse_causation(fits: Sequence[SparseFit]) -> list[SparseFit]:
     The standard errors grow by the uncertainty of the bias. Fits with the end-of-run correction do not have this bias
     and are returned unchanged.
     """
-    positions = [np.searchsorted(fit.met, fit.columns) for fit in fits]
+    positions = [np.searchsorted(fit.co_runners, fit.columns) for fit in fits]
     offsets = np.cumsum([0, *(len(fit.columns) for fit in fits)])
     if not offsets[-1]:
         return list(fits)
-    estimate = np.concatenate([fit.raw for fit in fits])
+    estimate = np.concatenate([fit.log_slowdown for fit in fits])
     log_se = np.concatenate([fit.se[at] / (1.0 + fit.slowdown[at]) for fit, at in zip(fits, positions, strict=True)])
     reverse, sensitivity = _reverse_pairs(fits)
     sensitivity[np.repeat([fit.end_corrected for fit in fits], np.diff(offsets))] = 0.0
@@ -64,7 +64,7 @@ def _reverse_pairs(fits: Sequence[SparseFit]) -> tuple[Ints, Floats]:
     aggressor = np.concatenate([fit.columns for fit in fits])
     noise, median_duration = np.zeros(n_functions), np.zeros(n_functions)
     for fit in fits:
-        baseline = float(np.exp(np.mean(np.log(list(fit.base.values()))))) if fit.base else np.nan
+        baseline = float(np.exp(np.mean(np.log(list(fit.baselines.values()))))) if fit.baselines else np.nan
         if np.isfinite(fit.noise) and np.isfinite(baseline):
             noise[fit.victim], median_duration[fit.victim] = fit.noise, baseline
     aggressor_duration = median_duration[aggressor] * np.exp(noise[aggressor] ** 2 / 2)
@@ -83,7 +83,7 @@ def _shrunk_effect(log_slowdown: Floats, log_se: Floats) -> Floats:
 
 def _subtract_bias(fit: SparseFit, positions: Ints, bias: Floats, log_se: Floats) -> SparseFit:
     bias_sd = np.where(_RELATIVE_BIAS_SD * bias > _NEGLIGIBLE_FRACTION * log_se, _RELATIVE_BIAS_SD * bias, 0.0)
-    log_slowdown = fit.raw - bias
+    log_slowdown = fit.log_slowdown - bias
     slowdown, se = fit.slowdown.copy(), fit.se.copy()
     slowdown[positions] = np.where(np.isfinite(slowdown[positions]), np.expm1(log_slowdown), np.nan)
     se[positions] = np.hypot(log_se, bias_sd) * np.exp(log_slowdown)
@@ -91,7 +91,7 @@ def _subtract_bias(fit: SparseFit, positions: Ints, bias: Floats, log_se: Floats
         fit,
         slowdown=slowdown,
         se=se,
-        raw=log_slowdown,
+        log_slowdown=log_slowdown,
         precision=_add_variance(fit.precision, bias_sd),
         halves=tuple((half - bias, _add_variance(precision, bias_sd)) for half, precision in fit.halves),
     )

@@ -131,7 +131,7 @@ def build_covariates(design: VictimDesign, rows: Ints, aggressors: Ints, n_block
     if np.ptp(start) > 1.5 * _DAY_S:
         angle = 2 * np.pi * (start % _DAY_S) / _DAY_S
         dense[TIME_OF_DAY] = np.column_stack([np.sin(angle), np.cos(angle), np.sin(2 * angle), np.cos(2 * angle)])
-    concurrency = design.around
+    concurrency = design.concurrency
     cluster_load = None if concurrency is None else concurrency.total[rows]
     if concurrency is not None and cluster_load is not None and len(nodes) > 1:
         dense[CLUSTER_LOAD] = np.column_stack([cluster_load, np.sqrt(cluster_load)]) * cluster_load_scales(

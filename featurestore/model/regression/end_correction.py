@@ -104,11 +104,11 @@ def build_end_correction(
 
     The concurrency on other nodes is assumed to be constant during an activation.
     """
-    if design.ending is None or exposures.end_counts is None:
+    if design.end_counts is None or exposures.end_counts is None:
         return None
     load, load_change = covariates.cluster_load, np.zeros((len(rows), 0))
     if load is not None and CLUSTER_LOAD in covariates.groups:
-        change = sum_design_rows(design, design.ending - design.values)[rows]
+        change = sum_design_rows(design, design.end_counts - design.values)[rows]
         root_change = change / (2.0 * np.sqrt(np.maximum(load, 1.0)))
         load_change = np.column_stack([change, root_change]) * cluster_load_scales(load)
     return EndCorrection(

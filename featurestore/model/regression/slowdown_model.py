@@ -110,7 +110,7 @@ def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool
     entry_rows = _positions(rows, len(design.execution)).repeat(np.diff(design.indptr))
     entry_columns = _positions(aggressors, design.functions)[design.indices]
     selected: Mask = (entry_rows >= 0) & (entry_columns >= 0)
-    all_counts = np.zeros(len(design.values)) if design.ending is None else design.ending.astype(np.float64)
+    all_counts = np.zeros(len(design.values)) if design.end_counts is None else design.end_counts.astype(np.float64)
     row, column = entry_rows[selected], entry_columns[selected]
     exposure, end_counts = design.values[selected], all_counts[selected]
 
@@ -128,7 +128,7 @@ def select_exposures(design: VictimDesign, rows: Ints, aggressors: Ints, *, pool
 
     indptr = np.concatenate([[0], np.cumsum(np.bincount(row, minlength=n))])
     return Exposures(
-        csr_array((exposure, column, indptr), shape=(n, m)), None if design.ending is None else end_counts
+        csr_array((exposure, column, indptr), shape=(n, m)), None if design.end_counts is None else end_counts
     )
 
 

@@ -24,16 +24,16 @@ def checkpoint_with(stats):
     """A checkpoint of two functions whose only partition is a correction with the given statistics."""
     head = CheckpointHeader(
         model="m",
-        made=9,
+        fitted_at=9,
         since=0,
-        closed=5,
+        committed_until=5,
         code_version="1",
-        basis={},
-        outside="",
+        hyperparameters={},
+        declarations_digest="",
         names=("f", "g"),
         node_types=("t",),
         rows=0.0,
-        fitted=9.0,
+        full_fit_rows=9.0,
         drift={},
     )
     point = LinearizationPoint(

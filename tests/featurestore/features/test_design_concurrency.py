@@ -38,7 +38,7 @@ def test_concurrency_matches_the_reference(runs, monkeypatch, values):
     integrals = build_integrals(runs.function.astype(np.int64), runs.start / 1e6, runs.end / 1e6, len(runs.functions))
     n_fitted = 0
     for design, _ in design_matrix.iter_designs(runs, design_matrix.compute_exposure(runs), MIN_OVERLAPS):
-        concurrency = design.around
+        concurrency = design.concurrency
         total = mean_concurrency(integrals, np.array([integrals.functions]), design.start, design.end)[:, 0]
         np.testing.assert_allclose(concurrency.total, total, atol=1e-6)
         np.testing.assert_allclose(
@@ -48,7 +48,7 @@ def test_concurrency_matches_the_reference(runs, monkeypatch, values):
         )
         fit, reference = (
             fit_victim(design),
-            fit_victim(add_cluster_concurrency(replace(design, around=None), integrals)),
+            fit_victim(add_cluster_concurrency(replace(design, concurrency=None), integrals)),
         )
         for name in ("slowdown", "se", "placebo", "placebo_se"):
             np.testing.assert_allclose(getattr(fit, name), getattr(reference, name), rtol=1e-9, atol=1e-9)

@@ -74,7 +74,9 @@ def test_design_is_bit_identical_when_distant_activations_are_omitted(activation
     for (design, rows), (reference, places) in zip(actual, expected, strict=True):
         assert near[rows].tolist() == places.tolist()
         for field in fields(design):
-            if field.name != "around":
+            if field.name != "concurrency":
                 np.testing.assert_array_equal(getattr(design, field.name), getattr(reference, field.name))
-        for field in fields(design.around):
-            np.testing.assert_array_equal(getattr(design.around, field.name), getattr(reference.around, field.name))
+        for field in fields(design.concurrency):
+            np.testing.assert_array_equal(
+                getattr(design.concurrency, field.name), getattr(reference.concurrency, field.name)
+            )

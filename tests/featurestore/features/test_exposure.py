@@ -176,7 +176,7 @@ def test_threads_do_not_change_the_result(threads):
     function = rng.integers(0, 12, n).astype(np.int32)
     single_threaded = sweep_exposure(node, start, end, function, functions=12)
     exposure = sweep_exposure(node, start, end, function, functions=12, threads=threads)
-    for name in ("rows", "indptr", "indices", "values", "ending"):
+    for name in ("rows", "indptr", "indices", "values", "end_counts"):
         np.testing.assert_array_equal(getattr(exposure, name), getattr(single_threaded, name))
     sample = rng.integers(0, n, 50)
     place = {row: at for at, row in enumerate(exposure.rows.tolist())}
@@ -211,7 +211,7 @@ def test_co_runners_at_the_end_are_counted(runs):
             running = [f for _, begun, ended, f in others if begun <= start < ended]
         entries = slice(exposure.indptr[row], exposure.indptr[row + 1])
         assert (
-            np.bincount(exposure.indices[entries], exposure.ending[entries], 3).tolist()
+            np.bincount(exposure.indices[entries], exposure.end_counts[entries], 3).tolist()
             == np.bincount(running, minlength=3).tolist()
         )
 

@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import astuple, replace
 from pathlib import Path
 from unittest import mock
 
@@ -273,7 +273,10 @@ def test_forget_deletes_only_that_clusters_files(directory):
 
 def write_legacy_rows(store, checkpoint, inline_entry):
     """Store a checkpoint as schema version 14 did, with every blob over 2,000 bytes split into pieces."""
-    header = msgspec.json.encode({"layout": FORMAT_VERSION, "head": checkpoint.header})
+    old_keys = "model made since closed code_version basis outside names node_types"
+    old_keys += " rows fitted drift serial aged past read"
+    old_header = dict(zip(old_keys.split(), astuple(checkpoint.header), strict=True))
+    header = msgspec.json.encode({"layout": FORMAT_VERSION, "head": old_header})
     groups = [
         ("head", 0, 0, 0, 0.0, [header]),
         ("point", 0, 0, 0, 0.0, pack_points(checkpoint.points)),

@@ -58,7 +58,7 @@ def train_at_hours(directory, activation_table, max_activations, after, **learni
         learn.run_training(settings, "c1", now=lambda at=at: at, store=store)
     pairs = snapshot_file.load_snapshot(paths.snapshot)["pairs"].to_pylist()
     overlaps = {(row["victim"], row["aggressor"]): row["activations"] for row in pairs if row["activations"]}
-    closed = config.from_micros(stored_header(store).closed)
+    closed = config.from_micros(stored_header(store).committed_until)
     [(max_read,)] = store.read(
         lambda con: con.execute("SELECT max(rows) FROM runs WHERE source = 'learn'").fetchall()
     )

@@ -213,7 +213,7 @@ def chunked(offline):
 def rows_in_checkpoint(offline):
     """Return the number of training rows that the checkpoint summarizes."""
     head = stored_header(offline.store)
-    return head.rows + head.past
+    return head.rows + head.carried_over_rows
 
 
 def test_chunked_history_restarts_when_nodes_are_imported(example, chunked):

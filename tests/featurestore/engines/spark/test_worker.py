@@ -88,7 +88,7 @@ def test_activations_and_exposure_round_trip_in_any_batch_order():
             int(runs.start[at]): dict(
                 zip(
                     restored.indices[low:high].tolist(),
-                    zip(restored.values[low:high].tolist(), restored.ending[low:high].tolist(), strict=True),
+                    zip(restored.values[low:high].tolist(), restored.end_counts[low:high].tolist(), strict=True),
                     strict=True,
                 )
             )
@@ -224,7 +224,8 @@ def test_victim_group_sees_the_concurrency_of_the_whole_cluster(tmp_path: Path):
         start, start + rng.integers(0, 9_000_000, n), rng.integers(0, 4, n), rng.integers(0, 2, n)
     )
     expected = {
-        item.victim: item.around for item, _ in iter_designs(whole, compute_exposure(whole), 0.1, include_empty=False)
+        item.victim: item.concurrency
+        for item, _ in iter_designs(whole, compute_exposure(whole), 0.1, include_empty=False)
     }
 
     order = np.argsort(whole.function, kind="stable")  # the driver orders activations by function
@@ -248,7 +249,7 @@ def test_victim_group_sees_the_concurrency_of_the_whole_cluster(tmp_path: Path):
         np.concatenate([[0], np.cumsum(widths[subset])]),
         exposure.indices[entries],
         exposure.values[entries],
-        exposure.ending[entries],
+        exposure.end_counts[entries],
     )
     some = whole.take(group_rows)
     actual = [
@@ -259,10 +260,10 @@ def test_victim_group_sees_the_concurrency_of_the_whole_cluster(tmp_path: Path):
     ]
     assert [item.victim for item in actual] == [1, 3]
     for item in actual:
-        assert np.array_equal(item.around.columns, expected[item.victim].columns)
-        np.testing.assert_allclose(item.around.total, expected[item.victim].total, rtol=1e-12)
+        assert np.array_equal(item.concurrency.columns, expected[item.victim].columns)
+        np.testing.assert_allclose(item.concurrency.total, expected[item.victim].total, rtol=1e-12)
         np.testing.assert_allclose(
-            item.around.per_function, expected[item.victim].per_function, rtol=1e-12, atol=1e-12
+            item.concurrency.per_function, expected[item.victim].per_function, rtol=1e-12, atol=1e-12
         )
 
 

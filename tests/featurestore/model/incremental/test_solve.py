@@ -38,7 +38,7 @@ def test_solution_matches_the_dense_posterior():
     fit = solve_stats(state, point, 20)
     slowdown = np.maximum(theta[N_TYPES : N_TYPES + M], -0.5)
     enough = np.array([True, False, True, True])
-    np.testing.assert_array_equal(fit.met, columns)
+    np.testing.assert_array_equal(fit.co_runners, columns)
     np.testing.assert_allclose(fit.slowdown[enough], slowdown[enough], rtol=1e-8)
     errors = np.sqrt(np.diag(covariance))
     np.testing.assert_allclose(fit.se[enough], (errors[N_TYPES : N_TYPES + M] * se_factors)[enough], rtol=1e-8)

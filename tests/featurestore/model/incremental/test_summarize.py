@@ -34,8 +34,8 @@ def test_statistics_equal_a_dense_regression_with_marginalized_nuisance_paramete
         exposure,
         cold=cold,
         node_type=node_type,
-        around=ClusterConcurrency(load, np.arange(M), rng.random((N, M))),
-        ending=end_counts[exposure > 0].astype(np.uint16),
+        concurrency=ClusterConcurrency(load, np.arange(M), rng.random((N, M))),
+        end_counts=end_counts[exposure > 0].astype(np.uint16),
     )
     point = LinearizationPoint(
         victim=0,

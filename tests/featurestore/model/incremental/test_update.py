@@ -71,7 +71,7 @@ def test_accumulated_week_is_close_to_the_full_fit(week):
     assert standardized_gaps(fit, full_fit).max() < 1.0
     np.testing.assert_allclose(fit.se, full_fit.se, rtol=0.3)
     assert np.all(np.abs(fit.slowdown - TRUTH) < 3.5 * fit.se)
-    assert fit.base[0] == pytest.approx(2.0, rel=0.03)
+    assert fit.baselines[0] == pytest.approx(2.0, rel=0.03)
     np.testing.assert_allclose(fit.effective_overlaps, full_fit.effective_overlaps)
 
 

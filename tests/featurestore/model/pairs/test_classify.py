@@ -33,7 +33,7 @@ def make_fit(victim, slowdown, se, overlaps, placebo=None, placebo_se=None):
         effective_overlaps=overlaps,
         activations=(overlaps * 2).astype(np.int64),
         columns=columns,
-        raw=np.log1p(slowdown[columns]),
+        log_slowdown=np.log1p(slowdown[columns]),
         precision=np.diag((growth / se[columns]) ** 2),
         inflation=np.ones(len(slowdown)),
     )
@@ -207,7 +207,7 @@ def test_cached_posterior_is_reused_only_for_the_same_estimates():
     posterior = fit_posterior(fits, EstimatorOptions())
     drifted = [replace(fit, drift=1.5) for fit in fits]
     assert fit_posterior(drifted, EstimatorOptions(), None, posterior) is posterior
-    others = [replace(fits[0], raw=fits[0].raw + 0.2), *fits[1:]]
+    others = [replace(fits[0], log_slowdown=fits[0].log_slowdown + 0.2), *fits[1:]]
     with_cache, without_cache = classify_dense(others, cached=posterior), classify_dense(others)
     assert with_cache.probability.tolist() == pytest.approx(
         without_cache.probability.tolist(), rel=1e-12, nan_ok=True
@@ -284,10 +284,10 @@ def test_predictions_can_be_restricted_to_some_functions():
 def test_sparse_fit_round_trip():
     [fit] = sparse_fits(1, 1)
     wide = replace(make_fit(3, [NAN, 0.2, NAN, 0.1], [NAN, 0.05, NAN, 0.05], [0, 40, 3, 50], [NAN, 0.1, NAN, NAN],
-                          [NAN, 0.1, NAN, NAN]), drift=0.7, base={0: 1.5})  # fmt: skip
+                          [NAN, 0.1, NAN, NAN]), drift=0.7, baselines={0: 1.5})  # fmt: skip
     for original in (fit, wide):
         sparse_fit = to_sparse_fit(original)
         again = sparse_fit.to_dense()
         for name in (field.name for field in fields(VictimFit)):
             np.testing.assert_array_equal(getattr(again, name), getattr(original, name))
-    assert to_sparse_fit(wide).met.tolist() == [1, 2, 3]
+    assert to_sparse_fit(wide).co_runners.tolist() == [1, 2, 3]

@@ -52,14 +52,14 @@ def make_fit(victim, noise, base, raw, error):
         effective_overlaps=np.full(2, 500.0),
         activations=np.full(2, 900),
         columns=np.flatnonzero(estimated),
-        raw=raw[estimated],
+        log_slowdown=raw[estimated],
         precision=np.diag(error[estimated] ** -2),
         inflation=np.ones(2),
-        base={0: base},
+        baselines={0: base},
         noise=noise,
         halves=(half, half),
         functions=2,
-        met=np.arange(2),
+        co_runners=np.arange(2),
     )
 
 
@@ -75,13 +75,13 @@ def test_bias_is_subtracted_and_its_uncertainty_added(base, share):
     corrected, other = correct_reverse_causation(fits)
 
     assert other is fits[1]
-    assert corrected.raw == pytest.approx([0.5 - bias], rel=1e-9)
+    assert corrected.log_slowdown == pytest.approx([0.5 - bias], rel=1e-9)
     assert corrected.slowdown[1] == pytest.approx(np.expm1(0.5 - bias), rel=1e-9)
     bias_sd = 0.3 * bias if 0.3 * bias > 0.05 / 2 else 0.0
     assert corrected.se[1] == pytest.approx(np.exp(0.5 - bias) * np.hypot(0.05, bias_sd), rel=1e-9)
     assert corrected.precision == pytest.approx(np.array([[1 / (0.05**2 + bias_sd**2)]]), rel=1e-9)
     for raw, precision in corrected.halves:
-        assert raw == pytest.approx(corrected.raw)
+        assert raw == pytest.approx(corrected.log_slowdown)
         assert 1 / precision[0, 0] == pytest.approx(2 * 0.05**2 + bias_sd**2, rel=1e-9)
 
 
@@ -99,7 +99,7 @@ def test_fits_are_unchanged_without_spread_or_reverse_slowdown():
 def test_self_interference_is_corrected_to_a_fixed_point():
     """The slowdown and its bias add up: 0.8 = log((1 + s) (1 + v / 2 * s / (1 + s)))."""
     [corrected] = correct_reverse_causation([make_fit(0, 1.0, 5.0, [0.8, NAN], [0.001, NAN])])
-    slowdown = np.expm1(corrected.raw[0])
+    slowdown = np.expm1(corrected.log_slowdown[0])
     mean_over_median = np.exp(0.5)
     assert np.log1p(slowdown) + np.log1p(0.5 / mean_over_median * slowdown / (1 + slowdown)) == pytest.approx(
         0.8, abs=2e-3
@@ -111,8 +111,8 @@ def test_non_finite_noise_or_baseline_disables_the_correction():
     for noise, base in ((np.inf, 5.0), (NAN, 5.0), (1.3, NAN), (1.3, np.inf)):
         original = make_fit(0, noise, base, [NAN, 0.2], [NAN, 0.05])
         corrected, other = correct_reverse_causation([original, reverse])
-        assert corrected.raw == pytest.approx(original.raw)
-        assert other.raw == pytest.approx(reverse.raw, rel=0.02)
+        assert corrected.log_slowdown == pytest.approx(original.log_slowdown)
+        assert other.log_slowdown == pytest.approx(reverse.log_slowdown, rel=0.02)
 
 
 def test_posterior_uses_the_corrected_estimates():

@@ -65,7 +65,10 @@ def test_synchronized_partner_does_not_implicate_other_functions(has_end_counts)
         ]
 
     table = estimate_pairs(
-        [fit_victim(design if has_end_counts else replace(design, ending=None)) for design in build_designs(series)]
+        [
+            fit_victim(design if has_end_counts else replace(design, end_counts=None))
+            for design in build_designs(series)
+        ]
     )
 
     row_of = {
@@ -146,7 +149,7 @@ def test_partner_that_starts_with_almost_every_activation_is_estimated(partner_f
     fits = [fit_victim(design) for design in build_designs(series)]
     table = estimate_pairs(fits)
 
-    assert fits[0].base[0] == pytest.approx(
+    assert fits[0].baselines[0] == pytest.approx(
         2.5, rel=0.03 + 0.05 * partner_slowdown
     )  # The prior shrinks the slowdown slightly.
     row_of = {aggressor: k for k, aggressor in enumerate(table.aggressor) if table.victim[k] == 0}

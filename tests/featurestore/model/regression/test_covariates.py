@@ -50,7 +50,7 @@ def design():
         version=rng.integers(0, 3, n),
         throttled=rng.random(n),
         pressure=rng.random(n),
-        around=ClusterConcurrency(rng.uniform(1, 9, n), np.array([0]), rng.random((n, 1))),
+        concurrency=ClusterConcurrency(rng.uniform(1, 9, n), np.array([0]), rng.random((n, 1))),
     )
 
 
@@ -89,7 +89,7 @@ def test_baseline_is_the_mean_prediction_for_a_warm_start_of_the_current_version
 def test_cluster_load_effect_reproduces_the_fitted_contribution(design):
     covariates, matrix = build(design)
     beta = np.random.default_rng(7).normal(size=matrix.shape[1])
-    load, columns = design.around.total, covariates.groups[CLUSTER_LOAD]
+    load, columns = design.concurrency.total, covariates.groups[CLUSTER_LOAD]
 
     contribution = apply_cluster_load_effect(cluster_load_effect(covariates, beta), load)
 
@@ -99,7 +99,7 @@ def test_cluster_load_effect_reproduces_the_fitted_contribution(design):
 
 
 def test_cluster_load_effect_is_zero_without_cluster_concurrency(design):
-    covariates, matrix = build(replace(design, around=None))
+    covariates, matrix = build(replace(design, concurrency=None))
     assert not cluster_load_effect(covariates, np.ones(matrix.shape[1])).any()
 
 

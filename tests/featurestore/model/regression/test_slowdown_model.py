@@ -12,7 +12,7 @@ def test_aggressors_with_the_most_overlaps_get_columns():
 
 def test_other_co_runners_are_pooled_in_a_last_column():
     exposure = [[0.25, 0.0, 0.5], [1.0, 1.0, 1.0], [0.0, 0.0, 0.0], [0.0, 0.5, 0.0], [0.0, 2.0, 1.0]]
-    design = make_design(np.ones(5), exposure, ending=np.arange(1, 9, dtype=np.uint16))
+    design = make_design(np.ones(5), exposure, end_counts=np.arange(1, 9, dtype=np.uint16))
 
     exposures = select_exposures(design, np.array([0, 2, 3, 4]), np.array([1]), pool_others=True)
 

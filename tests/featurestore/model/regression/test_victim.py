@@ -27,8 +27,8 @@ def test_noise_free_durations_recover_slowdowns_and_baselines():
     fit = fit_victim(make_design(times, exposure, node_type=node_type, node=np.arange(600) % 4, cold=cold))
     assert fit.reason == ""
     np.testing.assert_allclose(fit.slowdown, truth, atol=2e-3)
-    assert fit.base[0] == pytest.approx(2.0, rel=5e-3)
-    assert fit.base[1] == pytest.approx(3.0, rel=5e-3)
+    assert fit.baselines[0] == pytest.approx(2.0, rel=5e-3)
+    assert fit.baselines[1] == pytest.approx(3.0, rel=5e-3)
 
 
 def test_exposure_correction_matches_a_worked_case():
