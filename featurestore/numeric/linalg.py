@@ -45,11 +45,10 @@ class Cholesky:
             regularized = np.array(matrix.T, np.float64, order="F")  # LAPACK needs this order to work in place.
             self.ridge: Floats = fraction * size
             np.fill_diagonal(regularized, total + self.ridge)
-            try:
-                self.lower: Floats = linalg.cholesky(regularized, lower=True, overwrite_a=True, check_finite=False)
-            except linalg.LinAlgError:
-                continue
-            if np.all(self.lower.diagonal() > 0):  # LAPACK does not report NaN as a failure.
+            # For small matrices, the checks in `linalg.cholesky` take longer than the factorisation.
+            factor, failed = linalg.lapack.dpotrf(regularized, lower=True, overwrite_a=True)
+            self.lower: Floats = factor
+            if not failed and (factor.diagonal() > 0).all():  # LAPACK does not report NaN as a failure.
                 return
         self.lower, self.ridge = np.diag(np.sqrt(size)), np.zeros(len(size))
 

@@ -27,6 +27,8 @@ GRID = np.concatenate(
     [np.linspace(0.0, 0.1, 41), np.linspace(0.105, 0.5, 80), np.geomspace(0.51, 6.0, 50), np.geomspace(6.6, 60.0, 24)]
 )
 LOG_GRID = np.log1p(GRID)
+#: `LOG_GRID` to the powers 0, 1 and 2, shape (3, n_grid).
+GRID_POWERS = LOG_GRID ** np.arange(3)[:, None]
 #: Width of each grid cell. The first cell has only its upper half.
 CELL_WIDTH = np.gradient(GRID) * np.where(GRID > 0, 1.0, 0.5)
 
@@ -116,21 +118,23 @@ def default_mixture(min_effect: float) -> Mixture:
     return Mixture(null, interfering, TYPICAL_SHARE, 1.0)
 
 
-def normal_likelihood(mean: Floats, variance: Floats) -> Floats:
-    """Evaluate normal likelihoods on `LOG_GRID`, shape (n_pairs, n_grid). Each row is scaled to a maximum of 1."""
-    table = np.subtract.outer(mean, LOG_GRID)
-    table *= table
-    table -= table.min(axis=1, keepdims=True)
-    table *= (-0.5 / variance)[:, None]
+def normal_log_likelihood(mean: Floats, variance: Floats) -> Floats:
+    """Evaluate normal log likelihoods on `LOG_GRID`, shape (n_pairs, n_grid), relative to each row's maximum."""
+    # -(x - mean)^2 / (2 variance), expanded so that one matrix product computes it. The constant term cancels.
+    table: Floats = np.array([mean / variance, -0.5 / variance]).T @ GRID_POWERS[1:]
+    table -= table.max(axis=1, keepdims=True)
     np.maximum(table, _MIN_LOG_LIKELIHOOD, out=table)
-    likelihood: Floats = np.exp(table, out=table)
-    return likelihood
+    return table
 
 
 def grid_likelihood(estimate: Floats, error: Floats) -> Floats:
-    """Return the `normal_likelihood` of estimates, including `SYSTEMATIC_ERROR`. A NaN estimate gives a flat row."""
+    """Return the likelihood of each grid point, including `SYSTEMATIC_ERROR`, with a maximum of 1 in each row.
+
+    A NaN estimate gives a flat row.
+    """
     valid = np.isfinite(estimate) & np.isfinite(error) & (error > 0)
-    return normal_likelihood(np.where(valid, estimate, 0.0), np.where(valid, error, 1e3) ** 2 + SYSTEMATIC_ERROR**2)
+    variance = np.where(valid, error, 1e3) ** 2 + SYSTEMATIC_ERROR**2
+    return np.exp(normal_log_likelihood(np.where(valid, estimate, 0.0), variance))
 
 
 def marginal_likelihoods(estimate: Floats, error: Floats, masses: Floats) -> Floats:

@@ -18,14 +18,14 @@ from scipy import special
 from featurestore.array_types import Floats, Ints
 from featurestore.model.pairs.calibration import Calibration, calibrate
 from featurestore.model.pairs.mixture import (
-    LOG_GRID,
+    GRID_POWERS,
     TYPICAL_SHARE,
     Mixture,
     class_likelihoods,
     default_mixture,
     fit_mixture,
     log_likelihood_ratio,
-    normal_likelihood,
+    normal_log_likelihood,
 )
 from featurestore.model.regression.bias_correction import correct_reverse_causation
 from featurestore.model.types import (
@@ -37,7 +37,7 @@ from featurestore.model.types import (
     is_implausible_speedup,
     to_sparse_fit,
 )
-from featurestore.numeric.linalg import invert_positive_definite
+from featurestore.numeric.linalg import Cholesky, invert_positive_definite
 
 #: Number of slowdown classes in the evidence from which unseen pairs are predicted.
 _SLOWDOWN_CLASSES = 10
@@ -52,8 +52,6 @@ _EP_MAX_ITERATIONS = 8
 #: Expectation propagation stops when no mean moves by this share of its error, and no precision by this share.
 _EP_TOLERANCE = 1e-2
 _EP_DAMPING = 0.7
-#: Multiplying masses by this matrix gives their moments of order 0, 1 and 2.
-_GRID_POWERS = np.vander(LOG_GRID, 3, increasing=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,7 +234,7 @@ def _expectation_propagation(precision: Floats, shift: Floats, prior: Floats) ->
     site_precision, site_shift = 1.0 / variance, mean / variance
     cavity_mean, cavity_precision = np.zeros(len(shift)), np.ones(len(shift))
     for iteration in range(_EP_MAX_ITERATIONS):
-        covariance = invert_positive_definite(precision + np.diag(site_precision))
+        covariance = Cholesky(precision, site_precision).inverse()
         variance = np.maximum(covariance.diagonal(), 1e-12)
         previous_mean, previous_precision = cavity_mean, cavity_precision
         cavity_precision = np.maximum(1.0 / variance - site_precision, 1e-6)
@@ -248,7 +246,9 @@ def _expectation_propagation(precision: Floats, shift: Floats, prior: Floats) ->
         if iteration == _EP_MAX_ITERATIONS - 1 or (iteration > 0 and change.max() < _EP_TOLERANCE):
             break
         # Choose each site so that site times cavity has the moments of prior times cavity.
-        mean, variance = _grid_moments(prior * normal_likelihood(cavity_mean, 1.0 / cavity_precision))
+        # Single precision is ample here, and makes the exponential, which dominates the cost, several times faster.
+        likelihood = np.exp(normal_log_likelihood(cavity_mean, 1.0 / cavity_precision), dtype=np.float32)
+        mean, variance = _grid_moments(prior * likelihood)
         new_precision = np.maximum(1.0 / variance - cavity_precision, 1e-3)
         new_shift = mean * (cavity_precision + new_precision) - cavity_mean * cavity_precision
         site_precision += _EP_DAMPING * (new_precision - site_precision)
@@ -258,7 +258,7 @@ def _expectation_propagation(precision: Floats, shift: Floats, prior: Floats) ->
 
 def _grid_moments(masses: Floats) -> tuple[Floats, Floats]:
     """Return the mean and variance of each row of unnormalised masses on `LOG_GRID`."""
-    total, first, second = (masses @ _GRID_POWERS).T
+    total, first, second = GRID_POWERS @ masses.T
     total = np.maximum(total, 1e-300)
     mean = first / total
     return mean, np.maximum(second / total - mean**2, 1e-6)

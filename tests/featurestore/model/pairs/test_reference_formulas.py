@@ -53,7 +53,7 @@ def test_marginalize_matches_the_reference():
     prior = mixture.default_mixture(MIN_EFFECT).prior_masses(probability)
     arguments = (estimate, precision, prior, EstimatorOptions().common_sd)
     mean, sd = posterior.marginalize(*arguments)
-    # The product adds a ridge of 1e-11 before it inverts a matrix.
+    # `marginalize` evaluates its exponentials in single precision.
     np.testing.assert_allclose((mean, sd), reference_marginalize(*arguments, tolerance=0.01), rtol=1e-7, atol=1e-9)
     converged_mean, converged_sd = reference_marginalize(*arguments, tolerance=0.0)
     assert np.max(np.abs(mean - converged_mean) / converged_sd) < 0.02
