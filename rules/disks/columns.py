@@ -7,12 +7,12 @@ from typing import TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from featurestore.array_types import Mask
 from pipeline.disk_records import STORAGE_GROUP, Capacity
 from rules.disks import taints
 from rules.disks.sizes import CLASS_FALLBACKS
 
 Int64s = npt.NDArray[np.int64]
-Mask = npt.NDArray[np.bool_]
 T = TypeVar("T")
 
 

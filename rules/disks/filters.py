@@ -10,10 +10,11 @@ from typing import Final
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from pipeline.disk_records import DiskPod
 from rules.disks import taints
 from rules.disks.annotations import Affinities
-from rules.disks.columns import CandidateList, Mask
+from rules.disks.columns import CandidateList
 from rules.disks.inventory import Inventory, reservation_holder
 from rules.disks.offers import Explain, Offer, PlanRequest, Removal
 from rules.disks.sizes import allocated_size, format_size, is_volume_group

@@ -11,8 +11,9 @@ from typing import Final
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from pipeline.disk_records import CapacityRequest
-from rules.disks.columns import CandidateList, Int64s, Mask
+from rules.disks.columns import CandidateList, Int64s
 from rules.disks.offers import Offer
 from rules.disks.sizes import allocated_size, format_size, is_volume_group
 

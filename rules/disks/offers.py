@@ -9,9 +9,10 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from pipeline.disk_records import DiskPod
 from rules.disks.annotations import Affinities
-from rules.disks.columns import CandidateList, CapacityColumns, Int64s, Mask
+from rules.disks.columns import CandidateList, CapacityColumns, Int64s
 from rules.disks.inventory import Inventory, free_bytes
 from rules.disks.requests import VolumeRequests
 

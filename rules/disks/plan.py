@@ -10,11 +10,12 @@ from typing import Final, Literal
 
 import numpy as np
 
+from featurestore.array_types import Mask
 from pipeline.disk_records import DiskPod
 from pipeline.errors import BadInput
 from rules.disks import filters, taints
 from rules.disks.annotations import TYPES, Affinities, parse_affinities
-from rules.disks.columns import Int64s, Mask
+from rules.disks.columns import Int64s
 from rules.disks.filters import FILTERS
 from rules.disks.fitting import MAX_ATTEMPTS, SearchBudget, fit_volumes
 from rules.disks.inventory import Inventory
