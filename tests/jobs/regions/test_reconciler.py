@@ -492,7 +492,9 @@ def test_invalid_status_blocks_region_until_it_is_fixed(
     monkeypatch.setattr(
         harness.server, "read_region", lambda name: unreadable(name) if harness.time < 60.0 else read(name)
     )
-    monkeypatch.setattr(harness.server, "write_status", conflicting_while(harness.server.write_status, lambda: harness.time < 60.0))
+    monkeypatch.setattr(
+        harness.server, "write_status", conflicting_while(harness.server.write_status, lambda: harness.time < 60.0)
+    )
     harness.send(CheckpointDone(0, 1), CheckpointDone(1, 1))
     writes = len(harness.server.writes)
     for _ in range(5):

@@ -28,8 +28,8 @@ Change = tuple[set[State], set[tuple[str, str]], set[str]]
 
 
 def test_documentation_contains_current_table() -> None:
-    text = (ROOT / "docs" / "consistent-regions.md").read_text(encoding="utf-8")
-    assert markdown() in text, "docs/consistent-regions.md: run python -m tools.docgen.region_api and paste"
+    text = (ROOT / "docs" / "reference" / "region-transitions.md").read_text(encoding="utf-8")
+    assert markdown() in text, "the page is out of date; run make docs"
 
 
 def _specified_transitions(page: str) -> dict[tuple[State, str], Change]:
