@@ -239,7 +239,7 @@ class CoRunnerLatencies(_RowsByFunction):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Baselines(_RowsByFunction):
-    """How each function's duration without interference depends on the node type.
+    """The effect of the node type on each function's duration without interference.
 
     Attributes:
         type_of: The node type's index.

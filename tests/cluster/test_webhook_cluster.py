@@ -1,4 +1,4 @@
-"""The webhook by URL on a real API server and scheduler: pods are patched, and bound where the rules say."""
+"""The webhook with a real API server and scheduler: pods are patched and bound as the rules specify."""
 
 import json
 import time
@@ -14,17 +14,17 @@ pytestmark = pytest.mark.cluster
 ACTION = {"name": "hello", "optimizationGoal": "performance", "importance": "high"}
 
 
-def _filled(advised: WebhookCluster, node: str, cpu: str) -> None:
-    """Load *node*, so that the scheduler on its own would take another."""
+def _fill_node(advised: WebhookCluster, node: str, cpu: str) -> None:
+    """Load a node, so that the scheduler would choose another one by default."""
     resources = {"requests": {"cpu": cpu, "memory": "16Gi"}}
     container = {"name": "c", "image": "x", "resources": resources}
     spec = {"nodeSelector": {"kubernetes.io/hostname": node}, "containers": [container]}
     assert advised.cluster.wait_bound(advised.cluster.pod(f"filler-{uuid.uuid4().hex[:6]}", spec)) == node
 
 
-def test_a_pod_goes_where_it_is_not_disturbed_though_the_scheduler_alone_would_not(advised: WebhookCluster) -> None:
+def test_pod_avoids_the_aggressor_against_the_scheduler_default(advised: WebhookCluster) -> None:
     a, b = advised.node("a"), advised.node("b")
-    _filled(advised, b, "4")
+    _fill_node(advised, b, "4")
     advised.run_aggressor(a, "training")
     advised.wait_for_aggressor(a)
     control = advised.cluster.pod("control", advised.node_selector(), labels=LABELS)
@@ -37,7 +37,7 @@ def test_a_pod_goes_where_it_is_not_disturbed_though_the_scheduler_alone_would_n
     assert advised.cluster.wait_bound(pod["metadata"]["name"]) == b
 
 
-def test_a_stated_need_binds_to_the_node_that_has_it_and_the_users_terms_stay(advised: WebhookCluster) -> None:
+def test_required_hardware_is_enforced_and_user_terms_are_preserved(advised: WebhookCluster) -> None:
     advised.node("plain")
     gpu = advised.node("gpu", gpu="yes", zone="z2")
     advised.node("gpu-elsewhere", gpu="yes", zone="z3")
@@ -48,15 +48,19 @@ def test_a_stated_need_binds_to_the_node_that_has_it_and_the_users_terms_stay(ad
     node_affinity = pod["spec"]["affinity"]["nodeAffinity"]
     merged = node_affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"]
     assert [json.dumps(term).count('"gpu"') for term in merged] == [1, 1]
-    assert [[each["values"] for each in term["matchExpressions"] if each["key"] == "zone"] for term in merged] == [
-        [["z1"]], [["z2"]],
-    ]  # fmt: skip
+    assert [
+        [expression["values"] for expression in term["matchExpressions"] if expression["key"] == "zone"]
+        for term in merged
+    ] == [
+        [["z1"]],
+        [["z2"]],
+    ]
     assert advised.cluster.wait_bound(pod["metadata"]["name"]) == gpu
 
 
-def test_required_and_important_a_pod_never_shares_with_what_disturbs_it(advised: WebhookCluster) -> None:
+def test_strict_pod_never_shares_a_node_with_its_aggressor(advised: WebhookCluster) -> None:
     a, b = advised.node("a"), advised.node("b")
-    _filled(advised, b, "6")
+    _fill_node(advised, b, "6")
     advised.run_aggressor(a, "training")
     advised.wait_for_aggressor(a)
     advised.create_workflow("flow", ACTION)
@@ -65,7 +69,7 @@ def test_required_and_important_a_pod_never_shares_with_what_disturbs_it(advised
     assert advised.cluster.wait_bound(pod["metadata"]["name"]) == b
 
 
-def test_a_dry_run_is_not_recorded_and_a_decision_is(advised: WebhookCluster) -> None:
+def test_decision_is_recorded(advised: WebhookCluster) -> None:
     advised.node("a")
     before = advised.get("/v1/decisions").json()["total"]
     assert before == 0
@@ -75,7 +79,7 @@ def test_a_dry_run_is_not_recorded_and_a_decision_is(advised: WebhookCluster) ->
     assert (decision["function"], decision["outcome"], decision["cluster"]) == ("guest/hello", "patched", "c1")
 
 
-def test_killing_the_service_leaves_pod_creation_working(advised: WebhookCluster) -> None:
+def test_pods_can_be_created_after_the_service_is_killed(advised: WebhookCluster) -> None:
     node = advised.node("a")
     advised.process.kill()
     advised.process.wait()

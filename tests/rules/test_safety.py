@@ -1,8 +1,9 @@
-"""What must hold of every answer, tried on random small worlds against an oracle of the scheduler."""
+"""Properties of every recommendation, checked on small random scenarios against the scheduler oracle."""
 
 from dataclasses import replace
 
 import jsonpatch
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -17,7 +18,7 @@ EXTRA = st.dictionaries(st.sampled_from(("gpu", "disktype")), st.sampled_from((T
 
 
 @st.composite
-def worlds(draw):
+def scenarios(draw):
     nodes = [
         node(
             f"n{number}",
@@ -28,7 +29,7 @@ def worlds(draw):
         )
         for number in range(draw(st.integers(1, 5)))
     ]
-    where = st.tuples(st.sampled_from(FUNCTIONS), st.sampled_from([each.name for each in nodes]))
+    where = st.tuples(st.sampled_from(FUNCTIONS), st.sampled_from([candidate.name for candidate in nodes]))
     pods = [
         running_pod(function, place, number)
         for number, (function, place) in enumerate(draw(st.lists(where, max_size=6)))
@@ -43,14 +44,20 @@ def worlds(draw):
     extra = draw(EXTRA)
     relation = draw(st.sampled_from(({}, {"together": "should"}, {"apart": "should"})))
     workflow = make_workflow(critical_action("hello", extraResources=extra), {"name": "batch"}, **relation)
-    load = {each.name: draw(st.sampled_from((0.1, 0.5, 0.9))) for each in nodes}
+    load = {candidate.name: draw(st.sampled_from((0.1, 0.5, 0.9))) for candidate in nodes}
     return Scenario(nodes, pods=pods, slowdowns=slowdowns, workflows=[workflow], load=load), extra
 
 
-def open_to(world, manifest):
-    """The nodes that are Ready, large enough for the pod's two cores, and allowed by its required terms."""
-    room = [each for each in world.nodes if each.ready and each.allocatable["cpu"] >= 2]
-    return {each.name for each in room if scheduler_oracle.may_run(manifest, each, world.nodes, world.pods)}
+def feasible_nodes(scenario, manifest):
+    """Return the nodes that are Ready, have two cores, and match the pod's required terms."""
+    large_enough = [
+        candidate for candidate in scenario.nodes if candidate.ready and candidate.allocatable["cpu"] >= 2
+    ]
+    return {
+        candidate.name
+        for candidate in large_enough
+        if scheduler_oracle.may_run(manifest, candidate, scenario.nodes, scenario.pods)
+    }
 
 
 SELECTOR = st.sampled_from(
@@ -59,37 +66,40 @@ SELECTOR = st.sampled_from(
 
 
 @settings(max_examples=80, deadline=None)
-@given(worlds(), st.sampled_from(MODES), SELECTOR, st.sampled_from(("kubernetes.io/hostname", "zone")))
-def test_what_could_be_scheduled_still_can_unless_a_stated_need_forbids(made, mode, own, topology):
-    world, extra = made
-    spec = {"affinity": {"nodeAffinity": {scheduler_oracle.REQUIRED: own}}} if own else {}
+@given(scenarios(), st.sampled_from(MODES), SELECTOR, st.sampled_from(("kubernetes.io/hostname", "zone")))
+def test_schedulable_pod_stays_schedulable_unless_a_requirement_forbids_it(case, mode, user_terms, topology):
+    scenario, extra = case
+    spec = {"affinity": {"nodeAffinity": {scheduler_oracle.REQUIRED: user_terms}}} if user_terms else {}
     manifest = workflow_pod("hello", requests={"cpu": "2"}, spec=spec)
-    answer = world.advise(manifest, mode, topology_key=topology)
-    patched = jsonpatch.apply_patch(manifest, list(answer.patch))
+    recommendation = scenario.advise(manifest, mode, topology_key=topology)
+    patched = jsonpatch.apply_patch(manifest, list(recommendation.patch))
     assert_valid_pod(patched)
-    before, after = open_to(world, manifest), open_to(world, patched)
+    before, after = feasible_nodes(scenario, manifest), feasible_nodes(scenario, patched)
     assert after <= before
     if mode == "observe":
         assert patched == manifest
         return
-    assert bool(after) is answer.satisfiable
-    assert {each.name for each in answer.nodes} <= after
+    assert bool(after) is recommendation.satisfiable
+    assert {ranked.name for ranked in recommendation.nodes} <= after
     if not extra:
         assert bool(after) == bool(before)
     if mode == "prefer" and not extra:
         assert after == before
-    again = world.advise(patched, mode, topology_key=topology)
+    again = scenario.advise(patched, mode, topology_key=topology)
     assert again.patch == ()
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
-@given(worlds(), st.randoms(use_true_random=False), st.sampled_from(("prefer", "require")))
-def test_the_order_of_nodes_and_pods_does_not_matter(made, shuffler, mode):
-    world, _ = made
-    nodes, pods = list(world.nodes), list(world.pods)
+@given(scenarios(), st.randoms(use_true_random=False), st.sampled_from(("prefer", "require")))
+def test_order_of_nodes_and_pods_does_not_matter(case, shuffler, mode):
+    scenario, _ = case
+    nodes, pods = list(scenario.nodes), list(scenario.pods)
     shuffler.shuffle(nodes)
     shuffler.shuffle(pods)
     manifest = workflow_pod("hello", requests={"cpu": "2"})
-    one, other = world.advise(manifest, mode), replace(world, nodes=nodes, pods=pods).advise(manifest, mode)
-    assert {each.name: each.score for each in one.nodes} == {each.name: each.score for each in other.nodes}
-    assert one.patch == other.patch
+    first, second = scenario.advise(manifest, mode), replace(scenario, nodes=nodes, pods=pods).advise(manifest, mode)
+    assert {ranked.name: ranked.score for ranked in first.nodes} == {
+        ranked.name: ranked.score for ranked in second.nodes
+    }
+    assert first.patch == second.patch

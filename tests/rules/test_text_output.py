@@ -1,4 +1,4 @@
-"""Answers in words, and inputs that are refused in one line."""
+"""The text form of a recommendation, and the error for a malformed pod."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from pipeline.errors import BadInput
 from tests.support.scenarios import Scenario, critical_action, make_workflow, node, pod, running_pod, workflow_pod
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
-WORLD = Scenario(
+SCENARIO = Scenario(
     [node("A"), node("B")],
     pods=[running_pod("batch", "A")],
     slowdowns={("hello", "batch"): 0.5},
@@ -15,8 +15,8 @@ WORLD = Scenario(
 )
 
 
-def test_an_answer_is_a_headline_a_table_and_reasons():
-    lines = recommend.text(WORLD.advise(workflow_pod("hello"))).splitlines()
+def test_output_has_a_headline_a_table_and_reasons():
+    lines = recommend.text(SCENARIO.advise(workflow_pod("hello"))).splitlines()
     assert lines[0] == "pod ow/new gets rules (mode prefer, snapshot s1)"
     assert lines[1].split() == ["node", "score", "because"]
     assert [line.split()[:2] for line in lines[2:4]] == [["1", "B"], ["2", "A"]]
@@ -24,13 +24,13 @@ def test_an_answer_is_a_headline_a_table_and_reasons():
     assert any(line.startswith("- interference: batch slows hello by +50 %") for line in lines)
 
 
-def test_an_answer_without_nodes_says_so():
-    needing = Scenario([node("A")], workflows=[make_workflow({"name": "f", "extraResources": {"fpga": True}})])
-    lines = recommend.text(needing.advise(workflow_pod("f"))).splitlines()
+def test_output_reports_unsatisfiable_and_skipped_pods():
+    unsatisfiable = Scenario([node("A")], workflows=[make_workflow({"name": "f", "extraResources": {"fpga": True}})])
+    lines = recommend.text(unsatisfiable.advise(workflow_pod("f"))).splitlines()
     assert lines[0].endswith("no node can take it now")
     assert any("fpga" in line for line in lines)
-    left = recommend.text(WORLD.advise(pod(spec={"nodeName": "A"})))
-    assert left.startswith("pod ow/new is left alone")
+    skipped = recommend.text(SCENARIO.advise(pod(spec={"nodeName": "A"})))
+    assert skipped.startswith("pod ow/new is left alone")
 
 
 @pytest.mark.parametrize(
@@ -42,8 +42,8 @@ def test_an_answer_without_nodes_says_so():
         ({"podAntiAffinity": {PREFERRED: [1]}}, "podAntiAffinity"),
     ],
 )  # fmt: skip
-def test_an_affinity_of_another_shape_is_one_line_that_names_the_field(affinity, field):
+def test_malformed_affinity_gives_a_one_line_error_with_the_field(affinity, field):
     with pytest.raises(BadInput) as caught:
-        WORLD.advise(pod("hello", spec={"affinity": affinity}))
-    said = str(caught.value)
-    assert "pod new" in said and field in said and "\n" not in said
+        SCENARIO.advise(pod("hello", spec={"affinity": affinity}))
+    message = str(caught.value)
+    assert "pod new" in message and field in message and "\n" not in message

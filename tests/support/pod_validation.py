@@ -1,4 +1,4 @@
-"""Whether a pod would pass the API server: the published schema, and what the schema does not say."""
+"""Validates a pod as the API server would, with the published schema and the rules that the schema omits."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -13,9 +13,9 @@ _OPERATORS = {"In": True, "NotIn": True, "Exists": False, "DoesNotExist": False,
 
 
 def assert_valid_pod(pod: Mapping[str, Any]) -> None:
-    """Raise AssertionError, or the validator's error, where the API server would reject *pod*."""
-    whole = {"apiVersion": "v1", "kind": "Pod", **pod}
-    kubernetes_validate.validate(whole, "1.31", strict=True)
+    """Raise AssertionError, or the schema validator's error, if the API server would reject the pod."""
+    manifest = {"apiVersion": "v1", "kind": "Pod", **pod}
+    kubernetes_validate.validate(manifest, "1.31", strict=True)
     for key, value in (pod["metadata"].get("labels") or {}).items():
         assert len(value) <= 63 and _VALUE.fullmatch(value), f"label {key}: {value!r}"
     affinity = pod["spec"].get("affinity") or {}
@@ -28,9 +28,9 @@ def assert_valid_pod(pod: Mapping[str, Any]) -> None:
         part = affinity.get(kind) or {}
         for term in part.get(PREFERRED) or []:
             assert 1 <= term["weight"] <= 100
-        for term in [*(part.get(REQUIRED) or []), *(each["podAffinityTerm"] for each in part.get(PREFERRED) or [])]:
+        for term in [*(part.get(REQUIRED) or []), *(term["podAffinityTerm"] for term in part.get(PREFERRED) or [])]:
             assert term["topologyKey"], "empty topologyKey"
-            assert term.get("labelSelector"), "a term that selects by nothing"
+            assert term.get("labelSelector"), "term without a label selector"
     for expression in _expressions(affinity):
         operator, values = expression["operator"], expression.get("values") or []
         assert operator in _OPERATORS, operator
@@ -47,5 +47,5 @@ def _expressions(value: Any) -> Iterator[Mapping[str, Any]]:
             else:
                 yield from _expressions(inner)
     elif isinstance(value, list):
-        for each in value:
-            yield from _expressions(each)
+        for item in value:
+            yield from _expressions(item)

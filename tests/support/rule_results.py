@@ -1,4 +1,4 @@
-"""What one rule says, as the combination takes it, in a line each."""
+"""A minimal rule result for tests of the combination of rules."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""A small world in which the right advice is plain: hello is slowed by Model_training, which runs on one node."""
+"""A small snapshot with one obvious recommendation: Model_training slows hello, so hello should avoid it."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -14,7 +14,7 @@ AGGRESSOR_LABELS = {"openwhisk/namespace": "guest", "openwhisk/action": "Model_t
 
 
 def node_row(name: str, cluster: str = "c1", **labels: str) -> dict[str, Any]:
-    """A ready node of 8 cores."""
+    """Return the snapshot row of a Ready node with 8 cores."""
     allocatable = {"cpu": 8.0, "memory": 32.0 * 2**30, "pods": 110.0}
     return {
         "cluster": cluster, "node": name, "node_type": "t1", "ready": True, "schedulable": True, "cpu_cores": 8.0,
@@ -24,7 +24,7 @@ def node_row(name: str, cluster: str = "c1", **labels: str) -> dict[str, Any]:
 
 
 def placement_row(pod: str, node: str, function: str, cluster: str = "c1") -> dict[str, Any]:
-    """A running pod of *function*."""
+    """Return the snapshot row of a function's running pod."""
     return {
         "cluster": cluster, "uid": f"uid-{pod}", "namespace": "default", "pod": pod, "node": node,
         "function": function, "phase": "Running", "started": datetime.now(UTC), "cpu_request_cores": 0.1,
@@ -40,7 +40,7 @@ def make_sample_snapshot(
     placements: Sequence[Mapping[str, Any]] = (),
     workflows: Sequence[Mapping[str, Any]] = (),
 ) -> Snapshot:
-    """A fresh snapshot in which hello surely takes 80 % longer beside Model_training, and not the other way round."""
+    """Return a fresh snapshot in which Model_training slows hello by 80 %, but not the reverse."""
     now = datetime.now(UTC)
     common = {"cluster": cluster, "node_type": "", "status": "observed", "effective_overlaps": 500.0,
               "activations": 2000, "window_start": now, "window_end": now}  # fmt: skip
@@ -60,6 +60,6 @@ def make_sample_snapshot(
 
 
 def workflow_row(name: str, namespace: str, action: Mapping[str, Any], cluster: str = "c1") -> dict[str, Any]:
-    """A workflow of the one *action*, in the form that the collector keeps."""
+    """Return the snapshot row of a workflow with one action."""
     document = {"namespace": namespace, "name": name, "actions": [action]}
     return {"cluster": cluster, "namespace": namespace, "workflow": name, "document": json.dumps(document)}

@@ -1,4 +1,4 @@
-"""Small worlds for tests of the advice: nodes, what runs on them, and what was learned, stated in a line each."""
+"""Small scenarios for tests of the rules: nodes, running pods and the model's estimates."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -34,7 +34,7 @@ def node(
     taints: Sequence[Taint] = (),
     **more: float,
 ) -> Node:
-    """A node that is Ready, empty and like every other, unless said otherwise; *more* are further amounts."""
+    """Return a Ready node without pods. Further keyword arguments are allocatable resources."""
     amounts = {"cpu": cpu, "memory": memory, "pods": 110.0, **more}
     return Node(
         name=name,
@@ -60,7 +60,7 @@ def running_pod(
     memory: float = 0.0,
     age: timedelta = timedelta(hours=1),
 ) -> Pod:
-    """A pod of *function* that runs on node *where*, labelled as OpenWhisk does it."""
+    """Return a running pod of a function on a node, with OpenWhisk's labels."""
     namespace, _, action = function.rpartition("/")
     labels = {"openwhisk/action": action} | ({"openwhisk/namespace": namespace} if namespace else {})
     requests = {name: amount for name, amount in (("cpu", cpu), ("memory", memory)) if amount}
@@ -80,7 +80,7 @@ def running_pod(
 
 @dataclass
 class Scenario:
-    """What a snapshot and the live cluster ``c1`` hold."""
+    """The content of a snapshot and of the watched cluster ``c1``."""
 
     nodes: list[Node]
     pods: list[Pod] = field(default_factory=list)
@@ -89,7 +89,7 @@ class Scenario:
     baselines: dict[tuple[str, str], float] = field(default_factory=dict)  # (function, node type) -> ms, of the fit
     co_runner_medians: dict[tuple[str, str, tuple[str, ...]], float] = field(
         default_factory=dict
-    )  # and company -> ms
+    )  # and co-runners -> ms
     profiles: dict[str, str] = field(default_factory=dict)  # function -> dominant resource
     concurrency: dict[tuple[str, str], float] = field(default_factory=dict)  # (node, function) -> mean running
     mean_pods: dict[tuple[str, str], float] = field(default_factory=dict)  # (node, function) -> mean pods
@@ -97,7 +97,7 @@ class Scenario:
     workflows: list[Mapping[str, Any]] = field(default_factory=list)
     services: dict[tuple[str, str], Mapping[str, str]] = field(default_factory=dict)
     namespace_labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  # namespace -> its labels
-    functions: tuple[str, ...] = ()  # functions with a record and nothing else of note
+    functions: tuple[str, ...] = ()  # functions that have history but no other data
     assumed_pods: tuple[AssumedPod, ...] = ()
     age: timedelta = timedelta(minutes=5)
 
@@ -113,9 +113,9 @@ class Scenario:
                 *(name for name, _, _ in self.co_runner_medians),
             }
         ]  # fmt: skip
-        names = {each.name for each in self.nodes}
+        names = {candidate.name for candidate in self.nodes}
         tables: dict[str, list[dict[str, Any]]] = {
-            "nodes": [self._node(each) for each in self.nodes],
+            "nodes": [self._node(candidate) for candidate in self.nodes],
             "functions": functions,
             "latencies": [
                 _row("latencies", function=name, node_type="" if where in names else where,
@@ -128,14 +128,15 @@ class Scenario:
             ],
             "company": [
                 _row("company", function=name, node_type="" if where in names else where,
-                     node=where if where in names else "", company=_co_runner_hash(company), activations=100, p50_ms=p50)
-                for (name, where, company), p50 in self.co_runner_medians.items()
+                     node=where if where in names else "", company=_co_runner_hash(co_runners),
+                     activations=100, p50_ms=p50)
+                for (name, where, co_runners), p50 in self.co_runner_medians.items()
             ],
             "pairs": [
-                _pair(victim, aggressor, given if isinstance(given, Mapping) else {"slowdown": given})
-                for (victim, aggressor), given in self.slowdowns.items()
+                _pair(victim, aggressor, fields if isinstance(fields, Mapping) else {"slowdown": fields})
+                for (victim, aggressor), fields in self.slowdowns.items()
             ],
-            "placements": [_placement(each) for each in self.pods],
+            "placements": [_placement(other_pod) for other_pod in self.pods],
             "busyness": [
                 _row("busyness", node=where, function=name, running=mean, pods=self.mean_pods.get((where, name)))
                 for (where, name), mean in self.concurrency.items()
@@ -155,21 +156,21 @@ class Scenario:
             tables={name: pa.Table.from_pylist(tables.get(name, []), schema) for name, schema in TABLES.items()},
         )
 
-    def _node(self, each: Node) -> dict[str, Any]:
-        cores = each.allocatable["cpu"]
+    def _node(self, record: Node) -> dict[str, Any]:
+        cores = record.allocatable["cpu"]
         return _row(
             "nodes",
-            node=each.name,
-            node_type=each.node_type,
-            ready=each.ready,
-            schedulable=each.schedulable,
+            node=record.name,
+            node_type=record.node_type,
+            ready=record.ready,
+            schedulable=record.schedulable,
             cpu_cores=cores,
-            memory_bytes=each.allocatable["memory"],
+            memory_bytes=record.allocatable["memory"],
             gpu_count=0,
-            labels=_json(each.labels),
-            taints=_json(each.taints),
-            allocatable=_json(each.allocatable),
-            cpu_used_cores=self.load[each.name] * cores if each.name in self.load else None,
+            labels=_json(record.labels),
+            taints=_json(record.taints),
+            allocatable=_json(record.allocatable),
+            cpu_used_cores=self.load[record.name] * cores if record.name in self.load else None,
         )
 
     def view(self) -> View:
@@ -191,30 +192,30 @@ class Scenario:
 
 
 def _co_runner_hash(functions: tuple[str, ...]) -> int:
-    """The sum of the functions' numbers as a signed 64-bit integer."""
+    """Return the sum of the functions' hashes as a signed 64-bit integer."""
     return (sum(map(hash_function, functions)) + 2**63) % 2**64 - 2**63
 
 
-def _placement(each: Pod) -> dict[str, Any]:
-    namespace, action = each.labels.get("openwhisk/namespace"), each.labels.get("openwhisk/action")
+def _placement(record: Pod) -> dict[str, Any]:
+    namespace, action = record.labels.get("openwhisk/namespace"), record.labels.get("openwhisk/action")
     return _row(
         "placements",
-        uid=each.uid,
-        namespace=each.namespace,
-        pod=each.name,
-        node=each.node,
+        uid=record.uid,
+        namespace=record.namespace,
+        pod=record.name,
+        node=record.node,
         function=f"{namespace}/{action}" if namespace else action,
-        phase=each.phase,
+        phase=record.phase,
         started=NOW,
-        cpu_request_cores=each.requests.get("cpu"),
-        memory_request_bytes=each.requests.get("memory"),
-        other_requests=_json({k: v for k, v in each.requests.items() if k not in ("cpu", "memory")}),
-        labels=_json(each.labels),
+        cpu_request_cores=record.requests.get("cpu"),
+        memory_request_bytes=record.requests.get("memory"),
+        other_requests=_json({k: v for k, v in record.requests.items() if k not in ("cpu", "memory")}),
+        labels=_json(record.labels),
     )
 
 
-def _row(table: str, **given: Any) -> dict[str, Any]:
-    return {**dict.fromkeys(TABLES[table].names), "cluster": "c1", **given}
+def _row(table: str, **fields: Any) -> dict[str, Any]:
+    return {**dict.fromkeys(TABLES[table].names), "cluster": "c1", **fields}
 
 
 def _json(value: Any) -> str:
@@ -225,50 +226,50 @@ def _levels(dominant: str) -> dict[str, str]:
     return {name: "high" if name == dominant else "low" for name in ("cpu", "memory", "network", "disk")}
 
 
-def _pair(victim: str, aggressor: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    slowdown = given["slowdown"]
+def _pair(victim: str, aggressor: str, fields: Mapping[str, Any]) -> dict[str, Any]:
+    slowdown = fields["slowdown"]
     return _row("pairs", **{
         "victim": victim, "aggressor": aggressor, "node_type": "", "status": "observed", "low": slowdown - 0.1,
         "high": slowdown + 0.1, "probability": 0.99, "effective_overlaps": 250.0, "activations": 4000,
-        "window_start": NOW - timedelta(days=14), "window_end": NOW - timedelta(hours=1), **given,
+        "window_start": NOW - timedelta(days=14), "window_end": NOW - timedelta(hours=1), **fields,
     })  # fmt: skip
 
 
-def pod(function: str = "", **given: Any) -> dict[str, Any]:
-    """A pod manifest of *function*, by its labels; *given* adds metadata (``annotations``...) and ``spec`` fields."""
+def pod(function: str = "", **fields: Any) -> dict[str, Any]:
+    """Return a pod manifest with a function's labels. Keywords set ``requests``, ``spec`` and metadata fields."""
     namespace, _, action = function.rpartition("/")
     labels = {"openwhisk/action": action} if action else {}
     if namespace:
         labels["openwhisk/namespace"] = namespace
     spec = {
-        "containers": [{"name": "user-action", "image": "x", "resources": {"requests": given.pop("requests", {})}}]
+        "containers": [{"name": "user-action", "image": "x", "resources": {"requests": fields.pop("requests", {})}}]
     }
-    spec |= given.pop("spec", {})
-    metadata = {"name": "new", "namespace": "ow", "labels": {**labels, **given.pop("labels", {})}, **given}
+    spec |= fields.pop("spec", {})
+    metadata = {"name": "new", "namespace": "ow", "labels": {**labels, **fields.pop("labels", {})}, **fields}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-def workflow_pod(action: str, workflow: str = "w", **given: Any) -> dict[str, Any]:
-    """A pod manifest of *action* of *workflow*, as annotations say it."""
-    annotations = {"workflow": workflow, "colocation.internal/action": action, **given.pop("annotations", {})}
-    return pod(annotations=annotations, **given)
+def workflow_pod(action: str, workflow: str = "w", **fields: Any) -> dict[str, Any]:
+    """Return a pod manifest whose annotations name a workflow and an action."""
+    annotations = {"workflow": workflow, "colocation.internal/action": action, **fields.pop("annotations", {})}
+    return pod(annotations=annotations, **fields)
 
 
 def make_workflow(*actions: Mapping[str, Any], name: str = "w", **annotations: str) -> dict[str, Any]:
-    """A Workflow object of *actions*."""
+    """Return a Workflow object with the actions."""
     return {
         "apiVersion": "wp5.physics-faas.eu/v1alpha1",
         "kind": "Workflow",
         "metadata": {"name": name, "namespace": "ow", "annotations": annotations},
-        "spec": {"actions": [dict(each) for each in actions]},
+        "spec": {"actions": [dict(action) for action in actions]},
     }
 
 
-def critical_action(name: str, **given: Any) -> dict[str, Any]:
-    """An action with goal Performance and importance High."""
-    return {"name": name, "annotations": {"optimizationGoal": "Performance", "importance": "High"}, **given}
+def critical_action(name: str, **fields: Any) -> dict[str, Any]:
+    """Return an action with goal Performance and importance High."""
+    return {"name": name, "annotations": {"optimizationGoal": "Performance", "importance": "High"}, **fields}
 
 
 def ranked_names(recommendation: Recommendation) -> list[str]:
-    """The ranked nodes' names, best first."""
-    return [each.name for each in recommendation.nodes]
+    """Return the names of the ranked nodes, best first."""
+    return [candidate.name for candidate in recommendation.nodes]

@@ -1,4 +1,4 @@
-"""What the Kubernetes scheduler makes of a pod, in plain Python, node by node: an oracle that shares no code."""
+"""An independent, node-by-node implementation of the Kubernetes scheduler's affinity checks."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -10,7 +10,7 @@ PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
 def matches_expression(expression: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
-    """Whether one requirement on labels is met, by the documentation of each operator."""
+    """Return whether labels meet one requirement, following the documentation of each operator."""
     key, values = expression["key"], expression.get("values") or []
     match expression["operator"]:
         case "In":
@@ -33,19 +33,19 @@ def term_admits(term: Mapping[str, Any], node: Node) -> bool:
     if not expressions and not fields:
         return False
     named = {"metadata.name": node.name}
-    return all(matches_expression(each, node.labels) for each in expressions) and all(
-        matches_expression(each, named) for each in fields
+    return all(matches_expression(expression, node.labels) for expression in expressions) and all(
+        matches_expression(expression, named) for expression in fields
     )
 
 
 def admits(affinity: Mapping[str, Any], node: Node) -> bool:
-    """Whether the required node affinity lets the pod onto *node*."""
+    """Return whether the required node affinity allows the node."""
     required = (affinity.get("nodeAffinity") or {}).get(REQUIRED)
     return required is None or any(term_admits(term, node) for term in required["nodeSelectorTerms"])
 
 
 def node_weight(affinity: Mapping[str, Any], node: Node) -> int:
-    """The sum of weights of the preferred node terms that *node* meets."""
+    """Return the sum of the weights of the preferred node terms that the node matches."""
     terms = (affinity.get("nodeAffinity") or {}).get(PREFERRED) or []
     return sum(term["weight"] for term in terms if term_admits(term["preference"], node))
 
@@ -53,27 +53,29 @@ def node_weight(affinity: Mapping[str, Any], node: Node) -> int:
 def selects(term: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
     selector = term["labelSelector"]
     plain = all(labels.get(key) == value for key, value in (selector.get("matchLabels") or {}).items())
-    return plain and all(matches_expression(each, labels) for each in selector.get("matchExpressions") or [])
+    return plain and all(
+        matches_expression(expression, labels) for expression in selector.get("matchExpressions") or []
+    )
 
 
 def count_matching_pods(
     term: Mapping[str, Any], node: Node, nodes: Sequence[Node], pods: Iterable[Pod], namespace: str
 ) -> int:
-    """How many pods that *term* speaks of run in *node*'s topology domain."""
+    """Return the number of pods in the node's topology domain that a term selects."""
     key = term["topologyKey"]
     if key not in node.labels:
         return 0
-    domain = {each.name for each in nodes if each.labels.get(key) == node.labels[key]}
+    domain = {candidate.name for candidate in nodes if candidate.labels.get(key) == node.labels[key]}
     return sum(
-        each.node in domain
-        and selects(term, each.labels)
-        and ("namespaceSelector" in term or each.namespace == namespace)
-        for each in pods
+        other_pod.node in domain
+        and selects(term, other_pod.labels)
+        and ("namespaceSelector" in term or other_pod.namespace == namespace)
+        for other_pod in pods
     )
 
 
 def may_run(pod: Mapping[str, Any], node: Node, nodes: Sequence[Node], pods: Sequence[Pod]) -> bool:
-    """Whether the pod's required affinities let it onto *node* (its room and state left aside)."""
+    """Return whether the pod's required affinity allows the node, ignoring its resources and state."""
     affinity, metadata = pod["spec"].get("affinity") or {}, pod["metadata"]
     labels, namespace = metadata.get("labels") or {}, metadata.get("namespace", "")
     if not admits(affinity, node):
@@ -84,58 +86,63 @@ def may_run(pod: Mapping[str, Any], node: Node, nodes: Sequence[Node], pods: Seq
     terms = (affinity.get("podAffinity") or {}).get(REQUIRED) or []
     if all(count_matching_pods(term, node, nodes, pods, namespace) for term in terms):
         return True
-    # The first pod of a group: nothing matches anywhere, and it matches its own terms.
-    anywhere = any(selects(term, each.labels) for term in terms for each in pods)
+    # The first pod of a group may run if no pod matches and it matches its own terms.
+    anywhere = any(selects(term, other_pod.labels) for term in terms for other_pod in pods)
     return not anywhere and all(selects(term, labels) and term["topologyKey"] in node.labels for term in terms)
 
 
-def term_matches_pod(term: Mapping[str, Any], labels: Mapping[str, str], there: str, namespace: str) -> bool:
-    """Whether *term* of a pod in *namespace* speaks of a pod with *labels* that is *there*."""
+def term_matches_pod(term: Mapping[str, Any], labels: Mapping[str, str], pod_namespace: str, namespace: str) -> bool:
+    """Return whether a term of a pod in `namespace` selects a pod with the labels in `pod_namespace`."""
     selector = term.get("namespaceSelector")
     named = term.get("namespaces") or []
-    inside = there in named or (there == namespace if not named and selector is None else False)
+    inside = pod_namespace in named or (pod_namespace == namespace if not named and selector is None else False)
     if selector is not None:
-        name = {"kubernetes.io/metadata.name": there}
+        name = {"kubernetes.io/metadata.name": pod_namespace}
         inside = inside or selects({"labelSelector": selector}, name)
     return inside and term.get("labelSelector") is not None and selects(term, labels)
 
 
-def same_domain(one: Node, other: Node, key: str) -> bool:
-    return key in one.labels and one.labels[key] == other.labels.get(key)
+def same_domain(first: Node, other: Node, key: str) -> bool:
+    return key in first.labels and first.labels[key] == other.labels.get(key)
 
 
 def pod_rules_admit(
     pod: Mapping[str, Any], node: Node, nodes: Sequence[Node], running: Sequence[tuple[Mapping[str, Any], Node]]
 ) -> bool:
-    """Whether rules about other pods let *pod* onto *node*: its own and those of *running*, by the documentation."""
+    """Return whether the constraints between the pod and the running pods allow the node."""
     labels, namespace = pod["metadata"].get("labels") or {}, pod["metadata"]["namespace"]
 
-    def required(of: Mapping[str, Any], kind: str) -> list[Mapping[str, Any]]:
-        found: list[Mapping[str, Any]] = ((of["spec"].get("affinity") or {}).get(kind) or {}).get(REQUIRED) or []
-        return found
+    def required(manifest: Mapping[str, Any], kind: str) -> list[Mapping[str, Any]]:
+        terms: list[Mapping[str, Any]] = ((manifest["spec"].get("affinity") or {}).get(kind) or {}).get(
+            REQUIRED
+        ) or []
+        return terms
 
-    def met(term: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    def matches_other(term: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
         return term_matches_pod(
             term, other["metadata"].get("labels") or {}, other["metadata"]["namespace"], namespace
         )
 
     for term in required(pod, "podAntiAffinity"):
-        if any(met(term, other) and same_domain(node, where, term["topologyKey"]) for other, where in running):
+        if any(
+            matches_other(term, other) and same_domain(node, where, term["topologyKey"]) for other, where in running
+        ):
             return False
     for other, where in running:
         for term in required(other, "podAntiAffinity"):
-            told = term_matches_pod(term, labels, namespace, other["metadata"]["namespace"])
-            if told and same_domain(node, where, term["topologyKey"]):
+            matches = term_matches_pod(term, labels, namespace, other["metadata"]["namespace"])
+            if matches and same_domain(node, where, term["topologyKey"]):
                 return False
     wanted = required(pod, "podAffinity")
-    meeting = [where for other, where in running if all(met(term, other) for term in wanted)]
-    if wanted and not meeting and all(met(term, pod) for term in wanted):
+    matching_nodes = [where for other, where in running if all(matches_other(term, other) for term in wanted)]
+    if wanted and not matching_nodes and all(matches_other(term, pod) for term in wanted):
         if not all(term["topologyKey"] in node.labels for term in wanted):
             return False
-    elif any(not any(same_domain(node, where, term["topologyKey"]) for where in meeting) for term in wanted):
+    elif any(not any(same_domain(node, where, term["topologyKey"]) for where in matching_nodes) for term in wanted):
         return False
     return all(
-        spread_admits(each, pod, node, nodes, running) for each in pod["spec"].get("topologySpreadConstraints") or []
+        spread_admits(constraint, pod, node, nodes, running)
+        for constraint in pod["spec"].get("topologySpreadConstraints") or []
     )
 
 
@@ -146,22 +153,26 @@ def spread_admits(
     nodes: Sequence[Node],
     running: Sequence[tuple[Mapping[str, Any], Node]],
 ) -> bool:
-    """Whether one more *pod* on *node* keeps within the allowed skew."""
+    """Return whether adding the pod to the node keeps within a constraint's maximum skew."""
     if constraint["whenUnsatisfiable"] != "DoNotSchedule":
         return True
     keys = [
-        each["topologyKey"]
-        for each in pod["spec"]["topologySpreadConstraints"]
-        if each["whenUnsatisfiable"] == "DoNotSchedule"
+        constraint["topologyKey"]
+        for constraint in pod["spec"]["topologySpreadConstraints"]
+        if constraint["whenUnsatisfiable"] == "DoNotSchedule"
     ]
     key, namespace = constraint["topologyKey"], pod["metadata"]["namespace"]
     if key not in node.labels:
         return False
     affinity = pod["spec"].get("affinity") or {}
-    open_ = [each for each in nodes if all(every in each.labels for every in keys) and admits(affinity, each)]
-    counts = {each.labels[key]: 0 for each in open_}
+    eligible = [
+        candidate
+        for candidate in nodes
+        if all(other_key in candidate.labels for other_key in keys) and admits(affinity, candidate)
+    ]
+    counts = {candidate.labels[key]: 0 for candidate in eligible}
     for other, where in running:
-        counted = where in open_ and other["metadata"]["namespace"] == namespace
+        counted = where in eligible and other["metadata"]["namespace"] == namespace
         if counted and selects(constraint, other["metadata"].get("labels") or {}):
             counts[where.labels[key]] += 1
     fewest = min(counts.values(), default=0) if len(counts) >= constraint.get("minDomains", 1) else 0
@@ -170,7 +181,7 @@ def spread_admits(
 
 
 def preference_score(pod: Mapping[str, Any], node: Node, nodes: Sequence[Node], pods: Sequence[Pod]) -> int:
-    """Node weights and pod weights together, as the terms state them."""
+    """Return the sum of the node and pod affinity weights for the node."""
     affinity = pod["spec"].get("affinity") or {}
     namespace = pod["metadata"].get("namespace", "")
     total = node_weight(affinity, node)

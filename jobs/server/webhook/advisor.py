@@ -23,7 +23,7 @@ from rules.request_builder import build_request
 from rules.view.policy import Policy
 from rules.view.view import View
 
-#: How long an API request waits for volume claims that are still being created. Admission never waits.
+#: Timeout of an API request for volume claims that are still being created. Admission never waits.
 _CLAIM_TIMEOUT_S: Final = 1.0
 
 #: Returns the volumes of a pod, given its manifest, its namespace and a timeout in seconds for missing claims.

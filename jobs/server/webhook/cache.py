@@ -98,7 +98,7 @@ class CachedResponse:
 
     @property
     def exhausted(self) -> bool:
-        """Whether so many pods were sent to the best nodes that the ranking must be recomputed."""
+        """Whether the best nodes have received their share of pods, so the ranking must be recomputed."""
         return bool(self._nodes) and len(self.assumed_pods) >= self._max_pods
 
     def assume_pod(self, decision: str) -> AssumedPod | None:

@@ -22,7 +22,7 @@ from pipeline.errors import ColocationError
 
 _log = structlog.get_logger(__name__)
 
-#: How long an API request waits for a locked store.
+#: Timeout of an API request for a locked store.
 STORE_TIMEOUT = timedelta(seconds=3)
 
 #: Limits of the query results that are cached as a fallback for a locked store.

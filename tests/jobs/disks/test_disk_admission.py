@@ -71,10 +71,14 @@ def until(condition: Callable[[], bool], seconds: float = 30.0) -> None:
         time.sleep(0.02)
 
 
-def make_advisor(live: DiskCache | None) -> Decider:
+def make_advisor(live: DiskCache | None) -> Advisor:
     disks = DiskPlanner(DiskSettings(), ServedCluster("c1"), lambda: empty_snapshot(NOW), live)
     volumes = disks.volumes if live is not None else None
-    return Decider(Advisor(FixedState(), POLICY, deadline=60.0, now=lambda: NOW, volumes=volumes), AssumedPods())
+    return Advisor(FixedState(), POLICY, deadline=60.0, now=lambda: NOW, volumes=volumes)
+
+
+def make_decider(live: DiskCache | None) -> Decider:
+    return Decider(make_advisor(live), AssumedPods())
 
 
 def mounting(*claims: str, **options):
@@ -86,11 +90,11 @@ def volume(name: str):
     return {"name": name, "persistentVolumeClaim": {"claimName": name}}
 
 
-def preferred(advisor: Decider, manifest, number: int) -> list[list[str]]:
+def preferred(decider: Decider, manifest, number: int) -> list[list[str]]:
     """Return the nodes named by each term of weight 100 in the admitted pod."""
     return [
         term["preference"]["matchExpressions"][0]["values"]
-        for term in heaviest_terms(admitted(advisor, manifest, number))
+        for term in heaviest_terms(admitted(decider, manifest, number))
     ]
 
 
@@ -100,10 +104,10 @@ def heaviest_terms(manifest):
     return [term for term in terms if term["weight"] == 100]
 
 
-def admitted(advisor: Decider, manifest, number: int):
+def admitted(decider: Decider, manifest, number: int):
     uid = f"{number:08d}-0000-4000-8000-000000000000"
     body = msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))
-    answer = json.loads(advisor.decide(review.decode_review(body).request, NOW, dry_run=True).encode_response(uid))[
+    answer = json.loads(decider.decide(review.decode_review(body).request, NOW, dry_run=True).encode_response(uid))[
         "response"
     ]
     assert answer["allowed"]
@@ -130,45 +134,45 @@ def test_staleness_is_reported_for_installed_kinds_only(tmp_path):
 
 def test_pods_of_one_function_get_the_nodes_for_their_own_claims(api):
     _, live = api
-    advisor = make_advisor(live)
-    assert preferred(advisor, mounting("small"), 1) == [["B", "C"]]
-    assert preferred(advisor, mounting("large"), 2) == [["C"]]
-    assert preferred(advisor, mounting("everywhere"), 3) == []
-    assert preferred(advisor, mounting("small"), 4) == [["B", "C"]]
+    decider = make_decider(live)
+    assert preferred(decider, mounting("small"), 1) == [["B", "C"]]
+    assert preferred(decider, mounting("large"), 2) == [["C"]]
+    assert preferred(decider, mounting("everywhere"), 3) == []
+    assert preferred(decider, mounting("small"), 4) == [["B", "C"]]
 
 
 def test_pods_without_claims_share_a_cached_response(api):
     _, live = api
-    advisor, off = make_advisor(live), make_advisor(None)
+    decider, off = make_decider(live), make_decider(None)
     token = {"name": "token", "projected": {"sources": []}}
     plain = mounting(spec={"volumes": [token]})
-    preferred(advisor, mounting("large"), 1)
-    assert admitted(advisor, plain, 2) == admitted(off, plain, 2)
-    assert len(advisor.cache) == 1
-    admitted(advisor, mounting(spec={"volumes": []}), 3)
-    assert len(advisor.cache) == 1, "other volumes are not part of the cache key"
+    preferred(decider, mounting("large"), 1)
+    assert admitted(decider, plain, 2) == admitted(off, plain, 2)
+    assert len(decider.cache) == 1
+    admitted(decider, mounting(spec={"volumes": []}), 3)
+    assert len(decider.cache) == 1, "other volumes are not part of the cache key"
 
 
 def test_claims_are_ignored_if_disks_are_disabled(api):
-    off = make_advisor(None)
+    off = make_decider(None)
     with_claim, without = admitted(off, mounting("large"), 1), admitted(off, mounting(), 1)
     assert with_claim["spec"].get("affinity") == without["spec"].get("affinity")
     assert len(off.cache) == 1
 
 
 def test_unknown_claim_adds_no_terms(api):
-    assert preferred(make_advisor(api[1]), mounting("never-made"), 1) == []
+    assert preferred(make_decider(api[1]), mounting("never-made"), 1) == []
 
 
 def test_capacity_change_affects_the_next_pod(api):
     server, live = api
-    advisor = make_advisor(live)
+    decider = make_decider(live)
     server.put(PATHS["AvailableCapacity"], capacity("ac-C", "HDD", 0, node="C"))
     try:
-        until(lambda: preferred(advisor, mounting("small"), 1) == [["B"]])
+        until(lambda: preferred(decider, mounting("small"), 1) == [["B"]])
     finally:
         server.put(PATHS["AvailableCapacity"], capacity("ac-C", "HDD", 500, node="C"))
-        until(lambda: preferred(advisor, mounting("small"), 2) == [["B", "C"]])
+        until(lambda: preferred(decider, mounting("small"), 2) == [["B", "C"]])
 
 
 def test_ephemeral_volume_of_a_pod_with_a_generated_name(api):
@@ -177,7 +181,7 @@ def test_ephemeral_volume_of_a_pod_with_a_generated_name(api):
     manifest = mounting(spec={"volumes": [{"name": "scratch", "ephemeral": {"volumeClaimTemplate": template}}]})
     del manifest["metadata"]["name"]
     manifest["metadata"]["generateName"] = "hello-"
-    assert preferred(make_advisor(live), manifest, 1) == [["C"]]
+    assert preferred(make_decider(live), manifest, 1) == [["C"]]
 
 
 def test_recommendation_includes_the_plan(api):

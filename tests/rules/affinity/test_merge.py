@@ -1,4 +1,4 @@
-"""The one change of a pod: what the user wrote holds, patches apply cleanly, a second run changes nothing."""
+"""Merging terms into a pod preserves the user's terms, gives a valid patch, and is idempotent."""
 
 import json
 
@@ -36,36 +36,36 @@ def required(pod):
     return pod["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]
 
 
-def test_a_need_joins_each_of_the_users_terms():
+def test_requirement_is_added_to_each_user_term():
     a, b = ({"matchExpressions": [{"key": "zone", "operator": "In", "values": [zone]}]} for zone in "ab")
     ssd = {"key": "disktype", "operator": "In", "values": ["ssd"]}
     result = required(merged(with_required(a, b), RequiredNodeTerm(((SSD,),))))
-    assert result == [{"matchExpressions": [*each["matchExpressions"], ssd]} for each in (a, b)]
+    assert result == [{"matchExpressions": [*item["matchExpressions"], ssd]} for item in (a, b)]
 
 
-def test_several_alternatives_make_a_cross_product():
+def test_alternatives_form_a_cross_product():
     pod = with_required({"matchExpressions": [{"key": "zone", "operator": "Exists"}]})
     result = required(merged(pod, RequiredNodeTerm(((SSD,), (NVME,))), RequiredNodeTerm(((GPU,),))))
-    keys = [[each["key"] for each in term["matchExpressions"]] for term in result]
+    keys = [[expression["key"] for expression in term["matchExpressions"]] for term in result]
     assert keys == [["zone", "disktype", "gpu"], ["zone", "nvme", "gpu"]]
 
 
-def test_match_fields_are_kept():
+def test_match_fields_are_preserved():
     field = {"key": "metadata.name", "operator": "In", "values": ["n1"]}
     [term] = required(merged(with_required({"matchFields": [field]}), RequiredNodeTerm(((SSD,),))))
     assert term["matchFields"] == [field]
-    assert [each["key"] for each in term["matchExpressions"]] == ["disktype"]
+    assert [expression["key"] for expression in term["matchExpressions"]] == ["disktype"]
 
 
 @pytest.mark.parametrize("empty", [{}, {"matchExpressions": []}, {"matchExpressions": None, "matchFields": []}])
-def test_an_empty_term_goes_on_matching_nothing(empty):
+def test_empty_term_still_matches_nothing(empty):
     zone = {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}
     terms = required(merged(with_required(empty, zone), RequiredNodeTerm(((SSD,),))))
     ssd = node("n", {"disktype": "ssd"})
     assert not any(scheduler_oracle.term_admits(term, ssd) for term in terms)
 
 
-def test_own_labels_are_overwritten_and_untrusted_ones_removed():
+def test_advisor_labels_are_overwritten_or_removed():
     labels = {f"{PREFIX}/function": "forged", f"{PREFIX}/workflow": "forged", "app": "mine"}
     pod = {"metadata": {"labels": labels}, "spec": {}}
     result = merged(pod, labels={f"{PREFIX}/function": "hello", f"{PREFIX}/workflow": None})
@@ -73,22 +73,22 @@ def test_own_labels_are_overwritten_and_untrusted_ones_removed():
     assert pod["metadata"]["labels"] is labels and labels[f"{PREFIX}/function"] == "forged"
 
 
-def test_a_pod_with_nothing_added_stays_as_it_is():
+def test_pod_is_unchanged_without_additions():
     for pod in ({}, {"metadata": None, "spec": None}, {"spec": {"affinity": None}}, {"spec": {"affinity": {}}}):
         assert json_patch(pod, merged(pod, labels={f"{PREFIX}/function": None})) == []
 
 
-def test_ours_of_an_earlier_decision_are_replaced_not_heaped_up():
+def test_terms_of_an_earlier_decision_are_replaced():
     pod = {"spec": {"affinity": {"nodeAffinity": {PREFERRED: [_preference("own", 9)]}}}}
     first = merged(pod, PreferredNodeTerm(50, (SSD,)), PodTerm(True, (NVME,), HOST, 25))
     second = merged(first, PreferredNodeTerm(70, (GPU,)), decision="d2")
-    standing = second["spec"]["affinity"]["nodeAffinity"][PREFERRED]
-    assert [each["weight"] for each in standing] == [9, 70]
+    existing = second["spec"]["affinity"]["nodeAffinity"][PREFERRED]
+    assert [term["weight"] for term in existing] == [9, 70]
     assert PREFERRED not in second["spec"]["affinity"].get("podAntiAffinity", {})
     assert second["metadata"]["annotations"][f"{PREFIX}/decision"] == "d2"
 
 
-def test_what_others_put_behind_ours_in_the_meantime_is_no_change():
+def test_terms_appended_by_others_cause_no_patch():
     first = merged({"spec": {}}, PreferredNodeTerm(50, (SSD,)))
     first["spec"]["affinity"]["nodeAffinity"][PREFERRED].append(_preference("other", 1))
     assert json_patch(first, merged(first, PreferredNodeTerm(50, (SSD,)), decision="d2")) == []
@@ -100,18 +100,22 @@ def _preference(key, weight):
 
 # -- the real files
 
-NEED = RequiredNodeTerm(((SSD,),))
-WISH = PreferredNodeTerm(40, (GPU,))
-APART = PodTerm(True, (Expression("openwhisk/action", "In", ("batch",)),), HOST, 60)
+REQUIREMENT = RequiredNodeTerm(((SSD,),))
+PREFERENCE = PreferredNodeTerm(40, (GPU,))
+ANTI_AFFINITY = PodTerm(True, (Expression("openwhisk/action", "In", ("batch",)),), HOST, 60)
 
 
-def twice(pod):
-    """Merge, patch as the API server does, check, and see that a second run has nothing to say."""
-    result = merged(pod, NEED, WISH, APART, labels={f"{PREFIX}/function": "f"})
+def merge_twice(pod):
+    """Merge, apply the patch as the API server does, and check that a second merge changes nothing."""
+    result = merged(pod, REQUIREMENT, PREFERENCE, ANTI_AFFINITY, labels={f"{PREFIX}/function": "f"})
     patched = jsonpatch.apply_patch(pod, json_patch(pod, result))
     assert patched == result
     assert (
-        json_patch(result, merged(result, NEED, WISH, APART, labels={f"{PREFIX}/function": "f"}, decision="d2")) == []
+        json_patch(
+            result,
+            merged(result, REQUIREMENT, PREFERENCE, ANTI_AFFINITY, labels={f"{PREFIX}/function": "f"}, decision="d2"),
+        )
+        == []
     )
     return result
 
@@ -119,31 +123,31 @@ def twice(pod):
 def test_real_three_terms_of_a_control_plane(real):
     affinity = yaml.safe_load((real / "affinity_three_terms_control_plane.yaml").read_text())["affinity"]
     pod = {"metadata": {"name": "p"}, "spec": {"affinity": affinity, "containers": [{"name": "c", "image": "i"}]}}
-    result = twice(pod)
+    result = merge_twice(pod)
     assert_valid_pod(result)
     terms = required(result)
     assert [len(term["matchExpressions"]) for term in terms] == [2, 2, 2]
-    own = [term["matchExpressions"][0] for term in affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]]
-    assert [term["matchExpressions"][0] for term in terms] == own
+    user = [term["matchExpressions"][0] for term in affinity["nodeAffinity"][REQUIRED]["nodeSelectorTerms"]]
+    assert [term["matchExpressions"][0] for term in terms] == user
     assert all(term["matchExpressions"][1]["key"] == "disktype" for term in terms)
 
 
 def test_real_required_preferred_and_anti_affinity(real):
     pod = json.loads((real / "pod_aks_coredns_required_and_preferred.json").read_text())
     before = pod["spec"]["affinity"]
-    after = twice(pod)["spec"]["affinity"]
-    own = before["nodeAffinity"][REQUIRED]["nodeSelectorTerms"][0]["matchExpressions"]
-    assert after["nodeAffinity"][REQUIRED]["nodeSelectorTerms"][0]["matchExpressions"][: len(own)] == own
+    after = merge_twice(pod)["spec"]["affinity"]
+    user = before["nodeAffinity"][REQUIRED]["nodeSelectorTerms"][0]["matchExpressions"]
+    assert after["nodeAffinity"][REQUIRED]["nodeSelectorTerms"][0]["matchExpressions"][: len(user)] == user
     for kind in ("nodeAffinity", "podAntiAffinity"):
-        standing = before[kind][PREFERRED]
-        assert after[kind][PREFERRED][: len(standing)] == standing
-        assert len(after[kind][PREFERRED]) == len(standing) + 1
+        existing = before[kind][PREFERRED]
+        assert after[kind][PREFERRED][: len(existing)] == existing
+        assert len(after[kind][PREFERRED]) == len(existing) + 1
 
 
 def test_real_match_fields(real):
     pod = json.loads((real / "pod_aks_daemonset_matchfields.json").read_text())
     before = required(pod)
-    after = required(twice(pod))
+    after = required(merge_twice(pod))
     assert [term["matchFields"] for term in after] == [term["matchFields"] for term in before]
 
 
@@ -151,7 +155,7 @@ def test_real_template_without_metadata(real):
     job = yaml.safe_load((real / "cronjob_no_template_metadata.yaml").read_text())
     template = job["spec"]["jobTemplate"]["spec"]["template"]
     assert "metadata" not in template
-    operations = json_patch(template, twice(template), "/spec/jobTemplate/spec/template")
+    operations = json_patch(template, merge_twice(template), "/spec/jobTemplate/spec/template")
     result = jsonpatch.apply_patch(job, operations)["spec"]["jobTemplate"]["spec"]["template"]
     assert result["metadata"]["labels"] == {f"{PREFIX}/function": "f"}
     assert_valid_pod(result)
@@ -165,13 +169,13 @@ def test_real_template_without_metadata(real):
         ("pod_static_mirror_etcd.json", "mirror"),
     ],
 )
-def test_real_pods_that_are_left_alone(real, file, cause):
+def test_real_pods_that_are_skipped(real, file, cause):
     pod = json.loads((real / file).read_text())
     excluded = ("kube-system",) if cause == "namespace" else ()
-    answer = Scenario([node("A")]).advise(pod, "require", excluded_namespaces=excluded)
-    assert (answer.outcome, answer.cause, answer.patch) == ("left_alone", cause, ())
-    assert answer.affinity == (pod["spec"].get("affinity") or {})
-    assert answer.reasons
+    recommendation = Scenario([node("A")]).advise(pod, "require", excluded_namespaces=excluded)
+    assert (recommendation.outcome, recommendation.cause, recommendation.patch) == ("left_alone", cause, ())
+    assert recommendation.affinity == (pod["spec"].get("affinity") or {})
+    assert recommendation.reasons
 
 
 # -- properties
@@ -202,9 +206,11 @@ _TERM = st.fixed_dictionaries(
     },
 )
 _LABELS = st.dictionaries(_KEYS, _VALUES, max_size=3)
-_NEED = st.lists(
+_REQUIREMENT = st.lists(
     st.lists(_EXPRESSION, min_size=1, max_size=2).map(
-        lambda found: tuple(Expression(e["key"], e["operator"], tuple(e.get("values", ()))) for e in found)
+        lambda expressions: tuple(
+            Expression(e["key"], e["operator"], tuple(e.get("values", ()))) for e in expressions
+        )
     ),
     min_size=1,
     max_size=2,
@@ -212,30 +218,34 @@ _NEED = st.lists(
 
 
 @given(
-    st.lists(_TERM, min_size=1, max_size=3), st.lists(_NEED, min_size=1, max_size=2), st.lists(_LABELS, max_size=4)
+    st.lists(_TERM, min_size=1, max_size=3),
+    st.lists(_REQUIREMENT, min_size=1, max_size=2),
+    st.lists(_LABELS, max_size=4),
 )
-def test_a_merged_rule_admits_just_what_both_admit(terms, needs, labels):
+def test_merged_term_matches_the_intersection(terms, requirements, labels):
     pod = with_required(*terms)
-    result = merged(pod, *needs)
-    for number, each in enumerate(labels):
-        there = node(f"n{number}", each)
-        own = scheduler_oracle.admits(pod["spec"]["affinity"], there)
+    result = merged(pod, *requirements)
+    for number, item in enumerate(labels):
+        candidate = node(f"n{number}", item)
+        user = scheduler_oracle.admits(pod["spec"]["affinity"], candidate)
         ours = all(
             any(
                 all(
                     scheduler_oracle.matches_expression(
-                        {"key": e.key, "operator": e.operator, "values": list(e.values)}, there.labels
+                        {"key": e.key, "operator": e.operator, "values": list(e.values)}, candidate.labels
                     )
                     for e in alternative
                 )
-                for alternative in need.alternatives
+                for alternative in requirement.alternatives
             )
-            for need in needs
+            for requirement in requirements
         )
-        assert scheduler_oracle.admits(result["spec"]["affinity"], there) == (own and ours)
+        assert scheduler_oracle.admits(result["spec"]["affinity"], candidate) == (user and ours)
 
 
-_WISH = st.builds(PreferredNodeTerm, st.integers(1, 100), st.builds(lambda key: (Expression(key, "Exists"),), _KEYS))
+_PREFERENCE = st.builds(
+    PreferredNodeTerm, st.integers(1, 100), st.builds(lambda key: (Expression(key, "Exists"),), _KEYS)
+)
 _POD_TERM = st.builds(
     PodTerm,
     st.booleans(),
@@ -280,8 +290,8 @@ _PODS = st.fixed_dictionaries(
 )
 
 
-@given(_PODS, st.lists(_NEED | _WISH | _POD_TERM, max_size=4), st.none() | _VALUES)
-def test_a_patch_applies_cleanly_and_a_second_one_is_empty(pod, terms, function):
+@given(_PODS, st.lists(_REQUIREMENT | _PREFERENCE | _POD_TERM, max_size=4), st.none() | _VALUES)
+def test_patch_applies_cleanly_and_a_second_patch_is_empty(pod, terms, function):
     labels = {f"{PREFIX}/function": function}
     before = json.dumps(pod)
     result = merged(pod, *terms, labels=labels)
@@ -298,11 +308,11 @@ _JSON = st.recursive(
 
 
 @given(_JSON, _JSON)
-def test_the_difference_of_any_two_documents(one, other):
-    assume(isinstance(one, dict) == isinstance(other, dict))
-    result = jsonpatch.apply_patch({"d": one}, json_patch({"d": one}, {"d": other}))
+def test_json_patch_transforms_any_document(before, other):
+    assume(isinstance(before, dict) == isinstance(other, dict))
+    result = jsonpatch.apply_patch({"d": before}, json_patch({"d": before}, {"d": other}))
     assert json.dumps(result, sort_keys=True) == json.dumps({"d": other}, sort_keys=True)
-    assert json_patch(one, one) == []
+    assert json_patch(before, before) == []
 
 
 def test_keys_are_escaped_and_parents_created():
@@ -313,8 +323,8 @@ def test_keys_are_escaped_and_parents_created():
     assert operation == {"op": "add", "path": "/labels/a~1b~0c", "value": "1"}
 
 
-def test_a_whole_recommendation_is_empty_on_its_own_result():
-    world = Scenario(
+def test_recommendation_is_idempotent():
+    scenario = Scenario(
         [node("A", {"disktype": "ssd"}), node("B", {"disktype": "ssd"})],
         slowdowns={("hello", "batch"): 0.4},
         workflows=[
@@ -325,7 +335,7 @@ def test_a_whole_recommendation_is_empty_on_its_own_result():
         load={"A": 0.2, "B": 0.8},
     )
     manifest = workflow_pod("hello")
-    patched = jsonpatch.apply_patch(manifest, list(world.advise(manifest).patch))
+    patched = jsonpatch.apply_patch(manifest, list(scenario.advise(manifest).patch))
     assert pod_from_mapping(patched).annotations[f"{PREFIX}/decision"] == "d1"
-    again = world.advise(patched)
+    again = scenario.advise(patched)
     assert (again.patch, again.outcome) == ((), "unchanged")

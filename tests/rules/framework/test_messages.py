@@ -1,4 +1,4 @@
-"""Numbers as people read them."""
+"""Formatting of numbers, slowdowns and scores."""
 
 import numpy as np
 import pytest
@@ -8,15 +8,15 @@ from rules.framework.scoring import CRITERIA, format_score, grades_to_scores, to
 
 
 @pytest.mark.parametrize(
-    ("value", "said"),
+    ("value", "expected"),
     [(0.01234, "0.0123"), (1.7, "1.7"), (30.38, "30.4"), (999.4, "999"), (999.6, "1,000"), (12345.6, "12,346")],
 )
-def test_three_digits_tell_and_whole_numbers_stay_whole(value, said):
-    assert format_number(value) == said
+def test_number_has_three_significant_digits_and_its_whole_integer_part(value, expected):
+    assert format_number(value) == expected
 
 
 @pytest.mark.parametrize(
-    ("share", "said"),
+    ("slowdown", "expected"),
     [
         (0.0, "less than 0.1 %"),
         (0.0005, "+0.1 %"),
@@ -25,18 +25,21 @@ def test_three_digits_tell_and_whole_numbers_stay_whole(value, said):
         (0.01, "+1 %"),
         (0.495, "+50 %"),
         (5.426, "+543 %"),
-        (float("nan"), "+nan %"),  # never an exception while a pod waits
+        (float("nan"), "+nan %"),  # Formatting must never raise.
         (float("inf"), "+inf %"),
     ],
 )
-def test_below_one_percent_tenths_tell(share, said):
-    assert format_slowdown(share) == said
+def test_slowdown_has_tenths_below_one_percent(slowdown, expected):
+    assert format_slowdown(slowdown) == expected
 
 
-@pytest.mark.parametrize(("company", "said"), [(1.0, "100.0"), (0.9937, "99.4"), (0.0, "0.0"), (0.001, "0.1")])
-def test_a_score_is_told_by_its_first_criterion_however_much_the_others_are(company, said):
+@pytest.mark.parametrize(
+    ("first_grade", "expected"), [(1.0, "100.0"), (0.9937, "99.4"), (0.0, "0.0"), (0.001, "0.1")]
+)
+def test_formatted_score_shows_only_the_first_criterion(first_grade, expected):
     for others in (0.0, 1.0):
         parts = [
-            grades_to_scores(each, np.array([others if number else company])) for number, each in enumerate(CRITERIA)
+            grades_to_scores(criterion, np.array([others if number else first_grade]))
+            for number, criterion in enumerate(CRITERIA)
         ]
-        assert format_score(float(to_display_score(sum(parts))[0])) == said
+        assert format_score(float(to_display_score(sum(parts))[0])) == expected

@@ -1,4 +1,4 @@
-"""Which function a pod is, what its workflow demands, and which pods are left alone."""
+"""Building a request: the pod's function, its workflow's constraints, and the reasons to skip a pod."""
 
 from pathlib import Path
 
@@ -13,93 +13,104 @@ from rules.view.policy import Policy
 from tests.support.scenarios import Scenario, critical_action, make_workflow, node, pod, workflow_pod
 
 POLICY = Policy(mode="prefer")
-KNOWN = ("guest/video-processing", "guest/hello", "team/hello", "guest/pack/tool", "whisk/a.b", "whisk/ab", "bare")
+FUNCTIONS = (
+    "guest/video-processing",
+    "guest/hello",
+    "team/hello",
+    "guest/pack/tool",
+    "whisk/a.b",
+    "whisk/ab",
+    "bare",
+)
 
 
-def asked(manifest, **given):
-    return Scenario([node("A")], **{"functions": KNOWN, **given}).request(manifest, POLICY)
+def make_request(manifest, **scenario_fields):
+    return Scenario([node("A")], **{"functions": FUNCTIONS, **scenario_fields}).request(manifest, POLICY)
 
 
-def named(name, **metadata):
+def named_pod(name, **metadata):
     return pod(**{"name": name, **metadata})
 
 
-def owned(kind, name):
+def owned_pod(kind, name):
     owner = {"kind": kind, "name": name, "apiVersion": "apps/v1", "uid": "u", "controller": True}
-    return named("p-1", ownerReferences=[owner])
+    return named_pod("p-1", ownerReferences=[owner])
 
 
-def test_the_name_of_a_pod_at_creation_names_its_function(real: Path):
+def test_pod_name_identifies_the_function_at_creation(real: Path):
     created, prewarm, initialised = yaml.safe_load_all((real / "ow_action_pod_reconstructed.yaml").read_text())
-    request = asked(created)
+    request = make_request(created)
     assert (request.identity.name, request.identity.named_by) == ("guest/video-processing", "name")
     assert request.skip_reason == ""
-    assert asked(prewarm).skip_reason == "prewarm"
+    assert make_request(prewarm).skip_reason == "prewarm"
     initialised["spec"].pop("nodeName")
-    request = asked(initialised)
+    request = make_request(initialised)
     assert (request.identity.name, request.identity.named_by) == ("guest/video-processing", "labels")
 
 
-def test_two_functions_that_look_alike_in_a_name_are_not_guessed():
-    request = asked(named("ow-invoker-00-3-whisk-ab"))
+def test_ambiguous_pod_name_identifies_no_function():
+    request = make_request(named_pod("ow-invoker-00-3-whisk-ab"))
     assert request.identity.name == ""
     assert set(request.identity.ambiguous) == {"whisk/a.b", "whisk/ab"}
-    manifest = named("ow-invoker-00-3-whisk-ab")
-    answer = Scenario([node("A")], functions=KNOWN).advise(manifest)
-    assert any("is ambiguous" in reason.sentence for reason in answer.reasons)
+    manifest = named_pod("ow-invoker-00-3-whisk-ab")
+    recommendation = Scenario([node("A")], functions=FUNCTIONS).advise(manifest)
+    assert any("is ambiguous" in reason.sentence for reason in recommendation.reasons)
     assert (
         "colocation.internal/function"
-        not in jsonpatch.apply_patch(manifest, list(answer.patch))["metadata"]["labels"]
+        not in jsonpatch.apply_patch(manifest, list(recommendation.patch))["metadata"]["labels"]
     )
 
 
 @pytest.mark.parametrize(
-    ("manifest", "function", "how"),
+    ("manifest", "function", "source"),
     [
         (pod("guest/hello"), "guest/hello", "labels"),
         (pod("guest/tool"), "guest/pack/tool", "labels"),
-        (pod("hello"), "hello", "labels"),  # two functions have this action: the label alone names neither
+        (pod("hello"), "hello", "labels"),  # Two functions have this action, so neither is chosen.
         (pod("guest/unheard"), "guest/unheard", "labels"),
-        (named("x-invoker-1-9-guest-hello"), "guest/hello", "name"),
-        (named("x-invoker-1-9-guest-bare"), "bare", "name"),
-        (named("x-invoker-1-9-guest-unheard"), "", ""),
-        (owned("StatefulSet", "bare"), "bare", "owner"),
-        (owned("ReplicaSet", "bare-7d4b9c6f5"), "bare", "owner"),
-        (owned("Job", "bare-28361400"), "bare", "owner"),
-        (owned("StatefulSet", "bare-7d4b9c6f5"), "", ""),
-        (named("just-a-pod"), "", ""),
+        (named_pod("x-invoker-1-9-guest-hello"), "guest/hello", "name"),
+        (named_pod("x-invoker-1-9-guest-bare"), "bare", "name"),
+        (named_pod("x-invoker-1-9-guest-unheard"), "", ""),
+        (owned_pod("StatefulSet", "bare"), "bare", "owner"),
+        (owned_pod("ReplicaSet", "bare-7d4b9c6f5"), "bare", "owner"),
+        (owned_pod("Job", "bare-28361400"), "bare", "owner"),
+        (owned_pod("StatefulSet", "bare-7d4b9c6f5"), "", ""),
+        (named_pod("just-a-pod"), "", ""),
     ],
 )  # fmt: skip
-def test_a_function_is_named_by(manifest, function, how):
-    request = asked(manifest)
-    assert (request.identity.name, request.identity.named_by) == (function, how)
+def test_source_of_the_function_name(manifest, function, source):
+    request = make_request(manifest)
+    assert (request.identity.name, request.identity.named_by) == (function, source)
 
 
-def test_the_workflow_names_its_action():
-    world = {"workflows": [make_workflow({"name": "video-processing"}, {"name": "hello"})]}
-    assert asked(workflow_pod("video-processing"), **world).identity.name == "guest/video-processing"
-    # two namespaces have a hello: the label or the name of the pod decides, else nothing
-    assert asked(workflow_pod("hello"), **world).identity.ambiguous == ("guest/hello", "team/hello")
+def test_workflow_identifies_the_action():
+    fields = {"workflows": [make_workflow({"name": "video-processing"}, {"name": "hello"})]}
+    assert make_request(workflow_pod("video-processing"), **fields).identity.name == "guest/video-processing"
+    # Two namespaces have an action hello. The pod's label or name selects one.
+    assert make_request(workflow_pod("hello"), **fields).identity.ambiguous == ("guest/hello", "team/hello")
     labelled = workflow_pod("hello", labels={"openwhisk/namespace": "team"})
-    assert asked(labelled, **world).identity.name == "team/hello"
-    assert asked(workflow_pod("hello", name="x-inv-0-1-team-hello"), **world).identity.name == "team/hello"
-    # without the annotation that names the action, the name of the pod tells which one it is
+    assert make_request(labelled, **fields).identity.name == "team/hello"
+    assert make_request(workflow_pod("hello", name="x-inv-0-1-team-hello"), **fields).identity.name == "team/hello"
+    # Without the action annotation, the pod's name selects the action.
     by_name = pod(name="x-inv-0-1-team-hello", annotations={"workflow": "w"})
-    assert asked(by_name, **world).identity.name == "team/hello"
+    assert make_request(by_name, **fields).identity.name == "team/hello"
     alone = {"workflows": [make_workflow({"name": "video-processing"})]}
-    assert asked(pod(annotations={"workflow": "w"}), **alone).identity.name == "guest/video-processing"
+    assert make_request(pod(annotations={"workflow": "w"}), **alone).identity.name == "guest/video-processing"
 
 
-def test_a_workflow_that_is_not_known_is_said():
-    request = asked(workflow_pod("hello", workflow="gone"))
-    assert request.identity.named_by == "annotation", "which names the action, whatever workflow it may be of"
-    assert asked(workflow_pod("hello"), workflows=[make_workflow({"name": "hello"})]).identity.named_by == "workflow"
+def test_missing_workflow_is_reported():
+    request = make_request(workflow_pod("hello", workflow="gone"))
+    assert request.identity.named_by == "annotation", "the annotation names the action even without the workflow"
+    assert (
+        make_request(workflow_pod("hello"), workflows=[make_workflow({"name": "hello"})]).identity.named_by
+        == "workflow"
+    )
     assert request.identity.workflow_missing
-    answer = Scenario([node("A")]).advise(workflow_pod("hello", workflow="gone"))
-    assert any("gone was not found" in reason.sentence for reason in answer.reasons)
+    recommendation = Scenario([node("A")]).advise(workflow_pod("hello", workflow="gone"))
+    assert any("gone was not found" in reason.sentence for reason in recommendation.reasons)
 
 
-def test_what_the_workflow_demands():
+def test_workflow_constraints():
     action = critical_action(
         "bare",
         extraResources={"gpu": True},
@@ -107,21 +118,24 @@ def test_what_the_workflow_demands():
         performanceProfile={"cpu": "medium", "memory": "low", "networkTransmitted": "low", "networkReceived": "high"},
         usesService="redis",
     )
-    request = asked(workflow_pod("bare"), workflows=[make_workflow(action)])
+    request = make_request(workflow_pod("bare"), workflows=[make_workflow(action)])
     assert (request.constraints.goal, request.constraints.importance, request.constraints.strict) == (
         "performance",
         3,
         True,
     )
-    assert (request.needs, request.wishes) == ({"gpu": True}, {"diskType": "ssd"})
+    assert request.constraints.required_resources == {"gpu": True}
+    assert request.constraints.preferred_resources == {"diskType": "ssd"}
     assert request.constraints.profile == {"cpu": 1, "memory": 0, "network": 2}
     assert request.constraints.services == ("redis",)
 
 
-@pytest.mark.parametrize(("given", "weight"), [("High", 3), ("MEDIUM", 2), ("low", 1), (None, 2)])
-def test_importance(given, weight):
-    annotations = {"importance": given} if given else {}
-    request = asked(workflow_pod("bare"), workflows=[make_workflow({"name": "bare", "annotations": annotations})])
+@pytest.mark.parametrize(("level", "weight"), [("High", 3), ("MEDIUM", 2), ("low", 1), (None, 2)])
+def test_importance(level, weight):
+    annotations = {"importance": level} if level else {}
+    request = make_request(
+        workflow_pod("bare"), workflows=[make_workflow({"name": "bare", "annotations": annotations})]
+    )
     assert request.constraints.importance == weight
 
 
@@ -134,52 +148,54 @@ def test_importance(given, weight):
         ("optimization_goal", "physics-faas.eu/importance", "physics-faas.eu/usesService"),
     ],
 )
-@pytest.mark.parametrize("whole", [False, True])
-def test_spellings_of_what_an_action_states(goal, level, service, whole):
-    said = {goal: " Performance", level: "High ", service: "redis"}
+@pytest.mark.parametrize("on_workflow", [False, True])
+def test_spellings_of_annotation_keys(goal, level, service, on_workflow):
+    annotations = {goal: " Performance", level: "High ", service: "redis"}
     workflow = (
-        make_workflow({"name": "hello"}, **said) if whole else make_workflow({"name": "hello", "annotations": said})
+        make_workflow({"name": "hello"}, **annotations)
+        if on_workflow
+        else make_workflow({"name": "hello", "annotations": annotations})
     )
     request = Scenario([node("A")], workflows=[workflow]).request(workflow_pod("hello"), Policy())
     assert (request.constraints.strict, request.constraints.services) == (True, ("redis",))
 
 
-def test_importance_and_goal_may_stand_on_the_whole_workflow():
-    whole = make_workflow({"name": "bare"}, optimizationGoal="Performance", importance="High")
-    assert asked(workflow_pod("bare"), workflows=[whole]).constraints.strict
+def test_workflow_annotations_apply_to_its_actions():
+    on_workflow = make_workflow({"name": "bare"}, optimizationGoal="Performance", importance="High")
+    assert make_request(workflow_pod("bare"), workflows=[on_workflow]).constraints.strict
 
 
 @pytest.mark.parametrize(
-    ("manifest", "why"),
+    ("manifest", "reason"),
     [
-        (owned("DaemonSet", "d"), "daemonset"),
-        (named("x", annotations={"kubernetes.io/config.mirror": "abc"}), "mirror"),
+        (owned_pod("DaemonSet", "d"), "daemonset"),
+        (named_pod("x", annotations={"kubernetes.io/config.mirror": "abc"}), "mirror"),
         (pod(spec={"nodeName": "A"}), "pinned"),
-        (named("x", namespace="kube-system"), "namespace"),
-        (named("x", labels={"colocation.internal/ignore": ""}), "ignored"),
-        (named("x", labels={"app.kubernetes.io/name": "colocation-advisor"}), "own"),
-        (named("x-invoker-00-7-prewarm-nodejs14"), "prewarm"),
-        (named("x-invoker-00-7-prewarm-nodejs14", labels={"openwhisk/action": "hello"}), ""),
-        (named("x"), ""),
+        (named_pod("x", namespace="kube-system"), "namespace"),
+        (named_pod("x", labels={"colocation.internal/ignore": ""}), "ignored"),
+        (named_pod("x", labels={"app.kubernetes.io/name": "colocation-advisor"}), "own"),
+        (named_pod("x-invoker-00-7-prewarm-nodejs14"), "prewarm"),
+        (named_pod("x-invoker-00-7-prewarm-nodejs14", labels={"openwhisk/action": "hello"}), ""),
+        (named_pod("x"), ""),
     ],
 )  # fmt: skip
-def test_pods_that_are_left_alone(manifest, why):
-    request = asked(manifest)
-    assert request.skip_reason == why
-    answer = Scenario([node("A"), node("B", cpu=16)], functions=KNOWN).advise(manifest, "require")
-    assert (answer.outcome == "left_alone") is bool(why)
-    assert bool(answer.patch) is not bool(why)
+def test_skip_reasons(manifest, reason):
+    request = make_request(manifest)
+    assert request.skip_reason == reason
+    recommendation = Scenario([node("A"), node("B", cpu=16)], functions=FUNCTIONS).advise(manifest, "require")
+    assert (recommendation.outcome == "left_alone") is bool(reason)
+    assert bool(recommendation.patch) is not bool(reason)
 
 
-def test_modes_by_annotation_by_namespace_and_global():
+def test_mode_comes_from_annotation_then_namespace_then_default():
     policy = Policy(mode="observe", namespaces={"ow": "require"})
-    world = Scenario([node("A")])
-    assert world.request(pod("f", namespace="other"), policy).mode == "observe"
-    assert world.request(pod("f"), policy).mode == "require"
+    scenario = Scenario([node("A")])
+    assert scenario.request(pod("f", namespace="other"), policy).mode == "observe"
+    assert scenario.request(pod("f"), policy).mode == "require"
     annotated = pod("f", annotations={"colocation.internal/mode": "prefer"})
-    assert world.request(annotated, policy).mode == "prefer"
+    assert scenario.request(annotated, policy).mode == "prefer"
     wrong = pod("f", annotations={"colocation.internal/mode": "everything"})
-    assert world.request(wrong, policy).mode == "require"
+    assert scenario.request(wrong, policy).mode == "require"
 
 
 # -- labels
@@ -195,7 +211,7 @@ def test_label_values():
 
 
 @pytest.mark.parametrize(
-    ("key", "legal"),
+    ("key", "valid"),
     [
         ("gpu", True),
         ("a.b/gpu_1", True),
@@ -208,11 +224,11 @@ def test_label_values():
         ("x" * 64, False),
     ],
 )
-def test_label_keys(key, legal):
-    assert is_valid_label_key(key) is legal
+def test_label_keys(key, valid):
+    assert is_valid_label_key(key) is valid
 
 
-def test_label_values_that_are_legal():
+def test_valid_label_values():
     assert (
         is_valid_label_value("")
         and is_valid_label_value("a.b-c_D")
@@ -224,9 +240,9 @@ def test_label_values_that_are_legal():
 # -- together and apart
 
 
-def found(workflow, action):
+def groups_of(workflow, action):
     read = workflow_from_mapping(workflow)
-    [chosen] = [each for each in read.actions if each.name == action]
+    [chosen] = [item for item in read.actions if item.name == action]
     return [(group.apart, group.required, group.actions) for group in find_action_groups(read, chosen)]
 
 
@@ -251,8 +267,8 @@ ABC = ({"name": "a"}, {"name": "b"}, {"name": "c"})
         ({"id": "19fe", "version": "1", "cluster": "c1"}, []),
     ],
 )
-def test_spellings_on_the_workflow(annotations, expected):
-    assert found(make_workflow(*ABC, **annotations), "a") == expected
+def test_group_annotations_on_the_workflow(annotations, expected):
+    assert groups_of(make_workflow(*ABC, **annotations), "a") == expected
 
 
 @pytest.mark.parametrize(
@@ -267,22 +283,22 @@ def test_spellings_on_the_workflow(annotations, expected):
         ),
     ],
 )
-def test_spellings_on_one_action(value, for_a, for_b):
+def test_group_annotations_on_one_action(value, for_a, for_b):
     workflow = make_workflow({"name": "a", "annotations": {"apart": value}}, {"name": "b"}, {"name": "c"})
-    assert found(workflow, "a") == for_a
-    assert found(workflow, "b") == for_b
+    assert groups_of(workflow, "a") == for_a
+    assert groups_of(workflow, "b") == for_b
 
 
-def test_a_native_sequence_prefers_its_functions_together():
+def test_native_sequence_prefers_its_functions_together():
     workflow = make_workflow(*ABC)
     workflow["spec"] |= {"native": True, "execution": "NativeSequence"}
-    assert found(workflow, "b") == [(False, False, ("a", "b", "c"))]
+    assert groups_of(workflow, "b") == [(False, False, ("a", "b", "c"))]
     workflow["metadata"]["annotations"] = {"apart": "must"}
-    assert found(workflow, "b") == [(True, True, ("a", "b", "c"))]
+    assert groups_of(workflow, "b") == [(True, True, ("a", "b", "c"))]
 
 
-def test_owner_that_is_a_node_is_a_mirror(real: Path):
+def test_pod_owned_by_a_node_is_a_mirror_pod(real: Path):
     manifest = yaml.safe_load((real / "pod_static_mirror_etcd.json").read_text())
     del manifest["metadata"]["annotations"]
     assert pod_from_mapping(manifest).owner_kind == "Node"
-    assert asked(manifest).skip_reason == "mirror"
+    assert make_request(manifest).skip_reason == "mirror"

@@ -1,4 +1,4 @@
-"""Required rules about other pods, the pod's own and those of pods that run, against an oracle of the scheduler."""
+"""Required constraints between pods, checked against worked cases and the scheduler oracle."""
 
 from typing import Any
 
@@ -30,23 +30,23 @@ NODES = [
     node("C", {"zone": "z2"}),
     node("D"),
 ]
-OWN = "colocation.internal"
+PREFIX = "colocation.internal"
 
 
 def term(
     key: str = "kubernetes.io/hostname", /, namespaces: list[str] | None = None, **labels: str
 ) -> dict[str, Any]:
-    found: dict[str, Any] = {"labelSelector": {"matchLabels": labels}, "topologyKey": key}
-    return found if namespaces is None else {**found, "namespaces": namespaces}
+    result: dict[str, Any] = {"labelSelector": {"matchLabels": labels}, "topologyKey": key}
+    return result if namespaces is None else {**result, "namespaces": namespaces}
 
 
-def affinity(beside: Any = (), apart: Any = ()) -> dict[str, Any]:
-    kinds = {"podAffinity": list(beside), "podAntiAffinity": list(apart)}
+def affinity(near: Any = (), apart: Any = ()) -> dict[str, Any]:
+    kinds = {"podAffinity": list(near), "podAntiAffinity": list(apart)}
     return {"affinity": {kind: {REQUIRED: terms} for kind, terms in kinds.items() if terms}}
 
 
-def there(where: str, namespace: str = "ow", spec: dict[str, Any] | None = None, **labels: str) -> dict[str, Any]:
-    """A pod that runs on node *where*."""
+def pod_on(where: str, namespace: str = "ow", spec: dict[str, Any] | None = None, **labels: str) -> dict[str, Any]:
+    """Return the manifest of a pod that runs on the given node."""
     return {
         "metadata": {"name": f"p-{where}", "namespace": namespace, "labels": labels},
         "spec": {"nodeName": where, "containers": [], **(spec or {})},
@@ -54,11 +54,15 @@ def there(where: str, namespace: str = "ow", spec: dict[str, Any] | None = None,
     }
 
 
-def advise(manifest: dict[str, Any], *running: dict[str, Any], mode: Any = "prefer", **world: Any) -> Recommendation:
-    return Scenario(NODES, pods=[pod_from_mapping(each) for each in running], **world).advise(manifest, mode)
+def advise(
+    manifest: dict[str, Any], *running: dict[str, Any], mode: Any = "prefer", **scenario_fields: Any
+) -> Recommendation:
+    return Scenario(NODES, pods=[pod_from_mapping(other_pod) for other_pod in running], **scenario_fields).advise(
+        manifest, mode
+    )
 
 
-def new(spec: dict[str, Any] | None = None, **labels: str) -> dict[str, Any]:
+def new_pod(spec: dict[str, Any] | None = None, **labels: str) -> dict[str, Any]:
     return pod(labels=labels, spec=spec or {})
 
 
@@ -68,38 +72,38 @@ def spread(key: str = "zone", skew: int = 1, **more: Any) -> dict[str, Any]:
     return {"topologySpreadConstraints": [constraint]}
 
 
-def test_the_pods_own_affinity_leaves_the_domain_of_what_it_wants():
-    answer = advise(new(affinity(beside=[term("zone", app="db")])), there("A", app="db"))
-    assert set(ranked_names(answer)) == {"A", "B"}
-    assert any("affinity to other pods allows 2 of 4" in reason.sentence for reason in answer.reasons)
+def test_affinity_allows_the_domain_of_the_matching_pod():
+    recommendation = advise(new_pod(affinity(near=[term("zone", app="db")])), pod_on("A", app="db"))
+    assert set(ranked_names(recommendation)) == {"A", "B"}
+    assert any("affinity to other pods allows 2 of 4" in reason.sentence for reason in recommendation.reasons)
 
 
-def test_two_terms_speak_of_the_same_pod():
-    """A database here and a cache there do not make a pod that is both."""
-    wanted = affinity(beside=[term(app="db"), term(tier="fast")])
-    assert not advise(new(wanted), there("A", app="db"), there("A", tier="fast")).satisfiable
-    assert ranked_names(advise(new(wanted), there("A", app="db", tier="fast"))) == ["A"]
+def test_one_pod_must_match_all_affinity_terms():
+    """Two pods that each match one of the terms are not enough."""
+    wanted = affinity(near=[term(app="db"), term(tier="fast")])
+    assert not advise(new_pod(wanted), pod_on("A", app="db"), pod_on("A", tier="fast")).satisfiable
+    assert ranked_names(advise(new_pod(wanted), pod_on("A", app="db", tier="fast"))) == ["A"]
 
 
-def test_the_first_of_a_kind_may_go_anywhere_in_a_domain():
-    wanted = affinity(beside=[term("zone", app="db")])
-    assert set(ranked_names(advise(new(wanted, app="db")))) == {"A", "B", "C"}
-    assert not advise(new(wanted, app="web")).satisfiable
+def test_first_pod_of_a_group_may_use_any_domain():
+    wanted = affinity(near=[term("zone", app="db")])
+    assert set(ranked_names(advise(new_pod(wanted, app="db")))) == {"A", "B", "C"}
+    assert not advise(new_pod(wanted, app="web")).satisfiable
 
 
-def test_the_pods_own_anti_affinity_takes_away_the_domain():
-    answer = advise(new(affinity(apart=[term("zone", app="db")])), there("A", app="db"))
-    assert set(ranked_names(answer)) == {"C", "D"}
+def test_anti_affinity_excludes_the_domain():
+    recommendation = advise(new_pod(affinity(apart=[term("zone", app="db")])), pod_on("A", app="db"))
+    assert set(ranked_names(recommendation)) == {"C", "D"}
 
 
-def test_anti_affinity_of_a_pod_that_runs_reaches_one_that_never_asked():
-    loner = there("A", spec=affinity(apart=[term("zone", app="web")]), app="loner")
-    assert set(ranked_names(advise(new(app="web"), loner))) == {"C", "D"}
-    assert set(ranked_names(advise(new(app="other"), loner))) == {"A", "B", "C", "D"}
+def test_anti_affinity_of_a_running_pod_applies_to_the_new_pod():
+    loner = pod_on("A", spec=affinity(apart=[term("zone", app="web")]), app="loner")
+    assert set(ranked_names(advise(new_pod(app="web"), loner))) == {"C", "D"}
+    assert set(ranked_names(advise(new_pod(app="other"), loner))) == {"A", "B", "C", "D"}
 
 
 @pytest.mark.parametrize(
-    ("scope", "left"),
+    ("scope", "expected"),
     [
         ({}, "ABCD"),
         ({"namespaces": ["ow"]}, "BCD"),
@@ -108,9 +112,9 @@ def test_anti_affinity_of_a_pod_that_runs_reaches_one_that_never_asked():
         ({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "else"}}}, "ABCD"),
     ],
 )
-def test_a_term_reaches_the_namespaces_that_it_names(scope, left):
-    loner = there("A", "team", affinity(apart=[{**term(app="web"), **scope}]))
-    assert set(ranked_names(advise(new(app="web"), loner))) == set(left)
+def test_term_applies_to_its_namespaces(scope, expected):
+    loner = pod_on("A", "team", affinity(apart=[{**term(app="web"), **scope}]))
+    assert set(ranked_names(advise(new_pod(app="web"), loner))) == set(expected)
 
 
 def by_label(**selector: Any) -> dict[str, Any]:
@@ -124,7 +128,7 @@ BARE = {"matchExpressions": [{"key": "tier", "operator": "DoesNotExist"}]}
 
 
 @pytest.mark.parametrize(
-    ("selector", "labels", "left"),
+    ("selector", "labels", "expected"),
     [
         (GOLD, {"tier": "gold"}, "BCD"),
         (GOLD, {"tier": "iron"}, "ABCD"),
@@ -134,138 +138,141 @@ BARE = {"matchExpressions": [{"key": "tier", "operator": "DoesNotExist"}]}
         (LABELLED, {"tier": ""}, "BCD"),
         (BARE, {}, "BCD"),
         (BARE, {"tier": "gold"}, "ABCD"),
-        # Of a namespace that nobody has seen all but its name may be so: the node is passed over.
+        # If the namespace's labels are unknown, the selector may match, so the node is avoided.
         (GOLD, None, "BCD"),
         (NOT_GOLD, None, "BCD"),
         ({"matchLabels": {"tier": "gold", "kubernetes.io/metadata.name": "else"}}, None, "ABCD"),
     ],
 )
-def test_a_namespace_is_selected_by_any_label_of_it(selector, labels, left):
-    """A pod that runs on A shuns pods of namespaces with such labels; the new one is in namespace ow."""
-    loner = there("A", "team", affinity(apart=[by_label(**selector)]))
-    scopes = {} if labels is None else {"ow": labels, "team": {"tier": "iron"}}
-    assert set(ranked_names(advise(new(app="web"), loner, namespace_labels=scopes))) == set(left)
+def test_namespace_selector_matches_namespace_labels(selector, labels, expected):
+    """The pod on A has anti-affinity with a namespace selector. The new pod is in namespace ow."""
+    loner = pod_on("A", "team", affinity(apart=[by_label(**selector)]))
+    namespace_labels = {} if labels is None else {"ow": labels, "team": {"tier": "iron"}}
+    assert set(ranked_names(advise(new_pod(app="web"), loner, namespace_labels=namespace_labels))) == set(expected)
 
 
-def test_the_pods_own_terms_select_namespaces_by_label_too():
-    scopes = {"team": {"tier": "gold"}, "other": {"tier": "iron"}}
-    running = [there("A", "team", app="web"), there("B", "other", app="web")]
-    beside = new(affinity(beside=[by_label(**GOLD)]))
-    assert set(ranked_names(advise(beside, *running, namespace_labels=scopes))) == {"A"}
-    apart = new(affinity(apart=[by_label(**GOLD)]))
-    assert set(ranked_names(advise(apart, *running, namespace_labels=scopes))) == {"B", "C", "D"}
+def test_new_pod_terms_also_match_namespace_labels():
+    namespace_labels = {"team": {"tier": "gold"}, "other": {"tier": "iron"}}
+    running = [pod_on("A", "team", app="web"), pod_on("B", "other", app="web")]
+    near = new_pod(affinity(near=[by_label(**GOLD)]))
+    assert set(ranked_names(advise(near, *running, namespace_labels=namespace_labels))) == {"A"}
+    apart = new_pod(affinity(apart=[by_label(**GOLD)]))
+    assert set(ranked_names(advise(apart, *running, namespace_labels=namespace_labels))) == {"B", "C", "D"}
 
 
-def test_strictness_does_not_take_the_last_node_that_a_namespace_s_rule_leaves():
-    """A is shunned by a label of the namespace, B runs the disturber: a required rule would leave none."""
-    loner = there("A", "team", affinity(apart=[by_label(**GOLD)]))
-    disturber = there("B", **{"openwhisk/action": "Model_training"})
-    world = Scenario(
-        NODES[:2], pods=[pod_from_mapping(loner), pod_from_mapping(disturber)], slowdowns={("hello", "Model_training"): 0.8},
-        workflows=[make_workflow(critical_action("hello"))], namespace_labels={"ow": {"tier": "gold"}},
-    )  # fmt: skip
-    answer = world.advise(workflow_pod("hello", labels={"app": "web"}), "require")
-    assert ranked_names(answer) == ["B"]
-    assert REQUIRED not in answer.affinity["podAntiAffinity"]
+def test_strict_rule_keeps_the_last_node_left_by_a_namespace_selector():
+    """A running pod's term excludes A, and the aggressor runs on B. A required term would leave no node."""
+    loner = pod_on("A", "team", affinity(apart=[by_label(**GOLD)]))
+    aggressor = pod_on("B", **{"openwhisk/action": "Model_training"})
+    scenario = Scenario(
+        NODES[:2],
+        pods=[pod_from_mapping(loner), pod_from_mapping(aggressor)],
+        slowdowns={("hello", "Model_training"): 0.8},
+        workflows=[make_workflow(critical_action("hello"))],
+        namespace_labels={"ow": {"tier": "gold"}},
+    )
+    recommendation = scenario.advise(workflow_pod("hello", labels={"app": "web"}), "require")
+    assert ranked_names(recommendation) == ["B"]
+    assert REQUIRED not in recommendation.affinity["podAntiAffinity"]
 
 
-def test_a_term_without_a_selector_speaks_of_no_pod():
-    loner = there("A", spec=affinity(apart=[{"topologyKey": "zone"}]))
-    assert len(ranked_names(advise(new(app="web"), loner))) == 4
+def test_term_without_a_selector_matches_no_pod():
+    loner = pod_on("A", spec=affinity(apart=[{"topologyKey": "zone"}]))
+    assert len(ranked_names(advise(new_pod(app="web"), loner))) == 4
 
 
-def test_spread_keeps_within_the_skew_of_the_emptiest_domain():
-    pods = [there("A", app="web"), there("B", app="web")]
-    assert ranked_names(advise(new(spread(), app="web"), *pods)) == ["C"]
-    assert set(ranked_names(advise(new(spread(skew=3), app="web"), *pods))) == {"A", "B", "C"}
-    assert len(ranked_names(advise(new(spread(whenUnsatisfiable="ScheduleAnyway"), app="web"), *pods))) == 4
+def test_spread_keeps_within_the_maximum_skew():
+    pods = [pod_on("A", app="web"), pod_on("B", app="web")]
+    assert ranked_names(advise(new_pod(spread(), app="web"), *pods)) == ["C"]
+    assert set(ranked_names(advise(new_pod(spread(skew=3), app="web"), *pods))) == {"A", "B", "C"}
+    assert len(ranked_names(advise(new_pod(spread(whenUnsatisfiable="ScheduleAnyway"), app="web"), *pods))) == 4
 
 
-def test_spread_over_more_domains_than_there_are_allows_no_more_than_the_skew_in_each():
+def test_spread_with_too_few_domains_uses_a_minimum_of_zero():
     few = spread(minDomains=3)
-    assert ranked_names(advise(new(few, app="web"), there("A", app="web"))) == ["C"]
-    assert not advise(new(few, app="web"), there("A", app="web"), there("C", app="web")).satisfiable
+    assert ranked_names(advise(new_pod(few, app="web"), pod_on("A", app="web"))) == ["C"]
+    assert not advise(new_pod(few, app="web"), pod_on("A", app="web"), pod_on("C", app="web")).satisfiable
 
 
-def test_spread_counts_only_domains_that_the_pod_may_go_to():
-    """z2 is empty, but the pod needs z1: its two pods do not make z1 too full."""
-    pods = [there("A", app="web"), there("B", app="web")]
+def test_spread_counts_only_eligible_domains():
+    """Zone z2 is empty, but the pod requires z1, so z2 does not count for the skew."""
+    pods = [pod_on("A", app="web"), pod_on("B", app="web")]
     needs = {**spread(), "nodeSelector": {"zone": "z1"}}
-    assert set(ranked_names(advise(new(needs, app="web"), *pods))) == {"A", "B"}
+    assert set(ranked_names(advise(new_pod(needs, app="web"), *pods))) == {"A", "B"}
 
 
-def test_spread_by_hardware_that_the_workflow_needs_counts_only_where_that_is():
-    """As the scheduler will see it: what the workflow needs is node affinity of the pod when it gets there."""
-    world = Scenario(
+def test_spread_counts_only_domains_with_the_required_hardware():
+    """The scheduler sees the workflow's required hardware as node affinity."""
+    scenario = Scenario(
         [node("A", {"zone": "z1", "gpu": "yes"}), node("C", {"zone": "z2"})],
-        pods=[pod_from_mapping(there("A", app="web"))],
+        pods=[pod_from_mapping(pod_on("A", app="web"))],
         workflows=[make_workflow(critical_action("hello", extraResources={"gpu": True}))],
     )
-    assert ranked_names(world.advise(workflow_pod("hello", spec=spread(), labels={"app": "web"}))) == ["A"]
+    assert ranked_names(scenario.advise(workflow_pod("hello", spec=spread(), labels={"app": "web"}))) == ["A"]
 
 
-def test_a_revision_is_spread_for_itself():
-    pods = [there("A", app="web", rev="1"), there("B", app="web", rev="1")]
-    assert ranked_names(advise(new(spread(matchLabelKeys=["rev"]), app="web", rev="2"), *pods)) == ["A", "B", "C"]
+def test_match_label_keys_spread_each_revision_separately():
+    pods = [pod_on("A", app="web", rev="1"), pod_on("B", app="web", rev="1")]
+    assert ranked_names(advise(new_pod(spread(matchLabelKeys=["rev"]), app="web", rev="2"), *pods)) == ["A", "B", "C"]
 
 
-def test_strict_rules_leave_room_for_the_pods_own():
-    """Only A has what the pod must be beside, and Model_training runs there too: nothing may keep it from A."""
-    wanted = affinity(beside=[term(app="db")])
-    answer = advise(
+def test_strict_rule_yields_to_the_pod_affinity():
+    """The pod's own affinity allows only A, where the aggressor runs too."""
+    wanted = affinity(near=[term(app="db")])
+    recommendation = advise(
         workflow_pod("hello", spec=wanted),
-        there("A", app="db"),
-        there("A", **{"openwhisk/action": "Model_training"}),
+        pod_on("A", app="db"),
+        pod_on("A", **{"openwhisk/action": "Model_training"}),
         mode="require",
         slowdowns={("hello", "Model_training"): 0.8},
         workflows=[make_workflow(critical_action("hello"))],
     )
-    assert ranked_names(answer) == ["A"]
-    assert REQUIRED not in answer.affinity["podAntiAffinity"]
-    assert PREFERRED in answer.affinity["podAntiAffinity"]
+    assert ranked_names(recommendation) == ["A"]
+    assert REQUIRED not in recommendation.affinity["podAntiAffinity"]
+    assert PREFERRED in recommendation.affinity["podAntiAffinity"]
 
 
-def test_together_with_others_does_not_undo_the_pods_own_affinity():
-    """The scheduler wants one pod that meets all required terms: a second one of ours would leave the pod Pending."""
-    wanted = affinity(beside=[term(app="db")])
-    answer = advise(
+def test_workflow_affinity_is_only_preferred_if_the_pod_has_required_affinity():
+    """The scheduler needs one pod that matches all required terms, so a second term would leave the pod Pending."""
+    wanted = affinity(near=[term(app="db")])
+    recommendation = advise(
         workflow_pod("hello", spec=wanted),
-        there("A", app="db"),
-        there("B", **{f"{OWN}/function": "world", f"{OWN}/workflow": "w", "openwhisk/action": "world"}),
+        pod_on("A", app="db"),
+        pod_on("B", **{f"{PREFIX}/function": "world", f"{PREFIX}/workflow": "w", "openwhisk/action": "world"}),
         workflows=[make_workflow(critical_action("hello"), {"name": "world"}, together="must")],
     )
-    assert ranked_names(answer) == ["A"]
-    assert answer.affinity["podAffinity"][REQUIRED] == wanted["affinity"]["podAffinity"][REQUIRED]
-    assert answer.affinity["podAffinity"][PREFERRED]
-    assert any("preferred" in reason.sentence for reason in answer.reasons if reason.rule == "workflow")
+    assert ranked_names(recommendation) == ["A"]
+    assert recommendation.affinity["podAffinity"][REQUIRED] == wanted["affinity"]["podAffinity"][REQUIRED]
+    assert recommendation.affinity["podAffinity"][PREFERRED]
+    assert any("preferred" in reason.sentence for reason in recommendation.reasons if reason.rule == "workflow")
 
 
-def _strict(where: str) -> dict[str, Any]:
-    """A pod that a strict rule of ours keeps away from batch."""
-    batch = {"key": f"{OWN}/function", "operator": "In", "values": ["batch"]}
-    shuns = {"labelSelector": {"matchExpressions": [batch]}, "topologyKey": "kubernetes.io/hostname"}
-    return there(where, spec=affinity(apart=[shuns]), **{f"{OWN}/function": "hello"})
+def _strict_pod(where: str) -> dict[str, Any]:
+    """Return a pod with the advisor's required anti-affinity to the function batch."""
+    batch = {"key": f"{PREFIX}/function", "operator": "In", "values": ["batch"]}
+    anti_term = {"labelSelector": {"matchExpressions": [batch]}, "topologyKey": "kubernetes.io/hostname"}
+    return pod_on(where, spec=affinity(apart=[anti_term]), **{f"{PREFIX}/function": "hello"})
 
 
-def test_labels_of_ours_never_keep_a_pod_from_the_last_nodes():
+def test_advisor_labels_are_omitted_if_they_would_exclude_every_node():
     manifest = pod("batch")
-    some = advise(manifest, _strict("A"), functions=("batch",))
+    some = advise(manifest, _strict_pod("A"), functions=("batch",))
     assert set(ranked_names(some)) == {"B", "C", "D"}
-    assert jsonpatch.apply_patch(manifest, list(some.patch))["metadata"]["labels"][f"{OWN}/function"] == "batch"
-    full = advise(manifest, *map(_strict, "ABCD"), functions=("batch",))
+    assert jsonpatch.apply_patch(manifest, list(some.patch))["metadata"]["labels"][f"{PREFIX}/function"] == "batch"
+    full = advise(manifest, *map(_strict_pod, "ABCD"), functions=("batch",))
     assert set(ranked_names(full)) == {"A", "B", "C", "D"}
     assert full.satisfiable
-    assert f"{OWN}/function" not in jsonpatch.apply_patch(manifest, list(full.patch))["metadata"]["labels"]
+    assert f"{PREFIX}/function" not in jsonpatch.apply_patch(manifest, list(full.patch))["metadata"]["labels"]
     assert any(reason.rule == "unlabelled" for reason in full.reasons)
 
 
-def test_what_the_snapshot_saw_of_labels_is_looked_at_without_a_live_cluster():
-    world = Scenario(
-        NODES, pods=[pod_from_mapping(there("A", app="db")), pod_from_mapping(there("C", "else", app="db"))]
+def test_snapshot_labels_are_used_without_a_watched_cluster():
+    scenario = Scenario(
+        NODES, pods=[pod_from_mapping(pod_on("A", app="db")), pod_from_mapping(pod_on("C", "else", app="db"))]
     )
-    view = load_view(world.snapshot(), "c1", NOW)
-    manifest = new(affinity(apart=[term("zone", app="db")]))
-    request = world.request(manifest, Policy(mode="prefer"), view)
+    view = load_view(scenario.snapshot(), "c1", NOW)
+    manifest = new_pod(affinity(apart=[term("zone", app="db")]))
+    request = scenario.request(manifest, Policy(mode="prefer"), view)
     assert set(ranked_names(recommend(request, view, Policy(), decision="d"))) == {"C", "D"}
 
 
@@ -286,7 +293,7 @@ EXPRESSIONS = st.one_of(
 KEYS = st.sampled_from(("zone", "kubernetes.io/hostname"))
 SELECTORS = st.one_of(
     st.builds(lambda labels: {"matchLabels": labels}, LABELS),
-    st.builds(lambda each: {"matchExpressions": [each]}, EXPRESSIONS),
+    st.builds(lambda item: {"matchExpressions": [item]}, EXPRESSIONS),
 )
 TERMS = st.builds(
     lambda selector, key, scope: {"labelSelector": selector, "topologyKey": key, **scope},
@@ -306,7 +313,7 @@ SPREADS = st.lists(
     max_size=2,
 )  # fmt: skip
 RUNNING = st.builds(
-    lambda where, namespace, spec, labels: there(where, namespace, spec, **labels),
+    lambda where, namespace, spec, labels: pod_on(where, namespace, spec, **labels),
     st.sampled_from("ABCD"),
     st.sampled_from(("ow", "team")),
     st.one_of(st.just({}), st.builds(lambda terms: affinity(apart=terms), st.lists(TERMS, min_size=1, max_size=1))),
@@ -316,45 +323,48 @@ RUNNING = st.builds(
 
 @settings(max_examples=120, deadline=None)
 @given(AFFINITIES, SPREADS, LABELS, st.lists(RUNNING, max_size=6))
-def test_the_nodes_that_remain_are_those_that_the_scheduler_would_take(spec, spreads, labels, running):
-    manifest = new({**spec, "topologySpreadConstraints": spreads}, **labels)
-    by_name = {each.name: each for each in NODES}
-    placed = [(each, by_name[each["spec"]["nodeName"]]) for each in running]
-    expected = {each.name for each in NODES if scheduler_oracle.pod_rules_admit(manifest, each, NODES, placed)}
-    answer = advise(manifest, *running)
-    assert set(ranked_names(answer)) == expected
-    assert answer.satisfiable == bool(expected)
+def test_allowed_nodes_match_the_scheduler_oracle(spec, spreads, labels, running):
+    manifest = new_pod({**spec, "topologySpreadConstraints": spreads}, **labels)
+    by_name = {candidate.name: candidate for candidate in NODES}
+    placed = [(other_pod, by_name[other_pod["spec"]["nodeName"]]) for other_pod in running]
+    expected = {
+        candidate.name for candidate in NODES if scheduler_oracle.pod_rules_admit(manifest, candidate, NODES, placed)
+    }
+    recommendation = advise(manifest, *running)
+    assert set(ranked_names(recommendation)) == expected
+    assert recommendation.satisfiable == bool(expected)
 
 
 OF_FUNCTIONS = st.builds(
-    lambda where, action, terms, labels: there(
+    lambda where, action, terms, labels: pod_on(
         where, "ow", affinity(apart=terms), **{**labels, "openwhisk/action": action}
     ),
     st.sampled_from("ABCD"),
     st.sampled_from(("batch", "world")),
-    st.lists(st.one_of(TERMS, st.just(term(**{f"{OWN}/function": "hello"}))), max_size=1),
+    st.lists(st.one_of(TERMS, st.just(term(**{f"{PREFIX}/function": "hello"}))), max_size=1),
     LABELS,
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(AFFINITIES, SPREADS, LABELS, st.lists(OF_FUNCTIONS, max_size=6), st.sampled_from(("prefer", "require")))
-def test_with_rules_about_other_pods_what_could_be_scheduled_still_can(spec, spreads, labels, running, mode):
-    """By its own rules, those of pods that run, and strict ones of ours: one node stays open if one was."""
+def test_schedulable_pod_stays_schedulable(spec, spreads, labels, running, mode):
+    """If the pod could run on some node before the patch, it still can afterwards."""
     manifest = workflow_pod("hello", spec={**spec, "topologySpreadConstraints": spreads}, labels=labels)
-    by_name = {each.name: each for each in NODES}
-    placed = [(each, by_name[each["spec"]["nodeName"]]) for each in running]
-    answer = advise(
+    by_name = {candidate.name: candidate for candidate in NODES}
+    placed = [(other_pod, by_name[other_pod["spec"]["nodeName"]]) for other_pod in running]
+    recommendation = advise(
         manifest,
         *running,
         mode=mode,
         slowdowns={("hello", "batch"): 0.8},
         workflows=[make_workflow(critical_action("hello"))],
     )
-    patched = jsonpatch.apply_patch(manifest, list(answer.patch))
+    patched = jsonpatch.apply_patch(manifest, list(recommendation.patch))
     before, after = (
-        {each.name for each in NODES if scheduler_oracle.pod_rules_admit(pod, each, NODES, placed)}
+        {candidate.name for candidate in NODES if scheduler_oracle.pod_rules_admit(pod, candidate, NODES, placed)}
         for pod in (manifest, patched)
     )
-    assert bool(after) == bool(before) == answer.satisfiable
-    assert set(ranked_names(answer)) <= after
+    assert bool(after) == bool(before) == recommendation.satisfiable
+    assert set(ranked_names(recommendation)) <= after

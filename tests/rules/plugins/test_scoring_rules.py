@@ -1,4 +1,4 @@
-"""Each rule by itself, where the worked cases do not go."""
+"""The rules for interference, latency, unknown functions, services and workflows, beyond the worked cases."""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -33,16 +33,16 @@ from tests.support.scenarios import (
 from tests.support.scheduler_oracle import PREFERRED, REQUIRED
 
 
-def anti(answer, strength):
-    return (answer.affinity.get("podAntiAffinity") or {}).get(strength) or []
+def anti(recommendation, strength):
+    return (recommendation.affinity.get("podAntiAffinity") or {}).get(strength) or []
 
 
-def pair(**given):
-    return {("hello", "batch"): {"slowdown": 0.5, **given}}
+def pair(**fields):
+    return {("hello", "batch"): {"slowdown": 0.5, **fields}}
 
 
 TWO = Scenario([node("A", kind="t1"), node("B", kind="t2")], pods=[running_pod("batch", "A")], slowdowns=pair())
-SURE = Scenario(
+CONFIDENT = Scenario(
     [node("A"), node("B")],
     pods=[running_pod("batch", "A")],
     slowdowns=pair(),
@@ -54,16 +54,16 @@ SURE = Scenario(
 # -- interference
 
 
-def test_every_pair_that_is_acted_upon_shows_its_evidence():
-    answer = TWO.advise(pod("hello"))
-    [reason] = [each for each in answer.reasons if each.rule == "interference"]
+def test_pair_with_a_term_shows_its_evidence():
+    recommendation = TWO.advise(pod("hello"))
+    [reason] = [reason for reason in recommendation.reasons if reason.rule == "interference"]
     evidence = reason.evidence
     assert evidence is not None
     assert (evidence.victim, evidence.aggressor, evidence.status) == ("hello", "batch", "observed")
     assert (evidence.slowdown, evidence.probability, evidence.effective_overlaps) == (0.5, 0.99, 250.0)
     assert (evidence.low, evidence.high) == pytest.approx((0.4, 0.6))
     assert (evidence.window_start, evidence.window_end) == (NOW - timedelta(days=14), NOW - timedelta(hours=1))
-    for said in (
+    for fragment in (
         "hello",
         "batch",
         "+50 %",
@@ -73,42 +73,42 @@ def test_every_pair_that_is_acted_upon_shows_its_evidence():
         "all node types",
         "2024-04-22",
     ):
-        assert said in reason.sentence
+        assert fragment in reason.sentence
 
 
 @pytest.mark.parametrize(
-    "unsure",
+    "below_threshold",
     [{"probability": 0.89}, {"effective_overlaps": 29.0}, {"slowdown": 0.04}, {"status": "unknown"},
      {"status": "shared_cause"}, {"probability": None}, {"slowdown": float("nan")}],
-    ids=lambda each: "_".join(each),
+    ids=lambda item: "_".join(item),
 )  # fmt: skip
-def test_an_unsure_pair_gives_no_term(unsure):
-    answer = replace(SURE, slowdowns=pair(**unsure)).advise(workflow_pod("hello"), "require")
-    assert not anti(answer, REQUIRED) and not anti(answer, PREFERRED)
-    assert not any(each.evidence for each in answer.reasons)
+def test_pair_below_a_threshold_gives_no_term(below_threshold):
+    recommendation = replace(CONFIDENT, slowdowns=pair(**below_threshold)).advise(workflow_pod("hello"), "require")
+    assert not anti(recommendation, REQUIRED) and not anti(recommendation, PREFERRED)
+    assert not any(reason.evidence for reason in recommendation.reasons)
 
 
 @pytest.mark.parametrize("limit", [{"probability": 0.9}, {"effective_overlaps": 30.0}, {"slowdown": 0.05}])
-def test_a_pair_at_the_limit_is_acted_upon(limit):
-    assert anti(replace(SURE, slowdowns=pair(**limit)).advise(workflow_pod("hello"), "require"), REQUIRED)
+def test_pair_at_a_threshold_gives_a_term(limit):
+    assert anti(replace(CONFIDENT, slowdowns=pair(**limit)).advise(workflow_pod("hello"), "require"), REQUIRED)
 
 
 @pytest.mark.parametrize("status", ["unknown", "shared_cause"])
-def test_what_is_not_interference_does_not_rank(status):
-    world = replace(TWO, slowdowns=pair(status=status), load={"A": 0.1, "B": 0.5}, functions=("hello",))
-    assert ranked_names(world.advise(pod("hello"))) == ["A", "B"]
+def test_unusable_pair_does_not_affect_the_ranking(status):
+    scenario = replace(TWO, slowdowns=pair(status=status), load={"A": 0.1, "B": 0.5}, functions=("hello",))
+    assert ranked_names(scenario.advise(pod("hello"))) == ["A", "B"]
 
 
-def test_a_predicted_pair_is_preferred_never_required():
-    world = replace(SURE, slowdowns=pair(status="predicted", effective_overlaps=0.0))
-    answer = world.advise(workflow_pod("hello"), "require")
-    assert not anti(answer, REQUIRED)
-    assert anti(answer, PREFERRED)
-    assert ranked_names(answer) == ["B", "A"]
+def test_predicted_pair_is_never_required():
+    scenario = replace(CONFIDENT, slowdowns=pair(status="predicted", effective_overlaps=0.0))
+    recommendation = scenario.advise(workflow_pod("hello"), "require")
+    assert not anti(recommendation, REQUIRED)
+    assert anti(recommendation, PREFERRED)
+    assert ranked_names(recommendation) == ["B", "A"]
 
 
-def sentences(answer):
-    return [reason.sentence for reason in answer.reasons]
+def sentences(recommendation):
+    return [reason.sentence for reason in recommendation.reasons]
 
 
 @pytest.mark.parametrize(
@@ -119,138 +119,158 @@ def sentences(answer):
         {"name": "hello", "annotations": {"optimizationGoal": "Energy", "importance": "High"}},
     ],
 )
-def test_strict_only_for_performance_of_high_importance(action):
-    answer = replace(SURE, workflows=[make_workflow(action)]).advise(workflow_pod("hello"), "require")
-    assert not anti(answer, REQUIRED)
-    assert ranked_names(answer) == ["B", "A"]
+def test_required_terms_need_goal_performance_and_high_importance(action):
+    recommendation = replace(CONFIDENT, workflows=[make_workflow(action)]).advise(workflow_pod("hello"), "require")
+    assert not anti(recommendation, REQUIRED)
+    assert ranked_names(recommendation) == ["B", "A"]
     why = "the terms are only preferred: no workflow gives the function goal Performance and importance High"
-    assert f"the mode is require, but {why}" in sentences(answer)
-    strictly = SURE.advise(workflow_pod("hello"), "require")
-    assert anti(strictly, REQUIRED)
+    assert f"the mode is require, but {why}" in sentences(recommendation)
+    strict_result = CONFIDENT.advise(workflow_pod("hello"), "require")
+    assert anti(strict_result, REQUIRED)
     for without in (
-        strictly,
-        SURE.advise(workflow_pod("hello"), "prefer"),
+        strict_result,
+        CONFIDENT.advise(workflow_pod("hello"), "prefer"),
         Scenario([node("A")]).advise(pod(), "require"),
     ):
-        assert not [each for each in sentences(without) if "terms are only preferred" in each]
+        assert not [sentence for sentence in sentences(without) if "terms are only preferred" in sentence]
 
 
-def test_a_strict_victim_is_kept_clear_of_too():
+def test_strict_pod_also_avoids_its_strict_victims():
     actions = make_workflow(critical_action("hello"), critical_action("checkout"), {"name": "batch"})
-    world = Scenario(
+    scenario = Scenario(
         [node("A"), node("B"), node("C")],
         pods=[running_pod("checkout", "A"), running_pod("batch", "B")],
         slowdowns={("checkout", "hello"): 0.4, ("batch", "hello"): 0.4},
         workflows=[actions],
     )
-    answer = world.advise(workflow_pod("hello"), "require")
-    assert ranked_names(answer) == ["C", "B"]
+    recommendation = scenario.advise(workflow_pod("hello"), "require")
+    assert ranked_names(recommendation) == ["C", "B"]
     values = {
-        value for term in anti(answer, REQUIRED) for value in term["labelSelector"]["matchExpressions"][0]["values"]
+        value
+        for term in anti(recommendation, REQUIRED)
+        for value in term["labelSelector"]["matchExpressions"][0]["values"]
     }
     assert values == {"checkout"}
 
 
-def test_what_is_stated_for_a_whole_workflow_holds_for_those_who_would_suffer_too():
-    said = {"optimizationGoal": "performance", "importance": "High"}
-    world = Scenario(
+def test_workflow_importance_applies_to_victims():
+    annotations = {"optimizationGoal": "performance", "importance": "High"}
+    scenario = Scenario(
         [node("A"), node("B"), node("C")],
         pods=[running_pod("checkout", "A"), running_pod("batch", "B")],
         slowdowns={("checkout", "hello"): 0.4, ("batch", "hello"): 0.5},
-        workflows=[make_workflow(critical_action("hello")), make_workflow({"name": "checkout"}, name="shop", **said)],
+        workflows=[
+            make_workflow(critical_action("hello")),
+            make_workflow({"name": "checkout"}, name="shop", **annotations),
+        ],
     )
-    assert ranked_names(world.advise(workflow_pod("hello"))) == ["C", "B", "A"], (
-        ".4 of High weighs more than .5 of Medium"
+    assert ranked_names(scenario.advise(workflow_pod("hello"))) == ["C", "B", "A"], (
+        "0.4 for High costs more than 0.5 for Medium"
     )
-    required = anti(world.advise(workflow_pod("hello"), "require"), REQUIRED)
+    required = anti(scenario.advise(workflow_pod("hello"), "require"), REQUIRED)
     assert {value for term in required for value in term["labelSelector"]["matchExpressions"][0]["values"]} == {
         "checkout"
     }
-    lowly = {"name": "checkout", "annotations": {"importance": "Low"}}
-    own = replace(world, workflows=[make_workflow(lowly, name="shop", **said)])
-    assert ranked_names(own.advise(pod("hello"))) == ["C", "A", "B"], "what its action says itself comes first"
+    unimportant = {"name": "checkout", "annotations": {"importance": "Low"}}
+    overridden = replace(scenario, workflows=[make_workflow(unimportant, name="shop", **annotations)])
+    assert ranked_names(overridden.advise(pod("hello"))) == ["C", "A", "B"], (
+        "the action's own importance takes precedence"
+    )
 
 
-def test_a_row_for_the_nodes_own_type_replaces_that_for_all():
-    world = Scenario(
+def test_pair_for_a_node_type_applies_only_to_that_type():
+    scenario = Scenario(
         [node("A", kind="t1"), node("B", kind="t2")],
         pods=[running_pod("batch", "A"), running_pod("batch", "B")],
         slowdowns={("hello", "batch"): 0.2},
     )
-    assert ranked_names(world.advise(pod("hello"))) == ["A", "B"]
+    assert ranked_names(scenario.advise(pod("hello"))) == ["A", "B"]
     snapshot_rows = {("hello", "batch"): {"slowdown": 0.6, "node_type": "t1"}}
-    typed = replace(world, slowdowns=snapshot_rows)
-    assert ranked_names(typed.advise(pod("hello"))) == ["B", "A"]  # on t2 nothing is known
-    # what holds on one of two types only is never required
+    typed = replace(scenario, slowdowns=snapshot_rows)
+    assert ranked_names(typed.advise(pod("hello"))) == ["B", "A"]  # There is no pair for t2.
+    # A pair for one of two node types never gives a required term.
     strict = replace(
-        typed, nodes=[*world.nodes, node("C", kind="t2")], workflows=[make_workflow(critical_action("hello"))]
+        typed, nodes=[*scenario.nodes, node("C", kind="t2")], workflows=[make_workflow(critical_action("hello"))]
     )
-    told = strict.advise(workflow_pod("hello"), "require")
-    assert not anti(told, REQUIRED)
-    assert [each for each in sentences(told) if "no pair was confidently observed" in each]
-    # a type that no node has is no reason for anything
-    gone = replace(world, slowdowns={("hello", "batch"): {"slowdown": 0.6, "node_type": "t9"}}, functions=("hello",))
+    strict_result = strict.advise(workflow_pod("hello"), "require")
+    assert not anti(strict_result, REQUIRED)
+    assert [sentence for sentence in sentences(strict_result) if "no pair was confidently observed" in sentence]
+    # A pair for a type that no node has gives no term.
+    gone = replace(
+        scenario, slowdowns={("hello", "batch"): {"slowdown": 0.6, "node_type": "t9"}}, functions=("hello",)
+    )
     assert not anti(gone.advise(pod("hello")), PREFERRED)
 
 
-def test_busy_neighbours_weigh_more():
-    world = Scenario(
+def test_co_runners_are_weighted_by_concurrency():
+    scenario = Scenario(
         [node("A"), node("B")],
         pods=[running_pod("batch", "A"), running_pod("batch", "B")],
         slowdowns=pair(),
         concurrency={("A", "batch"): 2.0, ("B", "batch"): 0.2},
     )
-    answer = world.advise(pod("hello"))
-    assert ranked_names(answer) == ["B", "A"]
-    # slowdown .5, probability .99, and 2 running at once
-    assert "co-runners would slow it by +99 % (batch)" in answer.nodes[1].reasons
-    assert "co-runners would slow it by +10 % (batch)" in answer.nodes[0].reasons
+    recommendation = scenario.advise(pod("hello"))
+    assert ranked_names(recommendation) == ["B", "A"]
+    # The slowdown is 0.5, the probability 0.99 and the concurrency 2.
+    assert "co-runners would slow it by +99 % (batch)" in recommendation.nodes[1].reasons
+    assert "co-runners would slow it by +10 % (batch)" in recommendation.nodes[0].reasons
 
 
-def test_what_a_score_has_is_told_however_small_and_by_whom_most_of_it_is():
-    """B loses .3 % by its neighbours: .1 by one, .2 by the other; on C nobody loses anything."""
-    world = Scenario(
+def test_small_slowdown_is_explained_with_its_main_contributor():
+    """On B, one co-runner adds 0.1 % and the other 0.2 %. There is no slowdown on C."""
+    scenario = Scenario(
         [node("A"), node("B"), node("C")],
-        pods=[running_pod("batch", "A"), running_pod("batch", "B"), running_pod("other", "B"), running_pod("idle", "C")],
-        slowdowns={("hello", "batch"): {"slowdown": 0.1, "probability": 1.0},
-                   ("hello", "other"): {"slowdown": 0.2, "probability": 1.0}},
+        pods=[
+            running_pod("batch", "A"),
+            running_pod("batch", "B"),
+            running_pod("other", "B"),
+            running_pod("idle", "C"),
+        ],
+        slowdowns={
+            ("hello", "batch"): {"slowdown": 0.1, "probability": 1.0},
+            ("hello", "other"): {"slowdown": 0.2, "probability": 1.0},
+        },
         concurrency={("A", "batch"): 1.0, ("B", "batch"): 0.01, ("B", "other"): 0.01},
         functions=("idle",),
-    )  # fmt: skip
-    answer = world.advise(pod("hello"))
-    reasons = {each.name: each.reasons for each in answer.nodes}
-    assert ranked_names(answer) == ["C", "B", "A"]
+    )
+    recommendation = scenario.advise(pod("hello"))
+    reasons = {ranked.name: ranked.reasons for ranked in recommendation.nodes}
+    assert ranked_names(recommendation) == ["C", "B", "A"]
     assert "co-runners would slow it by +0.3 % (mostly other)" in reasons["B"]
     assert "co-runners would slow it by +10 % (batch)" in reasons["A"]
-    assert not any("co-runners" in said for said in reasons["C"])
-    assert [row[2] for row in recommend.rows(answer)] == ["100.0", "99.7", "90.9"]  # 100 / (1 + .003), / (1 + .1)
+    assert not any("co-runners" in sentence for sentence in reasons["C"])
+    assert [row[2] for row in recommend.rows(recommendation)] == [
+        "100.0",
+        "99.7",
+        "90.9",
+    ]  # 100 / (1 + .003), / (1 + .1)
 
 
-def test_a_pods_own_kind_is_told_once():
-    world = Scenario([node("A"), node("B")], pods=[running_pod("hello", "A")], slowdowns={("hello", "hello"): 0.4})
-    answer = world.advise(pod("hello"))
-    assert ranked_names(answer) == ["B", "A"]
-    assert "co-runners would slow it by +40 % (hello)" in answer.nodes[1].reasons
-    assert not any("would slow its" in reason for reason in answer.nodes[1].reasons)
+def test_self_interference_is_explained_once():
+    scenario = Scenario([node("A"), node("B")], pods=[running_pod("hello", "A")], slowdowns={("hello", "hello"): 0.4})
+    recommendation = scenario.advise(pod("hello"))
+    assert ranked_names(recommendation) == ["B", "A"]
+    assert "co-runners would slow it by +40 % (hello)" in recommendation.nodes[1].reasons
+    assert not any("would slow its" in reason for reason in recommendation.nodes[1].reasons)
 
 
-def test_a_pods_own_kind_weighs_both_ways():
-    """Two that slow each other by .2 each lose .4 together, more than the .3 that one would lose beside x."""
-    world = Scenario(
+def test_self_interference_counts_in_both_directions():
+    """Two pods that slow each other by 0.2 lose 0.4 in total, more than the 0.3 caused by x."""
+    scenario = Scenario(
         [node("A"), node("B")],
         pods=[running_pod("hello", "A"), running_pod("x", "B")],
         slowdowns={("hello", "hello"): 0.2, ("hello", "x"): 0.3},
     )
-    assert ranked_names(world.advise(pod("hello"))) == ["B", "A"]
+    assert ranked_names(scenario.advise(pod("hello"))) == ["B", "A"]
 
 
-def test_terms_name_namespaces_and_every_kind_of_label():
-    world = Scenario(
+def test_terms_select_advisor_and_openwhisk_labels():
+    scenario = Scenario(
         [node("A"), node("B")],
         slowdowns={("guest/hello", "team/Batch_job"): 0.9, ("guest/hello", "team/pack/x"): 0.9},
     )
-    answer = world.advise(pod("guest/hello"))
-    own, labelled = (term["podAffinityTerm"] for term in anti(answer, PREFERRED))
+    recommendation = scenario.advise(pod("guest/hello"))
+    own, labelled = (term["podAffinityTerm"] for term in anti(recommendation, PREFERRED))
     [expression] = own["labelSelector"]["matchExpressions"]
     assert expression["key"] == "colocation.internal/function"
     assert {"Batch_job", "x"} < set(expression["values"])
@@ -262,53 +282,51 @@ def test_terms_name_namespaces_and_every_kind_of_label():
     ]
 
 
-def test_a_namespace_opts_in_to_terms_across_namespaces():
+def test_namespace_can_opt_in_to_terms_across_namespaces():
     assert all(
         "namespaceSelector" not in term["podAffinityTerm"] for term in anti(TWO.advise(pod("hello")), PREFERRED)
     )
-    answer = TWO.advise(pod("hello"), across_namespaces=frozenset({"ow"}))
-    assert anti(answer, PREFERRED)
-    assert all(term["podAffinityTerm"]["namespaceSelector"] == {} for term in anti(answer, PREFERRED))
+    recommendation = TWO.advise(pod("hello"), across_namespaces=frozenset({"ow"}))
+    assert anti(recommendation, PREFERRED)
+    assert all(term["podAffinityTerm"]["namespaceSelector"] == {} for term in anti(recommendation, PREFERRED))
 
 
-def test_the_pairs_in_one_pod_are_bounded():
-    world = Scenario(
-        [node("A"), node("B")], slowdowns={("hello", f"f{each}"): 0.1 + each / 1000 for each in range(100)}
-    )
-    answer = world.advise(pod("hello"), max_pairs=10)
+def test_number_of_pairs_per_pod_is_bounded():
+    scenario = Scenario([node("A"), node("B")], slowdowns={("hello", f"f{i}"): 0.1 + i / 1000 for i in range(100)})
+    recommendation = scenario.advise(pod("hello"), max_pairs=10)
     named = {
         value
-        for term in anti(answer, PREFERRED)
+        for term in anti(recommendation, PREFERRED)
         for expression in term["podAffinityTerm"]["labelSelector"]["matchExpressions"]
         if expression["key"] == "openwhisk/action"
         for value in expression["values"]
     }
-    assert named == {f"f{each}" for each in range(90, 100)}
+    assert named == {f"f{i}" for i in range(90, 100)}
 
 
 # -- fastest, unknown, service
 
 
-def test_the_median_on_a_node_comes_before_that_of_its_type():
+def test_node_median_takes_precedence_over_type_median():
     nodes = [node("A", kind="t1"), node("B", kind="t1"), node("C", kind="t2"), node("D", kind="t3")]
-    world = Scenario(nodes, medians={("f", "t1"): 100.0, ("f", "t2"): 90.0, ("f", "A"): 80.0})
-    answer = world.advise(pod("f"))
-    assert ranked_names(answer)[:2] == ["A", "C"]
-    reasons = {each.name: each.reasons for each in answer.nodes}
+    scenario = Scenario(nodes, medians={("f", "t1"): 100.0, ("f", "t2"): 90.0, ("f", "A"): 80.0})
+    recommendation = scenario.advise(pod("f"))
+    assert ranked_names(recommendation)[:2] == ["A", "C"]
+    reasons = {ranked.name: ranked.reasons for ranked in recommendation.nodes}
     assert "median 80 ms on this node" in reasons["A"]
     assert "median 100 ms on this node type" in reasons["B"]
     assert not any("median" in reason for reason in reasons["D"])
-    [told] = [each.sentence for each in answer.reasons if each.rule == "fastest"]
-    assert "80 ms on this node" in told and "node A" in told
+    [sentence] = [reason.sentence for reason in recommendation.reasons if reason.rule == "fastest"]
+    assert "80 ms on this node" in sentence and "node A" in sentence
 
 
 HERE, ON_TYPE = "on this node with its current co-runners", "on this node type with the same co-runners"
 
 
-def test_the_median_in_the_company_of_now_comes_first_then_that_of_the_type_then_the_prediction():
-    """f is 50 % slower beside x by what was learned, yet its medians beside x say otherwise where there are any."""
+def test_latency_uses_node_then_type_with_the_same_co_runners_then_a_prediction():
+    """The model says that x slows f by 50 %, but a measured median with x takes precedence."""
     nodes = [node(name, kind=kind) for name, kind in (("A", "t1"), ("B", "t1"), ("C", "t2"), ("D", "t2"))]
-    world = Scenario(
+    scenario = Scenario(
         nodes,
         pods=[running_pod("x", "A"), running_pod("x", "B"), running_pod("x", "C")],
         slowdowns={("f", "x"): {"slowdown": 0.5, "probability": 1.0}},
@@ -320,43 +338,45 @@ def test_the_median_in_the_company_of_now_comes_first_then_that_of_the_type_then
             ("f", "A", ("y",)): 1.0,
         },
     )
-    answer = world.advise(pod("f"))
-    reasons = {each.name: each.reasons for each in answer.nodes}
+    recommendation = scenario.advise(pod("f"))
+    reasons = {ranked.name: ranked.reasons for ranked in recommendation.nodes}
     assert f"median 170 ms {HERE}" in reasons["A"]
     assert f"median 120 ms {ON_TYPE}" in reasons["B"]
     # 110 * (1 + .5)
     assert "predicted 165 ms with the current co-runners (+50 % over the baseline of 110 ms)" in reasons["C"]
     assert "takes 1.1 times as long on this node type as on its fastest" in reasons["C"]  # 110 / 100
     assert "median 110 ms on this node type" in reasons["D"]
-    [told] = [each.sentence for each in answer.reasons if each.rule == "fastest"]
-    said = "median 110 ms on this node type; latency only breaks ties in interference, so another node may rank first"
-    assert told.endswith(f"node D: {said}")
-    # Alike in company and hardware, B comes before A by its time; C's type is a tenth slower, alone, than theirs.
-    assert ranked_names(answer) == ["D", "B", "A", "C"]
+    [sentence] = [reason.sentence for reason in recommendation.reasons if reason.rule == "fastest"]
+    expected = (
+        "median 110 ms on this node type; latency only breaks ties in interference, so another node may rank first"
+    )
+    assert sentence.endswith(f"node D: {expected}")
+    # A and B tie on interference, and B has the lower median. C's node type is 10 % slower than theirs.
+    assert ranked_names(recommendation) == ["D", "B", "A", "C"]
 
 
-def test_alone_is_the_base_wherever_it_is_known():
+def test_median_without_co_runners_is_the_baseline():
     nodes = [node("A", kind="t1"), node("B", kind="t1")]
-    world = Scenario(
+    scenario = Scenario(
         nodes,
         pods=[running_pod("x", "A"), running_pod("harmless", "B")],
         slowdowns={("f", "x"): {"slowdown": 0.5, "probability": 1.0}},
         medians={("f", "t1"): 130.0, ("f", "A"): 400.0},
         co_runner_medians={("f", "t1", ()): 100.0},
     )
-    reasons = {each.name: each.reasons for each in world.advise(pod("f")).nodes}
+    reasons = {ranked.name: ranked.reasons for ranked in scenario.advise(pod("f")).nodes}
     assert "predicted 150 ms with the current co-runners (+50 % over the baseline of 100 ms)" in reasons["A"]
     assert "median 100 ms alone on this node type" in reasons["B"]
-    there = replace(world, co_runner_medians={("f", "A", ()): 90.0, ("f", "t1", ()): 100.0})
+    there = replace(scenario, co_runner_medians={("f", "A", ()): 90.0, ("f", "t1", ()): 100.0})
     assert (
         "predicted 135 ms with the current co-runners (+50 % over the baseline of 90 ms)"
-        in {each.name: each.reasons for each in there.advise(pod("f")).nodes}["A"]
+        in {ranked.name: ranked.reasons for ranked in there.advise(pod("f")).nodes}["A"]
     )
 
 
-def test_seldom_running_functions_are_no_company():
-    """x runs a quarter of the time: most runs on A had nobody beside them."""
-    world = Scenario(
+def test_function_with_low_concurrency_is_not_in_the_co_runner_set():
+    """With a concurrency of 0.25, x does not overlap most activations on A."""
+    scenario = Scenario(
         [node("A")],
         pods=[running_pod("x", "A")],
         concurrency={("A", "x"): 0.25},
@@ -364,95 +384,95 @@ def test_seldom_running_functions_are_no_company():
         functions=("x",),
         medians={("f", "t1"): 100.0},
     )
-    [answer] = world.advise(pod("f")).nodes
-    assert "median 90 ms alone on this node" in answer.reasons
-    [answer] = replace(world, concurrency={("A", "x"): 0.75}).advise(pod("f")).nodes
-    assert f"median 300 ms {HERE}" in answer.reasons
+    [recommendation] = scenario.advise(pod("f")).nodes
+    assert "median 90 ms alone on this node" in recommendation.reasons
+    [recommendation] = replace(scenario, concurrency={("A", "x"): 0.75}).advise(pod("f")).nodes
+    assert f"median 300 ms {HERE}" in recommendation.reasons
 
 
-def test_company_and_hardware_count_together_as_the_time_that_a_run_would_take():
-    # Beside batch hello takes 10 ms * (1 + .5 * .99) = 15 ms on A.
-    beside = replace(TWO, medians={("hello", "t1"): 10.0, ("hello", "t2"): 14.0})
-    assert ranked_names(beside.advise(pod("hello"))) == ["B", "A"]
+def test_interference_and_node_speed_share_one_grade():
+    # With batch on A, hello takes 10 ms * (1 + 0.5 * 0.99) = 15 ms.
+    timed = replace(TWO, medians={("hello", "t1"): 10.0, ("hello", "t2"): 14.0})
+    assert ranked_names(timed.advise(pod("hello"))) == ["B", "A"]
     slower = replace(TWO, medians={("hello", "t1"): 10.0, ("hello", "t2"): 20.0})
     assert ranked_names(slower.advise(pod("hello"))) == ["A", "B"]
 
 
-def test_what_is_done_to_many_short_runs_counts_more_than_what_is_done_to_a_part_of_a_long_one():
-    # While hello runs once, ten runs of quick take .2 longer each, a tenth of one of long takes .5: costs 2 and .05.
+def test_slowing_many_short_activations_costs_more_than_part_of_a_long_one():
+    # One activation of hello slows ten of quick by 0.2 each (cost 2), or a tenth of one of long by 0.5 (cost 0.05).
     slowdowns = {("quick", "hello"): 0.2, ("long", "hello"): 0.5}
-    world = Scenario(
+    scenario = Scenario(
         [node("A"), node("B")],
         pods=[running_pod("quick", "A"), running_pod("long", "B")],
-        slowdowns={each: {"slowdown": much, "probability": 1.0} for each, much in slowdowns.items()},
+        slowdowns={item: {"slowdown": slowdown, "probability": 1.0} for item, slowdown in slowdowns.items()},
     )
-    assert ranked_names(world.advise(pod("hello"))) == ["A", "B"]  # no time is known
-    timed = replace(world, medians={("hello", ""): 100.0, ("quick", ""): 10.0, ("long", ""): 1000.0})
-    answer = timed.advise(pod("hello"))
-    assert ranked_names(answer) == ["B", "A"]
-    assert [int(each.score) for each in answer.nodes] == [95, 33]  # 1 / 1.05 and 1 / 3
+    assert ranked_names(scenario.advise(pod("hello"))) == ["A", "B"]  # The durations are unknown.
+    timed = replace(scenario, medians={("hello", ""): 100.0, ("quick", ""): 10.0, ("long", ""): 1000.0})
+    recommendation = timed.advise(pod("hello"))
+    assert ranked_names(recommendation) == ["B", "A"]
+    assert [int(ranked.score) for ranked in recommendation.nodes] == [95, 33]  # 1 / 1.05 and 1 / 3
 
 
-def test_what_a_fit_says_of_hardware_comes_before_medians_in_some_company():
-    # Beside batch hello takes 1.495 times its time alone; by its medians B, by what it takes alone A is the faster.
-    beside = replace(TWO, medians={("hello", "t1"): 10.0, ("hello", "t2"): 14.0})
-    assert ranked_names(beside.advise(pod("hello"))) == ["B", "A"]
-    fitted = {(name, kind): alone for name in ("hello", "x", "y") for kind, alone in (("t1", 10.0), ("t2", 16.0))}
-    assert ranked_names(replace(beside, baselines=fitted).advise(pod("hello"))) == ["A", "B"]
+def test_fitted_baselines_take_precedence_over_medians():
+    # Batch slows hello by a factor of 1.495. B is faster by the medians, and A by the fitted baselines.
+    timed = replace(TWO, medians={("hello", "t1"): 10.0, ("hello", "t2"): 14.0})
+    assert ranked_names(timed.advise(pod("hello"))) == ["B", "A"]
+    baselines = {(name, kind): alone for name in ("hello", "x", "y") for kind, alone in (("t1", 10.0), ("t2", 16.0))}
+    assert ranked_names(replace(timed, baselines=baselines).advise(pod("hello"))) == ["A", "B"]
 
 
-def test_a_type_that_a_function_never_ran_on_takes_as_much_longer_as_types_usually_do():
-    fitted = {("x", "t1"): 10.0, ("x", "t2"): 20.0, ("y", "t1"): 5.0, ("y", "t2"): 10.0, ("hello", "t1"): 7.0}
-    view = replace(TWO, baselines=fitted, medians=dict.fromkeys(fitted, 1.0)).view()
+def test_unseen_node_type_gets_the_typical_factor():
+    baselines = {("x", "t1"): 10.0, ("x", "t2"): 20.0, ("y", "t1"): 5.0, ("y", "t2"): 10.0, ("hello", "t1"): 7.0}
+    view = replace(TWO, baselines=baselines, medians=dict.fromkeys(baselines, 1.0)).view()
     assert view.nodes.types == ("t1", "t2")
     assert get_node_type_factors(view.functions.index["hello"], view) == pytest.approx([1.0, 2.0])
 
 
-def test_what_few_runs_say_of_hardware_is_drawn_to_what_types_usually_differ_by():
-    # 100 runs on each type weigh 100 / 130 beside the usual factor of 2: 2 * 4 ** (100 / 130).
-    usual = {(name, kind): alone for name in ("x", "y") for kind, alone in (("t1", 10.0), ("t2", 20.0))}
-    fitted = usual | {("hello", "t1"): 1.0, ("hello", "t2"): 8.0}
-    view = replace(TWO, baselines=fitted, medians=dict.fromkeys(fitted, 1.0)).view()
+def test_node_type_factor_is_shrunk_towards_the_typical_factor():
+    # 100 activations per type have the weight 100 / 130 against the typical factor of 2.
+    typical = {(name, kind): alone for name in ("x", "y") for kind, alone in (("t1", 10.0), ("t2", 20.0))}
+    baselines = typical | {("hello", "t1"): 1.0, ("hello", "t2"): 8.0}
+    view = replace(TWO, baselines=baselines, medians=dict.fromkeys(baselines, 1.0)).view()
     assert get_node_type_factors(view.functions.index["hello"], view) == pytest.approx(
         [1.0, 2.0 * 4.0 ** (100 / 130)]
     )
 
 
-def test_what_is_not_known_to_be_harmless_is_feared_more_than_what_is_known_to_do_little():
-    # Pairs that surely interfere come to .45 on average; that much is feared of dim, by its chance.
+def test_uncertain_pair_can_cost_more_than_a_mild_one():
+    # The interfering pairs have a mean slowdown of 0.45. The cost of dim is that mean times its probability.
     pairs = {
         ("hello", "batch"): 0.8,
         ("hello", "dim"): {"slowdown": 0.01, "probability": 0.2, "status": "predicted"},
         ("hello", "mild"): {"slowdown": 0.1, "probability": 0.99},
     }
-    world = Scenario(
+    scenario = Scenario(
         [node("A"), node("B")], pods=[running_pod("dim", "A"), running_pod("mild", "B")], slowdowns=pairs
     )
-    usual = (0.8 + 0.1) / 2
-    assert world.view().pairs.typical_slowdown == pytest.approx(usual)
-    assert usual * 0.2 + 0.01 * 0.8 < 0.1 * 0.99
-    assert ranked_names(world.advise(pod("hello"))) == ["A", "B"]
-    likelier = {**pairs, ("hello", "dim"): {"slowdown": 0.01, "probability": 0.3, "status": "predicted"}}
-    assert usual * 0.3 > 0.1 * 0.99
-    assert ranked_names(replace(world, slowdowns=likelier).advise(pod("hello"))) == ["B", "A"]
+    typical = (0.8 + 0.1) / 2
+    assert scenario.view().pairs.typical_slowdown == pytest.approx(typical)
+    assert typical * 0.2 + 0.01 * 0.8 < 0.1 * 0.99
+    assert ranked_names(scenario.advise(pod("hello"))) == ["A", "B"]
+    more_probable = {**pairs, ("hello", "dim"): {"slowdown": 0.01, "probability": 0.3, "status": "predicted"}}
+    assert typical * 0.3 > 0.1 * 0.99
+    assert ranked_names(replace(scenario, slowdowns=more_probable).advise(pod("hello"))) == ["B", "A"]
 
 
-def test_a_pair_counts_with_the_mean_of_what_may_be_true_of_it():
+def test_expected_slowdown_averages_over_both_cases():
     pairs = {
         ("hello", "batch"): {"slowdown": 0.5, "probability": 0.8},
         ("hello", "dim"): {"slowdown": 0.02, "probability": 0.2},
         ("hello", "nil"): {"slowdown": -0.1, "probability": 0.0},
         ("hello", "still"): {"slowdown": 0.03, "probability": 0.0},
     }
-    found = Scenario([node("A")], slowdowns=pairs).view().pairs
-    others = (found.names[each] for each in found.aggressor)
-    # The one that probably interferes, .5 or nothing; dim .5 as that one does, or .02; harmless ones what they do.
-    assert dict(zip(others, found.expected_slowdown(np.arange(len(found))), strict=True)) == pytest.approx(
+    table = Scenario([node("A")], slowdowns=pairs).view().pairs
+    others = (table.names[i] for i in table.aggressor)
+    # batch is 0.5 or 0. dim is 0.5, like batch, or 0.02. The others have their estimate, but at least 0.
+    assert dict(zip(others, table.expected_slowdown(np.arange(len(table))), strict=True)) == pytest.approx(
         {"batch": 0.4, "dim": 0.2 * 0.5 + 0.8 * 0.02, "nil": 0.0, "still": 0.03}
     )
 
 
-def test_many_harmless_neighbours_are_more_than_one():
+def test_small_slowdowns_add_up():
     many = [f"calm{number}" for number in range(4)]
     pairs = {("hello", name): {"slowdown": 0.03, "probability": 0.0} for name in many}
     pods = [running_pod(many[0], "A"), *(running_pod(name, "B") for name in many[1:])]
@@ -462,47 +482,56 @@ def test_many_harmless_neighbours_are_more_than_one():
     ]
 
 
-@pytest.mark.parametrize(("many", "weights"), [(250, {"dear": 100, "cheap": 50}), (251, {"dear": 100, "cheap": 100})])
-def test_where_many_pods_run_one_weight_stands_for_all_pairs(many, weights):
-    """A scheduler compares each term with every pod; the mean cost of .9 and .2 is above half."""
-    world = Scenario(
+@pytest.mark.parametrize(
+    ("n_pods", "weights"), [(250, {"costly": 100, "cheap": 50}), (251, {"costly": 100, "cheap": 100})]
+)
+def test_large_cluster_uses_one_weight_for_all_pairs(n_pods, weights):
+    """The mean cost of 0.9 and 0.2 is above 0.5, which gives the weight 100."""
+    scenario = Scenario(
         [node("A"), node("B")],
-        pods=[running_pod("bystander", "A", number, cpu=0.0, memory=0.0) for number in range(many)],
+        pods=[running_pod("bystander", "A", number, cpu=0.0, memory=0.0) for number in range(n_pods)],
         slowdowns={("hello", name): {"slowdown": slowdown, "probability": 1.0} for name, slowdown in
-                   (("dear", 0.9), ("cheap", 0.2))},
+                   (("costly", 0.9), ("cheap", 0.2))},
     )  # fmt: skip
-    told = {}
-    for term in anti(world.advise(pod("hello")), PREFERRED):
+    actual = {}
+    for term in anti(scenario.advise(pod("hello")), PREFERRED):
         [first, *_] = term["podAffinityTerm"]["labelSelector"]["matchExpressions"]
-        told |= dict.fromkeys(first["values"], term["weight"]) if first["key"].endswith("/function") else {}
-    assert told == weights
+        actual |= dict.fromkeys(first["values"], term["weight"]) if first["key"].endswith("/function") else {}
+    assert actual == weights
 
 
 @pytest.mark.parametrize(
     ("bystanders", "labels", "keys"),
     [
-        (249, {"colocation.internal/function": "dear"}, {"colocation.internal/function", "openwhisk/action"}),
-        (250, {"colocation.internal/function": "dear"}, {"colocation.internal/function"}),
-        (250, {"colocation.internal/function": "dear", "openwhisk/action": "dear"}, {"colocation.internal/function"}),
-        (250, {"openwhisk/action": "dear"}, {"colocation.internal/function", "openwhisk/action"}),
+        (249, {"colocation.internal/function": "costly"}, {"colocation.internal/function", "openwhisk/action"}),
+        (250, {"colocation.internal/function": "costly"}, {"colocation.internal/function"}),
+        (
+            250,
+            {"colocation.internal/function": "costly", "openwhisk/action": "costly"},
+            {"colocation.internal/function"},
+        ),
+        (250, {"openwhisk/action": "costly"}, {"colocation.internal/function", "openwhisk/action"}),
         (250, {"openwhisk/action": "other"}, {"colocation.internal/function"}),
     ],
 )
-def test_where_many_pods_run_a_term_is_on_labels_that_pods_carry(bystanders, labels, keys):
-    """A term costs the scheduler a comparison with every pod; 249 and one more are not many."""
-    own = {"colocation.internal/function": "bystander"}
-    dear = structs.replace(running_pod("dear", "N0"), labels=labels)
-    world = Scenario(
+def test_large_cluster_omits_terms_on_unused_labels(bystanders, labels, keys):
+    """A cluster is large from 251 pods: 250 bystanders and the aggressor."""
+    advisor_label = {"colocation.internal/function": "bystander"}
+    costly = structs.replace(running_pod("costly", "N0"), labels=labels)
+    scenario = Scenario(
         [node("N0"), node("N1")],
         pods=[
-            *(structs.replace(running_pod("bystander", "N1", number), labels=own) for number in range(bystanders)),
-            dear,
+            *(
+                structs.replace(running_pod("bystander", "N1", number), labels=advisor_label)
+                for number in range(bystanders)
+            ),
+            costly,
         ],
-        slowdowns={("hello", "dear"): {"slowdown": 0.9, "probability": 1.0}},
+        slowdowns={("hello", "costly"): {"slowdown": 0.9, "probability": 1.0}},
     )
     terms = [
         term["podAffinityTerm"]["labelSelector"]["matchExpressions"]
-        for term in anti(world.advise(pod("hello")), PREFERRED)
+        for term in anti(scenario.advise(pod("hello")), PREFERRED)
     ]
     assert {first["key"] for first, *_ in terms} == keys
 
@@ -514,84 +543,84 @@ def test_where_many_pods_run_a_term_is_on_labels_that_pods_carry(bystanders, lab
         ({"openwhisk/action": "typed"}, {"colocation.internal/function", "openwhisk/action"}),
     ],
 )
-def test_beside_a_strict_rule_too_terms_are_on_labels_that_pods_carry(labels, keys):
-    """The sure disturber is shunned strictly, and the predicted one by wish."""
-    own = {"colocation.internal/function": "bystander"}
-    world = Scenario(
+def test_unused_labels_are_also_omitted_with_required_terms(labels, keys):
+    """The observed aggressor gets a required term, and the predicted one a preferred term."""
+    advisor_label = {"colocation.internal/function": "bystander"}
+    scenario = Scenario(
         [node("N0"), node("N1")],
         pods=[
-            *(structs.replace(running_pod("bystander", "N1", number), labels=own) for number in range(250)),
+            *(structs.replace(running_pod("bystander", "N1", number), labels=advisor_label) for number in range(250)),
             structs.replace(running_pod("typed", "N0"), labels=labels),
         ],
         slowdowns={
-            ("hello", "dear"): {"slowdown": 0.9, "probability": 1.0},
+            ("hello", "costly"): {"slowdown": 0.9, "probability": 1.0},
             ("hello", "typed"): {"slowdown": 0.9, "probability": 1.0, "status": "predicted"},
         },
         workflows=[make_workflow(critical_action("hello"))],
     )
-    answer = world.advise(workflow_pod("hello"), mode="require")
-    assert anti(answer, REQUIRED)
-    terms = [term["podAffinityTerm"]["labelSelector"]["matchExpressions"] for term in anti(answer, PREFERRED)]
+    recommendation = scenario.advise(workflow_pod("hello"), mode="require")
+    assert anti(recommendation, REQUIRED)
+    terms = [term["podAffinityTerm"]["labelSelector"]["matchExpressions"] for term in anti(recommendation, PREFERRED)]
     assert {first["key"] for first, *_ in terms} == keys
 
 
-_LONG = "a" * 64  # no label's value, so its label is hashed
+_LONG = "a" * 64  # Too long for a label value, so it is hashed.
 
 
 @pytest.mark.parametrize(
-    ("nodes", "action", "own", "bare"),
+    ("nodes", "action", "label", "bare"),
     [
-        (250, "dear", "guest/dear", True),
-        (251, "dear", "guest/dear", False),
-        (251, "dear", "dear", True),
-        (251, "dear", "other", False),
+        (250, "costly", "guest/costly", True),
+        (251, "costly", "guest/costly", False),
+        (251, "costly", "costly", True),
+        (251, "costly", "other", False),
         (251, _LONG, f"guest/{_LONG}", True),
     ],
 )
-def test_on_many_nodes_a_term_names_a_bare_action_only_where_a_pod_carries_it(nodes, action, own, bare):
-    """A pod of unknown namespace carries the bare action as its label; that of a hashed one is not told apart."""
+def test_large_cluster_selects_a_bare_action_only_if_a_pod_has_it(nodes, action, label, bare):
+    """A pod with an unknown namespace has the bare action as its label. A hashed action is always selected."""
     function = f"guest/{action}"
-    world = Scenario(
+    scenario = Scenario(
         [node(f"N{number}") for number in range(nodes)],
         pods=[
-            structs.replace(running_pod(function, "N0"), labels={"colocation.internal/function": label_value(own)})
+            structs.replace(running_pod(function, "N0"), labels={"colocation.internal/function": label_value(label)})
         ],
         slowdowns={("guest/hello", function): {"slowdown": 0.9, "probability": 1.0}},
     )
-    told = set()
-    for term in anti(world.advise(pod("guest/hello")), PREFERRED):
-        for each in term["podAffinityTerm"]["labelSelector"]["matchExpressions"]:
-            if each["key"].endswith("/function") and each["operator"] == "In":
-                told |= set(each["values"])
-    assert label_value(function) in told
-    assert (label_value(action) in told) is bare
+    values = set()
+    for term in anti(scenario.advise(pod("guest/hello")), PREFERRED):
+        for expression in term["podAffinityTerm"]["labelSelector"]["matchExpressions"]:
+            if expression["key"].endswith("/function") and expression["operator"] == "In":
+                values |= set(expression["values"])
+    assert label_value(function) in values
+    assert (label_value(action) in values) is bare
 
 
-def test_labels_of_pods_that_are_gone_are_carried_by_none():
-    bare = [running_pod("dear", "A", number) for number in range(2)]
-    view = Scenario([node("A")], pods=bare, functions=("dear",)).view()
-    assert fallback_labels(view, Policy()) == {("openwhisk/action", "dear")}
+def test_fallback_labels_of_deleted_pods_are_dropped():
+    bare = [running_pod("costly", "A", number) for number in range(2)]
+    view = Scenario([node("A")], pods=bare, functions=("costly",)).view()
+    assert fallback_labels(view, Policy()) == {("openwhisk/action", "costly")}
     assert fallback_labels(apply_changes(view, NOW, Changes(removed=(bare[0],))), Policy()) == {
-        ("openwhisk/action", "dear")
+        ("openwhisk/action", "costly")
     }
     assert fallback_labels(apply_changes(view, NOW, Changes(removed=tuple(bare))), Policy()) == frozenset()
 
 
-def test_an_unknown_function_beside_the_least_of_others():
-    world = Scenario(
+def test_unknown_function_prefers_the_lowest_concurrency():
+    scenario = Scenario(
         [node("A"), node("B")],
         pods=[running_pod("x", "A"), running_pod("y", "B")],
         functions=("x", "y"),
         concurrency={("A", "x"): 3.0, ("B", "y"): 0.5},
     )
-    answer = world.advise(pod("newf"))
-    assert ranked_names(answer) == ["B", "A"]
-    assert any("newf has no history yet" in each.sentence for each in answer.reasons)
-    assert "runs 1 function pod" in answer.nodes[0].reasons
+    recommendation = scenario.advise(pod("newf"))
+    assert ranked_names(recommendation) == ["B", "A"]
+    assert any("newf has no history yet" in reason.sentence for reason in recommendation.reasons)
+    assert "runs 1 function pod" in recommendation.nodes[0].reasons
 
 
 SELECTOR = {"app": "redis", "tier": "cache"}
-SERVED = Scenario(
+WITH_SERVICE = Scenario(
     [node("A"), node("B")],
     pods=[msgspec.structs.replace(running_pod("", "B"), labels=SELECTOR)],
     functions=("f",),
@@ -601,90 +630,94 @@ SERVED = Scenario(
 )
 
 
-def test_near_a_service_that_the_function_uses():
-    answer = SERVED.advise(workflow_pod("f"))
-    assert ranked_names(answer) == ["B", "A"]  # where its pods run, before the least loaded
-    [term] = answer.affinity["podAffinity"][PREFERRED]
+def test_pod_prefers_nodes_near_its_service():
+    recommendation = WITH_SERVICE.advise(workflow_pod("f"))
+    assert ranked_names(recommendation) == ["B", "A"]  # Service locality takes precedence over load.
+    [term] = recommendation.affinity["podAffinity"][PREFERRED]
     assert term["podAffinityTerm"]["labelSelector"]["matchExpressions"] == [
         {"key": "app", "operator": "In", "values": ["redis"]},
         {"key": "tier", "operator": "In", "values": ["cache"]},
     ]
-    assert any("gone" in each.sentence and "is ignored" in each.sentence for each in answer.reasons)
+    assert any("gone" in reason.sentence and "is ignored" in reason.sentence for reason in recommendation.reasons)
 
 
-def test_a_service_that_the_whole_workflow_uses():
-    world = replace(SERVED, workflows=[make_workflow({"name": "f"}, usesService="redis")])
-    answer = world.advise(workflow_pod("f"))
-    assert ranked_names(answer) == ["B", "A"]
-    assert answer.affinity["podAffinity"][PREFERRED]
+def test_service_may_be_declared_on_the_workflow():
+    scenario = replace(WITH_SERVICE, workflows=[make_workflow({"name": "f"}, usesService="redis")])
+    recommendation = scenario.advise(workflow_pod("f"))
+    assert ranked_names(recommendation) == ["B", "A"]
+    assert recommendation.affinity["podAffinity"][PREFERRED]
 
 
-def test_a_service_of_another_namespace_only_where_rules_may_reach_it():
-    world = replace(SERVED, workflows=[make_workflow({"name": "f", "usesService": "else/redis"})])
-    answer = world.advise(workflow_pod("f"))
-    assert ranked_names(answer) == ["A", "B"]
-    assert "podAffinity" not in answer.affinity
-    assert any("is in another namespace" in each.sentence for each in answer.reasons)
-    there = msgspec.structs.replace(world.pods[0], namespace="else")
-    answer = replace(world, pods=[there]).advise(workflow_pod("f"), across_namespaces=frozenset({"ow"}))
-    assert ranked_names(answer) == ["B", "A"]
-    [term] = answer.affinity["podAffinity"][PREFERRED]
+def test_service_in_another_namespace_needs_opt_in():
+    scenario = replace(WITH_SERVICE, workflows=[make_workflow({"name": "f", "usesService": "else/redis"})])
+    recommendation = scenario.advise(workflow_pod("f"))
+    assert ranked_names(recommendation) == ["A", "B"]
+    assert "podAffinity" not in recommendation.affinity
+    assert any("is in another namespace" in reason.sentence for reason in recommendation.reasons)
+    moved = msgspec.structs.replace(scenario.pods[0], namespace="else")
+    recommendation = replace(scenario, pods=[moved]).advise(workflow_pod("f"), across_namespaces=frozenset({"ow"}))
+    assert ranked_names(recommendation) == ["B", "A"]
+    [term] = recommendation.affinity["podAffinity"][PREFERRED]
     assert (term["podAffinityTerm"]["namespaces"], "namespaceSelector" in term["podAffinityTerm"]) == (
         ["else"],
         False,
     )
 
 
-def test_a_service_draws_to_its_own_pods_and_not_to_namesakes_of_other_namespaces():
-    namesake = msgspec.structs.replace(SERVED.pods[0], namespace="else", node="A", uid="u2")
-    world = replace(SERVED, pods=[*SERVED.pods, namesake])
+def test_service_term_ignores_equal_labels_in_other_namespaces():
+    same_labels = msgspec.structs.replace(WITH_SERVICE.pods[0], namespace="else", node="A", uid="u2")
+    scenario = replace(WITH_SERVICE, pods=[*WITH_SERVICE.pods, same_labels])
     manifest = workflow_pod("f")
-    answer = world.advise(manifest, across_namespaces=frozenset({"ow"}))
-    assert ranked_names(answer) == ["B", "A"]
-    result = jsonpatch.apply_patch(manifest, list(answer.patch))
+    recommendation = scenario.advise(manifest, across_namespaces=frozenset({"ow"}))
+    assert ranked_names(recommendation) == ["B", "A"]
+    result = jsonpatch.apply_patch(manifest, list(recommendation.patch))
     alone = {"podAffinity": result["spec"]["affinity"]["podAffinity"]}
-    drawn = {**result, "spec": {**result["spec"], "affinity": alone}}
+    with_pod_affinity = {**result, "spec": {**result["spec"], "affinity": alone}}
     weights = {
-        each.name: scheduler_oracle.preference_score(drawn, each, world.nodes, world.pods) for each in world.nodes
+        candidate.name: scheduler_oracle.preference_score(with_pod_affinity, candidate, scenario.nodes, scenario.pods)
+        for candidate in scenario.nodes
     }
     assert weights == {"A": 0, "B": 50}
 
 
-def test_pods_of_before_the_webhook_are_joined_by_the_labels_of_openwhisk():
-    """A pod that was started without the product's labels carries OpenWhisk's once it is initialised."""
-    world = Scenario(
+def test_pods_without_advisor_labels_are_selected_by_openwhisk_labels():
+    """A pod from before the webhook was installed has only OpenWhisk's labels."""
+    scenario = Scenario(
         [node("A"), node("B")], pods=[running_pod("guest/b", "B")], functions=("guest/a", "guest/b"),
         workflows=[make_workflow({"name": "a"}, {"name": "b"}, together="should")],
     )  # fmt: skip
     manifest = workflow_pod("a")
-    answer = world.advise(manifest)
-    assert ranked_names(answer) == ["B", "A"]
-    result = jsonpatch.apply_patch(manifest, list(answer.patch))
+    recommendation = scenario.advise(manifest)
+    assert ranked_names(recommendation) == ["B", "A"]
+    result = jsonpatch.apply_patch(manifest, list(recommendation.patch))
     weights = {
-        each.name: scheduler_oracle.preference_score(result, each, world.nodes, world.pods) for each in world.nodes
+        candidate.name: scheduler_oracle.preference_score(result, candidate, scenario.nodes, scenario.pods)
+        for candidate in scenario.nodes
     }
-    pods_alone = weights["B"] - scheduler_oracle.node_weight(answer.affinity, world.nodes[1])
+    pods_alone = weights["B"] - scheduler_oracle.node_weight(recommendation.affinity, scenario.nodes[1])
     assert pods_alone > 0
 
 
-@pytest.mark.parametrize("beside", ["b", "c"])
-def test_two_groups_that_must_run_together_ask_for_a_pod_of_either(beside):
-    """Two required terms would ask the scheduler for one pod that is in both groups, which only a's own are."""
+@pytest.mark.parametrize("member", ["b", "c"])
+def test_two_required_groups_are_merged_into_one_term(member):
+    """Two required terms would need one pod that is in both groups, and only pods of a are."""
     workflow = make_workflow({"name": "a"}, {"name": "b"}, {"name": "c"}, together="must: a, b; must: a, c")
-    labels = {"colocation.internal/function": beside, "colocation.internal/workflow": "w"}
-    there = msgspec.structs.replace(running_pod("", "B"), labels={**labels, "openwhisk/action": beside})
-    world = Scenario([node("A"), node("B")], pods=[there], workflows=[workflow], functions=("a", "b", "c"))
+    labels = {"colocation.internal/function": member, "colocation.internal/workflow": "w"}
+    member_pod = msgspec.structs.replace(running_pod("", "B"), labels={**labels, "openwhisk/action": member})
+    scenario = Scenario([node("A"), node("B")], pods=[member_pod], workflows=[workflow], functions=("a", "b", "c"))
     manifest = workflow_pod("a")
-    answer = world.advise(manifest)
-    assert ranked_names(answer) == ["B"]
-    assert len(answer.affinity["podAffinity"][REQUIRED]) == 1
-    patched = jsonpatch.apply_patch(manifest, list(answer.patch))
-    running_there = {
-        "metadata": {"name": "p", "namespace": "ow", "labels": dict(there.labels)},
+    recommendation = scenario.advise(manifest)
+    assert ranked_names(recommendation) == ["B"]
+    assert len(recommendation.affinity["podAffinity"][REQUIRED]) == 1
+    patched = jsonpatch.apply_patch(manifest, list(recommendation.patch))
+    member_manifest = {
+        "metadata": {"name": "p", "namespace": "ow", "labels": dict(member_pod.labels)},
         "spec": {"containers": []},
     }
-    placed = [(running_there, world.nodes[1])]
-    assert [scheduler_oracle.pod_rules_admit(patched, each, world.nodes, placed) for each in world.nodes] == [
+    placed = [(member_manifest, scenario.nodes[1])]
+    assert [
+        scheduler_oracle.pod_rules_admit(patched, candidate, scenario.nodes, placed) for candidate in scenario.nodes
+    ] == [
         False,
         True,
     ]
@@ -694,11 +727,13 @@ def test_two_groups_that_must_run_together_ask_for_a_pod_of_either(beside):
 
 
 @pytest.mark.parametrize(
-    ("world", "told"),
+    ("scenario", "expected"),
     [
         (Scenario([node("A", {"karpenter.sh/nodepool": "default"}), node("B")]), "this cluster uses Karpenter"),
         (
-            Scenario([node("A", taints=[Taint("DeletionCandidateOfClusterAutoscaler", "PreferNoSchedule")]), node("B")]),
+            Scenario(
+                [node("A", taints=[Taint("DeletionCandidateOfClusterAutoscaler", "PreferNoSchedule")]), node("B")]
+            ),
             "this cluster uses cluster-autoscaler",
         ),
         (
@@ -714,36 +749,36 @@ def test_two_groups_that_must_run_together_ask_for_a_pod_of_either(beside):
         ),
         (Scenario([node("A", {"gpu": "yes"})], pods=[running_pod("f", "A")]), None),
     ],
-)  # fmt: skip
-def test_a_node_autoscaler_is_recognised_and_warned_of(world, told):
-    warnings = [each.sentence for each in world.advise(pod("f")).reasons if each.rule == "autoscaler"]
-    assert [each.partition(";")[0] for each in warnings] == ([told] if told else [])
-    assert not [each for each in world.advise(pod("f"), "observe").reasons if each.rule == "autoscaler"]
+)
+def test_node_autoscaler_causes_a_warning(scenario, expected):
+    warnings = [reason.sentence for reason in scenario.advise(pod("f")).reasons if reason.rule == "autoscaler"]
+    assert [item.partition(";")[0] for item in warnings] == ([expected] if expected else [])
+    assert not [reason for reason in scenario.advise(pod("f"), "observe").reasons if reason.rule == "autoscaler"]
 
 
-def test_together_and_apart_pods_pass_the_api_server():
+def test_workflow_terms_pass_api_validation():
     for how in ("together", "apart"):
         for strength in ("must", "should"):
-            world = Scenario(
+            scenario = Scenario(
                 [node("A")], workflows=[make_workflow({"name": "a b/ä"}, {"name": "x" * 70}, **{how: strength})]
             )
             manifest = workflow_pod("a b/ä")
-            assert_valid_pod(jsonpatch.apply_patch(manifest, list(world.advise(manifest).patch)))
+            assert_valid_pod(jsonpatch.apply_patch(manifest, list(scenario.advise(manifest).patch)))
 
 
-def test_company_that_differs_by_less_than_a_percent_is_told_apart():
-    # 1 / 1.2 and 1 / 1.204 are .833 and .831: alike in whole percents.
+def test_interference_is_resolved_below_one_percent():
+    # 1 / 1.2 = 0.833 and 1 / 1.204 = 0.831 would be equal in whole percent.
     pairs = {("hello", "more"): 0.204, ("hello", "less"): 0.2}
-    world = Scenario(
+    scenario = Scenario(
         [node("A"), node("B")], pods=[running_pod("more", "A"), running_pod("less", "B")], slowdowns=pairs
     )
-    assert ranked_names(world.advise(pod("hello"))) == ["B", "A"]
+    assert ranked_names(scenario.advise(pod("hello"))) == ["B", "A"]
 
 
 # -- the sum of criteria
 
 
-def test_no_later_criteria_outweigh_a_step_of_an_earlier_one():
+def test_later_criteria_never_outweigh_a_step_of_an_earlier_one():
     for number, criterion in enumerate(CRITERIA):
         least = 0.01 if number else 0.001
         step = (
@@ -753,7 +788,7 @@ def test_no_later_criteria_outweigh_a_step_of_an_earlier_one():
         assert step > rest
 
 
-def test_grades_within_a_step_are_equal_and_shares_keep_below_the_whole():
+def test_grades_are_rounded_to_the_step_and_scaled_by_the_share():
     near = grades_to_scores("load", np.array([0.80, 0.81]), step=0.05)
     assert near[0] == near[1]
     shares = sum(grades_to_scores("preferences", np.array([1.0]), share=0.4)[0] for _ in range(2))

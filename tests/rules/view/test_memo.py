@@ -1,21 +1,21 @@
-"""What is kept beside a frozen value is worked out once, and bounded."""
+"""A memo computes each result once and has a bounded size."""
 
 from rules.view import memo
 
 
-def test_the_oldest_results_stay_where_there_is_no_room():
-    kept, made = memo.Memo(), []
+def test_full_memo_keeps_the_oldest_results():
+    cache, computed = memo.Memo(), []
 
-    def once(key):
-        return kept.get_or_compute(key, lambda: made.append(key) or f"result {key}")
+    def get(key):
+        return cache.get_or_compute(key, lambda: computed.append(key) or f"result {key}")
 
-    room = memo._MAX_SIZE
-    for key in range(room + 3):
-        assert once(key) == f"result {key}"
-    assert made == list(range(room + 3))
-    made.clear()
-    for key in range(room - 1):
-        once(key)
-    assert made == []
-    assert once(room - 1) == f"result {room - 1}"
-    assert made == [room - 1]
+    max_size = memo._MAX_SIZE
+    for key in range(max_size + 3):
+        assert get(key) == f"result {key}"
+    assert computed == list(range(max_size + 3))
+    computed.clear()
+    for key in range(max_size - 1):
+        get(key)
+    assert computed == []
+    assert get(max_size - 1) == f"result {max_size - 1}"
+    assert computed == [max_size - 1]

@@ -1,4 +1,4 @@
-"""A view that is kept current by what changed answers as one that is made anew from all that is there."""
+"""An incrementally updated view gives the same recommendations as one that is built from scratch."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -31,14 +31,14 @@ from tests.support.scenarios import (
 )
 from tests.support.scheduler_oracle import REQUIRED
 
-NODES = [node(f"n{each}", {"zone": f"z{each % 2}"}, kind=f"t{each % 2}", cpu=4) for each in range(4)]
+NODES = [node(f"n{i}", {"zone": f"z{i % 2}"}, kind=f"t{i % 2}", cpu=4) for i in range(4)]
 LEARNED = ("hello", "batch", "guest/crunch")
 #: The last two are not in the snapshot.
 FUNCTIONS = (*LEARNED, "newcomer", "guest/fresh")
 PODS = [
-    running_pod(function, each.name, number, cpu=0.1 * (number + 1), memory=GIB, age=timedelta(hours=number))
+    running_pod(function, candidate.name, number, cpu=0.1 * (number + 1), memory=GIB, age=timedelta(hours=number))
     for function in FUNCTIONS
-    for each in NODES
+    for candidate in NODES
     for number in range(2)
 ]
 PODS[3] = msgspec.structs.replace(
@@ -47,28 +47,28 @@ PODS[3] = msgspec.structs.replace(
         PodSelection((Requirement("openwhisk/action", "In", ("batch",)),), "kubernetes.io/hostname", ("ow",)),
     ),
 )
-BESIDE_HELLO = {"labelSelector": {"matchLabels": {"openwhisk/action": "hello"}}, "topologyKey": "zone"}
-RESERVATIONS = [
-    AssumedPod(f"{function}-{each.name}", each.name, function, {"cpu": 0.3, "pods": 1.0})
+NEAR_HELLO = {"labelSelector": {"matchLabels": {"openwhisk/action": "hello"}}, "topologyKey": "zone"}
+ASSUMED_PODS = [
+    AssumedPod(f"{function}-{candidate.name}", candidate.name, function, {"cpu": 0.3, "pods": 1.0})
     for function in FUNCTIONS
-    for each in NODES
+    for candidate in NODES
 ]
 PAIRS = st.dictionaries(
     st.tuples(st.sampled_from(LEARNED), st.sampled_from(LEARNED)), st.sampled_from((0.0, 0.1, 0.8)), max_size=5
 )
 BUSY = st.dictionaries(
-    st.tuples(st.sampled_from([each.name for each in NODES]), st.sampled_from(LEARNED)),
+    st.tuples(st.sampled_from([candidate.name for candidate in NODES]), st.sampled_from(LEARNED)),
     st.sampled_from((0.25, 1.5)),
     max_size=5,
 )
 SOME_PODS = st.sets(st.sampled_from(range(len(PODS))), max_size=12)
-SOME_RESERVATIONS = st.sets(st.sampled_from(range(len(RESERVATIONS))), max_size=6)
+SOME_ASSUMED = st.sets(st.sampled_from(range(len(ASSUMED_PODS))), max_size=6)
 
 
 @st.composite
 def histories(draw: st.DrawFn) -> tuple[Scenario, list[tuple[set[int], set[int]]]]:
-    """A world, and which pods and reservations there are at each of several moments."""
-    world = Scenario(
+    """Generate a scenario and a sequence of states, each a set of pods and a set of assumed pods."""
+    scenario = Scenario(
         NODES,
         slowdowns=draw(PAIRS),
         concurrency=draw(BUSY),
@@ -78,78 +78,79 @@ def histories(draw: st.DrawFn) -> tuple[Scenario, list[tuple[set[int], set[int]]
         workflows=[make_workflow(critical_action("hello"), {"name": "fresh", "annotations": {"importance": "Low"}})],
         load={"n0": 0.1, "n1": 0.5},
     )
-    return world, draw(st.lists(st.tuples(SOME_PODS, SOME_RESERVATIONS), min_size=2, max_size=5))
+    return scenario, draw(st.lists(st.tuples(SOME_PODS, SOME_ASSUMED), min_size=2, max_size=5))
 
 
-def at_once(world: Scenario, pods: set[int], reservations: set[int]) -> View:
-    held = tuple(RESERVATIONS[each] for each in sorted(reservations))
-    return replace(world, pods=[PODS[each] for each in sorted(pods)], assumed_pods=held).view()
+def build(scenario: Scenario, pods: set[int], assumed_ids: set[int]) -> View:
+    assumed = tuple(ASSUMED_PODS[i] for i in sorted(assumed_ids))
+    return replace(scenario, pods=[PODS[i] for i in sorted(pods)], assumed_pods=assumed).view()
 
 
-def changed(view: View, before: tuple[set[int], set[int]], after: tuple[set[int], set[int]]) -> View:
-    (pods, reservations), (pods_now, reservations_now) = before, after
+def update(view: View, before: tuple[set[int], set[int]], after: tuple[set[int], set[int]]) -> View:
+    (pods, assumed_ids), (pods_now, assumed_ids_now) = before, after
     changes = Changes(
-        added=tuple(PODS[each] for each in pods_now - pods),
-        removed=tuple(PODS[each] for each in pods - pods_now),
-        assumed=tuple(RESERVATIONS[each] for each in reservations_now - reservations),
-        forgotten=tuple(RESERVATIONS[each] for each in reservations - reservations_now),
+        added=tuple(PODS[i] for i in pods_now - pods),
+        removed=tuple(PODS[i] for i in pods - pods_now),
+        assumed=tuple(ASSUMED_PODS[i] for i in assumed_ids_now - assumed_ids),
+        forgotten=tuple(ASSUMED_PODS[i] for i in assumed_ids - assumed_ids_now),
     )
     return apply_changes(view, NOW, changes)
 
 
-def answers(world: Scenario, view: View) -> dict[str, Any]:
-    """Every answer there may be in *view*, without what names the view itself."""
+def recommendations(scenario: Scenario, view: View) -> dict[str, Any]:
+    """Return the recommendations for a range of pods."""
     policy = Policy(mode="require", namespaces={"team": "prefer"})
     manifests = {
         **{name: pod(name, requests={"cpu": "500m"}) for name in FUNCTIONS},
         "of a workflow": workflow_pod("hello"),
-        "nobody's": pod(),
-        "beside hello": pod(spec={"affinity": {"podAffinity": {REQUIRED: [BESIDE_HELLO]}}}),
+        "without a function": pod(),
+        "with affinity to hello": pod(spec={"affinity": {"podAffinity": {REQUIRED: [NEAR_HELLO]}}}),
     }
-    given = {}
+    results = {}
     for name, manifest in manifests.items():
         for namespace in ("ow", "team"):
             manifest["metadata"]["namespace"] = namespace
-            answer = recommend(world.request(manifest, policy, view), view, policy, decision="d")
-            given[f"{name} in {namespace}"] = msgspec.to_builtins(answer)
-    return given
+            recommendation = recommend(scenario.request(manifest, policy, view), view, policy, decision="d")
+            results[f"{name} in {namespace}"] = msgspec.to_builtins(recommendation)
+    return results
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(histories())
-def test_answers_after_changes_are_those_of_a_view_made_anew(history):
-    world, moments = history
-    view = at_once(world, *moments[0])
-    for before, after in pairwise(moments):
-        view = changed(view, before, after)
-        anew = at_once(world, *after)
+def test_updated_view_gives_the_same_recommendations_as_a_rebuilt_one(history):
+    scenario, states = history
+    view = build(scenario, *states[0])
+    for before, after in pairwise(states):
+        view = update(view, before, after)
+        rebuilt = build(scenario, *after)
         for resource in ("cpu", "memory", "pods"):
-            np.testing.assert_array_equal(view.nodes.free[resource], anew.nodes.free[resource])
-        assert answers(world, view) == answers(world, anew)
+            np.testing.assert_array_equal(view.nodes.free[resource], rebuilt.nodes.free[resource])
+        assert recommendations(scenario, view) == recommendations(scenario, rebuilt)
 
 
-def test_the_former_view_stays_as_it_was():
-    world = Scenario(NODES, functions=LEARNED, slowdowns={("hello", "batch"): 0.8})
-    view = at_once(world, {0}, set())
-    before = answers(world, view)
-    later = changed(view, ({0}, set()), ({5, 9, 16, 30}, {3}))
-    assert answers(world, later) != before
-    assert answers(world, view) == before
+def test_update_does_not_modify_the_previous_view():
+    scenario = Scenario(NODES, functions=LEARNED, slowdowns={("hello", "batch"): 0.8})
+    view = build(scenario, {0}, set())
+    before = recommendations(scenario, view)
+    later = update(view, ({0}, set()), ({5, 9, 16, 30}, {3}))
+    assert recommendations(scenario, later) != before
+    assert recommendations(scenario, view) == before
 
 
-def test_a_pod_that_moved_by_event_is_gone_there_and_came_here():
-    world = Scenario(NODES, functions=LEARNED)
+def test_moved_pod_counts_only_on_its_new_node():
+    scenario = Scenario(NODES, functions=LEARNED)
     old = running_pod("hello", "n0", cpu=1.0)
-    view = replace(world, pods=[old]).view()
+    view = replace(scenario, pods=[old]).view()
     new = msgspec.structs.replace(old, node="n1")
     later = apply_changes(view, NOW, Changes(added=(new,), removed=(old,)))
     assert later.nodes.free["cpu"].tolist() == [4.0, 3.0, 4.0, 4.0]
     assert later.pods.running.for_function(later.functions.index["hello"]).node.tolist() == [1]
 
 
-def test_pods_on_nodes_that_are_not_known_and_pods_without_a_node_do_not_count():
-    world = Scenario(NODES, functions=LEARNED)
-    view = world.view()
+def test_unbound_and_terminated_pods_and_unknown_nodes_are_ignored():
+    scenario = Scenario(NODES, functions=LEARNED)
+    view = scenario.view()
     strays = [running_pod("hello", where, cpu=1.0) for where in ("elsewhere", "")]
     done = msgspec.structs.replace(running_pod("hello", "n0", cpu=1.0), phase="Succeeded")
     later = apply_changes(view, NOW, Changes(added=(*strays, done)))
@@ -158,53 +159,55 @@ def test_pods_on_nodes_that_are_not_known_and_pods_without_a_node_do_not_count()
 
 
 @pytest.mark.parametrize("limit", [0, 2])
-def test_laid_out_anew_after_many_changes_entries_stay_the_same(monkeypatch: pytest.MonkeyPatch, limit: int):
-    world = Scenario(NODES, functions=LEARNED, slowdowns={("hello", "batch"): 0.8, ("batch", "guest/crunch"): 0.4})
+def test_compaction_preserves_the_running_pods(monkeypatch: pytest.MonkeyPatch, limit: int):
+    scenario = Scenario(NODES, functions=LEARNED, slowdowns={("hello", "batch"): 0.8, ("batch", "guest/crunch"): 0.4})
     monkeypatch.setattr("rules.view.updates._MAX_CHANGED_FUNCTIONS", limit)
-    view = changed(at_once(world, {0, 8}, set()), ({0, 8}, set()), (set(range(0, 40, 3)), {1}))
-    assert answers(world, view) == answers(world, at_once(world, set(range(0, 40, 3)), {1}))
+    view = update(build(scenario, {0, 8}, set()), ({0, 8}, set()), (set(range(0, 40, 3)), {1}))
+    assert recommendations(scenario, view) == recommendations(scenario, build(scenario, set(range(0, 40, 3)), {1}))
 
 
-def test_labels_of_namespaces_are_followed():
-    """The pod on n3 shuns what runs in golden namespaces; ow becomes one, and is one no more."""
+def test_namespace_labels_are_updated():
+    """The pod on n3 has anti-affinity to namespaces with tier=gold. Namespace ow gains and loses that label."""
     golden = PodSelection((), "kubernetes.io/hostname", (), (Requirement("tier", "In", ("gold",)),))
-    world = Scenario(
+    scenario = Scenario(
         NODES,
         pods=[msgspec.structs.replace(PODS[3], node="n3", anti_affinity=(golden,))],
         namespace_labels={"ow": {}},
     )
-    view, policy = world.view(), Policy(mode="prefer")
+    view, policy = scenario.view(), Policy(mode="prefer")
 
-    def left(view: View) -> set[str]:
-        answer = recommend(world.request(pod("hello"), policy, view), view, policy, decision="d")
-        return {each.name for each in answer.nodes}
+    def allowed(view: View) -> set[str]:
+        recommendation = recommend(scenario.request(pod("hello"), policy, view), view, policy, decision="d")
+        return {ranked.name for ranked in recommendation.nodes}
 
-    everywhere = {each.name for each in NODES}
-    assert left(view) == everywhere
+    everywhere = {candidate.name for candidate in NODES}
+    assert allowed(view) == everywhere
     gold = apply_changes(view, NOW, Changes(namespace_labels={"ow": {"tier": "gold"}}))
-    assert left(gold) == everywhere - {"n3"}
-    assert left(apply_changes(gold, NOW, Changes(added=(PODS[0],)))) == everywhere - {"n3"}
-    assert left(apply_changes(gold, NOW, Changes(namespace_labels={"ow": {"tier": "iron"}}))) == everywhere
-    assert left(view) == everywhere
+    assert allowed(gold) == everywhere - {"n3"}
+    assert allowed(apply_changes(gold, NOW, Changes(added=(PODS[0],)))) == everywhere - {"n3"}
+    assert allowed(apply_changes(gold, NOW, Changes(namespace_labels={"ow": {"tier": "iron"}}))) == everywhere
+    assert allowed(view) == everywhere
 
 
-def test_who_is_told_by_a_label_is_asked_of_new_kinds_alone() -> None:
-    """OpenWhisk labels each pod with its own name, so that each is of a kind of its own."""
-    asked: list[str] = []
+def test_labels_are_extracted_only_from_new_groups() -> None:
+    """OpenWhisk labels each pod with its own name, so each pod forms its own group."""
+    extracted_from: list[str] = []
 
-    def told(labels: Mapping[str, str]) -> tuple[str, str] | None:
-        asked.append(labels["name"])
+    def extract(labels: Mapping[str, str]) -> tuple[str, str] | None:
+        extracted_from.append(labels["name"])
         return ("name", labels["name"]) if labels["name"] != "b" else None
 
-    def named(name: str) -> Pod:
+    def named_pod(name: str) -> Pod:
         return msgspec.structs.replace(running_pod("hello", "n0"), labels={"name": name}, uid=name)
 
     numbers = {"n0": 0}
-    one = pod_groups.group_pods([named("a"), named("b")], numbers)
-    assert one.extract_labels("by name", told) == {("name", "a")}
-    two = pod_groups.apply_pod_changes(one, [(1, named("c")), (1, named("b")), (-1, named("a"))], numbers)
-    assert two.extract_labels("by name", told) == {("name", "c")}
-    assert one.extract_labels("by name", told) == {("name", "a")}
-    assert asked == ["a", "b", "c"]
-    whole = pod_groups.group_pods([named("c"), named("b"), named("b")], numbers)
-    assert two.extract_labels("by name", told) == whole.extract_labels("by name", told)
+    first = pod_groups.group_pods([named_pod("a"), named_pod("b")], numbers)
+    assert first.extract_labels("by name", extract) == {("name", "a")}
+    second = pod_groups.apply_pod_changes(
+        first, [(1, named_pod("c")), (1, named_pod("b")), (-1, named_pod("a"))], numbers
+    )
+    assert second.extract_labels("by name", extract) == {("name", "c")}
+    assert first.extract_labels("by name", extract) == {("name", "a")}
+    assert extracted_from == ["a", "b", "c"]
+    rebuilt = pod_groups.group_pods([named_pod("c"), named_pod("b"), named_pod("b")], numbers)
+    assert second.extract_labels("by name", extract) == rebuilt.extract_labels("by name", extract)

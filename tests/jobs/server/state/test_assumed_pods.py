@@ -1,37 +1,37 @@
-"""Own recent decisions: they count until seen, and not for ever."""
+"""Assumed pods count until they are bound or expire."""
 
 from jobs.server.state.assumed_pods import AssumedPods
 from rules.view.view import AssumedPod
 
 
-def _reservation(name: str) -> AssumedPod:
+def _assumed_pod(name: str) -> AssumedPod:
     return AssumedPod(name, "n1", "guest/hello", {"cpu": 1.0})
 
 
-def test_a_reservation_counts_until_its_pod_is_seen() -> None:
-    book = AssumedPods()
-    book.add(_reservation("d1"))
-    book.add(_reservation("d2"))
-    before = book.changes
-    book.forget("d1")
-    book.forget("never made")
-    assert [one.decision for one in book.current()] == ["d2"]
-    assert book.changes == before + 1
+def test_pod_is_assumed_until_forgotten() -> None:
+    assumed = AssumedPods()
+    assumed.add(_assumed_pod("d1"))
+    assumed.add(_assumed_pod("d2"))
+    before = assumed.changes
+    assumed.forget("d1")
+    assumed.forget("unknown")
+    assert [pod.decision for pod in assumed.current()] == ["d2"]
+    assert assumed.changes == before + 1
 
 
-def test_a_reservation_expires() -> None:
+def test_assumed_pod_expires() -> None:
     clock = [0.0]
-    book = AssumedPods(ttl_s=60.0, clock=lambda: clock[0])
-    book.add(_reservation("d1"))
+    assumed = AssumedPods(ttl_s=60.0, clock=lambda: clock[0])
+    assumed.add(_assumed_pod("d1"))
     clock[0] = 59.9
-    assert [one.decision for one in book.current()] == ["d1"]
+    assert [pod.decision for pod in assumed.current()] == ["d1"]
     clock[0] = 60.0
-    assert book.current() == []
-    assert book.add(_reservation("d2"))
+    assert assumed.current() == []
+    assert assumed.add(_assumed_pod("d2"))
 
 
-def test_there_is_only_so_much_room() -> None:
-    book = AssumedPods(max_size=1)
-    assert book.add(_reservation("d1"))
-    assert not book.add(_reservation("d2"))
-    assert [one.decision for one in book.current()] == ["d1"]
+def test_size_is_bounded() -> None:
+    assumed = AssumedPods(max_size=1)
+    assert assumed.add(_assumed_pod("d1"))
+    assert not assumed.add(_assumed_pod("d2"))
+    assert [pod.decision for pod in assumed.current()] == ["d1"]

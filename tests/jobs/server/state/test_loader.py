@@ -1,4 +1,4 @@
-"""The snapshot in memory: swapped whole, kept when the new one is damaged, made again when the cluster changes."""
+"""The state loader replaces the state atomically, survives corrupt snapshots, and follows cluster changes."""
 
 import dataclasses
 import os
@@ -19,17 +19,17 @@ from tests.support.service import AT, wait_until
 
 
 @dataclasses.dataclass(frozen=True)
-class Seen:
-    """A view that says what it was made from; *check* must equal the version."""
+class FakeView:
+    """A view that records its inputs. `check` comes from a table and must equal `version`."""
 
     version: str
     cluster: str
     check: str
 
 
-def _prepare(snapshot: Snapshot, cluster: str, at: datetime) -> Seen:
+def _build_view(snapshot: Snapshot, cluster: str, at: datetime) -> FakeView:
     versions = snapshot["nodes"]["node"].to_pylist()
-    return Seen(snapshot.version, cluster, versions[0] if versions else snapshot.version)
+    return FakeView(snapshot.version, cluster, versions[0] if versions else snapshot.version)
 
 
 def _snapshot(version: str) -> Snapshot:
@@ -39,22 +39,22 @@ def _snapshot(version: str) -> Snapshot:
     return dataclasses.replace(blank, clusters=("c1", "c2"), tables={**blank.tables, "nodes": table})
 
 
-def test_without_a_file_an_empty_snapshot_answers_until_there_is_one(tmp_path: Path) -> None:
+def test_empty_snapshot_is_served_until_the_file_exists(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    state = StateLoader(path, "c1", _prepare)
+    state = StateLoader(path, "c1", _build_view)
     assert (state.current.view.version, state.loads, state.failures) == ("empty", 0, 0)
     snapshot_file.write_snapshot(_snapshot("v1"), path)
     assert state.refresh()
-    assert state.current.view == Seen("v1", "c1", "v1")
+    assert state.current.view == FakeView("v1", "c1", "v1")
     assert state.loads == 1
     assert not state.refresh()
 
 
-def test_a_damaged_snapshot_is_counted_and_the_former_one_stays(tmp_path: Path) -> None:
+def test_corrupt_snapshot_is_counted_and_the_previous_one_is_kept(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(_snapshot("v1"), path)
-    state = StateLoader(path, "c1", _prepare)
-    path.write_bytes(b"COLOSNP1 and then nothing of use")
+    state = StateLoader(path, "c1", _build_view)
+    path.write_bytes(b"COLOSNP1 followed by garbage")
     assert not state.refresh()
     assert state.current.view.version == "v1"
     assert state.failures == 1
@@ -67,14 +67,12 @@ def _events(logs: Sequence[Mapping[str, Any]]) -> list[str]:
     return [line["event"] for line in logs if line["log_level"] == "error"]
 
 
-@pytest.mark.parametrize("content", [b"", b"COLOSNP2 and then nothing of use", b"COLOSNP1 of a former version"])
-def test_a_damaged_snapshot_without_a_former_one_is_told_and_nothing_is_known_however_old(
-    tmp_path: Path, content: bytes
-) -> None:
+@pytest.mark.parametrize("content", [b"", b"COLOSNP2 followed by garbage", b"COLOSNP1 of an earlier version"])
+def test_corrupt_first_snapshot_is_logged_and_served_as_unreadable(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "snapshot"
     path.write_bytes(content)
     with capture_logs() as logs:
-        state = StateLoader(path, "c1", _prepare)
+        state = StateLoader(path, "c1", _build_view)
     assert (state.unreadable, state.has_snapshot, state.created, state.loads, state.failures) == (
         True,
         False,
@@ -87,27 +85,27 @@ def test_a_damaged_snapshot_without_a_former_one_is_told_and_nothing_is_known_ho
         "cannot load the snapshot; there is no previous snapshot, so only user-specified requirements are applied"
     ]
     assert not any(line["event"] == "snapshot loaded" for line in logs)
-    assert not state.refresh(), "it is looked at again when it changes"
+    assert not state.refresh(), "the file is not read again until it changes"
     snapshot_file.write_snapshot(_snapshot("v1"), path)
     assert state.refresh()
     assert (state.unreadable, state.has_snapshot, state.created) == (False, True, AT)
     assert state.current.view.version == "v1"
 
 
-def test_a_damaged_snapshot_that_goes_leaves_a_fresh_installation(tmp_path: Path) -> None:
+def test_deleting_a_corrupt_snapshot_restores_the_empty_one(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     path.write_bytes(b"no snapshot")
-    state = StateLoader(path, "c1", _prepare)
+    state = StateLoader(path, "c1", _build_view)
     path.unlink()
     state._earliest_update = 0.0
     assert state.refresh()
     assert (state.current.view.version, state.unreadable, state.created is not None) == ("empty", False, True)
 
 
-def test_a_former_snapshot_that_stays_grows_old_and_the_log_says_so(tmp_path: Path) -> None:
+def test_keeping_the_previous_snapshot_is_logged(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(_snapshot("v1"), path)
-    state = StateLoader(path, "c1", _prepare)
+    state = StateLoader(path, "c1", _build_view)
     os.truncate(path, 1000)
     with capture_logs() as logs:
         assert not state.refresh()
@@ -116,33 +114,31 @@ def test_a_former_snapshot_that_stays_grows_old_and_the_log_says_so(tmp_path: Pa
     assert state.current.snapshot["nodes"]["node"].to_pylist() == ["v1"]
 
 
-@pytest.mark.parametrize("left", [1000, None])
-def test_who_takes_the_place_of_another_process_begins_with_what_that_one_had(
-    tmp_path: Path, left: int | None
-) -> None:
+@pytest.mark.parametrize("remaining_bytes", [1000, None])
+def test_restarted_worker_uses_the_shared_copy(tmp_path: Path, remaining_bytes: int | None) -> None:
     path, shared = tmp_path / "snapshot", tmp_path / "shared"
     shared.mkdir()
     snapshot_file.write_snapshot(_snapshot("v1"), path)
-    StateLoader(path, "c1", _prepare, directory=shared)
-    path.unlink() if left is None else os.truncate(path, left)
+    StateLoader(path, "c1", _build_view, directory=shared)
+    path.unlink() if remaining_bytes is None else os.truncate(path, remaining_bytes)
     with capture_logs() as logs:
-        state = StateLoader(path, "c1", _prepare, directory=shared)
-    said = ["cannot load the snapshot; using the copy that the previous worker loaded"]
-    assert _events(logs) == ([] if left is None else said)
+        state = StateLoader(path, "c1", _build_view, directory=shared)
+    expected = ["cannot load the snapshot; using the copy that the previous worker loaded"]
+    assert _events(logs) == ([] if remaining_bytes is None else expected)
     assert (state.current.view.version, state.has_snapshot, state.created) == ("v1", True, AT)
-    assert state.unreadable == (left is not None)
+    assert state.unreadable == (remaining_bytes is not None)
 
 
-def test_a_first_snapshot_whose_view_cannot_be_prepared_is_no_fresh_installation(tmp_path: Path) -> None:
-    def picky(snapshot: Snapshot, cluster: str, at: datetime) -> Seen:
+def test_first_snapshot_without_a_view_is_unreadable(tmp_path: Path) -> None:
+    def build_unless_bad(snapshot: Snapshot, cluster: str, at: datetime) -> FakeView:
         if snapshot.version == "bad":
-            raise ValueError("odd column")
-        return _prepare(snapshot, cluster, at)
+            raise ValueError("malformed column")
+        return _build_view(snapshot, cluster, at)
 
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(_snapshot("bad"), path)
     with capture_logs() as logs:
-        state = StateLoader(path, "c1", picky)
+        state = StateLoader(path, "c1", build_unless_bad)
     assert _events(logs) == [
         "cannot build the view; there is no previous snapshot, so only user-specified requirements are applied"
     ]
@@ -155,58 +151,59 @@ def test_a_first_snapshot_whose_view_cannot_be_prepared_is_no_fresh_installation
     assert (state.current.view.version, state.unreadable, state.has_snapshot) == ("v2", False, True)
 
 
-@pytest.mark.parametrize("held", [True, False])
-def test_a_snapshot_that_goes_before_its_view_could_be_prepared_is_none_any_more(tmp_path: Path, held: bool) -> None:
-    def picky(snapshot: Snapshot, cluster: str, at: datetime) -> Seen:
+@pytest.mark.parametrize("has_snapshot", [True, False])
+def test_deleting_a_snapshot_without_a_view_clears_the_error(tmp_path: Path, has_snapshot: bool) -> None:
+    def build_unless_bad(snapshot: Snapshot, cluster: str, at: datetime) -> FakeView:
         if snapshot.version == "bad":
-            raise ValueError("odd column")
-        return _prepare(snapshot, cluster, at)
+            raise ValueError("malformed column")
+        return _build_view(snapshot, cluster, at)
 
     path = tmp_path / "snapshot"
-    snapshot_file.write_snapshot(_snapshot("v1" if held else "bad"), path)
-    state = StateLoader(path, "c1", picky)
-    if held:
+    snapshot_file.write_snapshot(_snapshot("v1" if has_snapshot else "bad"), path)
+    state = StateLoader(path, "c1", build_unless_bad)
+    if has_snapshot:
         snapshot_file.write_snapshot(_snapshot("bad"), path)
         assert not state.refresh()
     assert state.unreadable
     path.unlink()
     state._earliest_reload = state._earliest_update = 0.0
     state.refresh()
-    assert (state.unreadable, state.current.view.version) == (False, "v1" if held else "empty")
+    assert (state.unreadable, state.current.view.version) == (False, "v1" if has_snapshot else "empty")
 
 
-def test_a_view_that_cannot_be_prepared_is_counted_and_the_former_one_stays(tmp_path: Path) -> None:
-    def picky(snapshot: Snapshot, cluster: str, at: datetime) -> Seen:
+def test_view_error_is_counted_and_the_previous_view_is_kept(tmp_path: Path) -> None:
+    def build_unless_bad(snapshot: Snapshot, cluster: str, at: datetime) -> FakeView:
         if snapshot.version == "bad":
-            raise ValueError("odd column")
-        return _prepare(snapshot, cluster, at)
+            raise ValueError("malformed column")
+        return _build_view(snapshot, cluster, at)
 
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(_snapshot("v1"), path)
-    state = StateLoader(path, "c1", picky)
+    state = StateLoader(path, "c1", build_unless_bad)
     snapshot_file.write_snapshot(_snapshot("bad"), path)
     assert not state.refresh()
     assert (state.current.view.version, state.failures) == ("v1", 1)
 
 
-def test_a_snapshot_whose_view_could_not_be_prepared_is_taken_up_once_it_can(tmp_path: Path) -> None:
+def test_snapshot_is_retried_after_a_view_error(tmp_path: Path) -> None:
     changes, bad = [0], ["v2"]
 
     def prepare(snapshot: Snapshot, cluster: str, at: object) -> tuple[str, int]:
         if snapshot.version in bad:
-            raise ValueError("an odd object of the cluster")
+            raise ValueError("malformed cluster object")
         return snapshot.version, changes[0]
 
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(empty_snapshot(AT, "v1"), path)
     state = StateLoader(path, "c1", prepare, cluster_changes=lambda: changes[0])
     state.MIN_INTERVAL_S, state.CPU_SHARE, state.RETRY_DELAY_S = 0.0, 1000.0, 3600.0
+    state._earliest_update = 0.0
     snapshot_file.write_snapshot(empty_snapshot(AT, "v2"), path)
     assert not state.refresh()
     assert (state.current.view, state.failures) == (("v1", 0), 1)
     changes[0] += 1
     wait_until(state.refresh)
-    assert state.current.view == ("v1", 1), "the cluster is followed meanwhile"
+    assert state.current.view == ("v1", 1), "cluster changes are still applied"
     assert state.failures == 1
     bad.clear()
     state._earliest_reload = 0.0
@@ -214,10 +211,11 @@ def test_a_snapshot_whose_view_could_not_be_prepared_is_taken_up_once_it_can(tmp
     assert not state.refresh()
 
 
-def test_readers_see_whole_moments_while_snapshots_are_swapped(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_readers_see_consistent_states_during_reloads(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(_snapshot("v0"), path)
-    state = StateLoader(path, "c1", _prepare)
+    state = StateLoader(path, "c1", _build_view)
     state.POLL_INTERVAL_S = 0.001
     versions: set[str] = set()
     torn: list[object] = []
@@ -225,10 +223,10 @@ def test_readers_see_whole_moments_while_snapshots_are_swapped(tmp_path: Path) -
 
     def read() -> None:
         while not done.is_set():
-            moment = state.current
-            if moment.view.version != moment.view.check or moment.view.version != moment.snapshot.version:
-                torn.append(moment)
-            versions.add(moment.view.version)
+            current = state.current
+            if current.view.version != current.view.check or current.view.version != current.snapshot.version:
+                torn.append(current)
+            versions.add(current.view.version)
 
     readers = [threading.Thread(target=read) for _ in range(3)]
     for reader in readers:
@@ -244,26 +242,26 @@ def test_readers_see_whole_moments_while_snapshots_are_swapped(tmp_path: Path) -
     assert len(versions) > 1
 
 
-def test_the_watcher_takes_up_a_new_file_by_itself_and_tells_its_listeners(tmp_path: Path) -> None:
+def test_thread_loads_a_new_file_and_notifies_listeners(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    state = StateLoader(path, "c1", _prepare)
-    heard: list[str] = []
-    state.on_reload(lambda snapshot: heard.append(snapshot.version))
+    state = StateLoader(path, "c1", _build_view)
+    notified: list[str] = []
+    state.on_reload(lambda snapshot: notified.append(snapshot.version))
     state.start()
     try:
         snapshot_file.write_snapshot(_snapshot("v1"), path)
-        wait_until(lambda: heard == ["empty", "v1"])
+        wait_until(lambda: notified == ["empty", "v1"])
     finally:
         state.close()
 
 
-def test_changes_of_the_cluster_are_taken_up_but_not_at_once_again(
+def test_cluster_changes_are_applied_after_the_minimum_interval(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = [100.0]
     monkeypatch.setattr("jobs.server.state.loader.time.monotonic", lambda: clock[0])
     changes = [0]
-    state = StateLoader(tmp_path / "none", "c1", _prepare, lambda: changes[0])
+    state = StateLoader(tmp_path / "none", "c1", _build_view, lambda: changes[0])
     number = state.current.generation
     assert not state.refresh()
     changes[0] = 1
@@ -276,17 +274,15 @@ def test_changes_of_the_cluster_are_taken_up_but_not_at_once_again(
     assert state.current.generation == number + 2
 
 
-def test_own_reservations_alone_and_costly_answers_are_taken_up_less_often(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    clock, changes, reserved, seconds = [100.0], [0], [0], [0.0]
+def test_assumed_pods_and_cache_misses_delay_updates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, changes, assumed, seconds = [100.0], [0], [0], [0.0]
     monkeypatch.setattr("jobs.server.state.loader.time.monotonic", lambda: clock[0])
     state = StateLoader(
-        tmp_path / "none", "c1", _prepare, lambda: changes[0], lambda: reserved[0], lambda: seconds[0]
+        tmp_path / "none", "c1", _build_view, lambda: changes[0], lambda: assumed[0], lambda: seconds[0]
     )
     changes[0] = 1
     assert state.refresh()
-    reserved[0] = 1
+    assumed[0] = 1
     clock[0] += StateLoader.MAX_INTERVAL_S - 0.5
     assert not state.refresh()
     clock[0] += 0.5
@@ -298,21 +294,21 @@ def test_own_reservations_alone_and_costly_answers_are_taken_up_less_often(
     assert state.refresh()
 
 
-def test_views_of_other_clusters_are_made_when_asked_for_and_kept_for_the_moment(tmp_path: Path) -> None:
+def test_views_of_other_clusters_are_built_on_demand_and_cached_per_state(tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     snapshot_file.write_snapshot(_snapshot("v1"), path)
-    made: list[str] = []
+    built: list[str] = []
 
-    def counting(snapshot: Snapshot, cluster: str, at: datetime) -> Seen:
-        made.append(cluster)
-        return _prepare(snapshot, cluster, at)
+    def counting(snapshot: Snapshot, cluster: str, at: datetime) -> FakeView:
+        built.append(cluster)
+        return _build_view(snapshot, cluster, at)
 
     state = StateLoader(path, "c1", counting, now=lambda: datetime(2026, 3, 1, tzinfo=UTC))
-    made.clear()
+    built.clear()
     assert state.view_of("c1") is state.current.view
     first = state.view_of("c2")
     assert state.view_of("c2") is first
-    assert made == ["c2"]
+    assert built == ["c2"]
     snapshot_file.write_snapshot(_snapshot("v2"), path)
     state.refresh()
     assert state.view_of("c2").version == "v2"

@@ -1,4 +1,4 @@
-"""A second replica learns of the first one's decisions by the pods that it watches."""
+"""A replica learns of another replica's decisions from the pods that it watches."""
 
 import base64
 import json
@@ -20,83 +20,81 @@ from tests.support.service import FixedState
 from tests.support.service import review as reviewed
 
 POLICY = Policy(mode="prefer")
-WORLD = Scenario(
+SCENARIO = Scenario(
     [node(name, cpu=4) for name in "ABCD"], pods=[running_pod("batch", "D")], slowdowns={("hello", "batch"): 0.8}
 )
 
 
 def admitted(number: int) -> dict:
-    """The pod as it is after the first replica's patch, without a node yet."""
+    """Return a pod that another replica has patched and that is not bound yet."""
     manifest = pod("hello", requests={"cpu": "1"})
     uid = f"{number:08d}-0000-4000-8000-000000000000"
-    desk = Decider(Advisor(FixedState(WORLD), POLICY, now=lambda: NOW), AssumedPods())
+    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), AssumedPods())
     request = review.decode_review(msgspec.json.encode(reviewed(manifest, uid=uid, namespace="ow"))).request
-    response = json.loads(desk.decide(request, NOW, dry_run=False).encode_response(uid))["response"]
+    response = json.loads(decider.decide(request, NOW, dry_run=False).encode_response(uid))["response"]
     patched: dict = jsonpatch.apply_patch(manifest, json.loads(base64.b64decode(response["patch"])))
     return patched
 
 
 @pytest.fixture
-def book() -> AssumedPods:
+def assumed() -> AssumedPods:
     return AssumedPods()
 
 
 @pytest.fixture
-def others(book: AssumedPods) -> PendingPodTracker:
-    return PendingPodTracker(book, POLICY, WORLD.view().snapshot.resolver.function_of)
+def tracker(assumed: AssumedPods) -> PendingPodTracker:
+    return PendingPodTracker(assumed, POLICY, SCENARIO.view().snapshot.resolver.function_of)
 
 
-def test_a_pod_that_waits_for_a_node_counts_where_it_is_expected(
-    others: PendingPodTracker, book: AssumedPods
-) -> None:
+def test_pending_pod_is_assumed_on_an_expected_node(tracker: PendingPodTracker, assumed: AssumedPods) -> None:
     for number in range(30):
-        others(pod_from_mapping(admitted(number)), True)
-    current = book.current()
+        tracker(pod_from_mapping(admitted(number)), True)
+    current = assumed.current()
     assert len(current) == 30
-    assert {each.function for each in current} == {"hello"}
-    assert all(each.requests == {"pods": 1.0, "cpu": 1.0} for each in current)
-    # Of the four nodes D disturbs; the pods are expected on the others, about as many on each.
-    counts = {name: [each.node for each in current].count(name) for name in "ABCD"}
+    assert {other_pod.function for other_pod in current} == {"hello"}
+    assert all(other_pod.requests == {"pods": 1.0, "cpu": 1.0} for other_pod in current)
+    # The aggressor runs on D, so the pods are spread over the other three nodes.
+    counts = {name: [other_pod.node for other_pod in current].count(name) for name in "ABCD"}
     assert counts["D"] == 0
     assert min(counts[name] for name in "ABC") >= 4
 
 
-def test_it_counts_no_more_once_it_has_a_node_or_is_gone(others: PendingPodTracker, book: AssumedPods) -> None:
-    waiting = pod_from_mapping(admitted(1))
-    others(waiting, True)
-    others(msgspec.structs.replace(waiting, node="A"), True)
-    assert book.current() == []
-    others(waiting, True)
-    others(waiting, False)
-    assert book.current() == []
+def test_pod_is_forgotten_when_bound_or_deleted(tracker: PendingPodTracker, assumed: AssumedPods) -> None:
+    pending = pod_from_mapping(admitted(1))
+    tracker(pending, True)
+    tracker(msgspec.structs.replace(pending, node="A"), True)
+    assert assumed.current() == []
+    tracker(pending, True)
+    tracker(pending, False)
+    assert assumed.current() == []
 
 
-def test_ones_own_decision_stays_where_it_was_expected(others: PendingPodTracker, book: AssumedPods) -> None:
+def test_local_decision_keeps_its_assumed_node(tracker: PendingPodTracker, assumed: AssumedPods) -> None:
     manifest = admitted(1)
-    desk = Decider(Advisor(FixedState(WORLD), POLICY, now=lambda: NOW), book)
+    decider = Decider(Advisor(FixedState(SCENARIO), POLICY, now=lambda: NOW), assumed)
     uid = manifest["metadata"]["annotations"]["colocation.internal/decision"]
     bare = pod("hello", requests={"cpu": "1"})
     request = review.decode_review(msgspec.json.encode(reviewed(bare, uid=uid, namespace="ow"))).request
-    desk.decide(request, NOW, dry_run=False)
-    [before] = book.current()
-    others(pod_from_mapping(manifest), True)
-    assert book.current() == [before]
+    decider.decide(request, NOW, dry_run=False)
+    [before] = assumed.current()
+    tracker(pod_from_mapping(manifest), True)
+    assert assumed.current() == [before]
 
 
-def test_pods_that_were_not_decided_about_are_none_of_ours(others: PendingPodTracker, book: AssumedPods) -> None:
-    others(pod_from_mapping(pod("hello")), True)
+def test_pods_without_a_valid_decision_are_ignored(tracker: PendingPodTracker, assumed: AssumedPods) -> None:
+    tracker(pod_from_mapping(pod("hello")), True)
     forged = pod("hello", annotations={"colocation.internal/decision": "d", "colocation.internal/expected": ","})
-    others(pod_from_mapping(forged), True)
-    assert book.current() == []
+    tracker(pod_from_mapping(forged), True)
+    assert assumed.current() == []
 
 
-def test_a_second_run_over_the_result_changes_nothing() -> None:
+def test_second_evaluation_changes_nothing() -> None:
     manifest = admitted(1)
     assert len(manifest["metadata"]["annotations"]["colocation.internal/expected"].split(",")) == 3
-    assert WORLD.advise(manifest).patch == ()
+    assert SCENARIO.advise(manifest).patch == ()
 
 
-def test_every_decision_has_its_place_among_the_nodes() -> None:
+def test_decisions_are_spread_over_the_expected_nodes() -> None:
     assert pick_expected_node("d", "") == ""
     assert pick_expected_node("d", "A") == "A"
     assert {pick_expected_node(f"d{number}", "A,B,C") for number in range(30)} == {"A", "B", "C"}
@@ -104,13 +102,13 @@ def test_every_decision_has_its_place_among_the_nodes() -> None:
 
 
 @pytest.mark.parametrize(("mode", "function"), [("prefer", "hello"), ("observe", "")])
-def test_of_running_pods_is_kept_what_says_whether_their_own_label_is_ours(
-    book: AssumedPods, mode: str, function: str
+def test_cached_annotations_suffice_to_trust_the_function_label(
+    assumed: AssumedPods, mode: str, function: str
 ) -> None:
-    """Where the installation observes and a pod states another mode, that mode alone says that it was labelled."""
+    """If the default mode is observe, only the pod's mode annotation shows that the webhook labelled it."""
     policy = Policy(mode="observe")
-    owners = index_snapshot(WORLD.snapshot(), "c1", overwritten=policy.overwrites_labels).resolver
-    others = PendingPodTracker(book, policy, owners.function_of)
+    resolver = index_snapshot(SCENARIO.snapshot(), "c1", overwritten=policy.overwrites_labels).resolver
+    tracker = PendingPodTracker(assumed, policy, resolver.function_of)
     labelled = {
         "colocation.internal/mode": mode,
         "colocation.internal/decision": "d",
@@ -120,6 +118,6 @@ def test_of_running_pods_is_kept_what_says_whether_their_own_label_is_ours(
         running_pod("hello", "A"),
         name="p",
         labels={"colocation.internal/function": "hello"},
-        annotations={key: value for key, value in labelled.items() if key in others.annotations},
+        annotations={key: value for key, value in labelled.items() if key in tracker.annotations},
     )
-    assert owners.function_of(live) == function
+    assert resolver.function_of(live) == function

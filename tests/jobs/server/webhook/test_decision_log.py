@@ -1,4 +1,4 @@
-"""Stored decisions as a serving process reads them, beside a writer that holds the store."""
+"""Reading stored decisions, also while a writer has locked the store."""
 
 import threading
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ import pytest
 from featurestore.store.database import Store
 from featurestore.store.decisions import Decision
 from featurestore.store.spool import Spool, flush_spool
-from jobs.config import Settings
+from jobs.config import StoreSettings
 from jobs.server.webhook import decision_log
 from jobs.server.webhook.decision_log import DecisionLog
 from pipeline.errors import TemporaryError
@@ -21,18 +21,18 @@ from tests.support.service import AT
 
 
 @contextmanager
-def busy(store: Store) -> Iterator[None]:
-    """Hold the store as a long write does."""
-    holding, done = threading.Event(), threading.Event()
+def locked(store: Store) -> Iterator[None]:
+    """Lock the store, as a long write does."""
+    is_locked, done = threading.Event(), threading.Event()
 
     def work(_: Any) -> None:
-        holding.set()
+        is_locked.set()
         done.wait(60)
 
     writer = threading.Thread(target=store.write, args=[work])
     writer.start()
     try:
-        assert holding.wait(60)
+        assert is_locked.wait(60)
         yield
     finally:
         done.set()
@@ -40,7 +40,7 @@ def busy(store: Store) -> Iterator[None]:
 
 
 @pytest.fixture
-def kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DecisionLog:
+def log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DecisionLog:
     store, spool = Store(tmp_path / "db"), Spool(tmp_path / "handed")
     spool.append(
         [Decision(name, AT + timedelta(minutes=number), "c1", "ns", "p", "f", "prefer", "v", True, "patched",
@@ -49,35 +49,33 @@ def kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DecisionLog:
     spool.close()
     flush_spool(store, tmp_path / "handed")
     monkeypatch.setattr(decision_log, "STORE_TIMEOUT", timedelta(seconds=0.2))
-    return DecisionLog(Settings.model_validate({"store": {"path": tmp_path / "db", "spool": tmp_path / "spool"}}))
+    return DecisionLog(StoreSettings.model_validate({"path": tmp_path / "db", "spool": tmp_path / "spool"}))
 
 
 def names(rows: Any) -> list[str]:
     return [row["decision"] for row in rows]
 
 
-def test_while_the_store_is_busy_a_question_is_answered_as_before_and_a_new_one_with_none(
-    kept: DecisionLog, tmp_path: Path
-) -> None:
-    assert names(kept.read({"cluster": "c1"}, 10)) == ["d2", "d1"]
-    with busy(Store(tmp_path / "db")):
-        assert names(kept.read({"cluster": "c1"}, 10)) == ["d2", "d1"]
-        assert names(kept.read({"cluster": "c1"}, 1)) == []
-        assert names(kept.read({"cluster": "c2"}, 10)) == []
-    assert names(kept.read({"cluster": "c1"}, 1)) == ["d2"]
+def test_locked_store_returns_the_previous_result_of_the_same_query(log: DecisionLog, tmp_path: Path) -> None:
+    assert names(log.read({"cluster": "c1"}, 10)) == ["d2", "d1"]
+    with locked(Store(tmp_path / "db")):
+        assert names(log.read({"cluster": "c1"}, 10)) == ["d2", "d1"]
+        assert names(log.read({"cluster": "c1"}, 1)) == []
+        assert names(log.read({"cluster": "c2"}, 10)) == []
+    assert names(log.read({"cluster": "c1"}, 1)) == ["d2"]
 
 
-def test_one_decision_comes_with_its_document_and_a_busy_store_is_said(kept: DecisionLog, tmp_path: Path) -> None:
-    found = kept.get("d1")
-    assert found is not None
-    assert (found["at"], found["mode"]) == (AT, "prefer")
-    assert msgspec.json.decode(msgspec.json.encode(found["document"])) == {"reasons": ["d1"]}
-    assert kept.get("d3") is None
-    with busy(Store(tmp_path / "db")), pytest.raises(TemporaryError, match="db: locked by another process"):
-        kept.get("d1")
+def test_get_returns_the_document_and_raises_if_the_store_is_locked(log: DecisionLog, tmp_path: Path) -> None:
+    decision = log.get("d1")
+    assert decision is not None
+    assert (decision["at"], decision["mode"]) == (AT, "prefer")
+    assert msgspec.json.decode(msgspec.json.encode(decision["document"])) == {"reasons": ["d1"]}
+    assert log.get("d3") is None
+    with locked(Store(tmp_path / "db")), pytest.raises(TemporaryError, match="db: locked by another process"):
+        log.get("d1")
 
 
-def test_without_a_store_nothing_is_known_and_none_is_made(tmp_path: Path) -> None:
-    kept = DecisionLog(Settings.model_validate({"store": {"path": tmp_path / "db", "spool": tmp_path / "spool"}}))
-    assert (kept.read({}, 10), kept.get("d1")) == ((), None)
+def test_missing_store_is_not_created(tmp_path: Path) -> None:
+    log = DecisionLog(StoreSettings.model_validate({"path": tmp_path / "db", "spool": tmp_path / "spool"}))
+    assert (log.read({}, 10), log.get("d1")) == ((), None)
     assert not (tmp_path / "db").exists()

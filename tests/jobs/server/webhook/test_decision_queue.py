@@ -1,4 +1,4 @@
-"""Decisions on their way to the history: bounded, in batches, none written twice."""
+"""The decision queue is bounded, writes in batches, and writes no decision twice."""
 
 from collections.abc import Sequence
 
@@ -10,51 +10,53 @@ from jobs.server.webhook.review import AdmissionRequest, GroupVersionKind
 from tests.support.service import make_decision, wait_until
 
 
-def _one(number: int) -> AdmissionResult:
+def _result(number: int) -> AdmissionResult:
     return make_decision(AdmissionRequest(uid=f"u-{number}", kind=GroupVersionKind("Pod")))
 
 
-def test_what_waits_is_written_in_batches_in_order() -> None:
+def test_pending_decisions_are_written_in_order_in_batches() -> None:
     batches: list[Sequence[AdmissionResult]] = []
-    spool = DecisionQueue(batches.append, lambda _: None, max_size=5000)
-    assert all(spool(_one(number)) for number in range(2500))
-    spool.flush()
+    queue = DecisionQueue(batches.append, lambda _: None, max_size=5000)
+    assert all(queue(_result(number)) for number in range(2500))
+    queue.flush()
     assert [len(batch) for batch in batches] == [1000, 1000, 500]
-    assert [one.decision.decision for batch in batches for one in batch] == [f"u-{number}" for number in range(2500)]
-    spool.flush()
+    assert [result.decision.decision for batch in batches for result in batch] == [
+        f"u-{number}" for number in range(2500)
+    ]
+    queue.flush()
     assert batches[3:] == [[]]
 
 
-def test_beyond_the_room_decisions_are_refused_until_there_is_some() -> None:
-    spool = DecisionQueue(lambda _: None, lambda _: None, max_size=2)
-    assert [spool(_one(number)) for number in range(3)] == [True, True, False]
-    spool.flush()
-    assert spool(_one(4))
-    assert [one.decision.decision for one in spool.recent] == ["u-0", "u-1", "u-2", "u-4"]
+def test_full_queue_drops_decisions_until_flushed() -> None:
+    queue = DecisionQueue(lambda _: None, lambda _: None, max_size=2)
+    assert [queue(_result(number)) for number in range(3)] == [True, True, False]
+    queue.flush()
+    assert queue(_result(4))
+    assert [result.decision.decision for result in queue.recent] == ["u-0", "u-1", "u-2", "u-4"]
 
 
-def test_a_batch_that_cannot_be_written_is_told() -> None:
+def test_failed_batch_is_reported_as_lost() -> None:
     lost: list[int] = []
 
     def fail(_batch: Sequence[AdmissionResult]) -> None:
         raise OSError("disk full")
 
-    spool = DecisionQueue(fail, lost.append)
-    spool(_one(1))
-    spool(_one(2))
+    queue = DecisionQueue(fail, lost.append)
+    queue(_result(1))
+    queue(_result(2))
     with pytest.raises(OSError, match="disk full"):
-        spool.flush()
+        queue.flush()
     assert lost == [2]
 
 
-def test_the_thread_writes_by_itself_and_the_rest_at_the_end() -> None:
+def test_thread_writes_periodically_and_on_close() -> None:
     written: list[str] = []
-    spool = DecisionQueue(
-        lambda batch: written.extend(one.decision.decision for one in batch), lambda _: None, interval_s=0.01
+    queue = DecisionQueue(
+        lambda batch: written.extend(result.decision.decision for result in batch), lambda _: None, interval_s=0.01
     )
-    spool.start()
-    spool(_one(1))
+    queue.start()
+    queue(_result(1))
     wait_until(lambda: written == ["u-1"])
-    spool(_one(2))
-    spool.close()
+    queue(_result(2))
+    queue.close()
     assert written == ["u-1", "u-2"]

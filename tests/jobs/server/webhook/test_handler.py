@@ -1,4 +1,4 @@
-"""The webhook over a real server: what it answers, and that it fails open."""
+"""The webhook handler on a real server: its responses, and that it fails open."""
 
 import base64
 import json
@@ -39,14 +39,12 @@ def client(served: tuple[FakeBackend, httpx.Client]) -> httpx.Client:
     return served[1]
 
 
-def test_a_real_review_is_answered_with_its_uid_and_a_patch_that_applies(
-    client: httpx.Client, fakes: FakeBackend, real: Path
-) -> None:
+def test_real_review_gets_its_uid_and_a_valid_patch(client: httpx.Client, fakes: FakeBackend, real: Path) -> None:
     body = (real / "admission_v1_pod_named.json").read_bytes()
-    answer = client.post("/mutate", content=body)
-    assert answer.status_code == 200
-    assert answer.headers["content-type"] == "application/json"
-    document = answer.json()
+    reply = client.post("/mutate", content=body)
+    assert reply.status_code == 200
+    assert reply.headers["content-type"] == "application/json"
+    document = reply.json()
     assert document["apiVersion"] == "admission.k8s.io/v1"
     assert document["kind"] == "AdmissionReview"
     response = document["response"]
@@ -56,43 +54,43 @@ def test_a_real_review_is_answered_with_its_uid_and_a_patch_that_applies(
     pod = json.loads(body)["request"]["object"]
     patched = jsonpatch.apply_patch(pod, json.loads(base64.b64decode(response["patch"])))
     assert patched["metadata"]["labels"] == {"env": "test", "decided": "yes"}
-    assert [one.decision.decision for one in fakes.recorded] == ["1299d386-525b-4032-98ae-1949f69f9cfc"]
+    assert [result.decision.decision for result in fakes.recorded] == ["1299d386-525b-4032-98ae-1949f69f9cfc"]
     assert fakes.requests[0].namespace == "default"
 
 
-def test_no_patch_is_no_patch_type(client: httpx.Client, fakes: FakeBackend) -> None:
+def test_patch_type_is_omitted_without_a_patch(client: httpx.Client, fakes: FakeBackend) -> None:
     fakes.decide_with = lambda request: make_decision(request, patch=b"", outcome="unchanged")
     response = client.post("/mutate", content=encode_json(review())).json()["response"]
     assert response == {"uid": "u-1", "allowed": True}
 
 
 @pytest.mark.parametrize("error", [RuntimeError("lost"), KeyError("node"), MemoryError(), RecursionError()])
-def test_an_error_in_the_rules_admits_the_pod_unchanged_and_is_counted(
+def test_error_in_the_rules_admits_the_pod_unchanged_and_is_counted(
     client: httpx.Client, fakes: FakeBackend, error: Exception
 ) -> None:
     def fail(_request: AdmissionRequest) -> AdmissionResult:
         raise error
 
     fakes.decide_with = fail
-    answer = client.post("/mutate", content=encode_json(review()))
-    assert answer.json()["response"] == {"uid": "u-1", "allowed": True}
+    reply = client.post("/mutate", content=encode_json(review()))
+    assert reply.json()["response"] == {"uid": "u-1", "allowed": True}
     assert sum(fakes.counters.errors.values()) == 1
     assert not fakes.recorded
 
 
-def test_an_error_while_keeping_the_decision_admits_too(client: httpx.Client, fakes: FakeBackend) -> None:
+def test_error_while_recording_admits_the_pod(client: httpx.Client, fakes: FakeBackend) -> None:
     fakes.recorded = None  # type: ignore[assignment]
     assert client.post("/mutate", content=encode_json(review())).json()["response"]["allowed"] is True
     assert dict(fakes.counters.errors) == {"attribute_error": 1}
 
 
-def test_a_decision_without_room_is_counted_as_dropped(client: httpx.Client, fakes: FakeBackend) -> None:
+def test_decision_is_counted_as_dropped_if_the_queue_is_full(client: httpx.Client, fakes: FakeBackend) -> None:
     fakes.has_capacity = False
     assert "patch" in client.post("/mutate", content=encode_json(review())).json()["response"]
     assert fakes.counters.dropped == 1
 
 
-def test_a_dry_run_is_answered_but_not_kept(client: httpx.Client, fakes: FakeBackend) -> None:
+def test_dry_run_is_patched_but_not_recorded(client: httpx.Client, fakes: FakeBackend) -> None:
     response = client.post("/mutate", content=encode_json(review(dryRun=True))).json()["response"]
     assert "patch" in response
     assert fakes.dry_runs == [True]
@@ -109,7 +107,7 @@ def test_a_dry_run_is_answered_but_not_kept(client: httpx.Client, fakes: FakeBac
         {"subResource": "binding"},
     ],
 )
-def test_other_reviews_are_allowed_without_being_looked_at(
+def test_other_requests_are_allowed_without_evaluation(
     client: httpx.Client, fakes: FakeBackend, changes: dict[str, object]
 ) -> None:
     response = client.post("/mutate", content=encode_json(review(**changes))).json()["response"]
@@ -117,31 +115,31 @@ def test_other_reviews_are_allowed_without_being_looked_at(
     assert not fakes.requests
 
 
-def test_a_review_with_an_odd_field_is_allowed_by_its_uid(client: httpx.Client, fakes: FakeBackend) -> None:
+def test_review_with_a_malformed_field_is_allowed(client: httpx.Client, fakes: FakeBackend) -> None:
     response = client.post("/mutate", content=encode_json(review(namespace=7))).json()["response"]
     assert response == {"uid": "u-1", "allowed": True}
     assert dict(fakes.counters.errors) == {"malformed_review": 1}
 
 
-def test_a_uid_of_the_longest_is_answered_and_a_namespace_that_is_none_is_not_looked_at(
+def test_longest_uid_is_accepted_and_overlong_namespace_is_not_evaluated(
     client: httpx.Client, fakes: FakeBackend
 ) -> None:
     longest = "u" * 128
     response = client.post("/mutate", content=encode_json(review(uid=longest))).json()["response"]
-    assert (response["uid"], [one.decision.decision for one in fakes.recorded]) == (longest, [longest])
+    assert (response["uid"], [result.decision.decision for result in fakes.recorded]) == (longest, [longest])
     response = client.post("/mutate", content=encode_json(review(namespace="n" * 254))).json()["response"]
     assert response == {"uid": "u-1", "allowed": True}
     assert (len(fakes.recorded), dict(fakes.counters.errors)) == (1, {"malformed_review": 1})
 
 
-def test_only_the_beginning_of_a_long_error_is_logged(client: httpx.Client, fakes: FakeBackend) -> None:
-    def wrong(request: AdmissionRequest) -> AdmissionResult:
+def test_long_error_is_truncated_in_the_log(client: httpx.Client, fakes: FakeBackend) -> None:
+    def fail(request: AdmissionRequest) -> AdmissionResult:
         raise BadInput("x" * 1_000_000)
 
-    fakes.decide_with = wrong
+    fakes.decide_with = fail
     with capture_logs() as logs:
         assert client.post("/mutate", content=encode_json(review())).json()["response"]["allowed"]
-    [line] = [each for each in logs if each.get("cause") == "bad_input"]
+    [line] = [entry for entry in logs if entry.get("cause") == "bad_input"]
     assert len(line["error"]) == 1000
     assert line["error"].startswith("BadInput: xxx")
 
@@ -168,13 +166,13 @@ def test_only_the_beginning_of_a_long_error_is_logged(client: httpx.Client, fake
         (encode_json(review(uid="u" * 129, namespace=7)), "not_a_review"),
     ],
 )
-def test_what_is_no_review_is_a_problem_document_and_counted(
+def test_invalid_body_gets_a_problem_document_and_is_counted(
     client: httpx.Client, fakes: FakeBackend, body: bytes, cause: str
 ) -> None:
-    answer = client.post("/mutate", content=body)
-    assert answer.status_code == 400
-    assert answer.headers["content-type"] == "application/problem+json"
-    problem = answer.json()
+    reply = client.post("/mutate", content=body)
+    assert reply.status_code == 400
+    assert reply.headers["content-type"] == "application/problem+json"
+    problem = reply.json()
     assert problem["status"] == 400
     assert problem["title"] == "Bad Request"
     assert "AdmissionReview" in problem["detail"]
@@ -183,33 +181,32 @@ def test_what_is_no_review_is_a_problem_document_and_counted(
     assert f'colocation_webhook_rejected_total{{cause="{cause}"}} 1.0' in client.get("/metrics").text
 
 
-def test_a_body_beyond_the_limit_is_refused(client: httpx.Client, fakes: FakeBackend) -> None:
-    answer = client.post("/mutate", content=b" " * (8 * 1024 * 1024 + 1))
-    assert (answer.status_code, answer.json()["status"]) == (413, 413)
+def test_oversized_body_is_rejected(client: httpx.Client, fakes: FakeBackend) -> None:
+    reply = client.post("/mutate", content=b" " * (8 * 1024 * 1024 + 1))
+    assert (reply.status_code, reply.json()["status"]) == (413, 413)
     assert fakes.counters.rejections == {"too_large": 1}
 
 
 def test_only_post_is_accepted(client: httpx.Client, fakes: FakeBackend) -> None:
-    answer = client.get("/mutate")
-    assert answer.status_code == 405
-    assert answer.headers["allow"] == "POST"
+    reply = client.get("/mutate")
+    assert reply.status_code == 405
+    assert reply.headers["allow"] == "POST"
     assert fakes.counters.rejections == {"method": 1}
-    assert answer.headers["content-type"] == "application/problem+json"
+    assert reply.headers["content-type"] == "application/problem+json"
 
 
-def test_latency_is_counted_once_a_review(client: httpx.Client, fakes: FakeBackend) -> None:
+def test_latency_is_recorded_once_per_review(client: httpx.Client, fakes: FakeBackend) -> None:
     for _ in range(3):
         client.post("/mutate", content=encode_json(review()))
     assert fakes.counters.latency_count == 3
     assert fakes.counters.decisions == {("prefer", "patched", "none"): 3}
 
 
-def test_reviews_that_waited_too_long_are_admitted_unchanged_and_counted(fakes: FakeBackend, served: object) -> None:
-    """Eight come while the process decides on another, so that it reads them together: the first takes longer than
-    anybody may wait, and those behind it are not looked at."""
+def test_requests_queued_for_too_long_are_admitted_unchanged_and_counted(fakes: FakeBackend, served: object) -> None:
+    """Eight requests arrive while the worker is busy. The first takes 0.6 s, so the others are shed."""
     busy, sent = threading.Event(), threading.Event()
 
-    def slowly(request: AdmissionRequest) -> AdmissionResult:
+    def decide_slowly(request: AdmissionRequest) -> AdmissionResult:
         if request.uid == "before":
             busy.set()
             sent.wait(60)
@@ -217,20 +214,20 @@ def test_reviews_that_waited_too_long_are_admitted_unchanged_and_counted(fakes: 
             time.sleep(0.6)
         return make_decision(request)
 
-    fakes.decide_with = slowly
+    fakes.decide_with = decide_slowly
     with serve_app(fakes.app()) as url, ExitStack() as stack:
         first, *others = (stack.enter_context(closing(HTTPConnection(urlsplit(url).netloc))) for _ in range(9))
-        for each in (first, *others):  # connections that are new are taken up some at a time
-            each.request("GET", "/healthz")
-            each.getresponse().read()
+        for connection in (first, *others):  # The server accepts new connections in batches, so open them first.
+            connection.request("GET", "/healthz")
+            connection.getresponse().read()
         first.request("POST", "/mutate", encode_json(review(uid="before")))
         assert busy.wait(60)
-        for each in others:
-            each.request("POST", "/mutate", encode_json(review()))
+        for connection in others:
+            connection.request("POST", "/mutate", encode_json(review()))
         sent.set()
-        responses = [json.load(each.getresponse())["response"] for each in others]
+        responses = [json.load(connection.getresponse())["response"] for connection in others]
     assert all(response["allowed"] for response in responses)
     unchanged = [response for response in responses if "patch" not in response]
-    assert len(unchanged) in (7, 8)  # a busy machine may keep the first waiting as well
+    assert len(unchanged) in (7, 8)  # On a busy machine, the first one may be shed too.
     assert fakes.counters.errors == {"overload": len(unchanged)}
     assert len(fakes.recorded) == 9 - len(unchanged)

@@ -1,4 +1,4 @@
-"""The published description's sentences about the interception itself, through the webhook's own handler."""
+"""The published description's statements about intercepting pod creation, tested through the webhook handler."""
 
 import base64
 import json
@@ -17,22 +17,22 @@ from tests.support.metrics import InspectableCounters
 from tests.support.scenarios import NOW, Scenario, critical_action, make_workflow, node, workflow_pod
 from tests.support.service import FixedState, review
 
-WORLD = Scenario(
+SCENARIO = Scenario(
     [node("A", {"gpu": "yes"}), node("B")],
     workflows=[make_workflow(critical_action("hello", extraResources={"gpu": True}))],
 )
 
 
 class Webhook:
-    """The webhook over one view; it remembers what it decided."""
+    """A webhook handler with a fixed view, which records its decisions."""
 
     def __init__(self, now: datetime = NOW) -> None:
         self.decided: list[AdmissionResult] = []
-        self.tally = InspectableCounters()
-        desk = Decider(Advisor(FixedState(WORLD), Policy(mode="prefer"), now=lambda: now), AssumedPods())
-        self._admission = AdmissionHandler(desk.decide, self._keep, self.tally, lambda: now)
+        self.counters = InspectableCounters()
+        decider = Decider(Advisor(FixedState(SCENARIO), Policy(mode="prefer"), now=lambda: now), AssumedPods())
+        self._admission = AdmissionHandler(decider.decide, self._record, self.counters, lambda: now)
 
-    def _keep(self, decided: AdmissionResult) -> bool:
+    def _record(self, decided: AdmissionResult) -> bool:
         self.decided.append(decided)
         return True
 
@@ -44,32 +44,32 @@ class Webhook:
         return patch
 
 
-def test_data_collection_is_executed_each_time_a_pod_creation_is_intercepted() -> None:
+def test_data_collection_runs_for_each_intercepted_pod_creation() -> None:
     webhook = Webhook()
     for number in range(3):
         webhook.post(workflow_pod("hello"), uid=f"u-{number}")
-    assert [each.decision.decision for each in webhook.decided] == ["u-0", "u-1", "u-2"]
-    assert {each.decision.function for each in webhook.decided} == {"hello"}
+    assert [result.decision.decision for result in webhook.decided] == ["u-0", "u-1", "u-2"]
+    assert {result.decision.function for result in webhook.decided} == {"hello"}
 
 
 @pytest.mark.parametrize("other", [{"operation": "UPDATE"}, {"operation": "DELETE"}, {"subResource": "binding"}])
-def test_and_only_then(other: dict[str, str]) -> None:
+def test_other_operations_are_not_evaluated(other: dict[str, str]) -> None:
     webhook = Webhook()
     assert webhook.post(workflow_pod("hello"), **other) == []
     assert webhook.decided == []
 
 
-def test_it_receives_the_pod_object_whose_annotation_workflow_names_its_workflow() -> None:
-    """What the workflow needs is written into the pod that names it, and into no other."""
+def test_workflow_annotation_selects_the_workflow() -> None:
+    """The workflow's requirements are added only to pods that name it."""
     webhook = Webhook()
-    said = json.dumps(webhook.post(workflow_pod("hello")))
-    assert '"gpu"' in said
+    patch_text = json.dumps(webhook.post(workflow_pod("hello")))
+    assert '"gpu"' in patch_text
     assert '"gpu"' not in json.dumps(webhook.post(workflow_pod("hello", workflow="another")))
 
 
-def test_r19_what_a_stale_snapshot_answered_is_counted() -> None:
+def test_r19_decisions_from_a_stale_snapshot_are_counted() -> None:
     fresh, stale = Webhook(), Webhook(NOW + timedelta(hours=2))
     for webhook in (fresh, stale):
         assert '"gpu"' in json.dumps(webhook.post(workflow_pod("hello")))
-    assert fresh.tally.decisions == {("prefer", "patched", "none"): 1}
-    assert stale.tally.decisions == {("prefer", "patched", "stale"): 1}
+    assert fresh.counters.decisions == {("prefer", "patched", "none"): 1}
+    assert stale.counters.decisions == {("prefer", "patched", "stale"): 1}
