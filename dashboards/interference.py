@@ -62,7 +62,8 @@ def interference() -> Dashboard:
             "Models not promoted",
             "Models that are newer than the active model.",
             Query(
-                f"sum({merge_replicas(f'colocation_model_held_back{{{_CLUSTER}}}', 'cluster', 'reason')}) or vector(0)"
+                f"sum({merge_replicas(f'colocation_model_held_back{{{_CLUSTER}}}', 'cluster', 'reason')})"
+                " or vector(0)"
             ),
         ),
         heat_map_panel(
