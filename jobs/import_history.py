@@ -24,7 +24,8 @@ from pipeline.collectors import nodes
 from pipeline.collectors.base import rows_to_table
 from pipeline.errors import BadInput
 from pipeline.importers import openwhisk_json, sanity_checks, tables
-from pipeline.objects import node_from_mapping, yaml_io
+from pipeline.importers.documents import read_documents
+from pipeline.objects import node_from_mapping
 from pipeline.records import Batch, Rejection
 from pipeline.schemas import NODES
 
@@ -217,7 +218,7 @@ def _ignored_columns(tables: Sequence[tuple[pa.Table, tuple[str, ...]]]) -> tupl
 
 def _read_node_objects(file: Path) -> Iterator[Mapping[str, Any]]:
     """Yield the nodes in a file's documents and lists. A document of another kind is an error."""
-    for document in yaml_io.read_documents(file):
+    for document in read_documents(file):
         if not isinstance(document, Mapping):
             raise BadInput(f"{file}: does not contain a Kubernetes object")
         kind = document.get("kind")

@@ -24,8 +24,8 @@ from pipeline.disk_records import (
     VolumeGroup,
 )
 from pipeline.errors import BadInput
+from pipeline.importers.documents import read_documents
 from pipeline.objects import disks as wire
-from pipeline.objects import yaml_io
 from rules.disks.inventory import DiskObjects, Inventory, Key, build_inventory
 
 #: Kinds that may accompany a pod in its file. They represent objects that the cluster does not have yet.
@@ -78,7 +78,7 @@ def read_pods(file: Path, text: str | None = None, *, namespace: str | None = No
     Raises:
         BadInput: If the file is invalid or contains no pod.
     """
-    parsed = yaml_io.read_documents(file) if text is None else yaml_io.parse_documents(file, text)
+    parsed = read_documents(file, text)
     objects = list(_iter_objects(file, parsed))
     companions = [_in_namespace(entry, namespace) for entry in objects if entry.get("kind") in _COMPANION_KINDS]
     for entry in companions:
@@ -123,7 +123,7 @@ def _in_namespace(manifest: Mapping[str, Any], namespace: str | None) -> Mapping
 
 
 def _read_objects(file: Path) -> Iterator[Mapping[str, Any]]:
-    for manifest in _iter_objects(file, yaml_io.read_documents(file)):
+    for manifest in _iter_objects(file, read_documents(file)):
         _parse_object(file, manifest)
         yield manifest
 

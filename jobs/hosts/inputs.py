@@ -13,7 +13,8 @@ from msgspec import structs
 from pipeline import objects
 from pipeline.clients.kubernetes import KubernetesClient
 from pipeline.errors import JSON_ERRORS, BadInput
-from pipeline.objects import wire, yaml_io
+from pipeline.importers.documents import read_documents
+from pipeline.objects import wire
 from rules.hosts import labels, parse
 from rules.hosts.model import Job
 from rules.hosts.nodes import HostNode, StreamPod
@@ -33,7 +34,7 @@ class ClusterState:
 
 def read_job(file: Path, text: str | None = None) -> tuple[Job, Any]:
     """Read exactly one job from a file, or from `text` if it is set. Return the job and its document."""
-    parsed = yaml_io.read_documents(file) if text is None else yaml_io.parse_documents(file, text)
+    parsed = read_documents(file, text)
     if len(parsed) != 1:
         raise BadInput(f"{file}: expected one job, found {len(parsed)} documents")
     return parse.parse_job(parsed[0], str(file)), parsed[0]
@@ -41,7 +42,7 @@ def read_job(file: Path, text: str | None = None) -> tuple[Job, Any]:
 
 def read_cluster_state(file: Path) -> ClusterState:
     """Read nodes and pods from a file of Kubernetes objects or lists."""
-    return parse_cluster_state(iter_objects(yaml_io.read_documents(file)), str(file))
+    return parse_cluster_state(iter_objects(read_documents(file)), str(file))
 
 
 def parse_cluster_state(manifests: Iterable[Mapping[str, Any]], source: str) -> ClusterState:

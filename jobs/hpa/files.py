@@ -12,7 +12,7 @@ from ruamel.yaml.scalarstring import DoubleQuotedScalarString
 
 from pipeline import files, objects
 from pipeline.errors import BadInput
-from pipeline.objects import yaml_io
+from pipeline.importers.documents import read_documents
 from pipeline.records import POD_TEMPLATE_PATHS, Node, Pod
 from rules.framework.pod_schema import validate_pod_schema
 from rules.hpa import model, validation
@@ -68,9 +68,7 @@ def read_intents(paths: Sequence[Path]) -> IntentFiles:
 def _iter_documents(paths: Iterable[Path]) -> Iterator[tuple[str, Mapping[str, Any]]]:
     for file in paths:
         entries = [
-            entry
-            for value in yaml_io.read_documents(file)
-            for entry in (value if isinstance(value, list) else [value])
+            entry for value in read_documents(file) for entry in (value if isinstance(value, list) else [value])
         ]
         for number, document in enumerate(entries, start=1):
             source = f"{file}: document {number}" if len(entries) > 1 else str(file)
@@ -102,7 +100,7 @@ def read_nodes(file: Path) -> tuple[list[Node], list[Pod]]:
     """Read Node and Pod objects from a file. Raises `BadInput` naming the file and the object."""
     nodes: list[Node] = []
     pods: list[Pod] = []
-    for document in yaml_io.read_documents(file):
+    for document in read_documents(file):
         for manifest in iter_objects(document):
             kind = manifest.get("kind")
             try:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from jobs.regions import resources
 from pipeline.clients.kubernetes import KubernetesApi
 from pipeline.errors import BadInput, PermanentError, SourceError
-from pipeline.objects import yaml_io
+from pipeline.importers.documents import read_documents
 from pipeline.records import Listing
 from rules.regions.model import RegionSpec
 from rules.regions.resource import API_VERSION, OPERATOR_KIND, REGION_KIND, parse_region_spec, to_wire_format
@@ -56,9 +56,7 @@ def read_job_file(file: Path) -> StreamJob:
     Raises:
         BadInput: If the file is invalid. The message names the file and the field.
     """
-    job_documents = [
-        item for item in yaml_io.read_documents(file) if isinstance(item, Mapping) and item.get("kind") == "Job"
-    ]
+    job_documents = [item for item in read_documents(file) if isinstance(item, Mapping) and item.get("kind") == "Job"]
     if len(job_documents) != 1:
         raise BadInput(f"{file}: {len(job_documents)} documents of kind Job; expected exactly one")
     [document] = job_documents

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline.errors import BadInput
-from pipeline.objects import yaml_io
+from pipeline.importers.documents import read_documents
 from pipeline.records import POD_TEMPLATE_PATHS
 
 
@@ -34,7 +34,7 @@ def read_manifests(file: Path, text: str | None = None) -> Iterator[Manifest]:
     Raises:
         BadInput: If a document is invalid or contains no pod.
     """
-    for document in yaml_io.read_documents(file) if text is None else yaml_io.parse_documents(file, text):
+    for document in read_documents(file, text):
         yield from _extract_pods(file, document)
 
 

@@ -1,6 +1,6 @@
 """Loading of JSON and YAML documents, with Kubernetes-compatible scalars and limits for untrusted input.
 
-`read_documents` and `parse_documents` load ordinary files. `parse_flattened_yaml` also repairs workflows whose
+`parse_documents` loads ordinary files. `parse_flattened_yaml` also repairs workflows whose
 indentation was removed by a formatter.
 """
 
@@ -12,7 +12,6 @@ from typing import Any, Final
 import msgspec
 import yaml
 
-from pipeline import files
 from pipeline.errors import BadInput
 
 _TAG: Final = "tag:yaml.org,2002:"
@@ -112,11 +111,6 @@ def check_directives(text: str | bytes) -> None:
     count = text.count("%TAG") if isinstance(text, str) else text.replace(b"\0", b"").count(b"%TAG")
     if count > _MAX_TAG_DIRECTIVES:
         raise yaml.YAMLError(f"more than {_MAX_TAG_DIRECTIVES} %TAG directives")
-
-
-def read_documents(file: Path) -> list[Any]:
-    """Read the documents in a JSON or YAML file. Raises `BadInput` naming the file and the line."""
-    return parse_documents(file, files.read_text(file))
 
 
 def parse_documents(file: Path, text: str) -> list[Any]:

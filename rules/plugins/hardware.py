@@ -14,6 +14,7 @@ Node affinity cannot test an amount. The nodes that have it are therefore select
 by name. If there are too many names, only the best nodes are named.
 """
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -22,7 +23,7 @@ from typing import Final
 import numpy as np
 
 from featurestore.array_types import Mask
-from pipeline.errors import BadInput
+from pipeline.objects.quantity import parse_quantity
 from rules.affinity.node_terms import HOSTNAME, cover_with_labels, describe_nodes
 from rules.framework.advice import (
     Advice,
@@ -37,7 +38,6 @@ from rules.framework.advice import (
 from rules.framework.candidates import Candidates
 from rules.framework.request import Request, Scalar
 from rules.framework.scoring import grades_to_scores
-from rules.hpa.amounts import parse_manifest_quantity
 from rules.view.labels import is_valid_label_key, is_valid_label_value, label_value
 from rules.view.nodes import Nodes
 from rules.view.policy import Policy
@@ -236,10 +236,10 @@ def _minimum_amounts(nodes: Nodes, key: str, value: Scalar) -> dict[str, float]:
 def _parse_amount(resource: str, value: Scalar) -> float | None:
     """Return a value in cores, bytes or items, or None if it is not a quantity."""
     string = _to_string(value).strip()
-    try:
-        amount = parse_manifest_quantity(resource, string, resource) / (1000.0 if resource == "cpu" else 1.0)
-    except BadInput:
+    if (quantity := parse_quantity(string)) is None:
         return None
+    units = 1000 if resource == "cpu" else 1  # round up to whole millicores, bytes or items, like the scheduler
+    amount = math.ceil(quantity.value * units) / units
     in_megabytes = resource == "memory" and string.replace(".", "", 1).isdecimal()
     return amount * _MEGABYTE if in_megabytes else amount
 
