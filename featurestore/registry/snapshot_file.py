@@ -21,11 +21,9 @@ from typing import Final
 
 import msgspec
 import pyarrow as pa
-import pyarrow.compute as pc
 import structlog
 
-from featurestore.arrow import from_codes, to_codes, unique_strings
-from featurestore.snapshot import FUNCTION_COLUMNS, TABLES, Snapshot
+from featurestore.snapshot import TABLES, Snapshot
 from pipeline.errors import JSON_ERRORS, BadInput
 from pipeline.files import atomic_write
 
@@ -34,7 +32,6 @@ _log = structlog.get_logger(__name__)
 _COPY_SUFFIX: Final = ".copy"
 #: A temporary file of this age was left behind by a killed process.
 _STALE_TEMP_FILE_S: Final = 3600.0
-
 
 _MAGIC = b"COLOSNP2"
 #: Bytes before the header.
@@ -61,22 +58,12 @@ class TruncatedFile(OSError):
 def write_snapshot(snapshot: Snapshot, path: Path) -> None:
     """Write a snapshot atomically, so that readers never see a partial file."""
     parts: list[tuple[int, pa.Buffer]] = []
-    end = 0
-
-    def place(buffer: pa.Buffer) -> tuple[int, int]:
-        nonlocal end
-        at = end
-        parts.append((at, buffer))
-        end += -(-buffer.size // _ALIGN) * _ALIGN
-        return at, buffer.size
-
-    offsets = {}
-    for name, table in _encode_tables(snapshot).items():
-        sink = pa.BufferOutputStream()
-        with pa.ipc.new_file(sink, table.schema) as writer:
-            writer.write_table(table)
-        buffer = sink.getvalue()
-        offsets[name] = place(buffer)
+    offsets, end = {}, 0
+    for name, schema in TABLES.items():
+        buffer = _serialize(snapshot.tables[name].cast(schema))
+        parts.append((end, buffer))
+        offsets[name] = (end, buffer.size)
+        end += _align(buffer.size)
     header = msgspec.json.encode(
         _Header(
             snapshot.version,
@@ -179,26 +166,20 @@ def list_copies(directory: Path) -> list[Path]:
     return [path for _, path in sorted(copies, reverse=True)]
 
 
-def _encode_tables(snapshot: Snapshot) -> dict[str, pa.Table]:
-    """Return each table as one chunk, with a single dictionary for all function names.
+def _serialize(table: pa.Table) -> pa.Buffer:
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_file(sink, table.schema) as writer:
+        writer.write_table(table.unify_dictionaries().combine_chunks())
+    return sink.getvalue()
 
-    With only one cluster, readers can then use the dictionary codes as function indices without copying them.
-    """
-    tables = {name: snapshot.tables[name].cast(schema) for name, schema in TABLES.items()}
-    functions = unique_strings(*(tables[table][column] for table, column in FUNCTION_COLUMNS))
-    functions = pa.concat_arrays([functions.filter(pc.not_equal(functions, "")), pa.array([""])])
-    for table, column in FUNCTION_COLUMNS:
-        field = TABLES[table].field(column)
-        if pa.types.is_dictionary(field.type):
-            at = TABLES[table].get_field_index(column)
-            numbers = to_codes(tables[table][column], functions)
-            tables[table] = tables[table].set_column(at, field, from_codes(numbers, functions))
-    return {name: table.unify_dictionaries().combine_chunks() for name, table in tables.items()}
+
+def _align(size: int) -> int:
+    return size + -size % _ALIGN
 
 
 def _body_offset(length: int) -> int:
     """Return the offset of the first table, given the header's length."""
-    return -(-(_PREAMBLE_BYTES + length) // _ALIGN) * _ALIGN
+    return _align(_PREAMBLE_BYTES + length)
 
 
 def _checksum(parts: Iterable[tuple[int, pa.Buffer]]) -> int:

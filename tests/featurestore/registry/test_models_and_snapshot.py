@@ -264,12 +264,9 @@ def named_pairs(view: View) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("others", [False, True])
-def test_pair_columns_are_read_without_copying(tmp_path: Path, others: bool) -> None:
+def test_view_of_a_published_file_has_the_pairs_in_order(tmp_path: Path, others: bool) -> None:
     view = view_from_file(tmp_path, PAIRS, others=others)
     assert named_pairs(view) == [("b/y", "b/x"), ("b/z", "b/y"), ("b/z", "b/é")]
-    ordered = view_from_file(tmp_path, sorted(PAIRS), others=others).pairs
-    for column in (ordered.victim, ordered.aggressor, ordered.slowdown, ordered.status_of):
-        assert not column.flags.owndata
 
 
 def test_function_codes_are_per_cluster(tmp_path: Path) -> None:
