@@ -73,13 +73,10 @@ def carry_over_prior(
     carried: list[PartitionStats] = []
     for partition in previous.partitions:
         n_stored = int(np.sum(runs.evidence & (runs.end >= partition.since) & (runs.end < partition.until)))
-        if (
-            partition.since < partition.until
-            and partition.until > since
-            and n_stored >= _MIN_STORED_SHARE * partition.rows
-        ):
-            break
-        if partition.until <= since or partition.since < partition.until:
+        is_correction, reaches_window = partition.since == partition.until, partition.until > since
+        if not is_correction and reaches_window and n_stored >= _MIN_STORED_SHARE * partition.rows:
+            break  # this partition and all later ones are refitted
+        if not is_correction or not reaches_window:
             carried.append(partition)
             since = max(since, partition.until)
     old_stats = {
@@ -105,26 +102,18 @@ def carry_over_prior(
         function=_recode(runs.function, runs.functions, names),
         node_type=_recode(runs.node_type, runs.node_types, type_names),
     )
-    return (
-        CarriedPrior(
-            since,
-            PackedStats.pack(
-                {
-                    int(function_codes[victim]): remap_codes(old_stats.pop(victim), function_codes, type_codes)
-                    for victim in list(old_stats)
-                }
-            ),
-            {
-                int(function_codes[victim]): _recode_point(point, function_codes, type_codes)
-                for victim, point in points.items()
-            },
-            previous.header.carried_over_rows
-            + previous.header.rows
-            - sum(partition.rows for partition in previous.partitions)
-            + sum(partition.rows for partition in carried),
-        ),
-        runs,
-    )
+    stats = {  # `pop` frees each old entry as soon as it is recoded
+        int(function_codes[victim]): remap_codes(old_stats.pop(victim), function_codes, type_codes)
+        for victim in list(old_stats)
+    }
+    new_points = {
+        int(function_codes[victim]): _recode_point(point, function_codes, type_codes)
+        for victim, point in points.items()
+    }
+    stored_rows = sum(partition.rows for partition in previous.partitions)
+    refitted_rows = stored_rows - sum(partition.rows for partition in carried)
+    rows = previous.header.carried_over_rows + previous.header.rows - refitted_rows
+    return CarriedPrior(since, PackedStats.pack(stats), new_points, rows), runs
 
 
 def _select_names(names: Sequence[str], codes: Sequence[int] | None) -> pa.ChunkedArray:
@@ -306,6 +295,8 @@ class _ShardAccumulator:
                 with_prior = apply_partitions(with_prior, [partition], memory) if has_prior else with_prior
             else:
                 open_partitions.append(partition)
+
+        # Correct the statistics of the victims whose full fit is final, so that solving them reproduces that fit.
         window_total = apply_partitions(committed, open_partitions, memory)
         discounted = self.multi_version | _find_victims_on_retired_kernels(kernel_partitions)
         plain_fits = [
@@ -329,11 +320,14 @@ class _ShardAccumulator:
         correcting = (
             [PartitionStats(self.committed_until, self.committed_until, 0.0, corrections)] if corrections else []
         )
+
         # For a victim without a prior, the committed partitions are the whole state.
         current = apply_partitions({**committed, **with_prior}, correcting, memory)
+
+        # Victims with a prior or with discounted data get their final fit from the statistics.
         remaining = [replace(partition, stats=_without(partition.stats, drift)) for partition in open_partitions]
         final = apply_partitions(_without(current, drift), remaining, memory)
-        final_fits = {victim: replace(self.fits[victim], drift=entry) for victim, entry in drift.items()}
+        final_fits = {victim: replace(self.fits[victim], drift=value) for victim, value in drift.items()}
         for victim in final.keys() & self.fits.keys():
             if (moved := points.get(victim, self.points.get(victim))) is not None:
                 final_fits[victim] = solve.solve_stats(

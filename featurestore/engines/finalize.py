@@ -81,7 +81,7 @@ def finalize_full_fit(
     initial = build_initial_state(
         output.fits, output.partitions, output.multi_version, carried, data.settled, options
     )
-    state = _build_checkpoint(initial, output, prepared, data, options, carried, previous)
+    checkpoint = _build_checkpoint(initial, output, prepared, data, options, carried, previous)
     profile = _profile_matrix(names, output.profiles, data.declared)
     predictable = _predictable_functions(names, output.function_stats, initial.fits, profile, options)
     model = InterferenceModel.from_fits(initial.fits, options.estimation)
@@ -98,7 +98,7 @@ def finalize_full_fit(
         declared_levels,
         classification.predicted,
     )
-    state = replace(state, predictions=model.prior_)
+    checkpoint = replace(checkpoint, predictions=model.prior_)
     metrics = {
         "functions": output.n_functions,
         **Coverage(initial.rows, output.last_end or 0).to_metrics(),
@@ -109,12 +109,12 @@ def finalize_full_fit(
         "disagreements": profiles.find_declared_mismatches(
             prepared.runs.functions, output.profiles, limits, declared_levels
         ),
-        "distance": {**initial.distance, **_distance_from_previous(previous, initial, state)},
+        "distance": {**initial.distance, **_distance_from_previous(previous, initial, checkpoint)},
     }
-    first = state.header.since if carried.stats or output.last_end is not None else None
+    first = checkpoint.header.since if carried.stats or output.last_end is not None else None
     tables = {"functions": functions, **output.get_tables()}
     result = build_result(prepared, model, (first, output.last_end), tables, metrics)
-    return replace(result, checkpoint=state, details={**result.details, **output.comparisons})
+    return replace(result, checkpoint=checkpoint, details={**result.details, **output.comparisons})
 
 
 def _predictable_functions(
@@ -164,12 +164,12 @@ def _build_checkpoint(
 
 
 def _distance_from_previous(
-    previous: Checkpoint | None, initial: InitialState, state: Checkpoint
+    previous: Checkpoint | None, initial: InitialState, checkpoint: Checkpoint
 ) -> dict[str, float]:
     """Return the largest distance between the previous and the new estimates, in standard errors."""
     if previous is None:
         return {}
-    code_of = {name: code for code, name in enumerate(state.header.names)}
+    code_of = {name: code for code, name in enumerate(checkpoint.header.names)}
     distances = []
     for victim, victim_stats in previous.current.items():
         name = previous.header.names[victim]

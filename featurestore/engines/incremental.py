@@ -205,7 +205,7 @@ def _update(model: InterferenceModel, summaries: Iterable[PartitionSummary]) -> 
     """Add each partition to the model as soon as it is summarized, and return the summaries."""
     applied = []
     for summary in summaries:
-        model.partial_fit(summary.stats)
+        model.partial_fit(summary.partition)
         applied.append(summary)
     return applied
 
@@ -219,7 +219,7 @@ def _advance(
     """
     if not committed:
         return None
-    partitions = [summary.stats for summary in committed]
+    partitions = [summary.partition for summary in committed]
     reasons = _find_moved_victims(model.fits_, runs, checkpoint)
     moved = [fit for fit in model.fits_ if fit.victim in reasons]
     old_points = {fit.victim: checkpoint.points[fit.victim] for fit in moved}
@@ -256,7 +256,7 @@ def _check_growth(n_rows: int, checkpoint: Checkpoint) -> None:
 
 
 def _check_unusable_rows(summaries: Sequence[PartitionSummary], checkpoint: Checkpoint) -> None:
-    limit = max(_MIN_UNUSABLE_ROWS, _MAX_UNUSABLE_SHARE * sum(summary.stats.rows for summary in summaries))
+    limit = max(_MIN_UNUSABLE_ROWS, _MAX_UNUSABLE_SHARE * sum(summary.partition.rows for summary in summaries))
     if sum(summary.unknown_type_rows for summary in summaries) >= limit:
         raise FullFitRequired("many new activations ran on a node type that the last full fit did not cover")
     # Another full fit would not help a function that was already there and still has its nodes to itself.

@@ -148,6 +148,6 @@ def _fit_all_victims(
     if len(separate):
         intervals = [(int(edges[index]), int(edges[index + 1])) for index in separate]
         summaries = summarize_partitions(runs, intervals, linearization_points(fits, prior), options)
-        extra = {index: summary.stats for index, summary in zip(separate.tolist(), summaries, strict=True)}
+        extra = {index: summary.partition for index, summary in zip(separate.tolist(), summaries, strict=True)}
         partitions = partitions.with_partitions(extra)
     return fits, comparisons, partitions

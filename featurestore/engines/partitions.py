@@ -43,13 +43,13 @@ class PartitionSummary:
     """The statistics of one partition, with counts of the rows that could not be used.
 
     Attributes:
-        stats: Statistics of all victims that have a linearization point.
+        partition: Statistics of all victims that have a linearization point.
         unknown_type_rows: Rows on node types that the victim's linearization point does not cover.
         unfitted_rows: Rows of victims without a linearization point.
         isolated_rows: The unfitted rows of victims that had too few overlaps to be fitted, by victim.
     """
 
-    stats: PartitionStats
+    partition: PartitionStats
     unknown_type_rows: int = 0
     unfitted_rows: int = 0
     isolated_rows: Mapping[int, int] = field(default_factory=dict)
@@ -106,7 +106,8 @@ def summarize_partitions(
 
     def summarize_and_pack(interval: tuple[int, int]) -> PartitionSummary:
         summary = summarize_partition(runs, *interval, points, worker_options)
-        return replace(summary, stats=replace(summary.stats, stats=PackedStats.pack(summary.stats.stats)))
+        packed = PackedStats.pack(summary.partition.stats)
+        return replace(summary, partition=replace(summary.partition, stats=packed))
 
     return map_ordered(summarize_and_pack, iter(intervals), n_workers)
 

@@ -74,9 +74,10 @@ def _recompute(
     prepared = prepare_data(data, replace(options, use_since_us=partition.until), header.names, header.node_types)
     points = checkpoint.points_at(partition.since)
     with single_threaded_blas():
-        return summarize_partition(
+        summary = summarize_partition(
             prepared.without_holdout.runs, partition.since, partition.until, points, options
-        ).stats
+        )
+    return summary.partition
 
 
 def _max_relative_difference(recomputed: StatsByVictim, stored: StatsByVictim) -> float:

@@ -79,14 +79,9 @@ def fit_all_victims(
     """Compute exposure by node, then fit victims and summarize their partitions in balanced groups."""
     counts, start, end = results.merge_intervals(summaries, len(context.functions))
     hours, hourly_counts, hourly_first_start = results.merge_hourly_counts(summaries)
-    edges = np.array(
-        [
-            *edges_from_hourly_counts(
-                hours, hourly_counts, context.since, context.until, context.options.max_partition_rows
-            )[:-1],
-            OPEN_END,
-        ]
-    )
+    max_rows = context.options.max_partition_rows
+    closed_edges = edges_from_hourly_counts(hours, hourly_counts, context.since, context.until, max_rows)
+    edges = np.array([*closed_edges[:-1], OPEN_END])
     first = first_starts(hourly_first_start, hours * HOUR, edges)
     separate = find_separate_partitions(start, end, edges, first)
     n_groups = min(count_groups(len(start), _ROWS_PER_VICTIM_GROUP, cores), len(counts))
@@ -116,21 +111,21 @@ def fit_all_victims(
             writing.result()
         spark.sparkContext.addFile(str(path))
         output = fitting.toArrow()
-    task_results = tasks.read_summaries(output)
-    fits = {fit.victim: fit for task_fits, *_ in task_results for fit in task_fits}
+    task_results: list[worker.FitSummary] = tasks.read_summaries(output)
+    fits = {fit.victim: fit for task in task_results for fit in task.fits}
     for code in set(range(len(counts))) - fits.keys():  # functions without training rows
         empty_design = build_design(code, empty_activations(context), _NO_EXPOSURE, _NO_EXPOSURE.rows)
         [fits[code]] = InterferenceModel(context.options.estimation).fit([empty_design]).fits_
     return VictimResults(
-        [fits[code] for code in range(len(counts))],
-        [co_runner_table for _, co_runner_table, *_ in task_results] or [output_tables.empty_tables()["company"]],
-        [comparison for _, _, comparison, *_ in task_results] or [diagnostics.empty_detail_tables()],
-        sum(exposures for *_, exposures, _ in task_results),
-        [info for *_, info in task_results],
-        _collect_partitions(output, context, edges, hours, hourly_counts),
-        edges,
-        separate,
-        first,
+        fits=[fits[code] for code in range(len(counts))],
+        co_runner_tables=[task.co_runner_table for task in task_results] or [output_tables.empty_tables()["company"]],
+        comparisons=[task.comparisons for task in task_results] or [diagnostics.empty_detail_tables()],
+        n_exposures=sum(task.n_exposures for task in task_results),
+        task_info=[task.task_info for task in task_results],
+        partitions=_collect_partitions(output, context, edges, hours, hourly_counts),
+        edges=edges,
+        separate=separate,
+        first_starts=first,
     )
 
 

@@ -121,6 +121,17 @@ class AttributionSummary:
     peak_usage: Floats
 
 
+@dataclass(frozen=True, slots=True)
+class FitSummary:
+    """The result of fitting one group of victims. `VictimResults` describes the fields for all groups together."""
+
+    fits: list[SparseFit]
+    co_runner_table: pa.Table
+    comparisons: Mapping[str, pa.Table]
+    n_exposures: int
+    task_info: Mapping[str, Any]
+
+
 def describe_task(step: str, parts: int = 1) -> dict[str, Any]:
     """Return the host, process and peak memory of the running task, for the model's metrics."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
@@ -255,7 +266,7 @@ def fit_group(
             all_comparisons += comparisons
         co_runner_table = output_tables.build_co_runner_table(runs, exposure)
     tables = diagnostics.build_comparison_tables(context.functions, fits, all_comparisons)
-    summary = (fits, co_runner_table, tables, len(exposure.values), describe_task("fit", len(fits)))
+    summary = FitSummary(fits, co_runner_table, tables, len(exposure.values), describe_task("fit", len(fits)))
     return to_batch_table([(key, SUMMARY_PART, pickle.dumps(summary)), *stats_batches])
 
 
@@ -274,7 +285,7 @@ def summarize_group(
     with single_threaded_blas():
         partition = summarize_partition(
             runs, int(edges[key]), int(edges[key + 1]), points, replace(context.options, threads=1)
-        ).stats
+        ).partition
     rows = sorted(partition.stats.items())
     parts = [
         pack_stats(dict(rows[offset : offset + _VICTIMS_PER_SHARD]))
@@ -313,21 +324,12 @@ def match_partitions(start: Ints, end: Ints, edges: Ints, firsts: Ints) -> tuple
 def _pack_batches(batches: list[pa.RecordBatch], part: str) -> Iterator[pa.RecordBatch]:
     rows = pa.Table.from_batches(batches).combine_chunks()
     if part == "activations":
-        single = pc.invert(pc.fill_null(rows["composite"], False))
-        names = {
-            "count": rows.num_rows,
-            "composites": rows.num_rows - int(pc.sum(single.cast(pa.int64())).as_py() or 0),
-        }
-        rows = rows.filter(single) if names["composites"] else rows
-        yield from to_batch_table(
-            [
-                (
-                    -1,
-                    SUMMARY_PART,
-                    pickle.dumps({**names, **{name: unique_strings(rows[name]) for name in CODED_COLUMNS}}),
-                )
-            ]
-        ).to_batches()
+        n_read = rows.num_rows
+        if pc.any(rows["composite"]).as_py():
+            rows = rows.filter(pc.invert(pc.fill_null(rows["composite"], False)))
+        names = {name: unique_strings(rows[name]) for name in CODED_COLUMNS}
+        summary = {"count": n_read, "composites": n_read - rows.num_rows, **names}
+        yield from to_batch_table([(-1, SUMMARY_PART, pickle.dumps(summary))]).to_batches()
     order, offsets = group_by_code(to_ints(rows["key"], 0).astype(np.int32))
     rows = rows.drop_columns("key").take(pa.array(order))
     yield from to_batch_table(

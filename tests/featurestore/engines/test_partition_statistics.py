@@ -56,16 +56,16 @@ def assert_same_summaries(actual, expected):
             reference.unknown_type_rows,
             reference.unfitted_rows,
         )
-        assert (summary.stats.since, summary.stats.until, summary.stats.rows) == (
-            reference.stats.since,
-            reference.stats.until,
-            reference.stats.rows,
+        assert (summary.partition.since, summary.partition.until, summary.partition.rows) == (
+            reference.partition.since,
+            reference.partition.until,
+            reference.partition.rows,
         )
-        assert summary.stats.stats.keys() == reference.stats.stats.keys()
-        for victim, victim_stats in summary.stats.stats.items():
+        assert summary.partition.stats.keys() == reference.partition.stats.keys()
+        for victim, victim_stats in summary.partition.stats.items():
             for item in fields(victim_stats):
                 np.testing.assert_array_equal(
-                    getattr(victim_stats, item.name), getattr(reference.stats.stats[victim], item.name)
+                    getattr(victim_stats, item.name), getattr(reference.partition.stats[victim], item.name)
                 )
 
 
@@ -73,7 +73,7 @@ def assert_same_summaries(actual, expected):
 def test_parallel_and_serial_summaries_are_identical(fitted_history, threads):
     runs, points, cuts = fitted_history
     serial = list(summarize_partitions(runs, cuts, points, TrainingOptions(threads=1)))
-    assert sum(item.stats.rows for item in serial) == runs.evidence.sum()
+    assert sum(item.partition.rows for item in serial) == runs.evidence.sum()
     assert_same_summaries(serial, summarize_partitions(runs, cuts, points, TrainingOptions(threads=threads)))
 
 
@@ -95,7 +95,7 @@ def summarize_by_victim(runs, cuts, points, threads=1):
         runs, [(int(boundaries[index]), int(boundaries[index + 1])) for index in separate], points, options
     )
     sharded = sharded.with_partitions(
-        {index: result.stats for index, result in zip(separate.tolist(), others, strict=True)}
+        {index: result.partition for index, result in zip(separate.tolist(), others, strict=True)}
     )
     return separate, [sharded.assemble(index) for index in range(len(cuts))]
 
@@ -103,15 +103,15 @@ def summarize_by_victim(runs, cuts, points, threads=1):
 def assert_same_partitions(actual, expected):
     for partition, reference in zip(actual, expected, strict=True):
         assert (partition.since, partition.until, partition.rows) == (
-            reference.stats.since,
-            reference.stats.until,
-            reference.stats.rows,
+            reference.partition.since,
+            reference.partition.until,
+            reference.partition.rows,
         )
-        assert dict(partition.stats).keys() == reference.stats.stats.keys()
+        assert dict(partition.stats).keys() == reference.partition.stats.keys()
         for victim, victim_stats in partition.stats.items():
             for item in fields(victim_stats):
                 np.testing.assert_array_equal(
-                    getattr(victim_stats, item.name), getattr(reference.stats.stats[victim], item.name)
+                    getattr(victim_stats, item.name), getattr(reference.partition.stats[victim], item.name)
                 )
 
 
@@ -167,9 +167,7 @@ def test_finds_partitions_that_overlap_an_activation_older_than_a_day():
 def test_shards_are_smaller_when_victims_have_many_partitions(monkeypatch):
     monkeypatch.setattr(victims, "_MAX_STATS_PER_SHARD", 6)
     fits = [SimpleNamespace(victim=victim) for victim in range(5)]
-    results = [
-        (fit, None, {day: SufficientStats(rows=10.0 * fit.victim + day) for day in range(2)}) for fit in fits
-    ]
+    results = [(fit, None, {day: SufficientStats(rows=10.0 * fit.victim + day) for day in range(2)}) for fit in fits]
     result = list(victims.group_into_shards(iter(results), 4))
     assert [[fit.victim for fit in selected] for selected, *_ in result] == [[0, 1, 2], [3, 4]]
     days = victims.ShardedPartitions(
