@@ -149,6 +149,7 @@ def set_usage_watermark(store, at):
     store.write(lambda con: queries.advance_watermark(con, "c1", "usage", "pod", at))
 
 
+@pytest.mark.slow
 def test_resource_usage_is_stored_once(settings, store):
     simulated = simulate_history(hours=4)
     ingest_history(store, simulated)

@@ -178,6 +178,7 @@ def test_concurrency_table_has_mean_pod_counts(simulated):
     assert pods == pytest.approx({"guest/f0": 12 / 60, "guest/f1": 15 / 60})
 
 
+@pytest.mark.slow
 def test_failed_activations_are_co_runners_but_not_training_rows(simulated):
     """If all of f1's activations fail, f1 is not a victim but still slows down f0."""
     failed = pc.equal(simulated.activations["function"], "guest/f1")
@@ -193,6 +194,7 @@ def test_failed_activations_are_co_runners_but_not_training_rows(simulated):
     assert matching_rows(result.tables["latencies"], function="guest/f1") == []
 
 
+@pytest.mark.slow
 def test_composite_activations_are_ignored(simulated, trained):
     whole = simulated.activations.slice(0, 1)
     for name, value in (("activation_id", "ff"), ("function", "guest/all")):
@@ -206,6 +208,7 @@ def test_composite_activations_are_ignored(simulated, trained):
     assert result.metrics["composites"] == 1
 
 
+@pytest.mark.slow
 def test_result_does_not_depend_on_row_order(simulated, trained):
     shuffled = simulated.activations.take(
         pa.array(np.random.default_rng(3).permutation(simulated.activations.num_rows))

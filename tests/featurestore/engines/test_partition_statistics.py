@@ -125,6 +125,7 @@ def test_summaries_by_victim_equal_summaries_by_partition(fitted_history, thread
     assert_same_partitions(steps, summarize_partitions(runs, open_ended, points, TrainingOptions()))
 
 
+@pytest.mark.slow
 def test_co_runner_older_than_a_day_is_ignored_by_both_methods(fitted_history):
     runs, points, cuts = fitted_history
     open_ended = [*cuts[:-1], (cuts[-1][0], OPEN_END)]

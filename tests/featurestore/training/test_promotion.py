@@ -81,6 +81,7 @@ def read(home, work):
     return Store(home / "history.duckdb").read(work)
 
 
+@pytest.mark.slow
 def test_worse_model_is_saved_but_not_promoted(home, good, foreign, capsys):
     put(home, good)
     code, first, _ = learn(home, capsys)
@@ -145,7 +146,6 @@ def test_holdout_does_not_influence_the_fit(home, good, capsys):
     )
 
 
-@pytest.mark.slow
 def test_short_history_has_no_holdout(home, capsys):
     put(home, with_nodes(simulate_history(hours=3, functions=3), ["n0", "n1", "n2"], "a"))
     learn(home, capsys)
