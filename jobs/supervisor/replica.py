@@ -190,7 +190,7 @@ def connect_to_writer(settings: ReplicaSettings) -> httpx.Client:
     try:
         verify = ssl.create_default_context(cafile=settings.ca_file) if settings.ca_file is not None else True
     except ssl.SSLError:
-        raise BadInput(f"replica.ca_file: {settings.ca_file}: no certificates") from None
+        raise BadInput(f"replica.ca_file: {settings.ca_file}: the file contains no certificates") from None
     except OSError as error:
         raise BadInput(f"replica.ca_file: {settings.ca_file}: {error.strerror}") from None
     return httpx.Client(headers=headers, verify=verify, timeout=settings.timeout.total_seconds(), trust_env=False)

@@ -106,7 +106,7 @@ def test_invalid_ca_file_is_named(tmp_path: Path, of: str) -> None:
     file.write_text("none")
     where = {"replica": "writer", "trace": "endpoint"}[of]
     [finding] = check_peers(Settings.model_validate({of: {where: "https://127.0.0.1:9", "ca_file": file}}))
-    assert (finding.check, finding.said) == ("settings", f"{of}.ca_file: {file}: no certificates")
+    assert (finding.check, finding.said) == ("settings", f"{of}.ca_file: {file}: the file contains no certificates")
 
 
 @pytest.mark.parametrize("value", ["two\\nlines", "ключ", " before"])
