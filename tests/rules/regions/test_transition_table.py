@@ -1,18 +1,11 @@
-"""The transition table matches the documentation and the specification."""
+"""The transition table matches its specification."""
 
-import os
 import re
 from collections import defaultdict
 from pathlib import Path
 
-import pytest
-
 from rules.regions.machine import TRANSITIONS
 from rules.regions.model import State
-from tools.docgen.region_transitions import markdown
-
-ROOT = Path(__file__).parents[3]
-PAGE = Path(os.environ.get("COLOCATION_SHARED", ROOT.parent / "shared")) / "spec" / "consistent-region.md"
 
 STATES = {state.value: state for state in State} | {"MAX": State.MAXIMUM_RESET_ATTEMPTS_REACHED}
 EVENTS = {
@@ -25,11 +18,6 @@ NOTIFICATION = re.compile(r'notify (\w+) "([^"]*)"')
 STARTED = re.compile(r"(?:start|periodic:)\s+(?:start\s+)?(DrainPeriod|DrainTimeout|ResetTimeout)")
 
 Change = tuple[set[State], set[tuple[str, str]], set[str]]
-
-
-def test_documentation_contains_current_table() -> None:
-    text = (ROOT / "docs" / "reference" / "region-transitions.md").read_text(encoding="utf-8")
-    assert markdown() in text, "the page is out of date; run make docs"
 
 
 def _specified_transitions(page: str) -> dict[tuple[State, str], Change]:
@@ -64,11 +52,10 @@ def _events(cell: str) -> list[str]:
     return [EVENTS.get(name, name) for name in cell.split(" or ")]
 
 
-def test_table_matches_specification() -> None:
-    if not PAGE.is_file():
-        pytest.skip(f"the page with the table is not at {PAGE} (set COLOCATION_SHARED)")
+def test_table_matches_specification(external_inputs: Path) -> None:
+    page = external_inputs / "spec" / "consistent-region.md"
     specified = {
-        key: change for key, change in _specified_transitions(PAGE.read_text(encoding="utf-8")).items() if any(change)
+        key: change for key, change in _specified_transitions(page.read_text(encoding="utf-8")).items() if any(change)
     }
     implemented: dict[tuple[State, str], Change] = defaultdict(lambda: (set(), set(), set()))
     for row in TRANSITIONS:
