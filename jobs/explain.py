@@ -124,13 +124,13 @@ def _facts(
     cluster = pair["cluster"]
     kinds = _kinds(snapshot, cluster)
     name = snapshot.models.get(cluster, "")
-    facts: dict[str, Any] = {"model": {"model": name}, "details": False}
+    facts: dict[str, Any] = {"model": {"model": name}, "has_details": False}
     if store is not None:
         facts |= store.read(partial(_details, cluster=cluster, model=name, pair=pair))
         if pair["window_start"] is not None:
             apart = bool(facts["model"].get("set_aside"))
             seen = _seen(store, pair, cluster, pair["window_start"], apart=apart)
-            facts["seen"] = [{**place, "node_type": kinds.get(place["node"], "")} for place in seen]
+            facts["overlaps_by_node"] = [{**place, "node_type": kinds.get(place["node"], "")} for place in seen]
     return PairFacts(
         pair=pair,
         reverse=reverse,
@@ -181,7 +181,7 @@ def _details(con: DuckDBPyConnection, cluster: str, model: str, pair: Mapping[st
             "code_version": own.code_version,
             "set_aside": bool(own.metrics.get("holdout", {}).get("aside")),
         },
-        "details": True,
+        "has_details": True,
         "evidence": _one(rows("pair_evidence", both)),
         "comparison": _one(rows("comparisons", both)),
         "fit": _one(rows("fits", victim)),
