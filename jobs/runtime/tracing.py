@@ -1,6 +1,6 @@
 """Optional OpenTelemetry tracing of requests, collection, training and snapshot reloads.
 
-Tracing needs the extra ``otel``, and OpenTelemetry is imported only if ``trace.endpoint`` is set. Spans contain
+Tracing needs the extra ``otel``, and its SDK is imported only if ``trace.endpoint`` is set. Spans contain
 names, counts and outcomes, never request or response bodies. A background thread exports them, and drops them if
 the collector is unavailable.
 """

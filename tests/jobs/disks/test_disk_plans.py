@@ -139,7 +139,7 @@ def test_rejection_reports_that_there_are_no_disks(tmp_path, capsys):
     config = tmp_path / "colocate.toml"
     config.write_text(f"[store]\npath = '{tmp_path}/s.duckdb'\nsnapshot = '{tmp_path}/snapshot'\n")
     code, out, _ = run(capsys, "--config", config, "disks", "plan", "-f", file, "-o", "csv")
-    assert (code, out.splitlines()[1]) == (1, "web-0,,,REJECTED,no node with disks is known")
+    assert (code, out.splitlines()[1]) == (1, "web-0,,,REJECTED,no node with disks was found")
 
 
 def test_unknown_claim_gives_requeue(state, tmp_path, capsys):

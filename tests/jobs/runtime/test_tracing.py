@@ -127,7 +127,8 @@ def test_opentelemetry_is_not_imported_when_disabled() -> None:
         "with tracing.span('work', {}) as set_attributes:\n    set_attributes({'rows': 1})\n"
         "tracing.record_finished_span('swap', 1.0, {})\n"
         "decide = object()\nassert trace_decisions(decide) is decide\nFakeBackend().app()\n"
-        "print([name for name in sys.modules if name.startswith('opentelemetry')])\n"
+        # Litestar imports the constants in opentelemetry.semconv if that package is installed.
+        "print([n for n in sys.modules if n.startswith('opentelemetry.') and '.semconv' not in n])\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "[]\n"), done.stderr

@@ -40,7 +40,7 @@ export function reconcile(parent, rows, keyOf, render) {
     const key = keyOf(row);
     const serialized = JSON.stringify(row);
     const previous = before.get(key);
-    after.set(key, previous?.written === serialized ? previous : { serialized, elements: render(row) });
+    after.set(key, previous?.serialized === serialized ? previous : { serialized, elements: render(row) });
   }
   const wanted = [...after.values()].flatMap((item) => item.elements);
   wanted.forEach((element, index) => {
