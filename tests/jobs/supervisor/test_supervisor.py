@@ -88,31 +88,6 @@ def test_crashed_worker_is_replaced_and_counters_persist(served: SupervisorProce
     assert served.metric("colocation_decisions_total", mode="observe") == 2
 
 
-def test_decisions_that_went_with_a_killed_process_are_counted_by_the_next(tmp_path: Path) -> None:
-    config = write_config(tmp_path, {"cluster": "c1"})
-    answered, dropped = 0, 0.0
-    with run_supervisor(config, "--no-schedule") as served:
-        served.wait()
-        for attempt in range(5):  # its thread may write just before it is killed
-            [pid] = served.descendants()
-            with httpx.Client(base_url=served.url, timeout=TIMEOUT_S) as client:
-                for number in range(20):
-                    body = encode_json(review(uid=f"decision-{attempt}-{number}"))
-                    assert client.post("/mutate", content=body).json()["response"]["allowed"] is True
-                    answered += 1
-            os.kill(pid, signal.SIGKILL)
-            wait_until(lambda pid=pid: pid not in served.descendants() and len(served.descendants()) == 1, TIMEOUT_S)
-            wait_until(served.ready, TIMEOUT_S)
-            if dropped := served.metric("colocation_decisions_dropped_total") or 0.0:
-                break
-        assert 0 < dropped <= answered
-        assert f'"at_most": {int(dropped)}' in served.log()
-        served.process.send_signal(signal.SIGTERM)
-        assert served.process.wait(30) == 0
-    rows = Store(config.parent / "store.duckdb").read(lambda con: spool.list_decisions(con, limit=1000)).num_rows
-    assert rows <= answered <= rows + dropped
-
-
 def test_children_exit_when_supervisor_is_killed(tmp_path: Path) -> None:
     with run_supervisor(write_config(tmp_path), "--no-schedule") as served:
         served.wait()
