@@ -1,1 +1,1 @@
-"""Speed and quality, measured as ratios against a floor in the same run: ``python -m benchmarks``."""
+"""Benchmarks of speed, memory and accuracy. Run them with ``python -m benchmarks``."""

@@ -1,7 +1,8 @@
-"""``python -m benchmarks [NAME...] [--scale X] [--soak] [--results]``: run benchmarks and print their figures."""
+"""Run benchmarks and print their figures. The exit code is 1 if a figure misses its goal or a benchmark fails."""
 
 import argparse
 import importlib
+import inspect
 import os
 import platform
 import sys
@@ -9,96 +10,95 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import reporting
-from benchmarks.reporting import Figure, table
+from benchmarks.reporting import ROUNDS, Figure, format_table, save_results
 
-#: Every benchmark, a module of this package with ``run(scale) -> list[Figure]``; soaks have ``soak(scale)``.
+#: The module of each benchmark. A module defines ``run(scale)``, ``soak(scale)`` or both, which return a list of
+#: figures. A function that repeats its measurement also takes ``rounds``.
 BENCHMARKS = {
+    "demo": "demo",
     "ingestion": "collection.ingestion",
-    "exposure": "training.exposure",
-    "cluster_reading": "collection.cluster_reading",
-    "advice": "placement.advice",
-    "hpa": "placement.hpa",
+    "cycle": "collection.cycle",
+    "retention": "collection.retention",
     "webhook": "serving.webhook",
-    "workers": "serving.workers",
     "interference": "interference.accuracy",
+    "demo_slowdowns": "interference.demo_slowdowns",
     "learning": "training.incremental",
     "learning_at_once": "training.full_fit",
     "learning_at_rate": "training.sustained_rate",
-    "spark": "training.spark",
-    "demo_slowdowns": "interference.demo_slowdowns",
-    "disk_plans": "placement.disk_plans",
-    "simulated_placement": "placement.policies",
-    "regions": "regions.throughput",
-    "host_constraints": "placement.host_constraints",
-    "binding": "placement.binding",
-    "growth": "training.scaling",
-    "retention": "collection.retention",
-    "cycle": "collection.cycle",
     "long_history": "training.long_history",
-    "help": "cli_startup",
+    "spark": "training.spark",
+    "simulated_placement": "placement.policies",
+    "binding": "placement.binding",
+    "regions": "regions.soak",
 }
-#: Where tables are kept that are worth keeping.
+DEFAULT = ("demo", "ingestion")
 RESULTS = Path(__file__).with_name("RESULTS.md")
-#: Where what is drawn of them is kept, for those that have ``picture(figures) -> str``.
-PICTURES = RESULTS.parents[1] / "docs" / "pictures"
-DEFAULT = ("ingestion", "exposure", "cluster_reading")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run what was asked; exit 1 where a figure missed its goal, or a benchmark broke."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument(
-        "names", nargs="*", metavar="NAME", help=f"of {', '.join(BENCHMARKS)}; default {', '.join(DEFAULT)}"
-    )
-    parser.add_argument("--all", action="store_true", help="run every benchmark")
-    parser.add_argument("--scale", type=float, default=1.0, help="share of the full size (default 1)")
-    parser.add_argument(
-        "--results", action="store_true", help="keep the tables in benchmarks/RESULTS.md, pictures in docs"
-    )
-    parser.add_argument("--soak", action="store_true", help="run the soaks instead")
-    given = parser.parse_args(arguments)
-    if unknown := [name for name in given.names if name not in BENCHMARKS]:
-        parser.error(f"no benchmark named {unknown[0]}")
-    names = BENCHMARKS if given.all or (given.soak and not given.names) else (given.names or DEFAULT)
-    machine = (
-        f"{platform.machine()}, {os.cpu_count()} CPUs, Python {platform.python_version()}, scale {given.scale:g}"
-    )
+    """Run the selected benchmarks and return the exit code."""
+    args = _parse_arguments(arguments)
+    names = BENCHMARKS if args.all or (args.soak and not args.names) else (args.names or DEFAULT)
+    machine = f"{platform.machine()}, {os.cpu_count()} CPUs, Python {platform.python_version()}, scale {args.scale:g}"
     print(machine)
-    figures: list[Figure] = []
-    broken = []
+    missed: list[str] = []
+    failed: list[str] = []
     for name in names:
         try:
-            module = importlib.import_module(f"benchmarks.{BENCHMARKS[name]}")
+            figures = _run_benchmark(name, args)
         except ModuleNotFoundError as error:
             print(f"\n## {name}\nneeds {error.name}, which `make test` installs", flush=True)
-            broken.append(name)
+            failed.append(name)
             continue
-        job = getattr(module, "soak", None) if given.soak else module.run
-        if job is None:
-            continue
-        try:
-            found = job(given.scale)
-        except Exception:  # the others are measured all the same; how it broke is for developers
+        except Exception:  # One failure must not prevent the remaining benchmarks from running.
             print(f"\n## {name}\n{traceback.format_exc()}", flush=True)
-            broken.append(name)
+            failed.append(name)
             continue
-        print(f"\n## {name}\n{table(found)}", flush=True)
-        if given.results and found:  # one that was left out takes no place of what it found before
-            parts = (
-                name,
-                *(["soak"] if given.soak else ()),
-                *([f"scale {given.scale:g}"] if given.scale != 1 else ()),
-            )
-            reporting.keep(RESULTS, ", ".join(parts), machine, table(found))
-            if (draw := getattr(module, "picture", None)) is not None and ", ".join(parts) == module.PICTURED:
-                (PICTURES / f"{name}.svg").write_text(draw(found), encoding="utf-8")
-        figures += found
-    missed = [figure.name for figure in figures if figure.met is False]
-    for what, which in (("missed", missed), ("broken", broken)):
-        if which:
-            print(f"\n{what}: {'; '.join(which)}")
-    return 1 if missed or broken else 0
+        if not figures:
+            continue
+        table = format_table(figures)
+        print(f"\n## {name}\n{table}", flush=True)
+        if args.results:
+            section = name + (", soak" if args.soak else "") + (f", scale {args.scale:g}" if args.scale != 1 else "")
+            save_results(RESULTS, section, machine, table)
+        missed += [figure.name for figure in figures if figure.met is False]
+    for label, entries in (("missed", missed), ("failed", failed)):
+        if entries:
+            print(f"\n{label}: {'; '.join(entries)}")
+    return 1 if missed or failed else 0
+
+
+def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help=f"any of {', '.join(BENCHMARKS)} (default: {', '.join(DEFAULT)})"
+    )
+    parser.add_argument("--all", action="store_true", help="run every benchmark")
+    parser.add_argument("--scale", type=float, default=1.0, help="fraction of the full size (default: 1)")
+    parser.add_argument(
+        "--rounds", type=int, metavar="N", help=f"repetitions of each timing (default: {ROUNDS}; 3 for demo)"
+    )
+    parser.add_argument("--results", action="store_true", help="save the tables in benchmarks/RESULTS.md")
+    parser.add_argument("--soak", action="store_true", help="run the soak tests instead of the benchmarks")
+    args = parser.parse_args(arguments)
+    if unknown := [name for name in args.names if name not in BENCHMARKS]:
+        parser.error(f"no benchmark named {unknown[0]}")
+    if args.rounds is not None and args.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    return args
+
+
+def _run_benchmark(name: str, args: argparse.Namespace) -> list[Figure]:
+    """Return the figures of one benchmark, or an empty list if it was skipped."""
+    module = importlib.import_module(f"benchmarks.{BENCHMARKS[name]}")
+    measure = getattr(module, "soak" if args.soak else "run", None)
+    if measure is None:
+        if args.names:
+            print(f"\n{name}: skipped; run it {'without' if args.soak else 'with'} --soak")
+        return []
+    has_rounds = args.rounds is not None and "rounds" in inspect.signature(measure).parameters
+    figures: list[Figure] = measure(args.scale, rounds=args.rounds) if has_rounds else measure(args.scale)
+    return figures
 
 
 if __name__ == "__main__":

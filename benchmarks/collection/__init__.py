@@ -1,1 +1,1 @@
-"""The collection package."""
+"""Benchmarks and soak tests of collection, ingestion and retention."""

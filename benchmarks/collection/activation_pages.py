@@ -1,4 +1,4 @@
-"""OpenWhisk activation records by the page, as the collector spools them, for benchmarks and for tests."""
+"""Synthetic OpenWhisk activation records, written as pages in the format of the collector's spool."""
 
 import json
 import random
@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
-#: When the newest made-up activation started.
+#: The start time of the newest activation.
 NEWEST = datetime(2025, 10, 9, tzinfo=UTC)
 
 _ACTIONS = [f"shop/step{number:02d}" for number in range(40)]
 
 
-def records(count: int, seed: int = 0, newest: datetime = NEWEST) -> Iterator[dict[str, object]]:
-    """Yield *count* records, newest first, about ten a second; one in twenty is a cold start."""
+def generate_records(count: int, seed: int = 0, newest: datetime = NEWEST) -> Iterator[dict[str, object]]:
+    """Yield records, newest first, at about ten per second. One in twenty is a cold start."""
     rng = random.Random(seed)
     start = int(newest.timestamp() * 1000)
     for _ in range(count):
@@ -51,24 +51,26 @@ def records(count: int, seed: int = 0, newest: datetime = NEWEST) -> Iterator[di
         }
 
 
-def pages(directory: Path, count: int, *, page: int = 200, seed: int = 0, newest: datetime = NEWEST) -> list[Path]:
-    """Write *count* records as files of *page* records, newest page first.
+def write_pages(
+    directory: Path, count: int, *, page: int = 200, seed: int = 0, newest: datetime = NEWEST
+) -> list[Path]:
+    """Write records as JSON files of ``page`` records each, newest first, and return the paths.
 
-    Each page begins with the last record of the one before, as paging by time with an overlap gives it.
+    Each page repeats the last record of the previous page, as happens when the collector pages by time.
     """
     directory.mkdir(parents=True, exist_ok=True)
     files: list[Path] = []
-    texts: list[str] = []
+    encoded: list[str] = []
 
-    def close() -> None:
+    def flush() -> None:
         files.append(directory / f"{len(files):06d}.json")
-        files[-1].write_text(f"[{','.join(texts)}]", encoding="utf-8")
+        files[-1].write_text(f"[{','.join(encoded)}]", encoding="utf-8")
 
-    for record in records(count, seed, newest):
-        if len(texts) == page:
-            close()
-            del texts[:-1]
-        texts.append(json.dumps(record, separators=(",", ":")))
-    if texts:
-        close()
+    for record in generate_records(count, seed, newest):
+        if len(encoded) == page:
+            flush()
+            del encoded[:-1]
+        encoded.append(json.dumps(record, separators=(",", ":")))
+    if encoded:
+        flush()
     return files

@@ -1,4 +1,4 @@
-"""Ingestion that is killed with SIGKILL at random moments, and what the store looks like afterwards."""
+"""Kill ingestion with SIGKILL at random times and check the store afterwards."""
 
 import multiprocessing
 import os
@@ -9,37 +9,40 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
-from benchmarks.collection.activation_pages import NEWEST, pages
+from benchmarks.collection.activation_pages import NEWEST, write_pages
 from featurestore.store import ingest
 from featurestore.store.database import Store
 from pipeline.records import Batch
 
-#: Records of one batch; enough for its transaction to write row groups as well as the log.
+#: Records per batch. This is enough for a transaction to write row groups as well as the write-ahead log.
 RECORDS = 3000
 
 
 @dataclass(frozen=True, slots=True)
-class Aftermath:
-    """What was found after the kills; all but *kills* and *batches* must be 0.
+class RecoveryReport:
+    """The state of the store after the kills.
 
-    *batches* were acknowledged by the child after its commit. *lost* are those of them that are not in the store,
-    *halves* have some of their rows or a watermark without rows or rows without one, *doubles* are ids stored twice.
+    Attributes:
+        kills: How often the process was killed.
+        batches: Batches that the process acknowledged after committing them.
+        lost: Acknowledged batches that are missing from the store. Must be 0.
+        partial: Batches with missing rows, or without exactly one watermark. Must be 0.
+        duplicates: Activations that are stored twice. Must be 0.
     """
 
     kills: int
     batches: int
     lost: int = 0
-    halves: int = 0
-    doubles: int = 0
+    partial: int = 0
+    duplicates: int = 0
 
 
-def kill_repeatedly(directory: Path, kills: int, *, seed: int = 0, longest: float = 0.4) -> Aftermath:
-    """Ingest batch after batch into a store in *directory* and kill the process *kills* times.
+def kill_repeatedly(directory: Path, kills: int, *, seed: int = 0, max_delay: float = 0.4) -> RecoveryReport:
+    """Ingest batches into a store in a child process, and kill and restart that process.
 
-    The first kill comes as soon as a batch is acknowledged, which shows the machine's pace; each other up to
-    *longest* seconds after the start, or up to the time of three batches where that is longer. After it the store is
-    looked through, and the next process begins again at a batch that the last one had: what was committed without a
-    word of it comes twice.
+    The first kill follows the first acknowledged batch, which shows how fast the machine is. Later kills come up to
+    ``max_delay`` seconds after the start, or up to the duration of three batches if that is longer. The store is
+    checked after every kill. The next process restarts at an earlier batch, so some batches are ingested twice.
     """
     rng = random.Random(seed)
     context = multiprocessing.get_context("forkserver")
@@ -47,34 +50,40 @@ def kill_repeatedly(directory: Path, kills: int, *, seed: int = 0, longest: floa
     store = Store(directory / "killed.duckdb")
     acknowledged = directory / "acknowledged"
     acknowledged.touch()
-    batches = [pages(directory / f"pages-{number}", RECORDS, page=1000, seed=number) for number in range(4 * kills)]
+    batches = [
+        write_pages(directory / f"pages-{number}", RECORDS, page=1000, seed=number) for number in range(4 * kills)
+    ]
     first = 0
-    found = Aftermath(kills, 0)
+    total = RecoveryReport(kills, 0)
     for number in range(kills):
-        child = context.Process(target=_ingest_on, args=(store, batches, acknowledged, first))
+        child = context.Process(target=_ingest_batches, args=(store, batches, acknowledged, first))
         child.start()
-        _wait_for(directory / "begun")
+        _wait_for(directory / "started")
         if number:
-            time.sleep(rng.uniform(0, longest))
+            time.sleep(rng.uniform(0, max_delay))
         else:
-            began = time.monotonic()
+            started = time.monotonic()
             _wait_for(acknowledged, size=1)
-            longest = max(longest, 3 * (time.monotonic() - began))
+            max_delay = max(max_delay, 3 * (time.monotonic() - started))
         if child.pid is not None:
             os.kill(child.pid, signal.SIGKILL)
         child.join()
-        (directory / "begun").unlink()
+        (directory / "started").unlink()
         before, first = first, len(acknowledged.read_bytes())
-        one = look(store, first)
-        found = Aftermath(
-            kills, first, found.lost + one.lost, found.halves + one.halves, max(found.doubles, one.doubles)
+        report = check_store(store, first)
+        total = RecoveryReport(
+            kills,
+            first,
+            total.lost + report.lost,
+            total.partial + report.partial,
+            max(total.duplicates, report.duplicates),
         )
         first = rng.randint(before, first)
-    return found
+    return total
 
 
-def look(store: Store, batches: int) -> Aftermath:
-    """Compare what is in *store* with the *batches* that were acknowledged."""
+def check_store(store: Store, batches: int) -> RecoveryReport:
+    """Compare the store's content with the number of acknowledged batches."""
     counts = dict(
         store.read(
             lambda con: con.execute(
@@ -82,24 +91,24 @@ def look(store: Store, batches: int) -> Aftermath:
             ).fetchall()
         )
     )
-    marks = dict(
+    watermarks = dict(
         store.read(lambda con: con.execute("SELECT cluster, count(*) FROM watermarks GROUP BY 1").fetchall())
     )
-    [[doubles]] = store.read(
+    [[duplicates]] = store.read(
         lambda con: con.execute(
             "SELECT count(*) - count(DISTINCT (cluster, activation_id)) FROM activations"
         ).fetchall()
     )
     lost = sum(f"batch{number}" not in counts for number in range(batches))
-    halves = sum(count != RECORDS for count in counts.values()) + len(marks.keys() ^ counts.keys())
-    halves += sum(count != 1 for count in marks.values())
-    return Aftermath(0, batches, lost, halves, doubles)
+    partial = sum(count != RECORDS for count in counts.values()) + len(watermarks.keys() ^ counts.keys())
+    partial += sum(count != 1 for count in watermarks.values())
+    return RecoveryReport(0, batches, lost, partial, duplicates)
 
 
-def _ingest_on(store: Store, batches: list[list[Path]], acknowledged: Path, first: int) -> None:
-    """Ingest batches from number *first* on; each is its own cluster, and one byte acknowledges a new one."""
+def _ingest_batches(store: Store, batches: list[list[Path]], acknowledged: Path, first: int) -> None:
+    """Ingest each batch as a separate cluster, and acknowledge each new one by appending a byte to a file."""
     done = len(acknowledged.read_bytes())
-    acknowledged.with_name("begun").touch()
+    acknowledged.with_name("started").touch()
     for number, files in list(enumerate(batches))[first:]:
         batch = Batch("activations", files=tuple(files), watermark=NEWEST)
         ingest.ingest(store, f"batch{number}", batch, collected=NEWEST, overlap=timedelta(minutes=10))
@@ -109,8 +118,8 @@ def _ingest_on(store: Store, batches: list[list[Path]], acknowledged: Path, firs
 
 
 def _wait_for(path: Path, size: int = 0) -> None:
-    until = time.monotonic() + 60
+    deadline = time.monotonic() + 60
     while not path.exists() or path.stat().st_size < size:
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise TimeoutError(f"{path} did not appear")
         time.sleep(0.002)

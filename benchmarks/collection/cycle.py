@@ -1,26 +1,23 @@
-"""Cycles of a large cluster through the product's own collection: where the time of five minutes goes.
+"""Time, memory and disk space of the collection cycles of a large cluster, for sizing an installation.
 
-The cluster has 5,000 nodes, 150,000 pods and 2,000 activations a second. Each cycle collects what five minutes
-brought, and reads ten minutes before them again, as the product does by default; then the snapshot is published.
-Cycles follow each other without waiting; the soak waits for each one's time. The sources are local servers, processes
-of their own that share the machine; processor time is the collecting process's, all threads.
+The cluster has 5,000 nodes, 150,000 pods and 2,000 activations per second. Each cycle collects five minutes of new
+data, rereads the default overlap of ten minutes, and publishes the snapshot. The sources are fake servers on the
+same machine. CPU time covers all threads of the collecting process.
 """
 
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from pydantic import SecretStr
 
-from benchmarks import plots
-from benchmarks.collection.cluster_reading import served as cluster
-from benchmarks.collection.fake_sources import served
-from benchmarks.collection.ingestion import alone, peak
+from benchmarks.collection.fake_sources import serve_kubernetes, serve_openwhisk, serve_prometheus
+from benchmarks.processes import enter_in_subprocess, peak_memory_mib, run_in_subprocess
 from benchmarks.reporting import Figure
 from featurestore.registry.snapshot_builder import publish_snapshot
 from featurestore.store.database import MAX_LOCK_TIME, Store
@@ -36,153 +33,142 @@ from jobs.config import (
     StoreSettings,
 )
 
-NAME = "cycle"
-#: The section of results that the picture in the docs is drawn of.
-PICTURED = "cycle, soak"
-#: Nodes, pods and activations a second at full size.
-NODES, PODS, RATE = 5_000, 150_000, 2_000
-EVERY = timedelta(minutes=5)
-#: Cycles that are measured, after one that begins the history.
-CYCLES, SOAK = 3, 12
+NODES, PODS, ACTIVATIONS_PER_SECOND = 5_000, 150_000, 2_000
+INTERVAL = timedelta(minutes=5)
+#: The number of measured cycles. They follow an initial cycle that starts the history.
+CYCLES, SOAK_CYCLES = 3, 12
 STEPS = ("nodes", "placements", "usage", "activations", "publish")
-_BEGIN = datetime(2026, 3, 2, tzinfo=UTC)
-_WEEK = int(timedelta(days=7) / EVERY)
-#: How the figure of whole cycles, and the picture of their steps, begin.
-_SLOWEST, _MEDIANS = "the slowest of", "medians of"
-Taken = dict[str, tuple[float, float]]
+_START = datetime(2026, 3, 2, tzinfo=UTC)
+_CYCLES_PER_WEEK = int(timedelta(days=7) / INTERVAL)
 
 
-class _Watched(Store):
-    """The product's store, which notes how long its file was held by each transaction, in seconds."""
+class _Seconds(NamedTuple):
+    wall: float
+    cpu: float
+
+
+class _TimedStore(Store):
+    """A store that records the duration of each transaction in seconds."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.held: list[float] = []
+        self.durations: list[float] = []
 
-    def _run_attached(self, *given: Any, **named: Any) -> Any:
-        began = time.perf_counter()
+    def _run_attached(self, *args: Any, **kwargs: Any) -> Any:
+        started = time.perf_counter()
         try:
-            return super()._run_attached(*given, **named)
+            return super()._run_attached(*args, **kwargs)
         finally:
-            self.held.append(time.perf_counter() - began)
+            self.durations.append(time.perf_counter() - started)
 
 
 def run(scale: float = 1.0) -> list[Figure]:
-    """Measure at *scale* of the full size, cycle after cycle."""
-    return alone(_cycles, scale, CYCLES, False)
+    """Measure three cycles that run back to back."""
+    return run_in_subprocess(_measure_cycles, scale, CYCLES, False)
 
 
 def soak(scale: float = 1.0) -> list[Figure]:
-    """Measure an hour of real cycles; a smaller soak has fewer, which do not wait for their time."""
-    return alone(_cycles, scale, max(2, round(SOAK * scale)), scale >= 1.0)
+    """Measure an hour of cycles in real time. Below full scale, fewer cycles run back to back."""
+    return run_in_subprocess(_measure_cycles, scale, max(1, round(SOAK_CYCLES * scale)), scale >= 1.0)
 
 
-def _cycles(scale: float, count: int, wait: bool) -> list[Figure]:
-    nodes, pods, rate = max(2, int(NODES * scale)), max(20, int(PODS * scale)), max(10, int(RATE * scale))
-    with _cluster(nodes, pods, rate) as settings:
-        store = _Watched(settings.store.path)
-        began = time.monotonic()
-        taken, sizes = [], []
+def _measure_cycles(scale: float, count: int, real_time: bool) -> list[Figure]:
+    nodes, pods = max(2, int(NODES * scale)), max(20, int(PODS * scale))
+    rate = max(10, int(ACTIVATIONS_PER_SECOND * scale))
+    with _fake_cluster(nodes, pods, rate) as settings:
+        store = _TimedStore(settings.store.path)
+        started = time.monotonic()
+        cycles, file_sizes = [], []
         for number in range(count + 1):
-            if wait:
-                time.sleep(max(0.0, began + number * EVERY.total_seconds() - time.monotonic()))
-            taken.append(_one(settings, store, _BEGIN + number * EVERY))
-            sizes.append(settings.store.path.stat().st_size)
-        rows = int(store.read(lambda con: con.execute("SELECT count(*) FROM activations").fetchall())[0][0])
-        used = int(store.read(lambda con: con.execute("SELECT count(*) FROM usage").fetchall())[0][0])
-    overlap, every = settings.schedule.overlap, EVERY.total_seconds()
-    if rows != rate * (overlap + (count + 1) * EVERY).total_seconds():
-        raise AssertionError(f"{rows:,} activations in the store: not each once")
-    size = f"{nodes:,} nodes, {pods:,} pods, {rate:,} activations a second"
-    return [*_told(taken, size), _longest(store.held), *_week(taken[1:], sizes, rows, used, every)]
-
-
-def _longest(held: list[float]) -> Figure:
-    limit, over = MAX_LOCK_TIME.total_seconds(), sum(each > MAX_LOCK_TIME.total_seconds() for each in held)
-    note = f"{len(held):,} transactions, {over} of them longer; median {np.median(held):.2f} s"
-    return Figure(
-        "longest that the store's file was held at once", max(held), "s", goal=f"at most {limit:.0f} s",
-        met=max(held) <= limit, note=note,
-    )  # fmt: skip
-
-
-def _told(taken: list[Taken], size: str) -> list[Figure]:
-    first, later = taken[0], taken[1:]
-    figures = []
-    for step in STEPS:
-        wall, cpu = (np.array([each[step][place] for each in later]) for place in (0, 1))
-        note = f"processor {np.median(cpu):.1f} s; the first cycle: {first[step][0]:.1f}, {first[step][1]:.1f} s"
-        median = float(np.median(wall)), float(np.median(cpu))
-        figures.append(Figure(f"{step} of a cycle", median[0], "s", spread=_spread(wall), note=note, series=median))
-    whole = np.array([sum(wall for wall, _ in each.values()) for each in later])
-    busy = np.array([sum(cpu for _, cpu in each.values()) for each in later])
-    limit = EVERY.total_seconds()
-    figures.append(
-        Figure(
-            f"{_SLOWEST} {len(later)} cycles of {size}", float(whole.max()), "s", spread=_spread(whole),
-            goal=f"at most {limit:.0f} s", met=bool(whole.max() <= limit), note=f"processor {np.median(busy):.1f} s",
-        )
-    )  # fmt: skip
-    return figures
-
-
-def picture(figures: Sequence[Figure]) -> str:
-    """Draw where the time of a cycle goes."""
-    steps = {step: (each.series[0], each.series[1]) for step, each in zip(STEPS, figures, strict=False)}
-    title = figures[len(STEPS)].name.replace(_SLOWEST, _MEDIANS)
-    return plots.bars(title, "s", steps, ("seconds", "of a processor"))
-
-
-def _week(later: list[Taken], sizes: list[int], rows: int, used: int, every: float) -> list[Figure]:
-    busy = float(np.median([sum(cpu for _, cpu in each.values()) for each in later]))
-    grown = (sizes[-1] - sizes[0]) / (len(sizes) - 1)
+            if real_time:
+                time.sleep(max(0.0, started + number * INTERVAL.total_seconds() - time.monotonic()))
+            cycles.append(_run_cycle(settings, store, _START + number * INTERVAL))
+            file_sizes.append(settings.store.path.stat().st_size)
+        query = "SELECT (SELECT count(*) FROM activations), (SELECT count(*) FROM usage)"
+        [[activations, samples]] = store.read(lambda con: con.execute(query).fetchall())
+    expected = round(rate * (settings.schedule.overlap + (count + 1) * INTERVAL).total_seconds())
+    if activations != expected:
+        raise AssertionError(f"the store has {activations:,} activations, expected {expected:,}")
+    first, *measured = cycles
+    totals = [sum(step.wall for step in cycle.values()) for cycle in measured]
+    cpu = float(np.median([sum(step.cpu for step in cycle.values()) for cycle in measured]))
+    growth = (file_sizes[-1] - file_sizes[0]) / count
+    lock_limit = MAX_LOCK_TIME.total_seconds()
     return [
-        Figure("the store after the last cycle", sizes[-1] / 2**20, "MiB",
-               note=f"{rows:,} activations, {used:,} samples; {grown / 2**20:.0f} MiB a cycle"),
-        Figure("peak memory of the collecting process", peak(), "MiB"),
-        Figure("processor time of a week of cycles", busy * _WEEK / 3600, "h", note="extrapolated"),
-        Figure("share of two cores that this is", busy / (2 * every), "", goal="below 1", met=busy < 2 * every,
-               note="extrapolated"),
-        Figure("store of a week of cycles, nothing deleted", grown * _WEEK / 2**30, "GiB", note="extrapolated"),
-    ]  # fmt: skip
+        *(_summarize_step(step, first[step], [cycle[step] for cycle in measured]) for step in STEPS),
+        Figure(
+            f"slowest of {count} cycles with {nodes:,} nodes, {pods:,} pods, {rate:,} activations per second",
+            max(totals),
+            "s",
+            spread=_relative_range(totals),
+            note=f"CPU {cpu:.1f} s",
+        ),
+        Figure(
+            "longest transaction",
+            max(store.durations),
+            "s",
+            note=f"{len(store.durations):,} transactions, {sum(seconds > lock_limit for seconds in store.durations)} "
+            f"over {lock_limit:g} s; median {np.median(store.durations):.2f} s",
+        ),
+        Figure(
+            "store size after the last cycle",
+            file_sizes[-1] / 2**20,
+            "MiB",
+            note=f"{activations:,} activations, {samples:,} samples; {growth / 2**20:.0f} MiB per cycle",
+        ),
+        Figure("peak memory of the collecting process", peak_memory_mib(), "MiB"),
+        Figure("CPU time per week", cpu * _CYCLES_PER_WEEK / 3600, "h", note="extrapolated"),
+        Figure("utilisation of two cores", cpu / (2 * INTERVAL.total_seconds()), "", note="extrapolated"),
+        Figure(
+            "store growth per week without retention", growth * _CYCLES_PER_WEEK / 2**30, "GiB", note="extrapolated"
+        ),
+    ]
 
 
-def _spread(values: np.ndarray) -> float | None:
-    return float((values.max() - values.min()) / np.median(values)) if len(values) > 1 else None
+def _summarize_step(step: str, first: _Seconds, measured: Sequence[_Seconds]) -> Figure:
+    wall, cpu = zip(*measured, strict=True)
+    note = f"CPU {np.median(cpu):.1f} s; first cycle: {first.wall:.1f} s, CPU {first.cpu:.1f} s"
+    return Figure(f"{step} step", float(np.median(wall)), "s", spread=_relative_range(wall), note=note)
 
 
-def _one(settings: Settings, store: Store, at: datetime) -> Taken:
-    """Run one cycle that ends *at*; returns wall and processor seconds by step."""
-    taken: Taken = {}
+def _relative_range(values: Sequence[float]) -> float | None:
+    return float((max(values) - min(values)) / np.median(values)) if len(values) > 1 else None
+
+
+def _run_cycle(settings: Settings, store: Store, now: datetime) -> dict[str, _Seconds]:
+    """Run one cycle and return the duration of each step."""
+    durations = {}
     for step in STEPS:
-        began, busy = time.perf_counter(), time.process_time()
+        wall_start, cpu_start = time.perf_counter(), time.process_time()
         if step == "publish":
-            publish_snapshot(store, settings.store.snapshot, at)
+            publish_snapshot(store, settings.store.snapshot, now)
         else:
-            for outcome in collect.run(settings, now=lambda: at, only=[step], store=store):
+            for outcome in collect.run(settings, now=lambda: now, only=[step], store=store):
                 if outcome.outcome != "ok":
                     raise AssertionError(f"{outcome.source} {outcome.scope}: {outcome.message}")
-        taken[step] = time.perf_counter() - began, time.process_time() - busy
-        print(f"{at:%H:%M} {step}: {taken[step][0]:.1f} s, processor {taken[step][1]:.1f} s", flush=True)
-    return taken
+        durations[step] = _Seconds(time.perf_counter() - wall_start, time.process_time() - cpu_start)
+        print(f"{now:%H:%M} {step}: {durations[step].wall:.1f} s, CPU {durations[step].cpu:.1f} s", flush=True)
+    return durations
 
 
 @contextmanager
-def _cluster(nodes: int, pods: int, rate: int) -> Iterator[Settings]:
-    with ExitStack() as stack:
-        place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cycle-")))
-        kubeconfig = stack.enter_context(cluster({"nodes": nodes, "pods": pods}))
-        prometheus = stack.enter_context(served("usage", pods, nodes))
-        openwhisk = stack.enter_context(served("activations", rate))
-        overlap = ScheduleSettings().overlap
+def _fake_cluster(nodes: int, pods: int, rate: int) -> Iterator[Settings]:
+    """Start the fake sources and yield settings that collect from them."""
+    with (
+        tempfile.TemporaryDirectory(prefix="cycle-") as name,
+        enter_in_subprocess(serve_kubernetes, nodes, pods) as kubeconfig,
+        enter_in_subprocess(serve_prometheus, nodes, pods) as prometheus,
+        enter_in_subprocess(serve_openwhisk, rate) as openwhisk,
+    ):
+        directory = Path(name)
         yield Settings(
             store=StoreSettings(
-                path=place / "history.duckdb",
-                snapshot=place / "snapshot",
-                spool=place / "spool",
-                control=place / "control",
+                path=directory / "history.duckdb",
+                snapshot=directory / "snapshot",
+                spool=directory / "spool",
+                control=directory / "control",
             ),
-            schedule=ScheduleSettings(first_window=overlap + EVERY),
+            schedule=ScheduleSettings(first_window=ScheduleSettings().overlap + INTERVAL),
             clusters=[
                 ClusterSettings(
                     name="bench",

@@ -1,31 +1,31 @@
-"""The sources of a large cluster, made up as they are asked for: an OpenWhisk API host and a Prometheus server.
+"""Fake OpenWhisk, Prometheus and Kubernetes servers for a large cluster.
 
-Each is a process of its own. Activations lie evenly in time, two thousand a second whenever one looks, so that any
-window of any cycle finds its own; every pod and node has a value at every step.
+OpenWhisk and Prometheus generate their responses on demand, so they can serve any time window. Run each server with
+`benchmarks.processes.enter_in_subprocess`, since these two lower the priority of their process.
 """
 
 import json
-import multiprocessing
 import os
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from multiprocessing.connection import Connection
+import tempfile
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
+from pathlib import Path
 
 import numpy as np
 
+from pipeline.collectors import nodes as node_collector
+from pipeline.collectors import placements
+from tests.support import kube_objects, kube_server
 from tests.support.web import Asked, Reply, answering
 
-#: Distinct values that series have.
+#: The number of distinct time series values.
 _VALUES = 97
-#: Functions that run.
 FUNCTIONS = 300
 
-Source = Callable[[Asked], Reply]
 
-
-def activations(rate: int) -> Source:
-    """Answer as an OpenWhisk API host whose one namespace had *rate* activations in each second, for ever."""
-    head = {
+def serve_openwhisk(rate: int) -> AbstractContextManager[str]:
+    """Serve an OpenWhisk API with ``rate`` evenly spaced activations per second. The context yields the URL."""
+    record = {
         "annotations": [
             {"key": "path", "value": "guest/action-@F"},
             {"key": "waitTime", "value": 12},
@@ -42,72 +42,63 @@ def activations(rate: int) -> Source:
         "subject": "guest",
         "version": "0.0.3",
     }
-    text = json.dumps(head, separators=(",", ":"))[1:].replace("%", "%%")
-    kinds = [text.replace("@F", str(number)).encode() for number in range(FUNCTIONS)]
-    spread = np.random.default_rng(5).integers(0, FUNCTIONS, 8192).tolist()
+    text = json.dumps(record, separators=(",", ":"))[1:].replace("%", "%%")
+    record_tails = [text.replace("@F", str(number)).encode() for number in range(FUNCTIONS)]
+    function_numbers = np.random.default_rng(5).integers(0, FUNCTIONS, 8192).tolist()
 
-    def reply(asked: Asked) -> Reply:
-        since, upto = int(asked.query["since"]), int(asked.query["upto"])
-        limit, skip = int(asked.query.get("limit", 30)), int(asked.query.get("skip", 0))
-        first, last = -(-since * rate // 1000), ((upto + 1) * rate - 1) // 1000  # number n starts at 1000 n / rate
+    def reply(request: Asked) -> Reply:
+        since, upto = int(request.query["since"]), int(request.query["upto"])
+        limit, skip = int(request.query.get("limit", 30)), int(request.query.get("skip", 0))
+        # Activation n starts at 1000 * n / rate milliseconds.
+        first, last = -(-since * rate // 1000), ((upto + 1) * rate - 1) // 1000
         newest = last - skip
         parts = []
         for number in range(newest, max(first, newest - limit + 1) - 1, -1):
             start = 1000 * number // rate
             parts.append(b'{"activationId":"%032x","start":%d,"end":%d,' % (number, start, start + 150))
-            parts.append(kinds[spread[number % 8192]])
+            parts.append(record_tails[function_numbers[number % 8192]])
             parts.append(b",")
         return Reply(b"[" + b"".join(parts)[:-1] + b"]")
 
-    return reply
+    os.nice(5)
+    return answering(reply)
 
 
-def usage(pods: int, nodes: int) -> Source:
-    """Answer range queries as a Prometheus server that has every pod and node at every step."""
-    named = "wskowdev-invoker-00-%d-guest-action%d"  # as the stand-in of the API server calls its pods
-    of_pods = [
-        b'{"metric":{"namespace":"openwhisk","pod":"%s"},"values":[' % (named % (number, number)).encode()
+def serve_prometheus(nodes: int, pods: int) -> AbstractContextManager[str]:
+    """Serve range queries with a sample for every pod and node at every step. The context yields the URL."""
+    pod_name = "wskowdev-invoker-00-%d-guest-action%d"  # Matches the pod names in serve_kubernetes.
+    pod_series = [
+        b'{"metric":{"namespace":"openwhisk","pod":"%s"},"values":[' % (pod_name % (number, number)).encode()
         for number in range(pods)
     ]
-    of_nodes = [b'{"metric":{"node":"node-%d"},"values":[' % number for number in range(nodes)]
+    node_series = [b'{"metric":{"node":"node-%d"},"values":[' % number for number in range(nodes)]
 
-    def reply(asked: Asked) -> Reply:
-        query = asked.query.get("query", "")
-        listed = of_pods if "container_" in query else of_nodes if "node_" in query else []
-        start, end, step = (float(asked.query[name]) for name in ("start", "end", "step"))
+    def reply(request: Asked) -> Reply:
+        query = request.query.get("query", "")
+        series = pod_series if "container_" in query else node_series if "node_" in query else []
+        start, end, step = (float(request.query[name]) for name in ("start", "end", "step"))
         times = np.arange(start, end + 1e-6, step).tolist()
-        made = [
+        samples = [
             (
                 ",".join(f'[{time:.0f},"{0.01 * (value + 1) + 0.001 * (time % 7):.6g}"]' for time in times) + "]}"
             ).encode()
             for value in range(_VALUES)
         ]
-        body = b",".join([head + made[number % _VALUES] for number, head in enumerate(listed)])
+        body = b",".join([head + samples[number % _VALUES] for number, head in enumerate(series)])
         return Reply(b'{"status":"success","data":{"resultType":"matrix","result":[%s]}}' % body)
 
-    return reply
-
-
-#: What can be served, by name.
-_KINDS: Mapping[str, Callable[..., Source]] = {"activations": activations, "usage": usage}
+    os.nice(5)
+    return answering(reply)
 
 
 @contextmanager
-def served(kind: str, *given: int) -> Iterator[str]:
-    """Serve a source from a process of its own; yields its URL."""
-    context = multiprocessing.get_context("spawn")
-    here, there = context.Pipe()
-    process = context.Process(target=_serve, args=(there, kind, given), daemon=True)
-    process.start()
-    try:
-        yield here.recv()
-    finally:
-        here.send("stop")
-        process.join(30)
-
-
-def _serve(pipe: Connection, kind: str, given: tuple[int, ...]) -> None:
-    os.nice(5)
-    with answering(_KINDS[kind](*given)) as url:
-        pipe.send(url)
-        pipe.recv()
+def serve_kubernetes(nodes: int, pods: int) -> Iterator[Path]:
+    """Serve a Kubernetes API with nodes and action pods, and yield the path of its kubeconfig."""
+    labels = {"openwhisk/namespace": "guest", "openwhisk/action": "action-@"}
+    name = "wskowdev-invoker-00-@-guest-action@"
+    with closing(kube_server.KubeServer()) as server, tempfile.TemporaryDirectory() as directory:
+        server.put(node_collector.PATH, kube_objects.encode_many(kube_objects.node, nodes, "node-@"))
+        server.put(
+            placements.PATH, kube_objects.encode_many(lambda: kube_objects.pod(name, "node-@", **labels), pods)
+        )
+        yield server.kubeconfig(Path(directory))

@@ -1,11 +1,11 @@
-"""The size of the store's file over thirty days of collecting, learning and deleting what is older than a week.
+"""The size of the store over thirty days of collection and training with a retention of one week.
 
-What is deleted has to make room for what comes: once a week is there the file must not grow any more. Each day ends
-with what retention deletes, each third one with learning, which writes models and what activations used.
+New data must reuse the space of deleted data, so the file must stop growing after the first week. Retention runs
+every day. Training, which writes models and resource usage, runs every third day.
 """
 
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -13,7 +13,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from benchmarks import plots
 from benchmarks.reporting import Figure
 from benchmarks.simulation import histories
 from featurestore.store.database import Store
@@ -23,100 +22,89 @@ from jobs.config import Settings, StoreSettings
 from pipeline.records import Batch
 from pipeline.schemas import METRICS, TABLES
 
-DAYS, KEPT = 30, 7
-#: The section of results that the picture in the docs is drawn of.
-PICTURED = "retention, soak, scale 0.1"
-#: Activations a day, and pods that are sampled every five minutes, at full scale.
+DAYS, RETENTION_DAYS = 30, 7
+#: Activations per day and sampled pods at full scale.
 ACTIVATIONS, PODS = 20_000, 40
 FUNCTIONS, NODES = 8, 3
-#: Collections a day, and days between two learnings.
-COLLECTIONS, LEARNED = 4, 3
-#: How much larger the file may be in the last ten days than in the week after the first was deleted.
-GOAL = 1.15
+COLLECTIONS_PER_DAY, TRAINING_INTERVAL_DAYS = 4, 3
+#: The largest accepted ratio of the size in the last ten days to the size in the second week.
+MAX_GROWTH = 1.15
 
 _END = datetime(2024, 7, 1, tzinfo=UTC)
 _DAY = timedelta(days=1)
 _TIME = pa.timestamp("us", tz="UTC")
 
 
-def soak(scale: float = 1.0) -> list[Figure]:
-    """Measure 20,000 activations and 40 sampled pods a day, times *scale*."""
-    sizes = growth_of_the_file(scale, lambda day, size: print(f"day {day}: {size / 2**20:.2f} MB", flush=True))
-    before, after = max(sizes[KEPT : 2 * KEPT]), max(sizes[-10:])
+def run(scale: float = 1.0) -> list[Figure]:
+    """Measure the file with ``20,000 * scale`` activations per day and ``40 * scale`` sampled pods."""
+    sizes = _measure_daily_sizes(scale)
+    before, after = max(sizes[RETENTION_DAYS : 2 * RETENTION_DAYS]), max(sizes[-10:])
     return [
         Figure(
-            f"file after {DAYS} days of which {KEPT} are kept",
+            f"store size after {DAYS} days with a retention of {RETENTION_DAYS} days",
             after / 2**20,
-            "MB",
+            "MiB",
             before / 2**20,
             after / before,
-            goal=f"ratio <= {GOAL}",
-            met=after <= GOAL * before,
-            note=f"the largest of the last ten days; floor: of days {KEPT + 1} to {2 * KEPT}; day 1: "
-            f"{sizes[0] / 2**20:.2f} MB",
-            series=[round(size / 2**20, 2) for size in sizes],
+            goal=f"ratio <= {MAX_GROWTH}",
+            met=after <= MAX_GROWTH * before,
+            note="maximum of the last ten days; baseline: maximum of the second week; "
+            f"day 1: {sizes[0] / 2**20:.2f} MiB",
         )
     ]
 
 
-def picture(figures: Sequence[Figure]) -> str:
-    """Draw the size of the file day by day."""
-    [whole] = figures
-    marks = {KEPT: "from here on days are deleted"}
-    return plots.line("The store's file, a week kept", "MB", whole.series, below="day", marks=marks)
+soak = run
 
 
-run = soak
-
-
-def growth_of_the_file(scale: float = 1.0, told: Callable[[int, int], None] = lambda day, size: None) -> list[int]:
-    """Return the bytes of the store's file at the end of each of `DAYS` days; *told* hears of each."""
+def _measure_daily_sizes(scale: float) -> list[int]:
+    """Return the size of the store's file in bytes at the end of each day."""
     count, pods = max(FUNCTIONS * 40, int(ACTIVATIONS * scale)), max(2, int(PODS * scale))
     sizes = []
-    with tempfile.TemporaryDirectory(prefix="retention-") as place:
-        kept = KEPT * _DAY
+    with tempfile.TemporaryDirectory(prefix="retention-") as directory:
+        retention = RETENTION_DAYS * _DAY
         settings = Settings(
             store=StoreSettings(
-                path=Path(place) / "history.duckdb",
-                snapshot=Path(place) / "snapshot",
-                retain_usage=kept,
-                retain_activations=kept,
-                retain_placements=kept,
-                retain_decisions=kept,
+                path=Path(directory) / "history.duckdb",
+                snapshot=Path(directory) / "snapshot",
+                retain_usage=retention,
+                retain_activations=retention,
+                retain_placements=retention,
+                retain_decisions=retention,
             )
         )
         store = Store(settings.store.path)
         days = histories.generate_history(count * DAYS, _END, days=DAYS, functions=FUNCTIONS, nodes=NODES)
         for number, rows in enumerate(days):
-            first = _END - (DAYS - number) * _DAY
-            for until, batch in _collections(rows, pods, first):
+            day_start = _END - (DAYS - number) * _DAY
+            for until, batch in _daily_batches(rows, pods, day_start):
                 ingest(store, "bench", batch, collected=until, overlap=timedelta(minutes=10), started=until)
-            now = first + _DAY
-            if number % LEARNED == 0:
+            now = day_start + _DAY
+            if number % TRAINING_INTERVAL_DAYS == 0:
                 learn.run_training(settings, "bench", now=lambda at=now: at, store=store)  # type: ignore[misc]
             learn.apply_retention(settings, store, now)
             sizes.append(settings.store.path.stat().st_size)
-            told(number + 1, sizes[-1])
+            print(f"day {number + 1}: {sizes[-1] / 2**20:.2f} MiB", flush=True)
     return sizes
 
 
-def _collections(rows: pa.Table, pods: int, first: datetime) -> Iterator[tuple[datetime, Batch]]:
-    """Yield the batches of a day from *first* on, in order of their collection."""
-    step = _DAY / COLLECTIONS
-    for number in range(COLLECTIONS):
-        since, until = first + number * step, first + (number + 1) * step
+def _daily_batches(rows: pa.Table, pods: int, day_start: datetime) -> Iterator[tuple[datetime, Batch]]:
+    """Yield one day's batches with their collection times."""
+    step = _DAY / COLLECTIONS_PER_DAY
+    for number in range(COLLECTIONS_PER_DAY):
+        since, until = day_start + number * step, day_start + (number + 1) * step
         after = pc.greater_equal(rows["start"], pa.scalar(since, _TIME))
         part = rows.filter(pc.and_(after, pc.less(rows["start"], pa.scalar(until, _TIME))))
         yield until, Batch("activations", rows=part, watermark=until)
-        yield until, Batch("usage", scope="pod", rows=_samples(pods, since, until), watermark=until)
+        yield until, Batch("usage", scope="pod", rows=_usage_samples(pods, since, until), watermark=until)
 
 
-def _samples(pods: int, since: datetime, until: datetime) -> pa.Table:
-    """Return samples of *pods* every five minutes."""
+def _usage_samples(pods: int, since: datetime, until: datetime) -> pa.Table:
+    """Return a sample of every pod metric for every five minutes."""
     metrics = METRICS["pod"]
     times = np.arange(int(since.timestamp()), int(until.timestamp()), 300, dtype=np.int64) * 1_000_000
     n = pods * len(metrics) * len(times)
-    made = {
+    columns = {
         "scope": pa.array(["pod"] * n),
         "namespace": pa.array(["openwhisk"] * n),
         "name": pa.array(np.repeat([f"pod-{number}" for number in range(pods)], n // pods)),
@@ -125,4 +113,4 @@ def _samples(pods: int, since: datetime, until: datetime) -> pa.Table:
         "value": pa.array(np.random.default_rng(int(since.timestamp())).random(n)),
     }
     schema = TABLES["usage"]
-    return pa.table({name: made[name] for name in schema.names}).cast(schema)
+    return pa.table({name: columns[name] for name in schema.names}).cast(schema)

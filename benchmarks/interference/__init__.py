@@ -1,1 +1,1 @@
-"""The interference package."""
+"""Accuracy of the interference estimator on simulated and recorded clusters."""

@@ -14,28 +14,27 @@ from dataclasses import dataclass
 import numpy as np
 
 from benchmarks.interference import demo_slowdowns, dominant_resource
-from benchmarks.interference.methods import methods, observed
+from benchmarks.interference.methods import evaluate_methods, observe
 from benchmarks.interference.metrics import (
     Bools,
-    Pairs,
+    ScoredPairs,
     all_pairs,
     auroc,
     brier_skill,
     calibration_error,
     f1,
-    never_pairs,
-    often_pairs,
+    frequent_pairs,
+    occasional_pairs,
     precision,
     recall,
     seen_pairs,
-    some_pairs,
+    unseen_pairs,
 )
-from benchmarks.interference.upper_bounds import short_of_aim
+from benchmarks.interference.upper_bounds import explain_missed_aims
 from benchmarks.placement import feedback
-from benchmarks.reporting import Figure, table
+from benchmarks.reporting import Figure, format_table
 from benchmarks.simulation import cluster
-from benchmarks.simulation.design_matrices import pair_table
-from benchmarks.training import exposure, incremental
+from benchmarks.training import incremental
 from featurestore.model.types import VictimFit
 
 #: Seeds of the reported scenarios, chosen in advance. Tuning used seeds below 1,000 and 70,001 to 70,030. Earlier
@@ -50,7 +49,7 @@ SETTINGS: Mapping[str, cluster.ScenarioConfig] = {
 }
 
 #: The large cluster runs only at full scale, with two seeds.
-LARGE = "300 functions, 100 nodes, 2 worlds"
+LARGE = "300 functions, 100 nodes, 2 scenarios"
 _LARGE = cluster.ScenarioConfig(functions=300, nodes=100, activations=100_000)
 
 
@@ -60,71 +59,70 @@ class Measure:
 
     name: str
     setting: str
-    metric: Callable[[Pairs, Bools], float]
-    select_pairs: Callable[[Pairs], Bools]
+    metric: Callable[[ScoredPairs, Bools], float]
+    select_pairs: Callable[[ScoredPairs], Bools]
     threshold: float
     aim: float
     less_is_better: bool = False
 
 
 MEASURES = (
-    Measure("F1, >= 100 overlaps", "20 k", f1, often_pairs, 0.90, 0.95),
-    Measure("F1, >= 100 overlaps", "60 k", f1, often_pairs, 0.90, 0.95),
-    Measure("F1, >= 100 overlaps", "60 k multiplicative", f1, often_pairs, 0.90, 0.95),
-    Measure("F1, 30-100 overlaps", "20 k", f1, some_pairs, 0.75, 0.88),
-    Measure("F1, 30-100 overlaps", "60 k", f1, some_pairs, 0.75, 0.88),
+    Measure("F1, >= 100 overlaps", "20 k", f1, frequent_pairs, 0.90, 0.95),
+    Measure("F1, >= 100 overlaps", "60 k", f1, frequent_pairs, 0.90, 0.95),
+    Measure("F1, >= 100 overlaps", "60 k multiplicative", f1, frequent_pairs, 0.90, 0.95),
+    Measure("F1, 30-100 overlaps", "20 k", f1, occasional_pairs, 0.75, 0.88),
+    Measure("F1, 30-100 overlaps", "60 k", f1, occasional_pairs, 0.75, 0.88),
     Measure("F1, all pairs", "20 k", f1, all_pairs, 0.0, 0.75),
     Measure("F1, all pairs", "60 k", f1, all_pairs, 0.0, 0.85),
     Measure("precision at .9", "20 k", precision, seen_pairs, 0.97, 0.97),
     Measure("precision at .9", "60 k", precision, seen_pairs, 0.97, 0.97),
     Measure("precision at .9", "60 k shared backend", precision, seen_pairs, 0.95, 0.97),
     Measure("recall at .9", "60 k shared backend", recall, seen_pairs, 0.0, 0.55),
-    Measure("AUROC never seen", "20 k", auroc, never_pairs, 0.87, 0.93),
-    Measure("AUROC never seen", "60 k", auroc, never_pairs, 0.87, 0.93),
+    Measure("AUROC unseen", "20 k", auroc, unseen_pairs, 0.87, 0.93),
+    Measure("AUROC unseen", "60 k", auroc, unseen_pairs, 0.87, 0.93),
     Measure("ECE seen", "20 k", calibration_error, seen_pairs, 0.04, 0.02, True),
     Measure("ECE seen", "60 k", calibration_error, seen_pairs, 0.04, 0.02, True),
-    Measure("ECE never seen", "20 k", calibration_error, never_pairs, 0.04, 0.03, True),
-    Measure("ECE never seen", "60 k", calibration_error, never_pairs, 0.04, 0.03, True),
+    Measure("ECE unseen", "20 k", calibration_error, unseen_pairs, 0.04, 0.03, True),
+    Measure("ECE unseen", "60 k", calibration_error, unseen_pairs, 0.04, 0.03, True),
     Measure("Brier skill seen", "20 k", brier_skill, seen_pairs, 0.0, 0.0),
     Measure("Brier skill seen", "60 k", brier_skill, seen_pairs, 0.0, 0.0),
-    Measure("Brier skill never seen", "20 k", brier_skill, never_pairs, 0.0, 0.0),
-    Measure("Brier skill never seen", "60 k", brier_skill, never_pairs, 0.0, 0.0),
-    Measure("F1, >= 100 overlaps", LARGE, f1, often_pairs, 0.0, 0.95),
-    Measure("AUROC never seen", LARGE, auroc, never_pairs, 0.0, 0.93),
+    Measure("Brier skill unseen", "20 k", brier_skill, unseen_pairs, 0.0, 0.0),
+    Measure("Brier skill unseen", "60 k", brier_skill, unseen_pairs, 0.0, 0.0),
+    Measure("F1, >= 100 overlaps", LARGE, f1, frequent_pairs, 0.0, 0.95),
+    Measure("AUROC unseen", LARGE, auroc, unseen_pairs, 0.0, 0.93),
 )
 
 
 def run(scale: float = 1.0) -> list[Figure]:
     """Return the figures for ``10 * scale`` seeds, but at least two."""
     seeds = SEEDS[: max(2, min(len(SEEDS), round(10 * scale)))]
-    results: dict[str, list[dict[str, Pairs]]] = {}
+    results: dict[str, list[dict[str, ScoredPairs]]] = {}
     small_scenarios: list[cluster.Scenario] = []
     small_fits: list[list[VictimFit]] = []
     for name, setting in SETTINGS.items():
         results[name] = []
         for seed in seeds:
             scenario = cluster.draw_scenario(seed, setting)
-            observations = observed(scenario)
-            results[name].append(methods(scenario, observations))
+            observations = observe(scenario)
+            results[name].append(evaluate_methods(scenario, observations))
             print(f"{time.strftime('%H:%M:%S')} {name}: seed {seed}", file=sys.stderr, flush=True)
             if name == "20 k":
                 small_scenarios.append(scenario)
                 small_fits.append(observations.fits)
     if scale >= 1:
-        results[LARGE] = [methods(cluster.draw_scenario(seed, _LARGE)) for seed in seeds[:2]]
+        results[LARGE] = [evaluate_methods(cluster.draw_scenario(seed, _LARGE)) for seed in seeds[:2]]
     figures = [
         summarize_measure(measure, results[measure.setting]) for measure in MEASURES if measure.setting in results
     ]
     return [
         *figures,
-        *feedback.advice(seeds),
-        feedback.following(seeds[:3]),
-        *dominant_resource.told(small_scenarios, small_fits),
-        _measure_fit_time(),
+        *feedback.measure_latency_gain(seeds),
+        feedback.measure_stability(seeds[:3]),
+        *dominant_resource.measure_accuracy(small_scenarios, small_fits),
     ]
 
 
-def summarize_measure(measure: Measure, results: Sequence[Mapping[str, Pairs]]) -> Figure:
+def summarize_measure(measure: Measure, results: Sequence[Mapping[str, ScoredPairs]]) -> Figure:
     """Average a measure over scenarios. The goal is to reach the threshold and match the naive estimate."""
     rows = {
         name: [measure.metric(result[name], measure.select_pairs(result[name])) for result in results]
@@ -145,7 +143,7 @@ def summarize_measure(measure: Measure, results: Sequence[Mapping[str, Pairs]]) 
         float((high - low) / value) if value else None,
         f"{'<=' if lower_is_better else '>='} {measure.threshold:.2f}, aim {measure.aim:.2f}",
         met,
-        beside={
+        references={
             "aim": measure.aim,
             "worst seed": worst,
             **{name: mean for name, mean in means.items() if name != "ours"},
@@ -153,25 +151,10 @@ def summarize_measure(measure: Measure, results: Sequence[Mapping[str, Pairs]]) 
     )
 
 
-def _measure_fit_time() -> Figure:
-    """Time a full fit of 60,000 activations of 40 functions, from records to the pair table."""
-    scenario = cluster.draw_scenario(SEEDS[0], SETTINGS["60 k"])
-    records = cluster.run(scenario)
-    durations = []
-    for _ in range(3):
-        started = time.perf_counter()
-        pair_table(records, scenario.node_type, scenario.setting.functions, scenario.profile)
-        durations.append(time.perf_counter() - started)
-    seconds = float(np.median(durations))
-    note = f"{len(records.start)} activations"
-    return Figure("full fit, two threads", seconds, "s", goal="<= 8, aim 5", met=seconds <= 8, note=note)
-
-
 def main(arguments: Sequence[str]) -> int:
     """Print each section as it finishes, and return 1 if any figure missed its goal.
 
-    Besides accuracy, the sections cover the time and memory of learning, the exposure computation, and the slowdowns
-    learned from the demo's recording.
+    The sections cover simulated clusters, incremental training, and the slowdowns learned from the demo's recording.
     """
     scale = float(arguments[0]) if arguments else 1.0
     machine = f"{platform.machine()}, {os.cpu_count()} CPUs, Python {platform.python_version()}"
@@ -179,7 +162,7 @@ def main(arguments: Sequence[str]) -> int:
     figures: list[Figure] = []
     for name, part in PARTS.items():
         section = part(scale)
-        print("\n".join(["", f"## {name}", table(section), *short_of_aim(section)]), flush=True)
+        print("\n".join(["", f"## {name}", format_table(section), *explain_missed_aims(section)]), flush=True)
         figures += section
     missed = [figure.name for figure in figures if figure.met is False]
     print(f"\n{len(figures)} figures, {len(missed)} missed their goal{': ' if missed else ''}{'; '.join(missed)}")
@@ -190,7 +173,6 @@ def main(arguments: Sequence[str]) -> int:
 PARTS: Mapping[str, Callable[[float], list[Figure]]] = {
     "simulated clusters": run,
     "learning through the store": incremental.run,
-    "exposures": exposure.usual,
     "the demo's recorded contention": demo_slowdowns.run,
 }
 

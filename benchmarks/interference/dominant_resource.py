@@ -1,4 +1,4 @@
-"""How well the dominant resource of a function is told, measured and guessed, beside what can be told at all."""
+"""Accuracy of each function's dominant resource, both when it is measured and when it is predicted."""
 
 from collections.abc import Sequence
 
@@ -13,97 +13,100 @@ from benchmarks.simulation import cluster
 from featurestore.features import classifier, profiles
 from featurestore.model.types import VictimFit
 
-_NAMES = np.array([*profiles.RESOURCES, "mixed"])
-#: Functions drawn from the simulator's law, for the informed row; how much the mixed ones may weigh there.
-_DRAWN = 40_000
-_WEIGHTS = (0.5, 1.0, 1.5, 2.0, 3.0, 5.0)
+_CLASSES = np.array([*profiles.RESOURCES, "mixed"])
+#: The "informed" method samples this many functions from the simulator, and tries these weights for "mixed".
+_PRIOR_SAMPLES = 40_000
+_MIXED_WEIGHTS = (0.5, 1.0, 1.5, 2.0, 3.0, 5.0)
 
 
-def told(worlds: Sequence[cluster.Scenario], fits: Sequence[Sequence[VictimFit]]) -> list[Figure]:
-    """Return macro-F1 of the dominant class where measured, and where a fifth of the functions is not measured.
+def measure_accuracy(scenarios: Sequence[cluster.Scenario], fits: Sequence[Sequence[VictimFit]]) -> list[Figure]:
+    """Return the macro-F1 of the dominant resource for measured functions and for held-out functions.
 
-    A measured share is off by 15 % for good (`simulator.world`). *naive* names the largest share whatever the second
-    is, *constant* the most frequent class. *informed* knows the law by which demands and the error come about and
-    names the likeliest class, the mixed ones weighed as is best in hindsight: no reading of these shares tells much
-    more.
+    The simulator gives each measured share a persistent error of 15 %. There are three reference methods. ``naive``
+    picks the largest share and never "mixed". ``constant`` picks the majority class. ``informed`` knows the
+    distributions of demands and errors, and picks the most likely class with the best weight for "mixed" in
+    hindsight, so it is close to an upper bound.
     """
-    truth = [_named(world.demand) for world in worlds]
-    named = [_named(world.profile) for world in worlds]
-    rows = {"naive": [_NAMES[world.profile.argmax(axis=1)] for world in worlds]}
-    rows["constant"] = [np.full(len(own), _most(own)) for own in truth]
-    chances = _chances(worlds)
-    informed = [[_likeliest(chance, weight) for chance in chances] for weight in _WEIGHTS]
-    rows["informed"] = max(informed, key=lambda names: float(np.mean(_scores(truth, names))))
-    measured = _scores(truth, named)
-    beside = {"aim": 0.95, "worst seed": min(measured)}
-    beside |= {name: float(np.mean(_scores(truth, names))) for name, names in rows.items()}
-    value, naive = float(np.mean(measured)), beside["naive"]
-    wrong = np.concatenate(truth) != np.concatenate(named)
-    mixed = (np.concatenate(truth) == "mixed") != (np.concatenate(named) == "mixed")
-    note = f"{wrong.sum()} of {len(wrong)} functions wrong, {mixed.sum()} of them about mixed"
-    guessed, majority = guessed_apart(fits, named)
+    truth = [_classify(scenario.demand) for scenario in scenarios]
+    measured_labels = [_classify(scenario.profile) for scenario in scenarios]
+    rows = {"naive": [_CLASSES[scenario.profile.argmax(axis=1)] for scenario in scenarios]}
+    rows["constant"] = [np.full(len(labels), _majority_class(labels)) for labels in truth]
+    probabilities = _class_probabilities(scenarios)
+    informed = [
+        [_most_likely_class(probability, weight) for probability in probabilities] for weight in _MIXED_WEIGHTS
+    ]
+    rows["informed"] = max(informed, key=lambda names: float(np.mean(_macro_f1(truth, names))))
+    measured = _macro_f1(truth, measured_labels)
+    references = {"aim": 0.95, "worst seed": min(measured)}
+    references |= {name: float(np.mean(_macro_f1(truth, names))) for name, names in rows.items()}
+    value, naive = float(np.mean(measured)), references["naive"]
+    wrong = np.concatenate(truth) != np.concatenate(measured_labels)
+    mixed = (np.concatenate(truth) == "mixed") != (np.concatenate(measured_labels) == "mixed")
+    note = f"{wrong.sum()} of {len(wrong)} functions misclassified, {mixed.sum()} of them to or from mixed"
+    predicted, majority = cross_validate_classifier(fits, measured_labels)
     return [
         Figure(
             "macro-F1 of the dominant class, measured", value, "", naive, goal=">= 0.95", met=value >= 0.95,
-            note=note, beside=beside,
+            note=note, references=references,
         ),
         Figure(
-            "macro-F1 of the dominant class, held out", float(np.nanmean(guessed)), "", float(np.nanmean(majority)),
-            goal="above the majority class", met=float(np.nanmean(guessed)) > float(np.nanmean(majority)),
-            beside={"worst seed": float(np.nanmin(guessed)), "constant": float(np.nanmean(majority))},
+            "macro-F1 of the dominant class, held out", float(np.nanmean(predicted)), "", float(np.nanmean(majority)),
+            goal="above the majority class", met=float(np.nanmean(predicted)) > float(np.nanmean(majority)),
+            references={"worst seed": float(np.nanmin(predicted)), "constant": float(np.nanmean(majority))},
         ),
     ]  # fmt: skip
 
 
-def _named(shares: Floats) -> NDArray[np.str_]:
+def _classify(shares: Floats) -> NDArray[np.str_]:
     return np.array([profiles.find_dominant_resource(row) for row in shares])
 
 
-def _most(names: NDArray[np.str_]) -> str:
+def _majority_class(names: NDArray[np.str_]) -> str:
     present, counts = np.unique(names, return_counts=True)
     return str(present[np.argmax(counts)])
 
 
-def _scores(truth: Sequence[NDArray[np.str_]], names: Sequence[NDArray[np.str_]]) -> list[float]:
+def _macro_f1(truth: Sequence[NDArray[np.str_]], names: Sequence[NDArray[np.str_]]) -> list[float]:
     return [
-        float(f1_score(one, two, average="macro", zero_division=0)) for one, two in zip(truth, names, strict=True)
+        float(f1_score(expected, predicted, average="macro", zero_division=0))
+        for expected, predicted in zip(truth, names, strict=True)
     ]
 
 
-def _chances(worlds: Sequence[cluster.Scenario]) -> list[Floats]:
-    """Return the probability [F, 5] of each class given the measured shares of each world's functions."""
-    drawn = cluster.draw_scenario(1, cluster.ScenarioConfig(functions=400, nodes=8)).demand
-    some = [
+def _class_probabilities(scenarios: Sequence[cluster.Scenario]) -> list[Floats]:
+    """Return, for each scenario, the class probabilities [F, 5] conditional on the measured shares."""
+    first = cluster.draw_scenario(1, cluster.ScenarioConfig(functions=400, nodes=8)).demand
+    others = [
         cluster.draw_scenario(seed, cluster.ScenarioConfig(functions=400)).demand
-        for seed in range(2, _DRAWN // 400 + 1)
+        for seed in range(2, _PRIOR_SAMPLES // 400 + 1)
     ]
-    demand = np.concatenate([drawn, *some])
-    own = _named(demand)
-    found = []
-    for world in worlds:
-        off = np.log(world.profile)[:, None] - np.log(demand + cluster.PROFILE_LEAST)
-        chance = special.softmax(-0.5 * np.square(off / cluster.PROFILE_ERROR).sum(axis=2), axis=1)
-        found.append(np.stack([chance[:, own == name].sum(axis=1) for name in _NAMES], axis=1))
-    return found
+    demand = np.concatenate([first, *others])
+    labels = _classify(demand)
+    probabilities = []
+    for scenario in scenarios:
+        log_error = np.log(scenario.profile)[:, None] - np.log(demand + cluster.PROFILE_LEAST)
+        probability = special.softmax(-0.5 * np.square(log_error / cluster.PROFILE_ERROR).sum(axis=2), axis=1)
+        probabilities.append(np.stack([probability[:, labels == name].sum(axis=1) for name in _CLASSES], axis=1))
+    return probabilities
 
 
-def _likeliest(chance: Floats, weight: float) -> NDArray[np.str_]:
-    found: NDArray[np.str_] = _NAMES[np.argmax(chance * np.where(_NAMES == "mixed", weight, 1.0), axis=1)]
-    return found
+def _most_likely_class(probability: Floats, weight: float) -> NDArray[np.str_]:
+    labels: NDArray[np.str_] = _CLASSES[np.argmax(probability * np.where(_CLASSES == "mixed", weight, 1.0), axis=1)]
+    return labels
 
 
-def guessed_apart(
-    fits: Sequence[Sequence[VictimFit]], named: Sequence[NDArray[np.str_]]
+def cross_validate_classifier(
+    fits: Sequence[Sequence[VictimFit]], measured_labels: Sequence[NDArray[np.str_]]
 ) -> tuple[list[float], list[float]]:
-    """Return macro-F1 on functions left out of the learning, and that of the majority class, world by world."""
-    guessed, majority = [], []
-    for fitted, own in zip(fits, named, strict=True):
-        hurt = np.stack([np.log1p(np.where(fit.se < 0.25, fit.slowdown, np.nan)) for fit in fitted])
-        at = np.nonzero(np.isfinite(hurt))
-        known = sparse.coo_matrix((hurt[at], at), shape=hurt.shape)
+    """Return the held-out macro-F1 of the classifier and of the majority class, one value per scenario."""
+    predicted, majority = [], []
+    for fitted, labels in zip(fits, measured_labels, strict=True):
+        log_slowdowns = np.stack([np.log1p(np.where(fit.se < 0.25, fit.slowdown, np.nan)) for fit in fitted])
+        positions = np.nonzero(np.isfinite(log_slowdowns))
+        matrix = sparse.coo_matrix((log_slowdowns[positions], positions), shape=log_slowdowns.shape)
         score = classifier.fit_predict_classes(
-            classifier.interference_features(known, own.tolist()), {"dominant": own.tolist()}
+            classifier.interference_features(matrix, labels.tolist()), {"dominant": labels.tolist()}
         ).scores.get("dominant", {})
-        guessed.append(score.get("macro_f1", np.nan))
+        predicted.append(score.get("macro_f1", np.nan))
         majority.append(score.get("majority", np.nan))
-    return guessed, majority
+    return predicted, majority

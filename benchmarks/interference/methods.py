@@ -1,14 +1,21 @@
-"""What each method says of the pairs of one simulated cluster: ours, the obvious ones, and those that know more.
+"""Predictions of our estimator and of reference methods for the pairs of one simulated cluster.
 
-*naive*: mean time beside a function over mean time without it, flagged above 10 %. Of pairs that never met it says
-nothing, and whoever goes by it takes them for harmless: probability 0. *constant*: every pair has the true share.
-*row+column*: what victim and aggressor do on average, leaving the pair out. *oracle*: our method given each run's
-true input size; for pairs never seen, every other pair's truth.
+Baselines:
 
-What can be reached at all: *latent* knows every demand and sensitivity, but no run. *informed* knows these and how
-slowdowns are distributed, and weighs the very evidence that we have by Bayes' rule: no decision about these runs by
-this estimator can be better. *kept* is what our own probabilities score where truth is drawn from them: the
-calibration error that chance alone leaves among so few pairs.
+- ``naive``: the mean duration with a co-runner divided by the mean without it, flagged above 1.1. Pairs that never
+  overlapped get probability 0.
+- ``constant``: the true base rate for every pair.
+- ``row+column``: the averages of the victim's and the aggressor's other pairs.
+
+Upper bounds, which use information that no real cluster provides:
+
+- ``oracle``: our estimator with each activation's true input size. Unseen pairs are predicted from the true labels of
+  the seen pairs.
+- ``latent``: knows every function's demand and sensitivity, but sees no activations.
+- ``informed``: also knows how slowdowns are distributed, and applies Bayes' rule to our estimates. No decision based
+  on these estimates can do better.
+- ``calibrated``: our probabilities, scored against labels drawn from them. This shows the calibration error that
+  sampling noise alone causes.
 """
 
 from collections.abc import Sequence
@@ -19,9 +26,9 @@ from numpy.typing import NDArray
 from scipy import optimize, stats
 from threadpoolctl import threadpool_limits
 
-from benchmarks.interference.metrics import Bools, Floats, Pairs
+from benchmarks.interference.metrics import Bools, Floats, ScoredPairs
 from benchmarks.simulation import cluster
-from benchmarks.simulation.design_matrices import designs, fits, naive_ratio
+from benchmarks.simulation.design_matrices import build_designs, fit_victims, naive_ratio
 from featurestore.model.pairs.classify import PairTable, estimate_pairs
 from featurestore.model.pairs.intervals import SYSTEMATIC_ERROR
 from featurestore.model.pairs.posterior import fit_posterior
@@ -30,130 +37,141 @@ from featurestore.model.types import EstimatorOptions, PairEvidence, PairPredict
 
 Ints = NDArray[np.int64]
 
-#: Draws of what demand and sensitivity leave open, for each pair the same; and pairs that are weighed at once.
-_DRAWS, _AT_ONCE = 2000, 5000
+#: Monte Carlo draws per pair, and pairs per batch. All pairs use the same draws.
+_DRAWS, _BATCH_SIZE = 2000, 5000
 
 
 @dataclass(frozen=True, slots=True)
-class Observed:
-    """What was seen of a world, and the fits of all its victims."""
+class Observations:
+    """The records of a simulated scenario and the fits of all its victims."""
 
     records: cluster.Records
     fits: list[VictimFit]
 
 
-def observed(world: cluster.Scenario) -> Observed:
-    """Run *world* and fit its victims."""
-    records = cluster.run(world)
-    return Observed(records, fits(records, world.node_type, world.setting.functions))
+def observe(scenario: cluster.Scenario) -> Observations:
+    """Simulate a scenario and fit its victims."""
+    records = cluster.run(scenario)
+    return Observations(records, fit_victims(records, scenario.node_type, scenario.setting.functions))
 
 
-def methods(world: cluster.Scenario, seen: Observed | None = None) -> dict[str, Pairs]:
-    """Return what each method says of the pairs of *world*, of which *seen* was observed."""
-    seen = seen or observed(world)
-    records, fitted = seen.records, seen.fits
-    functions = world.setting.functions
-    ours = learned(fitted, world.profile)
-    sized = (records.end - records.start - records.initialisation) / records.work
-    known = learned(fits(records, world.node_type, functions, execution=sized), world.profile)
-    truth = world.interferes[ours.victim, ours.aggressor]
-    never = ours.effective_overlaps == 0
-    answers = {
+def evaluate_methods(scenario: cluster.Scenario, observations: Observations | None = None) -> dict[str, ScoredPairs]:
+    """Return each method's predictions, by name. The scenario is simulated unless observations are passed."""
+    observations = observations or observe(scenario)
+    records, fitted = observations.records, observations.fits
+    functions = scenario.setting.functions
+    ours = estimate_pair_table(fitted, scenario.profile)
+    size_adjusted = (records.end - records.start - records.initialisation) / records.work
+    oracle = estimate_pair_table(
+        fit_victims(records, scenario.node_type, functions, execution=size_adjusted), scenario.profile
+    )
+    truth = scenario.interferes[ours.victim, ours.aggressor]
+    unseen = ours.effective_overlaps == 0
+    probabilities = {
         "ours": ours.probability,
-        "naive": naive(records, world.node_type, functions),
-        "constant": np.full(len(truth), world.setting.interfering),
-        "row+column": row_and_column(ours, functions),
-        "oracle": np.where(never, _told(world, ours), known.probability),
-        "latent": _latent(world)[ours.victim, ours.aggressor],
-        "informed": _informed(world, fitted),
-        "kept": ours.probability,
+        "naive": predict_naive(records, scenario.node_type, functions),
+        "constant": np.full(len(truth), scenario.setting.interfering),
+        "row+column": predict_row_and_column(ours, functions),
+        "oracle": np.where(unseen, _predict_from_true_labels(scenario, ours), oracle.probability),
+        "latent": _predict_latent(scenario)[ours.victim, ours.aggressor],
+        "informed": _predict_informed(scenario, fitted),
+        "calibrated": ours.probability,
     }
-    found = {name: Pairs(p, truth, ours.effective_overlaps) for name, p in answers.items()}
-    return found | {"kept": Pairs(ours.probability, _drawn(ours.probability, world.seed), ours.effective_overlaps)}
+    results = {name: ScoredPairs(p, truth, ours.effective_overlaps) for name, p in probabilities.items()}
+    return results | {
+        "calibrated": ScoredPairs(
+            ours.probability, _draw_labels(ours.probability, scenario.seed), ours.effective_overlaps
+        )
+    }
 
 
-def learned(fitted: Sequence[VictimFit], profile: Floats) -> PairTable:
-    """Return the pair table that the product would learn from the fits of all victims."""
+def estimate_pair_table(fitted: Sequence[VictimFit], profile: Floats) -> PairTable:
+    """Combine the fits of all victims into a pair table, as training does."""
     with threadpool_limits(1):
         return estimate_pairs(fitted, profile).to_dense(len(fitted))
 
 
-def naive(records: cluster.Records, node_type: Ints, functions: int) -> Floats:
-    """Return the obvious statistic as a probability [F * F]: .5 at a ratio of 1.1, 0 where it says nothing."""
-    ratio = np.concatenate([naive_ratio(design) for design in designs(records, node_type, functions)])
+def predict_naive(records: cluster.Records, node_type: Ints, functions: int) -> Floats:
+    """Map the naive ratio to a probability [F * F], which is 0.5 at a ratio of 1.1 and 0 without data."""
+    ratio = np.concatenate([naive_ratio(design) for design in build_designs(records, node_type, functions)])
     return np.where(np.isfinite(ratio), np.clip(0.5 + (ratio - 1.1), 0.0, 1.0), 0.0)
 
 
-def _drawn(probability: Floats, seed: int) -> Bools:
-    """Return truths drawn from *probability* [k], as if it were kept."""
+def _draw_labels(probability: Floats, seed: int) -> Bools:
+    """Draw labels [k] for which the probabilities are perfectly calibrated."""
     p = np.nan_to_num(probability, nan=0.12)
-    found: Bools = np.random.default_rng([seed, 17]).random(len(p)) < p
-    return found
+    labels: Bools = np.random.default_rng([seed, 17]).random(len(p)) < p
+    return labels
 
 
-def _score(world: cluster.Scenario) -> tuple[Floats, float, float]:
-    """Return what demand and sensitivity alone say of each pair's score [F, F], how much they leave open (standard
-    deviation), and above which score a pair interferes."""
-    clash = world.sensitivity @ world.demand.T
-    score: Floats = np.sqrt(1 - world.setting.unexplained) * (clash - clash.mean()) / clash.std()
-    noise = float(np.sqrt(world.setting.unexplained))
-    edge = optimize.brentq(lambda at: stats.norm.sf((at - score) / noise).mean() - world.setting.interfering, -9, 9)
-    return score, noise, float(edge)
+def _latent_scores(scenario: cluster.Scenario) -> tuple[Floats, float, float]:
+    """Return the explained part of each pair's score [F, F], the noise's standard deviation and the threshold.
 
-
-def _latent(world: cluster.Scenario) -> Floats:
-    """Return the chance of interfering [F, F] for one who knows every demand and sensitivity, and no run at all."""
-    score, noise, edge = _score(world)
-    found: Floats = stats.norm.sf((edge - score) / noise)
-    return found
-
-
-def _informed(world: cluster.Scenario, fitted: Sequence[VictimFit]) -> Floats:
-    """Return the probability [F * F] of interfering given our evidence, every demand and sensitivity, and the law by
-    which slowdowns come of them (`simulator.world`), by draws of what is left open.
-
-    The likelihood is the one that our decision sees: normal in log(1 + slowdown), the victim's other aggressors
-    integrated out, here under what demand and sensitivity say of them.
+    A pair interferes if its score plus noise exceeds the threshold.
     """
-    prior = _latent(world)
+    clash = scenario.sensitivity @ scenario.demand.T
+    score: Floats = np.sqrt(1 - scenario.setting.unexplained) * (clash - clash.mean()) / clash.std()
+    noise = float(np.sqrt(scenario.setting.unexplained))
+    threshold = optimize.brentq(
+        lambda at: stats.norm.sf((at - score) / noise).mean() - scenario.setting.interfering, -9, 9
+    )
+    return score, noise, float(threshold)
+
+
+def _predict_latent(scenario: cluster.Scenario) -> Floats:
+    """Return the probability of interference [F, F] from the demands and sensitivities alone."""
+    score, noise, threshold = _latent_scores(scenario)
+    probability: Floats = stats.norm.sf((threshold - score) / noise)
+    return probability
+
+
+def _predict_informed(scenario: cluster.Scenario, fitted: Sequence[VictimFit]) -> Floats:
+    """Return the posterior probability of interference [F * F] under the simulator's true model.
+
+    The prior is that of `cluster.draw_scenario`, integrated by Monte Carlo. The likelihood is the estimator's own:
+    normal in log(1 + slowdown), with the victim's other aggressors marginalised under the latent prior.
+    """
+    prior = _predict_latent(scenario)
     with threadpool_limits(1):
-        weighed = fit_posterior(fitted, EstimatorOptions(), PairPredictions.from_matrix(prior))
-    known = np.isfinite(weighed.estimate) & np.isfinite(weighed.error)
-    found = prior.ravel().copy()
-    score, noise, edge = _score(world)
-    draw = np.random.default_rng([world.seed, 19])
-    level = stats.norm.ppf((np.arange(_DRAWS) + 0.5) / _DRAWS)
-    share, harmless = draw.permutation(np.linspace(0.6, 1.05, _DRAWS)), np.abs(draw.normal(0, 0.012, _DRAWS))
-    most = float(np.mean([(score + noise * draw.normal(size=score.shape)).max() for _ in range(20)]))
-    rows, place = np.flatnonzero(known), weighed.pairs.victim * len(prior) + weighed.pairs.aggressor
-    for first in range(0, len(rows), _AT_ONCE):
-        part = rows[first : first + _AT_ONCE]
-        drawn = score.ravel()[place[part], None] + noise * level
-        above = np.clip((drawn - edge) / (most - edge), 0.0, 1.0)
-        slowdown = np.where(drawn >= edge, 0.11 + 0.9 * above * share, harmless)
-        variance = (weighed.error[part] * weighed.mixture.error_scale) ** 2 + SYSTEMATIC_ERROR**2
-        gap = np.square(np.log1p(slowdown) - weighed.estimate[part, None]) / variance[:, None]
-        likely = np.exp(-0.5 * (gap - gap.min(axis=1, keepdims=True)))
-        found[place[part]] = (likely * (drawn >= edge)).sum(axis=1) / likely.sum(axis=1)
-    return found
+        posterior = fit_posterior(fitted, EstimatorOptions(), PairPredictions.from_matrix(prior))
+    estimated = np.isfinite(posterior.estimate) & np.isfinite(posterior.error)
+    probability = prior.ravel().copy()
+    score, noise, threshold = _latent_scores(scenario)
+    rng = np.random.default_rng([scenario.seed, 19])
+    quantiles = stats.norm.ppf((np.arange(_DRAWS) + 0.5) / _DRAWS)
+    share, harmless = rng.permutation(np.linspace(0.6, 1.05, _DRAWS)), np.abs(rng.normal(0, 0.012, _DRAWS))
+    max_score = float(np.mean([(score + noise * rng.normal(size=score.shape)).max() for _ in range(20)]))
+    rows, pair_index = np.flatnonzero(estimated), posterior.pairs.victim * len(prior) + posterior.pairs.aggressor
+    for first in range(0, len(rows), _BATCH_SIZE):
+        batch = rows[first : first + _BATCH_SIZE]
+        scores = score.ravel()[pair_index[batch], None] + noise * quantiles
+        above = np.clip((scores - threshold) / (max_score - threshold), 0.0, 1.0)
+        slowdown = np.where(scores >= threshold, 0.11 + 0.9 * above * share, harmless)
+        variance = (posterior.error[batch] * posterior.mixture.error_scale) ** 2 + SYSTEMATIC_ERROR**2
+        gap = np.square(np.log1p(slowdown) - posterior.estimate[batch, None]) / variance[:, None]
+        likelihood = np.exp(-0.5 * (gap - gap.min(axis=1, keepdims=True)))
+        probability[pair_index[batch]] = (likelihood * (scores >= threshold)).sum(axis=1) / likelihood.sum(axis=1)
+    return probability
 
 
-def row_and_column(ours: PairTable, functions: int) -> Floats:
-    """Return, for each pair, the mean probability of the victim's and the aggressor's other seen pairs."""
+def predict_row_and_column(ours: PairTable, functions: int) -> Floats:
+    """Predict each pair from the mean probabilities of the victim's and the aggressor's other seen pairs."""
     seen = (ours.effective_overlaps >= 30).reshape(functions, functions)
     p = np.where(seen, np.nan_to_num(ours.probability).reshape(functions, functions), 0.0)
     row = (p.sum(axis=1, keepdims=True) - p + 0.12) / (seen.sum(axis=1, keepdims=True) - seen + 1)
     column = (p.sum(axis=0, keepdims=True) - p + 0.12) / (seen.sum(axis=0, keepdims=True) - seen + 1)
-    found: Floats = np.clip(row + column - p.sum() / max(seen.sum(), 1), 0.0, 1.0).ravel()
-    return found
+    probability: Floats = np.clip(row + column - p.sum() / max(seen.sum(), 1), 0.0, 1.0).ravel()
+    return probability
 
 
-def _told(world: cluster.Scenario, ours: PairTable) -> Floats:
-    """Return predictions for pairs never seen from the true labels of all pairs seen."""
-    functions = world.setting.functions
+def _predict_from_true_labels(scenario: cluster.Scenario, ours: PairTable) -> Floats:
+    """Predict the unseen pairs from the true labels of the seen pairs."""
+    functions = scenario.setting.functions
     seen = (ours.effective_overlaps > 0).reshape(functions, functions)
-    odds = np.where(seen, np.where(world.interferes, 6.0, -6.0), np.nan)
-    found = predict_pairs(
-        PairEvidence.from_matrices(odds, seen.astype(np.float64)), world.profile, world.setting.interfering
+    odds = np.where(seen, np.where(scenario.interferes, 6.0, -6.0), np.nan)
+    predictions = predict_pairs(
+        PairEvidence.from_matrices(odds, seen.astype(np.float64)), scenario.profile, scenario.setting.interfering
     )
-    return np.full(len(ours.victim), np.nan) if found is None else found.lookup(ours.victim, ours.aggressor)
+    return (
+        np.full(len(ours.victim), np.nan) if predictions is None else predictions.lookup(ours.victim, ours.aggressor)
+    )

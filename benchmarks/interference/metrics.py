@@ -1,4 +1,4 @@
-"""How well probabilities of pairs tell what interferes: the measures of the estimator's table."""
+"""Metrics that score predicted interference probabilities against the truth, and the subsets of pairs they cover."""
 
 from dataclasses import dataclass
 
@@ -11,75 +11,90 @@ Bools = NDArray[np.bool_]
 
 
 @dataclass(frozen=True, slots=True)
-class Pairs:
-    """What a method says of all pairs [k] of one world beside the truth; *probability* NaN: says nothing."""
+class ScoredPairs:
+    """One method's predictions for the k pairs of a scenario.
+
+    Attributes:
+        probability: The predicted probability of interference [k], or NaN without a prediction.
+        interferes: The true labels [k].
+        overlaps: The effective number of overlapping activations [k].
+    """
 
     probability: Floats
     interferes: Bools
     overlaps: Floats
 
 
-def f1(pairs: Pairs, chosen: Bools) -> float:
-    """Return the F1 of flagging at probability .5 within *chosen* pairs; NaN where none interferes."""
-    flagged, truth = np.nan_to_num(pairs.probability[chosen]) >= 0.5, pairs.interferes[chosen]
+def f1(pairs: ScoredPairs, selected: Bools) -> float:
+    """Return the F1 score at a threshold of 0.5, or NaN if no selected pair interferes."""
+    flagged, truth = np.nan_to_num(pairs.probability[selected]) >= 0.5, pairs.interferes[selected]
     return float(2 * (flagged & truth).sum() / (flagged.sum() + truth.sum())) if truth.any() else float("nan")
 
 
-def auroc(pairs: Pairs, chosen: Bools) -> float:
-    """Return the chance that an interfering pair of *chosen* ranks above a harmless one (Mann-Whitney)."""
-    truth = pairs.interferes[chosen]
-    rank = stats.rankdata(np.nan_to_num(pairs.probability[chosen], nan=0.12))
-    ones, zeros = int(truth.sum()), int((~truth).sum())
-    return float((rank[truth].sum() - ones * (ones + 1) / 2) / (ones * zeros)) if ones and zeros else float("nan")
+def auroc(pairs: ScoredPairs, selected: Bools) -> float:
+    """Return the probability that an interfering pair ranks above a harmless one (Mann-Whitney)."""
+    truth = pairs.interferes[selected]
+    rank = stats.rankdata(np.nan_to_num(pairs.probability[selected], nan=0.12))
+    positives, negatives = int(truth.sum()), int((~truth).sum())
+    return (
+        float((rank[truth].sum() - positives * (positives + 1) / 2) / (positives * negatives))
+        if positives and negatives
+        else float("nan")
+    )
 
 
-def calibration_error(pairs: Pairs, chosen: Bools) -> float:
+def calibration_error(pairs: ScoredPairs, selected: Bools) -> float:
     """Return the expected calibration error over ten bins of equal width."""
-    p, truth = np.nan_to_num(pairs.probability[chosen], nan=0.12), pairs.interferes[chosen]
+    p, truth = np.nan_to_num(pairs.probability[selected], nan=0.12), pairs.interferes[selected]
     bins = np.minimum((p * 10).astype(np.int64), 9)
     parts = [(bins == b).mean() * abs(p[bins == b].mean() - truth[bins == b].mean()) for b in np.unique(bins)]
     return float(sum(parts))
 
 
-def precision(pairs: Pairs, chosen: Bools) -> float:
-    """Return the share of interfering pairs among those of *chosen* at probability .9 and more."""
-    sure = chosen & (np.nan_to_num(pairs.probability) >= 0.9)
-    return float(pairs.interferes[sure].mean()) if sure.any() else float("nan")
+def precision(pairs: ScoredPairs, selected: Bools) -> float:
+    """Return the precision at a threshold of 0.9."""
+    confident = selected & (np.nan_to_num(pairs.probability) >= 0.9)
+    return float(pairs.interferes[confident].mean()) if confident.any() else float("nan")
 
 
-def recall(pairs: Pairs, chosen: Bools) -> float:
-    """Return the share of the interfering pairs of *chosen* that have probability .9 and more."""
-    truth = chosen & pairs.interferes
+def recall(pairs: ScoredPairs, selected: Bools) -> float:
+    """Return the recall at a threshold of 0.9."""
+    truth = selected & pairs.interferes
     return float((np.nan_to_num(pairs.probability[truth]) >= 0.9).mean()) if truth.any() else float("nan")
 
 
-def brier_skill(pairs: Pairs, chosen: Bools) -> float:
-    """Return how much of the squared error of always stating the share is spared (Brier 1950): 0 none, 1 all.
+def brier_skill(pairs: ScoredPairs, selected: Bools) -> float:
+    """Return the Brier skill score (Brier 1950): 0 for predicting the base rate, 1 for perfect predictions.
 
-    A proper score beside the calibration error, which a constant keeps small without telling pairs apart.
+    It complements the calibration error, which even a constant prediction keeps small.
     """
-    truth = pairs.interferes[chosen].astype(np.float64)
-    p = np.nan_to_num(pairs.probability[chosen], nan=0.12)
-    spread = float(np.mean((truth - truth.mean()) ** 2))
-    return float(1 - np.mean((truth - p) ** 2) / spread) if spread else float("nan")
+    truth = pairs.interferes[selected].astype(np.float64)
+    p = np.nan_to_num(pairs.probability[selected], nan=0.12)
+    variance = float(np.mean((truth - truth.mean()) ** 2))
+    return float(1 - np.mean((truth - p) ** 2) / variance) if variance else float("nan")
 
 
-def often_pairs(pairs: Pairs) -> Bools:
+def frequent_pairs(pairs: ScoredPairs) -> Bools:
+    """Select the pairs with at least 100 overlaps."""
     return pairs.overlaps >= 100
 
 
-def some_pairs(pairs: Pairs) -> Bools:
+def occasional_pairs(pairs: ScoredPairs) -> Bools:
+    """Select the pairs with 30 to 100 overlaps."""
     return (pairs.overlaps >= 30) & (pairs.overlaps < 100)
 
 
-def seen_pairs(pairs: Pairs) -> Bools:
+def seen_pairs(pairs: ScoredPairs) -> Bools:
+    """Select the pairs with at least 30 overlaps."""
     return pairs.overlaps >= 30
 
 
-def never_pairs(pairs: Pairs) -> Bools:
-    never: Bools = pairs.overlaps == 0
-    return never
+def unseen_pairs(pairs: ScoredPairs) -> Bools:
+    """Select the pairs that never overlapped."""
+    unseen: Bools = pairs.overlaps == 0
+    return unseen
 
 
-def all_pairs(pairs: Pairs) -> Bools:
+def all_pairs(pairs: ScoredPairs) -> Bools:
+    """Select every pair."""
     return np.ones(len(pairs.overlaps), bool)

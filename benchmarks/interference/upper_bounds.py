@@ -1,40 +1,34 @@
-"""Why an aim is out of reach: what methods that know more reach on the same pairs."""
+"""Compare figures that miss their aim with reference methods that have privileged information."""
 
 from collections.abc import Sequence
 
 from benchmarks.reporting import Figure
 
-#: What is told of each method, the one that knows most first.
-_KNOWS = {
-    "latent": "every demand and sensitivity known, no run seen",
-    "informed": "the same evidence weighed by Bayes' rule, the law of the world, demands and sensitivities known",
-    "oracle": "each run's input size known; of pairs never seen, the truth of every other pair",
-    "kept": "truths drawn from our own probabilities: what chance alone leaves, and what these can tell at most",
+_REFERENCE_METHODS = {
+    "latent": "knows every function's demand and sensitivity, but sees no activations",
+    "informed": "applies Bayes' rule to our estimates, knowing all demands, sensitivities and the simulator's model",
+    "oracle": "knows each activation's input size, and predicts unseen pairs from the true labels of the seen pairs",
+    "calibrated": "scores our probabilities against labels drawn from them, which leaves only sampling noise",
 }
 
 
-def short_of_aim(figures: Sequence[Figure]) -> list[str]:
-    """Return lines that set every figure short of its aim beside what those reach who know more; none, no lines."""
+def explain_missed_aims(figures: Sequence[Figure]) -> list[str]:
+    """Return lines that show what the reference methods reach for each figure that misses its aim."""
     rows = []
     for figure in figures:
-        less = figure.goal.startswith("<=")
-        aim = figure.beside.get("aim")
-        if aim is None or (figure.value <= aim if less else figure.value >= aim):
+        if "aim" not in figure.references or _reaches_aim(figure, figure.value):
             continue
-        known = [name for name in _KNOWS if name in figure.beside]
-        reach = [name for name in known if (figure.beside[name] <= aim if less else figure.beside[name] >= aim)]
-        told = ", ".join(f"{name} {figure.beside[name]:.3f}" for name in known)
-        whom = f"reached by {', '.join(reach)}" if reach else "reached by none of them"
-        rows.append(
-            f"- {figure.name}: {figure.value:.3f}, aim {aim:.2f}; {told or 'nobody knows more'}; the aim is {whom}"
-        )
+        scores = {name: figure.references[name] for name in _REFERENCE_METHODS if name in figure.references}
+        listing = ", ".join(f"{name} {score:.3f}" for name, score in scores.items()) or "no reference methods"
+        reached_by = ", ".join(name for name, score in scores.items() if _reaches_aim(figure, score)) or "none"
+        aim = figure.references["aim"]
+        rows.append(f"- {figure.name}: {figure.value:.3f}, aim {aim:.2f}; {listing}; aim reached by: {reached_by}")
     if not rows:
         return []
-    legend = [f"- {name}: {meaning}" for name, meaning in _KNOWS.items()]
-    return [
-        "",
-        "Short of the aim, and what those reach who know what nobody can know of a real cluster:",
-        *rows,
-        "",
-        *legend,
-    ]
+    heading = "Figures that miss their aim, compared with methods whose information no real cluster provides:"
+    return ["", heading, *rows, "", *(f"- {name}: {meaning}" for name, meaning in _REFERENCE_METHODS.items())]
+
+
+def _reaches_aim(figure: Figure, value: float) -> bool:
+    aim = figure.references["aim"]
+    return value <= aim if figure.goal.startswith("<=") else value >= aim

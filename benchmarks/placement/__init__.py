@@ -1,1 +1,1 @@
-"""The placement package."""
+"""The effect of recommendations on latency and on the Kubernetes scheduler."""

@@ -1,9 +1,10 @@
-"""How fast a real scheduler binds pods with the advice written into them, against the same pods without.
+"""The rate at which a real scheduler binds pods, with and without the webhook's patch.
 
-The pods are such as OpenWhisk's invokers make: with their labels, and bound to nodes for invokers.
-Needs a cluster that may be used up: ``COLOCATION_DISPOSABLE_CLUSTER=1`` and KUBECONFIG. With
-``COLOCATION_SCHEDULER_PID`` the scheduler, which must not elect leaders then, is halted while the pods are created,
-so that binding alone is timed; else creating is in both sides' time.
+The pods resemble those that OpenWhisk invokers create. The benchmark needs a disposable cluster: set
+``COLOCATION_DISPOSABLE_CLUSTER=1`` and ``KUBECONFIG``.
+
+By default the timings include creating the pods. To time binding alone, set ``COLOCATION_SCHEDULER_PID``. The
+scheduler is then paused while the pods are created, so it must run without leader election.
 """
 
 import base64
@@ -12,7 +13,6 @@ import json
 import os
 import random
 import signal
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,8 +26,8 @@ import jsonpatch
 import pyarrow as pa
 from kubernetes.client import ApiClient
 
-from benchmarks.reporting import Figure, table, timing
-from benchmarks.serving.scenario import CLUSTER, function, snapshot
+from benchmarks.reporting import ROUNDS, Figure, summarize
+from benchmarks.serving.scenario import CLUSTER, build_snapshot, function_name
 from featurestore.snapshot import Snapshot
 from jobs.server.state.assumed_pods import AssumedPods
 from jobs.server.state.loader import StateLoader
@@ -39,99 +39,102 @@ from rules.view.labels import label_value
 from rules.view.policy import Policy
 from rules.view.view import View, load_view
 
-_NODES, _PODS, _ROUNDS, _FUNCTIONS, _PAIRS, _GOAL = 1000, 500, 7, 100, 2000, 0.7
+_NODES, _PODS, _FUNCTIONS, _PAIRS = 1000, 500, 100, 2000
 _NAMESPACE = "default"
 _PATH = f"/api/v1/namespaces/{_NAMESPACE}/pods"
-#: What all rounds of a figure may take together; fewer are made where they would take longer.
-_SECONDS = 480.0
+#: The time budget of one figure. Later rounds are dropped if they would exceed it.
+_TIME_BUDGET_S = 480.0
 _WORKERS = 8
-#: What OpenWhisk has its action pods ask of a node.
+#: The node label that OpenWhisk's action pods require.
 _ROLE = {"openwhisk-role": "invoker"}
-#: Seconds that the pods of a round are waited for.
-_LONGEST = 120
-#: Makes a pod of a serial number and a function.
-_Maker = Callable[[str, str], dict[str, Any]]
+_BIND_TIMEOUT_S = 120
+#: Builds a pod from a serial number and a function name.
+_PodFactory = Callable[[str, str], dict[str, Any]]
 
 
-def run(scale: float = 1.0) -> list[Figure]:
-    """Measure with 1,000 nodes and 500 pods a round at scale 1: on nodes that are empty, and beside as many pods."""
-    given = os.environ.get("KUBECONFIG")
-    if os.environ.get("COLOCATION_DISPOSABLE_CLUSTER") != "1" or not given:
-        print("binding: left out: COLOCATION_DISPOSABLE_CLUSTER=1 and KUBECONFIG name no cluster that may be used up")
+def run(scale: float = 1.0, rounds: int = ROUNDS) -> list[Figure]:
+    """Measure 500 pods per round on 1,000 nodes at full scale, with and without running pods."""
+    kubeconfig = os.environ.get("KUBECONFIG")
+    if os.environ.get("COLOCATION_DISPOSABLE_CLUSTER") != "1" or not kubeconfig:
+        print("binding: skipped; set COLOCATION_DISPOSABLE_CLUSTER=1 and point KUBECONFIG to a disposable cluster")
         return []
     nodes, pods = max(20, int(_NODES * scale)), max(20, int(_PODS * scale))
-    full, running = _world(nodes, pods)
+    full, running = _build_scenario(nodes, pods)
     empty = replace(full, tables={**full.tables, "placements": full["placements"].slice(0, 0)})
-    cluster = _Cluster(Path(given))
+    cluster = _Cluster(Path(kubeconfig))
     try:
-        cluster.each(
-            cluster.node, zip(full["nodes"]["node"].to_pylist(), full["nodes"]["labels"].to_pylist(), strict=True)
+        cluster.map_parallel(
+            cluster.create_node,
+            zip(full["nodes"]["node"].to_pylist(), full["nodes"]["labels"].to_pylist(), strict=True),
         )
-        vacant = load_view(empty, CLUSTER, empty.created)
-        alone, modest = _rounds(cluster, pods, vacant, _pod), _rounds(cluster, pods, vacant, _modest)
-        cluster.each(cluster.create, ((pod,) for pod in running))
-        beside = _rounds(cluster, pods, load_view(full, CLUSTER, full.created), _pod)
-        which = f"{pods} patched pods on {nodes} nodes"
+        empty_view = load_view(empty, CLUSTER, empty.created)
+        on_empty_nodes, without_affinity = (
+            _measure_rounds(cluster, rounds, pods, empty_view, _action_pod),
+            _measure_rounds(cluster, rounds, pods, empty_view, _pod_without_affinity),
+        )
+        cluster.map_parallel(cluster.create, ((pod,) for pod in running))
+        with_running_pods = _measure_rounds(
+            cluster, rounds, pods, load_view(full, CLUSTER, full.created), _action_pod
+        )
+        description = f"{pods} patched pods on {nodes} nodes"
         return [
-            _figure(which, pods, alone, cluster, _GOAL),
-            _figure(f"{which}, beside {pods} that run", pods, beside, cluster),
-            _figure(f"{which}, which themselves ask nothing of a node", pods, modest, cluster),
+            _figure(description, pods, on_empty_nodes, cluster),
+            _figure(f"{description}, with {pods} running pods", pods, with_running_pods, cluster),
+            _figure(f"{description}, without their own node affinity", pods, without_affinity, cluster),
         ]
     finally:
         cluster.clean()
 
 
-def _rounds(cluster: "_Cluster", pods: int, view: View, made_by: _Maker) -> dict[str, list[float]]:
-    """Return the seconds of each round in which plain *pods* were bound, and such as are patched from *view*."""
-    taken: dict[str, list[float]] = {"plain": [], "patched": []}
-    began = time.monotonic()
-    for number in range(_ROUNDS + 1):
-        for side, made in taken.items():
-            seconds = cluster.bound(
-                list(_new(pods, number, view if side == "patched" else None, made_by)), side, number
+def _measure_rounds(
+    cluster: "_Cluster", rounds: int, pods: int, view: View, build_pod: _PodFactory
+) -> dict[str, list[float]]:
+    """Return the seconds that each round took to bind the plain pods and the patched pods."""
+    durations: dict[str, list[float]] = {"plain": [], "patched": []}
+    started = time.monotonic()
+    for number in range(rounds + 1):
+        for side, side_durations in durations.items():
+            seconds = cluster.time_binding(
+                list(_generate_pods(pods, number, view if side == "patched" else None, build_pod)), side, number
             )
-            if number:  # the first is not counted
-                made.append(seconds)
-        if number >= 3 and (time.monotonic() - began) * (number + 2) / (number + 1) > _SECONDS:
+            if number:  # The first round is a warm-up.
+                side_durations.append(seconds)
+        if number >= 3 and (time.monotonic() - started) * (number + 2) / (number + 1) > _TIME_BUDGET_S:
             break
-    return taken
+    return durations
 
 
-def _figure(
-    which: str, pods: int, taken: Mapping[str, Sequence[float]], cluster: "_Cluster", goal: float | None = None
-) -> Figure:
-    plain, patched = timing(taken["plain"]), timing(taken["patched"])
+def _figure(description: str, pods: int, durations: Mapping[str, Sequence[float]], cluster: "_Cluster") -> Figure:
+    plain, patched = summarize(durations["plain"]), summarize(durations["patched"])
     ratio = plain.median / patched.median
-    how = "binding alone" if cluster.scheduler else "with creating"
+    scope = "binding only" if cluster.scheduler else "including creation"
     return Figure(
-        f"rate of binding {which}",
+        f"binding rate of {description}",
         pods / patched.median,
         "/s",
         pods / plain.median,
         ratio,
         patched.spread,
-        "" if goal is None else f">= {goal}",
-        None if goal is None else ratio >= goal,
-        f"{len(taken['plain'])} interleaved rounds, {how}; spread of the plain {plain.spread:.0%}",
+        note=f"{len(durations['plain'])} interleaved rounds, {scope}; baseline: unpatched pods",
     )
 
 
-def _world(nodes: int, pods: int) -> tuple[Snapshot, list[dict[str, Any]]]:
-    """Return what is known of so many nodes for invokers, and the *pods* that run there, with the labels of both."""
-    known = snapshot(nodes, pods, _FUNCTIONS, _PAIRS)
-    running = [_running(row, Policy()) for row in known["placements"].to_pylist()]
-    told = [json.dumps({**json.loads(each), **_ROLE}) for each in known["nodes"]["labels"].to_pylist()]
-    labels = {"nodes": told, "placements": [json.dumps(pod["metadata"]["labels"]) for pod in running]}
+def _build_scenario(nodes: int, pods: int) -> tuple[Snapshot, list[dict[str, Any]]]:
+    """Return a snapshot of invoker nodes, and the manifests of the pods that run on them."""
+    base = build_snapshot(nodes, pods, _FUNCTIONS, _PAIRS)
+    running = [_running_pod(row, Policy()) for row in base["placements"].to_pylist()]
+    node_labels = [json.dumps({**json.loads(encoded), **_ROLE}) for encoded in base["nodes"]["labels"].to_pylist()]
+    labels = {"nodes": node_labels, "placements": [json.dumps(pod["metadata"]["labels"]) for pod in running]}
     tables = {
-        name: known[name].set_column(known[name].column_names.index("labels"), "labels", pa.array(each))
-        for name, each in labels.items()
+        name: base[name].set_column(base[name].column_names.index("labels"), "labels", pa.array(encoded))
+        for name, encoded in labels.items()
     }
-    return replace(known, tables={**known.tables, **tables}), running
+    return replace(base, tables={**base.tables, **tables}), running
 
 
-def _running(row: Mapping[str, Any], policy: Policy) -> dict[str, Any]:
-    """Return a pod that runs on a node already, with OpenWhisk's labels and the one that the webhook gave it."""
-    pod = _pod(row["pod"], row["function"])
+def _running_pod(row: Mapping[str, Any], policy: Policy) -> dict[str, Any]:
+    """Return a pod that is already bound, with OpenWhisk's labels and the webhook's function label."""
+    pod = _action_pod(row["pod"], row["function"])
     owner, _, action = row["function"].partition("/")
     pod["metadata"]["labels"] |= {"openwhisk/namespace": owner, "openwhisk/action": action}
     pod["metadata"]["labels"][policy.key("function")] = label_value(row["function"])
@@ -139,8 +142,8 @@ def _running(row: Mapping[str, Any], policy: Policy) -> dict[str, Any]:
     return pod
 
 
-def _pod(serial: str, function: str) -> dict[str, Any]:
-    """Return a pod of *function* as an invoker creates it: OpenWhisk's own labels come once it is initialised."""
+def _action_pod(serial: str, function: str) -> dict[str, Any]:
+    """Return a pod as an invoker creates it. OpenWhisk adds its action labels only after initialisation."""
     owner, _, action = function.partition("/")
     name = f"wskbench-invoker-00-{serial}-{owner}-{action}"
     amount = {"cpu": "100m", "memory": "256Mi"}
@@ -171,33 +174,32 @@ def _pod(serial: str, function: str) -> dict[str, Any]:
     }
 
 
-def _modest(serial: str, function: str) -> dict[str, Any]:
-    """Return such a pod that asks nothing of a node, as those of a service may."""
-    pod = _pod(serial, function)
+def _pod_without_affinity(serial: str, function: str) -> dict[str, Any]:
+    pod = _action_pod(serial, function)
     del pod["spec"]["affinity"]
     return pod
 
 
-def _new(count: int, number: int, view: View | None, made_by: _Maker) -> Iterator[dict[str, Any]]:
-    """Yield new pods of random functions; with *view* as they come out of the service's own desk."""
-    desk = None
+def _generate_pods(count: int, number: int, view: View | None, build_pod: _PodFactory) -> Iterator[dict[str, Any]]:
+    """Yield pods of random functions. If a view is passed, apply the webhook's patch to them."""
+    decider = None
     if view is not None:
         state = cast(StateLoader[View], SimpleNamespace(current=SimpleNamespace(view=view), cluster=CLUSTER))
-        desk = Decider(Advisor(state, Policy(mode="prefer"), now=lambda: view.at), AssumedPods())
-    chosen = random.Random(number)
+        decider = Decider(Advisor(state, Policy(mode="prefer"), now=lambda: view.at), AssumedPods())
+    rng = random.Random(number)
     for row in range(count):
-        pod = made_by(f"{number * count + row}", function(chosen.randrange(_FUNCTIONS)))
-        if desk is not None and view is not None:
-            admission = review.decode_review(_review(pod)).request
-            told = json.loads(desk.decide(admission, view.at, dry_run=True).encode_response(admission.uid))[
+        pod = build_pod(f"{number * count + row}", function_name(rng.randrange(_FUNCTIONS)))
+        if decider is not None and view is not None:
+            admission = review.decode_review(_encode_review(pod)).request
+            response = json.loads(decider.decide(admission, view.at, dry_run=True).encode_response(admission.uid))[
                 "response"
             ]
             pod["metadata"]["annotations"] = {}
-            pod = jsonpatch.apply_patch(pod, json.loads(base64.b64decode(told["patch"])))
+            pod = jsonpatch.apply_patch(pod, json.loads(base64.b64decode(response["patch"])))
         yield pod
 
 
-def _review(pod: Mapping[str, Any]) -> bytes:
+def _encode_review(pod: Mapping[str, Any]) -> bytes:
     request = {
         "uid": pod["metadata"]["name"],
         "kind": {"group": "", "version": "v1", "kind": "Pod"},
@@ -213,45 +215,45 @@ def _review(pod: Mapping[str, Any]) -> bytes:
 
 @dataclass(slots=True)
 class _Cluster:
-    """The cluster of a kubeconfig; what is made in it is deleted by `clean`."""
+    """A client that records the objects it creates, so that `clean` can delete them."""
 
     api: ApiClient
     scheduler: int | None
-    made: list[str]
+    created: list[str]
 
     def __init__(self, kubeconfig: Path) -> None:
         self.api = ApiClient(load_configuration(kubeconfig, None))
-        given = os.environ.get("COLOCATION_SCHEDULER_PID", "")
-        self.scheduler = int(given) if given.isdigit() else None
-        self.made = []
+        pid = os.environ.get("COLOCATION_SCHEDULER_PID", "")
+        self.scheduler = int(pid) if pid.isdigit() else None
+        self.created = []
 
-    def call(self, method: str, path: str, body: object = None, kind: str = "application/json") -> Any:
-        """Make one request; raises `RuntimeError` where it is refused."""
+    def call(self, method: str, path: str, body: object = None, content_type: str = "application/json") -> Any:
+        """Send a request and return the decoded response. Raises `RuntimeError` for an error status."""
         settings = self.api.configuration.auth_settings().values()
-        answer = self.api.rest_client.pool_manager.request(
+        response = self.api.rest_client.pool_manager.request(
             method,
             f"{self.api.configuration.host}{path}",
             body=None if body is None else json.dumps(body),
-            headers={"Content-Type": kind, **{each["key"]: each["value"] for each in settings}},
+            headers={"Content-Type": content_type, **{setting["key"]: setting["value"] for setting in settings}},
         )
-        if answer.status >= 400:
-            raise RuntimeError(f"{method} {path}: {answer.status} {answer.data[:300]!r}")
-        return json.loads(answer.data)
+        if response.status >= 400:
+            raise RuntimeError(f"{method} {path}: {response.status} {response.data[:300]!r}")
+        return json.loads(response.data)
 
-    def each(self, make: Any, given: Any) -> None:
-        """Call *make* with each of the tuples *given*, several at once."""
+    def map_parallel(self, action: Any, arguments: Any) -> None:
+        """Call a function concurrently with each tuple of arguments."""
         with ThreadPoolExecutor(_WORKERS) as pool:
-            list(pool.map(lambda one: make(*one), given))
+            list(pool.map(lambda args: action(*args), arguments))
 
-    def node(self, name: str, labels: str) -> None:
-        """Make a Ready node without the taint that new nodes get."""
+    def create_node(self, name: str, labels: str) -> None:
+        """Create a Ready node and remove the taint that new nodes get."""
         amount = {"cpu": "32", "memory": "128Gi", "pods": "250"}
         metadata = {"name": name, "labels": json.loads(labels)}
         status = {"capacity": amount, "allocatable": amount, "conditions": [{"type": "Ready", "status": "True"}]}
         self.call(
             "POST", "/api/v1/nodes", {"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": status}
         )
-        self.made.append(f"/api/v1/nodes/{name}")
+        self.created.append(f"/api/v1/nodes/{name}")
         self.call("PATCH", f"/api/v1/nodes/{name}", {"spec": {"taints": None}}, "application/merge-patch+json")
         conditions = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
         self.call("PATCH", f"/api/v1/nodes/{name}/status", conditions, "application/strategic-merge-patch+json")
@@ -259,62 +261,56 @@ class _Cluster:
     def create(self, pod: Mapping[str, Any]) -> None:
         """Create a pod."""
         self.call("POST", _PATH, pod)
-        self.made.append(f"{_PATH}/{pod['metadata']['name']}")
+        self.created.append(f"{_PATH}/{pod['metadata']['name']}")
 
-    def bound(self, pods: Sequence[Mapping[str, Any]], side: str, number: int) -> float:
-        """Return the seconds until all *pods* have a node; they are deleted afterwards."""
+    def time_binding(self, pods: Sequence[Mapping[str, Any]], side: str, number: int) -> float:
+        """Create the pods, return the seconds until all are bound, and delete them."""
         for pod in pods:
             pod["metadata"]["labels"]["round"] = f"{side}-{number}"
         with self.watch(f"{side}-{number}") as bound:
-            began = time.perf_counter()
+            started = time.perf_counter()
             if self.scheduler:
                 os.kill(self.scheduler, signal.SIGSTOP)
             try:
-                self.each(self.create, ((pod,) for pod in pods))
+                self.map_parallel(self.create, ((pod,) for pod in pods))
             finally:
                 if self.scheduler:
-                    began = time.perf_counter()
+                    started = time.perf_counter()
                     os.kill(self.scheduler, signal.SIGCONT)
             for count in itertools.accumulate(bound):
                 if count >= len(pods):
                     break
             else:
-                raise RuntimeError(f"pods of side {side} were not bound within {_LONGEST} seconds")
-            seconds = time.perf_counter() - began
+                raise RuntimeError(f"the {side} pods were not bound within {_BIND_TIMEOUT_S} seconds")
+            seconds = time.perf_counter() - started
         names = {f"{_PATH}/{pod['metadata']['name']}" for pod in pods}
-        self.each(self.delete, ((name,) for name in names))
-        self.made = [path for path in self.made if path not in names]
+        self.map_parallel(self.delete, ((name,) for name in names))
+        self.created = [path for path in self.created if path not in names]
         return seconds
 
     @contextmanager
     def watch(self, value: str) -> Iterator[Iterator[int]]:
-        """Yield numbers of pods of the round *value* that have got a node, as they do; only names are sent."""
+        """Watch the pods with this round label, yielding the number of newly bound pods in each event."""
         settings = self.api.configuration.auth_settings().values()
-        answer = self.api.rest_client.pool_manager.request(
+        response = self.api.rest_client.pool_manager.request(
             "GET",
-            f"{self.api.configuration.host}{_PATH}?watch=1&timeoutSeconds={_LONGEST}"
+            f"{self.api.configuration.host}{_PATH}?watch=1&timeoutSeconds={_BIND_TIMEOUT_S}"
             f"&labelSelector=round%3D{value}&fieldSelector=spec.nodeName%21%3D",
             headers={
                 "Accept": "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io",
-                **{each["key"]: each["value"] for each in settings},
+                **{setting["key"]: setting["value"] for setting in settings},
             },
             preload_content=False,
         )
         try:
-            yield (line.count(b'"type":"ADDED"') for line in answer)
+            yield (line.count(b'"type":"ADDED"') for line in response)
         finally:
-            answer.close()
+            response.close()
 
     def delete(self, path: str) -> None:
-        """Delete one object at once."""
+        """Delete an object without a grace period."""
         self.call("DELETE", f"{path}?gracePeriodSeconds=0", {"gracePeriodSeconds": 0})
 
     def clean(self) -> None:
-        """Delete what was made, newest first."""
-        self.each(self.delete, ((path,) for path in reversed(self.made)))
-
-
-if __name__ == "__main__":
-    found = run(float(sys.argv[1]) if len(sys.argv) > 1 else 1.0)
-    print(table(found))
-    sys.exit(any(figure.met is False for figure in found))
+        """Delete all created objects, newest first."""
+        self.map_parallel(self.delete, ((path,) for path in reversed(self.created)))

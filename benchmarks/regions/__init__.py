@@ -1,1 +1,1 @@
-"""The regions package."""
+"""The soak test of the consistent region operator."""

@@ -1,7 +1,12 @@
-"""Drains with faulty datagrams by the thousand, and an operator that is killed at moments of all kinds.
+"""Soak test of the region operator: thousands of drains over a faulty network, and kills at random times.
 
-What must hold: every drain completes; after each start the regions are at their last completed checkpoint, or have
-used up their attempts; no id is drained twice; nothing is completed that a PE has not checkpointed; memory stays.
+The test checks that:
+
+- every drain completes;
+- after each restart, every region is reset to its last completed checkpoint or has exhausted its attempts;
+- no sequence ID is drained twice;
+- no checkpoint is completed before all PEs have taken it;
+- memory use stays constant.
 """
 
 import contextlib
@@ -25,24 +30,24 @@ from tests.support.region_operators import ForkedOperator, simulated_pes
 
 DRAINS, KILLS = 10_000, 200
 
-#: Regions and their PEs; some are in two.
+#: The PEs of each region. PE 2 belongs to two regions.
 _REGIONS = ((0, 1, 2), (2, 3, 4), (5, 6), (7, 8, 9))
 _FAULTS = Manner(poll=0.1, blocking=frozenset({1, 6}), faults=Faults(lost=0.2, doubled=0.2, delayed=0.2, delay=0.02))
-_MAX = "MAXIMUM_RESET_ATTEMPTS_REACHED"
-_WELL = ("PROCESSING", "DRAINING", "CHECKPOINT_PENDING")
+_EXHAUSTED = "MAXIMUM_RESET_ATTEMPTS_REACHED"
+_HEALTHY_STATES = ("PROCESSING", "DRAINING", "CHECKPOINT_PENDING")
 
 
 def soak(scale: float = 1.0) -> list[Figure]:
-    """Drain and kill *scale* of 10,000 and 200 times."""
+    """Run ``10,000 * scale`` drains and ``200 * scale`` kills."""
     drains, kills = max(20, round(DRAINS * scale)), max(4, round(KILLS * scale))
-    return [*_drained(drains), *_killed(kills)]
+    return [*_soak_drains(drains), *_soak_kills(kills)]
 
 
-#: Resets that each may try: the last one has used them up when it is killed twice without a drain in between.
+#: The maximum reset attempts of each region. The last one exhausts them after two kills without a drain in between.
 _ATTEMPTS = (5, 5, 5, 1)
 
 
-def _job(api: KubeApi, directory: Path) -> JobFixture:
+def _create_job(api: KubeApi, directory: Path) -> JobFixture:
     common = {"trigger": "periodic", "period": 0.01}
     regions = [
         {"regionIndex": index, "pesInRegion": list(pes), "maxConsecutiveResetAttempts": attempts, **common}
@@ -62,9 +67,11 @@ def _checkpoints(simulator: Simulator) -> dict[int, list[set[int]]]:
     return {index: [simulator.pes[pe].checkpoints[index] for pe in _REGIONS[index]] for index in _indices()}
 
 
-def _say(what: str, job: JobFixture, operator: ForkedOperator, simulator: Simulator, writes: StatusRecorder) -> None:
-    """Write what explains a failure: the operator's own words, what was written of each region, what its PEs saw."""
-    lines = [f"==== {what}", operator.diagnostics()]
+def _print_diagnostics(
+    reason: str, job: JobFixture, operator: ForkedOperator, simulator: Simulator, writes: StatusRecorder
+) -> None:
+    """Print the operator's log, each region's recent statuses, and what the PEs observed."""
+    lines = [f"==== {reason}", operator.diagnostics()]
     for index in _indices():
         lines.append(f"--- region {index}: {json.dumps(job.status(index))}")
         lines += [f"  written {json.dumps(status)}" for status in writes.statuses[index][-6:]]
@@ -74,127 +81,142 @@ def _say(what: str, job: JobFixture, operator: ForkedOperator, simulator: Simula
 
 
 @contextlib.contextmanager
-def _explained(
+def _diagnose_errors(
     job: JobFixture, operator: ForkedOperator, simulator: Simulator, writes: StatusRecorder
 ) -> Iterator[None]:
-    """Whatever ends what is inside is explained first."""
+    """Print diagnostics before an exception propagates."""
     try:
         yield
     except Exception as error:
-        _say(f"{type(error).__name__}: {error}", job, operator, simulator, writes)
+        _print_diagnostics(f"{type(error).__name__}: {error}", job, operator, simulator, writes)
         raise
 
 
-def _drained(drains: int) -> list[Figure]:
+def _soak_drains(drains: int) -> list[Figure]:
     with tempfile.TemporaryDirectory() as name, serving() as api:
         directory = Path(name)
-        job, port = _job(api, directory), free_udp_port()
+        job, port = _create_job(api, directory), free_udp_port()
         writes = StatusRecorder(api, job)
         operator = ForkedOperator(directory / "kubeconfig", job, port, free_ports())
-        began = time.monotonic()
+        started = time.monotonic()
         try:
             with (
                 simulated_pes(job, operator, port, _FAULTS) as (simulator, _),
-                _explained(job, operator, simulator, writes),
+                _diagnose_errors(job, operator, simulator, writes),
             ):
 
-                def done() -> int:
+                def completed_drains() -> int:
                     return sum(job.status(index).get("lastCompletedSeqID", 0) for index in _indices())
 
-                wait_for(lambda: done() >= drains // 5, 60.0 + drains, "the first fifth of the drains", 0.2)
-                early = operator.memory()
-                wait_for(lambda: done() >= drains, 60.0 + drains, "all drains", 0.2)
-                growth, took = operator.memory() / early - 1.0, time.monotonic() - began
+                wait_for(
+                    lambda: completed_drains() >= drains // 5, 60.0 + drains, "the first fifth of the drains", 0.2
+                )
+                initial_memory = operator.memory()
+                wait_for(lambda: completed_drains() >= drains, 60.0 + drains, "all drains", 0.2)
+                growth, seconds = operator.memory() / initial_memory - 1.0, time.monotonic() - started
                 resets = sum(job.status(index)["lastCompletedReset"] >= 0 for index in _indices())
-                count = done()
-                faults = writes.violations(_checkpoints(simulator))
-                if resets or faults:
-                    _say(f"{resets} regions were reset; {faults}", job, operator, simulator, writes)
+                count = completed_drains()
+                violations = writes.violations(_checkpoints(simulator))
+                if resets or violations:
+                    _print_diagnostics(f"{resets} regions were reset; {violations}", job, operator, simulator, writes)
         finally:
             operator.kill()
     return [
-        Figure("drains with 20 % of datagrams lost, doubled, late", count, "drains", note=f"{count / took:.0f}/s"),
-        Figure("... that timed out or broke a rule", resets + len(faults), "", goal="0", met=not (resets or faults)),
-        Figure("memory after all drains to that after a fifth", growth * 100, "%", goal="< 5 %", met=growth < 0.05),
+        Figure(
+            "drains with 20 % of datagrams lost, duplicated or delayed",
+            count,
+            "drains",
+            note=f"{count / seconds:.0f}/s",
+        ),
+        Figure(
+            "timeouts and protocol violations", resets + len(violations), "", goal="0", met=not (resets or violations)
+        ),
+        Figure(
+            "memory growth after the first fifth of the drains", growth * 100, "%", goal="< 5 %", met=growth < 0.05
+        ),
     ]
 
 
-def _killed(kills: int) -> list[Figure]:
+def _soak_kills(kills: int) -> list[Figure]:
     rng = random.Random(7)
     exhausted = wrong = 0
-    took = []
+    recovery_seconds = []
     with tempfile.TemporaryDirectory() as name, serving() as api:
         directory = Path(name)
-        job, port = _job(api, directory), free_udp_port()
+        job, port = _create_job(api, directory), free_udp_port()
         writes = StatusRecorder(api, job)
         operator = ForkedOperator(directory / "kubeconfig", job, port, free_ports(), logging.INFO)
         try:
             with (
                 simulated_pes(job, operator, port, _FAULTS) as (simulator, _),
-                _explained(job, operator, simulator, writes),
+                _diagnose_errors(job, operator, simulator, writes),
             ):
                 for number in range(kills):
                     if number % 2:
-                        # Right after a write, whose answer and whose notification nobody gets.
+                        # Kill just after a write, so that its response and its notification are lost.
                         writes.kill_during_write(after=rng.randrange(30), kill=operator.process.kill)
                         wait_for(lambda: writes.killed, 30.0, f"kill {number} at a write")
                         operator.process.join(10.0)
                     else:
                         time.sleep(rng.uniform(0.0, 0.5))
                         operator.kill()
-                    killed = time.time_ns() // 1_000_000
+                    killed_at = time.time_ns() // 1_000_000
                     before = {index: job.status(index) for index in _indices()}
                     fresh = not job.has_started()
-                    began = time.monotonic()
+                    started = time.monotonic()
                     operator.start()
-                    how = {index: _after(job, operator, index, before[index], killed, fresh) for index in _indices()}
-                    took.append(time.monotonic() - began)
-                    exhausted += sum(each == "exhausted" for each in how.values())
-                    elsewhere = [index for index, each in how.items() if each == "wrong"]
-                    wrong += len(elsewhere)
-                    if elsewhere:
-                        what = f"kill {number} at {killed}: regions {elsewhere} are elsewhere; before: {before}"
-                        _say(what, job, operator, simulator, writes)
-                faults = writes.violations(_checkpoints(simulator))
-                if faults:
-                    _say("\n".join(faults), job, operator, simulator, writes)
+                    outcomes = {
+                        index: _wait_for_recovery(job, operator, index, before[index], killed_at, fresh)
+                        for index in _indices()
+                    }
+                    recovery_seconds.append(time.monotonic() - started)
+                    exhausted += sum(outcome == "exhausted" for outcome in outcomes.values())
+                    wrong_regions = [index for index, outcome in outcomes.items() if outcome == "wrong"]
+                    wrong += len(wrong_regions)
+                    if wrong_regions:
+                        reason = (
+                            f"kill {number} at {killed_at}: regions {wrong_regions} did not recover; before: {before}"
+                        )
+                        _print_diagnostics(reason, job, operator, simulator, writes)
+                violations = writes.violations(_checkpoints(simulator))
+                if violations:
+                    _print_diagnostics("\n".join(violations), job, operator, simulator, writes)
         finally:
             operator.kill()
-    back = f"back after {statistics.median(took):.1f} s, {max(took):.1f} s at most"
+    recovery = f"recovery: median {statistics.median(recovery_seconds):.1f} s, maximum {max(recovery_seconds):.1f} s"
     return [
-        Figure("kills of the operator", kills, "", note=f"{exhausted} regions had used up their attempts; {back}"),
-        Figure("... after which a region was elsewhere", wrong, "", goal="0", met=wrong == 0),
-        Figure("... ids used twice, false completions", len(faults), "", goal="0", met=not faults),
+        Figure("kills of the operator", kills, "", note=f"{exhausted} regions exhausted their attempts; {recovery}"),
+        Figure("regions that did not recover", wrong, "", goal="0", met=wrong == 0),
+        Figure("reused sequence IDs and false completions", len(violations), "", goal="0", met=not violations),
     ]
 
 
-def _after(
-    job: JobFixture, operator: ForkedOperator, index: int, before: dict[str, Any], killed: int, fresh: bool
+def _wait_for_recovery(
+    job: JobFixture, operator: ForkedOperator, index: int, before: dict[str, Any], killed_at: int, fresh: bool
 ) -> str:
-    """Wait until a region is well again after a start; say how it came there.
+    """Wait for a region to recover after a restart, and return "reset", "exhausted" or "wrong".
 
-    *fresh*: no operator had noted yet that it runs, as on a busy machine at the first kill. What starts then may
-    start as the first one, without a reset.
-
-    A write that was under way at the kill may be done a moment later, so that more may be completed than *before*.
+    ``fresh`` means that the killed operator had not yet recorded its start, which happens on a busy machine. The next
+    operator may then start without a reset. A write that was in flight during the kill may still succeed, so the
+    region may be further along than ``before``.
     """
     last = before.get("lastCompletedSeqID", 0)
 
-    def settled() -> bool:
+    def has_recovered() -> bool:
         status = job.status(index)
-        reset = status.get("lastResetTime", 0) >= killed and status["lastCompletedReset"] >= last
-        return reset or status.get("state") == _MAX or (fresh and status.get("state") in _WELL)
+        reset = status.get("lastResetTime", 0) >= killed_at and status["lastCompletedReset"] >= last
+        return reset or status.get("state") == _EXHAUSTED or (fresh and status.get("state") in _HEALTHY_STATES)
 
     try:
-        wait_for(settled, 30.0, "a reset after the start")
+        wait_for(has_recovered, 30.0, "a reset after the start")
     except AssertionError:
         return "wrong"
     status = job.status(index)
-    if status["state"] != _MAX:
+    if status["state"] != _EXHAUSTED:
         return "reset"
-    used_up = status["currentResetAttempt"] == status["currentMaxResetAttempts"]
-    if status["lastCompletedSeqID"] < last or not used_up:
+    exhausted = status["currentResetAttempt"] == status["currentMaxResetAttempts"]
+    if status["lastCompletedSeqID"] < last or not exhausted:
         return "wrong"
     operator.request("PUT", f"region/{index}/reset", b'{"request":{"operator":"soak","force":"true"}}')
-    wait_for(lambda: job.status(index)["state"] != _MAX, 30.0, "a forced reset")
+    wait_for(lambda: job.status(index)["state"] != _EXHAUSTED, 30.0, "a forced reset")
     return "exhausted"

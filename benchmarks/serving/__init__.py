@@ -1,1 +1,1 @@
-"""The serving package."""
+"""CPU time and latency of the admission webhook."""

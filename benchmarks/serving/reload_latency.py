@@ -1,188 +1,171 @@
-"""The webhook's slowest answer under ``colocate serve`` while it collects, learns and takes up new snapshots.
+"""The webhook's slowest response while ``colocate serve`` collects, learns and reloads snapshots.
 
-An API server of its own process has the cluster, whose nodes and pods are listed over and over for the history and
-watched for the answers; activations of another kind of cluster are there to learn from. Beside what learning
-publishes, snapshots of the full size are published, each of which is taken up.
+The service lists and watches the nodes and pods of a fake API server, and trains on simulated activations. In
+addition to the snapshots from training, the benchmark publishes full-size snapshots for the workers to reload.
 """
 
 import json
 import multiprocessing
 import os
 import socket
-import subprocess
-import sys
 import tempfile
-import threading
 import time
 import urllib.request
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
-from multiprocessing.connection import Connection
 from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from benchmarks.processes import enter_in_subprocess
 from benchmarks.reporting import Figure
-from benchmarks.serving.client import Asked, Target, differing
-from benchmarks.serving.scenario import configuration, function, templates
+from benchmarks.serving.client import Client, Workload, mismatch_figure
+from benchmarks.serving.scenario import ClusterSize, function_name, review_templates, write_config, write_snapshot
 from benchmarks.training import incremental
 from featurestore.store.database import Store
 from featurestore.store.ingest import ingest
 from jobs.supervisor import processes
-from pipeline.collectors import nodes as nodes_of
+from pipeline.collectors import nodes as node_collector
 from pipeline.collectors import placements, workflows
 from pipeline.records import Batch
 from tests.support import kube_objects, kube_server
 
-#: Snapshots that are published beside those of learning, first while answers are timed, then while they are compared.
-TIMED, COMPARED = 4, 1
-#: Functions asked about, and seconds that nothing is published after each snapshot.
-_ASKED, _PAUSE = 200, 4.0
-#: Activations to learn from, at full size.
+MAX_LATENCY_MS = 250
+#: Snapshots published while responses are timed, and then while they are verified.
+TIMED_SNAPSHOTS, VERIFIED_SNAPSHOTS = 4, 1
+_REQUESTED_FUNCTIONS = 200
+#: The pause after each snapshot, which gives the server time to reload.
+_PAUSE_S = 4.0
+#: Activations to train on, at full scale.
 _ACTIVATIONS = 20_000
 _SCHEDULE = "[schedule]\nnodes = '15s'\nplacements = '10s'\nworkflows = '60s'\nlearn = '15s'\n"
-_PATIENCE = 120
-Size = tuple[int, int, int]
+_STARTUP_TIMEOUT_S = 120
 
 
-def run(directory: Path, size: Size) -> list[Figure]:
-    """Measure at *size*, the numbers of nodes, pods and functions; *directory* holds the first snapshot."""
-    with _cluster(size) as kubeconfig, socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-        free.close()
+def measure_reload_latency(directory: Path, size: ClusterSize) -> list[Figure]:
+    """Return the slowest response, and the number of responses that differ from the uncached reference."""
+    with enter_in_subprocess(_serve_kubernetes, size) as kubeconfig:
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            port = probe.getsockname()[1]
         cluster = f"[[clusters]]\nname = 'bench'\n[clusters.kubernetes]\nkubeconfig = {str(kubeconfig)!r}\n"
-        config = configuration(directory, "churn", f"port = {port}\n{_SCHEDULE}{cluster}")
-        published = directory / "churn.snapshot"
-        published.write_bytes((directory / "full.snapshot").read_bytes())
-        _history(Store(directory / "churn.db"), int(_ACTIVATIONS * max(0.1, size[2] / 10_000)))
-        with _supervised(config, port) as target:
-            asked = Asked(templates(np.random.default_rng(3).permutation(size[2])[:_ASKED], 5), 5)
-            timed = _asked(target, asked, published, size, range(1, TIMED + 1))
-            asked.forget()
-            target.post(b"/keep", b"true")
-            _asked(target, asked, published, size, range(TIMED + 1, TIMED + COMPARED + 1))
-            compared, wrong = asked.compare(target)
-            runs = _runs(port)
-    slowest, ordered = max(timed), np.sort(timed)
+        config = write_config(directory, "reload", f"port = {port}\n{_SCHEDULE}{cluster}")
+        snapshot = directory / "reload.snapshot"
+        write_snapshot(snapshot, size)
+        _ingest_history(Store(directory / "reload.db"), int(_ACTIVATIONS * max(0.1, size.functions / 10_000)))
+        functions = np.random.default_rng(3).permutation(size.functions)[:_REQUESTED_FUNCTIONS]
+        workload = Workload(review_templates(functions, 5), 5)
+        seeds = range(1, TIMED_SNAPSHOTS + VERIFIED_SNAPSHOTS + 1)
+        with _start_service(config, port) as client:
+            latencies = _send_while_publishing(client, workload, snapshot, size, seeds[:TIMED_SNAPSHOTS])
+            workload.clear_responses()
+            client.post(b"/record", b"{}")
+            _send_while_publishing(client, workload, snapshot, size, seeds[TIMED_SNAPSHOTS:])
+            compared, mismatches = workload.verify(client)
+            runs = _describe_job_runs(port)
+    milliseconds = np.sort(latencies) * 1e3
+    slowest = float(milliseconds[-1])
     return [
         Figure(
-            "slowest answer while collecting, learning and swapping", slowest * 1e3, "ms", goal="at most 250 ms",
-            met=slowest <= 0.25,
-            note=f"{len(timed):,} answers, the 20th slowest {ordered[-20] * 1e3:.1f} ms; {runs}",
+            "slowest response while collecting, learning and reloading",
+            slowest,
+            "ms",
+            goal=f"<= {MAX_LATENCY_MS} ms",
+            met=slowest <= MAX_LATENCY_MS,
+            note=f"{len(latencies):,} responses; 20th slowest {milliseconds[-20]:.1f} ms; {runs}",
         ),
-        differing(wrong, compared, "while swapping"),
-    ]  # fmt: skip
+        mismatch_figure(mismatches, compared, "while reloading"),
+    ]
 
 
-def _asked(target: Target, asked: Asked, path: Path, size: Size, seeds: Sequence[int]) -> list[float]:
-    """Ask on and on while new snapshots are published and taken up; returns the seconds of each answer."""
-    done = threading.Event()
-
-    def publish() -> None:
-        # Written by a process of its own, as learning is: only taking it up is the server's.
-        nodes, pods, functions = size
-        for seed in seeds:
-            arguments = (nodes, pods, functions, 10 * functions, seed)
-            code = f"from benchmarks import webhook_world as w; w.publish({str(path)!r}, {arguments!r})"
-            subprocess.run([sys.executable, "-c", code], check=True)
-            done.wait(_PAUSE)
-        done.set()
-
-    publisher = threading.Thread(target=publish)
-    publisher.start()
-    taken: list[float] = []
-    while not done.is_set():
-        taken += target.ask(asked, range(len(asked)))
-    publisher.join()
-    return taken
+def _send_while_publishing(
+    client: Client, workload: Workload, path: Path, size: ClusterSize, seeds: Sequence[int]
+) -> list[float]:
+    """Send requests while another process publishes one snapshot per seed, and return the latencies in seconds."""
+    latencies: list[float] = []
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        publisher = pool.submit(_publish_snapshots, path, size, seeds)
+        while not publisher.done():
+            latencies += client.send_reviews(workload, range(len(workload)))
+        publisher.result()
+    return latencies
 
 
-def _runs(port: int) -> str:
-    """Say how many runs of collecting and learning the supervisor counts so far."""
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=30) as answer:
-        lines = answer.read().decode().splitlines()
-    counted: dict[str, float] = {}
+def _publish_snapshots(path: Path, size: ClusterSize, seeds: Sequence[int]) -> None:
+    for seed in seeds:
+        write_snapshot(path, size, seed)
+        time.sleep(_PAUSE_S)
+
+
+def _describe_job_runs(port: int) -> str:
+    """Return the number of runs of each scheduled job, from the service's metrics."""
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=30) as response:
+        lines = response.read().decode().splitlines()
+    counts: dict[str, float] = {}
     for line in lines:
         if line.startswith("colocation_job_runs_total{"):
             job = line.partition('task="')[2].partition('"')[0]
-            counted[job] = counted.get(job, 0) + float(line.rpartition(" ")[2])
-    return "runs: " + ", ".join(f"{count:g} of {job}" for job, count in sorted(counted.items()))
+            counts[job] = counts.get(job, 0) + float(line.rpartition(" ")[2])
+    return "runs: " + ", ".join(f"{count:g} of {job}" for job, count in sorted(counts.items()))
 
 
 @contextmanager
-def _supervised(config: Path, port: int) -> Iterator[Target]:
-    """Run all of ``colocate serve``, and wait until it answers from the live cluster."""
+def _start_service(config: Path, port: int) -> Iterator[Client]:
+    """Start ``colocate serve`` and yield a client once its watches have synchronised."""
     process = processes.start_child("benchmarks.serving.server", ["serve", str(config)])
     try:
-        until = time.monotonic() + _PATIENCE
-        while not _live(port):
-            if time.monotonic() > until or process.poll() is not None:
-                raise RuntimeError("colocate serve does not answer from the live cluster")
+        deadline = time.monotonic() + _STARTUP_TIMEOUT_S
+        while not _is_live(port):
+            if time.monotonic() > deadline or process.poll() is not None:
+                raise RuntimeError("colocate serve exited or did not become ready; see its log above")
             time.sleep(0.5)
-        yield Target(port)
+        yield Client(port, process.pid)
     finally:
         processes.terminate_children([process], 60.0)
 
 
-def _live(port: int) -> bool:
+def _is_live(port: int) -> bool:
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/readyz", timeout=5) as answer:
-            return bool(json.load(answer).get("live"))
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/readyz", timeout=5) as response:
+            return bool(json.load(response).get("live"))
     except OSError:
         return False
 
 
-def _history(store: Store, count: int) -> None:
-    """Put in activations that end now."""
-    rows, now = incremental.activations(count), datetime.now(UTC)
+def _ingest_history(store: Store, count: int) -> None:
+    """Ingest simulated activations that end at the current time."""
+    rows, now = incremental.simulate_activations(count), datetime.now(UTC)
     for name in ("start", "end"):
-        place = rows.schema.get_field_index(name)
-        moved = pc.add(rows[name], pa.scalar(now - incremental.END, pa.duration("us"))).cast(
+        index = rows.schema.get_field_index(name)
+        shifted = pc.add(rows[name], pa.scalar(now - incremental.END, pa.duration("us"))).cast(
             rows.schema.field(name).type
         )
-        rows = rows.set_column(place, rows.schema.field(name), moved)
+        rows = rows.set_column(index, rows.schema.field(name), shifted)
     batch = Batch("activations", rows=rows, watermark=now)
     ingest(store, "bench", batch, collected=now, overlap=timedelta(minutes=10))
 
 
 @contextmanager
-def _cluster(size: Size) -> Iterator[Path]:
-    """Serve the cluster from a process of its own; yields the kubeconfig."""
-    context = multiprocessing.get_context("spawn")
-    here, there = context.Pipe()
-    with tempfile.TemporaryDirectory() as directory:
-        process = context.Process(target=_serve, args=(there, size, directory), daemon=True)
-        process.start()
-        there.close()
-        try:
-            yield Path(here.recv())
-        finally:
-            here.close()
-            process.join(30)
-
-
-def _serve(pipe: Connection, size: Size, directory: str) -> None:
-    nodes, pods, functions = size
+def _serve_kubernetes(size: ClusterSize) -> Iterator[Path]:
+    """Serve a fake Kubernetes API with the cluster's nodes and pods, and yield the path of its kubeconfig."""
     os.nice(5)
     rng = np.random.default_rng(11)
-    server = kube_server.KubeServer()
-    server.put(workflows.PATH, [])
-    server.put("/api/v1/services", [])
-    one = json.dumps(kube_objects.node("@")).encode()
-    server.put(nodes_of.PATH, [one.replace(b"@", b"node-%05d" % number) for number in range(nodes)])
+    node_template = json.dumps(kube_objects.node("@")).encode()
+    nodes = [node_template.replace(b"@", b"node-%05d" % number) for number in range(size.nodes)]
     labels = {"openwhisk/namespace": "@space", "openwhisk/action": "@action"}
-    one = json.dumps(kube_objects.pod("@name", "@node", **labels)).encode()
-    where, who = rng.integers(0, nodes, pods), rng.integers(0, functions, pods)
-    listed = []
-    for number, (node, kind) in enumerate(zip(where.tolist(), who.tolist(), strict=True)):
-        space, _, action = function(kind).encode().partition(b"/")
-        body = one.replace(b"@name", b"inv-%d" % number).replace(b"@node", b"node-%05d" % node)
-        listed.append(body.replace(b"@space", space).replace(b"@action", action))
-    server.put(placements.PATH, listed)
-    pipe.send(str(server.kubeconfig(Path(directory))))
-    with suppress(EOFError):
-        pipe.recv()
-    server.close()
+    pod_template = json.dumps(kube_objects.pod("@name", "@node", **labels)).encode()
+    pod_nodes, pod_functions = rng.integers(0, size.nodes, size.pods), rng.integers(0, size.functions, size.pods)
+    pods = []
+    for number, (node, function) in enumerate(zip(pod_nodes.tolist(), pod_functions.tolist(), strict=True)):
+        namespace, _, action = function_name(function).encode().partition(b"/")
+        body = pod_template.replace(b"@name", b"inv-%d" % number).replace(b"@node", b"node-%05d" % node)
+        pods.append(body.replace(b"@space", namespace).replace(b"@action", action))
+    with closing(kube_server.KubeServer()) as server, tempfile.TemporaryDirectory() as directory:
+        server.put(workflows.PATH, [])
+        server.put("/api/v1/services", [])
+        server.put(node_collector.PATH, nodes)
+        server.put(placements.PATH, pods)
+        yield server.kubeconfig(Path(directory))

@@ -1,1 +1,1 @@
-"""The simulation package."""
+"""A cluster simulator with known slowdowns, used by benchmarks and tests."""

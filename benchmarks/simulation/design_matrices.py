@@ -1,4 +1,4 @@
-"""From simulated records to the estimator's designs: what the engine does, without stores."""
+"""Build design matrices, fits and pair tables directly from simulated records, without a store."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -17,61 +17,73 @@ Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 
 
-def designs(records: Records, node_type: Ints, functions: int, execution: Floats | None = None) -> list[VictimDesign]:
-    """Return one design per function; activations on an unknown node are no evidence and no co-runner, but count as
-    what runs in the whole cluster.
+def build_designs(
+    records: Records, node_type: Ints, functions: int, execution: Floats | None = None
+) -> list[VictimDesign]:
+    """Return one design matrix per function.
 
-    *execution* [n] replaces the recorded times (seconds).
+    Activations on an unknown node are neither training rows nor co-runners, but they count towards the cluster's
+    load.
+
+    Args:
+        records: The n simulated activations.
+        node_type: The type of each node.
+        functions: The number of functions.
+        execution: Execution times [n] in seconds to use instead of the recorded ones.
     """
     if execution is None:
         execution = records.end - records.start - records.initialisation
-    at = np.flatnonzero(records.node >= 0)
-    function = records.function[at]
-    start, end = records.start[at], records.end[at]
-    found = sweep_exposure(
-        records.node[at].astype(np.int32),
+    located = np.flatnonzero(records.node >= 0)
+    function = records.function[located]
+    start, end = records.start[located], records.end[located]
+    exposure = sweep_exposure(
+        records.node[located].astype(np.int32),
         np.round(start * 1e6).astype(np.int64),
         np.round(end * 1e6).astype(np.int64),
         function.astype(np.int32),
         functions=functions,
     )
-    whole = build_events(
+    events = build_events(
         records.function.astype(np.int32),
         np.round(records.start * 1e6).astype(np.int64),
         np.round(records.end * 1e6).astype(np.int64),
         functions,
     )
-    lengths = np.diff(found.indptr)
-    made = []
-    victims = function[found.rows]
+    lengths = np.diff(exposure.indptr)
+    designs = []
+    victims = function[exposure.rows]
     for victim in range(functions):
         rows = np.flatnonzero(victims == victim)
-        take = _ranges(found.indptr[rows], lengths[rows])
-        which = at[found.rows[rows]]
-        indices = found.indices[take].astype(np.int64)
+        entries = _ranges(exposure.indptr[rows], lengths[rows])
+        record_rows = located[exposure.rows[rows]]
+        indices = exposure.indices[entries].astype(np.int64)
         columns = np.unique(indices)
-        met = ConcurrencyQuery(which, np.zeros(len(which), np.int64), np.array([0, len(columns)]), columns)
-        everywhere, beside = sweep_concurrency(whole, met)
-        made.append(
+        query = ConcurrencyQuery(
+            record_rows, np.zeros(len(record_rows), np.int64), np.array([0, len(columns)]), columns
+        )
+        cluster_total, by_aggressor = sweep_concurrency(events, query)
+        designs.append(
             VictimDesign(
                 victim=victim,
                 functions=functions,
-                execution=np.maximum(execution[which], 0.0),
-                start=records.start[which],
-                end=records.end[which],
-                cold=records.cold[which],
-                node=records.node[which],
-                node_type=node_type[records.node[which]],
+                execution=np.maximum(execution[record_rows], 0.0),
+                start=records.start[record_rows],
+                end=records.end[record_rows],
+                cold=records.cold[record_rows],
+                node=records.node[record_rows],
+                node_type=node_type[records.node[record_rows]],
                 indptr=np.concatenate([[0], np.cumsum(lengths[rows])]),
                 indices=indices,
-                values=found.values[take],
-                end_counts=found.end_counts[take],
-                throttled=records.throttled[which],
-                version=records.version[which],
-                concurrency=ClusterConcurrency(everywhere, columns, beside.reshape(len(which), len(columns))),
+                values=exposure.values[entries],
+                end_counts=exposure.end_counts[entries],
+                throttled=records.throttled[record_rows],
+                version=records.version[record_rows],
+                concurrency=ClusterConcurrency(
+                    cluster_total, columns, by_aggressor.reshape(len(record_rows), len(columns))
+                ),
             )
         )
-    return made
+    return designs
 
 
 def _ranges(first: Ints, length: Ints) -> Ints:
@@ -83,7 +95,7 @@ def _ranges(first: Ints, length: Ints) -> Ints:
     return ranges
 
 
-def fits(
+def fit_victims(
     records: Records,
     node_type: Ints,
     functions: int,
@@ -91,13 +103,13 @@ def fits(
     execution: Floats | None = None,
     threads: int = 2,
 ) -> list[VictimFit]:
-    """Return the fits of all victims, made on *threads* threads with one BLAS thread each."""
-    made = designs(records, node_type, functions, execution)
+    """Fit all victims in parallel, with one BLAS thread per worker thread."""
+    designs = build_designs(records, node_type, functions, execution)
     with threadpool_limits(1), ThreadPoolExecutor(threads) as pool:
-        return list(pool.map(lambda design: fit_victim(design, options), made))
+        return list(pool.map(lambda design: fit_victim(design, options), designs))
 
 
-def pair_table(
+def learn_pair_table(
     records: Records,
     node_type: Ints,
     functions: int,
@@ -105,20 +117,20 @@ def pair_table(
     options: EstimatorOptions | None = None,
     execution: Floats | None = None,
 ) -> PairTable:
-    """Return the pair table that the product would learn."""
-    found = fits(records, node_type, functions, options, execution)
+    """Return the pair table that training would produce from the records."""
+    fits = fit_victims(records, node_type, functions, options, execution)
     with threadpool_limits(1):
-        return estimate_pairs(found, profiles, options).to_dense(functions)
+        return estimate_pairs(fits, profiles, options).to_dense(functions)
 
 
 def naive_ratio(design: VictimDesign) -> Floats:
-    """Return mean time beside each function over mean time without it [F]: the obvious statistic; NaN unknown."""
+    """Return the victim's mean duration with each co-runner divided by the mean without it [F], or NaN."""
     rows = np.repeat(np.arange(len(design.execution)), np.diff(design.indptr))
-    beside = np.bincount(design.indices, weights=design.execution[rows], minlength=design.functions)
-    times = np.bincount(design.indices, minlength=design.functions)
+    duration_with = np.bincount(design.indices, weights=design.execution[rows], minlength=design.functions)
+    overlaps = np.bincount(design.indices, minlength=design.functions)
     total, count = design.execution.sum(), len(design.execution)
-    known = (times > 0) & (times < count)
+    defined = (overlaps > 0) & (overlaps < count)
     ratio = np.full(design.functions, np.nan)
-    alone = (total - beside[known]) / (count - times[known])
-    ratio[known] = beside[known] / times[known] / np.maximum(alone, 1e-9)
+    mean_without = (total - duration_with[defined]) / (count - overlaps[defined])
+    ratio[defined] = duration_with[defined] / overlaps[defined] / np.maximum(mean_without, 1e-9)
     return ratio

@@ -1,1 +1,1 @@
-"""The training package."""
+"""Time and memory of training."""

@@ -1,5 +1,6 @@
-"""The command that runs benchmarks: what one misses or breaks on is told, and the others run all the same."""
+"""Tests of ``python -m benchmarks``: exit codes, error handling, rounds and the results file."""
 
+import importlib
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -7,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks import __main__ as command
-from benchmarks.reporting import Figure
+from benchmarks.reporting import Figure, save_results
 
 
 def _fails(scale: float) -> list[Figure]:
@@ -16,7 +17,7 @@ def _fails(scale: float) -> list[Figure]:
 
 @pytest.fixture
 def benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Three benchmarks: one breaks, one meets its goal, one misses it."""
+    """Register three fake benchmarks: one raises, one meets its goal, and one misses it."""
     runs = {
         "breaks": _fails,
         "meets": lambda scale: [Figure("speed", 2.0 * scale, "/s", goal=">= 1", met=True)],
@@ -28,16 +29,16 @@ def benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("benchmarks")
-def test_after_one_that_breaks_the_others_run(capsys: pytest.CaptureFixture[str]) -> None:
+def test_other_benchmarks_run_after_an_exception(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["--all"]) == 1
     printed = capsys.readouterr().out
     assert "3 rows, not 4" in printed
     assert "| speed | 2 /s |" in printed
-    assert printed.endswith("\nmissed: memory\n\nbroken: breaks\n")
+    assert printed.endswith("\nmissed: memory\n\nfailed: breaks\n")
 
 
 @pytest.mark.usefixtures("benchmarks")
-def test_after_one_that_lacks_a_package_the_others_run(
+def test_other_benchmarks_run_after_a_missing_package(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(command, "BENCHMARKS", {"webhook_client": "serving.client", "meets": "meets"})
@@ -51,33 +52,57 @@ def test_after_one_that_lacks_a_package_the_others_run(
 
 @pytest.mark.usefixtures("benchmarks")
 @pytest.mark.parametrize(("name", "code"), [("meets", 0), ("misses", 1), ("breaks", 1)])
-def test_a_goal_that_is_missed_and_a_benchmark_that_breaks_fail_the_command(name: str, code: int) -> None:
+def test_a_missed_goal_or_an_exception_fails_the_command(name: str, code: int) -> None:
     assert command.main([name]) == code
 
 
 @pytest.mark.usefixtures("benchmarks")
-def test_results_of_another_scale_have_a_section_of_their_own(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_scale_has_a_separate_results_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "RESULTS", tmp_path / "RESULTS.md")
     for arguments in (["meets"], ["meets", "--scale", "10"], ["meets", "--scale", "0.5"]):
         command.main([*arguments, "--results"])
-    kept = (tmp_path / "RESULTS.md").read_text(encoding="utf-8").splitlines()
-    assert [line for line in kept if line.startswith("## ")] == [
+    lines = (tmp_path / "RESULTS.md").read_text(encoding="utf-8").splitlines()
+    assert [line for line in lines if line.startswith("## ")] == [
         "## meets",
         "## meets, scale 0.5",
         "## meets, scale 10",
     ]
-    assert sum(line.startswith("| speed | 20 /s |") for line in kept) == 1
+    assert sum(line.startswith("| speed | 20 /s |") for line in lines) == 1
 
 
 @pytest.mark.usefixtures("benchmarks")
-def test_a_benchmark_that_is_left_out_keeps_the_results_of_the_last_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_skipped_benchmark_keeps_its_previous_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "RESULTS", tmp_path / "RESULTS.md")
     command.main(["meets", "--results"])
     before = (tmp_path / "RESULTS.md").read_text(encoding="utf-8")
     monkeypatch.setitem(sys.modules, "benchmarks.meets", SimpleNamespace(run=lambda scale: []))
     command.main(["meets", "--results"])
     assert (tmp_path / "RESULTS.md").read_text(encoding="utf-8") == before
+
+
+@pytest.mark.usefixtures("benchmarks")
+@pytest.mark.parametrize(("options", "expected"), [([], 7), (["--rounds", "1"], 1)])
+def test_rounds_are_passed_to_the_benchmarks_that_take_them(
+    options: list[str], expected: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repeated = SimpleNamespace(run=lambda scale, rounds=7: [Figure("rounds", rounds, "")])
+    monkeypatch.setitem(sys.modules, "benchmarks.misses", repeated)
+    assert command.main(["meets", "misses", *options]) == 0
+    assert f"| rounds | {expected}  |" in capsys.readouterr().out
+
+
+def test_saving_results_replaces_only_their_section(tmp_path: Path) -> None:
+    path = tmp_path / "RESULTS.md"
+    for section, table in (("two", "| old |"), ("one", "| other |"), ("two", "| new |")):
+        save_results(path, section, "a machine", table)
+
+    text = path.read_text()
+    assert "old" not in text
+    assert text.index("## one") < text.index("| other |") < text.index("## two") < text.index("| new |")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", command.BENCHMARKS)
+def test_every_benchmark_can_be_imported(name: str) -> None:
+    module = importlib.import_module(f"benchmarks.{command.BENCHMARKS[name]}")
+    assert hasattr(module, "run") or hasattr(module, "soak")

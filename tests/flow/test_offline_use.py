@@ -7,7 +7,7 @@ import sys
 
 import numpy as np
 
-from benchmarks.simulated import name, write
+from benchmarks.simulated import function_name, write_history
 from benchmarks.simulation import cluster
 
 SETTING = cluster.ScenarioConfig(functions=10, nodes=3, activations=6_000, hosts=2, renewed=0.0, throttled=0.0)
@@ -16,7 +16,7 @@ SETTING = cluster.ScenarioConfig(functions=10, nodes=3, activations=6_000, hosts
 def test_import_learn_and_interference_in_one_line(tmp_path):
     world = cluster.draw_scenario(5, SETTING)
     with (tmp_path / "history.csv").open("w", encoding="utf-8") as out:
-        count = write(world, out)
+        count = write_history(world, out)
     colocate = f"{sys.executable} -m jobs.cli"
     line = (
         f"{colocate} import activations history.csv --cluster sim && {colocate} learn --cluster sim"
@@ -29,7 +29,7 @@ def test_import_learn_and_interference_in_one_line(tmp_path):
     assert f"{count:,}" in done.stdout
     rows = list(csv.DictReader(io.StringIO((tmp_path / "pairs.csv").read_text(encoding="utf-8"))))
     truth = {
-        (name(a), name(b)): bool(world.interferes[a, b])
+        (function_name(a), function_name(b)): bool(world.interferes[a, b])
         for a in range(SETTING.functions)
         for b in range(SETTING.functions)
     }

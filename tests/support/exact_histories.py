@@ -2,8 +2,8 @@
 
 import numpy as np
 
+from benchmarks.simulation import design_matrices
 from benchmarks.simulation.cluster import Records
-from benchmarks.simulation.design_matrices import designs
 
 NODES, SPAN_S = 4, 2 * 86400.0
 
@@ -26,7 +26,7 @@ def build_designs(series):
     records = Records(
         function[order], node[order], start[order], end[order], zero, zero, zero > 0, function * 0, zero, zero, node
     )
-    return designs(records, np.zeros(NODES, np.int64), function.max() + 1)
+    return design_matrices.build_designs(records, np.zeros(NODES, np.int64), function.max() + 1)
 
 
 def slowed_durations(start, work, aggressor_start, aggressor_end, factor):

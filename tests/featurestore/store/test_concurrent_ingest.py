@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.collection.activation_pages import NEWEST, pages
-from benchmarks.collection.crash_recovery import RECORDS, kill_repeatedly, look
+from benchmarks.collection.activation_pages import NEWEST, write_pages
+from benchmarks.collection.crash_recovery import RECORDS, check_store, kill_repeatedly
 from featurestore.store import queries
 from featurestore.store.database import Store
 from featurestore.store.ingest import IngestResult, ingest
@@ -22,7 +22,7 @@ KILLS = 20
 
 def test_kills_cause_no_lost_duplicate_or_partial_batches(tmp_path: Path) -> None:
     after = kill_repeatedly(tmp_path, KILLS, seed=20)
-    assert (after.kills, after.lost, after.halves, after.doubles) == (KILLS, 0, 0, 0)
+    assert (after.kills, after.lost, after.partial, after.duplicates) == (KILLS, 0, 0, 0)
     assert after.batches >= 1
     assert not list(tmp_path.glob("killed.duckdb.*.new"))
 
@@ -31,15 +31,15 @@ def test_consistency_check_detects_damage(tmp_path: Path) -> None:
     """Verify that the check used by the previous test can fail."""
     store = Store(tmp_path / "s.duckdb")
     for number in range(3):
-        files = tuple(pages(tmp_path / f"{number}", RECORDS, page=1000, seed=number))
+        files = tuple(write_pages(tmp_path / f"{number}", RECORDS, page=1000, seed=number))
         batch = Batch("activations", files=files, watermark=NEWEST)
         ingest(store, f"batch{number}", batch, collected=NEWEST, overlap=OVERLAP)
-    assert (look(store, 3).lost, look(store, 3).halves, look(store, 3).doubles) == (0, 0, 0)
+    assert (check_store(store, 3).lost, check_store(store, 3).partial, check_store(store, 3).duplicates) == (0, 0, 0)
     store.write(lambda con: con.execute("DELETE FROM activations WHERE cluster = 'batch0'"))
     store.write(lambda con: con.execute("INSERT INTO activations FROM activations WHERE cluster = 'batch1' LIMIT 7"))
     store.write(lambda con: con.execute("DELETE FROM activations WHERE cluster = 'batch2' AND function LIKE '%07'"))
-    result = look(store, 3)
-    assert (result.lost, result.halves, result.doubles) == (
+    result = check_store(store, 3)
+    assert (result.lost, result.partial, result.duplicates) == (
         1,
         2,
         7,

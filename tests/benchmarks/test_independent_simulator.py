@@ -1,0 +1,94 @@
+"""Accuracy on an independently written simulator, which was not used for tuning.
+
+The simulator is an external test input. The tests are skipped without it.
+"""
+
+import importlib.util
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from benchmarks.interference.methods import estimate_pair_table, predict_naive
+from benchmarks.interference.metrics import (
+    ScoredPairs,
+    auroc,
+    calibration_error,
+    f1,
+    frequent_pairs,
+    precision,
+    seen_pairs,
+    unseen_pairs,
+)
+from benchmarks.simulation import cluster
+from benchmarks.simulation.design_matrices import fit_victims
+
+#: The thresholds apply to the mean over these scenarios of 20,000 activations.
+SEEDS = (3, 4)
+
+
+@pytest.fixture(scope="module")
+def predictions(external_inputs):
+    """The predictions of the estimator and of the naive estimate for each scenario."""
+    cosim = _load_module(external_inputs / "tools" / "cosim.py")
+    return [_predict(cosim, seed) for seed in SEEDS]
+
+
+def _predict(cosim, seed):
+    scenario = cosim.make_world(seed)
+    records = _to_records(cosim.simulate(scenario, cosim.arrivals(scenario, 20_000)[0]))
+    functions, node_types = int(scenario["F"]), scenario["ntype"].astype(np.int64)
+    table = estimate_pair_table(fit_victims(records, node_types, functions), np.exp(scenario["prof"]))
+    interferes = scenario["lab"][table.victim, table.aggressor]
+    ours = ScoredPairs(table.probability, interferes, table.effective_overlaps)
+    return ours, ScoredPairs(predict_naive(records, node_types, functions), interferes, table.effective_overlaps)
+
+
+def test_frequent_pairs_are_classified_accurately(predictions):
+    assert np.mean([f1(ours, frequent_pairs(ours)) for ours, _ in predictions]) >= 0.90
+    assert np.mean([f1(naive, frequent_pairs(naive)) for _, naive in predictions]) < 0.50
+
+
+def test_confident_detections_are_precise(predictions):
+    assert np.mean([precision(ours, seen_pairs(ours)) for ours, _ in predictions]) >= 0.97
+
+
+def test_unseen_pairs_are_ranked(predictions):
+    assert np.mean([auroc(ours, unseen_pairs(ours)) for ours, _ in predictions]) >= 0.87
+
+
+@pytest.mark.parametrize("select_pairs", [seen_pairs, unseen_pairs])
+def test_probabilities_are_calibrated(predictions, select_pairs):
+    assert np.mean([calibration_error(ours, select_pairs(ours)) for ours, _ in predictions]) <= 0.04
+
+
+def _load_module(path: Path):
+    spec = importlib.util.spec_from_file_location("cosim", path)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _to_records(runs):
+    """Convert the external simulator's data frame to `cluster.Records`."""
+    n = len(runs)
+
+    def integers(name):
+        return runs[name].to_numpy().astype(np.int64)
+
+    def floats(name):
+        return runs[name].to_numpy().astype(float)
+
+    return cluster.Records(
+        function=integers("f"),
+        node=integers("node"),
+        start=floats("start"),
+        end=floats("end"),
+        initialisation=floats("init"),
+        wait=floats("wait"),
+        cold=runs["cold"].to_numpy().astype(bool),
+        version=np.zeros(n, np.int64),
+        throttled=np.zeros(n),
+        work=floats("work"),
+        true_node=integers("node"),
+    )
