@@ -20,7 +20,7 @@ from pipeline.clients.kubernetes import KubernetesClient
 from tests.support import ports
 from tests.support.cluster import Cluster, wait_scheduler
 from tests.support.installed import NAME, SYSTEM, Installed
-from tests.support.renderers import kustomized
+from tests.support.renderers import render_kustomize
 from tests.support.webhook_cluster import WebhookCluster, serving
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -129,7 +129,7 @@ def cluster(kubeconfig: Path) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def documents() -> list[dict[str, Any]]:
     """Every object of an installation with all features."""
-    return kustomized(OVERLAY)
+    return render_kustomize(OVERLAY)
 
 
 @pytest.fixture(scope="module")
@@ -139,7 +139,7 @@ def installation(
     """The default overlay's objects; the webhook's own are left to the test that has somebody to ask."""
     cluster = Cluster(running.kubeconfig, f"t{uuid.uuid4().hex[:8]}")
     made = Installed(cluster, documents, tmp_path_factory.mktemp("installed"))
-    base = {(each["kind"], each["metadata"]["name"]) for each in kustomized("overlays/default")}
+    base = {(each["kind"], each["metadata"]["name"]) for each in render_kustomize("overlays/default")}
     made.apply(
         [each for key, each in made.objects.items() if key in base and key[0] != "MutatingWebhookConfiguration"]
     )

@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.cluster import Cluster, wait_for
 from tests.support.installed import PATHS
-from tests.support.renderers import DEPLOY, charted, kustomized, program
+from tests.support.renderers import DEPLOY, find_program, render_chart, render_kustomize
 
 pytestmark = pytest.mark.cluster
 OVERLAY = str(Path(__file__).parent / "kubernetes-1.20")
@@ -35,7 +35,12 @@ EVERYTHING = (
 def _run(cluster: Cluster, name: str, *arguments: str) -> str:
     environment = {**os.environ, "KUBECONFIG": str(cluster.kubeconfig)}
     done = subprocess.run(
-        [str(program(name)), *arguments], env=environment, capture_output=True, text=True, check=False, timeout=300
+        [str(find_program(name)), *arguments],
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=300,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -110,7 +115,7 @@ def system(cluster: Cluster) -> Iterator[str]:
 
 
 def test_kubectl_apply_is_idempotent_and_delete_removes_everything(cluster: Cluster, system: str) -> None:
-    documents = kustomized(OVERLAY)
+    documents = render_kustomize(OVERLAY)
     first = _run(cluster, "kubectl", "apply", "-k", OVERLAY).splitlines()
     assert len(first) == len(documents)
     assert all(_existing(cluster, documents, system).values())
@@ -127,7 +132,7 @@ def test_kubectl_apply_is_idempotent_and_delete_removes_everything(cluster: Clus
 
 def test_helm_uninstall_removes_everything_except_crds(cluster: Cluster, chart: Path, namespace: str) -> None:
     """Helm never deletes CRDs, because that would delete their objects too."""
-    documents = charted(*EVERYTHING, namespace=namespace)
+    documents = render_chart(*EVERYTHING, namespace=namespace)
     values = [part for value in EVERYTHING for part in ("--set", value)]
     where = ("-n", namespace)
     _run(

@@ -1,4 +1,4 @@
-"""The manifests of disk affinity: valid, and the schema of the rules takes what is written and nothing else."""
+"""Tests of the patch that adds affinity rules to the storage driver's reservation CRD."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from tests.support.disks import ANNOTATIONS
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "disks"
 PATCH = yaml.safe_load((DEPLOY / "reservation-rules.yaml").read_text("utf-8"))
-EVERYTHING = {
+ALL_ANNOTATIONS = {
     "TYPES": "pod-bound-required,dedicated-preferred",
     "TOL": "pool",
     "ATYPES": "pod-label-required,profile-disk-high-preferred",
@@ -21,31 +21,31 @@ EVERYTHING = {
 }
 
 
-def checked(schema, value, at="AffinityRules"):
-    """Fail where *value* has anything that *schema* would prune or refuse."""
+def assert_matches_schema(schema, value, path="AffinityRules"):
+    """Fail if the API server would prune or reject any part of the value."""
     if schema["type"] == "object":
-        assert set(value) <= set(schema["properties"]), at
-        assert set(schema.get("required", ())) <= set(value), at
+        assert set(value) <= set(schema["properties"]), path
+        assert set(schema.get("required", ())) <= set(value), path
         for key, item in value.items():
-            checked(schema["properties"][key], item, f"{at}.{key}")
+            assert_matches_schema(schema["properties"][key], item, f"{path}.{key}")
     elif schema["type"] == "array":
         for item in value:
-            checked(schema["items"], item, at)
+            assert_matches_schema(schema["items"], item, path)
     else:
-        assert isinstance(value, {"string": str, "boolean": bool}[schema["type"]]), at
-        assert value in schema.get("enum", [value]), at
+        assert isinstance(value, {"string": str, "boolean": bool}[schema["type"]]), path
+        assert value in schema.get("enum", [value]), path
 
 
-@pytest.mark.parametrize("left_out", [(), *((name,) for name in EVERYTHING if name != "ALABELS")])
-def test_the_schema_holds_every_rule_that_is_written(left_out):
-    gone = {*left_out, *(("ALABELS",) if left_out == ("ATYPES",) else ())}
-    given = {ANNOTATIONS[name]: value for name, value in EVERYTHING.items() if name not in gone}
-    checked(PATCH[0]["value"], encode_affinity_rules(parse_affinities(given, "default")))
+@pytest.mark.parametrize("omitted", [(), *((name,) for name in ALL_ANNOTATIONS if name != "ALABELS")])
+def test_the_schema_accepts_every_encoded_rule(omitted):
+    removed = {*omitted, *(("ALABELS",) if omitted == ("ATYPES",) else ())}
+    annotations = {ANNOTATIONS[name]: value for name, value in ALL_ANNOTATIONS.items() if name not in removed}
+    assert_matches_schema(PATCH[0]["value"], encode_affinity_rules(parse_affinities(annotations, "default")))
 
 
-def test_the_patch_adds_to_the_schema_of_the_driver():
+def test_the_patch_extends_the_drivers_schema():
     properties = {"spec": {"properties": {"Status": {}}}}
     crd = {"spec": {"versions": [{"schema": {"openAPIV3Schema": {"properties": properties}}}]}}
-    after = jsonpatch.apply_patch(crd, PATCH)
-    properties = after["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]
+    patched = jsonpatch.apply_patch(crd, PATCH)
+    properties = patched["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]
     assert set(properties) == {"Status", "AffinityRules"}

@@ -1,4 +1,4 @@
-"""The committed manifests are what the code makes, and Kustomize and Helm render the same from them."""
+"""Check that the committed manifests are up to date, and that Kustomize and Helm render the same objects."""
 
 import importlib
 import json
@@ -15,9 +15,9 @@ from pydantic import ValidationError
 from deploy.components import OPTIONAL
 from deploy.generate import DIRECTORY, GENERATED_DIRECTORIES, documents
 from deploy.kustomize import OVERLAYS
-from tests.support.renderers import DEPLOY, charted, kustomized, program
+from tests.support.renderers import DEPLOY, find_program, render_chart, render_kustomize
 
-#: What a chart is told for each overlay, and further ones that have none.
+#: The Helm values that correspond to each Kustomize overlay.
 VALUES: dict[str, tuple[str, ...]] = {
     "default": (),
     "cert-manager": ("certificates=certManager", "serviceMonitor=true"),
@@ -29,7 +29,7 @@ VALUES: dict[str, tuple[str, ...]] = {
 Documents = list[dict[str, Any]]
 
 
-def test_the_committed_files_are_what_the_code_makes() -> None:
+def test_the_committed_files_match_the_generator() -> None:
     committed = {
         str(path.relative_to(DIRECTORY)): path.read_text(encoding="utf-8")
         for name in GENERATED_DIRECTORIES
@@ -39,71 +39,83 @@ def test_the_committed_files_are_what_the_code_makes() -> None:
     assert committed == documents()
 
 
-def _told(found: Documents) -> dict[tuple[str, str, str], dict[str, Any]]:
-    told = {(each["kind"], each["metadata"].get("namespace", ""), each["metadata"]["name"]): each for each in found}
-    assert len(told) == len(found)
-    return told
+def _index_by_identity(objects: Documents) -> dict[tuple[str, str, str], dict[str, Any]]:
+    index = {
+        (document["kind"], document["metadata"].get("namespace", ""), document["metadata"]["name"]): document
+        for document in objects
+    }
+    assert len(index) == len(objects)
+    return index
 
 
 @pytest.mark.parametrize("overlay", OVERLAYS)
-def test_helm_and_kustomize_make_the_same_objects(overlay: str) -> None:
-    """Helm makes no namespace, and brings all kinds whether they are needed or not."""
-    by_helm = _told(charted(*VALUES[overlay]))
-    by_kustomize = _told(kustomized(f"overlays/{overlay}"))
+@pytest.mark.slow
+def test_helm_and_kustomize_render_the_same_objects(overlay: str) -> None:
+    """The exceptions: Helm creates no namespace, and always includes all CRDs."""
+    by_helm = _index_by_identity(render_chart(*VALUES[overlay]))
+    by_kustomize = _index_by_identity(render_kustomize(f"overlays/{overlay}"))
     del by_kustomize["Namespace", "", "colocation-system"]
-    kinds = {key for key in by_helm if key[0] == "CustomResourceDefinition"}
-    assert {key for key in by_kustomize if key[0] == "CustomResourceDefinition"} <= kinds
-    assert set(by_helm) - kinds == {key for key in by_kustomize if key[0] != "CustomResourceDefinition"}
+    crds = {key for key in by_helm if key[0] == "CustomResourceDefinition"}
+    assert {key for key in by_kustomize if key[0] == "CustomResourceDefinition"} <= crds
+    assert set(by_helm) - crds == {key for key in by_kustomize if key[0] != "CustomResourceDefinition"}
     for key, document in by_kustomize.items():
         assert by_helm[key] == document, key
 
 
-_THIRD = {"monitoring.coreos.com", "cert-manager.io"}
+_THIRD_PARTY_GROUPS = {"monitoring.coreos.com", "cert-manager.io"}
 
 
-def _rendered(what: str) -> Documents:
-    if what == "helm":
-        return charted("clientCertificates=true", "serviceMonitor=true", namespace="elsewhere")
-    return kustomized(f"overlays/{what}")
+def _render(variant: str) -> Documents:
+    if variant == "helm":
+        return render_chart("clientCertificates=true", "serviceMonitor=true", namespace="elsewhere")
+    return render_kustomize(f"overlays/{variant}")
 
 
 @pytest.mark.parametrize(
-    ("what", "version"), [("cert-manager", "1.37"), ("everything", "1.25"), ("everything", "1.37"), ("helm", "1.37")]
+    ("variant", "version"),
+    [("cert-manager", "1.37"), ("everything", "1.25"), ("everything", "1.37"), ("helm", "1.37")],
 )
-def test_every_object_is_valid_without_unknown_fields(what: str, version: str) -> None:
-    found = _rendered(what)
-    assert len(found) > 20
-    for document in found:
-        if document["apiVersion"].partition("/")[0] not in _THIRD:
+@pytest.mark.slow
+def test_every_object_is_valid_without_unknown_fields(variant: str, version: str) -> None:
+    objects = _render(variant)
+    assert len(objects) > 20
+    for document in objects:
+        if document["apiVersion"].partition("/")[0] not in _THIRD_PARTY_GROUPS:
             kubernetes_validate.validate(document, version, strict=True)
 
 
-def test_what_most_clusters_get_is_a_part_of_everything() -> None:
-    default, everything = _told(_rendered("default")), _told(_rendered("everything"))
+@pytest.mark.slow
+def test_the_default_overlay_is_a_subset_of_everything() -> None:
+    default, everything = _index_by_identity(_render("default")), _index_by_identity(_render("everything"))
     assert all(everything[key] == document for key, document in default.items())
 
 
-#: Where the kinds of other operators are, as models generated from these operators' own definitions. They are
-#: several hundred and take seconds to import, which only the tests that use them shall pay.
-THIRD_PARTIES = {
+#: Modules with models generated from the CRDs of other operators. They take seconds to import, so they are loaded on
+#: demand.
+THIRD_PARTY_MODELS = {
     "cert-manager.io/v1": "cloudcoil.models.cert_manager.v1",
     "monitoring.coreos.com/v1": "cloudcoil.models.prometheus_operator.v1",
 }
 
 
 def _model(document: dict[str, Any]) -> Any:
-    return getattr(importlib.import_module(THIRD_PARTIES[document["apiVersion"]]), document["kind"])
+    return getattr(importlib.import_module(THIRD_PARTY_MODELS[document["apiVersion"]]), document["kind"])
 
 
-def _of_third_parties() -> Documents:
-    return [each for each in kustomized("overlays/cert-manager") if each["apiVersion"].partition("/")[0] in _THIRD]
+def _third_party_objects() -> Documents:
+    return [
+        document
+        for document in render_kustomize("overlays/cert-manager")
+        if document["apiVersion"].partition("/")[0] in _THIRD_PARTY_GROUPS
+    ]
 
 
-def test_objects_of_other_operators_are_valid_by_their_definitions_without_unknown_fields() -> None:
-    found = _of_third_parties()
-    assert {each["kind"] for each in found} == {"Certificate", "Issuer", "ServiceMonitor"}
-    for each in found:
-        _model(each).model_validate(each, extra="forbid")
+@pytest.mark.slow
+def test_third_party_objects_are_valid_without_unknown_fields() -> None:
+    objects = _third_party_objects()
+    assert {document["kind"] for document in objects} == {"Certificate", "Issuer", "ServiceMonitor"}
+    for document in objects:
+        _model(document).model_validate(document, extra="forbid")
 
 
 @pytest.mark.parametrize(
@@ -115,30 +127,35 @@ def test_objects_of_other_operators_are_valid_by_their_definitions_without_unkno
         ("Issuer", ("ca",), "root"),
     ],
 )
-def test_a_fault_in_an_object_of_another_operator_is_found(kind: str, path: tuple[Any, ...], value: str) -> None:
-    wrong = next(each for each in _of_third_parties() if each["kind"] == kind)
-    place = wrong["spec"]
+@pytest.mark.slow
+def test_an_invalid_third_party_object_is_detected(kind: str, path: tuple[Any, ...], value: str) -> None:
+    invalid = next(document for document in _third_party_objects() if document["kind"] == kind)
+    parent = invalid["spec"]
     for step in path[:-1]:
-        place = place[step]
-    place[path[-1]] = value
+        parent = parent[step]
+    parent[path[-1]] = value
     with pytest.raises(ValidationError, match=str(path[-1])):
-        _model(wrong).model_validate(wrong, extra="forbid")
+        _model(invalid).model_validate(invalid, extra="forbid")
 
 
-def test_every_part_is_in_an_overlay_or_for_one_of_ones_own() -> None:
+def test_every_component_except_client_certificates_is_in_an_overlay() -> None:
     used = {name for _, components in OVERLAYS.values() for name in components}
     assert set(OPTIONAL) - used == {"client-certificates"}
 
 
-def test_helm_finds_nothing_to_mend() -> None:
-    done = subprocess.run(
-        [str(program("helm")), "lint", "--strict", str(DEPLOY / "chart")], capture_output=True, text=True, check=False
+@pytest.mark.slow
+def test_helm_lint_passes() -> None:
+    result = subprocess.run(
+        [str(find_program("helm")), "lint", "--strict", str(DEPLOY / "chart")],
+        capture_output=True,
+        text=True,
+        check=False,
     )
-    assert done.returncode == 0, done.stdout
+    assert result.returncode == 0, result.stdout
 
 
 @pytest.mark.parametrize(
-    ("given", "named"),
+    ("setting", "expected_error"),
     [
         ("features.diskReservations=true", "/features/disks"),
         ("features.regionOperators=true", "/features/regions"),
@@ -153,27 +170,28 @@ def test_helm_finds_nothing_to_mend() -> None:
         ("storage=much", "/storage"),
     ],
 )
-def test_values_that_contradict_or_are_misspelled_are_refused_by_name(given: str, named: str) -> None:
-    command = [str(program("helm")), "template", "advisor", str(DEPLOY / "chart"), "--set", given]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-    assert done.returncode != 0
-    assert named in done.stderr.replace("'", "").replace(".", "/")
+@pytest.mark.slow
+def test_invalid_helm_values_are_rejected_by_name(setting: str, expected_error: str) -> None:
+    command = [str(find_program("helm")), "template", "advisor", str(DEPLOY / "chart"), "--set", setting]
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+    assert result.returncode != 0
+    assert expected_error in result.stderr.replace("'", "").replace(".", "/")
 
 
-def _overlay(directory: Path, *components: str) -> subprocess.CompletedProcess[str]:
-    """Have Kustomize render an overlay of one's own in *directory*, with *components* on the base."""
-    above = Path(os.path.relpath(DEPLOY.resolve() / "kustomize", directory.resolve()))
+def _render_custom_overlay(directory: Path, *components: str) -> subprocess.CompletedProcess[str]:
+    """Render an overlay that adds these components to the base."""
+    kustomize_root = Path(os.path.relpath(DEPLOY.resolve() / "kustomize", directory.resolve()))
     overlay = {
-        "resources": [str(above / "base")],
-        "components": [str(above / "components" / each) for each in components],
+        "resources": [str(kustomize_root / "base")],
+        "components": [str(kustomize_root / "components" / name) for name in components],
     }
     (directory / "kustomization.yaml").write_text(yaml.safe_dump(overlay), encoding="utf-8")
-    command = [str(program("kubectl")), "kustomize", str(directory)]
+    command = [str(find_program("kubectl")), "kustomize", str(directory)]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
 
 
 @pytest.mark.parametrize(
-    ("components", "named"),
+    ("components", "expected_error"),
     [
         (["disk-reservations"], "ConfigMap.v1.[noGrp]/colocation-advisor-disks.colocation-system"),
         (["disk-reservations", "disks"], "ConfigMap.v1.[noGrp]/colocation-advisor-disks.colocation-system"),
@@ -182,19 +200,23 @@ def _overlay(directory: Path, *components: str) -> subprocess.CompletedProcess[s
         (["hosts", "hosts"], "may not add resource with an already registered id"),
     ],
 )
-def test_components_that_contradict_or_lack_another_are_refused(
-    components: list[str], named: str, tmp_path: Path
+@pytest.mark.slow
+def test_conflicting_components_and_missing_dependencies_are_rejected(
+    components: list[str], expected_error: str, tmp_path: Path
 ) -> None:
-    done = _overlay(tmp_path, *components)
-    assert done.returncode != 0
-    assert named in done.stderr
+    result = _render_custom_overlay(tmp_path, *components)
+    assert result.returncode != 0
+    assert expected_error in result.stderr
 
 
-def test_what_one_component_needs_of_another_is_told_by_both_ways_of_installing(tmp_path: Path) -> None:
-    needs = {name: part.needs for name, part in OPTIONAL.items() if part.needs}
+@pytest.mark.slow
+def test_component_dependencies_render_and_are_documented(tmp_path: Path) -> None:
+    needs = {name: component.needs for name, component in OPTIONAL.items() if component.needs}
     assert needs == {"disk-reservations": "disks", "region-operators": "regions"}
-    done = _overlay(tmp_path, *(each for feature, needed in needs.items() for each in (needed, feature)))
-    assert done.returncode == 0, done.stderr
+    result = _render_custom_overlay(
+        tmp_path, *(name for feature, needed in needs.items() for name in (needed, feature))
+    )
+    assert result.returncode == 0, result.stderr
     rows = {row[1].strip(" `"): row[-2].strip(" `") for row in map(_cells, _readme()) if len(row) == 6}
     assert {name: rows[name] for name in OPTIONAL if rows.get(name)} == needs
 
@@ -207,7 +229,7 @@ def _cells(line: str) -> list[str]:
     return line.split("|")
 
 
-def test_every_value_of_the_chart_has_a_form() -> None:
+def test_every_chart_value_has_a_schema() -> None:
     schema = json.loads((DEPLOY / "chart" / "values.schema.json").read_text())
     values = yaml.safe_load((DEPLOY / "chart" / "values.yaml").read_text())
     assert set(schema["properties"]) == {*values, "global"}

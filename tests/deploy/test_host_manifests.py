@@ -1,4 +1,4 @@
-"""The kind that host constraints bring along is valid."""
+"""Validate the CRDs for host constraints."""
 
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,10 @@ DOCUMENTS: list[dict[str, Any]] = [
 ]
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda each: f"{each['kind']}-{each['metadata']['name']}")
+@pytest.mark.parametrize(
+    "document", DOCUMENTS, ids=lambda document: f"{document['kind']}-{document['metadata']['name']}"
+)
 @pytest.mark.parametrize("version", ["1.25", "1.37"])
+@pytest.mark.slow
 def test_every_manifest_is_valid_without_unknown_fields(document: dict[str, Any], version: str) -> None:
     kubernetes_validate.validate(document, version, strict=True)

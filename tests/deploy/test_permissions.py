@@ -1,4 +1,4 @@
-"""What the doctor asks for is what the roles give, feature by feature."""
+"""Check that ``colocate doctor`` tests exactly the permissions that the roles grant."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -9,7 +9,7 @@ from deploy import rbac
 from jobs.doctor import kubernetes
 
 
-def given(rules: Iterable[Any]) -> set[tuple[str, str, str]]:
+def granted_permissions(rules: Iterable[Any]) -> set[tuple[str, str, str]]:
     return {
         (group, resource, verb)
         for rule in rules
@@ -19,12 +19,12 @@ def given(rules: Iterable[Any]) -> set[tuple[str, str, str]]:
     }
 
 
-def asked(*features: str) -> set[tuple[str, str, str]]:
+def checked_permissions(*features: str) -> set[tuple[str, str, str]]:
     return {
-        (right.group, right.resource, verb)
+        (permission.group, permission.resource, verb)
         for feature in features
-        for right in kubernetes.FEATURE_PERMISSIONS[feature].permissions
-        for verb in right.verbs
+        for permission in kubernetes.FEATURE_PERMISSIONS[feature].permissions
+        for verb in permission.verbs
     }
 
 
@@ -40,9 +40,9 @@ ROLES = {
 
 
 @pytest.mark.parametrize("features", ROLES, ids="+".join)
-def test_the_doctor_asks_for_each_right_of_the_role(features: tuple[str, ...]) -> None:
-    assert asked(*features) == given(ROLES[features])
+def test_the_doctor_checks_exactly_the_permissions_of_the_role(features: tuple[str, ...]) -> None:
+    assert checked_permissions(*features) == granted_permissions(ROLES[features])
 
 
 def test_every_feature_has_a_role() -> None:
-    assert {each for features in ROLES for each in features} == set(kubernetes.FEATURE_PERMISSIONS)
+    assert {feature for features in ROLES for feature in features} == set(kubernetes.FEATURE_PERMISSIONS)

@@ -1,4 +1,4 @@
-"""The manifests of consistent regions: valid, typed, and as much as is needed and no more."""
+"""Check the validity, schemas and permissions of the manifests for consistent regions."""
 
 from pathlib import Path
 from typing import Any
@@ -17,16 +17,23 @@ DOCUMENTS = [
     if file.stem != "kustomization"
     for document in yaml.safe_load_all(file.read_text("utf-8"))
 ]
-CRDS = {each["spec"]["names"]["kind"]: each for each in DOCUMENTS if each["kind"] == "CustomResourceDefinition"}
+CRDS = {
+    document["spec"]["names"]["kind"]: document
+    for document in DOCUMENTS
+    if document["kind"] == "CustomResourceDefinition"
+}
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda each: f"{each['kind']}-{each['metadata']['name']}")
+@pytest.mark.parametrize(
+    "document", DOCUMENTS, ids=lambda document: f"{document['kind']}-{document['metadata']['name']}"
+)
 @pytest.mark.parametrize("version", ["1.25", "1.37"])
+@pytest.mark.slow
 def test_every_manifest_is_valid_without_unknown_fields(document: dict[str, Any], version: str) -> None:
     kubernetes_validate.validate(document, version, strict=True)
 
 
-def test_the_kinds_have_their_names() -> None:
+def test_crd_names_scopes_and_versions() -> None:
     names = {
         kind: (crd["metadata"]["name"], crd["spec"]["names"]["shortNames"], crd["spec"]["scope"])
         for kind, crd in CRDS.items()
@@ -40,7 +47,7 @@ def test_the_kinds_have_their_names() -> None:
         assert version["additionalPrinterColumns"]
 
 
-def test_the_schema_types_every_field_that_is_written() -> None:
+def test_the_schema_covers_every_field_of_the_spec_and_status() -> None:
     [version] = CRDS["ConsistentRegion"]["spec"]["versions"]
     parts = version["schema"]["openAPIV3Schema"]["properties"]
     for part, kind in (("spec", RegionSpec), ("status", RegionStatus)):
@@ -50,7 +57,7 @@ def test_the_schema_types_every_field_that_is_written() -> None:
 
 
 def test_an_operator_may_only_write_statuses_and_its_lease() -> None:
-    [role] = [each for each in DOCUMENTS if each["kind"] == "Role"]
+    [role] = [document for document in DOCUMENTS if document["kind"] == "Role"]
     written = {
         resource
         for rule in role["rules"]
