@@ -68,8 +68,11 @@ def run(scale: float = 1.0) -> list[Figure]:
 
 
 def soak(scale: float = 1.0) -> list[Figure]:
-    """Measure an hour of cycles in real time. Below full scale, fewer cycles run back to back."""
-    return run_in_subprocess(_measure_cycles, scale, max(1, round(SOAK_CYCLES * scale)), scale >= 1.0)
+    """Measure an hour of cycles in real time.
+
+    Below full scale, fewer cycles run back to back, and the cluster shrinks with the square of the scale.
+    """
+    return run_in_subprocess(_measure_cycles, scale * scale, max(2, round(SOAK_CYCLES * scale)), scale >= 1.0)
 
 
 def _measure_cycles(scale: float, count: int, real_time: bool) -> list[Figure]:
