@@ -1,1 +1,1 @@
-"""What runs: the commands, the service and the schedule; the only place where parts are wired together."""
+"""The commands, servers and scheduled jobs, which connect the other packages to each other."""

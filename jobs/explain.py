@@ -1,7 +1,4 @@
-"""One pair explained: what the snapshot tells, with what the store knows of the model that told it.
-
-The functions and consistent regions of each cluster, by their names.
-"""
+"""Gather the data that explains a pair's estimate from the snapshot and the store."""
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -25,32 +22,32 @@ from jobs.config import Settings
 from jobs.tables import TABLE_SPECS, select_rows
 from pipeline.errors import BadInput
 
-_LISTED_BY: Mapping[str, str] = {"function": "colocate functions", "region": "colocate regions list"}
+_LIST_COMMANDS: Mapping[str, str] = {"function": "colocate functions", "region": "colocate regions list"}
 
 
-def known_names(snapshot: Snapshot) -> dict[str, set[str]]:
-    """Return the names of functions and regions by cluster."""
-    found: dict[str, set[str]] = {}
+def names_by_cluster(snapshot: Snapshot) -> dict[str, set[str]]:
+    """Return the names of the functions and consistent regions of each cluster."""
+    names: dict[str, set[str]] = {}
     for row in snapshot["functions"].select(["cluster", "function"]).to_pylist():
-        found.setdefault(row["cluster"], set()).add(row["function"])
+        names.setdefault(row["cluster"], set()).add(row["function"])
     for row in snapshot["regions"].select(["cluster", "namespace", "stream_job", "region"]).to_pylist():
-        found.setdefault(row["cluster"], set()).add(
+        names.setdefault(row["cluster"], set()).add(
             regions.region_function_name(row["namespace"], row["stream_job"], row["region"])
         )
-    return found
+    return names
 
 
-def there(wanted: Sequence[str], known: Mapping[str, Collection[str]], cluster: str | None) -> None:
-    """Raise `BadInput` for the first of the *wanted* names that no cluster (or not *cluster*) of the *known* has."""
-    chosen = known if cluster is None else (cluster,)
-    for name in wanted:
-        if not any(name in known.get(each, ()) for each in chosen):
+def require_names(names: Sequence[str], existing: Mapping[str, Collection[str]], cluster: str | None) -> None:
+    """Raise `BadInput` if a function or region does not exist in `cluster`, or in any cluster if that is None."""
+    clusters = existing if cluster is None else (cluster,)
+    for name in names:
+        if not any(name in existing.get(candidate, ()) for candidate in clusters):
             kind = "region" if name.startswith(regions.REGION_PREFIX) else "function"
-            where = "" if cluster is None else f" of cluster {cluster}"
-            raise BadInput(f"{kind} {name!r}: no such {kind}{where} ({_LISTED_BY[kind]} lists them)")
+            where = "" if cluster is None else f" in cluster {cluster}"
+            raise BadInput(f"{kind} {name!r}: no such {kind}{where} ({_LIST_COMMANDS[kind]} lists them)")
 
 
-_UNKNOWN: Mapping[str, Any] = {
+_UNKNOWN_PAIR: Mapping[str, Any] = {
     "status": "unknown",
     "node_type": "",
     "effective_overlaps": 0.0,
@@ -66,55 +63,66 @@ def explain(
     aggressor: str,
     cluster: str | None,
     node_type: str | None,
-    patience: timedelta | None = None,
+    timeout: timedelta | None = None,
 ) -> list[dict[str, Any]]:
-    """Return one explanation for each cluster that knows both functions (and node type, where one is told apart).
+    """Explain the effect of an aggressor on a victim.
 
-    The victim may be a consistent region. Where a *node_type* is not told apart, what holds for all of them is
-    explained. *patience* is how long to wait for a busy store, by default as the settings say.
+    Args:
+        settings: The settings that locate the store.
+        snapshot: The published estimates.
+        victim: Name of a function or a consistent region.
+        aggressor: Name of a function.
+        cluster: Only this cluster, or None for all clusters that have both functions.
+        node_type: Only this node type. If it has no separate estimate, the estimate for all types is explained.
+        timeout: Maximum wait for a busy store. The default is ``store.deadline``.
 
-    Raises `BadInput` naming a function that no cluster (or not *cluster*) knows, a node type of which there is no
-    node, and where the store cannot be read.
+    Returns:
+        One explanation per cluster and per node type that has a separate estimate.
+
+    Raises:
+        BadInput: If a function or the node type is unknown, or the store cannot be read.
     """
-    held = settings.store.path.exists()
-    store = Store(settings.store.path, patience or settings.store.deadline) if held else None
-    found = []
-    for name in _clusters(snapshot, victim, aggressor, cluster):
-        there = set(_kinds(snapshot, name).values())
-        if node_type and node_type not in there:
-            raise BadInput(f"node type {node_type!r}: no node of cluster {name} is of it; {_listed(there)}")
-        for row in _rows(snapshot, victim, aggressor, name, node_type):
-            one_way = victim == aggressor or victim.startswith(regions.REGION_PREFIX)  # regions are victims alone
-            reverse = None if one_way else _rows(snapshot, aggressor, victim, name, row["node_type"])[0]
-            found.append(explain_pair(_facts(settings, snapshot, store, row, reverse)))
-    return found
+    store_exists = settings.store.path.exists()
+    store = Store(settings.store.path, timeout or settings.store.deadline) if store_exists else None
+    explanations = []
+    for name in _clusters_with_pair(snapshot, victim, aggressor, cluster):
+        node_types = set(_node_types(snapshot, name).values())
+        if node_type and node_type not in node_types:
+            raise BadInput(
+                f"node type {node_type!r}: not found in cluster {name}; {_describe_node_types(node_types)}"
+            )
+        for row in _pair_rows(snapshot, victim, aggressor, name, node_type):
+            one_way = victim == aggressor or victim.startswith(regions.REGION_PREFIX)
+            reverse = None if one_way else _pair_rows(snapshot, aggressor, victim, name, row["node_type"])[0]
+            explanations.append(explain_pair(_gather_facts(settings, snapshot, store, row, reverse)))
+    return explanations
 
 
-def _clusters(snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None) -> list[str]:
+def _clusters_with_pair(snapshot: Snapshot, victim: str, aggressor: str, cluster: str | None) -> list[str]:
     if aggressor.startswith(regions.REGION_PREFIX):
-        raise BadInput(f"{aggressor!r}: a consistent region is a victim alone, never an aggressor")
-    known = known_names(snapshot)
-    chosen = sorted(known) if cluster is None else [cluster]
-    both = [name for name in chosen if {victim, aggressor} <= known.get(name, set())]
-    if not both:
-        there((victim, aggressor), known, cluster)
-        raise BadInput(f"{victim!r} and {aggressor!r} are not of one cluster")
-    return both
+        raise BadInput(f"{aggressor!r}: a consistent region can only be a victim, not an aggressor")
+    names = names_by_cluster(snapshot)
+    candidates = sorted(names) if cluster is None else [cluster]
+    matching = [name for name in candidates if {victim, aggressor} <= names.get(name, set())]
+    if not matching:
+        require_names((victim, aggressor), names, cluster)
+        raise BadInput(f"{victim!r} and {aggressor!r} are not in the same cluster")
+    return matching
 
 
-def _rows(
+def _pair_rows(
     snapshot: Snapshot, victim: str, aggressor: str, cluster: str, node_type: str | None
 ) -> list[Mapping[str, Any]]:
-    """Return the told rows of a pair; one that says unknown where the pair is not listed."""
-    given = {"victim": victim, "aggressor": aggressor, "cluster": cluster}
-    rows: list[Mapping[str, Any]] = select_rows(TABLE_SPECS["interference"], snapshot, given).to_pylist()
+    """Return the snapshot rows of a pair, or a row with status "unknown" if there are none."""
+    filters = {"victim": victim, "aggressor": aggressor, "cluster": cluster}
+    rows: list[Mapping[str, Any]] = select_rows(TABLE_SPECS["interference"], snapshot, filters).to_pylist()
     if node_type is not None:
-        own = [row for row in rows if row["node_type"] == node_type]
-        rows = own or [row for row in rows if not row["node_type"]]
-    return rows or [{"victim": victim, "aggressor": aggressor, **_UNKNOWN, "cluster": cluster}]
+        specific = [row for row in rows if row["node_type"] == node_type]
+        rows = specific or [row for row in rows if not row["node_type"]]
+    return rows or [{"victim": victim, "aggressor": aggressor, **_UNKNOWN_PAIR, "cluster": cluster}]
 
 
-def _facts(
+def _gather_facts(
     settings: Settings,
     snapshot: Snapshot,
     store: Store | None,
@@ -122,91 +130,91 @@ def _facts(
     reverse: Mapping[str, Any] | None,
 ) -> PairFacts:
     cluster = pair["cluster"]
-    kinds = _kinds(snapshot, cluster)
+    node_types = _node_types(snapshot, cluster)
     name = snapshot.models.get(cluster, "")
-    facts: dict[str, Any] = {"model": {"model": name}, "has_details": False}
+    facts: dict[str, Any] = {"model": {"model": name}, "details": False}
     if store is not None:
-        facts |= store.read(partial(_details, cluster=cluster, model=name, pair=pair))
+        facts |= store.read(partial(_read_model_details, cluster=cluster, model=name, pair=pair))
         if pair["window_start"] is not None:
-            apart = bool(facts["model"].get("set_aside"))
-            seen = _seen(store, pair, cluster, pair["window_start"], apart=apart)
-            facts["overlaps_by_node"] = [{**place, "node_type": kinds.get(place["node"], "")} for place in seen]
+            has_holdout = bool(facts["model"].get("set_aside"))
+            overlaps = _overlaps_by_node(store, pair, cluster, pair["window_start"], has_holdout=has_holdout)
+            facts["seen"] = [{**row, "node_type": node_types.get(row["node"], "")} for row in overlaps]
     return PairFacts(
         pair=pair,
         reverse=reverse,
         min_overlaps=settings.learn.min_overlaps,
         min_effect=settings.learn.min_effect,
         min_runs=EstimatorOptions().min_rows,
-        node_types=sorted({kind for kind in kinds.values() if kind}),
-        nodes=len(kinds),
+        node_types=sorted({node_type for node_type in node_types.values() if node_type}),
+        nodes=len(node_types),
         unattributed=describe_unattributed(snapshot.attribution.get(cluster, {})),
         **facts,
     )
 
 
-def _kinds(snapshot: Snapshot, cluster: str) -> dict[str, str]:
-    """Return the type of each node of *cluster*, empty where it is not known."""
-    kinds: dict[str, str] = {}
-    for table in ("latencies", "nodes"):  # of a history from files the nodes may be known by their runs alone
-        own = snapshot[table].filter(pc.equal(snapshot[table]["cluster"].cast(pa.string()), cluster))
-        kinds |= dict(zip(own["node"].to_pylist(), own["node_type"].to_pylist(), strict=True))
-    kinds.pop("", None)
-    return kinds
+def _node_types(snapshot: Snapshot, cluster: str) -> dict[str, str]:
+    """Map each node of a cluster to its type, or to "" if the type is unknown."""
+    node_types: dict[str, str] = {}
+    for table in ("latencies", "nodes"):  # Imported history may name nodes only in its activations.
+        rows = snapshot[table].filter(pc.equal(snapshot[table]["cluster"].cast(pa.string()), cluster))
+        node_types |= dict(zip(rows["node"].to_pylist(), rows["node_type"].to_pylist(), strict=True))
+    node_types.pop("", None)
+    return node_types
 
 
-def _listed(node_types: set[str]) -> str:
+def _describe_node_types(node_types: set[str]) -> str:
     named = sorted(node_types - {""})
-    return f"there are {', '.join(named)}" if named else "none is known"
+    return f"available node types: {', '.join(named)}" if named else "no node has a type"
 
 
-def _details(con: DuckDBPyConnection, cluster: str, model: str, pair: Mapping[str, Any]) -> dict[str, Any]:
-    known = [each for each in models.list_models(con, cluster) if each.model == model]
-    if not known:
+def _read_model_details(con: DuckDBPyConnection, cluster: str, model: str, pair: Mapping[str, Any]) -> dict[str, Any]:
+    matching = [candidate for candidate in models.list_models(con, cluster) if candidate.model == model]
+    if not matching:
         return {}
-    [own] = known
-    victim, both = {"function": pair["victim"]}, {name: pair[name] for name in ("victim", "aggressor")}
+    [saved] = matching
+    victim_filter, pair_filter = {"function": pair["victim"]}, {name: pair[name] for name in ("victim", "aggressor")}
 
-    def rows(name: str, given: Mapping[str, str]) -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = models.read_table(con, own, name, given).to_pylist()
-        return found
+    def read_rows(name: str, filters: Mapping[str, str]) -> list[dict[str, Any]]:
+        records: list[dict[str, Any]] = models.read_table(con, saved, name, filters).to_pylist()
+        return records
 
     return {
         "model": {
             "model": model,
-            "number": own.number,
-            "created": own.created,
-            "reason": own.reason,
-            "window_start": own.window_start,
-            "window_end": own.window_end,
-            "code_version": own.code_version,
-            "set_aside": bool(own.metrics.get("holdout", {}).get("aside")),
+            "number": saved.number,
+            "created": saved.created,
+            "reason": saved.reason,
+            "window_start": saved.window_start,
+            "window_end": saved.window_end,
+            "code_version": saved.code_version,
+            "set_aside": bool(saved.metrics.get("holdout", {}).get("aside")),
         },
-        "has_details": True,
-        "evidence": _one(rows("pair_evidence", both)),
-        "comparison": _one(rows("comparisons", both)),
-        "fit": _one(rows("fits", victim)),
-        "controls": {row["control"]: row["moved"] for row in rows("controls", victim)},
-        "base_ms": {row["node_type"]: row["base_ms"] for row in rows("base_times", victim)},
+        "details": True,
+        "evidence": _first_row(read_rows("pair_evidence", pair_filter)),
+        "comparison": _first_row(read_rows("comparisons", pair_filter)),
+        "fit": _first_row(read_rows("fits", victim_filter)),
+        "controls": {row["control"]: row["moved"] for row in read_rows("controls", victim_filter)},
+        "base_ms": {row["node_type"]: row["base_ms"] for row in read_rows("base_times", victim_filter)},
     }
 
 
-def _one(rows: list[dict[str, Any]]) -> dict[str, Any]:
+def _first_row(rows: list[dict[str, Any]]) -> dict[str, Any]:
     return rows[0] if rows else {}
 
 
-def _seen(
-    store: Store, pair: Mapping[str, Any], cluster: str, since: datetime, *, apart: bool
+def _overlaps_by_node(
+    store: Store, pair: Mapping[str, Any], cluster: str, since: datetime, *, has_holdout: bool
 ) -> list[dict[str, Any]]:
-    """Return where the pair met; with *apart* runs that are set aside for judging models are no evidence."""
+    """Count the pair's overlaps on each node, without the hold-out activations if there are any."""
     victim, aggressor = (
         store.read(partial(activations.read_function_intervals, cluster=cluster, function=pair[role], since=since))
         for role in ("victim", "aggressor")
     )
-    if apart:
+    if has_holdout:
         nodes = unique_strings(victim["node"])
         key = hash_nodes(nodes.to_pylist())[to_codes(victim["node"], nodes)]
         victim = victim.filter(pa.array(~is_holdout(key, to_micros(victim["end"]))))
-    places: list[dict[str, Any]] = count_overlaps_by_node(
+    overlaps: list[dict[str, Any]] = count_overlaps_by_node(
         victim, aggressor, same=pair["victim"] == pair["aggressor"]
     ).to_pylist()
-    return places
+    return overlaps

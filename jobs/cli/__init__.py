@@ -1,4 +1,7 @@
-"""The command ``colocate``: one file a group of commands; `main` turns errors into one line and an exit code."""
+"""The ``colocate`` command line, with one module per group of commands.
+
+Commands import their dependencies when they run, so that ``colocate --help`` stays fast.
+"""
 
 from jobs.cli.main import main
 

@@ -1,4 +1,4 @@
-"""``python -m jobs.cli``: the command without its script, as the supervisor starts its children."""
+"""Run ``colocate`` as ``python -m jobs.cli``. The supervisor starts its child commands this way."""
 
 import sys
 

@@ -1,18 +1,18 @@
-"""``colocate collect``: one collection, now."""
+"""The ``collect`` command."""
 
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobs.cli.common import Clusters, Output, progress_bar, say, settings, utc_now
-from jobs.cli.output import Format, document, rows
+from jobs.cli.common import Clusters, Output, progress_bar, report, read_settings, utc_now
+from jobs.cli.output import Format, render_document, render_rows
 
 if TYPE_CHECKING:
     from jobs import collect as collection
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands of this file."""
+    """Add the commands of this module to the application."""
     app.command()(collect)
 
 
@@ -27,34 +27,44 @@ def collect(
     cluster: Clusters = None,
     output: Output = Format.table,
 ) -> None:
-    """Collect once, now, what is configured (default: everything); any number may run at once."""
+    """Copy data from the configured sources into the store.
+
+    Several collections may run at the same time. Exits with code 3 if some sources fail.
+    """
     from jobs import collect as collection
     from jobs.runtime import tracing
 
-    held = settings(context)
-    with tracing.session(held.trace, "collect"), progress_bar() as bar:
+    settings = read_settings(context)
+    with tracing.session(settings.trace, "collect"), progress_bar() as bar:
         task = bar.add_task("collecting", total=None)
 
-        def done(outcome: collection.CollectionResult) -> None:
+        def on_result(outcome: collection.CollectionResult) -> None:
             bar.advance(task)
             if bar.disable:
-                _say(outcome)
+                _report_result(outcome)
 
-        outcomes = collection.run(held, now=utc_now, only=sources or (), clusters=cluster or (), progress=done)
+        outcomes = collection.run(
+            settings, now=utc_now, only=sources or (), clusters=cluster or (), progress=on_result
+        )
     if output in (Format.json, Format.yaml):
-        typer.echo(document(outcomes, output), nl=False)
+        typer.echo(render_document(outcomes, output), nl=False)
     else:
         columns = ("source", "scope", "rows", "duplicates", "refused", "outcome", "reason", "message", "cluster")
-        typer.echo(rows(columns, ({c: getattr(o, c) for c in columns} for o in outcomes), output), nl=False)
+        typer.echo(
+            render_rows(
+                columns, ({column: getattr(result, column) for column in columns} for result in outcomes), output
+            ),
+            nl=False,
+        )
     raise typer.Exit(collection.exit_code(outcomes))
 
 
-def _say(outcome: "collection.CollectionResult") -> None:
+def _report_result(outcome: "collection.CollectionResult") -> None:
     scope = f"/{outcome.scope}" if outcome.scope else ""
-    said = f": {outcome.message}" if outcome.message else ""
-    say(
-        f"{outcome.cluster} {outcome.source}{scope}: {outcome.outcome}, {outcome.rows:,} new rows{said}",
-        well=outcome.outcome == "ok",
+    detail = f": {outcome.message}" if outcome.message else ""
+    report(
+        f"{outcome.cluster} {outcome.source}{scope}: {outcome.outcome}, {outcome.rows:,} new rows{detail}",
+        ok=outcome.outcome == "ok",
         cluster=outcome.cluster,
         source=outcome.source,
         scope=outcome.scope,

@@ -1,4 +1,4 @@
-"""What several commands share: the settings, the snapshot that answers come from, options that recur."""
+"""Options, exit codes, messages and progress reporting that several commands share."""
 
 import os
 import sys
@@ -20,77 +20,131 @@ if TYPE_CHECKING:
     from featurestore.snapshot import Snapshot
     from jobs.config import Settings
 
-#: Exit codes: done; the answer is no; bad input or configuration; some of the work failed and the rest was done.
-DONE, NO, BAD, PARTLY = 0, 1, 2, 3
+EXIT_OK = 0
+#: The command worked and its result is negative, for example because no node fits a pod.
+EXIT_NEGATIVE = 1
+#: The input or the configuration is invalid.
+EXIT_BAD_INPUT = 2
+#: Part of the work failed and the rest was completed.
+EXIT_PARTIAL = 3
 
-#: Set for commands that the supervisor runs: its standard error is a log, and what they say there are lines of it.
-LOGGED = "COLOCATE_LOGGED"
+#: The supervisor sets this environment variable for its child commands, which then write messages as log records.
+LOGGED_VARIABLE = "COLOCATE_LOGGED"
 
-#: Seconds between the lines of work that takes long, where there is no terminal.
-_A_LINE = 30.0
-
-Output = Annotated[Format, typer.Option("--output", "-o", help="form of the answer")]
+#: Time between progress lines when there is no terminal.
+_PROGRESS_INTERVAL_S = 30.0
 
 
-def named(given: Any) -> Any:
-    """Return what an option ``--cluster`` was *given*, a name, several or none: the same names in all commands."""
+def validate_cluster_option(value: Any) -> Any:
+    """Check the value of ``--cluster`` (a name, a list of names or None) and return it."""
     from jobs.config import wiring
 
-    for name in [given] if isinstance(given, str) else given or ():
+    for name in [value] if isinstance(value, str) else value or ():
         wiring.validate_cluster_name(name)
-    return given
+    return value
 
 
+Output = Annotated[Format, typer.Option("--output", "-o", help="output format")]
 Cluster = Annotated[
-    str | None, typer.Option("--cluster", callback=named, help="name of the cluster; default: the only one")
+    str | None,
+    typer.Option("--cluster", callback=validate_cluster_option, help="cluster name; optional if there is only one"),
 ]
 Clusters = Annotated[
-    list[str] | None, typer.Option("--cluster", callback=named, help="only this cluster; may be repeated")
+    list[str] | None,
+    typer.Option("--cluster", callback=validate_cluster_option, help="only this cluster; may be repeated"),
 ]
 
 
-def settings(context: typer.Context) -> "Settings":
-    """Read the settings that the command was given, and log as they say."""
+def read_settings(context: typer.Context) -> "Settings":
+    """Load the settings selected by ``--config`` and configure logging from them."""
     from jobs import config
     from jobs.runtime import logs
 
     root = context.find_root()
-    held = config.load_settings(root.obj if isinstance(root.obj, Path) else None)
-    verbose = root.params.get("verbose") or LOGGED in os.environ
-    logs.configure(logs.LEVELS[held.log.level if verbose else "warning"], held.log.form)
-    return held
+    settings = config.load_settings(root.obj if isinstance(root.obj, Path) else None)
+    verbose = root.params.get("verbose") or LOGGED_VARIABLE in os.environ
+    logs.configure(logs.LEVELS[settings.log.level if verbose else "warning"], settings.log.form)
+    return settings
 
 
-def utc_now() -> datetime:
-    """Return the time that a command hands on: aware, in UTC, read once."""
-    return datetime.now(UTC)
-
-
-def snapshot(held: "Settings") -> "Snapshot":
-    """Map the published snapshot; an empty one, with a warning on standard error, where none was published."""
+def read_snapshot(settings: "Settings") -> "Snapshot":
+    """Load the published snapshot. If there is none, print a warning and return an empty snapshot."""
     from featurestore.registry import snapshot_file
     from featurestore.snapshot import empty_snapshot
 
-    if held.store.snapshot.exists():
-        return snapshot_file.load_snapshot(held.store.snapshot)
-    brings = "colocate collect or import, then colocate learn"
-    warn(f"{held.store.snapshot}: no snapshot yet ({brings}); answering from nothing")
+    if settings.store.snapshot.exists():
+        return snapshot_file.load_snapshot(settings.store.snapshot)
+    warn(
+        f"{settings.store.snapshot}: no snapshot yet, so no cluster data or model is used;"
+        " run colocate collect or colocate import, then colocate learn"
+    )
     return empty_snapshot(utc_now())
 
 
+def select_cluster(name: str | None, settings: "Settings", snapshot: "Snapshot") -> str:
+    """Choose the cluster for a command: the named one, ``serve.cluster``, the only one, or ``default``.
+
+    Raises:
+        BadInput: If the named cluster is unknown.
+        typer.BadParameter: If there are several clusters and none is selected.
+    """
+    if name is not None:
+        return require_cluster(name, settings, snapshot)
+    if settings.serve.cluster is not None:
+        return settings.serve.cluster
+    names = [cluster.name for cluster in settings.clusters] or list(snapshot.clusters)
+    if len(names) > 1:
+        raise typer.BadParameter(f"--cluster: specify one of {', '.join(names)}")
+    return names[0] if names else "default"
+
+
+def require_cluster(name: str, settings: "Settings", snapshot: "Snapshot") -> str:
+    """Return a cluster name, or raise `BadInput` if there are clusters and none has this name."""
+    from jobs.config import wiring
+
+    return wiring.require_known_cluster(name, wiring.configured_clusters(settings), snapshot.clusters)
+
+
+def utc_now() -> datetime:
+    """Return the current time in UTC."""
+    return datetime.now(UTC)
+
+
+def parse_time(option: str, text: str | None) -> datetime | None:
+    """Parse the value of a time option: an RFC 3339 time, or a date, which means midnight UTC.
+
+    Raises:
+        BadInput: If the value is malformed or has no time zone.
+    """
+    if text is None:
+        return None
+    try:
+        time = datetime.fromisoformat(text)
+        if time.tzinfo is not None:
+            return time.astimezone(UTC)
+        if time.date().isoformat() == text:
+            return time.replace(tzinfo=UTC)
+        missing = " with a time zone"
+    except (ValueError, OverflowError):  # Conversion to UTC can leave the years 1 to 9999.
+        missing = ""
+    raise BadInput(f"{option}: {text!r} is not an RFC 3339 time{missing}, such as 2026-05-01T12:00:00Z")
+
+
 def warn(message: str) -> None:
-    """Say *message* in one line on standard error."""
-    if LOGGED in os.environ:
+    """Print a warning or an error as one line on standard error."""
+    if LOGGED_VARIABLE in os.environ:
         _logger().error(escape_unprintable(message))
     else:
         print(f"colocate: {escape_unprintable(message)}", file=sys.stderr)
 
 
-def say(message: str, *, well: bool = True, **about: object) -> None:
-    """Say how work that takes long goes on, in one line on standard error; in a log with what it is *about*, as a
-    warning where not all is *well*."""
-    if LOGGED in os.environ:
-        (_logger().info if well else _logger().warning)(escape_unprintable(message), **about)
+def report(message: str, *, ok: bool = True, **fields: object) -> None:
+    """Print a progress message as one line on standard error.
+
+    Under the supervisor, the message is logged with `fields`, and as a warning unless `ok` is true.
+    """
+    if LOGGED_VARIABLE in os.environ:
+        (_logger().info if ok else _logger().warning)(escape_unprintable(message), **fields)
     else:
         print(escape_unprintable(message), file=sys.stderr, flush=True)
 
@@ -101,32 +155,8 @@ def _logger() -> Any:
     return structlog.get_logger("jobs.cli")
 
 
-def cluster_of(name: str | None, held: "Settings", known: "Snapshot") -> str:
-    """Return the cluster that is meant: the named one, else the served one, else the only one, else ``default``.
-
-    Raises `BadInput` for a name that is none of those known, where any is.
-    """
-    if name is not None:
-        return there(name, held, known)
-    if held.serve.cluster is not None:
-        return held.serve.cluster
-    names = [cluster.name for cluster in held.clusters] or list(known.clusters)
-    return names[0] if len(names) == 1 else "default" if not names else _ambiguous(names)
-
-
-def there(name: str, held: "Settings", known: "Snapshot") -> str:
-    """Return the *name* of a cluster; raises `BadInput` where it is none of those known, if any is."""
-    from jobs.config import wiring
-
-    return wiring.require_known_cluster(name, wiring.configured_clusters(held), known.clusters)
-
-
-def _ambiguous(names: list[str]) -> str:
-    raise typer.BadParameter(f"--cluster: name one of {', '.join(names)}")
-
-
 def progress_bar() -> "Progress":
-    """A bar on a terminal; elsewhere it shows nothing (`advance` then writes lines)."""
+    """Create a progress bar, which is disabled unless standard error is a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
@@ -137,46 +167,28 @@ def progress_bar() -> "Progress":
         MofNCompleteColumn(),
         TimeElapsedColumn(),
         console=console,
-        disable=LOGGED in os.environ or not console.is_terminal,
+        disable=LOGGED_VARIABLE in os.environ or not console.is_terminal,
         transient=True,
     )
 
 
-def advance(
-    bar: "Progress", name: str, what: str, clock: Callable[[], float] = monotonic
+def track_progress(
+    bar: "Progress", name: str, unit: str, clock: Callable[[], float] = monotonic
 ) -> Callable[[int, int], None]:
-    """Return what moves a bar called *name* to how many of how many *what* are done.
+    """Add a task to a progress bar and return a callback that takes the completed and the total count.
 
-    Without a terminal it is a plain line on standard error every `_A_LINE` seconds, so that work that takes long is
-    seen to go on and to end, and short work says nothing.
+    If the bar is disabled, the callback prints a line every 30 seconds instead, and a last line at completion. A task
+    that ends sooner prints nothing.
     """
     task = bar.add_task(name, total=None)
-    said, open_ended = clock(), False
+    last_line_at, needs_last_line = clock(), False
 
-    def moved(done: int, of: int) -> None:
-        nonlocal said, open_ended
-        bar.update(task, completed=done, total=of)
-        if bar.disable and (clock() - said >= _A_LINE or (open_ended and done == of)):
-            said, open_ended = clock(), done < of
-            say(f"{name}: {done:,} of {of:,} {what}")
+    def update(completed: int, total: int) -> None:
+        nonlocal last_line_at, needs_last_line
+        bar.update(task, completed=completed, total=total)
+        line_due = clock() - last_line_at >= _PROGRESS_INTERVAL_S
+        if bar.disable and (line_due or (needs_last_line and completed == total)):
+            last_line_at, needs_last_line = clock(), completed < total
+            report(f"{name}: {completed:,} of {total:,} {unit}")
 
-    return moved
-
-
-def moment(option: str, given: str | None, *, day: bool = False) -> datetime | None:
-    """Read the RFC 3339 time that *option* was *given*; with *day* a date alone is where it begins in UTC.
-
-    Raises `BadInput`, also for a time without a zone.
-    """
-    if given is None:
-        return None
-    try:
-        at = datetime.fromisoformat(given)
-        if at.tzinfo is not None:
-            return at.astimezone(UTC)
-        if day and at.date().isoformat() == given:
-            return at.replace(tzinfo=UTC)
-        lacking = " with a time zone"
-    except (ValueError, OverflowError):  # the year 0 or 10000 in UTC
-        lacking = ""
-    raise BadInput(f"{option}: {given!r} is no RFC 3339 time{lacking}, such as 2026-05-01T12:00:00Z")
+    return update

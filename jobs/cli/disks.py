@@ -1,20 +1,20 @@
-"""``colocate disks``: which disks the volumes of a pod would lie on, and why not others."""
+"""The ``disks`` commands, which plan the placement of volumes on drives."""
 
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from jobs.cli.common import DONE, NO, Cluster, Output, cluster_of, settings, snapshot
-from jobs.cli.output import Format, document, rows
+from jobs.cli.common import EXIT_OK, EXIT_NEGATIVE, Cluster, Output, select_cluster, read_settings, read_snapshot
+from jobs.cli.output import Format, render_document, render_rows
 from pipeline.errors import BadInput
 from pipeline.files import read_stdin
 
-commands = typer.Typer(help="Disk affinity of volumes: plans by the annotations of a pod.", no_args_is_help=True)
+commands = typer.Typer(help="Plan the placement of volumes on drives.", no_args_is_help=True)
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands of this file."""
+    """Add the commands of this module to the application."""
     app.add_typer(commands, name="disks")
 
 
@@ -23,50 +23,56 @@ def plan(
     context: typer.Context,
     file: Annotated[
         Path,
-        typer.Option("--file", "-f", help="a Pod or workload with its claims, YAML or JSON; - for standard input"),
+        typer.Option(
+            "--file", "-f", help="Pod or workload with its volume claims, YAML or JSON; use - for standard input"
+        ),
     ],
     state: Annotated[
         Path | None,
-        typer.Option("--state", help="a directory of Kubernetes objects to plan from; default: what was collected"),
+        typer.Option("--state", help="directory of Kubernetes objects; default: the collected data"),
     ] = None,
     sequential: Annotated[
-        bool, typer.Option("--sequential", help="wait while another reservation asks for the same class of group")
+        bool, typer.Option("--sequential", help="wait for pending reservations of the same volume group class")
     ] = False,
     symmetric: Annotated[
-        bool, typer.Option("--symmetric", help="keep off drives whose pods require to be apart from this one")
+        bool, typer.Option("--symmetric", help="avoid drives whose pods have required anti-affinity to this pod")
     ] = False,
     cluster: Cluster = None,
     output: Output = Format.table,
 ) -> None:
-    """Show on which drives of which nodes the volumes of a pod would lie.
+    """Show the nodes and drives that a pod's volumes would use.
 
-    Exit code 1 where no node can hold them.
+    Exits with code 1 if no node can hold the volumes.
     """
     from jobs.disks import inputs
     from jobs.disks.output import plan_document, plan_rows
     from rules.disks.plan import plan_volumes
 
-    wanted = inputs.read_pods(file, read_stdin() if str(file) == "-" else None)
+    pods = inputs.read_pods(file, read_stdin() if str(file) == "-" else None)
     if state is not None:
         objects = inputs.read_state_directory(state)
-        layouts = [inputs.inventory_from_objects([*each.extra_objects, *objects]) for each in wanted]
+        inventories = [inputs.inventory_from_objects([*pod.extra_objects, *objects]) for pod in pods]
     else:
-        held = settings(context)
-        sequential, symmetric = sequential or held.disks.sequential, symmetric or held.disks.symmetric
-        known = snapshot(held)
-        chosen = cluster_of(cluster, held, known)
-        layouts = [inputs.inventory_from_snapshot(known, chosen, each.extra_objects) for each in wanted]
+        settings = read_settings(context)
+        sequential, symmetric = sequential or settings.disks.sequential, symmetric or settings.disks.symmetric
+        snapshot = read_snapshot(settings)
+        cluster_name = select_cluster(cluster, settings, snapshot)
+        inventories = [inputs.inventory_from_snapshot(snapshot, cluster_name, pod.extra_objects) for pod in pods]
     plans = []
-    for each, disks in zip(wanted, layouts, strict=True):
+    for pod_input, disks in zip(pods, inventories, strict=True):
         try:
-            plans.append(plan_volumes(each.pod, disks, sequential=sequential, symmetric=symmetric))
+            plans.append(plan_volumes(pod_input.pod, disks, sequential=sequential, symmetric=symmetric))
         except BadInput as error:
-            raise BadInput(f"{file}: pod {each.pod.name}: {error}") from None
+            raise BadInput(f"{file}: pod {pod_input.pod.name}: {error}") from None
     if output in (Format.json, Format.yaml):
-        found = [plan_document(each) for each in plans]
-        typer.echo(document(found[0] if len(found) == 1 else found, output), nl=False)
+        documents = [plan_document(result) for result in plans]
+        typer.echo(render_document(documents[0] if len(documents) == 1 else documents, output), nl=False)
     else:
         columns = ("pod", "node", "score", "plan", "notes")
-        told = (row for each, of in zip(wanted, plans, strict=True) for row in plan_rows(each.pod.name, of))
-        typer.echo(rows(columns, told, output), nl=False)
-    raise typer.Exit(NO if any(each.status == "REJECTED" for each in plans) else DONE)
+        rows = (
+            row
+            for pod_input, result in zip(pods, plans, strict=True)
+            for row in plan_rows(pod_input.pod.name, result)
+        )
+        typer.echo(render_rows(columns, rows, output), nl=False)
+    raise typer.Exit(EXIT_NEGATIVE if any(result.status == "REJECTED" for result in plans) else EXIT_OK)

@@ -1,4 +1,4 @@
-"""``colocate export``: the stored history for other programs."""
+"""The ``export`` commands, which write the stored history for other programs."""
 
 from datetime import timedelta
 from pathlib import Path
@@ -6,28 +6,28 @@ from typing import Annotated
 
 import typer
 
-from jobs.cli.common import Clusters, Output, moment, progress_bar, say, settings, utc_now
-from jobs.cli.output import Format, rows
+from jobs.cli.common import Clusters, Output, parse_time, progress_bar, report, read_settings, utc_now
+from jobs.cli.output import Format, render_rows
 from pipeline.errors import BadInput
 
-_export = typer.Typer(help="Write the stored history for other programs.", no_args_is_help=True)
+_export = typer.Typer(help="Export the stored history.", no_args_is_help=True)
 
-#: What is said of each file that was written.
-SERIES, TABLES = ("file", "samples"), ("file", "rows")
+#: Output columns, with one row per written file.
+OPENMETRICS_COLUMNS, PARQUET_COLUMNS = ("file", "samples"), ("file", "rows")
 
-#: Prometheus takes a series for gone that has no sample for five minutes.
-_LONGEST = 290
+#: Prometheus treats a series as stale after five minutes without a sample.
+_MAX_STEP_S = 290
 
 
-def _directory(given: str) -> Path:
-    """Return where the files go; nothing is not here, whatever a shell made of a variable that is not set."""
-    if not given.strip():
-        raise BadInput(f"DIR: {given!r} names no directory")
-    return Path(given)
+def _parse_directory(text: str) -> Path:
+    """Reject an empty path, which usually comes from an unset shell variable."""
+    if not text.strip():
+        raise BadInput(f"DIR: {text!r} is not a directory name")
+    return Path(text)
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands of this file."""
+    """Add the commands of this module to the application."""
     app.add_typer(_export, name="export")
 
 
@@ -35,89 +35,89 @@ def register(app: typer.Typer) -> None:
 def openmetrics(
     context: typer.Context,
     directory: Annotated[
-        Path, typer.Argument(metavar="DIR", parser=_directory, help="where the files go; made where it is not there")
+        Path, typer.Argument(metavar="DIR", parser=_parse_directory, help="output directory; created if missing")
     ],
     since: Annotated[
-        str | None, typer.Option("--since", help="RFC 3339 or a day; from its day on; default: all")
+        str | None, typer.Option("--since", help="first day to export, as a date or an RFC 3339 time; default: all")
     ] = None,
     until: Annotated[
         str | None,
-        typer.Option(
-            "--until", help="RFC 3339, or a day: its begin; default: where the history ends; now at the latest"
-        ),
+        typer.Option("--until", help="end, as a date or an RFC 3339 time; default: end of the history, at most now"),
     ] = None,
     step: Annotated[
-        int, typer.Option("--step", min=1, max=_LONGEST, help="seconds between samples of what lasts")
+        int, typer.Option("--step", min=1, max=_MAX_STEP_S, help="seconds between repeated samples of a value")
     ] = 120,
     output: Output = Format.table,
 ) -> None:
-    """Write the history as OpenMetrics with timestamps, a file a day, under the names of /metrics.
+    """Export the history as OpenMetrics, one file per day.
 
-    Load each into Prometheus: promtool tsdb create-blocks-from openmetrics FILE DATA_DIRECTORY
+    The metric names are the same as in /metrics. To load a file into Prometheus, run:
+    promtool tsdb create-blocks-from openmetrics FILE DATA_DIRECTORY
     """
     from featurestore.store.database import Store
     from jobs.export.openmetrics import ExportedFile, export_openmetrics
 
-    begin, end = moment("--since", since, day=True), moment("--until", until, day=True)
+    begin, end = parse_time("--since", since), parse_time("--until", until)
     if begin is not None and end is not None and begin > end:
         raise BadInput(f"--since: {since} is later than --until {until}")
-    held, now = settings(context), utc_now()
+    settings, now = read_settings(context), utc_now()
     with progress_bar() as bar:
         task = bar.add_task("exporting days", total=None)
 
-        def told(one: ExportedFile) -> None:
+        def report_file(file: ExportedFile) -> None:
             if bar.disable:
-                say(f"{one.path}: {one.samples:,} samples")
+                report(f"{file.path}: {file.samples:,} samples")
 
         written = export_openmetrics(
-            Store(held.store.path, held.store.deadline),
+            Store(settings.store.path, settings.store.deadline),
             directory,
-            max_series=held.serve.metrics_pairs,
+            max_series=settings.serve.metrics_pairs,
             step=timedelta(seconds=step),
             since=begin,
-            until=now if end is None else min(end, now),  # a clock that is ahead must not tell what is to come
-            on_file=told,
-            progress=lambda done, of: bar.update(task, completed=done, total=of),
+            until=now if end is None else min(end, now),  # Never export samples from the future.
+            on_file=report_file,
+            progress=lambda done, total: bar.update(task, completed=done, total=total),
         )
-    found = ({"file": str(each.path), "samples": each.samples} for each in written)
-    typer.echo(rows(SERIES, found, output, title="files"), nl=False)
+    rows = ({"file": str(file.path), "samples": file.samples} for file in written)
+    typer.echo(render_rows(OPENMETRICS_COLUMNS, rows, output, title="files"), nl=False)
 
 
 @_export.command()
 def parquet(
     context: typer.Context,
     directory: Annotated[
-        Path, typer.Argument(metavar="DIR", parser=_directory, help="where the tables go; made where it is not there")
+        Path, typer.Argument(metavar="DIR", parser=_parse_directory, help="output directory; created if missing")
     ],
     cluster: Clusters = None,
     since: Annotated[
         str | None,
-        typer.Option("--since", help="RFC 3339 or a day; activations and usage from its day on; default: all"),
+        typer.Option("--since", help="first day of activations and usage, as a date or an RFC 3339 time"),
     ] = None,
     output: Output = Format.table,
 ) -> None:
-    """Write the tables that learning reads as Parquet, in directories by cluster, day and node.
+    """Export the training tables as Parquet.
 
-    A day is there as a whole or not at all; exporting again replaces it. Copy DIR to an object store as it is.
+    The files are partitioned by cluster, day and node. Each day is written atomically and replaces any earlier
+    export. DIR can be copied to an object store unchanged.
     """
     from featurestore.store.database import Store
     from jobs.export.parquet import ExportedPartition, export_parquet
 
-    held = settings(context)
+    settings = read_settings(context)
     with progress_bar() as bar:
         task = bar.add_task("exporting tables by day", total=None)
 
-        def told(one: ExportedPartition) -> None:
+        def report_partition(partition: ExportedPartition) -> None:
             bar.advance(task)
             if bar.disable:
-                say(f"{one.path}: {one.rows:,} rows")
+                report(f"{partition.path}: {partition.rows:,} rows")
 
         written = export_parquet(
-            Store(held.store.path, held.store.deadline),
+            Store(settings.store.path, settings.store.deadline),
             directory,
             clusters=cluster or (),
-            since=moment("--since", since, day=True),
-            on_partition=told,
+            since=parse_time("--since", since),
+            on_partition=report_partition,
         )
-    found = ({"file": str(each.path), "rows": each.rows} for each in written)
-    typer.echo(rows(TABLES, found, output, title="files"), nl=False)
+    rows = ({"file": str(partition.path), "rows": partition.rows} for partition in written)
+    typer.echo(render_rows(PARQUET_COLUMNS, rows, output, title="files"), nl=False)

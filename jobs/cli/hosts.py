@@ -1,4 +1,4 @@
-"""``colocate hosts``: host constraints of stream jobs become pods and node changes, or a refusal that says why."""
+"""The ``hosts`` commands, which turn the host constraints of stream jobs into pods and node changes."""
 
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobs.cli.common import DONE, NO, PARTLY, Cluster, Output, settings, utc_now, warn
-from jobs.cli.output import Format, document, rows
+from jobs.cli.common import EXIT_OK, EXIT_NEGATIVE, EXIT_PARTIAL, Cluster, Output, read_settings, utc_now, warn
+from jobs.cli.output import Format, render_document, render_rows
 from pipeline.errors import BadInput
 
 if TYPE_CHECKING:
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from rules.hosts.plan import NodeAction
 
 ChangeNodes = Annotated[
-    bool, typer.Option("--change-nodes", help="allow labels and taints of nodes to be changed, as pools need")
+    bool, typer.Option("--change-nodes", help="allow changing node labels and taints for host pools")
 ]
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands of this file."""
-    hosts = typer.Typer(help="Host constraints of stream jobs.", no_args_is_help=True)
+    """Add the commands of this module to the application."""
+    hosts = typer.Typer(help="Place stream jobs that have host constraints.", no_args_is_help=True)
     for command in (apply, release, reconcile):
         hosts.command()(command)
     app.add_typer(hosts, name="hosts")
@@ -33,151 +33,163 @@ def register(app: typer.Typer) -> None:
 
 def apply(
     context: typer.Context,
-    file: Annotated[Path, typer.Option("--file", "-f", help="the job, YAML or JSON; - for standard input")],
+    file: Annotated[
+        Path, typer.Option("--file", "-f", help="job definition, YAML or JSON; use - for standard input")
+    ],
     nodes: Annotated[
-        Path | None, typer.Option("--nodes", help="nodes (and pods) from a file instead of the cluster")
+        Path | None, typer.Option("--nodes", help="read nodes and pods from a file instead of the cluster")
     ] = None,
     create: Annotated[
-        bool, typer.Option("--create", help="create the pods, after every check; else they are only shown")
+        bool, typer.Option("--create", help="create the pods if all checks pass; default: only show them")
     ] = False,
     change_nodes: ChangeNodes = False,
     deadline: Annotated[
-        float | None, typer.Option("--deadline", min=0.001, help="seconds to search for a placement at most")
+        float | None, typer.Option("--deadline", min=0.001, help="time limit for the placement search, in seconds")
     ] = None,
     cluster: Cluster = None,
     output: Output = Format.table,
 ) -> None:
-    """Show the pods of a stream job and what its pools ask of nodes, or create them.
+    """Show or create the pods and node changes of a stream job.
 
-    Exit code 1 where the job cannot be placed: every conflict is told, and nothing is created.
+    If the job cannot be placed, the command lists all conflicts, creates nothing and exits with code 1.
     """
     from jobs.hosts import inputs
     from jobs.hosts import store as hosts_store
     from jobs.hosts.submit import Submission, evaluate_job, submit_job
     from pipeline.files import read_stdin
 
-    held = settings(context)
+    settings = read_settings(context)
     if create and nodes is not None:
-        raise typer.BadParameter("--create: checks against the cluster itself, so leave --nodes out")
-    job, given = inputs.read_job(file, read_stdin() if str(file) == "-" else None)
-    limit = timedelta(seconds=deadline) if deadline is not None else held.hosts.deadline
-    chosen = cluster or _admitted(held)
-    store = _store(held)
+        raise typer.BadParameter("--create checks the live cluster and cannot be combined with --nodes")
+    job, job_document = inputs.read_job(file, read_stdin() if str(file) == "-" else None)
+    limit = timedelta(seconds=deadline) if deadline is not None else settings.hosts.deadline
+    cluster_name = cluster or _default_cluster(settings)
+    store = _open_control_store(settings)
     if create:
-        submission = Submission(job, given, chosen, utc_now(), limit, change_nodes)
-        done = submit_job(_client(held, chosen), store, submission)
-        found = done.evaluation
-        if done.warning:
-            warn(done.warning)
+        submission = Submission(job, job_document, cluster_name, utc_now(), limit, change_nodes)
+        submitted = submit_job(_connect(settings, cluster_name), store, submission)
+        evaluation = submitted.evaluation
+        if submitted.warning:
+            warn(submitted.warning)
     else:
-        before = hosts_store.find_job(store, chosen, job)
-        seen = (
+        stored_job = hosts_store.find_job(store, cluster_name, job)
+        cluster_state = (
             inputs.read_cluster_state(nodes)
             if nodes is not None
-            else inputs.fetch_cluster_state(_client(held, chosen))
+            else inputs.fetch_cluster_state(_connect(settings, cluster_name))
         )
-        found = evaluate_job(job, seen, limit, None if before is None else before.pools)
-    typer.echo(_shown(found, output), nl=False)
-    if create and found.plan is not None and output is Format.table:
-        typer.echo(f"{done.created_pods} pods created, {done.changed_nodes} nodes changed")
-    raise typer.Exit(DONE if found.plan is not None else NO)
+        evaluation = evaluate_job(job, cluster_state, limit, None if stored_job is None else stored_job.pools)
+    typer.echo(_render_evaluation(evaluation, output), nl=False)
+    if create and evaluation.plan is not None and output is Format.table:
+        typer.echo(f"{submitted.created_pods} pods created, {submitted.changed_nodes} nodes changed")
+    raise typer.Exit(EXIT_OK if evaluation.plan is not None else EXIT_NEGATIVE)
 
 
 def release(
     context: typer.Context,
     job: Annotated[str, typer.Argument(help="name of the job")],
     nodes: Annotated[
-        Path | None, typer.Option("--nodes", help="show what would go from the nodes of a file, and change nothing")
+        Path | None, typer.Option("--nodes", help="show the changes for the nodes in a file without applying them")
     ] = None,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="ask whether it could be done, and change nothing")
-    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="validate the changes without applying them")] = False,
     cluster: Cluster = None,
     output: Output = Format.table,
 ) -> None:
-    """Give back the nodes of a job's pools, and forget the job; its pods are left to who runs them.
+    """Release the nodes of a job's host pools.
 
-    Exit code 1 where nothing of the job is known.
+    The job is removed from the store. Its pods are not deleted. Exits with code 1 if the job is not found.
     """
     from jobs.hosts import inputs
     from jobs.hosts.reconcile import release_job
     from rules.hosts.plan import release_actions
 
-    held = settings(context)
+    settings = read_settings(context)
     if nodes is not None:
-        actions = release_actions(job, (each.node for each in inputs.read_cluster_state(nodes).nodes))
-        typer.echo(_actions(actions, output), nl=False)
-        raise typer.Exit(DONE if actions else NO)
-    chosen = cluster or _admitted(held)
-    done = release_job(_client(held, chosen), _store(held), chosen, job, dry_run=dry_run)
-    typer.echo(_actions(done.actions, output), nl=False)
-    if done.running_pes:
-        warn(f"job {job}: {done.running_pes} of its pods still run on nodes that are open to others now")
-    if not done.was_stored and not done.actions:
-        warn(f"job {job}: nothing is known of it")
-        raise typer.Exit(NO)
+        actions = release_actions(job, (state.node for state in inputs.read_cluster_state(nodes).nodes))
+        typer.echo(_render_node_actions(actions, output), nl=False)
+        raise typer.Exit(EXIT_OK if actions else EXIT_NEGATIVE)
+    cluster_name = cluster or _default_cluster(settings)
+    released = release_job(
+        _connect(settings, cluster_name), _open_control_store(settings), cluster_name, job, dry_run=dry_run
+    )
+    typer.echo(_render_node_actions(released.actions, output), nl=False)
+    if released.running_pes:
+        warn(f"job {job}: {released.running_pes} of its pods still run on nodes that other pods can now use")
+    if not released.was_stored and not released.actions:
+        warn(f"job {job}: not found")
+        raise typer.Exit(EXIT_NEGATIVE)
 
 
 def reconcile(
     context: typer.Context, change_nodes: ChangeNodes = False, cluster: Cluster = None, output: Output = Format.table
 ) -> None:
-    """Bring nodes and HostPools back to what the stored jobs ask for; for cron, and `serve` does it too.
+    """Restore the nodes and HostPools that stored jobs need.
 
-    Exit code 3 where some job could not be met.
+    Run it from cron unless `colocate serve` does it for you. Exits with code 3 if a job cannot be satisfied.
     """
     from jobs.hosts.reconcile import reconcile_jobs
 
-    held = settings(context)
+    settings = read_settings(context)
     if not change_nodes:
-        raise BadInput("hosts reconcile: changes labels and taints of nodes: allow it by --change-nodes")
-    chosen = cluster or _admitted(held)
-    found = list(reconcile_jobs(_client(held, chosen), _store(held), chosen, utc_now(), held.hosts.deadline))
-    told = [{"job": each.job, "outcome": each.outcome, "nodes": each.nodes, "why": each.why} for each in found]
-    typer.echo(rows(("job", "outcome", "nodes", "why"), told, output, "jobs"), nl=False)
-    raise typer.Exit(PARTLY if any(each.outcome in ("refused", "failed") for each in found) else DONE)
+        raise BadInput("hosts reconcile changes node labels and taints; pass --change-nodes to allow this")
+    cluster_name = cluster or _default_cluster(settings)
+    results = list(
+        reconcile_jobs(
+            _connect(settings, cluster_name),
+            _open_control_store(settings),
+            cluster_name,
+            utc_now(),
+            settings.hosts.deadline,
+        )
+    )
+    rows = [
+        {"job": result.job, "outcome": result.outcome, "nodes": result.nodes, "why": result.why} for result in results
+    ]
+    typer.echo(render_rows(("job", "outcome", "nodes", "why"), rows, output, "jobs"), nl=False)
+    raise typer.Exit(EXIT_PARTIAL if any(result.outcome in ("refused", "failed") for result in results) else EXIT_OK)
 
 
-def _admitted(held: "Settings") -> str:
+def _default_cluster(settings: "Settings") -> str:
     from jobs.config import served_cluster_name
 
-    return served_cluster_name(held)
+    return served_cluster_name(settings)
 
 
-def _store(held: "Settings") -> "ControlStore":
+def _open_control_store(settings: "Settings") -> "ControlStore":
     from featurestore.store.control import ControlStore
 
-    return ControlStore(held.store.control, held.store.deadline)
+    return ControlStore(settings.store.control, settings.store.deadline)
 
 
-def _client(held: "Settings", cluster: str) -> "KubernetesClient":
+def _connect(settings: "Settings", cluster: str) -> "KubernetesClient":
     from jobs.config import wiring
 
-    return wiring.connect_cluster(held, cluster)
+    return wiring.connect_cluster(settings, cluster)
 
 
-def _shown(found: "JobEvaluation", output: Format) -> str:
+def _render_evaluation(evaluation: "JobEvaluation", output: Format) -> str:
     if output in (Format.json, Format.yaml):
-        return document(found.document, output)
-    if found.plan is None:
-        told = [
+        return render_document(evaluation.document, output)
+    if evaluation.plan is None:
+        rows = [
             {
-                "conflict": each.conflict,
-                "pes": ", ".join(map(str, each.pes)),
-                "operators": ", ".join(each.operators),
-                "tokens": ", ".join(each.tokens),
-                "message": each.message,
+                "conflict": conflict.conflict,
+                "pes": ", ".join(map(str, conflict.pes)),
+                "operators": ", ".join(conflict.operators),
+                "tokens": ", ".join(conflict.tokens),
+                "message": conflict.message,
             }
-            for each in found.conflicts
+            for conflict in evaluation.conflicts
         ]
-        return rows(("conflict", "pes", "operators", "tokens", "message"), told, output, "refused")
-    pods = [_pod(pe, pod) for pe, pod in zip((pe.id for pe in found.job.pes), found.pods, strict=True)]
+        return render_rows(("conflict", "pes", "operators", "tokens", "message"), rows, output, "conflicts")
+    pods = [_pod_row(pe, pod) for pe, pod in zip((pe.id for pe in evaluation.job.pes), evaluation.pods, strict=True)]
     columns = ("pe", "pod", "node", "node_terms", "with", "apart_from")
-    return rows(columns, pods, output, "pods") + (
-        _actions(found.actions, output) if output is Format.table and found.actions else ""
+    return render_rows(columns, pods, output, "pods") + (
+        _render_node_actions(evaluation.actions, output) if output is Format.table and evaluation.actions else ""
     )
 
 
-def _pod(pe: object, pod: Mapping[str, dict[str, object]]) -> dict[str, object]:
+def _pod_row(pe: object, pod: Mapping[str, dict[str, object]]) -> dict[str, object]:
     spec = pod["spec"]
     affinity = spec.get("affinity")
     parts = affinity if isinstance(affinity, dict) else {}
@@ -185,44 +197,44 @@ def _pod(pe: object, pod: Mapping[str, dict[str, object]]) -> dict[str, object]:
         "pe": str(pe),
         "pod": pod["metadata"]["name"],
         "node": spec.get("nodeName", ""),
-        "node_terms": _terms(parts.get("nodeAffinity")),
-        "with": _terms(parts.get("podAffinity")),
-        "apart_from": _terms(parts.get("podAntiAffinity")),
+        "node_terms": _summarise_terms(parts.get("nodeAffinity")),
+        "with": _summarise_terms(parts.get("podAffinity")),
+        "apart_from": _summarise_terms(parts.get("podAntiAffinity")),
     }
 
 
-def _terms(given: object) -> str:
-    """Tell a part of an affinity in a line: the last part of each key, and its values."""
-    found: list[str] = []
+def _summarise_terms(affinity: object) -> str:
+    """Summarise the match expressions of an affinity in one line, with shortened keys."""
+    terms: list[str] = []
 
     def walk(value: object) -> None:
         if isinstance(value, dict) and "operator" in value:
             values = ", ".join(map(str, value.get("values", ())))
             key = str(value["key"]).rpartition("/")[2].replace("metadata.name", "node")
-            found.append(f"{key.split('.')[0]} {value['operator']} {values}".strip())
+            terms.append(f"{key.split('.')[0]} {value['operator']} {values}".strip())
         elif isinstance(value, dict):
-            for each in value.values():
-                walk(each)
+            for item in value.values():
+                walk(item)
         elif isinstance(value, list):
-            for each in value:
-                walk(each)
+            for item in value:
+                walk(item)
 
-    walk(given)
-    return "; ".join(each for each in dict.fromkeys(found) if not each.startswith("job In"))
+    walk(affinity)
+    return "; ".join(item for item in dict.fromkeys(terms) if not item.startswith("job In"))
 
 
-def _actions(actions: "Sequence[NodeAction]", output: Format) -> str:
+def _render_node_actions(actions: "Sequence[NodeAction]", output: Format) -> str:
     if output in (Format.json, Format.yaml):
-        return document({"nodes": [each.json for each in actions]}, output)
-    told = [
+        return render_document({"nodes": [action.json for action in actions]}, output)
+    rows = [
         {
-            "node": each.name,
-            "labels": ", ".join(f"{key}={value}" for key, value in each.labels.items()),
-            "taints": ", ".join(f"{taint['key']}={taint['value']}:{taint['effect']}" for taint in each.taints),
+            "node": action.name,
+            "labels": ", ".join(f"{key}={value}" for key, value in action.labels.items()),
+            "taints": ", ".join(f"{taint['key']}={taint['value']}:{taint['effect']}" for taint in action.taints),
             "remove": ", ".join(
-                [*each.stale_labels, *(["taint streams.ibm.com/exclusive"] if each.remove_taint else [])]
+                [*action.stale_labels, *(["taint streams.ibm.com/exclusive"] if action.remove_taint else [])]
             ),
         }
-        for each in actions
+        for action in actions
     ]
-    return rows(("node", "labels", "taints", "remove"), told, output, "node changes")
+    return render_rows(("node", "labels", "taints", "remove"), rows, output, "node changes")

@@ -1,4 +1,4 @@
-"""``colocate hpa``: which clusters have the hardware that intents ask for, and saying so in manifests."""
+"""The ``hpa`` commands, which match hardware intents to clusters and write them into manifests."""
 
 from collections.abc import Mapping
 from enum import StrEnum
@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from typer.core import TyperCommand
 
-from jobs.cli.common import DONE, NO, named, settings, warn
-from jobs.cli.output import Format, document
+from jobs.cli.common import EXIT_OK, EXIT_NEGATIVE, validate_cluster_option, read_settings, warn
+from jobs.cli.output import Format, render_document
 from jobs.runtime.json import escape_unprintable
 from pipeline.errors import BadInput
 
@@ -18,42 +18,42 @@ if TYPE_CHECKING:
     from rules.hpa.placement import PlacementResult
     from rules.hpa.requirements import ConsumerRequirement, Workload
 
-hpa = typer.Typer(no_args_is_help=True, help="Hardware intents: where applications fit.")
+hpa = typer.Typer(no_args_is_help=True, help="Place applications by their hardware intents.")
 
-Files = Annotated[list[Path], typer.Option("--file", "-f", help="intents, YAML or JSON")]
+Files = Annotated[list[Path], typer.Option("--file", "-f", help="hardware intents, YAML or JSON")]
 
 
-class Several(TyperCommand):
-    """A command whose ``-f`` and ``-m`` take all files up to the next option, as a shell expands ``*.yaml``."""
+class MultiFileCommand(TyperCommand):
+    """A command whose ``-f`` and ``-m`` options accept several files, as in ``-f *.yaml``."""
 
-    _LISTS: Final = ("-f", "--file", "-m", "--manifests")
+    _FILE_OPTIONS: Final = ("-f", "--file", "-m", "--manifests")
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Give every file its own option."""
-        spread: list[str] = []
+        """Repeat the option before each of its files, then parse as usual."""
+        expanded: list[str] = []
         option = ""
-        for each in args:
-            if each.startswith("-") and each != "-":
-                option = each if each in self._LISTS else ""
-                spread.append(each)
-            elif option and spread[-1] != option:
-                spread += [option, each]
+        for argument in args:
+            if argument.startswith("-") and argument != "-":
+                option = argument if argument in self._FILE_OPTIONS else ""
+                expanded.append(argument)
+            elif option and expanded[-1] != option:
+                expanded += [option, argument]
             else:
-                spread.append(each)
-        return super().parse_args(ctx, spread)
+                expanded.append(argument)
+        return super().parse_args(ctx, expanded)
 
 
-class Form(StrEnum):
-    """The forms of ``-o``."""
+class DocumentFormat(StrEnum):
+    """The values of ``--output`` for commands that print no table."""
 
     yaml = "yaml"
     json = "json"
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands of this file."""
-    hpa.command(cls=Several)(place)
-    hpa.command(cls=Several)(apply)
+    """Add the commands of this module to the application."""
+    hpa.command(cls=MultiFileCommand)(place)
+    hpa.command(cls=MultiFileCommand)(apply)
     app.add_typer(hpa, name="hpa")
 
 
@@ -62,105 +62,110 @@ def place(
     files: Files,
     nodes: Annotated[
         list[Path] | None,
-        typer.Option("--nodes", help="Node and Pod objects of each --cluster, in turn; default: the snapshot"),
+        typer.Option("--nodes", help="file of Nodes and Pods, one per --cluster; default: the snapshot"),
     ] = None,
     cluster: Annotated[
-        list[str] | None, typer.Option("--cluster", callback=named, help="name of a cluster; may be repeated")
+        list[str] | None,
+        typer.Option("--cluster", callback=validate_cluster_option, help="cluster name; may be repeated"),
     ] = None,
     explain: Annotated[bool, typer.Option("--explain", help="add scores and reasons")] = False,
-    output: Annotated[Form, typer.Option("--output", "-o", help="form of the answer")] = Form.yaml,
+    output: Annotated[DocumentFormat, typer.Option("--output", "-o", help="output format")] = DocumentFormat.yaml,
 ) -> None:
-    """Say on which clusters every application of the intents fits, the best first.
+    """Rank the clusters on which each application fits.
 
-    Exit code 1 where an application fits nowhere: the answer then says why.
+    If an application fits nowhere, the command prints the reasons and exits with code 1.
     """
     from rules.hpa.placement import place_applications
     from rules.hpa.reasons import explain_clusters
 
-    intents = _intents(files)
-    found = place_applications(intents, _fleet(context, nodes or [], cluster or []))
-    if found.unsatisfied:
-        typer.echo(document({"unsatisfied": found.unsatisfied}, Format(output.value)), nl=False)
-        raise typer.Exit(NO)
-    answer: dict[str, Any] = found.candidates()
+    intents = _read_intents(files)
+    placement = place_applications(intents, _load_fleet(context, nodes or [], cluster or []))
+    if placement.unsatisfied:
+        typer.echo(render_document({"unsatisfied": placement.unsatisfied}, Format(output.value)), nl=False)
+        raise typer.Exit(EXIT_NEGATIVE)
+    result: dict[str, Any] = placement.candidates()
     if explain:
-        left = {each.app: each.combined for each in found.partitions}
-        answer["scores"] = found.scores()
-        answer["reasons"] = {
-            each.key: explain_clusters(each.key, each.workloads, found.fleet, each.scored, left[each.key])
-            for each in found.applications
+        allowed = {partition.app: partition.combined for partition in placement.partitions}
+        result["scores"] = placement.scores()
+        result["reasons"] = {
+            app.key: explain_clusters(app.key, app.workloads, placement.fleet, app.scored, allowed[app.key])
+            for app in placement.applications
         }
-    typer.echo(document(answer, Format(output.value)), nl=False)
-    raise typer.Exit(DONE)
+    typer.echo(render_document(result, Format(output.value)), nl=False)
+    raise typer.Exit(EXIT_OK)
 
 
 def apply(
     context: typer.Context,
     files: Files,
     manifests: Annotated[list[Path], typer.Option("--manifests", "-m", help="manifests, YAML or JSON")],
-    cluster: Annotated[str, typer.Option("--cluster", callback=named, help="the cluster that the manifests are for")],
+    cluster: Annotated[str, typer.Option("--cluster", callback=validate_cluster_option, help="target cluster")],
     nodes: Annotated[
         list[Path] | None,
-        typer.Option("--nodes", help="Node and Pod objects of the cluster; default: the snapshot"),
+        typer.Option("--nodes", help="file of the cluster's Nodes and Pods; default: the snapshot"),
     ] = None,
-    explain: Annotated[bool, typer.Option("--explain", help="tell which wishes are granted")] = False,
-    output: Annotated[Form, typer.Option("--output", "-o", help="form of the manifests")] = Form.yaml,
+    explain: Annotated[
+        bool, typer.Option("--explain", help="report which optional requirements are granted")
+    ] = False,
+    output: Annotated[DocumentFormat, typer.Option("--output", "-o", help="output format")] = DocumentFormat.yaml,
 ) -> None:
-    """Write what the intents ask for into the manifests, all of it or nothing; warnings go to standard error.
+    """Write the hardware requirements into manifests.
 
-    A wish is written where the cluster has it. Exit code 1 where manifests and intents are in conflict.
+    Optional requirements are written only if the cluster meets them. If a manifest conflicts with an intent, the
+    command prints no manifests and exits with code 1. Warnings go to standard error.
     """
     from jobs.hpa import files as hpa_files
     from rules.hpa.amounts import Contradiction
     from rules.hpa.mutate import mutate_manifests
     from rules.hpa.placement import place_applications
 
-    intents = _intents(files)
-    read = [hpa_files.read_manifests(file) for file in manifests]
-    found = place_applications(intents, _fleet(context, nodes or [], [cluster] * max(1, len(nodes or ()))))
-    granted = _granted(found, cluster)
+    intents = _read_intents(files)
+    manifest_files = [hpa_files.read_manifests(file) for file in manifests]
+    placement = place_applications(intents, _load_fleet(context, nodes or [], [cluster] * max(1, len(nodes or ()))))
+    granted = _granted_requirements(placement, cluster)
 
-    def chosen(load: "Workload") -> list["ConsumerRequirement"]:
-        wishes = [each for each in load.optional if each in granted]
-        for consumer, requirement in load.optional if explain else ():
-            said = "granted" if (consumer, requirement) in wishes else "not there, left out"
-            warn(f"{load.kind} {load.name}: {consumer.name}: {requirement}: {said}")
-        return wishes
+    def select_optional(workload: "Workload") -> list["ConsumerRequirement"]:
+        selected = [item for item in workload.optional if item in granted]
+        for consumer, requirement in workload.optional if explain else ():
+            verdict = "granted" if (consumer, requirement) in selected else "not available, omitted"
+            warn(f"{workload.kind} {workload.name}: {consumer.name}: {requirement}: {verdict}")
+        return selected
 
     try:
-        every = [each for file in read for each in file.documents]
-        done = mutate_manifests(every, intents.consumers, cluster, chosen, hpa_files.quote_scalar)
+        documents = [item for file in manifest_files for item in file.documents]
+        mutation = mutate_manifests(documents, intents.consumers, cluster, select_optional, hpa_files.quote_scalar)
     except Contradiction as error:
         warn(str(error))
-        raise typer.Exit(NO) from None
-    for warning in (*done.warnings, *_misplaced(found, cluster)):
+        raise typer.Exit(EXIT_NEGATIVE) from None
+    for warning in (*mutation.warnings, *_placement_warnings(placement, cluster)):
         warn(f"warning: {warning}")
-    if output is Form.json:
-        plain = [hpa_files.to_builtins(each) for each in done.manifests]
-        typer.echo(document(plain[0] if len(plain) == 1 else plain, Format.json), nl=False)
+    if output is DocumentFormat.json:
+        plain = [hpa_files.to_builtins(item) for item in mutation.manifests]
+        typer.echo(render_document(plain[0] if len(plain) == 1 else plain, Format.json), nl=False)
         return
     texts, first = [], 0
-    for file in read:
-        texts.append(file.dump(done.manifests[first : first + len(file.documents)]))
+    for file in manifest_files:
+        texts.append(file.dump(mutation.manifests[first : first + len(file.documents)]))
         first += len(file.documents)
-    typer.echo("".join(t if not n or t.startswith("---") else f"---\n{t}" for n, t in enumerate(texts)), nl=False)
+    typer.echo(
+        "".join(text if not index or text.startswith("---") else f"---\n{text}" for index, text in enumerate(texts)),
+        nl=False,
+    )
 
 
-def _intents(files: list[Path]) -> Any:
+def _read_intents(files: list[Path]) -> Any:
     from jobs.hpa import files as hpa_files
 
-    read = hpa_files.read_intents(files)
-    for kind, count in sorted(read.ignored.items()):
-        warn(
-            f"{escape_unprintable(kind)}: {count} document{'s' if count > 1 else ''} of no hardware intent, passed over"
-        )
-    if not read.intents.apps:
-        raise BadInput(f"{files[0]}: no hardware intent in it (path .../hpa-intents)")
-    return read.intents
+    parsed = hpa_files.read_intents(files)
+    for kind, count in sorted(parsed.ignored.items()):
+        warn(f"{escape_unprintable(kind)}: {count} document{'s' if count > 1 else ''} skipped: not a hardware intent")
+    if not parsed.intents.apps:
+        raise BadInput(f"{files[0]}: contains no hardware intent (expected a path ending in /hpa-intents)")
+    return parsed.intents
 
 
-def _fleet(context: typer.Context, files: list[Path], names: list[str]) -> "Fleet":
-    """Return the clusters as files state them, else as the snapshot last saw them."""
+def _load_fleet(context: typer.Context, files: list[Path], names: list[str]) -> "Fleet":
+    """Load the clusters from the files, or from the snapshot if there are no files."""
     import numpy as np
 
     from featurestore.registry import snapshot_file
@@ -168,44 +173,46 @@ def _fleet(context: typer.Context, files: list[Path], names: list[str]) -> "Flee
     from rules.hpa import fleet
 
     if not files:
-        held = settings(context)
-        if not held.store.snapshot.exists():
-            warn(f"{held.store.snapshot}: no snapshot and no --nodes: nothing is known of any cluster")
+        settings = read_settings(context)
+        if not settings.store.snapshot.exists():
+            warn(
+                f"{settings.store.snapshot}: no snapshot, so there is no node data; run colocate collect or pass --nodes"
+            )
             return fleet.fleet_from_records(dict.fromkeys(names, ((), ())))
-        whole = fleet.fleet_from_snapshot(snapshot_file.load_snapshot(held.store.snapshot), names)
+        full_fleet = fleet.fleet_from_snapshot(snapshot_file.load_snapshot(settings.store.snapshot), names)
         if not names:
-            return whole
-        chosen = [number for number, name in enumerate(whole.clusters) if name in names]
-        return fleet.select_clusters(whole, np.array(chosen, dtype=np.intp))[0]
+            return full_fleet
+        indices = [number for number, name in enumerate(full_fleet.clusters) if name in names]
+        return fleet.select_clusters(full_fleet, np.array(indices, dtype=np.intp))[0]
     if len(files) != len(names):
-        raise BadInput(f"--nodes: {len(files)} files for {len(names)} times --cluster; each file is of one cluster")
-    found: dict[str, tuple[list[Any], list[Any]]] = {}
+        raise BadInput(f"--nodes: got {len(files)} files for {len(names)} clusters; pass one --cluster per file")
+    records: dict[str, tuple[list[Any], list[Any]]] = {}
     for name, file in zip(names, files, strict=True):
         nodes, pods = hpa_files.read_nodes(file)
-        known = found.setdefault(name, ([], []))
-        known[0].extend(nodes)
-        known[1].extend(pods)
-    return fleet.fleet_from_records(found)
+        cluster_records = records.setdefault(name, ([], []))
+        cluster_records[0].extend(nodes)
+        cluster_records[1].extend(pods)
+    return fleet.fleet_from_records(records)
 
 
-def _granted(found: "PlacementResult", cluster: str) -> list["ConsumerRequirement"]:
-    chosen: Mapping[str, list[ConsumerRequirement]] = (
-        found.granted_requirements(cluster) if cluster in found.fleet.clusters else {}
+def _granted_requirements(placement: "PlacementResult", cluster: str) -> list["ConsumerRequirement"]:
+    by_app: Mapping[str, list[ConsumerRequirement]] = (
+        placement.granted_requirements(cluster) if cluster in placement.fleet.clusters else {}
     )
-    return [each for wishes in chosen.values() for each in wishes]
+    return [requirement for requirements in by_app.values() for requirement in requirements]
 
 
-def _misplaced(found: "PlacementResult", cluster: str) -> list[str]:
-    """Return what keeps the applications from *cluster*, where something is known of it."""
+def _placement_warnings(placement: "PlacementResult", cluster: str) -> list[str]:
+    """Explain why applications do not fit on the cluster."""
     from rules.hpa.reasons import explain_unfit_clusters
 
-    if not found.fleet.node_count or cluster not in found.fleet.clusters:
-        return [f"nothing is known of cluster {cluster}: wishes are left out"]
-    here = [name == cluster for name in found.fleet.clusters]
+    if not placement.fleet.node_count or cluster not in placement.fleet.clusters:
+        return [f"no node data for cluster {cluster}, so optional requirements are omitted"]
+    is_target = [name == cluster for name in placement.fleet.clusters]
     return [
-        f"{each.key} does not fit on {cluster}: {refusal.message}"
-        for each in found.applications
-        for refusal in explain_unfit_clusters(each.key, each.workloads, found.fleet, each.scored, _mask(here))
+        f"{app.key} does not fit on {cluster}: {mismatch.message}"
+        for app in placement.applications
+        for mismatch in explain_unfit_clusters(app.key, app.workloads, placement.fleet, app.scored, _mask(is_target))
     ]
 
 

@@ -1,9 +1,4 @@
-"""``colocate learn``, ``import``, ``forget``, ``doctor``: history in, knowledge out of it, and a look at both.
-
-What takes long to import is imported by the command that needs it: `colocate --help` answers at once.
-
-``colocate learn --list``, ``--use``, ``--refold``: the models, which of them answers, and what they go on from.
-"""
+"""The ``learn``, ``import``, ``forget`` and ``doctor`` commands."""
 
 from collections.abc import Callable, Sequence
 from enum import StrEnum
@@ -13,64 +8,23 @@ from urllib.parse import urlsplit
 
 import typer
 
-from featurestore.store.database import Store
-from featurestore.training import verify
-from jobs import models
 from jobs.cli.common import (
-    DONE,
-    NO,
-    PARTLY,
+    EXIT_OK,
+    EXIT_NEGATIVE,
+    EXIT_PARTIAL,
     Clusters,
     Output,
-    advance,
-    named,
+    track_progress,
+    validate_cluster_option,
     progress_bar,
-    say,
-    settings,
+    report,
+    read_settings,
     utc_now,
     warn,
 )
-from jobs.cli.output import Format, document, rows
-from jobs.config import Settings
-from jobs.learn import training_config
+from jobs.cli.output import Format, render_document, render_rows
 from jobs.runtime.json import escape_unprintable
 from pipeline.errors import BadInput
-
-#: What `refold` says of each cluster.
-REFOLDED = ("difference", "agrees", "cluster")
-
-
-def show(store: Store, clusters: Sequence[str], output: Format) -> None:
-    """Print the models of *clusters*, the newest first; a table has what is essential."""
-    columns = models.DEFAULT_COLUMNS if output is Format.table else models.COLUMNS
-    typer.echo(rows(columns, models.list_model_rows(store, clusters), output, title="models"), nl=False)
-
-
-def use_models(settings: Settings, store: Store, clusters: Sequence[str], which: str, output: Format) -> None:
-    """Let the model *which* answer, and say so; raises `BadInput` where it is not clear of which cluster."""
-    if len(clusters) != 1:
-        raise BadInput(f"--use: of which cluster? name it with --cluster; there are {', '.join(clusters)}")
-    chosen = models.select_model(settings, store, clusters[0], which, utc_now)
-    if output in (Format.json, Format.yaml):
-        typer.echo(document(chosen, output), nl=False)
-    elif output is Format.csv:
-        columns = ("number", "model", "snapshot", "cluster")
-        typer.echo(rows(columns, [{name: getattr(chosen, name) for name in columns}], output), nl=False)
-    else:
-        typer.echo(chosen.words)
-
-
-def refold_models(settings: Settings, store: Store, clusters: Sequence[str], output: Format) -> bool:
-    """Print how far the stored days of *clusters*, folded again in order, lie from their states; return whether all
-    agree."""
-    found = {name: verify.verify_checkpoint(store, name, training_config(settings)) for name in clusters}
-    shown = [
-        {"difference": f"{by:.1e}", "agrees": "yes" if by <= verify.TOLERANCE else "no", "cluster": name}
-        for name, by in found.items()
-    ]
-    typer.echo(rows(REFOLDED, shown, output, title="states"), nl=False)
-    return all(by <= verify.TOLERANCE for by in found.values())
-
 
 if TYPE_CHECKING:
     from featurestore.store.database import Store
@@ -78,22 +32,26 @@ if TYPE_CHECKING:
     from jobs.config import Settings
 
 
-#: All cores of this machine, without a Spark cluster.
-_MASTER = "local[*]"
+#: Output columns of ``learn --refold``.
+VERIFY_COLUMNS = ("difference", "agrees", "cluster")
 
-#: Columns that are left out and named.
-_NAMED = 10
+
+#: Run Spark on all local cores.
+_DEFAULT_MASTER = "local[*]"
+
+#: Maximum number of ignored columns that a warning names.
+_MAX_LISTED_COLUMNS = 10
 
 
 class Engine(StrEnum):
-    """Where a fit is computed."""
+    """The values of ``--engine``."""
 
     local = "local"
     spark = "spark"
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands of this file."""
+    """Add the commands of this module to the application."""
     app.command()(learn)
     app.command(name="import")(import_)
     app.command()(forget)
@@ -104,100 +62,145 @@ def learn(
     context: typer.Context,
     cluster: Clusters = None,
     full: Annotated[bool, typer.Option("--full", help="refit from the whole window")] = False,
-    listed: Annotated[
-        bool, typer.Option("--list", help="list the models that are kept, and learn nothing; all columns: -o json")
+    list_models: Annotated[
+        bool, typer.Option("--list", help="list the saved models instead of training; -o json shows all columns")
     ] = False,
     use: Annotated[
         str | None,
-        typer.Option("--use", metavar="N", help="let this model answer: its number, its name, or newest"),
+        typer.Option(
+            "--use", metavar="N", help="activate a saved model by number or name, or the newest one with 'newest'"
+        ),
     ] = None,
     refold: Annotated[
-        bool, typer.Option("--refold", help="fold the stored days again beside the state, and learn nothing")
+        bool, typer.Option("--refold", help="verify the incremental training checkpoint instead of training")
     ] = False,
-    engine: Annotated[Engine, typer.Option("--engine", help="where the fit is computed")] = Engine.local,
+    engine: Annotated[Engine, typer.Option("--engine", help="compute engine")] = Engine.local,
     master: Annotated[
-        str | None, typer.Option("--master", metavar="URL", help=f"of Spark; default: {_MASTER}")
+        str | None, typer.Option("--master", metavar="URL", help=f"Spark master; default: {_DEFAULT_MASTER}")
     ] = None,
     tables: Annotated[
-        str | None, typer.Option("--from", metavar="DIR", help="exported tables, a path or URL that Spark reads")
+        str | None, typer.Option("--from", metavar="DIR", help="path or URL of the exported tables for Spark")
     ] = None,
     output: Output = Format.table,
 ) -> None:
-    """Learn profiles and interference from the history, and publish the snapshot that answers come from.
+    """Train a model on the history and publish a snapshot.
 
-    A model that was chosen with --use answers whatever is learned later, until --use newest. A new model that is
-    worse than the one before, on runs that neither has seen, is saved and does not answer: exit code 3. With
-    --refold the exit code is 1 where the stored days folded again are not the state. With --engine spark the whole
-    window is fitted on a Spark cluster, from the tables of `colocate export parquet`; model and snapshot are saved
-    here.
+    The snapshot holds the function profiles and the interference estimates that recommendations use.
+
+    If the new model is worse than the active one on hold-out data, it is saved but not activated, and the exit code
+    is 3. A model selected with --use stays active until you run --use newest. With --refold, the exit code is 1 if
+    the checkpoint does not match the stored statistics. With --engine spark, the whole window is fitted on Spark from
+    the output of `colocate export parquet`, and the model and the snapshot are saved locally.
     """
     from featurestore.store.database import Store
     from jobs import learn as learn_job
     from jobs.config import wiring
     from jobs.runtime import tracing
 
-    asked = (("--full", full), ("--list", listed), ("--use", use is not None), ("--refold", refold))
-    if given := [name for name, on in asked if on][1:]:
-        raise BadInput(f"{given[0]}: not together with the others of {', '.join(name for name, _ in asked)}")
+    modes = (("--full", full), ("--list", list_models), ("--use", use is not None), ("--refold", refold))
+    if conflicts := [name for name, enabled in modes if enabled][1:]:
+        raise BadInput(f"{conflicts[0]}: use only one of {', '.join(name for name, _ in modes)}")
     if engine is Engine.spark:
-        if given := [name for name, on in asked[1:] if on]:
-            raise BadInput(f"{given[0]}: not with --engine spark")
+        if conflicts := [name for name, enabled in modes[1:] if enabled]:
+            raise BadInput(f"{conflicts[0]}: cannot be combined with --engine spark")
         if tables is None:
-            raise BadInput("--engine spark: name the tables with --from (colocate export parquet)")
+            raise BadInput("--engine spark: requires --from with the output of colocate export parquet")
         if urlsplit(tables).password is not None:
-            raise BadInput("--from: a URL with a password in it; Spark's configuration is the place for credentials")
-    elif given := [name for name, value in (("--from", tables), ("--master", master)) if value is not None]:
-        raise BadInput(f"{given[0]}: only with --engine spark")
-    held = settings(context)
-    tracing.check_settings(held.trace)
-    store = Store(held.store.path, held.store.deadline)
-    known = learn_job.list_clusters(held, store) if held.clusters or held.store.path.exists() else []
+            raise BadInput("--from: the URL contains a password; put credentials in the Spark configuration instead")
+    elif conflicts := [name for name, value in (("--from", tables), ("--master", master)) if value is not None]:
+        raise BadInput(f"{conflicts[0]}: requires --engine spark")
+    settings = read_settings(context)
+    tracing.check_settings(settings.trace)
+    store = Store(settings.store.path, settings.store.deadline)
+    available = learn_job.list_clusters(settings, store) if settings.clusters or settings.store.path.exists() else []
     for name in cluster or ():
-        wiring.require_known_cluster(name, known, ())
-    if not known:
-        raise BadInput("clusters: none is configured in colocate.toml and none was imported; nothing to learn from")
-    if listed:
-        show(store, cluster or known, output)
+        wiring.require_known_cluster(name, available, ())
+    if not available:
+        raise BadInput("nothing to learn from; configure a cluster in colocate.toml or run colocate import")
+    if list_models:
+        _list_models(store, cluster or available, output)
         return
     if use is not None:
-        use_models(held, store, cluster or known, use, output)
+        _select_model(settings, store, cluster or available, use, output)
         return
     if refold:
-        raise typer.Exit(DONE if refold_models(held, store, cluster or known, output) else NO)
+        raise typer.Exit(
+            EXIT_OK if _verify_checkpoints(settings, store, cluster or available, output) else EXIT_NEGATIVE
+        )
     outcomes = []
-    with tracing.session(held.trace, "learn"), progress_bar() as bar:
-        for name in cluster or known:
+    with tracing.session(settings.trace, "learn"), progress_bar() as bar:
+        for name in cluster or available:
             if tables is not None:
-                steps = advance(bar, f"learning {name}", "steps")
-                outcomes.append(_on_spark(held, store, name, master or _MASTER, tables, steps))
+                steps = track_progress(bar, f"learning {name}", "steps")
+                outcomes.append(_train_on_spark(settings, store, name, master or _DEFAULT_MASTER, tables, steps))
                 continue
-            progress = advance(bar, f"learning {name}", "functions")
+            progress = track_progress(bar, f"learning {name}", "functions")
             outcomes.append(
-                learn_job.run_training(held, name, now=utc_now, full=full, store=store, progress=progress)
+                learn_job.run_training(settings, name, now=utc_now, full=full, store=store, progress=progress)
             )
     learn_job.join_decision_outcomes(store, utc_now())
-    learn_job.apply_retention(held, store, utc_now())
+    learn_job.apply_retention(settings, store, utc_now())
     for outcome in outcomes:
         if outcome.message:
-            as_before = not outcome.changed and not outcome.held_back
-            (say if as_before else warn)(f"{outcome.cluster}: {outcome.message}")
-    _show(outcomes, output)
-    raise typer.Exit(PARTLY if any(outcome.held_back == "worse" for outcome in outcomes) else DONE)
+            unchanged = not outcome.changed and not outcome.held_back
+            (report if unchanged else warn)(f"{outcome.cluster}: {outcome.message}")
+    _print_reports(outcomes, output)
+    raise typer.Exit(EXIT_PARTIAL if any(outcome.held_back == "worse" for outcome in outcomes) else EXIT_OK)
 
 
-def _on_spark(
-    held: "Settings", store: "Store", cluster: str, master: str, tables: str, progress: Callable[[int, int], None]
+def _list_models(store: "Store", clusters: Sequence[str], output: Format) -> None:
+    from jobs import models
+
+    columns = models.DEFAULT_COLUMNS if output is Format.table else models.COLUMNS
+    typer.echo(render_rows(columns, models.list_model_rows(store, clusters), output, title="models"), nl=False)
+
+
+def _select_model(settings: "Settings", store: "Store", clusters: Sequence[str], model: str, output: Format) -> None:
+    from jobs import models
+
+    if len(clusters) != 1:
+        raise BadInput(f"--use: select a cluster with --cluster; available clusters: {', '.join(clusters)}")
+    selection = models.select_model(settings, store, clusters[0], model, utc_now)
+    if output in (Format.json, Format.yaml):
+        typer.echo(render_document(selection, output), nl=False)
+    elif output is Format.csv:
+        columns = ("number", "model", "snapshot", "cluster")
+        typer.echo(render_rows(columns, [{name: getattr(selection, name) for name in columns}], output), nl=False)
+    else:
+        typer.echo(selection.words)
+
+
+def _verify_checkpoints(settings: "Settings", store: "Store", clusters: Sequence[str], output: Format) -> bool:
+    """Print how far each checkpoint is from a replay of its partitions. Return whether all agree."""
+    from featurestore.training import verify
+    from jobs.learn import training_config
+
+    differences = {name: verify.verify_checkpoint(store, name, training_config(settings)) for name in clusters}
+    rows = [
+        {
+            "difference": f"{difference:.1e}",
+            "agrees": "yes" if difference <= verify.TOLERANCE else "no",
+            "cluster": name,
+        }
+        for name, difference in differences.items()
+    ]
+    typer.echo(render_rows(VERIFY_COLUMNS, rows, output, title="checkpoints"), nl=False)
+    return all(difference <= verify.TOLERANCE for difference in differences.values())
+
+
+def _train_on_spark(
+    settings: "Settings", store: "Store", cluster: str, master: str, tables: str, progress: Callable[[int, int], None]
 ) -> "TrainingReport":
     from jobs import learn as jobs_learn
 
     return jobs_learn.run_spark_training(
-        held, cluster, master=master, tables=tables, now=utc_now, store=store, progress=progress
+        settings, cluster, master=master, tables=tables, now=utc_now, store=store, progress=progress
     )
 
 
-def _show(outcomes: "list[TrainingReport]", output: Format) -> None:
+def _print_reports(outcomes: "list[TrainingReport]", output: Format) -> None:
     if output in (Format.json, Format.yaml):
-        typer.echo(document(outcomes, output), nl=False)
+        typer.echo(render_document(outcomes, output), nl=False)
         return
     columns = (
         "model",
@@ -211,8 +214,8 @@ def _show(outcomes: "list[TrainingReport]", output: Format) -> None:
         "cluster",
     )
     thousands = "," if output is Format.table else ""
-    shown = ({name: _counts(getattr(each, name), thousands) for name in columns} for each in outcomes)
-    typer.echo(rows(columns, shown, output), nl=False)
+    rows = ({name: _format_counts(getattr(outcome, name), thousands) for name in columns} for outcome in outcomes)
+    typer.echo(render_rows(columns, rows, output), nl=False)
 
 
 def import_(
@@ -220,75 +223,90 @@ def import_(
     kind: Annotated[str, typer.Argument(metavar="KIND", help="activations, profiles or nodes")],
     files: Annotated[
         list[Path],
-        typer.Argument(metavar="FILE...", help="CSV or Parquet; activations also in JSON; nodes in JSON or YAML"),
+        typer.Argument(metavar="FILE...", help="CSV or Parquet; also JSON for activations; JSON or YAML for nodes"),
     ],
-    cluster: Annotated[str, typer.Option("--cluster", callback=named, help="the cluster that this history is of")],
+    cluster: Annotated[
+        str, typer.Option("--cluster", callback=validate_cluster_option, help="cluster that the data belongs to")
+    ],
     output: Output = Format.table,
 ) -> None:
-    """Bring history in from files; importing again adds nothing.
+    """Import history from files.
 
-    A file that cannot be read, or a wrong row of a table, is named, and nothing of any file is imported. A record of
-    OpenWhisk or an object that is wrong costs only itself: exit code 3.
+    Importing the same data again adds nothing. If a file is unreadable or a table has an invalid row, nothing is
+    imported. Invalid OpenWhisk records and Kubernetes objects are skipped, and the exit code is 3.
     """
     from jobs import import_history
 
     with progress_bar() as bar:
-        progress = advance(bar, f"importing {escape_unprintable(kind)}", "steps")
-        found = import_history.import_files(
-            settings(context), kind, files, cluster=cluster, now=utc_now, progress=progress
+        progress = track_progress(bar, f"importing {escape_unprintable(kind)}", "steps")
+        result = import_history.import_files(
+            read_settings(context), kind, files, cluster=cluster, now=utc_now, progress=progress
         )
-    for refusal in found.refusals:
-        warn(f"{refusal.what}: {refusal.why}")
-    for note in found.notes:
+    for rejection in result.refusals:
+        warn(f"{rejection.what}: {rejection.why}")
+    for note in result.notes:
         warn(note)
-    if found.ignored:
-        some = ", ".join(found.ignored[:_NAMED])
-        more = f" and {len(found.ignored) - _NAMED:,} more" if len(found.ignored) > _NAMED else ""
-        warn(f"columns not known and left out: {some}{more}")
+    if result.ignored:
+        names = ", ".join(result.ignored[:_MAX_LISTED_COLUMNS])
+        more = (
+            f" and {len(result.ignored) - _MAX_LISTED_COLUMNS:,} more"
+            if len(result.ignored) > _MAX_LISTED_COLUMNS
+            else ""
+        )
+        warn(f"ignored unknown columns: {names}{more}")
     if output in (Format.json, Format.yaml):
-        typer.echo(document(found, output), nl=False)
+        typer.echo(render_document(result, output), nl=False)
     else:
         columns = ("kind", "rows", "duplicates", "refused", "cluster")
-        typer.echo(rows(columns, [{name: getattr(found, name) for name in columns}], output), nl=False)
-    raise typer.Exit(PARTLY if found.refused else DONE)
+        typer.echo(render_rows(columns, [{name: getattr(result, name) for name in columns}], output), nl=False)
+    raise typer.Exit(EXIT_PARTIAL if result.refused else EXIT_OK)
 
 
 def forget(
     context: typer.Context,
-    cluster: Annotated[str, typer.Argument(help="the cluster; one that is configured is refused")],
+    cluster: Annotated[str, typer.Argument(help="cluster name; it must no longer be in the settings")],
     output: Output = Format.table,
 ) -> None:
-    """Delete all that is stored of a cluster, such as of a trial or of wrong files, and answer without it."""
+    """Delete all stored data of a cluster.
+
+    The command then publishes a snapshot without the cluster. Use it to remove a trial or a wrong import.
+    """
     from jobs import import_history
 
     with progress_bar() as bar:
-        progress = advance(bar, f"forgetting {escape_unprintable(cluster)}", "tables")
-        found = import_history.forget_cluster(settings(context), cluster, now=utc_now, progress=progress)
-    shown = [{"table": each.table, "rows": each.rows, "cluster": each.cluster} for each in found]
-    typer.echo(rows(("table", "rows", "cluster"), shown, output), nl=False)
+        progress = track_progress(bar, f"deleting {escape_unprintable(cluster)}", "tables")
+        purged = import_history.forget_cluster(read_settings(context), cluster, now=utc_now, progress=progress)
+    rows = [{"table": table.table, "rows": table.rows, "cluster": table.cluster} for table in purged]
+    typer.echo(render_rows(("table", "rows", "cluster"), rows, output), nl=False)
 
 
 def doctor(context: typer.Context, output: Output = Format.table) -> None:
-    """Reach every source, check each metric and label that is needed, and say what to fix."""
+    """Check the data sources and suggest fixes.
+
+    The command checks connections, permissions, metrics and labels. Exits with code 3 if a check fails.
+    """
     from jobs.doctor import checks
 
-    found = list(checks.run_checks(settings(context), utc_now()))
+    findings = list(checks.run_checks(read_settings(context), utc_now()))
     if output in (Format.json, Format.yaml):
-        typer.echo(document(found, output), nl=False)
+        typer.echo(render_document(findings, output), nl=False)
     else:
         columns = ("verdict", "source", "check", "said", "fix", "cluster")
         typer.echo(
-            rows(columns, ({name: getattr(each, name) for name in columns} for each in found), output), nl=False
+            render_rows(
+                columns, ({name: getattr(finding, name) for name in columns} for finding in findings), output
+            ),
+            nl=False,
         )
-    raise typer.Exit(PARTLY if any(each.verdict == "failed" for each in found) else DONE)
+    raise typer.Exit(EXIT_PARTIAL if any(finding.verdict == "failed" for finding in findings) else EXIT_OK)
 
 
-def _counts(value: object, thousands: str) -> object:
+def _format_counts(value: object, thousands: str) -> object:
     if isinstance(value, dict):
-        said = (f"{name} {_count(count, thousands)}" for name, count in value.items() if count)
-        return ", ".join(said) or "none"
+        parts = (f"{name} {_format_count(count, thousands)}" for name, count in value.items() if count)
+        return ", ".join(parts) or "none"
     return value
 
 
-def _count(count: float, thousands: str) -> str:
+def _format_count(count: float, thousands: str) -> str:
     return f"{int(count):{thousands}}" if count == int(count) else f"{count:g}"

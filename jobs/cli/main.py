@@ -1,11 +1,6 @@
-"""The root of the command line: what is common to all commands, and how a command ends.
+"""The entry point of ``colocate``: global options, command registration and error handling."""
 
-What a command does, in the half line that the list of commands has for it.
-"""
-
-import inspect
 import os
-import re
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -13,84 +8,34 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.cli.collect import register as collecting
-from jobs.cli.common import BAD, DONE, PARTLY, warn
-from jobs.cli.disks import register as disks
-from jobs.cli.export import register as exporting
-from jobs.cli.help import commands, shown
-from jobs.cli.hosts import register as hosting
-from jobs.cli.hpa import register as hardware
-from jobs.cli.learn import register as learning
-from jobs.cli.recommend import register as answering
-from jobs.cli.regions import register as regions
-from jobs.cli.serve import register as serving
-from jobs.cli.serve import register_bootstrapping as bootstrapping
-from jobs.cli.show import register as listing
-from jobs.cli.simulate import register as simulating
+from jobs.cli import collect, disks, export, hosts, hpa, learn, recommend, regions, serve, show, simulate
+from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK, EXIT_PARTIAL, warn
+from jobs.cli.help import add_examples, walk_commands
 from pipeline.errors import ColocationError, TemporaryError
 
-#: Characters beside the longest name of a command in 80 columns.
-_ROOM = 62
-
-
-def shorten(app: typer.Typer) -> None:
-    """Give every command of *app* and of its groups a brief of its docstring's first sentence."""
-    for command in app.registered_commands:
-        if command.callback is not None:
-            command.short_help = brief(command.callback)
-    for group in app.registered_groups:
-        if group.typer_instance is not None:
-            shorten(group.typer_instance)
-
-
-def brief(command: Callable[..., object]) -> str:
-    """Return what *command* says first, up to where it goes into detail; of a longer clause the parts that fit."""
-    said = " ".join(inspect.cleandoc(command.__doc__ or "").split("\n\n")[0].split())
-    clause = re.split(r"[:;.] | \(|\.$", said)[0]
-    parts = clause.split(", ")
-    while len(", ".join(parts)) > _ROOM and len(parts) > 1:
-        parts.pop()
-    return ", ".join(parts)
-
-
-#: The errors of wrong words: click's own class, which newer versions of typer bring along under their own name.
-_WRONG_WORDS: tuple[type[BaseException], ...] = tuple(
-    kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "UsageError"
+#: Click's UsageError. It is looked up by name because newer versions of Typer bundle their own copy of Click.
+_USAGE_ERRORS: tuple[type[BaseException], ...] = tuple(
+    base for base in typer.BadParameter.__mro__ if base.__name__ == "UsageError"
 )
 
-_NAME = "colocate"
-_HELP = ["-h", "--help"]
+_PROGRAM = "colocate"
+_HELP_OPTIONS = ["-h", "--help"]
+_EXIT_INTERRUPTED = 130
 
 app = typer.Typer(
-    name=_NAME,
-    help="Learns which functions disturb which on a node, and advises where a new pod should run.",
+    name=_PROGRAM,
+    help="Learn which functions slow each other down on a node, and recommend where new pods should run.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
-    rich_markup_mode=None,  # plain help needs none of rich, whose import takes longer than all the rest
-    context_settings={"help_option_names": _HELP},
+    rich_markup_mode=None,  # Importing rich would double the time that --help takes.
+    context_settings={"help_option_names": _HELP_OPTIONS},
 )
-
-#: One line a file of commands.
-for _register in (
-    collecting,
-    learning,
-    answering,
-    listing,
-    serving,
-    regions,
-    hardware,
-    disks,
-    hosting,
-    simulating,
-    exporting,
-    bootstrapping,
-):
-    _register(app)
-shorten(app)
+for _module in (collect, learn, recommend, show, serve, simulate, regions, hpa, disks, hosts, export):
+    _module.register(app)
 
 
-def _version(asked: bool) -> None:
-    if asked:
+def _print_version(requested: bool) -> None:
+    if requested:
         from importlib.metadata import version
 
         typer.echo(version("colocation-advisor"))
@@ -102,93 +47,92 @@ def root(
     context: typer.Context,
     config: Annotated[
         Path | None,
-        typer.Option("--config", "-c", help="settings file; default $COLOCATE_CONFIG, else colocate.toml if present"),
+        typer.Option("--config", "-c", help="settings file; default: $COLOCATE_CONFIG, or colocate.toml if present"),
     ] = None,
-    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="log what is done to standard error")] = False,
-    _: Annotated[bool, typer.Option("--version", callback=_version, is_eager=True, help="print the version")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="write log messages to standard error")] = False,
+    _: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="print the version")
+    ] = False,
 ) -> None:
-    """Options of every command."""
+    """Handle the options that apply to all commands."""
     context.obj = config
-    for _path, command in commands(context.command):
-        command.callback = _logged(command.callback, verbose)
+    for _name, command in walk_commands(context.command):
+        command.callback = _with_logging(command.callback, verbose)
 
 
-def _logged(run: Callable[..., object], verbose: bool) -> Callable[..., object]:
-    """Set up the log when a command runs, and not when only its help is asked for: that import takes long."""
+def _with_logging(callback: Callable[..., object], verbose: bool) -> Callable[..., object]:
+    """Configure logging only when the command runs, because the import is slow and --help does not need it."""
 
-    def command(*given: object, **named: object) -> object:
+    def run(*args: object, **kwargs: object) -> object:
         from jobs.runtime import logs
 
         logs.configure(logs.LEVELS["info" if verbose else "warning"])
-        return run(*given, **named)
+        return callback(*args, **kwargs)
 
-    return command
+    return run
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command; returns its exit code. Errors that a person can mend are one line on standard error."""
+    """Run a command and return its exit code. Errors that the user can fix are printed as one line."""
     try:
-        _opened()
-        command = shown(typer.main.get_command(app))
-        words = list(sys.argv[1:] if arguments is None else arguments)
-        code = DONE if _helped(command, words) else command(args=words, prog_name=_NAME, standalone_mode=False)
+        _reopen_closed_streams()
+        command = add_examples(typer.main.get_command(app))
+        args = list(sys.argv[1:] if arguments is None else arguments)
+        code = EXIT_OK if _print_help(command, args) else command(args=args, prog_name=_PROGRAM, standalone_mode=False)
         sys.stdout.flush()
     except typer.Exit as stop:
         return stop.exit_code
-    except _WRONG_WORDS as error:
-        said: str = error.format_message()  # type: ignore[attr-defined]
-        if type(error).__name__ == "NoArgsIsHelpError":  # the help of a group that was called without a command
-            print(said, file=sys.stderr)
+    except _USAGE_ERRORS as error:
+        message: str = error.format_message()  # type: ignore[attr-defined]
+        if type(error).__name__ == "NoArgsIsHelpError":  # The message is the help of a command group.
+            print(message, file=sys.stderr)
         else:
-            warn(said.replace("Value error, ", "", 1))
-        return BAD
+            warn(message.replace("Value error, ", "", 1))
+        return EXIT_BAD_INPUT
     except (KeyboardInterrupt, typer.Abort):
-        return 130
+        return _EXIT_INTERRUPTED
     except BrokenPipeError:
-        _silence()
-        return DONE
-    except OSError as error:  # such as a full disk behind standard output
-        _silence()
+        _discard_stdout()
+        return EXIT_OK
+    except OSError as error:  # For example, standard output goes to a full disk.
+        _discard_stdout()
         warn(f"{error.filename or 'output'}: {error.strerror or error}")
-        return BAD
+        return EXIT_BAD_INPUT
     except TemporaryError as error:
         warn(str(error))
-        return PARTLY
+        return EXIT_PARTIAL
     except ColocationError as error:
         warn(str(error))
-        return BAD
-    return code if isinstance(code, int) else DONE
+        return EXIT_BAD_INPUT
+    return code if isinstance(code, int) else EXIT_OK
 
 
-def _helped(command: Any, words: Sequence[str]) -> bool:
-    """Print the help of the command that *words* lead to, where they ask for that and nothing else; say whether so.
+def _print_help(command: Any, args: Sequence[str]) -> bool:
+    """Print the help and return True if the arguments are just a command name followed by --help.
 
-    The ordinary way works out the options of the root first, and imports pydantic for it, which takes longer than all
-    the rest.
+    Typer's own handling parses the global options first, which imports pydantic and is much slower.
     """
-    if not words or words[-1] not in _HELP:
+    if not args or args[-1] not in _HELP_OPTIONS:
         return False
-    context = typer.Context(command, info_name=_NAME, **command.context_settings)
-    for word in words[:-1]:
-        command = getattr(command, "commands", {}).get(word)
+    context = typer.Context(command, info_name=_PROGRAM, **command.context_settings)
+    for name in args[:-1]:
+        command = getattr(command, "commands", {}).get(name)
         if command is None:
             return False
-        context = typer.Context(command, parent=context, info_name=word, **command.context_settings)
+        context = typer.Context(command, parent=context, info_name=name, **command.context_settings)
     typer.echo(command.get_help(context))
     return True
 
 
-def _opened() -> None:
-    """Open standard streams that came closed, so that no other file gets their numbers; to use them is an error."""
-    if sys.stdin is not None and sys.stdout is not None and sys.stderr is not None:
-        return
-    for number, name in enumerate(("stdin", "stdout", "stderr")):
+def _reopen_closed_streams() -> None:
+    """Occupy the descriptors of closed standard streams, so that a data file cannot receive one of them."""
+    for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
-            # Each takes the lowest number that is free; what was not meant to be read or written cannot be.
+            # os.open returns the lowest free descriptor. The opposite mode makes stdin and stdout fail when used.
             os.set_inheritable(os.open(os.devnull, os.O_RDONLY if name == "stdout" else os.O_WRONLY), True)
-            setattr(sys, name, os.fdopen(number, "r" if name == "stdin" else "w", closefd=False))
+            setattr(sys, name, os.fdopen(descriptor, "r" if name == "stdin" else "w", closefd=False))
 
 
-def _silence() -> None:
-    """Let nothing that is still to be written fail again when the process ends."""
+def _discard_stdout() -> None:
+    """Redirect standard output to /dev/null, so that flushing it at exit cannot fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,8 +1,6 @@
-"""How answers are written: a table for people, JSON, YAML or CSV for programs; what is not finite is null.
+"""Render command results as a table for people, or as JSON, YAML or CSV for programs.
 
-Tables for people: as wide as the terminal, and where its columns would not be legible, a block of lines a row.
-
-What goes to a file or another program is not wrapped.
+Tables fit the terminal. They are not wrapped when standard output is a file or a pipe.
 """
 
 import csv
@@ -14,118 +12,43 @@ import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from datetime import UTC, datetime
 from enum import StrEnum
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
-from rich.console import Console, JustifyMethod
-from rich.table import Table
-from rich.text import Text
 
 from jobs.runtime.json import escape_unprintable, to_jsonable
 from pipeline.timestamps import format_minute
 
-#: Numbers nearer to nothing are shown as less than this.
-_LEAST = 0.0001
-#: Characters below which folded text is no longer read.
-_LEGIBLE = 10
-#: Lines and spaces that each column costs, and one line more.
-_BETWEEN = 3
-_UNWRAPPED = 1_000_000
+if TYPE_CHECKING:
+    from rich.table import Table
 
+#: Table headers for the fields whose published names are not self-explanatory.
+_HEADERS: Final = {
+    "answers": "active",
+    "asked": "request",
+    "declared_otherwise": "declaration mismatch",
+    "evidence": "training rows",
+    "refused": "rejected",
+    "said": "detail",
+    "why": "reason",
+}
+#: Fields that a table shows as signed percentages.
+_SLOWDOWN_FIELDS: Final = ("slowdown", "low", "high")
+#: A table shows smaller non-zero numbers as "<0.0001".
+_SMALLEST_NUMBER = 0.0001
+#: Wrapped text is unreadable in narrower columns.
+_MIN_COLUMN_WIDTH = 10
+#: Width of the border and padding of one column.
+_COLUMN_OVERHEAD = 3
+_UNLIMITED_WIDTH = 1_000_000
 
-def table(
-    columns: Sequence[str], records: Sequence[Mapping[str, object]], title: str = "", width: int | None = None
-) -> str:
-    """Render *records* in *width* characters; default: the terminal's, and no limit where there is none.
-
-    Empty columns are left out. Where all others would be too wide, what is the same in every row stands under the
-    table; where even that is too wide, each row is a block of lines.
-    """
-    if not records:
-        return f"{title}: none\n" if title else "none\n"
-    width = width or (shutil.get_terminal_size().columns if sys.stdout.isatty() else _UNWRAPPED)
-    cells = {column: [_cell(record.get(column)) for record in records] for column in columns}
-    shown = {column: held for column, held in cells.items() if any(cell not in ("", "-") for cell in held)}
-    numeric = {column for column in shown if any(isinstance(record.get(column), int | float) for record in records)}
-    whole = _grid(title, shown, numeric)
-    if Console(width=_UNWRAPPED).measure(whole).maximum <= width:
-        return _rendered(whole, width)
-    same = [column for column, held in shown.items() if len(set(held)) == 1] if len(records) > 1 else []
-    kept = {column: held for column, held in shown.items() if column not in same}
-    least = {column: min(max(map(len, held)), _LEGIBLE) for column, held in kept.items()}
-    if sum(least.values()) + _BETWEEN * len(least) + 1 > width:
-        return "\n".join([*([title] if title else []), *_blocks(shown, width)])
-    everywhere = "".join(f"{each}\n" for column in same for each in _said(f"{column}: ", shown[column][0], width))
-    return f"{_rendered(_grid(title, kept, numeric, least, width), width)}{everywhere}"
-
-
-def _grid(
-    title: str,
-    cells: Mapping[str, Sequence[str]],
-    numeric: Set[str],
-    least: Mapping[str, int] | None = None,
-    width: int = 0,
-) -> Table:
-    """Lay out *cells*; in *width* no column is narrower than *least*, or than its cells where only headings fold."""
-    if least is not None:
-        longest = {column: max(map(len, held)) for column, held in cells.items()}
-        least = longest if sum(longest.values()) + _BETWEEN * len(longest) < width else least
-    grid = Table(title=Text(title) if title else None, title_justify="left")
-    for column in cells:
-        justify: JustifyMethod = "right" if column in numeric else "left"
-        grid.add_column(column, justify=justify, overflow="fold", min_width=least[column] if least else None)
-    for row in zip(*cells.values(), strict=True):
-        grid.add_row(*map(Text, row))
-    return grid
-
-
-def _blocks(cells: Mapping[str, Sequence[str]], width: int) -> Iterator[str]:
-    """Yield a block of lines for each row, a name and its value a line; empty values are left out."""
-    indent = max(map(len, cells)) + 2
-    for row in zip(*cells.values(), strict=True):
-        told = ((name, value) for name, value in zip(cells, row, strict=True) if value not in ("", "-"))
-        yield "".join(f"{each}\n" for name, value in told for each in _said(f"{name:<{indent}}", value, width))
-
-
-def _said(head: str, value: str, width: int) -> list[str]:
-    indent = " " * min(len(head), width // 2)
-    return textwrap.wrap(value, width, initial_indent=head, subsequent_indent=indent, break_on_hyphens=False) or [
-        head
-    ]
-
-
-def _rendered(grid: Table, width: int) -> str:
-    """Render to text: with colours only where standard output is a terminal."""
-    text = io.StringIO()
-    Console(file=text, width=width, force_terminal=sys.stdout.isatty()).print(grid)
-    return text.getvalue()
-
-
-def _cell(value: object) -> str:
-    if isinstance(value, datetime):
-        at = value.astimezone(UTC)
-        return f"{format_minute(at)}:{at:%S}Z"
-    value = to_jsonable(value)
-    if value is None:
-        return "-"
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, int):
-        return f"{value:,}"
-    if isinstance(value, float):
-        if 0 < abs(value) < _LEAST:
-            return f"<{_LEAST:g}" if value > 0 else f">-{_LEAST:g}"
-        return f"{value:.4g}" if abs(value) < 9999.5 else f"{value:,.0f}"
-    return escape_unprintable(str(value))
-
-
-#: What a terminal may obey: of JSON only such as stands there as it is.
-_UNSEEN: Final = re.compile("[\x7f-\x9f]")
-_CONTROL: Final = re.compile("[\x00-\x09\x0b-\x1f\x7f-\x9f]")
+#: Control characters that a terminal may interpret. JSON already escapes those below 0x20.
+_JSON_CONTROL_CHARACTERS: Final = re.compile("[\x7f-\x9f]")
+_CONTROL_CHARACTERS: Final = re.compile("[\x00-\x09\x0b-\x1f\x7f-\x9f]")
 
 
 class Format(StrEnum):
-    """The forms of ``-o``."""
+    """The values of ``--output``."""
 
     table = "table"
     json = "json"
@@ -133,42 +56,143 @@ class Format(StrEnum):
     csv = "csv"
 
 
-def document(value: object, form: Format) -> str:
-    """Render one *value* as JSON or YAML."""
-    ready = to_jsonable(value)
-    if form is Format.yaml:
+def render_document(value: object, output: Format) -> str:
+    """Render a value as JSON or YAML. Numbers that are not finite become null."""
+    plain = to_jsonable(value)
+    if output is Format.yaml:
         import yaml
 
-        return yaml.safe_dump(ready, sort_keys=False, allow_unicode=True)
-    return _UNSEEN.sub(_escaped, msgspec.json.format(msgspec.json.encode(ready), indent=2).decode()) + "\n"
+        return yaml.safe_dump(plain, sort_keys=False, allow_unicode=True)
+    text = msgspec.json.format(msgspec.json.encode(plain), indent=2).decode()
+    return _JSON_CONTROL_CHARACTERS.sub(_escape_character, text) + "\n"
 
 
-def rows(columns: Sequence[str], records: Iterable[Mapping[str, object]], form: Format, title: str = "") -> str:
-    """Render *records* with just *columns*, in their order, in any form for lists.
-
-    A table leaves out empty columns and fits the terminal, see `jobs.cli.output`.
-    """
-    kept = list(records)
-    if form is Format.table:
-        # rich takes long to import
-
-        return table(columns, kept, title)
-    chosen = [{column: to_jsonable(record.get(column)) for column in columns} for record in kept]
-    if form is not Format.csv:
-        return document(chosen, form)
+def render_rows(
+    columns: Sequence[str], records: Iterable[Mapping[str, object]], output: Format, title: str = ""
+) -> str:
+    """Render the selected columns of the records in any format. Only a table shows the title."""
+    if output is Format.table:
+        return render_table(columns, list(records), title)
+    rows = [{column: to_jsonable(record.get(column)) for column in columns} for record in records]
+    if output is not Format.csv:
+        return render_document(rows, output)
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(columns)
-    writer.writerows([_field(record[column]) for column in columns] for record in chosen)
-    # Programs get what there is; a terminal would obey names of others.
-    return _CONTROL.sub(_escaped, text.getvalue()) if sys.stdout.isatty() else text.getvalue()
+    writer.writerows([_csv_field(row[column]) for column in columns] for row in rows)
+    # Programs get the exact values, but a terminal must not interpret escape sequences in untrusted names.
+    return _CONTROL_CHARACTERS.sub(_escape_character, text.getvalue()) if sys.stdout.isatty() else text.getvalue()
 
 
-def _escaped(found: re.Match[str]) -> str:
-    return f"\\u{ord(found[0]):04x}"
+def render_table(
+    columns: Sequence[str], records: Sequence[Mapping[str, object]], title: str = "", width: int | None = None
+) -> str:
+    """Render records as a table that fits `width`, by default the width of the terminal.
+
+    Empty columns are omitted. If the table is too wide, columns with the same value in every row are printed below it.
+    If it is still too wide, each row is printed as a block of lines.
+    """
+    from rich.console import Console
+
+    if not records:
+        return f"{title}: none\n" if title else "none\n"
+    width = width or (shutil.get_terminal_size().columns if sys.stdout.isatty() else _UNLIMITED_WIDTH)
+    cells: dict[str, list[str]] = {}
+    numeric = set()
+    for column in columns:
+        header = _HEADERS[column] if column in _HEADERS and _HEADERS[column] not in columns else column
+        texts = [_format_cell(column, record.get(column)) for record in records]
+        if any(text not in ("", "-") for text in texts):
+            cells[header] = texts
+        if any(isinstance(record.get(column), int | float) for record in records):
+            numeric.add(header)
+    full_table = _build_table(title, cells, numeric)
+    if Console(width=_UNLIMITED_WIDTH).measure(full_table).maximum <= width:
+        return _table_to_text(full_table, width)
+    constant = [header for header, texts in cells.items() if len(set(texts)) == 1] if len(records) > 1 else []
+    varying = {header: texts for header, texts in cells.items() if header not in constant}
+    full_widths = {header: max(map(len, texts)) for header, texts in varying.items()}
+    narrow_widths = {header: min(length, _MIN_COLUMN_WIDTH) for header, length in full_widths.items()}
+    for min_widths in (full_widths, narrow_widths):
+        if sum(min_widths.values()) + _COLUMN_OVERHEAD * len(min_widths) < width:
+            footer = "".join(_wrap(f"{header}: ", cells[header][0], width) for header in constant)
+            return _table_to_text(_build_table(title, varying, numeric, min_widths), width) + footer
+    return "\n".join([*([title] if title else []), *_row_blocks(cells, width)])
 
 
-def _field(value: object) -> object:
+def _build_table(
+    title: str, cells: Mapping[str, Sequence[str]], numeric: Set[str], min_widths: Mapping[str, int] | None = None
+) -> "Table":
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(title=Text(title) if title else None, title_justify="left")
+    for header in cells:
+        table.add_column(
+            header,
+            justify="right" if header in numeric else "left",
+            overflow="fold",
+            min_width=min_widths[header] if min_widths else None,
+        )
+    for row in zip(*cells.values(), strict=True):
+        table.add_row(*map(Text, row))
+    return table
+
+
+def _table_to_text(table: "Table", width: int) -> str:
+    from rich.console import Console
+
+    text = io.StringIO()
+    Console(file=text, width=width, force_terminal=sys.stdout.isatty()).print(table)
+    return text.getvalue()
+
+
+def _row_blocks(cells: Mapping[str, Sequence[str]], width: int) -> Iterator[str]:
+    """Yield a block for each row, with one line per non-empty cell."""
+    indent = max(map(len, cells)) + 2
+    for row in zip(*cells.values(), strict=True):
+        yield "".join(
+            _wrap(f"{header:<{indent}}", text, width)
+            for header, text in zip(cells, row, strict=True)
+            if text not in ("", "-")
+        )
+
+
+def _wrap(label: str, text: str, width: int) -> str:
+    indent = " " * min(len(label), width // 2)
+    lines = textwrap.wrap(text, width, initial_indent=label, subsequent_indent=indent, break_on_hyphens=False)
+    return "".join(f"{line}\n" for line in lines or [label])
+
+
+def _format_cell(column: str, value: object) -> str:
+    if isinstance(value, datetime):
+        time = value.astimezone(UTC)
+        return f"{format_minute(time)}:{time:%S}Z"
+    value = to_jsonable(value)
+    if value is None:
+        return "-"
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, int):
+        return f"{value:,}"
+    if not isinstance(value, float):
+        return escape_unprintable(str(value))
+    if column in _SLOWDOWN_FIELDS:
+        from featurestore.evaluation.explain import format_slowdown
+
+        return format_slowdown(value)
+    if column == "probability":
+        return f"{value:.2f}"
+    if 0 < abs(value) < _SMALLEST_NUMBER:
+        return f"<{_SMALLEST_NUMBER:g}" if value > 0 else f">-{_SMALLEST_NUMBER:g}"
+    return f"{value:.4g}" if abs(value) < 9999.5 else f"{value:,.0f}"
+
+
+def _escape_character(match: re.Match[str]) -> str:
+    return f"\\u{ord(match[0]):04x}"
+
+
+def _csv_field(value: object) -> object:
     if isinstance(value, bool):
         return str(value).lower()
     return "" if value is None else value

@@ -1,4 +1,4 @@
-"""``colocate recommend``: where a pod should run, and why."""
+"""The ``recommend`` command."""
 
 from enum import StrEnum
 from pathlib import Path
@@ -6,18 +6,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobs.cli.common import DONE, NO, Cluster, cluster_of, settings, snapshot, utc_now
-from jobs.cli.output import Format, document, rows
-from jobs.runtime.json import escape_unprintable
+from jobs.cli.common import EXIT_NEGATIVE, EXIT_OK, Cluster, read_settings, read_snapshot, select_cluster, utc_now
+from jobs.cli.output import Format, render_document, render_rows
 from pipeline.files import read_stdin
 from rules.view.policy import Mode
 
 if TYPE_CHECKING:
-    from jobs.recommend import Answer
+    from rules.recommend import Recommendation
 
 
-class AnswerFormat(StrEnum):
-    """The forms of ``-o`` of an answer: those of lists, and the JSON patch alone."""
+class RecommendationFormat(StrEnum):
+    """The values of ``--output``: the usual formats and the JSON patch."""
 
     table = "table"
     json = "json"
@@ -27,77 +26,75 @@ class AnswerFormat(StrEnum):
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands of this file."""
+    """Add the command of this module to the application."""
     app.command()(recommend)
 
 
 def recommend(
     context: typer.Context,
-    file: Annotated[
-        Path, typer.Option("--file", "-f", help="a Pod or a workload, YAML or JSON; - for standard input")
-    ],
-    mode: Annotated[Mode | None, typer.Option("--mode", help="default: prefer, or the pod's own annotation")] = None,
+    file: Annotated[Path, typer.Option("--file", "-f", help="Pod or workload, YAML or JSON; use - for standard input")],
+    mode: Annotated[
+        Mode | None, typer.Option("--mode", help="recommendation mode; default: the pod's annotation, or prefer")
+    ] = None,
     cluster: Cluster = None,
     namespace: Annotated[
-        str | None, typer.Option("--namespace", "-n", help="where the pod is created; default: the manifest's")
+        str | None, typer.Option("--namespace", "-n", help="namespace of the pod; default: the one in the manifest")
     ] = None,
     output: Annotated[
-        AnswerFormat, typer.Option("--output", "-o", help="form of the answer; csv: the nodes, patch: the JSON patch")
-    ] = AnswerFormat.table,
+        RecommendationFormat,
+        typer.Option("--output", "-o", help="output format; csv lists the nodes, patch prints the JSON patch"),
+    ] = RecommendationFormat.table,
 ) -> None:
-    """Show where a new pod should run: its affinity, the patch, the ranked nodes and the reasons.
+    """Rank the nodes for a new pod and explain the ranking.
 
-    Exit code 1 where no node can hold the pod as it states its needs.
+    Use -o yaml to see the recommended affinity, or -o patch to see the JSON patch that the webhook would apply. Exits
+    with code 1 if no node meets the pod's requirements.
     """
     from featurestore.store.control import ControlStore
     from jobs.config import wiring
     from jobs.disks.inputs import read_pods
     from jobs.hosts import store
-    from jobs.recommend import answer
+    from jobs.recommend import recommend_manifest
 
-    held = settings(context)
-    given = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace)
-    known = snapshot(held)
-    chosen = cluster_of(cluster, held, known)
-    policy = wiring.build_policy(held, chosen, mode=mode or "prefer")
-    hosts = store.load_host_rules(ControlStore(held.store.control, held.store.deadline), chosen)
-    answers = [
-        answer(
-            each,
-            known,
+    settings = read_settings(context)
+    pods = read_pods(file, read_stdin() if str(file) == "-" else None, namespace=namespace)
+    snapshot = read_snapshot(settings)
+    cluster = select_cluster(cluster, settings, snapshot)
+    policy = wiring.build_policy(settings, cluster, mode=mode or "prefer")
+    hosts = store.load_host_rules(ControlStore(settings.store.control, settings.store.deadline), cluster)
+    recommendations = [
+        recommend_manifest(
+            pod,
+            snapshot,
             policy,
-            cluster=chosen,
+            cluster=cluster,
             namespace=namespace,
             at=utc_now(),
             hosts=hosts,
-            symmetric=held.disks.symmetric,
+            symmetric=settings.disks.symmetric,
         )
-        for each in given
+        for pod in pods
     ]
-    typer.echo(_shown(answers, output), nl=False)
-    raise typer.Exit(DONE if all(each.recommendation.satisfiable for each in answers) else NO)
+    typer.echo(_render([pod.manifest.name for pod in pods], recommendations, output), nl=False)
+    raise typer.Exit(EXIT_OK if all(result.satisfiable for result in recommendations) else EXIT_NEGATIVE)
 
 
-def _shown(answers: list["Answer"], output: AnswerFormat) -> str:
-    if output is AnswerFormat.table:
-        return "\n".join(f"{_told(each)}\n{_affinity(each)}" for each in answers)
-    if output is AnswerFormat.csv:
-        columns = ("pod", "node", "score", "reasons")
-        return rows(columns, (row for each in answers for row in each.ranked()), Format.csv)
-    if output is AnswerFormat.patch:
-        found: list[object] = [each.recommendation.patch for each in answers]
-        form = Format.json
-    else:
-        found, form = [each.recommendation for each in answers], Format(output.value)
-    return document(found[0] if len(found) == 1 else found, form)
+def _render(names: list[str], recommendations: list["Recommendation"], output: RecommendationFormat) -> str:
+    from jobs.recommend import format_recommendation
 
-
-def _told(answered: "Answer") -> str:
-    from jobs import recommend as jobs_recommend
-
-    return "\n".join(map(escape_unprintable, jobs_recommend.text(answered.recommendation).split("\n")))
-
-
-def _affinity(answered: "Answer") -> str:
-    affinity = answered.recommendation.affinity
-    return f"\n{document({'affinity': affinity}, Format.yaml)}" if affinity else ""
+    if output is RecommendationFormat.table:
+        text = "\n".join(f"{format_recommendation(result)}\n" for result in recommendations)
+        if any(result.patch for result in recommendations):
+            text += "\nUse -o yaml to see the affinity, or -o patch to see the JSON patch.\n"
+        return text
+    if output is RecommendationFormat.csv:
+        rows = (
+            {"pod": name, "node": node.name, "score": node.score, "reasons": "; ".join(node.reasons)}
+            for name, result in zip(names, recommendations, strict=True)
+            for node in result.nodes
+        )
+        return render_rows(("pod", "node", "score", "reasons"), rows, Format.csv)
+    if output is RecommendationFormat.patch:
+        patches = [result.patch for result in recommendations]
+        return render_document(patches[0] if len(patches) == 1 else patches, Format.json)
+    return render_document(recommendations[0] if len(recommendations) == 1 else recommendations, Format(output.value))

@@ -1,20 +1,18 @@
-"""``colocate serve`` and ``colocate demo``: what stays up, and what shows it all at once.
-
-``colocate bootstrap``: tokens and certificates of an installation in a cluster.
-"""
+"""The ``serve``, ``demo`` and ``bootstrap`` commands."""
 
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from jobs.cli.common import settings
+from jobs.cli.common import read_settings
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands of this file."""
+    """Add the commands of this module to the application."""
     app.command()(serve)
     app.command()(demo)
+    app.command()(bootstrap)
 
 
 def serve(
@@ -23,13 +21,18 @@ def serve(
         bool, typer.Option("--schedule/--no-schedule", help="collect and learn on a schedule")
     ] = True,
 ) -> None:
-    """Serve the admission webhook, the API and the metrics; collect and learn on a schedule."""
+    """Run the admission webhook, the API and the web UI.
+
+    The server also exposes metrics, and it collects data and trains on a schedule.
+    """
     from jobs.runtime.signals import run_and_exit_cleanly
     from jobs.supervisor.main import serve as run
 
-    given, root = settings(context), context.find_root().obj
+    settings, config_path = read_settings(context), context.find_root().obj
     raise typer.Exit(
-        run_and_exit_cleanly(lambda: run(given, root if isinstance(root, Path) else None, schedule=schedule))
+        run_and_exit_cleanly(
+            lambda: run(settings, config_path if isinstance(config_path, Path) else None, schedule=schedule)
+        )
     )
 
 
@@ -37,53 +40,53 @@ def demo(
     directory: Annotated[
         Path | None, typer.Option("--directory", help="keep the demo's files here; default: a temporary directory")
     ] = None,
-    serve: Annotated[bool, typer.Option("--serve", help="keep the service up afterwards")] = False,
+    serve: Annotated[bool, typer.Option("--serve", help="start the web UI and the API afterwards")] = False,
     port: Annotated[
-        int | None, typer.Option("--port", min=0, max=65535, help="with --serve: the port; 0 takes one that is free")
+        int | None, typer.Option("--port", min=0, max=65535, help="port for --serve; 0 selects a free port")
     ] = None,
     swap: Annotated[
-        tuple[str, str] | None, typer.Option("--swap", help="exchange the names of two functions in the recording")
+        tuple[str, str] | None, typer.Option("--swap", help="swap the names of two functions in the recording")
     ] = None,
+    verbose: Annotated[
+        bool,
+        typer.Option("--verbose", "-v", help="also show the collected data, all reasons and a consistent region"),
+    ] = False,
 ) -> None:
-    """Run the whole pipeline on the recorded cluster; ends with a recommendation and its reasons."""
-    from jobs.demo.run import demo as demo_run
+    """Analyse a recorded cluster and recommend a placement."""
+    from jobs.demo.run import run_demo
     from jobs.runtime.signals import run_and_exit_cleanly
 
-    def shown() -> int:
-        return demo_run(directory=directory, serve=serve, port=port, swap=swap)
+    def run() -> int:
+        return run_demo(directory=directory, serve=serve, port=port, swap=swap, verbose=verbose)
 
-    raise typer.Exit(run_and_exit_cleanly(shown) if serve else shown())
-
-
-def register_bootstrapping(app: typer.Typer) -> None:
-    """Add the command of this file."""
-    app.command()(bootstrap)
+    raise typer.Exit(run_and_exit_cleanly(run) if serve else run())
 
 
 def bootstrap(
-    namespace: Annotated[str, typer.Option("--namespace", help="where the installation is")],
-    host: Annotated[list[str], typer.Option("--host", help="a name that the service is called by")],
+    namespace: Annotated[str, typer.Option("--namespace", help="namespace of the installation")],
+    host: Annotated[list[str], typer.Option("--host", help="DNS name of the service; may be repeated")],
     webhook: Annotated[
-        str, typer.Option("--webhook", help="the MutatingWebhookConfiguration that is told which CA to trust")
+        str, typer.Option("--webhook", help="MutatingWebhookConfiguration that receives the CA bundle")
     ] = "",
-    tokens_only: Annotated[bool, typer.Option("--tokens-only", help="certificates are somebody else's")] = False,
-    once: Annotated[
-        bool, typer.Option("--once", help="do what is due and end; exit code 3: something is missing")
-    ] = False,
-    every: Annotated[float, typer.Option("--every", min=1.0, help="seconds between two looks")] = 43200.0,
+    tokens_only: Annotated[bool, typer.Option("--tokens-only", help="create tokens but no certificates")] = False,
+    once: Annotated[bool, typer.Option("--once", help="run once and exit, with code 3 if a step failed")] = False,
+    every: Annotated[float, typer.Option("--every", min=1.0, help="seconds between checks")] = 43200.0,
 ) -> None:
-    """Make the Secrets of an installation (tokens, CA, certificate), and renew certificates before they expire."""
+    """Create and renew the Secrets of an installation.
+
+    The Secrets hold the API tokens, the CA and the server certificate. Certificates are renewed before they expire.
+    """
     from jobs.certificates.secrets import CertificateConfig, CertificateController, run_controller
     from jobs.runtime import logs
     from jobs.runtime.signals import ShutdownEvent, install_shutdown_handlers
     from pipeline.clients.kubernetes import KubernetesClient
 
     logs.configure()
-    keeper = CertificateController(
+    controller = CertificateController(
         KubernetesClient(), CertificateConfig(namespace, host, webhook, tokens_only=tokens_only)
     )
     if once:
-        raise typer.Exit(0 if keeper.reconcile() else 3)
+        raise typer.Exit(0 if controller.reconcile() else 3)
     stopping = ShutdownEvent()
     install_shutdown_handlers(stopping.set)
-    run_controller(keeper, stopping.wait, every)
+    run_controller(controller, stopping.wait, every)

@@ -1,12 +1,12 @@
-"""``colocate simulate``: what policies of placement would have made of recorded history."""
+"""The ``simulate`` command."""
 
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from jobs.cli.common import Cluster, Output, moment, progress_bar, settings, utc_now, warn
-from jobs.cli.output import Format, document, rows
+from jobs.cli.common import Cluster, Output, parse_time, progress_bar, read_settings, utc_now, warn
+from jobs.cli.output import Format, render_document, render_rows
 from pipeline.timestamps import format_minute
 from rules.view.policy import Mode
 
@@ -14,7 +14,7 @@ _COLUMNS = ("policy", "mean", "p95", "p99", "slowed", "pending", "delayed", "uns
 
 
 def register(app: typer.Typer) -> None:
-    """Add the commands of this file."""
+    """Add the commands of this module to the application."""
     app.command()(simulate)
 
 
@@ -24,55 +24,62 @@ def simulate(
         list[str] | None, typer.Option("--policy", help="only this policy; may be repeated; default: all")
     ] = None,
     since: Annotated[
-        str | None, typer.Option("--since", help="RFC 3339 or a day; default: where the learning window begins")
+        str | None,
+        typer.Option("--since", help="start, as a date or an RFC 3339 time; default: start of the training window"),
     ] = None,
     split: Annotated[
         str | None,
-        typer.Option("--split", help="RFC 3339, or a day: learned from before, replayed after; default: the middle"),
+        typer.Option("--split", help="time at which training ends and the replay starts; default: the midpoint"),
     ] = None,
     until: Annotated[
-        str | None, typer.Option("--until", help="RFC 3339, or a day: its begin; default: where the history ends")
+        str | None, typer.Option("--until", help="end, as a date or an RFC 3339 time; default: end of the history")
     ] = None,
     truth: Annotated[
         Path | None,
-        typer.Option("--truth", help="the true slowdowns: victim, aggressor, slowdown; CSV, Parquet or JSON"),
+        typer.Option("--truth", help="true slowdowns (victim, aggressor, slowdown) as CSV, Parquet or JSON"),
     ] = None,
-    mode: Annotated[Mode, typer.Option("--mode", help="mode of the advice")] = "prefer",
-    seed: Annotated[int, typer.Option("--seed", min=0, help="decides between nodes that are as good")] = 0,
+    mode: Annotated[Mode, typer.Option("--mode", help="recommendation mode")] = "prefer",
+    seed: Annotated[int, typer.Option("--seed", min=0, help="random seed for breaking ties between nodes")] = 0,
     cluster: Cluster = None,
     output: Output = Format.table,
 ) -> None:
-    """Replay recorded history under policies of placement, and show how much longer runs would have taken.
+    """Compare placement policies on the recorded history.
 
-    The first part of the window is learned from, the second is replayed, by slowdowns learned from it alone or by a
-    given truth. Latencies are multiples of what a run takes alone on its best hardware; slowed is the share of runs
-    that took more than half as long again. Pods that never got a node are pending, those that waited for one delayed;
-    runs that no pod was there for are unserved, and not in the mean. docs/how-to/simulate.md says what each policy knows.
+    The command trains a model on the first part of the history and replays the second part under each policy. The
+    replay uses the slowdowns from --truth, or else estimates them from the second part.
+
+    Latencies are multiples of an activation's duration when it runs alone on its best hardware. "slowed" is the share
+    of activations that took over 50 % longer. "pending" pods never got a node, and "delayed" pods had to wait for
+    one.
+    "unserved" activations had no pod and are excluded from the mean. See docs/how-to/simulate.md for the policies.
     """
     from jobs.simulation import run
 
-    held = settings(context)
-    chosen = run.resolve_cluster(held, cluster)
+    settings = read_settings(context)
+    cluster_name = run.resolve_cluster(settings, cluster)
     with progress_bar() as bar:
-        task = bar.add_task(f"simulating {chosen}", total=None)
-        found = run.run_simulation(
-            held,
-            chosen,
+        task = bar.add_task(f"simulating {cluster_name}", total=None)
+        result = run.run_simulation(
+            settings,
+            cluster_name,
             now=utc_now(),
-            since=moment("--since", since, day=True),
-            split=moment("--split", split, day=True),
-            until=moment("--until", until, day=True),
+            since=parse_time("--since", since),
+            split=parse_time("--split", split),
+            until=parse_time("--until", until),
             policies=policy or (),
             seed=seed,
             truth=truth,
             mode=mode,
-            progress=lambda done, of: bar.update(task, completed=done, total=of),
+            progress=lambda done, total: bar.update(task, completed=done, total=total),
         )
-    if not found.truth:
-        warn("no truth is given: the replay goes by slowdowns learned from the replayed part, which are estimates")
+    if not result.truth:
+        warn("no --truth file, so the replay uses slowdowns estimated from the replayed period")
     if output in (Format.json, Format.yaml):
-        typer.echo(document(found, output), nl=False)
+        typer.echo(render_document(result, output), nl=False)
         return
-    shown = [{name: getattr(each, name) for name in _COLUMNS} | {"cluster": found.cluster} for each in found.outcomes]
-    title = f"{found.cluster}, {format_minute(found.split)} to {format_minute(found.until)} UTC"
-    typer.echo(rows((*_COLUMNS, "cluster"), shown, output, title=title), nl=False)
+    rows = [
+        {name: getattr(outcome, name) for name in _COLUMNS} | {"cluster": result.cluster}
+        for outcome in result.outcomes
+    ]
+    title = f"{result.cluster}, {format_minute(result.split)} to {format_minute(result.until)} UTC"
+    typer.echo(render_rows((*_COLUMNS, "cluster"), rows, output, title=title), nl=False)

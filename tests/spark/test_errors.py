@@ -11,7 +11,7 @@ from featurestore.engines.spark import window
 from featurestore.engines.spark.session import open_session
 from featurestore.store.database import Store
 from jobs.cli import main
-from jobs.cli.common import BAD, DONE
+from jobs.cli.common import EXIT_BAD_INPUT, EXIT_OK
 from jobs.export.parquet import export_parquet
 from pipeline.errors import PermanentError
 from tests.support.history import ingest_history, simulate_history
@@ -38,7 +38,7 @@ def test_unreachable_master(home: Path, capsys: pytest.CaptureFixture[str]) -> N
     with socket.socket() as bound:  # a port that nobody listens on
         bound.bind(("127.0.0.1", 0))
         url = f"spark://127.0.0.1:{bound.getsockname()[1]}"
-        assert learn_on_spark(home, url, home / "tables") == BAD
+        assert learn_on_spark(home, url, home / "tables") == EXIT_BAD_INPUT
     assert (
         capsys.readouterr()
         .err.splitlines()[-1]
@@ -50,7 +50,7 @@ def test_unreachable_master(home: Path, capsys: pytest.CaptureFixture[str]) -> N
 def test_missing_java(home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(home))
     monkeypatch.delenv("JAVA_HOME", raising=False)
-    assert learn_on_spark(home, "local[1]", home / "tables") == BAD
+    assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
     assert "--engine spark: Java was not found in PATH" in capsys.readouterr().err.splitlines()[-1]
 
 
@@ -58,7 +58,7 @@ def test_java_home_takes_precedence_over_path(
     home: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("JAVA_HOME", str(home))
-    assert learn_on_spark(home, "local[1]", home / "tables") == BAD
+    assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
     [line] = capfd.readouterr().err.splitlines()
     assert f"Java was not found in JAVA_HOME ({home})" in line
 
@@ -67,19 +67,19 @@ def test_too_many_activations(
     home: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(window, "MAX_ACTIVATIONS", 3)
-    assert learn_on_spark(home, "local[1]", home / "tables") == BAD
+    assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
     assert capsys.readouterr().err.splitlines()[-1].endswith("exceed the limit of 3 per fit; shorten learn.window")
     assert not (home / "snapshot").exists()
 
 
 def test_invalid_master_url(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert learn_on_spark(home, "sparkk://x", home / "tables") == BAD
+    assert learn_on_spark(home, "sparkk://x", home / "tables") == EXIT_BAD_INPUT
     assert "--master sparkk://x: " in (message := capsys.readouterr().err.splitlines()[-1])
     assert "Could not parse Master URL" in message
 
 
 def test_missing_export(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert learn_on_spark(home, "local[1]", home / "elsewhere") == BAD
+    assert learn_on_spark(home, "local[1]", home / "elsewhere") == EXIT_BAD_INPUT
     assert f"{home}/elsewhere: no activations of cluster 'c1'" in capsys.readouterr().err.splitlines()[-1]
     assert not (home / "snapshot").exists()
 
@@ -87,21 +87,21 @@ def test_missing_export(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
 def test_future_activation_does_not_hide_the_history(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (home / "ahead.csv").write_text("activation_id,function,start,end\nz,f,4070908800000,4070908801000\n")
     command = ["import", "activations", str(home / "ahead.csv"), "--cluster", "c1"]
-    assert main(["--config", str(home / "colocate.toml"), *command]) == DONE
+    assert main(["--config", str(home / "colocate.toml"), *command]) == EXIT_OK
     export_parquet(Store(home / "history.duckdb"), home / "tables")
-    assert learn_on_spark(home, "local[1]", home / "tables") == DONE
+    assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_OK
     assert (home / "snapshot").exists()
 
 
 def test_missing_object_store_connector(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert learn_on_spark(home, "local[1]", "s3a://history/tables") == BAD
+    assert learn_on_spark(home, "local[1]", "s3a://history/tables") == EXIT_BAD_INPUT
     assert "S3AFileSystem not found" in capsys.readouterr().err.splitlines()[-1]
 
 
 def test_invalid_parquet_file(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = sorted((home / "tables" / "activations").rglob("*.parquet"))[0]
     path.write_bytes(b"no table at all")
-    assert learn_on_spark(home, "local[1]", home / "tables") == BAD
+    assert learn_on_spark(home, "local[1]", home / "tables") == EXIT_BAD_INPUT
     assert path.name in capsys.readouterr().err.splitlines()[-1]
 
 
