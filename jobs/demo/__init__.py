@@ -1,1 +1,1 @@
-"""A recorded cluster, the stand-in that replays it, and the recorder that made it."""
+"""The demo: a recorded cluster, and the fake servers that replay it."""

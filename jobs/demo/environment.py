@@ -1,4 +1,4 @@
-"""Puts the recorded cluster where the ordinary clients can reach it, and writes ordinary settings that name it."""
+"""Serve the recording from fake servers, and write a settings file that points to them."""
 
 import json
 import threading
@@ -8,27 +8,27 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 from jobs.demo import fake_openwhisk, fake_servers
-from jobs.demo.fake_servers import serving
+from jobs.demo.fake_servers import serve_json
 from jobs.demo.recording import Recording
 
 #: The name of the recorded cluster.
 CLUSTER = "recorded"
 
 _SETTINGS = """\
-# Written by the demo: the recorded cluster, as any other would be configured.
+# Written by the demo. A real cluster is configured in the same way.
 [store]
 path = {path}
 control = {control}
 snapshot = {snapshot}
 spool = {spool}
-# The recording is of another day: keep it, and answer from it.
+# The recording is old, so disable retention.
 retain_usage = "36500d"
 retain_activations = "36500d"
 retain_placements = "36500d"
 
 [schedule]
 first_window = "{hours}h"
-# The recorded sessions last seconds: over longer steps they would be taken for idling.
+# The recorded sessions last only seconds. With a longer step they would look idle.
 step = "1m"
 
 [advice]
@@ -54,8 +54,8 @@ key = "{key}"
 """
 
 
-def moment(recording: Recording) -> datetime:
-    """Return the time at which the demo collects: when the recording's last step has just ended."""
+def collection_time(recording: Recording) -> datetime:
+    """Return the simulated time of the collection, just after the recording ends."""
     return recording.end + timedelta(seconds=5)
 
 
@@ -63,30 +63,38 @@ def moment(recording: Recording) -> datetime:
 def replay(
     recording: Recording, directory: Path, *, prometheus: str | None = None, port: int | None = None
 ) -> Iterator[Path]:
-    """Serve *recording* on loopback and yield the settings file, written to *directory*, that collects from it.
+    """Run the fake servers on loopback for the duration of the context.
 
-    With *prometheus*, that server is asked instead of the recorded answers; *port* is for the service. The servers go
-    with the context.
+    Args:
+        recording: The data to serve.
+        directory: Directory for the settings, the kubeconfig and the store.
+        prometheus: URL of a Prometheus server to use instead of the recorded responses.
+        port: Value for ``serve.port``.
+
+    Yields:
+        The path of the settings file.
     """
     keys = {name: f"{name}:recorded" for name in recording.namespaces}
     closing = threading.Event()
     with ExitStack() as servers:
         servers.callback(closing.set)
-        cluster = servers.enter_context(serving(fake_servers.kubernetes(recording, closing)))
+        cluster = servers.enter_context(serve_json(fake_servers.kubernetes_handler(recording, closing)))
         if prometheus is None:
-            prometheus = servers.enter_context(serving(fake_servers.prometheus(recording.answers)))
+            prometheus = servers.enter_context(
+                serve_json(fake_servers.prometheus_handler(recording.prometheus_responses))
+            )
         platform = servers.enter_context(fake_openwhisk.serve(recording.activations, keys))
         kubeconfig = directory / "kubeconfig.json"
         kubeconfig.write_text(json.dumps(_kubeconfig(cluster)), encoding="utf-8")
         settings = directory / "colocate.toml"
         text = _SETTINGS.format(
-            path=_quoted(directory / "colocation.duckdb"),
-            control=_quoted(directory / "colocation.control.sqlite"),
-            snapshot=_quoted(directory / "colocation.snapshot"),
-            spool=_quoted(directory / "colocation.spool"),
-            hours=_hours(recording),
+            path=_toml_string(directory / "colocation.duckdb"),
+            control=_toml_string(directory / "colocation.control.sqlite"),
+            snapshot=_toml_string(directory / "colocation.snapshot"),
+            spool=_toml_string(directory / "colocation.spool"),
+            hours=_window_hours(recording),
             cluster=CLUSTER,
-            kubeconfig=_quoted(kubeconfig),
+            kubeconfig=_toml_string(kubeconfig),
             prometheus=prometheus,
             openwhisk=platform,
         )
@@ -97,13 +105,13 @@ def replay(
         yield settings
 
 
-def _hours(recording: Recording) -> int:
+def _window_hours(recording: Recording) -> int:
     begin = datetime.fromisoformat(recording.manifest["shown"][0])
     return 1 + -(-(recording.end - begin) // timedelta(hours=1))
 
 
-def _quoted(path: Path) -> str:
-    """Write a path as a TOML string: JSON's escapes are among TOML's."""
+def _toml_string(path: Path) -> str:
+    """Quote a path for TOML, which accepts JSON's escape sequences."""
     return json.dumps(str(path.resolve()))
 
 

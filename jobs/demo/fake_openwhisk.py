@@ -1,9 +1,7 @@
-"""A stand-in for OpenWhisk's API host: its listing of activations, with the original's habits.
+"""A fake OpenWhisk API host that lists activations, with optional faults.
 
-30 records by default and 200 at most, newest first, ``since`` and ``upto`` inclusive in epoch milliseconds, short
-listings without ``docs=true``, one key a namespace, records that arrive late. It can be told to fail.
-
-Activation records by namespace and start, millions of them: bytes in a file or in memory, found by bisection.
+Like the real API, it returns the newest records first, 30 by default and 200 at most. ``since`` and ``upto`` are
+inclusive epoch milliseconds, records are abbreviated unless ``docs=true``, and each namespace has its own key.
 """
 
 import base64
@@ -31,142 +29,156 @@ from pipeline.errors import BadInput
 Record = Mapping[str, object] | bytes
 
 
-class _Head(msgspec.Struct):
-    """What a record is filed under."""
+class _RecordKey(msgspec.Struct):
+    """The fields by which a record is indexed."""
 
     namespace: str
     start: int
-    activationId: str = ""  # noqa: N815 - the record's own name
+    activationId: str = ""  # noqa: N815
     name: str = ""
 
 
-class _Shelf:
-    """One namespace's records by ascending (start, id): *places* tells where each one's bytes are."""
+class _NamespaceIndex:
+    """The start times and positions of one namespace's records, sorted by start and ID."""
 
-    __slots__ = ("places", "starts")
+    __slots__ = ("positions", "starts")
 
     def __init__(self) -> None:
         self.starts = array("q")
-        self.places = array("q")
+        self.positions = array("q")
 
 
-class Shelves:
-    """All records, each under its namespace; a file given is read where it lies, not into memory."""
+class RecordIndex:
+    """Activation records indexed by namespace and start. A file is memory-mapped, so it can be large."""
 
     def __init__(self, records: Iterable[Record] | Path) -> None:
         self._file: mmap.mmap | bytes = b""
         self._ends = array("q", [0])
-        self._loose: list[bytes] = []
-        self._shelves: dict[str, _Shelf] = {}
-        heads: list[tuple[int, str, int, str]] = []
+        self._in_memory: list[bytes] = []
+        self._index: dict[str, _NamespaceIndex] = {}
+        keys: list[tuple[int, str, int, str]] = []
         if isinstance(records, Path):
-            heads = self._map(records)
+            keys = self._map_file(records)
         else:
-            for place, head in self._take(records):
-                heads.append((head.start, head.activationId, place, head.namespace))
-        heads.sort()
-        for start, _, place, namespace in heads:
-            shelf = self._shelves.setdefault(namespace, _Shelf())
-            shelf.starts.append(start)
-            shelf.places.append(place)
+            for position, key in self._append(records):
+                keys.append((key.start, key.activationId, position, key.namespace))
+        keys.sort()
+        for start, _, position, namespace in keys:
+            namespace_index = self._index.setdefault(namespace, _NamespaceIndex())
+            namespace_index.starts.append(start)
+            namespace_index.positions.append(position)
 
     def add(self, records: Iterable[Record]) -> None:
-        """File more records; among those of one millisecond each takes its place by id, not by arrival."""
-        for place, head in self._take(records):
-            shelf = self._shelves.setdefault(head.namespace, _Shelf())
-            at = bisect_left(shelf.starts, head.start)
-            end = bisect_right(shelf.starts, head.start)
-            while at < end and self._head(shelf.places[at]).activationId < head.activationId:
+        """Add records. Those that start in the same millisecond are ordered by ID."""
+        for position, key in self._append(records):
+            namespace_index = self._index.setdefault(key.namespace, _NamespaceIndex())
+            at = bisect_left(namespace_index.starts, key.start)
+            end = bisect_right(namespace_index.starts, key.start)
+            while at < end and self._decode_key(namespace_index.positions[at]).activationId < key.activationId:
                 at += 1
-            shelf.starts.insert(at, head.start)
-            shelf.places.insert(at, place)
+            namespace_index.starts.insert(at, key.start)
+            namespace_index.positions.insert(at, position)
 
     def count(self, namespace: str, since: int, upto: int, name: str) -> int:
-        """How many started in [since, upto], of one name where *name* is not empty."""
-        return len(self._found(namespace, since, upto, name))
+        """Count the records that started in [since, upto]. A non-empty `name` selects one action."""
+        return len(self._select(namespace, since, upto, name))
 
     def newest(self, namespace: str, since: int, upto: int, name: str, skip: int, limit: int) -> list[bytes]:
-        """The records that started in [since, upto], newest first, without the first *skip*, *limit* at most."""
-        found = self._found(namespace, since, upto, name)
-        last = len(found) - skip
-        return [self._bytes(found[at]) for at in range(last - 1, max(last - limit, 0) - 1, -1)]
+        """Return one page of the records that started in [since, upto], newest first."""
+        positions = self._select(namespace, since, upto, name)
+        last = len(positions) - skip
+        return [self._bytes(positions[at]) for at in range(last - 1, max(last - limit, 0) - 1, -1)]
 
-    def _found(self, namespace: str, since: int, upto: int, name: str) -> "array[int] | memoryview[int]":
-        shelf = self._shelves.get(namespace)
-        if shelf is None:
+    def _select(self, namespace: str, since: int, upto: int, name: str) -> "array[int] | memoryview[int]":
+        namespace_index = self._index.get(namespace)
+        if namespace_index is None:
             return array("q")
-        first, last = bisect_left(shelf.starts, since), bisect_right(shelf.starts, upto)
+        first, last = bisect_left(namespace_index.starts, since), bisect_right(namespace_index.starts, upto)
         if not name:
-            return memoryview(shelf.places)[first : max(last, first)]
-        return array("q", (place for place in shelf.places[first:last] if self._head(place).name == name))
+            return memoryview(namespace_index.positions)[first : max(last, first)]
+        return array(
+            "q",
+            (
+                position
+                for position in namespace_index.positions[first:last]
+                if self._decode_key(position).name == name
+            ),
+        )
 
-    def _take(self, records: Iterable[Record]) -> Iterable[tuple[int, _Head]]:
-        """Keep each record's bytes; its place is negative: the complement of its number."""
+    def _append(self, records: Iterable[Record]) -> Iterable[tuple[int, _RecordKey]]:
+        """Store records in memory. Their positions are negative: the complement of the list index."""
         for record in records:
             text = bytes(record) if isinstance(record, bytes) else msgspec.json.encode(record)
-            self._loose.append(text)
-            yield ~(len(self._loose) - 1), _head(text, f"record {len(self._loose)}")
+            self._in_memory.append(text)
+            yield ~(len(self._in_memory) - 1), _decode_key(text, f"record {len(self._in_memory)}")
 
-    def _map(self, path: Path) -> list[tuple[int, str, int, str]]:
-        heads: list[tuple[int, str, int, str]] = []
+    def _map_file(self, path: Path) -> list[tuple[int, str, int, str]]:
+        keys: list[tuple[int, str, int, str]] = []
         with path.open("rb") as file:
             for number, line in enumerate(file):
                 self._ends.append(self._ends[-1] + len(line))
                 if not line.isspace():
-                    head = _head(line, f"{path} line {number + 1}")
-                    heads.append((head.start, head.activationId, number, head.namespace))
-            if heads:
+                    key = _decode_key(line, f"{path} line {number + 1}")
+                    keys.append((key.start, key.activationId, number, key.namespace))
+            if keys:
                 self._file = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-        return heads
+        return keys
 
-    def _bytes(self, place: int) -> bytes:
-        if place < 0:
-            return self._loose[~place]
-        return self._file[self._ends[place] : self._ends[place + 1]].rstrip()
+    def _bytes(self, position: int) -> bytes:
+        if position < 0:
+            return self._in_memory[~position]
+        return self._file[self._ends[position] : self._ends[position + 1]].rstrip()
 
-    def _head(self, place: int) -> _Head:
-        return _head(self._bytes(place), "record")
+    def _decode_key(self, position: int) -> _RecordKey:
+        return _decode_key(self._bytes(position), "record")
 
 
-def _head(text: bytes, where: str) -> _Head:
+def _decode_key(text: bytes, where: str) -> _RecordKey:
     try:
-        return msgspec.json.decode(text, type=_Head)
+        return msgspec.json.decode(text, type=_RecordKey)
     except msgspec.DecodeError as error:
-        raise BadInput(f"{where}: no activation record: {error}") from None
+        raise BadInput(f"{where}: not an activation record: {error}") from None
 
 
 DEFAULT_LIMIT = 30
 MAX_LIMIT = 200
 
-#: What can go wrong on the way: a server's error, a page for people, half a page, silence, another's key, a crowd.
+#: HTTP 500, an HTML page, a truncated body, no response, HTTP 403 and HTTP 429.
 Fault = Literal["error", "html", "half", "hang", "forbidden", "busy"]
 
 _PATH = re.compile(r"/api/v1/namespaces/([^/]+)/activations/?")
 
 
 @dataclass(frozen=True, slots=True)
-class Late:
-    """Records that arrive only once *requests* have been answered and *seconds* have passed since the start."""
+class LateRecords:
+    """Records that appear only after a number of requests and a number of seconds."""
 
     records: Sequence[Record]
     requests: int = 0
     seconds: float = 0.0
 
 
-class _Refused(Exception):
-    """An answer other than 200, in OpenWhisk's form."""
+class _ApiError(Exception):
+    """An error response in OpenWhisk's format."""
 
     def __init__(self, status: int, error: str) -> None:
         super().__init__(error)
         self.status = status
 
 
-class StandIn:
-    """The server, on an ephemeral loopback port while the context lasts.
+class FakeOpenWhisk:
+    """A context manager that runs the server on a free loopback port.
 
-    *records* are activation records, or a file with one a line; each belongs to the namespace it names. *keys* maps
-    namespaces to their ``user:password``. *faults* are used up one a request, None for a good answer. *asked* lists
-    the requests' parameters.
+    Args:
+        records: Activation records, or a file with one record per line.
+        keys: The ``user:password`` of each namespace.
+        late: Records that appear later.
+        faults: One fault per request, in order. None means a normal response.
+        max_limit: Largest page size.
+
+    Attributes:
+        url: URL of the server.
+        requests: The query parameters of each request so far.
     """
 
     def __init__(
@@ -174,12 +186,12 @@ class StandIn:
         records: Iterable[Record] | Path,
         keys: Mapping[str, str],
         *,
-        late: Iterable[Late] = (),
+        late: Iterable[LateRecords] = (),
         faults: Iterable[Fault | None] = (),
         max_limit: int = MAX_LIMIT,
     ) -> None:
-        self.asked: list[Mapping[str, str]] = []
-        self._shelves = Shelves(records)
+        self.requests: list[Mapping[str, str]] = []
+        self._index = RecordIndex(records)
         self._namespaces = {key: namespace for namespace, key in keys.items()}
         self._late = list(late)
         self._faults = iter(faults)
@@ -203,60 +215,60 @@ class StandIn:
         self._server.server_close()
 
     def add(self, records: Iterable[Record]) -> None:
-        """Let *records* arrive now."""
+        """Make more records available."""
         with self._lock:
-            self._shelves.add(records)
+            self._index.add(records)
 
-    def answer(self, target: str, authorization: str) -> tuple[int, bytes]:
-        """Status and JSON body for a request of *target* (path and query)."""
+    def respond(self, target: str, authorization: str) -> tuple[int, bytes]:
+        """Return the status and the JSON body for a request target (path and query)."""
         parts = urlsplit(target)
         parameters = dict(parse_qsl(parts.query, keep_blank_values=True))
         with self._lock:
-            self._arrive()
-            self.asked.append(parameters)
+            self._add_due_records()
+            self.requests.append(parameters)
             try:
                 return 200, self._list(parts.path, parameters, authorization)
-            except _Refused as refused:
-                body = {"error": str(refused), "code": f"{len(self.asked):032x}"}
-                return refused.status, msgspec.json.encode(body)
+            except _ApiError as error:
+                body = {"error": str(error), "code": f"{len(self.requests):032x}"}
+                return error.status, msgspec.json.encode(body)
 
-    def fault(self) -> Fault | None:
-        """What is to go wrong with this request."""
+    def next_fault(self) -> Fault | None:
+        """Return the fault for the current request, if any."""
         with self._lock:
             return next(self._faults, None)
 
     def hang(self, seconds: float) -> None:
-        """Keep silent for *seconds*, or until the server ends."""
+        """Wait for some seconds, or until the server stops."""
         self._closing.wait(seconds)
 
-    def _arrive(self) -> None:
+    def _add_due_records(self) -> None:
         passed = time.monotonic() - self._started
-        due = [one for one in self._late if len(self.asked) >= one.requests and passed >= one.seconds]
-        for one in due:
-            self._late.remove(one)
-            self._shelves.add(one.records)
+        due = [batch for batch in self._late if len(self.requests) >= batch.requests and passed >= batch.seconds]
+        for batch in due:
+            self._late.remove(batch)
+            self._index.add(batch.records)
 
     def _list(self, path: str, parameters: Mapping[str, str], authorization: str) -> bytes:
-        own = self._namespaces.get(_credentials(authorization))
-        if own is None:
-            raise _Refused(401, "The supplied authentication is invalid.")
-        found = _PATH.fullmatch(path)
-        if found is None:
-            raise _Refused(404, "The requested resource does not exist.")
-        namespace = unquote(found[1])
-        if namespace not in ("_", own):
-            raise _Refused(403, "The supplied authentication is not authorized to access this resource.")
-        limit = _whole(parameters, "limit", DEFAULT_LIMIT)
-        skip = _whole(parameters, "skip", 0)
+        own_namespace = self._namespaces.get(_credentials(authorization))
+        if own_namespace is None:
+            raise _ApiError(401, "The supplied authentication is invalid.")
+        match = _PATH.fullmatch(path)
+        if match is None:
+            raise _ApiError(404, "The requested resource does not exist.")
+        namespace = unquote(match[1])
+        if namespace not in ("_", own_namespace):
+            raise _ApiError(403, "The supplied authentication is not authorized to access this resource.")
+        limit = _int_parameter(parameters, "limit", DEFAULT_LIMIT)
+        skip = _int_parameter(parameters, "skip", 0)
         if limit > self._max_limit:
             raise _malformed("limit", f"The value '{limit}' is not in the range of 0 to {self._max_limit}.")
-        since, upto = _whole(parameters, "since", 0), _whole(parameters, "upto", 2**62)
+        since, upto = _int_parameter(parameters, "since", 0), _int_parameter(parameters, "upto", 2**62)
         name = parameters.get("name", "")
-        if _flag(parameters, "count"):
-            total = max(self._shelves.count(own, since, upto, name) - skip, 0)
+        if _bool_parameter(parameters, "count"):
+            total = max(self._index.count(own_namespace, since, upto, name) - skip, 0)
             return msgspec.json.encode({"activations": total})
-        records = self._shelves.newest(own, since, upto, name, skip, limit or self._max_limit)
-        if not _flag(parameters, "docs"):
+        records = self._index.newest(own_namespace, since, upto, name, skip, limit or self._max_limit)
+        if not _bool_parameter(parameters, "docs"):
             records = [_summary(record) for record in records]
         return b"[" + b",".join(records) + b"]"
 
@@ -266,11 +278,11 @@ def serve(
     records: Iterable[Record] | Path,
     keys: Mapping[str, str],
     *,
-    late: Iterable[Late] = (),
+    late: Iterable[LateRecords] = (),
     faults: Iterable[Fault | None] = (),
 ) -> Iterator[str]:
-    """Serve *records* as `StandIn` does and yield the API host's URL."""
-    with StandIn(records, keys, late=late, faults=faults) as server:
+    """Run a `FakeOpenWhisk` and yield its URL."""
+    with FakeOpenWhisk(records, keys, late=late, faults=faults) as server:
         yield server.url
 
 
@@ -284,7 +296,7 @@ def _credentials(authorization: str) -> str:
         return ""
 
 
-def _whole(parameters: Mapping[str, str], name: str, default: int) -> int:
+def _int_parameter(parameters: Mapping[str, str], name: str, default: int) -> int:
     text = parameters.get(name)
     if text is None:
         return default
@@ -293,25 +305,25 @@ def _whole(parameters: Mapping[str, str], name: str, default: int) -> int:
     return int(text)
 
 
-def _flag(parameters: Mapping[str, str], name: str) -> bool:
+def _bool_parameter(parameters: Mapping[str, str], name: str) -> bool:
     text = parameters.get(name, "false")
     if text not in ("true", "false"):
         raise _malformed(name, f"'{text}' is neither true nor false.")
     return text == "true"
 
 
-def _malformed(name: str, why: str) -> _Refused:
-    return _Refused(400, f"The query parameter '{name}' was malformed:\n{why}")
+def _malformed(name: str, reason: str) -> _ApiError:
+    return _ApiError(400, f"The query parameter '{name}' was malformed:\n{reason}")
 
 
 def _summary(record: bytes) -> bytes:
-    """The short form: no response and no logs; end, duration and statusCode only where a run has ended."""
-    whole = msgspec.json.decode(record)
-    kept = ("namespace", "name", "version", "publish", "annotations", "activationId", "start", "cause")
-    short = {field: whole[field] for field in kept if field in whole}
-    if whole.get("end"):
-        short |= {field: whole[field] for field in ("end", "duration") if field in whole}
-        short["statusCode"] = whole.get("response", {}).get("statusCode", 0)
+    """Abbreviate a record as OpenWhisk does without ``docs=true``."""
+    full = msgspec.json.decode(record)
+    fields = ("namespace", "name", "version", "publish", "annotations", "activationId", "start", "cause")
+    short = {field: full[field] for field in fields if field in full}
+    if full.get("end"):
+        short |= {field: full[field] for field in ("end", "duration") if field in full}
+        short["statusCode"] = full.get("response", {}).get("statusCode", 0)
     return msgspec.json.encode(short)
 
 
@@ -320,17 +332,17 @@ class _Server(ThreadingHTTPServer):
     request_queue_size = 128
 
 
-def _handler(server: StandIn) -> type[BaseHTTPRequestHandler]:
+def _handler(server: FakeOpenWhisk) -> type[BaseHTTPRequestHandler]:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
         disable_nagle_algorithm = True
-        wbufsize = -1  # header and body leave together
+        wbufsize = -1  # Send the headers and the body in one TCP segment.
 
         def do_GET(self) -> None:
-            fault = server.fault()
+            fault = server.next_fault()
             if fault == "hang":
                 server.hang(60)
-            status, body = server.answer(self.path, self.headers.get("Authorization", ""))
+            status, body = server.respond(self.path, self.headers.get("Authorization", ""))
             kind = "application/json"
             if fault in ("error", "forbidden", "busy"):
                 status = {"error": 500, "forbidden": 403, "busy": 429}[fault]
@@ -347,9 +359,9 @@ def _handler(server: StandIn) -> type[BaseHTTPRequestHandler]:
                 self.wfile.write(sent)
                 self.wfile.flush()
             except OSError:
-                self.close_connection = True  # the client went away
+                self.close_connection = True  # The client disconnected.
 
         def log_message(self, format: str, *args: object) -> None:
-            """Say nothing: whoever runs the stand-in sees what was asked in `StandIn.asked`."""
+            """Suppress the access log."""
 
     return Handler

@@ -1,8 +1,6 @@
-"""What answers in the place of a Kubernetes API server and of a Prometheus server, from the recording.
+"""Fake Kubernetes and Prometheus servers that replay the recording.
 
-They speak what the ordinary clients ask, and nothing else: a request that was not recorded is refused as such.
-
-A small HTTP server on an ephemeral loopback port, for what stands in for a source.
+They support only the requests that the collectors make, and reject requests that were not recorded.
 """
 
 import json
@@ -13,19 +11,19 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from jobs.demo.recording import Recording, Request
+from jobs.demo.recording import RangeQuery, Recording
 
-#: Path and parameters in (a form's too); status and JSON body out.
-Answer = Callable[[str, Mapping[str, str]], tuple[int, bytes]]
+#: Takes the path and the query or form parameters, and returns the status and the JSON body.
+JsonHandler = Callable[[str, Mapping[str, str]], tuple[int, bytes]]
 
 
 @contextmanager
-def serving(answer: Answer) -> Iterator[str]:
-    """Answer GET and POST by *answer* until the context is left; yield the server's URL."""
+def serve_json(handle: JsonHandler) -> Iterator[str]:
+    """Serve GET and POST requests on a free loopback port, and yield the URL."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
-        wbufsize = -1  # head and body in one segment: none waits for the acknowledgement of the other
+        wbufsize = -1  # Send the headers and the body in one TCP segment.
         disable_nagle_algorithm = True
 
         def do_GET(self) -> None:
@@ -38,7 +36,7 @@ def serving(answer: Answer) -> Iterator[str]:
             self._send(parts.path, dict(parse_qsl(parts.query) + parse_qsl(body)))
 
         def _send(self, path: str, parameters: Mapping[str, str]) -> None:
-            status, body = answer(path, parameters)
+            status, body = handle(path, parameters)
             self.send_response(status)
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))
@@ -46,7 +44,7 @@ def serving(answer: Answer) -> Iterator[str]:
             self.wfile.write(body)
 
         def log_message(self, format: str, *arguments: object) -> None:
-            """Say nothing: a stand-in is no server of ours."""
+            """Suppress the access log."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     server.daemon_threads = True
@@ -65,9 +63,11 @@ _NODES, _PODS, _SERVICES = "/api/v1/nodes", "/api/v1/pods", "/api/v1/services"
 _NAMESPACES = "/api/v1/namespaces"
 
 
-def kubernetes(recording: Recording, closing: threading.Event) -> Answer:
-    """List the recorded nodes, pods and their namespaces; a watch sees nothing change and ends as told, or when
-    *closing* is set."""
+def kubernetes_handler(recording: Recording, closing: threading.Event) -> JsonHandler:
+    """Create a handler that lists the recorded nodes, pods and namespaces.
+
+    A watch returns no events. It ends at its timeout, or when `closing` is set.
+    """
     namespaces = sorted({pod["metadata"]["namespace"] for pod in recording.pods})
     lists: Mapping[str, tuple[str, Sequence[Any]]] = {
         _NODES: ("Node", recording.nodes),
@@ -79,7 +79,7 @@ def kubernetes(recording: Recording, closing: threading.Event) -> Answer:
         ),
     }
 
-    def answer(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
+    def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
         if path not in lists:
             status = {"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404}
             return 404, json.dumps({"apiVersion": "v1", **status, "message": f"{path} was not recorded"}).encode()
@@ -100,44 +100,44 @@ def kubernetes(recording: Recording, closing: threading.Event) -> Answer:
         }
         return 200, json.dumps(page).encode()
 
-    return answer
+    return handle
 
 
-def prometheus(answers: Mapping[Request, str]) -> Answer:
-    """Answer the recorded range queries with what a real server answered, all of their window or a part of it.
+def prometheus_handler(responses: Mapping[RangeQuery, str]) -> JsonHandler:
+    """Create a handler that replays the recorded range queries.
 
-    What a range query says of one time does not depend on its window, so a part is cut out of the whole. Outside the
-    recording there is nothing, as on a server that holds just this history.
+    A query may ask for a different window than the recorded one, if its steps are aligned. It then gets the recorded
+    samples that fall into that window.
     """
-    whole = {(query, step): (start, body) for (query, start, _, step), body in answers.items()}
+    by_query = {(query, step): (start, body) for (query, start, _, step), body in responses.items()}
 
-    def answer(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
+    def handle(path: str, parameters: Mapping[str, str]) -> tuple[int, bytes]:
         if path == "/api/v1/query_range":
-            asked = request(parameters)
-            if asked in answers:
-                return 200, answers[asked].encode()
-            query, start, end, step = asked
-            begin, body = whole.get((query, step), (0.0, ""))
+            range_query = parse_range_query(parameters)
+            if range_query in responses:
+                return 200, responses[range_query].encode()
+            query, start, end, step = range_query
+            begin, body = by_query.get((query, step), (0.0, ""))
             if body and (start - begin) % step == 0:
-                return 200, _cut(body, start, end).encode()
-        why = f"{path}: this request was not recorded"
-        return 422, json.dumps({"status": "error", "errorType": "execution", "error": why}).encode()
+                return 200, _restrict_window(body, start, end).encode()
+        message = f"{path}: this request was not recorded"
+        return 422, json.dumps({"status": "error", "errorType": "execution", "error": message}).encode()
 
-    return answer
+    return handle
 
 
-def _cut(body: str, start: float, end: float) -> str:
+def _restrict_window(body: str, start: float, end: float) -> str:
     """Keep the samples in [start, end] and the series that have any."""
-    whole = json.loads(body)
-    parts = []
-    for series in whole["data"]["result"]:
+    response = json.loads(body)
+    result = []
+    for series in response["data"]["result"]:
         values = [[at, value] for at, value in series["values"] if start <= at <= end]
         if values:
-            parts.append({**series, "values": values})
-    return json.dumps({**whole, "data": {**whole["data"], "result": parts}})
+            result.append({**series, "values": values})
+    return json.dumps({**response, "data": {**response["data"], "result": result}})
 
 
-def request(parameters: Mapping[str, str]) -> Request:
-    """Return the key of a range query among the recorded ones."""
+def parse_range_query(parameters: Mapping[str, str]) -> RangeQuery:
+    """Convert request parameters into the key of a recorded response."""
     start, end, step = (float(parameters[name]) for name in ("start", "end", "step"))
     return parameters["query"], start, end, step

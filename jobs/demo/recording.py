@@ -1,4 +1,4 @@
-"""The recording that is shipped, read; with two functions' names exchanged where that is asked for."""
+"""Load the recording that ships with the demo."""
 
 import gzip
 import json
@@ -13,25 +13,32 @@ from pipeline.errors import BadInput
 
 DIRECTORY = Path(__file__).parent / "recording"
 
-#: The file of the answers that a Prometheus gave.
-ANSWERS = "prometheus_answers.json.gz"
+#: The file of recorded Prometheus responses.
+RESPONSES_FILE = "prometheus_answers.json.gz"
 
-#: One request to Prometheus: its query, since and until in epoch seconds, step in seconds.
-Request = tuple[str, float, float, float]
+#: A Prometheus range query: expression, start and end in epoch seconds, and step in seconds.
+RangeQuery = tuple[str, float, float, float]
 
 
 @dataclass(frozen=True, slots=True)
 class Recording:
-    """What the three sources say: wire objects as they were recorded, and the truth measured beside them.
+    """The recorded data of Kubernetes, Prometheus and OpenWhisk, and the directly measured slowdowns.
 
-    *answers* maps a Prometheus request to the body that answered it; *end* is the recording's last moment.
+    Attributes:
+        manifest: Description of the machine, the functions and the sessions.
+        nodes: Kubernetes Node objects.
+        pods: Kubernetes Pod objects.
+        activations: OpenWhisk activation records.
+        prometheus_responses: Response body for each range query.
+        measured: Directly measured slowdown of each ordered pair.
+        end: Time at which the recording ends.
     """
 
     manifest: Mapping[str, Any]
     nodes: list[dict[str, Any]]
     pods: list[dict[str, Any]]
     activations: list[dict[str, Any]]
-    answers: Mapping[Request, str]
+    prometheus_responses: Mapping[RangeQuery, str]
     measured: list[dict[str, Any]]
     end: datetime
 
@@ -40,28 +47,46 @@ class Recording:
         """The OpenWhisk namespaces of the recorded functions."""
         return sorted({name.split("/")[0] for name in self.manifest["functions"]})
 
+    def nodes_running(self, function: str) -> set[str]:
+        """Return the nodes on which a pod of the function runs when the recording ends."""
+        running = (pod for pod in self.pods if pod["status"]["phase"] == "Running")
+        return {pod["spec"]["nodeName"] for pod in running if _function_name(pod) == function}
 
-def load(swap: tuple[str, str] | None = None, directory: Path = DIRECTORY, *, answers: bool = True) -> Recording:
-    """Read the recording in *directory*, with or without the *answers* of Prometheus.
 
-    Raises `BadInput` where a file or a function of *swap* is missing.
+def load_recording(
+    swap: tuple[str, str] | None = None, directory: Path = DIRECTORY, *, with_responses: bool = True
+) -> Recording:
+    """Load a recording.
+
+    Args:
+        swap: Two functions whose names are swapped everywhere.
+        directory: Directory of the recording.
+        with_responses: Whether to load the Prometheus responses, which a new recording does not have yet.
+
+    Raises:
+        BadInput: If a file is missing, or `swap` names an unknown function.
     """
     manifest = json.loads(_read(directory / "manifest.json"))
-    exchange = _exchange(swap, list(manifest["functions"]))
+    swaps = _swap_mapping(swap, list(manifest["functions"]))
     objects = json.loads(_read(directory / "objects.json.gz"))
-    renamed = {pod["metadata"]["name"]: _pod_name(pod, exchange) for pod in objects["pods"]}
-    answered = json.loads(_read(directory / ANSWERS)) if answers else []
+    renamed = {pod["metadata"]["name"]: _swapped_pod_name(pod, swaps) for pod in objects["pods"]}
+    responses = json.loads(_read(directory / RESPONSES_FILE)) if with_responses else []
     records = _read(directory / "activations.ndjson.gz").splitlines()
     measured = json.loads(_read(directory / "measured.json"))
     return Recording(
-        manifest={**manifest, "functions": {exchange.get(n, n): v for n, v in manifest["functions"].items()}},
+        manifest={
+            **manifest,
+            "functions": {swaps.get(name, name): workload for name, workload in manifest["functions"].items()},
+        },
         nodes=objects["nodes"],
-        pods=[_pod(pod, exchange, renamed) for pod in objects["pods"]],
-        activations=[_activation(json.loads(record), exchange) for record in records],
-        answers={(a["query"], a["start"], a["end"], a["step"]): _rename(a["body"], renamed) for a in answered},
+        pods=[_swap_in_pod(pod, swaps, renamed) for pod in objects["pods"]],
+        activations=[_swap_in_activation(json.loads(record), swaps) for record in records],
+        prometheus_responses={
+            (entry["query"], entry["start"], entry["end"], entry["step"]): _swap_in_response(entry["body"], renamed)
+            for entry in responses
+        },
         measured=[
-            {**row, **{role: exchange.get(row[role], row[role]) for role in ("victim", "aggressor")}}
-            for row in measured
+            {**row, **{role: swaps.get(row[role], row[role]) for role in ("victim", "aggressor")}} for row in measured
         ],
         end=datetime.fromisoformat(manifest["shown"][1]),
     )
@@ -75,49 +100,49 @@ def _read(path: Path) -> str:
     return (gzip.decompress(content) if path.suffix == ".gz" else content).decode()
 
 
-def _exchange(swap: tuple[str, str] | None, functions: list[str]) -> dict[str, str]:
+def _swap_mapping(swap: tuple[str, str] | None, functions: list[str]) -> dict[str, str]:
     if swap is None:
         return {}
     for name in swap:
         if name not in functions:
-            raise BadInput(f"--swap: {name!r} is none of {', '.join(sorted(functions))}")
+            raise BadInput(f"--swap: {name!r} is not one of {', '.join(sorted(functions))}")
     return {swap[0]: swap[1], swap[1]: swap[0]}
 
 
-def _function(pod: Mapping[str, Any]) -> str:
+def _function_name(pod: Mapping[str, Any]) -> str:
     labels = pod["metadata"]["labels"]
     return f"{labels['openwhisk/namespace']}/{labels['openwhisk/action']}"
 
 
-def _pod_name(pod: Mapping[str, Any], exchange: Mapping[str, str]) -> str:
-    name, function = str(pod["metadata"]["name"]), _function(pod)
-    if function not in exchange:
+def _swapped_pod_name(pod: Mapping[str, Any], swaps: Mapping[str, str]) -> str:
+    name, function = str(pod["metadata"]["name"]), _function_name(pod)
+    if function not in swaps:
         return name
-    return name.removesuffix(function.replace("/", "-")) + exchange[function].replace("/", "-")
+    return name.removesuffix(function.replace("/", "-")) + swaps[function].replace("/", "-")
 
 
-def _pod(pod: dict[str, Any], exchange: Mapping[str, str], renamed: Mapping[str, str]) -> dict[str, Any]:
-    function = _function(pod)
-    if function not in exchange:
+def _swap_in_pod(pod: dict[str, Any], swaps: Mapping[str, str], renamed: Mapping[str, str]) -> dict[str, Any]:
+    function = _function_name(pod)
+    if function not in swaps:
         return pod
-    namespace, action = exchange[function].split("/")
+    namespace, action = swaps[function].split("/")
     name = renamed[pod["metadata"]["name"]]
-    named = {"name": name, "openwhisk/namespace": namespace, "openwhisk/action": action}
-    metadata = {**pod["metadata"], "name": name, "labels": {**pod["metadata"]["labels"], **named}}
+    labels = {"name": name, "openwhisk/namespace": namespace, "openwhisk/action": action}
+    metadata = {**pod["metadata"], "name": name, "labels": {**pod["metadata"]["labels"], **labels}}
     return {**pod, "metadata": metadata}
 
 
-def _activation(record: dict[str, Any], exchange: Mapping[str, str]) -> dict[str, Any]:
+def _swap_in_activation(record: dict[str, Any], swaps: Mapping[str, str]) -> dict[str, Any]:
     function = f"{record['namespace']}/{record['name']}"
-    if function not in exchange:
+    if function not in swaps:
         return record
-    namespace, action = exchange[function].split("/")
+    namespace, action = swaps[function].split("/")
     annotations = [
-        {**each, "value": exchange[function]} if each["key"] == "path" else each for each in record["annotations"]
+        {**annotation, "value": swaps[function]} if annotation["key"] == "path" else annotation
+        for annotation in record["annotations"]
     ]
     return {**record, "namespace": namespace, "subject": namespace, "name": action, "annotations": annotations}
 
 
-def _rename(body: str, renamed: Mapping[str, str]) -> str:
-    """Exchange pod names in an answer."""
-    return re.sub(r'"(wskrecorded-[a-z0-9-]+)"', lambda found: f'"{renamed.get(found[1], found[1])}"', body)
+def _swap_in_response(body: str, renamed: Mapping[str, str]) -> str:
+    return re.sub(r'"(wskrecorded-[a-z0-9-]+)"', lambda match: f'"{renamed.get(match[1], match[1])}"', body)

@@ -1,6 +1,7 @@
-"""A consistent region of simulated PEs on loopback: some drains, a crash and its reset, without a cluster.
+"""Simulate a consistent region on loopback: several drains, a PE crash and a reset.
 
-The consumer, the REST interface and the datagrams are those of the operator; only the resource is kept in memory.
+The reconciler, the REST API and the notifier are those of the real operator. Only the region's resource is kept in
+memory.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from jobs.demo.fake_pes import Faults, Manner, Simulator
+from jobs.demo.fake_pes import Behaviour, Faults, Simulator
 from jobs.regions.api import create_rest_app
 from jobs.regions.notifier import AddressResolver, NotificationStore, Notifier
 from jobs.regions.queue import RegionsListed, WorkQueue
@@ -24,19 +25,19 @@ from rules.regions.model import Region, RegionSpec, RegionStatus, State, Trigger
 PES, DRAINS, LOST = 4, 3, 0.2
 
 _ADDRESS = "127.0.{high}.{low}"
-_PATIENCE = 20.0
+_TIMEOUT_S = 20.0
 
 
-class Played(NamedTuple):
-    """What happened: the region after the first drains, after the crash's reset, and after one drain more."""
+class RegionHistory(NamedTuple):
+    """The region's status after the first drains, after the reset, and after one more drain."""
 
     drained: RegionStatus
     reset: RegionStatus
     again: RegionStatus
 
 
-class _Memory:
-    """The region's resource, in memory."""
+class _InMemoryResource:
+    """A replacement for the region's Kubernetes resource."""
 
     def __init__(self, region: Region) -> None:
         self._region, self._version = region, 1
@@ -49,80 +50,90 @@ class _Memory:
         return str(self._version)
 
 
-def play() -> Played:
-    """Play it, in a second or two; raises OSError where loopback cannot be used, TimeoutError where it gets stuck."""
+def simulate_region() -> RegionHistory:
+    """Run the simulation, which takes a second or two.
+
+    Raises:
+        OSError: If a loopback address is unavailable.
+        TimeoutError: If the region stops making progress.
+    """
     spec = RegionSpec(
         region_index=0, pes_in_region=tuple(range(PES)), trigger=Trigger.PERIODIC, period=0.05, drain_timeout=5.0
     )
-    inbox, boards, memory = WorkQueue(), NotificationStore(), _Memory(create_region(spec))
-    well = Health(True, True)
+    queue, notifications, resource = WorkQueue(), NotificationStore(), _InMemoryResource(create_region(spec))
+    current_health = Health(True, True)
     port = _free_port()
-    messenger = Notifier(boards, AddressResolver(_ADDRESS, port, "demo", "demo"))
+    notifier = Notifier(notifications, AddressResolver(_ADDRESS, port, "demo", "demo"))
 
     def health(_: Iterable[int]) -> Health:
-        return well
+        return current_health
 
-    consumer = Reconciler(inbox, memory, boards, messenger, health, expected=1, restarted=False)
+    reconciler = Reconciler(queue, resource, notifications, notifier, health, expected=1, restarted=False)
 
-    def until(holds: Callable[[RegionStatus], bool]) -> RegionStatus:
-        end = time.monotonic() + _PATIENCE
-        while (region := consumer.region(0)) is None or not holds(region.status):
+    def wait_for(condition: Callable[[RegionStatus], bool]) -> RegionStatus:
+        end = time.monotonic() + _TIMEOUT_S
+        while (region := reconciler.region(0)) is None or not condition(region.status):
             if time.monotonic() > end:
-                raise TimeoutError("the region of the demo does not go on")
+                raise TimeoutError("the simulated region stopped making progress")
             time.sleep(0.005)
         return region.status
 
-    rest = create_rest_app(boards.encode_all, boards.encode_one, consumer.region, inbox.put_event)
-    ended = threading.Event()
-    consuming = threading.Thread(target=consumer.run, args=(ended.is_set,), daemon=True)
+    rest = create_rest_app(notifications.encode_all, notifications.encode_one, reconciler.region, queue.put_event)
+    stopping = threading.Event()
+    reconciler_thread = threading.Thread(target=reconciler.run, args=(stopping.is_set,), daemon=True)
     with ServerThread((rest, 0), (rest, 0), host="127.0.0.1") as web, asyncio.Runner() as runner:
-        manner = Manner(drain=0.01, reset=0.01, poll=0.1, faults=Faults(lost=LOST))
+        behaviour = Behaviour(drain=0.01, reset=0.01, poll=0.1, faults=Faults(lost=LOST))
         addresses = [_ADDRESS.format(high=0, low=pe + 1) for pe in range(PES)]
         pes = Simulator(
-            range(PES), operator=("127.0.0.1", web.ports[0]), address=addresses.__getitem__, port=port, manner=manner
+            range(PES),
+            operator=("127.0.0.1", web.ports[0]),
+            address=addresses.__getitem__,
+            port=port,
+            behaviour=behaviour,
         )
 
-        async def played() -> Played:
-            nonlocal well
+        async def run_scenario() -> RegionHistory:
+            nonlocal current_health
             await pes.start()
-            drained = await asyncio.to_thread(until, lambda status: status.last_completed_seq_id >= DRAINS)
+            drained = await asyncio.to_thread(wait_for, lambda status: status.last_completed_seq_id >= DRAINS)
             await pes.crash(PES - 1)
-            well = Health(False, False)
-            inbox.put_recheck(0)
-            await asyncio.to_thread(until, lambda status: status.state is State.UNHEALTHY)
+            current_health = Health(False, False)
+            queue.put_recheck(0)
+            await asyncio.to_thread(wait_for, lambda status: status.state is State.UNHEALTHY)
             await pes.start([PES - 1])
-            well = Health(True, False)
-            inbox.put_recheck(0)
-            reset = await asyncio.to_thread(until, lambda status: status.last_completed_reset >= 0)
+            current_health = Health(True, False)
+            queue.put_recheck(0)
+            reset = await asyncio.to_thread(wait_for, lambda status: status.last_completed_reset >= 0)
             last = reset.last_completed_seq_id
-            again = await asyncio.to_thread(until, lambda status: status.last_completed_seq_id > last)
+            again = await asyncio.to_thread(wait_for, lambda status: status.last_completed_seq_id > last)
             await pes.stop()
-            return Played(drained, reset, again)
+            return RegionHistory(drained, reset, again)
 
         try:
-            messenger.start()
-            consuming.start()
-            inbox.put_watch_event(RegionsListed([memory.read_region("demo-cr0")], frozenset({"demo-cr0"})))
-            inbox.put_recheck(0)
-            return runner.run(played())
+            notifier.start()
+            reconciler_thread.start()
+            queue.put_watch_event(RegionsListed([resource.read_region("demo-cr0")], frozenset({"demo-cr0"})))
+            queue.put_recheck(0)
+            return runner.run(run_scenario())
         finally:
-            ended.set()
-            inbox.close()
-            consuming.join(5.0)
-            messenger.close()
+            stopping.set()
+            queue.close()
+            reconciler_thread.join(5.0)
+            notifier.close()
 
 
-def told() -> str:
-    """Play it and say in one line what happened, or that it could not be shown."""
+def describe_simulation() -> str:
+    """Run the simulation and summarise it, or say why it failed."""
     try:
-        drained, reset, again = play()
+        drained, reset, again = simulate_region()
     except (OSError, BadInput) as error:
-        return f"A consistent region of simulated PEs could not be shown: {error}"
+        return f"The consistent region could not be simulated: {error}"
     return (
-        f"A consistent region of {PES} simulated PEs, {LOST:.0%} of whose datagrams are lost:"
-        f" {drained.last_completed_seq_id} drains of {drained.avg_drain_time_metric} ms on average; a PE crashed, and"
-        f" all went back to checkpoint {reset.last_completed_reset} in {reset.avg_reset_time_metric} ms;"
-        f" checkpoint {again.last_completed_seq_id} is completed since."
+        f"Simulated a consistent region of {PES} processing elements (PEs) with {100 * LOST:.0f} % packet loss."
+        f" It completed {drained.last_completed_seq_id} drains, in {drained.avg_drain_time_metric} ms on average."
+        f" After a PE crashed, it reset to checkpoint {reset.last_completed_reset}"
+        f" in {reset.avg_reset_time_metric} ms"
+        f" and then completed checkpoint {again.last_completed_seq_id}."
     )
 
 

@@ -1,9 +1,8 @@
-"""``colocate demo``: the whole pipeline on the recorded cluster, ending with a rule and its reasons."""
+"""Run the whole pipeline on the recorded cluster: collect, learn and recommend."""
 
 import os
-import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -12,66 +11,71 @@ from typing import Any
 from featurestore.registry import snapshot_file
 from jobs import collect, config, learn
 from jobs.config import wiring
-from jobs.demo import output, regions
-from jobs.demo import recording as demo_recording
-from jobs.demo.environment import CLUSTER, moment, replay
-from jobs.demo.output import Result, findings, strongest
-from jobs.recommend import answer
+from jobs.demo import output
+from jobs.demo.environment import CLUSTER, collection_time, replay
+from jobs.demo.recording import Recording, load_recording
+from jobs.demo.results import DemoResult, compare_pairs, strongest_pair
+from jobs.recommend import recommend_manifest
 from jobs.runtime import listener
 from jobs.runtime.manifests import Manifest
 
 
-def demo(*, directory: Path | None, serve: bool, port: int | None = None, swap: tuple[str, str] | None = None) -> int:
-    """Collect, learn and recommend from the recording, and show it; returns the exit code.
+def run_demo(
+    *,
+    directory: Path | None = None,
+    serve: bool = False,
+    port: int | None = None,
+    swap: tuple[str, str] | None = None,
+    verbose: bool = False,
+) -> int:
+    """Run the demo, print its results and return the exit code.
 
-    The files go to *directory*, or to a temporary one. With *serve* the service stays up on them until interrupted,
-    on *port* or the usual one. With *swap* two functions' names are exchanged in what is replayed, and the answer
-    must follow.
+    Args:
+        directory: Directory for the store and the settings, or None for a temporary one.
+        serve: Whether to run the server afterwards, until it is interrupted.
+        port: Port of the server, or None for the default.
+        swap: Two functions whose names are swapped in the recording, to show that the results come from the data.
+        verbose: Whether to print details and to simulate a consistent region.
     """
-    recording = demo_recording.load(swap)
-    with _directory(directory) as home, _own_settings_only(), replay(recording, home, port=port) as path:
+    recording = load_recording(swap)
+    with _work_directory(directory) as home, _without_setting_variables(), replay(recording, home, port=port) as path:
         settings = config.load_settings(path)
         if serve:
-            listener.bind_socket(settings.serve).close()  # a port that is taken is told before all else is shown
-        output.opening(recording)
-        result = run(recording, settings, told=output.step)
-        output.step("Playing a consistent region of simulated PEs")
-        output.region(regions.told())
-        output.show(result, kept=path if directory is not None else None)
+            listener.bind_socket(settings.serve).close()  # Fail early if the port is in use.
+        output.print_introduction(recording)
+        output.print_next_steps(path if directory is not None else None, verbose=verbose)
+        result = run_pipeline(recording, settings)
+        if verbose:
+            from jobs.demo.regions import describe_simulation
+
+            output.print_details(result)
+            output.print_line()
+            output.print_line(describe_simulation())
+        output.print_pairs(result, verbose=verbose)
+        output.print_recommendation(result, verbose=verbose)
         if serve:
-            from jobs.supervisor.main import serve as keep_up
-
-            number = listener.listen_port(settings.serve)
-            where = f"http://127.0.0.1:{number}/" if number else "/ on the port that is logged"
-            sys.stdout.write(f"\nThe page: {where}   Beside it /v1/interference and the like, and /metrics.\n")
-            sys.stdout.write(f"Serving with the settings in {path}. Interrupt to end.\n")
-            sys.stdout.flush()
-            return keep_up(settings, path, schedule=False)
-    return collect.exit_code(result.outcomes)
+            return _serve(settings, path)
+    return collect.exit_code(result.collection)
 
 
-def run(
-    recording: demo_recording.Recording, settings: config.Settings, *, told: Callable[[str], None] = lambda said: None
-) -> Result:
-    """Take the recorded cluster, which *settings* reach, through the whole pipeline; *told* hears what begins."""
-    at = moment(recording)
-    told("Collecting what the recorded cluster answers")
-    outcomes = collect.run(settings, now=lambda: at)
-    told("Learning which functions disturb which")
-    # What was collected counts from then on, so that learning comes after it.
-    learn.run_training(settings, CLUSTER, now=lambda: at + timedelta(seconds=1))
+def run_pipeline(recording: Recording, settings: config.Settings) -> DemoResult:
+    """Collect from the replayed cluster, train a model, and place a new pod of the most affected function."""
+    now = collection_time(recording)
+    collection = collect.run(settings, now=lambda: now)
+    # Training only reads data that was collected before it started.
+    learn.run_training(settings, CLUSTER, now=lambda: now + timedelta(seconds=1))
     snapshot = snapshot_file.load_snapshot(settings.store.snapshot)
     policy = wiring.build_policy(settings, CLUSTER, mode="prefer")
-    found = findings(snapshot, CLUSTER, recording.measured, policy)
-    worst = strongest(found)
-    function = worst.evidence.victim if worst is not None else min(recording.manifest["functions"])
-    manifest = Manifest("Pod", pod(function)["metadata"]["name"], "openwhisk", (), pod(function))
-    answered = answer(manifest, snapshot, policy, cluster=CLUSTER, namespace=None, at=at)
-    return Result(recording, outcomes, snapshot, policy, found, answered)
+    pairs = compare_pairs(snapshot, CLUSTER, recording.measured, policy)
+    strongest = strongest_pair(pairs)
+    pod = new_pod(strongest.evidence.victim if strongest is not None else min(recording.manifest["functions"]))
+    manifest = Manifest("Pod", pod["metadata"]["name"], "openwhisk", (), pod)
+    recommendation = recommend_manifest(manifest, snapshot, policy, cluster=CLUSTER, namespace=None, at=now)
+    return DemoResult(recording, collection, snapshot, policy, pairs, recommendation)
 
 
-def pod(function: str) -> Mapping[str, Any]:
-    """Return a new pod for *function* as OpenWhisk creates it: no label says yet whose it is, but its name does."""
+def new_pod(function: str) -> Mapping[str, Any]:
+    """Build a pod as OpenWhisk creates it. It has no function labels yet, but its name identifies the function."""
     name = f"wskrecorded-invoker-00-999-{function.replace('/', '-')}"
     resources = {"cpu": "100m", "memory": "256Mi"}
     return {
@@ -90,21 +94,32 @@ def pod(function: str) -> Mapping[str, Any]:
     }
 
 
+def _serve(settings: config.Settings, path: Path) -> int:
+    from jobs.supervisor.main import serve
+
+    port = listener.listen_port(settings.serve)
+    address = f"at http://127.0.0.1:{port}/" if port else "on the port shown in the log"
+    output.print_line()
+    output.print_line(f"The web UI is {address}. The API is under /v1 and the metrics at /metrics.")
+    output.print_line(f"Settings: {path}. Press Ctrl-C to stop.")
+    return serve(settings, path, schedule=False)
+
+
 @contextmanager
-def _directory(given: Path | None) -> Iterator[Path]:
-    if given is not None:
-        given.mkdir(parents=True, exist_ok=True)
-        yield given
+def _work_directory(directory: Path | None) -> Iterator[Path]:
+    if directory is not None:
+        directory.mkdir(parents=True, exist_ok=True)
+        yield directory
         return
     with tempfile.TemporaryDirectory(prefix="colocate-demo-") as name:
         yield Path(name)
 
 
 @contextmanager
-def _own_settings_only() -> Iterator[None]:
-    """Keep settings of the environment, which win over a file's, out of the demo: it must not touch a real store."""
-    kept = {name: os.environ.pop(name) for name in list(os.environ) if name.upper().startswith("COLOCATE_")}
+def _without_setting_variables() -> Iterator[None]:
+    """Hide ``COLOCATE_*`` variables, which could point the demo at a real store."""
+    saved = {name: os.environ.pop(name) for name in list(os.environ) if name.upper().startswith("COLOCATE_")}
     try:
         yield
     finally:
-        os.environ.update(kept)
+        os.environ.update(saved)

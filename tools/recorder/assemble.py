@@ -13,11 +13,10 @@ from tools.recorder import activations, layout, machine, objects, openmetrics, t
 from tools.recorder.functions import FUNCTIONS
 
 HOW = (
-    "Real work of small functions on one machine, one session at a time on all its cores. Each session is shown as a"
-    " node of its own: times of a session are shifted by a constant, differences within it are exact. Between the"
-    " end of a session and the end of its round the containers are shown idle, though their processes had ended."
-    " The machine's loopback interface is shown as eth0. Nodes are one machine at different times, so of one type."
-    " A pod's CPU limit is all cores: no quota held anything back."
+    "Small functions ran real workloads on one machine, in sessions that each had all cores. Each session appears"
+    " on a separate node. Its timestamps are shifted by a constant, so durations and overlaps are exact. After a"
+    " session, its containers appear idle until the round ends, although their processes had exited. The loopback"
+    " interface appears as eth0. All nodes have the same type, and no pod was throttled by a CPU limit."
 )
 
 
